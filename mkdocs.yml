@@ -48,6 +48,7 @@ nav:
       - guides/plugins.md
       - guides/access.md
       - guides/rootless.md
+      - guides/undo.md
       - guides/monitor.md
       - guides/snapshots.md
       - guides/backup.md
@@ -106,6 +107,7 @@ nav:
       - Images and networks:
           - internals/design/images.md
           - internals/design/storage.md
+          - internals/design/undo.md
           - internals/design/build.md
           - internals/design/network.md
           - internals/design/plugins.md

@@ -360,6 +360,7 @@ def _drivers(
         folders=folders,
         volumes=volumes,
         snapshots=LinuxSnapshotFiles(storage.layout, storage.workers, id_map),
+        kept_files=storage.kept_files,
         host_paths=LinuxHostPaths(id_map.root if id_map is not None else None),
         networks=networking.networks,
         sandboxes=networking.sandboxes,

@@ -13,6 +13,7 @@ import random
 import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
@@ -163,6 +164,8 @@ def images(engine: Engine) -> Iterator[Samples]:
 
     def remove() -> None:
         engine.api.request("DELETE", f"/images/{repository}:1")
+        with suppress(BenchmarkError):  # Ishmael would use its kept layers again. The others answer 404.
+            engine.api.request("POST", "/undo/forget", all="1")
         wait_until_idle(2)  # An engine may delete the files in the background.
 
     while True:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from engine.aggregates import plugin, snapshot, volume
+from engine.aggregates import kept, plugin, snapshot, volume
 from engine.aggregates.builder import build, cache
 from engine.aggregates.container import decide as container
 from engine.aggregates.container import exec as exec_
@@ -30,6 +30,7 @@ DRIFT = drift.DECIDER
 EXEC = exec_.DECIDER
 GRANTS = grants.DECIDER
 IMAGE = image.DECIDER
+KEPT = kept.DECIDER
 MEMBERSHIP = membership.DECIDER
 NAME = names.DECIDER
 NETWORK = network.DECIDER
@@ -56,6 +57,7 @@ ALL_DECIDERS: tuple[Decider[Any], ...] = (
     EXEC,
     GRANTS,
     IMAGE,
+    KEPT,
     MEMBERSHIP,
     NAME,
     NETWORK,

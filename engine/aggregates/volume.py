@@ -11,7 +11,8 @@ from msgspec.structs import replace
 
 from engine.aggregates.decider import Command, Decider, Event
 from engine.aggregates.values.encrypted import Decrypt, EncryptedValue
-from engine.aggregates.values.ids import ContainerID, VolumeName
+from engine.aggregates.values.ids import ContainerID, KeptID, VolumeName
+from engine.aggregates.values.protection import is_protected, protection_error
 from engine.aggregates.values.volume.secrets import VolumeSecrets
 from engine.errors import Reason, Rejected
 
@@ -48,7 +49,21 @@ class ReleaseVolume(VolumeCommand, frozen=True, kw_only=True):
 
 
 class RemoveVolume(VolumeCommand, frozen=True, kw_only=True):
+    """Remove a volume that no container uses. See `VolumeRemoveRequested`."""
+
     at: int
+    kept_id: KeptID = KeptID("")
+    overrides_protection: bool = False
+
+
+class RestoreVolume(VolumeCommand, frozen=True, kw_only=True):
+    """Give the kept folder of a removed volume to the one that the same transaction has created."""
+
+    kept_id: KeptID
+
+
+class ReportVolumeRestored(VolumeCommand, frozen=True, kw_only=True):
+    pass
 
 
 class ReportVolumeRemoved(VolumeCommand, frozen=True, kw_only=True):
@@ -85,6 +100,19 @@ class VolumeReleased(Event, frozen=True, kw_only=True):
 class VolumeRemoveRequested(Event, frozen=True, kw_only=True):
     NAME: ClassVar[str] = "volume.remove_requested"
     at: int
+    kept_id: KeptID = KeptID("")
+    """The record under which its folder is kept for `docker undo`; "" if the folder is deleted."""
+
+
+class VolumeRestoreRequested(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "volume.restore_requested"
+    kept_id: KeptID
+
+
+class VolumeRestored(Event, frozen=True, kw_only=True):
+    """The volume has the files that it had before its removal."""
+
+    NAME: ClassVar[str] = "volume.restored"
 
 
 class VolumeRemoved(Event, frozen=True, kw_only=True):
@@ -97,7 +125,14 @@ class VolumeRemoveFailed(Event, frozen=True, kw_only=True):
 
 
 VolumeEvent = (
-    VolumeCreated | VolumeReferenced | VolumeReleased | VolumeRemoveRequested | VolumeRemoved | VolumeRemoveFailed
+    VolumeCreated
+    | VolumeReferenced
+    | VolumeReleased
+    | VolumeRemoveRequested
+    | VolumeRemoved
+    | VolumeRemoveFailed
+    | VolumeRestoreRequested
+    | VolumeRestored
 )
 
 
@@ -105,6 +140,7 @@ class VolumeStatus(enum.Enum):
     ABSENT = "absent"
     READY = "ready"
     REMOVING = "removing"
+    RESTORING = "restoring"
 
 
 TRANSITIONS: dict[tuple[VolumeStatus, type[Event]], tuple[VolumeStatus, str]] = {
@@ -114,6 +150,9 @@ TRANSITIONS: dict[tuple[VolumeStatus, type[Event]], tuple[VolumeStatus, str]] = 
     (VolumeStatus.READY, VolumeRemoveRequested): (VolumeStatus.REMOVING, "user"),
     (VolumeStatus.REMOVING, VolumeRemoved): (VolumeStatus.ABSENT, "volumes reactor"),
     (VolumeStatus.REMOVING, VolumeRemoveFailed): (VolumeStatus.READY, "volumes reactor"),
+    (VolumeStatus.READY, VolumeRestoreRequested): (VolumeStatus.RESTORING, "user"),
+    (VolumeStatus.RESTORING, VolumeReleased): (VolumeStatus.RESTORING, "lifecycle reactor"),
+    (VolumeStatus.RESTORING, VolumeRestored): (VolumeStatus.READY, "volumes reactor"),
 }
 
 
@@ -124,6 +163,7 @@ class VolumeState(msgspec.Struct, frozen=True, kw_only=True):
         options: As the user gave them.
         mount_options: Their translation for the driver `local`, if the volume has another driver.
         secrets: Both in full, if they have placeholders (values/volume/secrets.py).
+        kept_id: The record to which its folder moves in a removal, or from which it returns.
     """
 
     name: VolumeName
@@ -135,6 +175,7 @@ class VolumeState(msgspec.Struct, frozen=True, kw_only=True):
     anonymous: bool = False
     references: frozenset[ContainerID] = frozenset()
     remove_error: str = ""
+    kept_id: KeptID = KeptID("")
     mount_options: Mapping[str, str] | None = None
     secrets: EncryptedValue | None = None
 
@@ -177,17 +218,28 @@ def evolve(state: VolumeState, event: VolumeEvent) -> VolumeState:
         case VolumeReleased():
             return replace(state, references=state.references - {event.container_id})
         case VolumeRemoveRequested():
-            return replace(state, status=status, remove_error="")
+            return replace(state, status=status, remove_error="", kept_id=event.kept_id)
+        case VolumeRestoreRequested():
+            return replace(state, status=status, kept_id=event.kept_id)
+        case VolumeRestored():
+            return replace(state, status=status, kept_id=KeptID(""))
         case VolumeRemoved():
             return VolumeState(name=state.name)
         case VolumeRemoveFailed():
-            return replace(state, status=status, remove_error=event.error)
+            return replace(state, status=status, remove_error=event.error, kept_id=KeptID(""))
         case _:
             assert_never(event)
 
 
 VolumeCommands = (
-    CreateVolume | ReferenceVolume | ReleaseVolume | RemoveVolume | ReportVolumeRemoved | ReportVolumeRemoveFailed
+    CreateVolume
+    | ReferenceVolume
+    | ReleaseVolume
+    | RemoveVolume
+    | ReportVolumeRemoved
+    | ReportVolumeRemoveFailed
+    | RestoreVolume
+    | ReportVolumeRestored
 )
 
 
@@ -206,10 +258,18 @@ def decide(state: VolumeState, command: VolumeCommands) -> tuple[Event, ...]:
         case RemoveVolume():
             if state.status is not VolumeStatus.READY:
                 raise _missing(state)
+            if is_protected(state.labels) and not command.overrides_protection:
+                raise protection_error("volume", state.name)
             if state.references:
                 users = ", ".join(sorted(state.references))
                 raise Rejected(Reason.CONFLICT, f"remove {state.name}: volume is in use - [{users}]")
-            return (VolumeRemoveRequested(at=command.at),)
+            return (VolumeRemoveRequested(at=command.at, kept_id=command.kept_id),)
+        case RestoreVolume():
+            if state.status is not VolumeStatus.READY:
+                raise _missing(state)
+            return (VolumeRestoreRequested(kept_id=command.kept_id),)
+        case ReportVolumeRestored():
+            return (VolumeRestored(),) if state.status is VolumeStatus.RESTORING else ()
         case ReportVolumeRemoved():
             return (VolumeRemoved(),) if state.status is VolumeStatus.REMOVING else ()
         case ReportVolumeRemoveFailed():
@@ -221,6 +281,8 @@ def decide(state: VolumeState, command: VolumeCommands) -> tuple[Event, ...]:
 def _create(state: VolumeState, command: CreateVolume) -> tuple[Event, ...]:
     if state.status is VolumeStatus.REMOVING:
         raise Rejected(Reason.CONFLICT, f"volume {state.name} is being removed")
+    if state.status is VolumeStatus.RESTORING:
+        raise Rejected(Reason.CONFLICT, f"volume {state.name} is being restored")
     if state.status is VolumeStatus.READY:
         if state.driver != command.driver:
             raise Rejected(

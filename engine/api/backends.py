@@ -29,6 +29,7 @@ from engine.operations.plugin.manager import PluginManager
 from engine.operations.refusals import Refusals
 from engine.operations.settings import LiveSettings
 from engine.operations.swarm.access import SwarmAccess
+from engine.operations.undo import UndoOperations
 from engine.operations.volume.lifecycle import VolumeOperations
 from engine.operations.volume.snapshots import SnapshotOperations
 
@@ -62,6 +63,7 @@ class Backends:
     networks: NetworkOperations
     volumes: VolumeOperations
     snapshots: SnapshotOperations
+    undo: UndoOperations
     sizes: Sizes
     refusals: Refusals
     swarm: SwarmAccess

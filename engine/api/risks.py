@@ -45,6 +45,7 @@ GROUPS = (
     ),
     ActionGroup(Risk.ROOT, "volume.create", "A volume that others will use can be any folder or device of the host."),
     ActionGroup(Risk.ROOT, "snapshot.import", "Its files can become those of any volume."),
+    ActionGroup(Risk.ROOT, "undo.restore", "It starts any removed container, and gives any name to a removed image."),
     ActionGroup(Risk.ROOT, "network.create", "It changes the host's interfaces and routes."),
     ActionGroup(
         Risk.ROOT, "plugin.create plugin.pull plugin.upgrade plugin.set plugin.enable", "A plugin can be privileged."
@@ -78,7 +79,7 @@ GROUPS = (
     ActionGroup(
         Risk.PLAIN,
         "container.list container.top container.changes container.stats container.wait container.checkpoints "
-        "image.list network.list snapshot.list "
+        "image.list network.list snapshot.list undo.list "
         "network.inspect node.list node.inspect secret.list secret.inspect cursor.inspect drift.list system.events "
         "system.health system.info system.ping system.version",
         "They show names, labels, command lines and states.",
@@ -100,7 +101,7 @@ GROUPS = (
         Risk.PLAIN,
         "container.remove container.prune image.remove image.prune volume.remove volume.prune network.remove "
         "network.prune build.prune config.remove secret.remove service.remove node.remove plugin.remove cursor.remove "
-        "snapshot.remove",
+        "snapshot.remove undo.forget",
         "They delete data.",
     ),
 )

@@ -1,8 +1,9 @@
 """`ishmaeld erase`: destroys the keys of containers' encrypted values while no engine runs.
 
 The engine itself erases the keys of removed containers (engine/reactors/container/key_erasure.py). This command is for
-containers that are not removed, and for hosts whose engine will not run again. It does not change the log: the
-encrypted bytes and the hash chain stay as they are, but the values can no longer be decrypted.
+containers that are not removed or that `docker undo` still keeps, and for hosts whose engine will not run again. It
+does not change the log: the encrypted bytes and the hash chain stay as they are, but the values can no longer be
+decrypted.
 """
 
 from __future__ import annotations
@@ -32,7 +33,10 @@ def run(arguments: argparse.Namespace) -> int:
         finally:
             os.close(lock)
     except BlockingIOError:
-        print(f"an engine runs on {root}: stop it, or remove the containers, which erases their keys", file=sys.stderr)
+        print(
+            f"an engine runs on {root}: stop it, or remove the containers and run `docker undo --forget`",
+            file=sys.stderr,
+        )
         return 2
     except (OSError, DriverError) as error:
         print(printable(str(error)), file=sys.stderr)

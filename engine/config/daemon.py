@@ -21,6 +21,7 @@ from engine.aggregates.container.log_options import DRIVERS, check_log_options
 from engine.aggregates.values.container.config import LogConfig, Ulimit
 from engine.config.authorization import Rule
 from engine.config.builder import BuilderConfig
+from engine.config.undo import UndoConfig
 from engine.errors import Rejected
 from engine.gocompat import regexp
 from engine.gocompat.units import binary_bytes
@@ -166,6 +167,7 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True):
     max_download_attempts: int = 5
 
     builder: BuilderConfig = BuilderConfig()
+    undo: UndoConfig = UndoConfig()
     features: Mapping[str, bool] = {}
 
     default_runtime: str = "native"

@@ -32,6 +32,7 @@ from engine.config.daemon import (
     split_host,
     validate,
 )
+from engine.config.undo import UndoConfig
 from engine.gocompat import regexp
 from engine.printable import is_secret, without_password
 from engine.version import parse_min_api_version
@@ -68,6 +69,7 @@ class Kind(enum.Enum):
     ULIMITS = "ulimits"
     RUNTIMES = "runtimes"
     BUILDER = "builder"
+    UNDO = "undo"
     WEBHOOKS = "webhooks"
     RULES = "rules"
     FEATURES = "features"
@@ -270,6 +272,7 @@ OPTIONS: tuple[Option, ...] = (
     _option("min-api-version", Kind.TEXT, "oldest supported version of the API", in_file_only=True),
     _accept("allow-nondistributable-artifacts", Kind.ANY, "dockerd ignores it, too", in_file_only=True),
     _option("builder", Kind.BUILDER, "entitlements of builds, and how much their cache may keep", in_file_only=True),
+    _option("undo", Kind.UNDO, "how long removed objects are kept; see docs/guides/undo.md", in_file_only=True),
     _accept("containerd", Kind.TEXT, "containers run without containerd"),
     _accept("containerd-namespace", Kind.TEXT, "containers run without containerd"),
     _accept("containerd-plugins-namespace", Kind.TEXT, "containers run without containerd"),
@@ -740,6 +743,7 @@ _READERS: Mapping[Kind, Callable[[object], Any]] = {
     Kind.ULIMITS: _ulimits,
     Kind.RUNTIMES: _runtimes,
     Kind.BUILDER: builder.read,
+    Kind.UNDO: lambda source: msgspec.convert(source, UndoConfig),
     Kind.DRIVER_OPTIONS: _driver_options,
     Kind.WEBHOOKS: lambda source: msgspec.convert(source, tuple[Webhook, ...]),
     Kind.RULES: authorization.read,

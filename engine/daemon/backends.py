@@ -25,6 +25,7 @@ from engine.operations.network.lifecycle import NetworkOperations
 from engine.operations.refusals import Refusals
 from engine.operations.settings import LiveSettings
 from engine.operations.swarm.access import SwarmAccess
+from engine.operations.undo import UndoOperations
 from engine.operations.volume.lifecycle import VolumeOperations
 
 
@@ -61,6 +62,7 @@ def create_backends(
         networks=networks,
         volumes=VolumeOperations(context, settings, reactors.sizes, reactors.snapshot_operations),
         snapshots=reactors.snapshot_operations,
+        undo=UndoOperations(context, reactors.images, networks.subnet_lock, reactors.undo.files_lock),
         sizes=reactors.sizes,
         refusals=Refusals(context),
         swarm=swarm,

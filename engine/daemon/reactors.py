@@ -31,11 +31,12 @@ from engine.operations.volume.snapshots import SnapshotOperations
 from engine.reactors.container.group import ContainerReactorGroup
 from engine.reactors.network.group import NetworkReactorGroup
 from engine.reactors.recovery.drift import Drift
-from engine.reactors.recovery.inspectors import LeaseInspector, ProcessInspector, StorageInspector
+from engine.reactors.recovery.inspectors import KeptInspector, LeaseInspector, ProcessInspector, StorageInspector
 from engine.reactors.recovery.reconcile import Reconcile
 from engine.reactors.snapshot import SnapshotReactor
 from engine.reactors.swarm.agent.task_support import TaskSupport
 from engine.reactors.swarm.reactor import LoadSwarm, SwarmReactor
+from engine.reactors.undo import UndoReactor
 from engine.reactors.volume import VolumeReactor
 
 
@@ -90,6 +91,7 @@ class Reactors:
             describe=describe_node,
         )
         self.swarm: SwarmReactor = SwarmReactor(context, support, load_swarm)
+        self.undo = UndoReactor(context, self.images)
         self.in_order: tuple[Reactor, ...] = (
             self.images,
             self.builds,
@@ -98,6 +100,7 @@ class Reactors:
             self.volumes,
             SnapshotReactor(context),
             self.containers,
+            self.undo,
             self.swarm,
         )
 
@@ -118,6 +121,7 @@ class Reactors:
             ProcessInspector(context.drivers.runtime),
             *context.drivers.inspectors,
             StorageInspector(context.drivers, self.images.collect_unused),
+            KeptInspector(context),
         )
 
     async def start(self, nursery: trio.Nursery) -> None:

@@ -28,6 +28,7 @@ FOLDER_MODES = {
     "containers": 0o710,
     "content": 0o710,
     "grounds": 0o710,
+    "kept": 0o710,
     "layers": 0o710,
     "plugins": 0o700,
     "rootfs": 0o710,

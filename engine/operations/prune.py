@@ -1,4 +1,4 @@
-"""What all prune operations share: the filters `until`, `label` and `label!`, a lock, and the event.
+"""What all prune operations share: their filters, a lock, and the event.
 
 Source: moby daemon/prune.go (getUntilFromPruneFilters, matchLabels, errPruneRunning).
 """
@@ -17,7 +17,9 @@ from engine.gocompat import timestamps
 from engine.operations.context import EngineContext
 from engine.operations.filters import Filters
 
-PRUNE_FILTERS = frozenset({"until", "label", "label!"})
+PRUNE_FILTERS = frozenset({"until", "label", "label!", "dry-run"})
+PROTECTED = "protected"
+"""A filter for containers and volumes: only those with these names go, even if a label protects them."""
 
 
 class PruneFilter:
@@ -37,6 +39,18 @@ class PruneFilter:
     def matches(self, created_at: int, labels: Mapping[str, str] | None) -> bool:
         is_old_enough = self._until_ns is None or created_at <= self._until_ns
         return is_old_enough and matches_label_filters(self._filters, labels)
+
+
+def is_dry_run(filters: Filters) -> bool:
+    """Return whether a prune only lists what it would remove. Raises Rejected for an invalid value."""
+    if "dry-run" in filters and not filters.get("dry-run"):
+        raise filters.invalid("dry-run")
+    return filters.boolean("dry-run", default=False)
+
+
+def passes_protection(filters: Filters, name: str, *, is_protected: bool) -> bool:
+    """Return whether a prune may remove a container or a volume."""
+    return name in filters.get(PROTECTED) if PROTECTED in filters else not is_protected
 
 
 def matches_label_filters(filters: Filters, labels: Mapping[str, str] | None) -> bool:

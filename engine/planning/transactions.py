@@ -13,6 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from engine.aggregates.container import commands as c
+from engine.aggregates.container.events import ContainerCreated
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Command
 from engine.aggregates.image.image import RequireImage, TagImage, UntagImage
@@ -21,7 +22,7 @@ from engine.aggregates.network.ports import ReleasePorts, ReservePorts
 from engine.aggregates.system.names import MoveName, NameKind, ReleaseName, ReserveName
 from engine.aggregates.values.container.config import EndpointConfig
 from engine.aggregates.values.container.mounts import MountPoint
-from engine.aggregates.values.ids import Digest, EndpointID, ImageID, NetworkID, VolumeName
+from engine.aggregates.values.ids import ContainerID, Digest, EndpointID, ImageID, NetworkID, VolumeName
 from engine.aggregates.values.network.bridge_options import host_addresses, is_routed
 from engine.aggregates.values.network.drivers import OVERLAY
 from engine.aggregates.values.network.endpoint_options import wants_ipv6
@@ -218,6 +219,13 @@ def create(command: c.CreateContainer) -> tuple[Command, ...]:
     reserve = ReserveName(kind=NameKind.CONTAINER, name=command.name, owner=command.container_id)
     images = dict.fromkeys((command.image_id, *(point.image_id for point in command.mounts if point.image_id)))
     return (*(RequireImage(image_id=image_id) for image_id in images), reserve, *volumes, command)
+
+
+def restore(container_id: ContainerID, created: ContainerCreated) -> tuple[Command, ...]:
+    """Create a removed container again, with its name and its references to existing volumes."""
+    volumes = [ReferenceVolume(name=name, container_id=container_id) for name in volume_names(created.mounts)]
+    reserve = ReserveName(kind=NameKind.CONTAINER, name=created.name, owner=container_id)
+    return (reserve, *volumes, c.RestoreContainer(container_id=container_id, created=created))
 
 
 def removed(state: ContainerState, at: int, find_network: FindNetwork) -> tuple[Command, ...]:

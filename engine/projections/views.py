@@ -10,6 +10,7 @@ from engine.projections.containers import Containers
 from engine.projections.events.feed import EventsFeed
 from engine.projections.execs import Execs
 from engine.projections.images import Images
+from engine.projections.kept import KeptObjects
 from engine.projections.networks import Networks
 from engine.projections.snapshots import Snapshots
 from engine.projections.steps import Steps
@@ -26,6 +27,7 @@ class Views(msgspec.Struct, frozen=True, kw_only=True):
     execs: Execs
     events: EventsFeed
     snapshots: Snapshots = msgspec.field(default_factory=Snapshots)
+    kept: KeptObjects = msgspec.field(default_factory=KeptObjects)
     steps: Steps = msgspec.field(default_factory=Steps)
     builds: Builds = msgspec.field(default_factory=Builds)
 
@@ -52,4 +54,5 @@ class Views(msgspec.Struct, frozen=True, kw_only=True):
             self.events,
             self.steps,
             self.builds,
+            self.kept,
         )

@@ -12,14 +12,21 @@ import trio
 
 from engine.aggregates.catalog import VOLUME
 from engine.aggregates.container.events import ContainerExited, ContainerStartFailed
-from engine.aggregates.decider import Recorded
+from engine.aggregates.decider import Command, Recorded
+from engine.aggregates.kept import DiscardKept
 from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.values.volume.drivers import PLUGIN
-from engine.aggregates.volume import ReportVolumeRemoved, ReportVolumeRemoveFailed, VolumeState, VolumeStatus
+from engine.aggregates.volume import (
+    ReportVolumeRemoved,
+    ReportVolumeRemoveFailed,
+    ReportVolumeRestored,
+    VolumeState,
+    VolumeStatus,
+)
 from engine.concurrency.bulkhead import run_forever
 from engine.concurrency.keyed_tasks import KeyedTasks
 from engine.drivers.interfaces import plugins
-from engine.errors import DriverError
+from engine.errors import DriverError, ErrorKind
 from engine.operations.container.volume_mounts import VolumeMounts
 from engine.operations.context import EngineContext, follow_log, follow_states
 from engine.operations.volume.freezing import wait_for_snapshots
@@ -58,13 +65,23 @@ class VolumeReactor:
     def _dispatch(self, tasks: KeyedTasks, state: VolumeState, correlation: str) -> None:
         def is_unchanged() -> bool:
             current = self._context.application.state(VOLUME, state.name)
-            return current.status is state.status and current.created_at == state.created_at
+            return (current.status, current.created_at, current.kept_id) == (
+                state.status,
+                state.created_at,
+                state.kept_id,
+            )
 
         match state.status:
             case VolumeStatus.READY if not state.references:
                 tasks.start(("make", state.name, state.created_at), partial(self._create, state), is_unchanged)
             case VolumeStatus.REMOVING:
-                tasks.start(("remove", state.name), partial(self._remove, tasks, state, correlation), is_unchanged)
+                tasks.start(
+                    ("remove", state.name, state.created_at, state.kept_id),
+                    partial(self._remove, tasks, state, correlation),
+                    is_unchanged,
+                )
+            case VolumeStatus.RESTORING:
+                tasks.start(("restore", state.kept_id), partial(self._restore, state, correlation), is_unchanged)
 
     async def _create(self, state: VolumeState) -> None:
         is_gone = partial(self._context.views.volumes.is_gone, state.name)
@@ -79,12 +96,34 @@ class VolumeReactor:
             await self._volumes.unmount(name, state.local_options)
             if PLUGIN in state.local_options:
                 await self._remove_in_plugin(state)
+            discards = await self._keep(state) if state.kept_id else ()
             await self._volumes.remove(name)
         except DriverError as error:
-            failed = ReportVolumeRemoveFailed(name=name, error=error.message)
-            await self._context.report(NAME, correlation, failed)
+            await self._fail_removal(state, error, correlation)
             return
-        await self._context.report(NAME, correlation, ReportVolumeRemoved(name=name))
+        await self._context.report(NAME, correlation, ReportVolumeRemoved(name=name), *discards)
+
+    async def _keep(self, state: VolumeState) -> tuple[DiscardKept, ...]:
+        """Move the folder aside for an undo. A full disk does not fail the removal: its record is discarded then."""
+        try:
+            await self._context.drivers.kept_files.keep_volume(state.name, state.kept_id)
+        except DriverError as error:
+            if error.kind is not ErrorKind.DISK_FULL:
+                raise
+            return (DiscardKept(kept_id=state.kept_id, reason="the disk was full"),)
+        return ()
+
+    async def _fail_removal(self, state: VolumeState, error: DriverError, correlation: str) -> None:
+        """Report that the volume stays, after its folder has returned from wherever this or an earlier try left it."""
+        commands: list[Command] = [ReportVolumeRemoveFailed(name=state.name, error=error.message)]
+        if state.kept_id:
+            await self._context.drivers.kept_files.restore_volume(state.kept_id, state.name)
+            commands.append(DiscardKept(kept_id=state.kept_id, reason="the removal failed", forget=True))
+        await self._context.report(NAME, correlation, *commands)
+
+    async def _restore(self, state: VolumeState, correlation: str) -> None:
+        await self._context.drivers.kept_files.restore_volume(state.kept_id, state.name)
+        await self._context.report(NAME, correlation, ReportVolumeRestored(name=state.name))
 
     async def _remove_in_plugin(self, state: VolumeState) -> None:
         """Remove the volume in its plugin. An error is ignored if an earlier attempt or another host has removed it."""

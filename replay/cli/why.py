@@ -32,6 +32,7 @@ from replay.explain.rebuilt import why_rebuilt
 from replay.explain.snapshot import why_snapshot
 from replay.explain.swarm.nodes import SwarmExplainer
 from replay.explain.swarm.tasks import TaskExplainer
+from replay.explain.undo import undo_facts
 from replay.history.timeline import Filter, timeline
 from replay.log import swarm_objects
 from replay.log.labels import Labels
@@ -243,9 +244,11 @@ def _explain_stream(invocation: Invocation, stream: str, times: LocalTime) -> Ex
     log_end = end_of(invocation.reader)
     if not stream.startswith("container:"):
         explanation = _explain_image_network_volume(reader, stream, times)
-        end = f"{times.mark(log_end)}; later changes are not in it"
-        return replace(explanation, facts=(*explanation.facts, ("log ends", end))) if log_end else explanation
-    return why(reader, stream, times, reader.path.parent, log_end=log_end)
+        end = (("log ends", f"{times.mark(log_end)}; later changes are not in it"),) if log_end else ()
+        explanation = replace(explanation, facts=(*explanation.facts, *end))
+    else:
+        explanation = why(reader, stream, times, reader.path.parent, log_end=log_end)
+    return replace(explanation, facts=(*undo_facts(reader, stream, times), *explanation.facts))
 
 
 def _explain_image_network_volume(reader: LogReader, stream: str, times: LocalTime) -> Explanation:

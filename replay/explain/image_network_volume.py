@@ -21,7 +21,12 @@ from replay.log.swarm_objects import state_of
 from replay.output.local_time import LocalTime
 from replay.output.people import as_sentences, is_person, person
 
-_STATUS = {"creating": "is being created", "ready": "exists", "removing": "is being removed"}
+_STATUS = {
+    "creating": "is being created",
+    "ready": "exists",
+    "removing": "is being removed",
+    "restoring": "is being restored",
+}
 MEMBERS_MAX = 8
 """A sentence names at most this many containers, and counts the others."""
 
@@ -31,7 +36,9 @@ def why_network(log: Log, stream: str, times: LocalTime) -> Explanation:
     state = state_of(log, network.DECIDER, events[0].key)
     name = state.settings.name
     failed = state.status is network.NetworkStatus.FAILED
-    creation = _action_clause(events, network.NetworkCreateRequested, "created it", times)
+    requests = [recorded.event for recorded in events if isinstance(recorded.event, network.NetworkCreateRequested)]
+    verb = "restored it" if requests[-1].restored else "created it"
+    creation = _action_clause(events, network.NetworkCreateRequested, verb, times)
     if failed:
         text = f"network {name} could not be created {times.at(events[-1].time_ns)}: {state.error}."
     elif state.status is network.NetworkStatus.REMOVED:
@@ -50,7 +57,9 @@ def why_volume(log: LogReader, stream: str, times: LocalTime) -> Explanation:
     if state.status is volume.VolumeStatus.ABSENT:
         text = f"{_action_clause(events, volume.VolumeRemoveRequested, f'removed volume {state.name}', times)}."
     else:
-        creation = _action_clause(events, volume.VolumeCreated, "created it", times)
+        origins = (volume.VolumeCreated, volume.VolumeRestoreRequested)
+        origin = next(type(recorded.event) for recorded in reversed(events) if isinstance(recorded.event, origins))
+        creation = _action_clause(events, origin, "created it" if origin is origins[0] else "restored it", times)
         users = _users_sentence(_members(log, state.references), "uses it", "use it")
         text = f"volume {state.name} {_STATUS[state.status.value]}: {creation}. {users}"
         text += f" Its removal failed: {state.remove_error}." if state.remove_error else ""

@@ -10,7 +10,7 @@ import shlex
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 
-from replay.fork import creation, images, lifecycle, networks_volumes
+from replay.fork import creation, images, lifecycle, networks_volumes, prune
 from replay.fork.branch import Branch
 from replay.fork.command_context import CommandContext, DataRoot, Transaction
 from replay.fork.fork import WhatIf
@@ -84,4 +84,6 @@ def _parser() -> Parser:
     creation.add(commands)
     networks_volumes.add(commands)
     images.add(commands)
+    for kind in ("system", "container", "image"):
+        prune.add(networks_volumes.add_group(commands, kind), kind)
     return root

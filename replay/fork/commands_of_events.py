@@ -74,12 +74,15 @@ def command_events(history: Sequence[Recorded]) -> Iterable[Recorded]:
     for recorded in history:
         request = (recorded.cause.correlation, recorded.stream)
         event = recorded.event
+        if isinstance(event, e.ContainerExitRestored):
+            continue
         if isinstance(event, e.ContainerExited | e.ContainerOutOfMemory | e.ContainerHealthReported):
             yield recorded
         elif request not in seen and _from_outside(recorded):
             if request in removals and not isinstance(event, e.ContainerRemoveRequested):
                 continue
-            seen.add(request)
+            if not (isinstance(event, e.ContainerCreated) and event.earlier):  # An undo may also start it.
+                seen.add(request)
             yield recorded
 
 
@@ -102,7 +105,11 @@ def commands_of(
             name = event.settings.name
             network_id = NetworkID(recorded.key)
             create = CreateNetwork(
-                network_id=network_id, at=event.at, settings=event.settings, predefined=event.predefined
+                network_id=network_id,
+                at=event.at,
+                settings=event.settings,
+                predefined=event.predefined,
+                restored=event.restored,
             )
             return (ReserveName(kind=NameKind.NETWORK, name=name, owner=recorded.key), create)
         case NetworkRemoveRequested() as event:
@@ -115,7 +122,7 @@ def commands_of(
                 ),
             )  # fmt: skip
         case VolumeRemoveRequested() as event:
-            return (RemoveVolume(name=VolumeName(recorded.key), at=event.at),)
+            return (RemoveVolume(name=VolumeName(recorded.key), at=event.at, overrides_protection=True),)
         case _ if recorded.kind == "container":
             state = branch.state("container", recorded.key)
             return _of_container(recorded, state, host, recorded_runs)
@@ -128,8 +135,10 @@ def _of_container(
 ) -> tuple[Command, ...]:
     container_id = ContainerID(recorded.key)
     match recorded.event:
+        case e.ContainerCreated() as event if event.earlier is not None:
+            return transactions.restore(container_id, event)
         case e.ContainerCreated() as event:
-            fields = {name: getattr(event, name) for name in event.__struct_fields__}
+            fields = {name: getattr(event, name) for name in event.__struct_fields__ if name != "earlier"}
             return transactions.create(c.CreateContainer(container_id=container_id, **fields))
         case e.ContainerStartRequested(restart=True) | e.ContainerStopRequested(restart=True) as event:
             signal = getattr(event, "signal", SIGTERM)
@@ -159,9 +168,7 @@ def _of_container(
         case e.ContainerUnpauseRequested() as event:
             return (c.UnpauseContainer(container_id=container_id, at=event.at),)
         case e.ContainerRemoveRequested() as event:
-            return (
-                c.RemoveContainer(container_id=container_id, at=event.at, force=event.force, volumes=event.volumes),
-            )
+            return (_removal(container_id, event),)
         case e.ContainerExited() as event:
             if (container_id, event.run) in recorded_runs.ended_on_request or not state.alive or state.run != event.run:
                 return ()
@@ -177,6 +184,13 @@ def _of_container(
             )  # fmt: skip
         case _:
             return _of_settings(recorded, state) or _of_checkpoint(recorded, state)
+
+
+def _removal(container_id: ContainerID, event: e.ContainerRemoveRequested) -> c.RemoveContainer:
+    # If the container was protected, the recorded request has overridden that.
+    return c.RemoveContainer(
+        container_id=container_id, at=event.at, force=event.force, volumes=event.volumes, overrides_protection=True
+    )
 
 
 def _of_settings(recorded: Recorded, state: ContainerState) -> tuple[Command, ...]:

@@ -27,6 +27,7 @@ from engine.aggregates.network.network import (
 )
 from engine.aggregates.system.names import NameKind, ReleaseName
 from engine.aggregates.values.ids import EndpointID, NetworkID
+from engine.aggregates.values.protection import is_protected
 from engine.aggregates.volume import RemoveVolume, ReportVolumeRemoved, VolumeStatus
 from engine.errors import Reason, Rejected
 from engine.planning import transactions
@@ -243,7 +244,10 @@ class HostModel:
         anonymous = tuple(
             RemoveVolume(name=volume.name, at=at)
             for volume in volumes
-            if state.remove_volumes and volume.anonymous and volume.references <= only_this
+            if state.remove_volumes
+            and volume.anonymous
+            and volume.references <= only_this
+            and not is_protected(volume.labels)
         )
         execs = [
             exec_ for exec_ in self._branch.engine_state.living("exec") if exec_.container_id == state.container_id

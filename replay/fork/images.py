@@ -48,7 +48,7 @@ def _removal_transactions(
     """Also remove parents without a name, and images that were only present as parts of an index."""
     yield removal.commands(state, context.at)
     if removal.delete:
-        yield (_removal_report(context, state),)
+        yield (removal_report(context, state),)
         parent = _plans(context).parent_left(state) if prune else None
         if parent is not None:
             yield from _removal_transactions(context, parent, Removal(names=(), delete=True), prune=True)
@@ -56,7 +56,7 @@ def _removal_transactions(
         yield from _removal_transactions(context, part, Removal(names=(), delete=True), prune=prune)
 
 
-def _removal_report(context: CommandContext, state: ImageState) -> ReportImageRemoved:
+def removal_report(context: CommandContext, state: ImageState) -> ReportImageRemoved:
     """Content that is not used otherwise is removed, too."""
     blobs, layers = context.branch.used_content(without=state.image_id)
     return ReportImageRemoved(

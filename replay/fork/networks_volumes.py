@@ -20,13 +20,13 @@ from engine.planning.network.create import NetworkPlanner
 from engine.planning.network.ipam import check_connect
 from engine.planning.network.requests import CreateNetworkBody, IPAMBody, IPAMConfigBody
 from engine.planning.volume import check_name
-from replay.fork import options
+from replay.fork import options, prune
 from replay.fork.command_context import CommandContext, Transaction
 from replay.fork.options import Commands, Parser, WhatIfError
 
 
 def add(commands: Commands) -> None:
-    network = _group(commands, "network")
+    network = add_group(commands, "network")
     connect = options.add_command(network, "connect", _connect, "network", "name")
     for option in ("--ip", "--ip6"):
         connect.add_argument(option, default="")
@@ -40,12 +40,14 @@ def add(commands: Commands) -> None:
         create.add_argument(*option.split(), action="append", default=[])
     for flag in ("--internal", "--ipv6", "--attachable"):
         create.add_argument(flag, action="store_true")
-    volume = _group(commands, "volume")
+    volume = add_group(commands, "volume")
     options.add_command(volume, "create", _create_volume, "name")
     options.add_command(volume, "rm", _remove_volume, "names")
+    prune.add(network, "network")
+    prune.add(volume, "volume")
 
 
-def _group(commands: Commands, name: str) -> Commands:
+def add_group(commands: Commands, name: str) -> Commands:
     parser: Parser = commands.add_parser(name)
     return parser.add_subparsers(required=True, metavar="COMMAND", parser_class=Parser)
 

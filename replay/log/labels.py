@@ -41,7 +41,7 @@ class Labels:
         if kind in SINGLETON_LABELS:
             return SINGLETON_LABELS[kind]
         name = self._name(kind, key)
-        if kind not in NAMED_KINDS or name == key:
+        if kind not in (*NAMED_KINDS, "kept") or name == key:
             return f"{kind} {key}"
         identifier = short(key.removeprefix("sha256:"))
         return f"{kind} {name} ({identifier})" if name not in ("", identifier) else f"{kind} {identifier}"

@@ -130,7 +130,7 @@ class StateAt:
         if kind in SINGLETON_LABELS:
             return SINGLETON_LABELS[kind]
         name = next(reversed(self.names.get(stream, {})), "")
-        if kind not in NAMED_KINDS or name == key:
+        if kind not in (*NAMED_KINDS, "kept") or name == key:
             return f"{kind} {key}"
         identifier = key.removeprefix("sha256:")[:12]
         return f"{kind} {name} ({identifier})" if name else f"{kind} {identifier}"

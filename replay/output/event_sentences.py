@@ -8,7 +8,7 @@ from __future__ import annotations
 import signal
 from collections.abc import Callable, Iterable
 
-from engine.aggregates import plugin, snapshot, volume
+from engine.aggregates import kept, plugin, snapshot, volume
 from engine.aggregates.container import events as c
 from engine.aggregates.container import exec as x
 from engine.aggregates.decider import Event, Recorded
@@ -19,6 +19,7 @@ from engine.aggregates.system.refusal import RequestRefused
 from engine.aggregates.values.ids import short
 from engine.aggregates.values.network.endpoints import Endpoint, PublishedPort
 from engine.gocompat.duration import human_duration
+from engine.gocompat.units import human_size
 from replay.log.reader import name_of
 from replay.log.state import familiar
 from replay.output.people import PEER, process_of
@@ -49,7 +50,8 @@ def sentence(recorded: Recorded) -> str:
     """Describe an event without its actor and time; the subject is the stream, which the user sees beside it."""
     event = recorded.event
     return (
-        _of_container(event)
+        _of_undo(event)
+        or _of_container(event)
         or _of_plugins(event)
         or _of_others(event)
         or _of_snapshot(event)
@@ -189,6 +191,31 @@ def _of_snapshot(event: Event) -> str:
             return "copied, and about to take the place of the volume's files"
         case snapshot.SnapshotSwapped():
             return "exchanged its files with the volume"
+        case _:
+            return ""
+
+
+def _of_undo(event: Event) -> str:
+    """Describe what happens to removed objects."""
+    match event:
+        case c.ContainerCreated() if event.earlier is not None:
+            return f"restored as {event.name!r}"
+        case c.ContainerExitRestored():
+            return "counts as exited, as before its removal"
+        case kept.ObjectKept() if event.lost:
+            return f"the files of {event.removed} are not kept: {event.lost}"
+        case kept.ObjectKept():
+            return f"{event.removed} can be restored until {clock_time(event.until)}"
+        case kept.KeptMeasured():
+            return f"its files take {human_size(event.size)}"
+        case kept.KeptDiscardRequested():
+            return f"to be {'forgotten' if event.forget else 'deleted'}: {event.reason}"
+        case kept.KeptRestoreRequested():
+            return "asked to restore"
+        case volume.VolumeRemoveRequested():
+            return "asked to remove" + ", and to keep its files" * bool(event.kept_id)
+        case volume.VolumeRestoreRequested():
+            return "asked to restore its files"
         case _:
             return ""
 

@@ -177,7 +177,10 @@ class RowCollector:
 
     def _track_container(self, recorded: Recorded) -> None:
         event = recorded.event
-        if isinstance(event, c.ContainerCreated):
+        if isinstance(event, c.ContainerCreated) and (restored := self._containers.get(recorded.key)):
+            restored.name = event.name
+            restored.removed_at = restored.removed_by = None
+        elif isinstance(event, c.ContainerCreated):
             self._containers[recorded.key] = _container_row(recorded, event, self._requested_by(recorded))
             self._container_histories[recorded.key] = []
         row = self._containers.get(recorded.key)

@@ -68,7 +68,7 @@ def _row(option: Option, defaults: DaemonConfig) -> str:
 
 
 def _default(option: Option, value: object) -> str:
-    if value is None or option.kind in (Kind.BUILDER, Kind.NRI):
+    if value is None or option.kind in (Kind.BUILDER, Kind.NRI, Kind.UNDO):
         return ""
     if option.kind is Kind.POOLS:
         return "Docker's pools"

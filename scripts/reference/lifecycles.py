@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from engine.aggregates import plugin, snapshot, volume
+from engine.aggregates import kept, plugin, snapshot, volume
 from engine.aggregates.builder import build
 from engine.aggregates.container import exec as exec_
 from engine.aggregates.container import lifecycle as container
@@ -90,6 +90,12 @@ OTHERS = (
         transitions=image.TRANSITIONS,
         begin=image.ImageStatus.ABSENT,
         ends=frozenset({image.ImageStatus.ABSENT}),
+    ),
+    Lifecycle(
+        name="kept",
+        transitions=kept.TRANSITIONS,
+        begin=kept.KeptStatus.ABSENT,
+        ends=frozenset({kept.KeptStatus.ABSENT}),
     ),
     Lifecycle(
         name="membership",

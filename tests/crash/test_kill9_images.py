@@ -117,6 +117,7 @@ def test_the_store_is_whole_whenever_the_engine_is_killed(tmp_path: Path, driver
                     status, answer = engine.request("DELETE", f"/images/{thing.name}")
                     assert status == 200, answer
             assert engine.request("POST", "/images/prune")[0] == 200
+            engine.forget()
             settled_without_leaks(engine)
             used = {path.name for path in (engine.data_root / "layers").iterdir() if path.name != "init"}
             assert len(used) == 1, "busybox alone"

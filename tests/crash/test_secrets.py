@@ -96,6 +96,7 @@ def test_the_values_of_a_removed_container_can_not_be_opened_any_more(engine: En
     keys = engine.data_root / "keys.db"
     assert any(owner in path.read_bytes() for path in keys.parent.glob("keys.db*"))
     engine.out("rm", "gone")
-    engine.kill()  # before or after the keys are erased
+    engine.forget()
+    engine.kill()
     engine.start()
     engine.wait_for(lambda: not any(owner in path.read_bytes() for path in keys.parent.glob("keys.db*")))

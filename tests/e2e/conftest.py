@@ -30,7 +30,7 @@ def engine(module_engine: Engine) -> Iterator[Engine]:
 
 
 def clear(engine: Engine) -> None:
-    """Remove every container, custom network and volume."""
+    """Remove every container, custom network and volume, for good."""
     for row in engine.json("/containers/json?all=1"):
         status, body = engine.request("DELETE", f"/containers/{row['Id']}?force=1&v=1")
         assert status in (204, 404, 409), body
@@ -40,3 +40,4 @@ def clear(engine: Engine) -> None:
             engine.request("DELETE", f"/networks/{network['Id']}")
     for volume in engine.json("/volumes")["Volumes"] or ():
         engine.request("DELETE", f"/volumes/{volume['Name']}?force=1")
+    engine.request("POST", "/undo/forget?all=1")

@@ -31,7 +31,7 @@ from replay.log.reader import LogReader
 from replay.log.state import StateAt, state_at
 from replay.verify.hash_chain import verify
 from tests.simulation.machine import Key, Machine
-from tests.support.audit import ledgers, results_of_steps, unsettled
+from tests.support.audit import kept_files, ledgers, results_of_steps, unsettled
 
 CODEC = EventCodec(event for decider in ALL_DECIDERS for event in decider.events)
 INTERRUPTED = 137
@@ -319,7 +319,9 @@ def _same(what: str, actual: Iterable[str], expected: Iterable[str]) -> Iterator
 
 
 def _disk(world: StateAt, machine: Machine) -> Iterator[str]:
-    existing = {state.container_id for state in world.living("container")}
+    kept_containers, kept_volumes = kept_files(world)
+    existing = {state.container_id for state in world.living("container")} | kept_containers
+    yield from (f"kept volume {name[:12]} is nobody's" for name in sorted(machine.kept_volumes - kept_volumes))
     yield from (f"read-write layer {name[:12]} is nobody's" for name in sorted(machine.rootfs - existing))
     yield from (f"folder {name[:12]} is nobody's" for name in sorted(machine.folders.keys() - existing))
     yield from (f"{name[:12]} runs without a layer" for name in sorted(_alive(world).keys() - machine.rootfs))

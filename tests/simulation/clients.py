@@ -45,6 +45,7 @@ class Client:
             (1, self.prune), (2, self.read), (2, self.create_network), (1, self.remove_network), (3, self.connect),
             (2, self.disconnect), (1, self.create_volume), (1, self.remove_volume), (4, self.rest), (2, self.build),
             (4, self.snapshot), (2, self.restore_snapshot), (1, self.clone), (1, self.remove_snapshot),
+            (5, self.undo), (1, self.forget),
         ]  # fmt: skip
         for _ in range(steps):
             verb = self._random.choices([verb for _, verb in verbs], [weight for weight, _ in verbs])[0]
@@ -177,6 +178,17 @@ class Client:
 
     async def rest(self) -> None:
         await trio.sleep(self._random.choice((0.0, 0.01, 0.5, 5.0)) * self._random.random())
+
+    async def undo(self) -> None:
+        name = self._random.choice(("", "", "", *NAMES, *NETWORKS, *VOLUMES))
+        new_name = self._random.choice(NAMES if name in NAMES else NETWORKS if name in NETWORKS else VOLUMES)
+        renaming = f"&as={new_name}" if name and self._random.random() < 0.2 else ""
+        restored = await self.ask("POST", f"/undo/restore?name={name}{renaming}")
+        if restored.status == 200:
+            self._lives.names.update(item["Name"] for item in restored.json["Objects"] if item["Type"] == "container")
+
+    async def forget(self) -> None:
+        await self.ask("POST", "/undo/forget" + self._random.choice(("", "?all=1", f"?name={self.some}")))
 
     # -- networks and volumes ------------------------------------------------------------------------------------------
 

@@ -155,6 +155,8 @@ class Machine:
         """Parts of builds: files by path."""
         self.snapshots: set[str] = set()
         self.volumes: dict[str, bool] = {}
+        self.kept_volumes: set[str] = set()
+        """The ids under which folders of removed volumes are kept."""
         """Name -> whether it is mounted."""
         self.blobs: dict[str, bytes] = {}
         self.cluster_storage = SimulatedStorage()

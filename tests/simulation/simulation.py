@@ -262,6 +262,7 @@ class Simulation:
             "folders": machine.folders,
             "volumes": machine.volumes,
             "snapshots": machine.snapshots,
+            "kept volumes": machine.kept_volumes,
             "ports": machine.published,
             "interfaces": machine.veths(),
             "namespaces": machine.living_namespaces(),
@@ -291,6 +292,7 @@ class Simulation:
         volumes = (await must("GET", "/volumes") or {}).get("Volumes") or ()
         for name in {*VOLUMES, *(volume["Name"] for volume in volumes)}:
             await must("DELETE", f"/volumes/{name}?force=1")
+        await must("POST", "/undo/forget?all=1")
 
     def _judge_file(self, machine: Machine, lives: Lives) -> None:
         log = lives.disk / "events.db"

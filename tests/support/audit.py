@@ -28,6 +28,7 @@ from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Recorded
 from engine.aggregates.image.image import ImageStatus
 from engine.aggregates.image.transfer import TransferStatus
+from engine.aggregates.kept import KeptStatus
 from engine.aggregates.network.network import NetworkStatus
 from engine.aggregates.snapshot import SnapshotStatus
 from engine.aggregates.volume import VolumeStatus
@@ -84,6 +85,10 @@ def unsettled(world: StateAt) -> list[str]:
         if state.status not in (NetworkStatus.READY, NetworkStatus.FAILED):
             violations.append(f"network {state.settings.name} is {state.status.value}")
     violations += [f"volume {s.name} is removing" for s in world.living("volume") if s.status is VolumeStatus.REMOVING]
+    violations += [
+        f"volume {s.name} is restoring" for s in world.living("volume") if s.status is VolumeStatus.RESTORING
+    ]
+    violations += [f"{s.removed} is {s.status.value}" for s in world.living("kept") if s.status is not KeptStatus.KEPT]
     violations += [f"image {s.image_id} is removing" for s in world.living("image") if s.status is ImageStatus.REMOVING]
     violations += [
         f"snapshot {s.reference} is {s.status.value}"
@@ -284,16 +289,32 @@ def hexadecimal(digests: Iterable[str]) -> set[str]:
     return {digest.partition(":")[2] for digest in digests}
 
 
+def kept_files(world: StateAt) -> tuple[set[str], set[str]]:
+    """Return the ids of the removed containers whose files are kept, and those of the kept folders of volumes."""
+    records = [record for record in world.living("kept") if record.is_intact]
+    return (
+        {record.removed.key for record in records if record.removed.container is not None},
+        {record.kept_id for record in records if record.removed.volume is not None},
+    )
+
+
 def _disk(engine: Engine, world: StateAt) -> Iterator[str]:
     root = engine.data_root
     existing = {state.container_id for state in containers_of(world)}
-    yield from _strange("read-write layer", _names(root / "rootfs") - existing)
-    yield from _strange("container folder", _names(root / "containers") - existing)
+    kept_containers, kept_volumes = kept_files(world)
+    yield from _strange("read-write layer", _names(root / "rootfs") - existing - kept_containers)
+    yield from _strange("container folder", _names(root / "containers") - existing - kept_containers)
+    yield from _strange("kept volume", _names(root / "kept") - kept_volumes)
+    yield from (f"kept volume {name} is missing" for name in sorted(kept_volumes - _names(root / "kept")))
     layers = {chain for state in containers_of(world) for chain in state.layers}
     blobs: set[str] = set()
     for image in world.living("image"):
         layers.update(image.chain)
         blobs.update(image.blobs)
+    for record in world.living("kept"):
+        if record.held_image is not None:
+            layers.update(record.held_image.chain)
+            blobs.update(record.held_image.blobs)
     leased = {digest for state in world.living("transfer") for digest in (*state.blobs, *state.layers)}
     have, expected, spared = _names(root / "layers") - {"init"}, hexadecimal(layers), hexadecimal(leased)
     yield from _strange("layer", have - expected - spared)

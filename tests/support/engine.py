@@ -225,6 +225,10 @@ class Engine:
         assert status == 201, body
         return str(json.loads(body)["Id"])
 
+    def forget(self) -> None:
+        """Delete what `docker undo` keeps. Afterwards, the files and keys of removed objects are gone."""
+        self.post("/undo/forget?all=1")
+
     def load_busybox(self) -> None:
         """Load the image `busybox:latest` with `docker load`."""
         archive = self.root / "busybox.tar"

@@ -81,7 +81,8 @@ class Memory:
             decider = self._deciders[recorded.kind]
             before = folded.get(recorded.stream, decider.initial(recorded.key))
             if recorded.stream in folded and decider.terminal(before):
-                assert before == decider.initial(recorded.key), f"{recorded.stream} went on after its end"
+                is_undo = getattr(recorded.event, "earlier", None) or getattr(recorded.event, "restored", False)
+                assert is_undo or before == decider.initial(recorded.key), f"{recorded.stream} went on after its end"
             folded[recorded.stream] = decider.evolve(before, recorded.event)
         assert folded == {stream: state for stream, state in self._states.items() if stream in folded}
         for state in folded.values():

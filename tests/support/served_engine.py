@@ -12,6 +12,7 @@ from typing import Any
 from unittest import mock
 
 import trio
+from msgspec.structs import replace
 from quart import Blueprint
 
 from engine.aggregates.catalog import ALL_DECIDERS
@@ -28,6 +29,7 @@ from engine.api.routes.image import images, registry, transfers
 from engine.api.routes.system import disk_usage
 from engine.clock import SystemClock
 from engine.config.daemon import DaemonConfig
+from engine.config.undo import UndoConfig
 from engine.drivers.interfaces.network import NetworkInventory, NetworkSpec
 from engine.drivers.interfaces.registry import Credentials, RemoteManifest, SearchResult
 from engine.drivers.linux.host.devices import LinuxHostDevices
@@ -358,7 +360,8 @@ async def running_engine(
 ) -> AsyncIterator[TestEngine]:
     """Run an engine in this process. `prepare` is awaited before the reactors start."""
     data_root.mkdir(parents=True, exist_ok=True)
-    config = config or DaemonConfig(data_root=str(data_root))
+    # This engine has neither containers nor the undo reactor.
+    config = replace(config or DaemonConfig(data_root=str(data_root)), undo=UndoConfig(enabled=False))
     views = empty_views()
     application = Application(data_root, deciders=ALL_DECIDERS, clock=SystemClock(), projections=views.all())
     storage = LinuxStorage(str(data_root))

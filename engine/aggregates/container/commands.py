@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import ClassVar
 
+from engine.aggregates.container.events import ContainerCreated
 from engine.aggregates.decider import Command
 from engine.aggregates.values.container.checkpoint import Checkpoint
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig, Resources, RestartPolicy
@@ -57,6 +58,12 @@ class CreateContainer(ContainerCommand, frozen=True, kw_only=True):
     links: tuple[Link, ...] = ()
     needs_copy_up: bool = True
     """False when the container has no volumes that must be filled from the image."""
+
+
+class RestoreContainer(ContainerCommand, frozen=True, kw_only=True):
+    """Create a removed container again, with its id. `created` must have `earlier`."""
+
+    created: ContainerCreated
 
 
 class ReportVolumesFilled(ContainerCommand, frozen=True, kw_only=True):
@@ -351,6 +358,7 @@ class RemoveContainer(ContainerCommand, frozen=True, kw_only=True):
     at: int
     force: bool
     volumes: bool
+    overrides_protection: bool = False
 
 
 class ReportRemoved(ContainerCommand, frozen=True, kw_only=True):

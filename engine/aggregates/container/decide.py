@@ -20,6 +20,7 @@ from engine.aggregates.decider import Decider
 from engine.aggregates.values.container.config import RestartPolicy
 from engine.aggregates.values.container.signals import SIGKILL, SIGTERM, parse_signal
 from engine.aggregates.values.network.endpoints import NetworkAttachment
+from engine.aggregates.values.protection import protection_error
 from engine.errors import Reason, Rejected, UpdateInProgressError
 
 HOST_NETWORK_IS_FIXED = "cannot disconnect container from host network - container was created in host network mode"
@@ -30,6 +31,7 @@ SHARED_NETWORK_IS_FIXED = (
 
 UserCommand = (
     c.CreateContainer
+    | c.RestoreContainer
     | c.StartContainer
     | c.StopContainer
     | c.RestartContainer
@@ -51,6 +53,8 @@ ContainerCommand = UserCommand | ReportCommand | CheckpointCommand
 
 def decide(state: ContainerState, command: ContainerCommand) -> Events:
     """Return the events of a command. Raises Rejected when a rule refuses it. Outdated reports return no events."""
+    if isinstance(command, c.RestoreContainer):
+        return _restore(state, command)
     if state.status is Status.ABSENT and not isinstance(command, c.CreateContainer):
         raise Rejected(Reason.NOT_FOUND, f"No such container: {command.container_id}")
     if state.status is Status.REMOVED:
@@ -126,6 +130,14 @@ def _create(state: ContainerState, command: c.CreateContainer) -> Events:
             needs_copy_up=command.needs_copy_up,
         ),
     )
+
+
+def _restore(state: ContainerState, command: c.RestoreContainer) -> Events:
+    if state.status not in (Status.ABSENT, Status.REMOVED):
+        _conflict(f"container {command.container_id} exists already")
+    earlier = command.created.earlier
+    assert earlier is not None, "only that lets the stream begin anew"
+    return (command.created, e.ContainerExitRestored()) if earlier.started_at else (command.created,)
 
 
 def _start(state: ContainerState, command: c.StartContainer) -> Events:
@@ -325,6 +337,8 @@ def _is_attachment_to(attachment: NetworkAttachment, network_id: str, name: str)
 
 
 def _remove(state: ContainerState, command: c.RemoveContainer) -> Events:
+    if state.is_protected and not command.overrides_protection:
+        raise protection_error("container", state.name)
     match state.status:
         case Status.REMOVING:
             _conflict(f"removal of container {state.container_id} is already in progress")

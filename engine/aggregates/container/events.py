@@ -22,6 +22,22 @@ from engine.aggregates.values.ids import ChainID, ImageID
 from engine.aggregates.values.network.endpoints import Endpoint, NetworkAttachment, PublishedPort
 
 
+class EarlierRuns(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """What a restored container remembers from before its removal. The fields are those of `ContainerState`."""
+
+    run: int = 0
+    exits: int = 0
+    started_at: int = 0
+    finished_at: int = 0
+    exit_code: int = 0
+    oom_killed: bool = False
+    error: str = ""
+    restart_count: int = 0
+    manually_stopped: bool = False
+    addresses: tuple[tuple[str, str], ...] = ()
+    checkpoints: tuple[Checkpoint, ...] = ()
+
+
 class ContainerCreated(Event, frozen=True, kw_only=True):
     NAME: ClassVar[str] = "container.created"
     at: int
@@ -42,6 +58,14 @@ class ContainerCreated(Event, frozen=True, kw_only=True):
     needs_copy_up: bool = msgspec.field(default=True, name="fills")
     """Whether to fill the container's volumes from its image, as far as they have `copy_up`. Events without this field
     come from an engine that filled volumes at the first start."""
+    earlier: EarlierRuns | None = None
+    """Set if `docker undo` restores the container. Its stream then begins anew, and `at` is the original time."""
+
+
+class ContainerExitRestored(Event, frozen=True, kw_only=True):
+    """A restored container had run before its removal, so it counts as exited."""
+
+    NAME: ClassVar[str] = "container.exit_restored"
 
 
 class ContainerVolumesFilled(Event, frozen=True, kw_only=True):
@@ -391,6 +415,7 @@ class ContainerRemoved(Event, frozen=True, kw_only=True):
 
 ContainerEvent = (
     ContainerCreated
+    | ContainerExitRestored
     | ContainerVolumesFilled
     | ContainerFillFailed
     | ContainerStartRequested

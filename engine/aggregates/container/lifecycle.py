@@ -20,7 +20,7 @@ class Status(enum.Enum):
         STARTING: The first start is in progress. If it fails, the container returns to CREATED, as in Docker.
         STARTING_AGAIN: A later start is in progress.
         RESTARTING: Waiting for the restart policy's deadline.
-        REMOVED: After the last event.
+        REMOVED: After the last event. If `docker undo` restores the container, it begins as ABSENT again.
     """
 
     ABSENT = "absent"
@@ -49,6 +49,7 @@ class Owner(enum.Enum):
 S = Status
 TRANSITIONS: dict[tuple[Status, type[Event]], tuple[Status, Owner]] = {
     (S.ABSENT, e.ContainerCreated): (S.CREATED, Owner.USER),
+    (S.CREATED, e.ContainerExitRestored): (S.EXITED, Owner.USER),
     (S.CREATED, e.ContainerStartRequested): (S.STARTING, Owner.USER),
     (S.EXITED, e.ContainerStartRequested): (S.STARTING_AGAIN, Owner.USER),
     (S.RESTARTING, e.ContainerStartRequested): (S.STARTING_AGAIN, Owner.POLICY),

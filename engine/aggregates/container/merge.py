@@ -8,13 +8,16 @@ from msgspec.structs import replace
 
 from engine.aggregates.values.container.config import ContainerConfig, HealthConfig
 from engine.aggregates.values.network.ports import check_image_ranges
+from engine.aggregates.values.protection import KEEP_LABEL
 from engine.errors import Reason, Rejected
 
 
 def merge(user: ContainerConfig, image: ContainerConfig) -> ContainerConfig:
     """Return the effective configuration. Both must have `env` set. Raises Rejected(INVALID) if there is no command."""
     check_image_ranges(image.exposed_ports or ())
-    merged = inherit(user, image)
+    # Only the user protects a container from removal.
+    image_labels = {name: value for name, value in (image.labels or {}).items() if name != KEEP_LABEL}
+    merged = inherit(user, replace(image, labels=image_labels))
     if not merged.entrypoint and not merged.cmd:
         raise Rejected(Reason.INVALID, "no command specified")
     return replace(merged, on_build=None)

@@ -19,6 +19,8 @@ from engine.aggregates.values.container.selinux import SecurityLabels
 from engine.aggregates.values.encrypted import Decrypt, EncryptedValue
 from engine.aggregates.values.ids import ChainID, ContainerID, ImageID, short
 from engine.aggregates.values.network.endpoints import Endpoint, NetworkAttachment, PublishedPort
+from engine.aggregates.values.protection import is_protected
+from engine.aggregates.values.swarm.cluster import TASK_LABEL
 from engine.aggregates.values.volume.secrets import joined_mounts
 
 HEALTH_LOG_LENGTH = 5
@@ -168,6 +170,22 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
         return replace(self, mounts=tuple(point.in_data_root(data_root) for point in self.mounts))
 
     @property
+    def addresses(self) -> tuple[tuple[str, str], ...]:
+        """(network id, address) for each address that it has now."""
+        return tuple(
+            (endpoint.network_id, address)
+            for endpoint in self.endpoints
+            for address in (endpoint.ipv4_address, endpoint.ipv6_address)
+            if address
+        )
+
+    @property
+    def is_protected(self) -> bool:
+        """Whether a label forbids its removal. The swarm and `--rm` decide the end of their containers themselves."""
+        labels = self.config.labels or {}
+        return is_protected(labels) and not self.host.auto_remove and TASK_LABEL not in labels
+
+    @property
     def stays_stopped(self) -> bool:
         """Whether a user has asked for the end of this run, by a stop or by a checkpoint."""
         pending = self.checkpointing
@@ -228,6 +246,8 @@ def terminal(state: ContainerState) -> bool:
 
 def evolve(state: ContainerState, event: e.ContainerEvent) -> ContainerState:
     """Return the state after the event; the lifecycle table gives the status."""
+    if isinstance(event, e.ContainerCreated) and event.earlier is not None and terminal(state):
+        state = initial(state.container_id)
     before = state.status
     state = replace(state, status=next_status(before, event))
     match event:
@@ -258,7 +278,7 @@ def evolve(state: ContainerState, event: e.ContainerEvent) -> ContainerState:
             return replace(state, freeze_failures=failures, freeze_error=event.error, frozen_by_commit=False)
         case e.ContainerUnpauseRequested():
             return replace(state, frozen_by_commit=False)
-        case e.ContainerPauseRequested() | e.ContainerPaused() | e.ContainerUnpaused():
+        case e.ContainerPauseRequested() | e.ContainerPaused() | e.ContainerUnpaused() | e.ContainerExitRestored():
             return state
         case e.ContainerRemoved():
             return replace(state, checkpointing=None)
@@ -332,7 +352,7 @@ def evolve(state: ContainerState, event: e.ContainerEvent) -> ContainerState:
 
 def _created(state: ContainerState, event: e.ContainerCreated) -> ContainerState:
     return replace(
-        state,
+        state if event.earlier is None else _with_earlier_runs(state, event.earlier),
         name=event.name,
         created_at=event.at,
         image_id=event.image_id,
@@ -349,6 +369,24 @@ def _created(state: ContainerState, event: e.ContainerCreated) -> ContainerState
         selinux=event.selinux,
         links=event.links,
         needs_copy_up=event.needs_copy_up,
+    )
+
+
+def _with_earlier_runs(state: ContainerState, earlier: e.EarlierRuns) -> ContainerState:
+    return replace(
+        state,
+        run=earlier.run,
+        settled_runs=earlier.run,
+        exits=earlier.exits,
+        started_at=earlier.started_at,
+        finished_at=earlier.finished_at,
+        exit_code=earlier.exit_code,
+        oom_killed=earlier.oom_killed,
+        error=earlier.error,
+        restart_count=earlier.restart_count,
+        manually_stopped=earlier.manually_stopped,
+        last_addresses=earlier.addresses,
+        checkpoints=earlier.checkpoints,
     )
 
 
@@ -407,12 +445,7 @@ def _exited(state: ContainerState, event: e.ContainerExited) -> ContainerState:
         oom_killed=state.oom_killed or event.oom_killed,
         finished_at=event.at,
         endpoints=(),
-        last_addresses=tuple(
-            (endpoint.network_id, address)
-            for endpoint in state.endpoints
-            for address in (endpoint.ipv4_address, endpoint.ipv6_address)
-            if address
-        ),
+        last_addresses=state.addresses,
         ports=(),
         kill_signal=0,
         unkillable="",

@@ -115,6 +115,7 @@ class CreateNetwork(NetworkCommand, frozen=True, kw_only=True):
     at: int
     settings: NetworkSettings
     predefined: bool = False
+    restored: bool = False
 
 
 class RedefineNetwork(NetworkCommand, frozen=True, kw_only=True):
@@ -193,6 +194,8 @@ class NetworkCreateRequested(Event, frozen=True, kw_only=True):
     at: int
     settings: NetworkSettings
     predefined: bool = False
+    restored: bool = False
+    """`docker undo` creates it again with its id. `at` is the original time."""
 
 
 class PoolsAssigned(Event, frozen=True, kw_only=True):
@@ -319,7 +322,7 @@ def initial(key: str) -> NetworkState:
 
 
 def evolve(state: NetworkState, event: NetworkEvent) -> NetworkState:
-    if isinstance(event, NetworkCreateRequested) and _is_created_again(state, event.settings):
+    if isinstance(event, NetworkCreateRequested) and _is_created_again(state, event):
         state = initial(state.network_id)
     row = TRANSITIONS.get((state.status, type(event)))
     assert row is not None, f"no transition from {state.status.value} by {event.NAME}"
@@ -355,9 +358,10 @@ def evolve(state: NetworkState, event: NetworkEvent) -> NetworkState:
             assert_never(event)
 
 
-def _is_created_again(state: NetworkState, settings: NetworkSettings) -> bool:
-    """Whether the stream begins anew: a node makes its copy of a cluster's network whenever it needs it."""
-    return settings.of_swarm and state.status in (NetworkStatus.REMOVED, NetworkStatus.FAILED)
+def _is_created_again(state: NetworkState, request: CreateNetwork | NetworkCreateRequested) -> bool:
+    """Whether the stream begins anew: by an undo, or because a node needs its copy of a cluster's network again."""
+    has_ended = state.status in (NetworkStatus.REMOVED, NetworkStatus.FAILED)
+    return has_ended and (request.restored or request.settings.of_swarm)
 
 
 def _addresses(state: NetworkState, endpoint: Endpoint) -> list[str]:
@@ -383,9 +387,11 @@ NetworkCommands = (
 def decide(state: NetworkState, command: NetworkCommands) -> tuple[Event, ...]:
     match command:
         case CreateNetwork():
-            if state.status is not NetworkStatus.ABSENT and not _is_created_again(state, command.settings):
+            if state.status is not NetworkStatus.ABSENT and not _is_created_again(state, command):
                 return ()
-            request = NetworkCreateRequested(at=command.at, settings=command.settings, predefined=command.predefined)
+            request = NetworkCreateRequested(
+                at=command.at, settings=command.settings, predefined=command.predefined, restored=command.restored
+            )
             return (request,)
         case RedefineNetwork():
             is_changed = _is_idle_default(state) and command.settings != state.settings

@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 import msgspec
 from quart import Blueprint, Response
 
+from engine.aggregates.kept import ObjectKind
 from engine.aggregates.values.container.config import Value
 from engine.aggregates.values.container.mounts import volume_mountpoint
 from engine.aggregates.values.swarm.cluster_volume import ClusterVolumeSpec, VolumeSettings
@@ -20,7 +21,7 @@ from engine.api.http.responses import empty, json_response
 from engine.api.params import Query, cause_of
 from engine.api.serializers import volumes as serializers
 from engine.errors import Reason, Rejected
-from engine.operations.prune import PRUNE_FILTERS
+from engine.operations.prune import PROTECTED, PRUNE_FILTERS
 from engine.operations.swarm.access import SwarmAccess
 from engine.operations.volume.lifecycle import VolumeOperations
 
@@ -98,13 +99,14 @@ def _add_other_changes(routes: Blueprint, volumes: VolumeOperations, swarm: Swar
         cluster = await _cluster_volumes_for(name, volumes, swarm)
         if cluster is not None and (volume := cluster.lookup(name)):
             await cluster.remove(volume, cause, force=force)
+            await swarm.note_removal(ObjectKind.VOLUME, name, cause)
         else:
             await volumes.remove(name, cause, force=force)
         return empty(204)
 
     @routes.post("/volumes/prune")
     async def prune() -> Response:
-        filters = Query.of(request).filters().validate(PRUNE_FILTERS - {"until"} | {"all"})
+        filters = Query.of(request).filters().validate(PRUNE_FILTERS - {"until"} | {"all", PROTECTED})
         include_named = filters.boolean("all", default=request.api_version < PRUNE_ONLY_ANONYMOUS_SINCE)
         removed, reclaimed_bytes = await volumes.prune(filters, cause_of(request), include_named=include_named)
         return json_response({"VolumesDeleted": removed or None, "SpaceReclaimed": reclaimed_bytes})

@@ -17,6 +17,7 @@ from engine.api.serializers.nodes import generic_resources
 from engine.api.serializers.times import rfc3339_nano
 from engine.config.daemon import DaemonConfig, offered_resources
 from engine.drivers.interfaces.host import HostFacts
+from engine.gocompat.units import human_size
 from engine.printable import without_password
 from engine.version import API_VERSION_MAX, DOCKER_VERSION, ENGINE_VERSION, ApiVersion, format_api_version
 
@@ -46,6 +47,7 @@ class InfoFacts(msgspec.Struct, frozen=True, kw_only=True):
         init_path: The binary for `--init`.
         problems: Sentences about what is wrong.
         swarm: `Info.Swarm`.
+        kept: How many removed objects can be restored, and their bytes.
     """
 
     host: HostFacts
@@ -63,6 +65,7 @@ class InfoFacts(msgspec.Struct, frozen=True, kw_only=True):
     init_path: str = ""
     runtime_features: Mapping[str, str] = {}
     selinux: bool = False
+    kept: tuple[int, int] = (0, 0)
     devices: tuple[str, ...] = ()
     problems: tuple[str, ...] = ()
     swarm: Mapping[str, Any]
@@ -213,10 +216,18 @@ def driver_status(facts: InfoFacts) -> list[tuple[str, str]] | None:
     Clients conclude from `driver-type` that a load takes indexes and attestations.
     """
     kind = [] if facts.config.classic_store else [("driver-type", "io.containerd.snapshotter.v1")]
+    count, size = facts.kept
+    kept = [("Kept for undo", f"{count} {'object' if count == 1 else 'objects'}, {human_size(size)}")] if count else []
     if facts.config.storage_driver != "overlay2":
-        return kind or None
+        return [*kind, *kept] or None
     userxattr = str(facts.config.rootless).lower()
-    return [*kind, ("Backing Filesystem", facts.file_system), ("Supports d_type", "true"), ("userxattr", userxattr)]
+    return [
+        *kind,
+        ("Backing Filesystem", facts.file_system),
+        ("Supports d_type", "true"),
+        ("userxattr", userxattr),
+        *kept,
+    ]
 
 
 def security_options(facts: InfoFacts) -> list[str]:

@@ -96,7 +96,8 @@ class BuildCache:
         async with self._pruning:
             records = await self.records()
             removed = chosen(records, selection, await self._trees.disk(), self._context.clock.now_ns())
-            await self._discard(removed, "a prune of the cache of builds", cause)
+            if not selection.dry_run:
+                await self._discard(removed, "a prune of the cache of builds", cause)
             return removed
 
     async def clean_up(self) -> None:

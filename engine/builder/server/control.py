@@ -35,7 +35,7 @@ from engine.dockerfile.interface import DOCKERFILE
 from engine.errors import DriverError, Rejected
 from engine.llb.source_policy import read_policies
 from engine.operations.context import EngineContext
-from engine.planning.builder.cache_policy import CACHE_MOUNT, Prune, Record, matcher
+from engine.planning.builder.cache_policy import CACHE_MOUNT, Prune, Record, matcher, with_dry_run
 from engine.rpc import grpc
 from engine.rpc.grpc import Call, Status
 from engine.rpc.http2 import ByteStream, Connection, Serve, StreamClosedError
@@ -237,7 +237,7 @@ class Control:
             max_used=request.max_used_space,
             min_free=request.min_free_space,
         )
-        for record in await self._cache.prune(selection, cause):
+        for record in await self._cache.prune(with_dry_run(selection), cause):
             await call.send(encode(_usage(record)))
 
 

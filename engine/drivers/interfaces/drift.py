@@ -11,7 +11,7 @@ from typing import Protocol
 import msgspec
 
 from engine.aggregates.values.drift import Difference
-from engine.aggregates.values.ids import ContainerID, NetworkID, VolumeName
+from engine.aggregates.values.ids import ContainerID, KeptID, NetworkID, VolumeName
 from engine.aggregates.values.network.endpoints import PublishedPort
 from engine.drivers.interfaces.network import Join, NetworkSpec
 
@@ -41,6 +41,20 @@ class ExpectedContainer(msgspec.Struct, frozen=True, kw_only=True):
     has_been_started: bool
 
 
+class KeptFolder(msgspec.Struct, frozen=True, kw_only=True):
+    """The files of a removed container or volume.
+
+    Attributes:
+        container_id: "" for a volume.
+        must_exist: They are complete, and nothing moves or deletes them now.
+    """
+
+    kept_id: KeptID
+    container_id: ContainerID
+    description: str
+    must_exist: bool
+
+
 class Ledger(msgspec.Struct, frozen=True, kw_only=True):
     """What must exist according to the log, and what may exist because an operation is in progress.
 
@@ -53,6 +67,8 @@ class Ledger(msgspec.Struct, frozen=True, kw_only=True):
         volumes: The options of each volume.
         mounted: Volumes that a running container uses.
         in_use: Volumes that may be mounted.
+        moving: Volumes whose folder may exist, because it is being removed or restored.
+        kept: The records of removed objects, whose files may exist.
         recovering: No operation is in progress, except those that an earlier engine left unfinished.
     """
 
@@ -69,6 +85,8 @@ class Ledger(msgspec.Struct, frozen=True, kw_only=True):
     in_use: frozenset[VolumeName] = frozenset()
     layers: frozenset[str] = frozenset()
     leased_layers: frozenset[str] = frozenset()
+    moving: frozenset[VolumeName] = frozenset()
+    kept: tuple[KeptFolder, ...] = ()
     recovering: bool = False
 
 

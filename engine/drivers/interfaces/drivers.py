@@ -14,6 +14,7 @@ from engine.drivers.interfaces.build_trees import BuildTrees
 from engine.drivers.interfaces.drift import Inspector, WatchingInspector
 from engine.drivers.interfaces.host import Explainer, Host, ProcessTable
 from engine.drivers.interfaces.identities import HostDevices, Identities
+from engine.drivers.interfaces.kept import KeptFiles
 from engine.drivers.interfaces.logs import Logs
 from engine.drivers.interfaces.network import Networks, Resolver, Sandboxes
 from engine.drivers.interfaces.peers import PeerNetwork
@@ -61,6 +62,7 @@ class Drivers(msgspec.Struct, frozen=True, kw_only=True):
     folders: ContainerFolders
     volumes: Volumes
     snapshots: SnapshotFiles
+    kept_files: KeptFiles
     host_paths: HostPaths
     networks: Networks
     sandboxes: Sandboxes

@@ -34,8 +34,8 @@ class Level(enum.IntEnum):
     LIVES = 2
 
 
-MORTAL = frozenset({"container", "exec", "network", "refusal", "transfer"})
-"""Kinds with random ids: an ended stream never continues."""
+MORTAL = frozenset({"container", "exec", "kept", "network", "refusal", "transfer"})
+"""Kinds with random ids: an ended stream continues only with an event that needs none of the earlier ones."""
 
 
 def removable_positions(rows: Sequence[Row], deciders: Iterable[Decider[Any]], level: Level) -> set[int]:

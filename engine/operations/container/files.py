@@ -16,7 +16,7 @@ from engine.aggregates.values.ids import ContainerID
 from engine.drivers.interfaces.storage import Change, FilesMount, FilesRoot, PathStat
 from engine.errors import Reason, Rejected
 from engine.operations.container.notes import note
-from engine.operations.container.volume_mounts import VolumeMounts
+from engine.operations.container.volume_mounts import VolumeMounts, wait_for_restored_volumes
 from engine.operations.context import EngineContext
 from engine.operations.disk_usage import Sizes
 
@@ -138,6 +138,7 @@ class ContainerFiles:
         )
 
     async def _create_volume_directories(self, state: ContainerState) -> None:
+        await wait_for_restored_volumes(self._context, state)
         for point in state.mounts:
             volume = self._context.views.volumes.get(point.name) if point.type == "volume" else None
             if volume is not None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
+from typing import NamedTuple
 
 import trio
 
@@ -36,18 +37,34 @@ from engine.operations.container.start_stop import (
 from engine.operations.context import EngineContext
 from engine.operations.disk_usage import Sizes
 from engine.operations.filters import Filters
-from engine.operations.prune import PRUNE_FILTERS, PruneFilter, record_prune, single_prune
+from engine.operations.keeping import terms_for
+from engine.operations.prune import (
+    PROTECTED,
+    PRUNE_FILTERS,
+    PruneFilter,
+    is_dry_run,
+    passes_protection,
+    record_prune,
+    single_prune,
+)
 from engine.operations.settings import LiveSettings
 from engine.operations.swarm.attachments import with_swarm_networks
 from engine.operations.swarm.interfaces import SwarmAttachments
 from engine.planning import transactions
 from engine.planning.container.create import Request, checked_name
 from engine.planning.container.status import is_stopped
+from engine.planning.undo import keeping
+from engine.planning.undo.removals import is_same_command
 
 AUTO_REMOVAL_WAIT_S = 10.0
 """How long a failed start waits for the removal of a container with `--rm`."""
 WAITERS_HEAD_START_S = 0.01
 """How long it then leaves to the clients that wait for that removal."""
+
+
+class _Stop(NamedTuple):
+    run: int
+    cause: Cause
 
 
 class ContainerOperations:
@@ -69,6 +86,8 @@ class ContainerOperations:
         self._sizes = sizes
         self._attachments = attachments
         self._prune_lock = trio.Lock()
+        self._stops: dict[ContainerID, _Stop] = {}
+        """The last stop of each container by a client. Compose stops a container before it removes it."""
 
     def find(self, reference: str) -> ContainerState:
         """Find a container by its id, its name, or a unique prefix of its id."""
@@ -181,6 +200,7 @@ class ContainerOperations:
         async def request(settled: ContainerState) -> None:
             default_s = self._settings.config.default_stop_timeout_s
             await request_stop(self._context, settled, cause, default_timeout_s=default_s, options=options)
+            self._note_stop(settled, cause)
 
         return await self._when_settled(state.container_id, request)
 
@@ -229,10 +249,23 @@ class ContainerOperations:
         async def request(settled: ContainerState) -> None:
             command = c.KillContainer(container_id=settled.container_id, at=self._context.clock.now_ns(), signal=signal)
             await self._context.application.execute(command, cause=cause)
+            self._note_stop(settled, cause)
 
         state = await self._when_settled(state.container_id, request)
         if signal == SIGKILL:
             await self._wait_for_exit(state, f"cannot kill container: {state.name}: ")
+
+    def _note_stop(self, state: ContainerState, cause: Cause) -> None:
+        containers = self._context.views.containers
+        if len(self._stops) > 2 * len(containers):
+            self._stops = {key: stop for key, stop in self._stops.items() if containers.get(key) is not None}
+        self._stops[state.container_id] = _Stop(state.run, cause)
+
+    def _was_stopped_by(self, state: ContainerState, cause: Cause) -> bool:
+        """Return whether the container's last run was ended by the command to which this request belongs."""
+        stop = self._stops.get(state.container_id)
+        pause_ns = self._context.clock.now_ns() - state.finished_at
+        return stop is not None and stop.run == state.run and is_same_command(stop.cause, cause, pause_ns)
 
     async def _wait_for_exit(self, state: ContainerState, error_prefix: str) -> None:
         """Wait for the end of the state's run. Raises Rejected if its process outlives SIGKILL."""
@@ -321,7 +354,9 @@ class ContainerOperations:
 
     # -- remove --------------------------------------------------------------------------------------------------------
 
-    async def remove(self, state: ContainerState, cause: Cause, *, force: bool, volumes: bool) -> None:
+    async def remove(
+        self, state: ContainerState, cause: Cause, *, force: bool, volumes: bool, overrides_protection: bool = False
+    ) -> None:
         """Remove a container, and wait until that is done.
 
         With `force` a running container is killed, and with `volumes` its anonymous volumes are removed too.
@@ -329,10 +364,20 @@ class ContainerOperations:
         context = self._context
         container_id = state.container_id
 
-        async def request(_settled: ContainerState) -> None:
-            now_ns = context.clock.now_ns()
-            command = c.RemoveContainer(container_id=container_id, at=now_ns, force=force, volumes=volumes)
-            await context.application.execute(command, cause=cause)
+        terms = await terms_for(context, cause)
+
+        async def request(settled: ContainerState) -> None:
+            command = c.RemoveContainer(
+                container_id=container_id,
+                at=context.clock.now_ns(),
+                force=force,
+                volumes=volumes,
+                overrides_protection=overrides_protection,
+            )
+            was_stopped = self._was_stopped_by(settled, cause)
+            kept = keeping.container(terms, settled, context.views.networks, was_stopped=was_stopped)
+            await context.application.execute(*kept, command, cause=cause)
+            self._stops.pop(container_id, None)
 
         if not context.newest(container_id).removes_itself:
             await self._when_settled(container_id, request, pauses=True)
@@ -359,21 +404,26 @@ class ContainerOperations:
             Their ids, and the bytes in their read-write layers.
         """
         with single_prune(self._prune_lock):
-            selection = PruneFilter(filters.validate(PRUNE_FILTERS), self._context.clock.now_ns())
+            selection = PruneFilter(filters.validate(PRUNE_FILTERS | {PROTECTED}), self._context.clock.now_ns())
+            dry_run = is_dry_run(filters)
             removed: list[str] = []
             reclaimed_bytes = 0
             for state in self._context.views.containers.newest_first():
                 is_idle = state.status in (Status.CREATED, Status.EXITED)
                 if not (is_idle and selection.matches(state.created_at, state.config.labels)):
                     continue
+                if not passes_protection(filters, state.name, is_protected=state.is_protected):
+                    continue
                 size = await self._sizes.writable_layer(state)
                 try:
-                    await self.remove(state, cause, force=False, volumes=False)
+                    if not dry_run:
+                        await self.remove(state, cause, force=False, volumes=False, overrides_protection=True)
                 except Rejected:
                     continue  # it was started or removed meanwhile
                 removed.append(state.container_id)
                 reclaimed_bytes += size
-            await record_prune(self._context, "container", reclaimed_bytes, cause)
+            if not dry_run:
+                await record_prune(self._context, "container", reclaimed_bytes, cause)
             return removed, reclaimed_bytes
 
     # -- waiting -------------------------------------------------------------------------------------------------------

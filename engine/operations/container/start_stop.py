@@ -14,7 +14,7 @@ from engine.aggregates.container import commands as c
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.reports import UNEXECUTABLE
 from engine.aggregates.container.state import ContainerState, stop_deadline
-from engine.aggregates.decider import Cause
+from engine.aggregates.decider import Cause, Command
 from engine.aggregates.values.container.signals import SIGTERM, parse_signal
 from engine.aggregates.values.ids import ContainerID
 from engine.errors import Rejected
@@ -50,15 +50,22 @@ async def request_start(
     Raises:
         Rejected: The container cannot be started now, or a network, an address or a port is not available.
     """
-    commands = transactions.start(
+    command = command or c.StartContainer(container_id=state.container_id, at=context.clock.now_ns())
+    await context.application.execute(*start_commands(context, state, command), cause=cause)
+
+
+def start_commands(
+    context: EngineContext, state: ContainerState, command: c.StartContainer | c.RestartContainer
+) -> tuple[Command, ...]:
+    """Return the transaction of a start. Raises Rejected(NOT_FOUND) for a missing network."""
+    return transactions.start(
         state,
-        command or c.StartContainer(container_id=state.container_id, at=context.clock.now_ns()),
+        command,
         find_network=context.views.networks.lookup,
         endpoint_ids=context.entropy.hex_id,
         seed=context.entropy.token,
         ephemeral=context.host_profile.ephemeral,
     )
-    await context.application.execute(*commands, cause=cause)
 
 
 async def record_refused_start(context: EngineContext, container_id: ContainerID, error: str, cause: Cause) -> None:

@@ -16,6 +16,7 @@ from functools import partial
 
 import trio
 
+from engine.aggregates.catalog import VOLUME
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.volume import VolumeState, VolumeStatus
@@ -27,6 +28,14 @@ from engine.planning import transactions
 logger = logging.getLogger("ishmael.volumes")
 RELEASE_S = 10.0
 """A slower unmount (of an unreachable file server) continues without its caller."""
+
+
+async def wait_for_restored_volumes(context: EngineContext, state: ContainerState) -> None:
+    """Wait until the volumes of a container have their files, which takes a moment after an undo."""
+    for name in transactions.volume_names(state.mounts):
+        volume = context.views.volumes.get(name)
+        if volume is not None and volume.status is VolumeStatus.RESTORING:
+            await context.pump.until(VOLUME, name, lambda now: now.status is not VolumeStatus.RESTORING)
 
 
 class VolumeMounts:
@@ -78,6 +87,7 @@ class VolumeMounts:
     async def mounted(self, state: ContainerState) -> AsyncIterator[None]:
         """Mount the volumes of a stopped container during the block. Raises DriverError."""
         await wait_for_snapshots(self._context, transactions.volume_names(state.mounts))
+        await wait_for_restored_volumes(self._context, state)
         names = self.needing_mount(state)
         self._temporary_users.update(names)
         try:

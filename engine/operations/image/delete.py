@@ -13,15 +13,18 @@ import trio
 
 from engine.aggregates.catalog import IMAGE
 from engine.aggregates.decider import Cause
-from engine.aggregates.image.image import ImageRemoved, ImageState, ImageStatus
+from engine.aggregates.image.image import ImageRemoved, ImageState
 from engine.aggregates.values.image.platform import Platform
 from engine.aggregates.values.image.reference import parse
 from engine.errors import Reason, Rejected
 from engine.operations.context import EngineContext
 from engine.operations.filters import Filters
 from engine.operations.image.manager import ImageManager
-from engine.operations.prune import PRUNE_FILTERS, PruneFilter, record_prune, single_prune
+from engine.operations.keeping import terms_for
+from engine.operations.prune import PRUNE_FILTERS, PruneFilter, is_dry_run, record_prune, single_prune
 from engine.planning.image.removal import Removal, RemovalPlans, names_of
+from engine.planning.prune import ImagePrune, is_prunable_image
+from engine.planning.undo import keeping
 
 Record = dict[str, str]
 """`{"Untagged": name}` or `{"Deleted": id}`."""
@@ -82,12 +85,13 @@ class ImageRemovals:
         with single_prune(self._prune_lock):
             only_dangling = filters.boolean("dangling", default=True)
             selection = PruneFilter(filters, self._context.clock.now_ns())
+            if is_dry_run(filters):
+                return await self._dry_run(selection, only_dangling=only_dangling)
             images = self._context.views.images
             all_records: list[Record] = []
             reclaimed_bytes = 0
             for state in images:
-                is_named = state.references or images.is_part(state)
-                if state.status is not ImageStatus.READY or (only_dangling and is_named):
+                if not is_prunable_image(state, images, only_dangling=only_dangling):
                     continue
                 if not selection.matches(state.created_at, state.labels):
                     continue
@@ -103,6 +107,22 @@ class ImageRemovals:
             await self._images.prune()  # also remove what failed pulls left, which belongs to no image
             await record_prune(self._context, "image", reclaimed_bytes, cause)
             return all_records, reclaimed_bytes
+
+    async def _dry_run(self, selection: PruneFilter, *, only_dangling: bool) -> tuple[list[Record], int]:
+        views = self._context.views
+        prune = ImagePrune(views.images, views.containers)
+        records: list[Record] = []
+        reclaimed_bytes = 0
+        for state, removal in prune.removals(
+            lambda image: selection.matches(image.created_at, image.labels), only_dangling=only_dangling
+        ):
+            records += [{"Untagged": parse(name).familiar} for name in removal.names]
+            if removal.delete:
+                layers = prune.unused_layers(state)
+                records += [{"Deleted": digest} for digest in (state.image_id, *layers)]
+                reclaimed_bytes += sum(layer.size for layer in state.layers if layer.chain_id in layers)
+            await trio.lowlevel.checkpoint()
+        return records, reclaimed_bytes
 
     async def _remove_unused(self, state: ImageState, cause: Cause) -> list[Record]:
         """Remove an image with all its names, for a prune. Does nothing if the image has come into use meanwhile."""
@@ -120,7 +140,8 @@ class ImageRemovals:
     # -- execution -----------------------------------------------------------------------------------------------------
 
     async def _perform(self, state: ImageState, removal: Removal, *, prune: bool, cause: Cause) -> list[Record]:
-        commands = removal.commands(state, self._context.clock.now_ns())
+        kept = keeping.image(await terms_for(self._context, cause), state, removal.names, deleted=removal.delete)
+        commands = (*kept, *removal.commands(state, self._context.clock.now_ns()))
         committed = await self._context.application.execute(*commands, cause=cause)
         records = [{"Untagged": parse(name).familiar} for name in removal.names]
         if removal.delete:

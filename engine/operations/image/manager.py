@@ -5,7 +5,7 @@ It combines pull, push, load, commit, names, removal and collection, which share
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from typing import Any
 
@@ -121,6 +121,10 @@ class ImageManager:
     async def collect_unused(self) -> int:
         """Discard unused content without a lease. Return the number of blobs and layers."""
         return await self._collector.collect("a repair of drift")
+
+    async def collect_kept(self, kept_ids: Collection[str]) -> None:
+        """Discard the content that only these records of removed images hold."""
+        await self._collector.collect("the end of a kept image", kept_ids)
 
     async def expire(self, now_ns: int) -> None:
         """Release expired leases, and discard their content."""

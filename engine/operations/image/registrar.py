@@ -1,4 +1,4 @@
-"""Appends images and names. Only this module adds images and tags to the log.
+"""Appends images and names. Only this module and an undo add images and tags to the log.
 
 A name belongs to one image. Moving it to another image affects two streams, so names are moved under one lock, which
 covers the look-up of the current owner and the transaction. A name that refers to an index belongs to the image of the
@@ -55,7 +55,7 @@ class ImageRegistrar:
     def __init__(self, context: EngineContext) -> None:
         self._context = context
         self._ranks = {platform: rank for rank, platform in enumerate(fallbacks(context.host_profile.platform))}
-        self._names_lock = trio.Lock()
+        self.names_lock = trio.Lock()
 
     async def add(
         self,
@@ -75,7 +75,7 @@ class ImageRegistrar:
         while True:
             await self._until_not_removing(image.image_id)
             try:
-                async with self._names_lock:
+                async with self.names_lock:
                     commands = (*first, image, *self._memberships(image, source_index))
                     moves = self._moves(image, (*names, *repository_digests), source_index)
                     await self._append((*commands, *moves, *also), cause)
@@ -92,14 +92,14 @@ class ImageRegistrar:
         Raises:
             Rejected: NOT_FOUND, or CONFLICT while the image is being removed.
         """
-        async with self._names_lock:
+        async with self.names_lock:
             owner = self._context.views.images.owner(str(reference))
             now = self._context.clock.now_ns()
             await self._append(transactions.tag(image_id, str(reference), owner, now, index), cause)
 
     async def hand_over(self, image_id: ImageID, index: Digest, cause: Cause) -> None:
         """Move an image's names that refer to an index to another image of that index, if there is one."""
-        async with self._names_lock:
+        async with self.names_lock:
             images = self._context.views.images
             now = self._context.clock.now_ns()
             state = images.get(image_id)

@@ -1,12 +1,13 @@
 """Removes images, and discards content that only they used.
 
 A removal is an intent in the log (image.remove_requested), which this reactor completes, also after a crash. A layer or
-blob is in use while an image, a container, a lease or a hold refers to it.
+blob is in use while an image, a container, a lease or a hold refers to it. What `docker undo` can restore
+stays on the disk too.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 
 import trio
@@ -20,7 +21,7 @@ from engine.concurrency.keyed_tasks import RETRY_S_MAX, KeyedTasks, log_failure
 from engine.operations.context import EngineContext, follow_states
 from engine.operations.image.content.discards import Discarder
 from engine.operations.image.content.holds import Holds
-from engine.operations.image.content.leases import release, used
+from engine.operations.image.content.leases import kept, needed, release, used
 from engine.operations.image.content.transfers import NAME
 
 LEASE_CHECK_INTERVAL_S = 600.0
@@ -56,7 +57,10 @@ class ImageReactor:
             await self._context.report(NAME, correlation, report)
 
     async def _discard(self, state: ImageState) -> tuple[tuple[ChainID, ...], tuple[Digest, ...]]:
-        """Discard the content, and return it: layers, topmost first as in moby, and blobs."""
+        """Discard the content, and return it: layers, topmost first as in moby, and blobs.
+
+        The result includes content that is kept for an undo, because for clients that is deleted.
+        """
         blobs, layers = used(self._context, without=state.image_id)
         unused_layers = tuple(
             chain_id
@@ -66,10 +70,13 @@ class ImageReactor:
         unused_blobs = tuple(
             digest for digest in sorted(state.blobs) if digest not in blobs and not self._holds.spare_blob(digest)
         )
+        kept_blobs, kept_layers = kept(self._context)
         for chain_id in unused_layers:
-            await self._layers.discard_layer(chain_id)
+            if chain_id not in kept_layers:
+                await self._layers.discard_layer(chain_id)
         for digest in unused_blobs:
-            await self._blobs.discard(digest)
+            if digest not in kept_blobs:
+                await self._blobs.discard(digest)
         return unused_layers, unused_blobs
 
 
@@ -110,11 +117,16 @@ class ContentCollector:
         await self._release("given up by a prune")
         return await self.collect("a prune")
 
-    async def collect(self, occasion: str) -> int:
-        """Discard unused content, and return the number of blobs and layers. `occasion` is recorded for users."""
+    async def collect(self, occasion: str, given_up: Collection[str] = ()) -> int:
+        """Discard unused content, and return the number of blobs and layers.
+
+        Args:
+            occasion: Recorded for users.
+            given_up: The ids of records of removed images whose content goes, even if the log does not say so yet.
+        """
         async with self._holds.lock:
             inventory = await self._layers.inventory()
-            blobs, layers = used(self._context)
+            blobs, layers = needed(self._context, given_up)
             # A pull fetched a part, and later the whole blob was received in another way.
             complete = [digest for digest in inventory.partial if digest in inventory.blobs]
             await self._discarder.discard_partial([digest for digest in complete if not self._holds.spare_blob(digest)])

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.catalog import NETWORK
 from engine.aggregates.decider import Cause
+from engine.aggregates.kept import ObjectKind
 from engine.aggregates.network.network import CreateNetwork, NetworkState, NetworkStatus, RemoveNetwork
 from engine.aggregates.system.names import NameKind, ReserveName
 from engine.aggregates.values.ids import NetworkID
@@ -24,10 +25,13 @@ from engine.errors import AmbiguousPrefixError, DriverError, ErrorKind, Reason, 
 from engine.eventlog.network_secrets import encrypt_settings
 from engine.operations.context import EngineContext
 from engine.operations.filters import Filters
-from engine.operations.prune import PRUNE_FILTERS, PruneFilter, record_prune, single_prune
+from engine.operations.keeping import terms_for
+from engine.operations.prune import PRUNE_FILTERS, PruneFilter, is_dry_run, record_prune, single_prune
 from engine.operations.swarm.access import SwarmAccess
 from engine.planning.network.create import NetworkPlanner, is_for_swarm
 from engine.planning.network.requests import CreateNetworkBody
+from engine.planning.prune import is_unused_network
+from engine.planning.undo import keeping
 
 if TYPE_CHECKING:
     from engine.operations.swarm.networks import SwarmNetworks
@@ -51,7 +55,7 @@ class NetworkOperations:
         self._context = context
         self._swarm = swarm
         self._routes_at_start = routes_at_start
-        self._subnet_lock = trio.Lock()
+        self.subnet_lock = trio.Lock()
         self._prune_lock = trio.Lock()
 
     async def swarm_networks(self) -> SwarmNetworks | None:
@@ -82,7 +86,7 @@ class NetworkOperations:
         merged = planner.configured(body)
         available = await network_drivers(context.drivers, merged.driver, merged.ipam_driver, merged.options or {})
         network_id = NetworkID(context.entropy.hex_id())
-        async with self._subnet_lock:
+        async with self.subnet_lock:
             settings = await encrypt_settings(context.vault, context.entropy, planner.settings(body, available))
             # The next choice must see this network, even if its client has disconnected.
             with trio.CancelScope(shield=True):
@@ -171,13 +175,7 @@ class NetworkOperations:
         """Return whether a user created the network, and no container is connected to it or names it."""
         if state.settings.of_swarm:
             return swarm is not None and swarm.is_unused(state.network_id)
-        references = {
-            attachment.network_id or attachment.name  # only the name, if the container has never joined
-            for container in self._context.views.containers
-            for attachment in (*container.networks, *container.connecting)
-        }
-        is_referenced = state.network_id in references or state.settings.name in references
-        return not (state.predefined or state.endpoints or is_referenced)
+        return is_unused_network(state, self._context.views.containers)
 
     # -- remove --------------------------------------------------------------------------------------------------------
 
@@ -185,15 +183,17 @@ class NetworkOperations:
         """Remove a network, and wait until its bridge is deleted."""
         if state.settings.of_swarm:
             await (await self._swarm.networks()).remove(state.network_id, cause)
+            await self._swarm.note_removal(ObjectKind.NETWORK, state.settings.name, cause)
             return
         name = state.settings.name
-        async with self._subnet_lock if state.settings.config_only else nullcontext():
+        kept = keeping.network(await terms_for(self._context, cause), state)
+        async with self.subnet_lock if state.settings.config_only else nullcontext():
             networks = self._context.views.networks
             if state.settings.config_only and any(other.settings.config_from == name for other in networks):
                 message = f'error while removing network: configuration network "{name}" is in use'
                 raise Rejected(Reason.FORBIDDEN, message)
             command = RemoveNetwork(network_id=state.network_id, at=self._context.clock.now_ns())
-            await self._context.application.execute(command, cause=cause)
+            await self._context.application.execute(*kept, command, cause=cause)
         await self._wait_for(
             state.network_id,
             lambda now: now.status is not NetworkStatus.REMOVING,
@@ -206,6 +206,7 @@ class NetworkOperations:
         with single_prune(self._prune_lock):
             selection = PruneFilter(filters, self._context.clock.now_ns())
             swarm = await self.swarm_networks()
+            dry_run = is_dry_run(filters)
             removed = []
             for state in self._all(swarm):
                 if state.status is not NetworkStatus.READY or state.settings.config_only:
@@ -213,9 +214,11 @@ class NetworkOperations:
                 if not (self._is_dangling(state, swarm) and selection.matches(state.created_at, state.settings.labels)):
                     continue
                 try:
-                    await self.remove(state, cause)
+                    if not dry_run:
+                        await self.remove(state, cause)
                 except Rejected:
                     continue  # another request used or removed it meanwhile
                 removed.append(state.settings.name)
-            await record_prune(self._context, "network", 0, cause)
+            if not dry_run:
+                await record_prune(self._context, "network", 0, cause)
             return removed

@@ -9,8 +9,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
+from engine.aggregates.decider import Cause
+from engine.aggregates.kept import ObjectKind
 from engine.errors import Reason, Rejected
 from engine.operations.context import EngineContext
+from engine.operations.keeping import note_swarm_removal
 from engine.operations.swarm.interfaces import Swarm, SwarmAttachments, SwarmManager
 from engine.planning.swarm.membership import PREPARING, SwarmStatus
 
@@ -62,6 +65,10 @@ class SwarmAccess:
                 raise Rejected(Reason.UNAVAILABLE, manager.exclusion)
             self._on_stale()
         return manager
+
+    async def note_removal(self, kind: ObjectKind, name: str, cause: Cause) -> None:
+        """Let `docker undo` know that an object of the swarm was removed, which it cannot restore."""
+        await note_swarm_removal(self._context, kind, name, cause)
 
     async def networks(self) -> SwarmNetworks:
         """Return the operations on the swarm's networks. Raises as `manager`."""

@@ -9,19 +9,30 @@ import trio
 
 from engine.aggregates.catalog import VOLUME
 from engine.aggregates.decider import Cause
+from engine.aggregates.kept import DiscardKept
 from engine.aggregates.values.ids import VolumeName
+from engine.aggregates.values.protection import is_protected
 from engine.aggregates.values.volume.drivers import LOCAL, PLUGIN
 from engine.aggregates.volume import CreateVolume, RemoveVolume, ReportVolumeRemoved, VolumeState, VolumeStatus
 from engine.errors import DriverError, Reason, Rejected
 from engine.operations.context import EngineContext
 from engine.operations.disk_usage import Sizes
 from engine.operations.filters import Filters
-from engine.operations.prune import matches_label_filters, record_prune, single_prune
+from engine.operations.keeping import terms_for
+from engine.operations.prune import (
+    PROTECTED,
+    is_dry_run,
+    matches_label_filters,
+    passes_protection,
+    record_prune,
+    single_prune,
+)
 from engine.operations.settings import LiveSettings
 from engine.operations.volume import plugin_volumes
 from engine.operations.volume.secrets import with_encrypted_options
 from engine.operations.volume.snapshots import SnapshotOperations
 from engine.planning.snapshot import FROM_OPTION
+from engine.planning.undo import keeping
 from engine.planning.volume import check_driver, check_name, mount_options
 
 ANONYMOUS_LABEL = "com.docker.volume.anonymous"
@@ -148,12 +159,23 @@ class VolumeOperations:
             await context.application.execute(remove, ReportVolumeRemoved(name=remove.name), cause=cause)
             await context.drivers.volumes.remove(remove.name)
 
-    async def _remove(self, state: VolumeState, cause: Cause) -> None:
+    async def _remove(self, state: VolumeState, cause: Cause, *, overrides_protection: bool = False) -> None:
         context = self._context
-        await context.application.execute(RemoveVolume(name=state.name, at=context.clock.now_ns()), cause=cause)
+        terms = await terms_for(context, cause)
+        kept = keeping.volume(terms, context.application.newest(VOLUME, state.name))
+        command = RemoveVolume(
+            name=state.name,
+            at=context.clock.now_ns(),
+            kept_id=keeping.folder_of(kept),
+            overrides_protection=overrides_protection,
+        )
+        await context.application.execute(*kept, command, cause=cause)
         with trio.move_on_after(REMOVE_DEADLINE_S):
             after = await context.pump.until(VOLUME, state.name, lambda now: now.status is not VolumeStatus.REMOVING)
             if after.status is VolumeStatus.READY and after.remove_error:
+                # The reactor knows only the records that have a folder.
+                stale = (DiscardKept(kept_id=keep.kept_id, reason="the removal failed", forget=True) for keep in kept)
+                await context.application.execute(*stale, cause=cause)
                 raise DriverError("remove volume", f"remove {state.name}: {after.remove_error}")
             return
         raise DriverError("remove volume", f"remove {state.name}: still under way")
@@ -165,6 +187,8 @@ class VolumeOperations:
             Their names, and the bytes in them.
         """
         with single_prune(self._prune_lock):
+            dry_run = is_dry_run(filters)
+            include_named = include_named or PROTECTED in filters
             removed: list[str] = []
             reclaimed_bytes = 0
             for state in self._context.views.volumes:
@@ -173,12 +197,16 @@ class VolumeOperations:
                     continue
                 if not (include_named or state.anonymous) or not matches_label_filters(filters, state.labels):
                     continue
+                if not passes_protection(filters, state.name, is_protected=is_protected(state.labels)):
+                    continue
                 size = await self._sizes.volume(VolumeName(state.name))
                 try:
-                    await self._remove(state, cause)
+                    if not dry_run:
+                        await self._remove(state, cause, overrides_protection=PROTECTED in filters)
                 except Rejected:
                     continue  # another request used or removed it meanwhile
                 removed.append(state.name)
                 reclaimed_bytes += size
-            await record_prune(self._context, "volume", reclaimed_bytes, cause)
+            if not dry_run:
+                await record_prune(self._context, "volume", reclaimed_bytes, cause)
             return removed, reclaimed_bytes

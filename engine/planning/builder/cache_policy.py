@@ -25,6 +25,7 @@ RECREATABLE_SHARE = 0.138
 LOCAL, CACHE_MOUNT, REGULAR = "source.local", "exec.cachemount", "regular"
 FILTERS_LENGTH_MAX, TERMS_MAX = 8192, 64
 """Characters and terms of one request. Each term is compared with each entry, on the event loop."""
+_DRY_RUN = ("dry-run==true", 'dry-run=="true"')
 _TERM = regexp.compile(r'\s*([\w.]+)\s*(?:(==|!=|~=)=?\s*("(?:[^"\\]|\\.)*"|[^,]*))?\s*')
 """Older releases of buildx send `type!=regular` as `type!==regular`."""
 
@@ -59,6 +60,7 @@ class Prune(msgspec.Struct, frozen=True, kw_only=True):
         reserved: This much is always kept.
         max_used: The most that is kept.
         min_free: This much of the disk should be free.
+        dry_run: Only list the entries.
     """
 
     all: bool = False
@@ -67,6 +69,7 @@ class Prune(msgspec.Struct, frozen=True, kw_only=True):
     reserved: int = 0
     max_used: int = 0
     min_free: int = 0
+    dry_run: bool = False
 
 
 def policy_of(config: BuilderConfig, disk: Disk) -> tuple[Prune, ...]:
@@ -97,6 +100,15 @@ def _pairs(filters: Iterable[str]) -> Iterator[tuple[str, str]]:
 def terms_of(filters: Iterable[tuple[str, str]]) -> str:
     """Convert filters of Docker's API into one filter of BuildKit."""
     return ",".join(f'{name}{"~=" if name == "id" else "=="}"{value}"' if value else name for name, value in filters)
+
+
+def with_dry_run(prune: Prune) -> Prune:
+    """Move the term `dry-run==true` from the filters into its field. `matcher` refuses any other form of it."""
+    split = [text.split(",") for text in prune.filters]
+    if not any(term in _DRY_RUN for terms in split for term in terms):
+        return prune
+    filters = tuple(",".join(term for term in terms if term not in _DRY_RUN) for terms in split)
+    return msgspec.structs.replace(prune, filters=filters, dry_run=True)
 
 
 def default_policy(disk: Disk, bounds: CacheRule = NO_BOUNDS) -> tuple[Prune, ...]:

@@ -1,7 +1,8 @@
 """Erases the keys of removed containers, volumes and networks, which makes their values in the log unreadable.
 
 Nothing waits for an erasure, and each needs a synced write of the key store, so they are collected for a second. If a
-crash prevents one, the next start finds it: a key without an owner.
+crash prevents one, the next start finds it: a key without an owner. The key of an object that `docker undo` can
+restore is erased later, by the undo reactor.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ import trio
 
 from engine.aggregates.container.events import ContainerRemoved
 from engine.aggregates.decider import Recorded
+from engine.aggregates.kept import KeptStatus
 from engine.aggregates.network.network import (
     NetworkCreateFailed,
     NetworkCreateRequested,
@@ -24,6 +26,7 @@ from engine.concurrency.bulkhead import run_forever
 from engine.concurrency.waiting import Notifier
 from engine.errors import DriverError
 from engine.operations.context import EngineContext, follow_log
+from engine.projections.views import Views
 
 logger = logging.getLogger("ishmael.keys")
 BATCH_S = 1.0
@@ -43,17 +46,15 @@ class KeyReactor:
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Erase the remaining keys of an earlier engine, then follow the log from `after`."""
-        in_use = {f"container:{state.container_id}" for state in self._context.views.containers}
         self._volume_owners = {
             state.name: state.secrets.owner for state in self._context.views.volumes if state.secrets
         }
         self._network_owners = {
             state.network_id: owner for state in self._context.views.networks if (owner := _key_owner(state))
         }
-        in_use |= {*self._volume_owners.values(), *self._network_owners.values()}
         self._unused_owners |= {
             owner for owner in self._context.vault.owners() if not owner.startswith("plugin:")
-        } - in_use
+        } - keys_in_use(self._context.views)
         async with trio.open_nursery() as nursery:
             run_forever(nursery, "key erasures", self._erase_forever)
             task_status.started()
@@ -92,7 +93,7 @@ class KeyReactor:
             while not self._unused_owners:
                 await self._scheduled.next.wait()
             await trio.sleep(BATCH_S)
-            owners, self._unused_owners = self._unused_owners, set()
+            owners, self._unused_owners = self._unused_owners - keys_in_use(self._context.views), set()
             try:
                 await self._context.vault.erase(*owners)
             except Exception as error:
@@ -101,6 +102,18 @@ class KeyReactor:
                     logger.exception("an erasure failed unexpectedly")
                 self._unused_owners |= owners
                 await trio.sleep(RETRY_S)
+
+
+def keys_in_use(views: Views) -> set[str]:
+    """Return the owners of the keys that containers, volumes and networks need, now or after an undo."""
+    owners = {f"container:{state.container_id}" for state in views.containers}
+    owners.update(state.secrets.owner for state in views.volumes if state.secrets)
+    owners.update(map(_key_owner, views.networks))
+    for record in views.kept:
+        # A network whose creation fails is kept again.
+        if record.is_intact or (record.status is KeptStatus.RESTORING and record.removed.network is not None):
+            owners.add(record.removed.key_owner)
+    return owners
 
 
 def _key_owner(network: NetworkState | None) -> str:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+from msgspec.structs import replace
+
 from engine.aggregates.catalog import VOLUME
 from engine.aggregates.container.exec import RemoveExec
 from engine.aggregates.container.state import ContainerState
@@ -11,7 +13,9 @@ from engine.aggregates.volume import ReleaseVolume, RemoveVolume, VolumeStatus
 from engine.errors import Rejected
 from engine.operations.container.removal_delay import RemovalDelay
 from engine.operations.context import EngineContext
+from engine.operations.keeping import terms_for
 from engine.planning import transactions
+from engine.planning.undo import keeping
 from engine.reactors.container import plan as effects
 
 NAME = "lifecycle"
@@ -27,11 +31,12 @@ class RemoveHandler:
         self._folders = context.drivers.folders
 
     async def remove(self, effect: effects.Remove, correlation: str) -> None:
-        """Discard the container's files, then report the removal and release everything that it held. Idempotent."""
+        """Discard the container's files unless kept, report the removal, and release what it held. Idempotent."""
         await self._delay.wait(self._context.container(effect.container_id))
         state = self._context.container(effect.container_id)
-        await self._rootfs.discard_rootfs(effect.container_id)
-        await self._folders.discard(effect.container_id)
+        if self._context.views.kept.of_container(effect.container_id) is None:
+            await self._rootfs.discard_rootfs(effect.container_id)
+            await self._folders.discard(effect.container_id)
         if state.remove_volumes:
             await self._remove_volumes(state, correlation)
         execs = [RemoveExec(exec_id=exec_.exec_id) for exec_ in self._context.views.execs.of(effect.container_id)]
@@ -50,8 +55,16 @@ class RemoveHandler:
         unshared = [volume.name for volume in volumes if volume and volume.anonymous and volume.references <= only_this]
         for name in unshared:
             release = ReleaseVolume(name=name, container_id=state.container_id)
-            with suppress(Rejected):  # another container uses it now, or it is already being removed
-                remove = RemoveVolume(name=name, at=self._context.clock.now_ns())
-                await self._context.report(NAME, correlation, release, remove)
+            terms = await self._terms(state)
+            kept = keeping.volume(terms, self._context.application.newest(VOLUME, name))
+            with suppress(Rejected):  # another container uses it now, it is protected, or it is already being removed
+                remove = RemoveVolume(name=name, at=self._context.clock.now_ns(), kept_id=keeping.folder_of(kept))
+                await self._context.report(NAME, correlation, release, *kept, remove)
         for name in unshared:
             await self._context.pump.until(VOLUME, name, lambda now: now.status is not VolumeStatus.REMOVING)
+
+    async def _terms(self, state: ContainerState) -> keeping.Terms | None:
+        """Return the terms for an anonymous volume. It is kept with its container, as a part of the same removal."""
+        record = self._context.views.kept.of_container(state.container_id)
+        terms = await terms_for(self._context, record.by) if record is not None else None
+        return replace(terms, at=record.at, until=record.until) if terms and record else None

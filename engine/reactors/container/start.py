@@ -44,6 +44,7 @@ from engine.operations.container.log_spec import log_spec
 from engine.operations.container.networking.sandbox import ContainerNetwork
 from engine.operations.container.oci_process import ProcessSpecs, Sandboxing
 from engine.operations.container.start_stop import record_refused_start, request_start
+from engine.operations.container.volume_mounts import wait_for_restored_volumes
 from engine.operations.context import EngineContext
 from engine.operations.network.joins import needs_gateway, started
 from engine.operations.volume.freezing import wait_for_snapshots
@@ -328,6 +329,7 @@ class StartHandler:
     async def _prepare_mounts(self, state: ContainerState, rootfs: RootFilesystem) -> tuple[MountPoint, ...]:
         """Prepare every mount's source: mount volumes, and create missing bind sources."""
         await wait_for_snapshots(self._context, transactions.volume_names(state.mounts))
+        await wait_for_restored_volumes(self._context, state)
         for point in state.mounts:
             if point.type == "volume":
                 name = VolumeName(point.name)

@@ -8,7 +8,7 @@ details of a difference are known to the inspector of that part of the machine (
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 
 import msgspec
 import trio
@@ -16,19 +16,28 @@ import trio
 from engine.aggregates.catalog import PORTS
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
+from engine.aggregates.kept import KeptStatus
 from engine.aggregates.network.network import NetworkStatus
 from engine.aggregates.system.drift import ReportDrift, ReportRepaired, ReportUnmended
 from engine.aggregates.values.drift import Deviation, Difference, Outcome
 from engine.aggregates.values.ids import ContainerID, VolumeName
 from engine.aggregates.volume import VolumeStatus
 from engine.concurrency.bulkhead import Bulkhead
-from engine.drivers.interfaces.drift import ExpectedContainer, Inspector, Ledger, LiveEndpoint, WatchingInspector
+from engine.drivers.interfaces.drift import (
+    ExpectedContainer,
+    Inspector,
+    KeptFolder,
+    Ledger,
+    LiveEndpoint,
+    WatchingInspector,
+)
 from engine.errors import DriverError
 from engine.operations.container.networking.legacy_links import LegacyLinks
 from engine.operations.container.volume_mounts import VolumeMounts
 from engine.operations.context import EngineContext
-from engine.operations.image.content.leases import used
+from engine.operations.image.content.leases import needed
 from engine.operations.network.joins import joins_of, spec_of
+from engine.operations.undo import is_being_removed
 
 logger = logging.getLogger("ishmael.drift")
 NAME = "drift"
@@ -254,9 +263,24 @@ class Drift:
                 )
                 for chain_id in chain
             ),
-            leased_layers=frozenset(used(self._context)[1]),
+            leased_layers=needed(self._context)[1],
+            moving=frozenset(state.name for state in views.volumes if state.status is not VolumeStatus.READY),
+            kept=tuple(self._kept_folders()),
             recovering=recovering,
         )
+
+    def _kept_folders(self) -> Iterator[KeptFolder]:
+        for record in self._context.views.kept:
+            created = record.removed.container
+            is_deleted = record.status is KeptStatus.KEPT and record.lost
+            if not is_deleted and (created is not None or record.removed.volume is not None):
+                has_files = created is None or bool(created.earlier and created.earlier.started_at)
+                yield KeptFolder(
+                    kept_id=record.kept_id,
+                    container_id=ContainerID("" if created is None else record.removed.key),
+                    description=str(record.removed),
+                    must_exist=record.is_intact and has_files and not is_being_removed(self._context, record),
+                )
 
 
 def _is_recreated(difference: Difference) -> bool:

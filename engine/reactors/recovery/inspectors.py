@@ -7,11 +7,12 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 
+from engine.aggregates.kept import DiscardKept
 from engine.aggregates.network.network import ReleaseEndpoint
 from engine.aggregates.network.ports import ReleasePorts
 from engine.aggregates.values.container.signals import SIGKILL
 from engine.aggregates.values.drift import Deviation, Difference
-from engine.aggregates.values.ids import ContainerID, NetworkID, VolumeName
+from engine.aggregates.values.ids import ContainerID, KeptID, NetworkID, VolumeName
 from engine.drivers.interfaces.drift import ExpectedContainer, Ledger
 from engine.drivers.interfaces.drivers import Drivers
 from engine.drivers.interfaces.runtime import Inventory, Runtime
@@ -27,6 +28,7 @@ LAYER = "layer"
 RW_LAYER = "read-write layer"
 FOLDER = "container folder"
 VOLUME = "volume"
+KEPT_FILES = "kept folder"
 
 
 def _lives(ledger: Ledger, container_id: str) -> bool:
@@ -115,6 +117,32 @@ def _lost(ledger: Ledger, inventory: Inventory) -> list[Difference]:
     return [_missing(PROCESS, holder.container_id[:12], holder.container_id) for holder in lost]
 
 
+class KeptInspector:
+    """Finds kept folders without a record, and records of removed objects whose files are gone."""
+
+    def __init__(self, context: EngineContext) -> None:
+        self._context = context
+
+    async def inspect(self, ledger: Ledger) -> Sequence[Difference]:
+        drivers = self._context.drivers
+        volumes = set(await drivers.kept_files.volumes())
+        layers = set((await drivers.layers.inventory()).containers)
+        return [
+            *(_stray(KEPT_FILES, kept_id) for kept_id in sorted(volumes - {folder.kept_id for folder in ledger.kept})),
+            *(
+                _missing(KEPT_FILES, folder.kept_id, detail=f"{folder.description} cannot be restored")
+                for folder in ledger.kept
+                if folder.must_exist and folder.kept_id not in volumes and folder.container_id not in layers
+            ),
+        ]
+
+    async def repair(self, difference: Difference, ledger: Ledger) -> None:
+        if difference.deviation is Deviation.STRAY:
+            raise DriverError("mend", "it may be somebody's data: remove it by hand from the folder kept")
+        discard = DiscardKept(kept_id=KeptID(difference.subject), reason="its files were deleted")
+        await self._context.report(NAME, "drift", discard)
+
+
 class StorageInspector:
     """Finds stray and missing directories of layers, containers and volumes.
 
@@ -134,16 +162,17 @@ class StorageInspector:
         stored = await self._layers.inventory()
         folders = set(await self._folders.list_folders())
         volumes = set(await self._volumes.list())
-        unknown = sorted(volumes - ledger.volumes.keys())
+        unknown = sorted(volumes - ledger.volumes.keys() - ledger.moving)
         missing = sorted(ledger.volumes.keys() - volumes)
         containers = ledger.containers
+        known = containers.keys() | {folder.container_id for folder in ledger.kept}
         started = [owner for owner, holder in containers.items() if holder.has_been_started and holder.alive]
         used_layers = ledger.layers | ledger.leased_layers
         lost = "what it had written is lost"
         return [
-            *(_stray(RW_LAYER, owner) for owner in stored.containers if owner not in containers),
+            *(_stray(RW_LAYER, owner) for owner in stored.containers if owner not in known),
             *(_missing(RW_LAYER, owner, owner, lost) for owner in started if owner not in stored.containers),
-            *(_stray(FOLDER, owner) for owner in sorted(folders) if owner not in containers),
+            *(_stray(FOLDER, owner) for owner in sorted(folders) if owner not in known),
             *(_stray(LAYER, chain_id) for chain_id in stored.layers if chain_id not in used_layers),
             *(_missing(LAYER, chain_id) for chain_id in sorted(ledger.layers - set(stored.layers))),
             *(_stray(VOLUME, name, detail="it is not in the log") for name in unknown),

@@ -8,6 +8,7 @@ from __future__ import annotations
 import shlex
 from collections.abc import Iterator
 from functools import partial
+from itertools import groupby
 from pathlib import Path
 
 from engine.aggregates.container import events as c
@@ -97,6 +98,7 @@ def _facts(history: ContainerHistory, result: Verdict, times: LocalTime) -> Iter
     created = history.events[0].event
     image = created.config.image if isinstance(created, c.ContainerCreated) else ""
     names = [event.name for event in (recorded.event for recorded in history.events) if isinstance(event, NAMING)]
+    names = [name for name, _ in groupby(names)]  # An undo creates it again with the same name.
     if len(names) > 1:
         yield "name", f"{names[-1]}, before that {', '.join(reversed(names[:-1]))}"
     yield "container", f"{short(state.container_id)}, image {image or short(state.image_id)}"

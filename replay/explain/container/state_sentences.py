@@ -136,11 +136,13 @@ def _restart_summary(restarts: tuple[Run, ...]) -> str:
 
 
 def _removal(history: ContainerHistory, end: Recorded, formatter: Formatter) -> str:
-    """Name the person who removed the container after its end."""
-    for recorded in history.events:
+    """Name the person who removed the container after its end, or who restored it after that."""
+    for recorded in reversed(history.events):
         event = recorded.event
         if recorded.position > end.position and isinstance(event, c.ContainerRemoveRequested) and not event.auto:
             return f" {person(recorded.cause.actor)} removed it {formatter.times.at(recorded.time_ns)}."
+        if recorded.position > end.position and isinstance(event, c.ContainerCreated):
+            return f" {person(recorded.cause.actor)} undid its removal {formatter.times.at(recorded.time_ns)}."
     return ""
 
 

@@ -21,7 +21,7 @@ from tests.crash.points.control import Control
 
 EFFECTS = (
     "runtime", "streams", "blobs", "layers", "archives", "rootfs", "files", "folders", "volumes", "host_paths",
-    "networks", "sandboxes", "resolver", "registry", "build_trees", "snapshots",
+    "networks", "sandboxes", "resolver", "registry", "build_trees", "snapshots", "kept_files",
 )  # fmt: skip
 TIMES = 3
 """A repeated call within one operation is a separate point, up to the third time."""

@@ -258,6 +258,22 @@ def prune_images(place: Place) -> Call:
     return Call("POST", '/images/prune?filters={"dangling":["0"]}')
 
 
+def undo(place: Place) -> Call:
+    """A container that ran, its network, its volumes and an image."""
+    place.do("POST", "/networks/create", {"Name": "front"})
+    place.do("POST", "/images/load", IMAGE.docker_archive("loaded:1"))
+    place.start(NetworkMode="front", Binds=["kept:/kept", "/fresh"], PortBindings={"80/tcp": [{"HostPort": ""}]})
+    for path in ("/containers/victim?force=1&v=1", "/networks/front", "/volumes/kept", "/images/loaded:1"):
+        status, answer = place.engine.request("DELETE", path, **{"X-Request-Id": "one command"})
+        assert status < 300, answer
+    return Call("POST", "/undo/restore")
+
+
+def forget(place: Place) -> Call:
+    undo(place)
+    return Call("POST", "/undo/forget")
+
+
 def build(place: Place) -> Call:
     """Nothing of it is cached: a copy, a process on the network, an image."""
     context = layer_of({"Dockerfile": b"FROM busybox\nCOPY f /f\nRUN cat /f > /g\n", "f": secrets.token_bytes()})
@@ -296,7 +312,7 @@ OPERATIONS: dict[str, Operation] = {
         create, start, failing_start, stop, kill, restart, pause, unpause, remove, remove_by_force, rename, update,
         execute, commit, prune_containers, connect, disconnect, create_network, remove_network, create_volume,
         remove_volume, prune_volumes, load, pull, push, tag, remove_image, prune_images, build, buildx,
-        buildx_with_push, prune_builds,
+        buildx_with_push, prune_builds, undo, forget,
         snapshot, restore_snapshot, clone, import_snapshot, remove_snapshot,
     )
 }  # fmt: skip
@@ -340,3 +356,4 @@ def tidy(place: Place) -> None:
         for name in image["RepoTags"] or [image["Id"]]:
             if name != KEPT_IMAGE:
                 place.do("DELETE", f"/images/{name}?force=1")
+    engine.forget()

@@ -198,6 +198,7 @@ def test_a_restore_keeps_the_files_of_newer_containers(engine: Activated, tmp_pa
     blob = engine.data_root / "content" / engine.out("commit", "early", "gone").replace(":", "/")
     assert engine.replay("backup", str(tmp_path)).returncode == 0
     engine.cli("rmi", "gone")
+    engine.forget()
     engine.wait_for(lambda: not blob.exists())
     engine.cli("run", "--name", "late", "busybox", "touch", "/precious")
     engine.stop()

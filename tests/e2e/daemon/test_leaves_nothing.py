@@ -41,6 +41,7 @@ def test_a_removed_container_leaves_nothing_while_the_engine_runs() -> None:
         container_id = engine.out("run", "-d", "busybox", "sleep", "1000")
         engine.cli("rm", "-f", container_id)
         engine.wait_for(lambda: not [leak for leak in engine.container_leaks() if "cgroup" in leak or "mount" in leak])
+        engine.forget()
         for folder in ("containers", "rootfs"):
             engine.wait_for(lambda folder=folder: not list((engine.data_root / folder).glob("*")))
         engine.wait_for(lambda: engine.in_namespace("ip", "-o", "link").stdout.count("veth") <= links)

@@ -33,6 +33,7 @@ def remove_all(engine: Engine) -> None:
     for row in engine.json("/images/json?all=1"):
         if "busybox:latest" not in (row["RepoTags"] or ()):
             engine.request("DELETE", f"/images/{row['Id']}?force=1")
+    engine.forget()
 
 
 @pytest.fixture

@@ -85,6 +85,7 @@ def test_files_volumes_and_limits_are_as_over_an_overlay(inside: Engine, tmp_pat
     refused = engine.cli("run", "--rm", "--read-only", "busybox", "touch", "/x", check=False)
     assert "Read-only file system" in refused.stderr
     engine.cli("rm", "stopped")
+    engine.forget()
     assert not list((engine.data_root / "rootfs").iterdir())
 
 

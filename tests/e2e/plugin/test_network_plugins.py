@@ -99,6 +99,7 @@ def test_options_for_plugins_are_encrypted_until_their_network_is_removed(engine
     engine.cli("rm", "-f", "web")
     engine.cli("network", "rm", "net")
     engine.cli("network", "rm", "template")
+    engine.forget()
     engine.wait_for(lambda: not network_keys())
 
 

@@ -39,7 +39,9 @@ def test_options_of_volumes_are_encrypted_and_erased_with_them(engine: Engine) -
     assert_not_stored(engine, SIZE)
     engine.cli("rm", "-v", "user")
     engine.cli("volume", "rm", "share")
-    engine.wait_for(lambda: volume_keys(engine) == 0)
+    assert volume_keys(engine) == 2
+    engine.forget()
+    assert volume_keys(engine) == 0
 
 
 def test_the_output_of_a_health_check_is_encrypted(engine: Engine) -> None:

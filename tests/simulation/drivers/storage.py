@@ -10,7 +10,8 @@ from typing import Any
 
 import trio
 
-from engine.aggregates.values.ids import ChainID, ContainerID, Digest, VolumeName
+from engine.aggregates.values.ids import ChainID, ContainerID, Digest, KeptID, VolumeName
+from engine.drivers.interfaces.build_trees import Disk
 from engine.drivers.interfaces.runtime import RootFilesystem
 from engine.drivers.interfaces.storage import Change, Layer, StorageInventory
 from engine.drivers.interfaces.volume import Fill
@@ -162,6 +163,45 @@ class SimulatedVolumes(Part):
 
     async def fill(self, fills: Sequence[Fill], lowers: tuple[str, ...]) -> None:
         await self.perform("fill volume", lambda: None, writes=True)
+
+
+class SimulatedKeptFiles(Part):
+    async def keep_volume(self, name: VolumeName, kept_id: KeptID) -> None:
+        def move() -> None:
+            if name in self.machine.volumes and kept_id not in self.machine.kept_volumes:
+                del self.machine.volumes[name]
+                self.machine.kept_volumes.add(kept_id)
+
+        await self.perform("keep volume", move, writes=True)
+
+    async def restore_volume(self, kept_id: KeptID, name: VolumeName) -> None:
+        def move() -> None:
+            if kept_id in self.machine.kept_volumes:
+                self.machine.kept_volumes.remove(kept_id)
+                self.machine.volumes[name] = False
+
+        await self.perform("restore volume", move, writes=True)
+
+    async def discard_volume(self, kept_id: KeptID) -> None:
+        await self.perform("discard kept volume", lambda: self.machine.kept_volumes.discard(kept_id))
+
+    async def volumes(self) -> tuple[KeptID, ...]:
+        kept = await self.perform("list kept volumes", lambda: sorted(self.machine.kept_volumes))
+        return tuple(map(KeptID, kept))
+
+    async def usages(self, containers: Sequence[ContainerID], volumes: Sequence[KeptID]) -> Mapping[str, int]:
+        return dict(await self.perform("measure kept files", lambda: dict.fromkeys((*containers, *volumes), 1 << 30)))
+
+    async def empty_trash(self) -> None:
+        await self.perform("empty trash", lambda: None)
+
+    async def disk(self) -> Disk:
+        return Disk(total=1 << 40, free=0 if self.faults.disk.full else 1 << 39)
+
+
+class SimulatedProcessTable:
+    async def port_program(self, port: int, protocol: str) -> str:
+        return ""
 
 
 class SimulatedHostPaths(Part):

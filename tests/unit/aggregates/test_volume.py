@@ -13,6 +13,7 @@ from engine.aggregates.volume import (
     RemoveVolume,
     ReportVolumeRemoved,
     ReportVolumeRemoveFailed,
+    RestoreVolume,
     VolumeCreated,
     VolumeReferenced,
     VolumeReleased,
@@ -37,12 +38,14 @@ LIVES: dict[VolumeStatus, tuple[Command, ...]] = {
     VolumeStatus.ABSENT: (),
     VolumeStatus.READY: (CREATE,),
     VolumeStatus.REMOVING: (CREATE, REMOVE),
+    VolumeStatus.RESTORING: (CREATE, RestoreVolume(**NAMED, kept_id=ONE)),
 }
 MISSING, CONFLICT = "no: not found", "no: conflict"
 TABLE = {
     VolumeStatus.ABSENT: ("created", MISSING, "nothing", MISSING, "nothing", "nothing"),
     VolumeStatus.READY: ("nothing", "referenced", "nothing", "remove_requested", "nothing", "nothing"),
     VolumeStatus.REMOVING: (CONFLICT, MISSING, "nothing", MISSING, "removed", "remove_failed"),
+    VolumeStatus.RESTORING: (CONFLICT, MISSING, "nothing", MISSING, "nothing", "nothing"),
 }
 
 

@@ -11,6 +11,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
+from msgspec.structs import replace
 from quart import Blueprint, Response
 
 from engine.aggregates.values.image.platform import Platform
@@ -25,7 +26,7 @@ from engine.drivers.interfaces.registry import Credentials
 from engine.errors import Reason, Rejected
 from engine.gocompat import timestamps
 from engine.operations.context import EngineContext
-from engine.operations.prune import record_prune
+from engine.operations.prune import is_dry_run, record_prune
 from engine.planning.builder.cache_policy import AGES, Prune, terms_of
 from engine.planning.builder.requests import CLIENT, UPLOAD, ArchiveBuild, BuildOutput
 
@@ -73,10 +74,12 @@ def blueprint(context: EngineContext, builder: BuilderLoader | None) -> Blueprin
     async def prune() -> Response:
 
         request = current_request()
-        options = _parse_prune(Query.of(request), request, context.clock.now_ns())
+        query = Query.of(request)
+        options = replace(_parse_prune(query, request, context.clock.now_ns()), dry_run=is_dry_run(query.filters()))
         removed = await (await load_builder(builder)).prune(options, cause_of(request))
         reclaimed = sum(record.size for record in removed)
-        await record_prune(context, "builder", reclaimed, cause_of(request))
+        if not options.dry_run:
+            await record_prune(context, "builder", reclaimed, cause_of(request))
         return json_response({"CachesDeleted": [record.id for record in removed], "SpaceReclaimed": reclaimed})
 
     return routes
@@ -84,7 +87,7 @@ def blueprint(context: EngineContext, builder: BuilderLoader | None) -> Blueprin
 
 def _parse_prune(query: Query, request: EngineRequest, now_ns: int) -> Prune:
     """Parse the parameters of `/build/prune`. Raises Rejected."""
-    all_filters = query.filters().validate(_CACHE_FILTERS)
+    all_filters = query.filters().validate(_CACHE_FILTERS | {"dry-run"})
     until = [value for name in AGES for value in all_filters.get(name)]
     if len(until) > 1:
         raise Rejected(Reason.INVALID, "more than one until filter specified")

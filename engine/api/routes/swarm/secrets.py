@@ -6,6 +6,7 @@ from typing import TypeVar
 
 from quart import Blueprint, Response
 
+from engine.aggregates.kept import ObjectKind
 from engine.aggregates.swarm.task_file import FileState
 from engine.api.http.json_bodies import decode_body
 from engine.api.http.request import request
@@ -26,12 +27,16 @@ S = TypeVar("S", bound=FileState)
 
 def blueprint(swarm: SwarmAccess, clock: Clock, entropy: Entropy) -> Blueprint:
     routes = Blueprint("secrets", __name__)
-    routes.register_blueprint(_routes("secret", FileOperations(SECRETS, swarm, clock, entropy)), url_prefix="/secrets")
-    routes.register_blueprint(_routes("config", FileOperations(CONFIGS, swarm, clock, entropy)), url_prefix="/configs")
+    routes.register_blueprint(
+        _routes("secret", FileOperations(SECRETS, swarm, clock, entropy), swarm), url_prefix="/secrets"
+    )
+    routes.register_blueprint(
+        _routes("config", FileOperations(CONFIGS, swarm, clock, entropy), swarm), url_prefix="/configs"
+    )
     return routes
 
 
-def _routes(kind: str, files: FileOperations[S]) -> Blueprint:
+def _routes(kind: str, files: FileOperations[S], swarm: SwarmAccess) -> Blueprint:
     routes = Blueprint(kind, __name__)
 
     @routes.get("")
@@ -65,6 +70,7 @@ def _routes(kind: str, files: FileOperations[S]) -> Blueprint:
     @routes.delete("/<path:reference>")
     async def remove(reference: str) -> Response:
         await files.remove(reference, cause_of(request))
+        await swarm.note_removal(ObjectKind(kind), reference, cause_of(request))
         return empty(204)
 
     return routes

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 import trio
 from quart import Blueprint, Response
 
+from engine.aggregates.kept import ObjectKind
 from engine.aggregates.swarm.service import ServiceState
 from engine.aggregates.values.swarm.service import ServiceSpec
 from engine.api.http.hijack import stream_content_type
@@ -74,6 +75,7 @@ def blueprint(swarm: SwarmAccess, clock: Clock, nursery: trio.Nursery) -> Bluepr
     async def remove(reference: str) -> Response:
         services = await swarm.services()
         await services.remove(reference, cause_of(request))
+        await swarm.note_removal(ObjectKind.SERVICE, reference, cause_of(request))
         return empty(200)
 
     @routes.get("/services/<reference>/logs")

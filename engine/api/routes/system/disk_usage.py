@@ -18,6 +18,7 @@ from engine.api.http.responses import json_response
 from engine.api.params import Query
 from engine.api.serializers import containers as container_serializers
 from engine.api.serializers import images as image_serializers
+from engine.api.serializers import undo as undo_serializers
 from engine.api.serializers import volumes as volume_serializers
 from engine.api.serializers.container_filters import image_name
 from engine.api.serializers.times import rfc3339_nano
@@ -59,6 +60,8 @@ def blueprint(context: EngineContext, sizes: Sizes, builder: BuilderLoader | Non
             document = {key: value for key, value in document.items() if not key.endswith("Usage")}
             if version < (1, 42):
                 document["BuilderSize"] = sum(record["Size"] for record in document.get("BuildCache", ()))
+        if kinds is TYPES and (kept := undo_serializers.usage(context.views))[0]:
+            document["UndoUsage"] = {"TotalCount": kept[0], "TotalSize": kept[1]}
         return json_response(document)
 
     return routes

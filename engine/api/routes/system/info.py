@@ -17,6 +17,7 @@ from engine.api.http.request import current_request
 from engine.api.http.responses import json_response
 from engine.api.serializers import swarm as swarm_serializers
 from engine.api.serializers import system as serializers
+from engine.api.serializers import undo as undo_serializers
 from engine.config.daemon import DaemonConfig
 from engine.drivers.interfaces.host import Host
 from engine.drivers.interfaces.plugins import LOG, NETWORK, VOLUME
@@ -76,6 +77,7 @@ def blueprint(
             problems=(*(condition.sentence for condition in conditions()), *invalid),
             devices=tuple(cdi.by_name(specifications)),
             swarm=swarm_document,
+            kept=undo_serializers.usage(context.views),
         )
         return json_response(serializers.info(facts, current_request().api_version))
 

@@ -16,7 +16,7 @@ from collections.abc import Iterator
 
 from engine.drivers.linux import libc
 
-_PARENTS = ("rootfs", "volumes", "snapshots", "tmp", "trash")
+_PARENTS = ("rootfs", "volumes", "snapshots", "kept", "tmp", "trash")
 """The folders with limited directories. A deleted tree counts for its project until it is really deleted, so the trash
 is included."""
 _SYS_QUOTACTL_FD = 443

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 import secrets
+from functools import partial
 
 import trio
 
@@ -24,6 +25,7 @@ from engine.drivers.linux.storage.image.archives import LinuxImageArchives
 from engine.drivers.linux.storage.image.blobs import LinuxBlobStore
 from engine.drivers.linux.storage.image.layers import LinuxLayerStore
 from engine.drivers.linux.storage.inode_placement import InodePlacer
+from engine.drivers.linux.storage.kept import LinuxKeptFiles
 from engine.drivers.linux.storage.paths import DataRootLayout
 from engine.drivers.linux.storage.tasks.fields import Removal
 from engine.drivers.linux.storage.workers import Workers
@@ -39,7 +41,7 @@ SWEEP_PATIENCE_S = 60.0
 
 
 class LinuxStorage:
-    """The stores of one data root: `blobs`, `layers`, `rootfs`, `files`, `archives` and `build_trees`.
+    """The stores of one data root: `blobs`, `layers`, `rootfs`, `files`, `archives`, `build_trees`, `kept_files`.
 
     Args:
         data_root: Where everything is stored.
@@ -73,6 +75,8 @@ class LinuxStorage:
         self.build_trees = LinuxBuildTrees(
             self.layout, self.layers, self.workers, limiter, self._placer, uses_vfs=driver == VFS
         )
+        self._emptying = trio.Lock()
+        self.kept_files = LinuxKeptFiles(self.layout, self.workers, limiter, partial(self._empty_trash, is_urgent=True))
 
     async def sweep(self) -> None:
         """Empty the trash and make new layers durable, until cancelled.
@@ -103,10 +107,11 @@ class LinuxStorage:
             await self.layers.sync()
             await self.build_trees.sync()
 
-    async def _empty_trash(self) -> int:
-        if self.layout.trash_is_empty():
-            return 0
-        fields = {"trash": Bind(self.layout.trash, writable=True)}
-        outcome = checked(await self.workers.run("empty_trash", fields), Removal)
+    async def _empty_trash(self, *, is_urgent: bool = False) -> int:
+        async with self._emptying:
+            if self.layout.trash_is_empty():
+                return 0
+            task, field = ("empty_directory", "directory") if is_urgent else ("empty_trash", "trash")
+            outcome = checked(await self.workers.run(task, {field: Bind(self.layout.trash, writable=True)}), Removal)
         self._placer.deleted({int(region): count for region, count in outcome["inodes_by_region"].items()})
         return outcome["removed"]

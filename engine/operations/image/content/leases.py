@@ -7,7 +7,7 @@ releases it, or it has expired.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 
 from engine.aggregates.catalog import TRANSFER
 from engine.aggregates.decider import Cause
@@ -54,6 +54,22 @@ async def release(context: EngineContext, reason: str, cause: Cause, *, until_ns
         commands = [ReleaseLease(transfer_id=state.transfer_id, reason=reason) for state in expired]
         await context.application.execute(*commands, cause=cause)
     return len(expired)
+
+
+def kept(context: EngineContext, without: Collection[str] = ()) -> tuple[frozenset[Digest], frozenset[ChainID]]:
+    """Return the blobs and layers of removed images that can be restored, ignoring the records with these ids."""
+    images = [record.held_image for record in context.views.kept if record.held_image and record.kept_id not in without]
+    return (
+        frozenset(digest for image in images for digest in image.blobs),
+        frozenset(chain_id for image in images for chain_id in image.chain),
+    )
+
+
+def needed(context: EngineContext, given_up: Collection[str] = ()) -> tuple[frozenset[Digest], frozenset[ChainID]]:
+    """Return the blobs and layers that must stay on the disk: those that are `used`, and those that are `kept`."""
+    used_blobs, used_layers = used(context)
+    kept_blobs, kept_layers = kept(context, given_up)
+    return used_blobs | kept_blobs, used_layers | kept_layers
 
 
 def used(context: EngineContext, without: str = "") -> tuple[frozenset[Digest], frozenset[ChainID]]:

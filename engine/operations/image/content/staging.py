@@ -14,7 +14,7 @@ import trio
 from engine.operations.context import EngineContext
 from engine.operations.image.content.discards import Discarder
 from engine.operations.image.content.holds import Hold, Holds
-from engine.operations.image.content.leases import used
+from engine.operations.image.content.leases import needed
 
 
 class StagingArea:
@@ -41,7 +41,7 @@ class StagingArea:
         if not hold.keys:
             return
         async with self._holds.lock:
-            used_blobs, used_layers = used(self._context)
+            used_blobs, used_layers = needed(self._context)
             blobs = [
                 digest
                 for digest in dict.fromkeys(hold.blobs)

@@ -1,0 +1,351 @@
+"""A removed object that `docker undo` can restore: one stream for each, begun in the transaction of the removal.
+
+The record has the event that would create the object again. While it holds its files, the reactors that complete the
+removal leave them and the object's key in place. A record without files stays until its time is over, so that users
+learn what was not kept. See docs/internals/design/undo.md.
+"""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Mapping
+from typing import ClassVar, assert_never
+
+import msgspec
+from msgspec.structs import replace
+
+from engine.aggregates.container.events import ContainerCreated
+from engine.aggregates.decider import Cause, Command, Decider, Event
+from engine.aggregates.image.image import ImageAdded, Membership
+from engine.aggregates.network.network import NetworkCreateRequested
+from engine.aggregates.values.ids import ChainID, Digest, KeptID
+from engine.aggregates.values.image.descriptor import Descriptor
+from engine.aggregates.volume import VolumeCreated
+from engine.errors import Reason, Rejected
+
+
+class ObjectKind(enum.Enum):
+    """What was removed. Services, secrets and configs are only listed."""
+
+    CONTAINER = "container"
+    NETWORK = "network"
+    VOLUME = "volume"
+    IMAGE = "image"
+    SERVICE = "service"
+    SECRET = "secret"  # noqa: S105 - the word, not a password
+    CONFIG = "config"
+
+
+class RemovedImage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """An image, or only some of its names.
+
+    Attributes:
+        deleted: Whether the image itself was removed.
+        tags: The removed tags, each with the index that it referred to, or "".
+        digests: The removed repository digests.
+        sources: All repository digests by which it can be pulled.
+    """
+
+    added: ImageAdded
+    deleted: bool
+    tags: Mapping[str, Digest] = {}
+    digests: tuple[str, ...] = ()
+    sources: tuple[str, ...] = ()
+    indexes: tuple[Membership, ...] = ()
+    compressed: Mapping[Digest, Descriptor] = {}
+    blobs: tuple[Digest, ...] = ()
+
+    @property
+    def chain(self) -> tuple[ChainID, ...]:
+        return tuple(layer.chain_id for layer in self.added.layers)
+
+
+class RemovedObject(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """An object as it was before its removal. Of the last four fields, at most the one for its kind is set.
+
+    Attributes:
+        key: Its id, or the name of a volume.
+        name: As users write it.
+        was_running: The container ran before the command that removed it.
+    """
+
+    kind: ObjectKind
+    key: str
+    name: str
+    was_running: bool = False
+    container: ContainerCreated | None = None
+    network: NetworkCreateRequested | None = None
+    volume: VolumeCreated | None = None
+    image: RemovedImage | None = None
+
+    @property
+    def key_owner(self) -> str:
+        """The owner of the key that encrypts its secrets, or ""."""
+        if self.container is not None:
+            return f"container:{self.key}"
+        secrets = self.volume.secrets if self.volume else self.network.settings.secrets if self.network else None
+        return secrets.owner if secrets else ""
+
+    def __str__(self) -> str:
+        return f"{self.kind.value} {self.name}"
+
+
+class KeptCommand(Command, frozen=True, kw_only=True):
+    kept_id: KeptID
+
+    @property
+    def key(self) -> str:
+        return self.kept_id
+
+
+class KeepObject(KeptCommand, frozen=True, kw_only=True):
+    """See `ObjectKept`."""
+
+    BEGINS: ClassVar[bool] = True
+    removed: RemovedObject
+    by: Cause
+    at: int
+    until: int
+    lost: str = ""
+
+
+class ReportKeptSize(KeptCommand, frozen=True, kw_only=True):
+    size: int
+
+
+class DiscardKept(KeptCommand, frozen=True, kw_only=True):
+    """Delete the files and the key, and with `forget` the record too. Does nothing while the object is restored."""
+
+    reason: str
+    forget: bool = False
+
+
+class ReportKeptDiscarded(KeptCommand, frozen=True, kw_only=True):
+    pass
+
+
+class RestoreKept(KeptCommand, frozen=True, kw_only=True):
+    """Accompanies the commands that create the object again. Rejected if its files were discarded meanwhile.
+
+    Attributes:
+        needs_files: False for an image whose content is present for another reason.
+    """
+
+    by: Cause
+    needs_files: bool = True
+
+
+class ReportKeptRestored(KeptCommand, frozen=True, kw_only=True):
+    """The object exists again. With an `error`, it does not, and the record stays."""
+
+    error: str = ""
+
+
+class ObjectKept(Event, frozen=True, kw_only=True):
+    """An object is being removed, and can be restored until a time, in ns.
+
+    Attributes:
+        by: The request that removes it.
+        lost: Why its files are not kept; "" if they are.
+    """
+
+    NAME: ClassVar[str] = "kept.added"
+    removed: RemovedObject
+    by: Cause
+    at: int
+    until: int
+    lost: str = ""
+
+
+class KeptMeasured(Event, frozen=True, kw_only=True):
+    """The files of a kept container or volume have this size, in bytes."""
+
+    NAME: ClassVar[str] = "kept.measured"
+    size: int
+
+
+class KeptDiscardRequested(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "kept.discard_requested"
+    reason: str
+    forget: bool = False
+
+
+class KeptFilesDiscarded(Event, frozen=True, kw_only=True):
+    """The files and the key are deleted. The record stays, to say so."""
+
+    NAME: ClassVar[str] = "kept.files_discarded"
+
+
+class KeptForgotten(Event, frozen=True, kw_only=True):
+    """The files and the key are deleted, and the object is no longer listed."""
+
+    NAME: ClassVar[str] = "kept.forgotten"
+
+
+class KeptRestoreRequested(Event, frozen=True, kw_only=True):
+    """The same transaction creates the object again. A container that ran is still to be started."""
+
+    NAME: ClassVar[str] = "kept.restore_requested"
+    by: Cause
+
+
+class KeptRestored(Event, frozen=True, kw_only=True):
+    NAME: ClassVar[str] = "kept.restored"
+
+
+class KeptRestoreFailed(Event, frozen=True, kw_only=True):
+    """The kernel refused to create the network again."""
+
+    NAME: ClassVar[str] = "kept.restore_failed"
+    error: str
+
+
+KeptEvent = (
+    ObjectKept
+    | KeptMeasured
+    | KeptDiscardRequested
+    | KeptFilesDiscarded
+    | KeptForgotten
+    | KeptRestoreRequested
+    | KeptRestored
+    | KeptRestoreFailed
+)
+
+
+class KeptStatus(enum.Enum):
+    ABSENT = "absent"
+    KEPT = "kept"
+    DISCARDING = "discarding"
+    RESTORING = "restoring"
+
+
+_K = KeptStatus
+TRANSITIONS: dict[tuple[KeptStatus, type[Event]], tuple[KeptStatus, str]] = {
+    (_K.ABSENT, ObjectKept): (_K.KEPT, "user"),
+    (_K.KEPT, KeptMeasured): (_K.KEPT, "undo reactor"),
+    (_K.KEPT, KeptDiscardRequested): (_K.DISCARDING, "user, undo reactor"),
+    (_K.DISCARDING, KeptDiscardRequested): (_K.DISCARDING, "user, undo reactor"),
+    (_K.DISCARDING, KeptFilesDiscarded): (_K.KEPT, "undo reactor"),
+    (_K.DISCARDING, KeptForgotten): (_K.ABSENT, "undo reactor"),
+    (_K.KEPT, KeptRestoreRequested): (_K.RESTORING, "user"),
+    (_K.RESTORING, KeptRestored): (_K.ABSENT, "undo reactor"),
+    (_K.RESTORING, KeptRestoreFailed): (_K.KEPT, "undo reactor"),
+}
+_NOBODY = Cause(actor="", correlation="")
+
+
+class KeptState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The record of one removed object. The fields are those of `ObjectKept`, and these.
+
+    Attributes:
+        size: Of a container's or volume's files, in bytes; None until they are measured.
+        forget: The record ends when its files are discarded.
+        restored_by: The request that restores it.
+        error: Why the last attempt to restore it failed.
+    """
+
+    kept_id: KeptID
+    status: KeptStatus = KeptStatus.ABSENT
+    removed: RemovedObject = RemovedObject(kind=ObjectKind.CONTAINER, key="", name="")
+    by: Cause = _NOBODY
+    at: int = 0
+    until: int = 0
+    lost: str = ""
+    size: int | None = None
+    forget: bool = False
+    restored_by: Cause = _NOBODY
+    error: str = ""
+
+    @property
+    def is_intact(self) -> bool:
+        """Whether the object's files and key must stay."""
+        return self.status is KeptStatus.KEPT and not self.lost
+
+    @property
+    def is_listed(self) -> bool:
+        """Whether users see the record."""
+        return self.status is KeptStatus.KEPT or (self.status is KeptStatus.DISCARDING and not self.forget)
+
+    @property
+    def held_image(self) -> RemovedImage | None:
+        """The image whose blobs and layers must stay."""
+        image = self.removed.image
+        return image if image is not None and image.deleted and self.is_intact else None
+
+    @property
+    def is_restorable(self) -> bool:
+        """Whether the object can come back: from its files, or from a registry."""
+        return not self.lost or bool(self.removed.image and self.removed.image.sources)
+
+
+def initial(key: str) -> KeptState:
+    return KeptState(kept_id=KeptID(key))
+
+
+def evolve(state: KeptState, event: KeptEvent) -> KeptState:
+    row = TRANSITIONS.get((state.status, type(event)))
+    assert row is not None, f"no transition from {state.status.value} by {event.NAME}"
+    state = replace(state, status=row[0])
+    match event:
+        case ObjectKept():
+            return replace(state, removed=event.removed, by=event.by, at=event.at, until=event.until, lost=event.lost)
+        case KeptMeasured():
+            return replace(state, size=event.size)
+        case KeptDiscardRequested():
+            return replace(state, lost=state.lost or event.reason, forget=event.forget)
+        case KeptFilesDiscarded():
+            return state
+        case KeptRestoreRequested():
+            return replace(state, restored_by=event.by, error="")
+        case KeptRestoreFailed():
+            return replace(state, error=event.error)
+        case KeptForgotten() | KeptRestored():
+            return initial(state.kept_id)
+        case _:
+            assert_never(event)
+
+
+KeptCommands = KeepObject | ReportKeptSize | DiscardKept | ReportKeptDiscarded | RestoreKept | ReportKeptRestored
+
+
+def decide(state: KeptState, command: KeptCommands) -> tuple[Event, ...]:
+    match command:
+        case KeepObject():
+            if state.status is not KeptStatus.ABSENT:
+                return ()
+            return (
+                ObjectKept(
+                    removed=command.removed, by=command.by, at=command.at, until=command.until, lost=command.lost
+                ),
+            )
+        case ReportKeptSize():
+            return (KeptMeasured(size=command.size),) if state.is_intact else ()
+        case DiscardKept():
+            has_effect = state.is_listed if command.forget else state.is_intact
+            return (KeptDiscardRequested(reason=command.reason, forget=command.forget),) if has_effect else ()
+        case ReportKeptDiscarded():
+            if state.status is not KeptStatus.DISCARDING:
+                return ()
+            return (KeptForgotten() if state.forget else KeptFilesDiscarded(),)
+        case RestoreKept():
+            if state.status is not KeptStatus.KEPT or (state.lost and command.needs_files):
+                raise Rejected(Reason.CONFLICT, "a part of the removal was restored or discarded meanwhile")
+            return (KeptRestoreRequested(by=command.by),)
+        case ReportKeptRestored():
+            if state.status is not KeptStatus.RESTORING:
+                return ()
+            return (KeptRestoreFailed(error=command.error) if command.error else KeptRestored(),)
+        case _:
+            assert_never(command)
+
+
+DECIDER: Decider[KeptState] = Decider(
+    name="kept",
+    initial=initial,
+    decide=decide,
+    evolve=evolve,
+    terminal=lambda state: state.status is KeptStatus.ABSENT,
+    commands=KeptCommands.__args__,
+    events=KeptEvent.__args__,
+    endings=(KeptForgotten, KeptRestored),
+)

@@ -1,0 +1,24 @@
+"""The label that protects a container or a volume from removal."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from engine.errors import Reason, Rejected
+
+KEEP_LABEL = "ishmael.keep"
+_OFF = frozenset({"false", "0", "no"})
+
+
+def is_protected(labels: Mapping[str, str] | None) -> bool:
+    """Return whether the label is set. An unknown value protects, so that a typing error loses no data."""
+    return (labels or {}).get(KEEP_LABEL, "false").lower() not in _OFF
+
+
+def protection_error(kind: str, name: str) -> Rejected:
+    """Return the error for the removal of a protected `container` or `volume`."""
+    return Rejected(
+        Reason.FORBIDDEN,
+        f'cannot remove {kind} "{name}": it is protected by the label {KEEP_LABEL}; '
+        f"to remove it anyway, run `docker {kind} prune --filter protected={name}`",
+    )

@@ -1,0 +1,54 @@
+"""`/undo`: lists, restores and forgets removed objects.
+
+This is not in Docker's API; `docker undo` uses it (docs/reference/api-extensions.md).
+"""
+
+from __future__ import annotations
+
+from quart import Blueprint, Response
+
+from engine.aggregates.kept import ObjectKind
+from engine.api.http.request import request
+from engine.api.http.responses import json_response
+from engine.api.params import Query, cause_of
+from engine.api.serializers import undo as serializers
+from engine.errors import Reason, Rejected
+from engine.operations.undo import UndoOperations
+from engine.planning.undo.removals import Choice
+
+
+def blueprint(undo: UndoOperations) -> Blueprint:
+    routes = Blueprint("undo", __name__)
+
+    @routes.get("/undo")
+    async def list_removals() -> Response:
+        sizes = undo.sizes()
+        return json_response([serializers.removal(removal, sizes) for removal in undo.removals()])
+
+    @routes.post("/undo/restore")
+    async def restore() -> Response:
+        query = Query.of(request)
+        outcome = await undo.restore(
+            _choice(query), cause_of(request), new_name=query.text("as"), dry_run=query.flag("dry-run")
+        )
+        return json_response(serializers.restored(outcome))
+
+    @routes.post("/undo/forget")
+    async def forget() -> Response:
+        query = Query.of(request)
+        choice = _choice(query)
+        if query.flag("all") and choice != Choice():
+            raise Rejected(Reason.INVALID, "all cannot be combined with a name or a type")
+        outcome = await undo.forget(
+            None if query.flag("all") else choice, cause_of(request), dry_run=query.flag("dry-run")
+        )
+        return json_response({"Objects": serializers.objects(outcome.records, outcome.sizes)})
+
+    return routes
+
+
+def _choice(query: Query) -> Choice:
+    try:
+        return Choice(query.text("name"), ObjectKind(query.text("type")) if query.text("type") else None)
+    except ValueError:
+        raise Rejected(Reason.INVALID, f"unknown object type: {query.text('type')}") from None

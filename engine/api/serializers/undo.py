@@ -1,0 +1,54 @@
+"""The documents of `/undo`, and what `/info` and `/system/df` say about kept objects."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from engine.aggregates.kept import KeptState
+from engine.api.serializers.times import rfc3339_nano
+from engine.operations.undo import Outcome
+from engine.planning.undo.actors import program_of, user_of
+from engine.planning.undo.limits import Sizes, sizes_of
+from engine.planning.undo.removals import Removal
+from engine.projections.views import Views
+
+
+def removal(removed: Removal, sizes: Sizes) -> dict[str, object]:
+    return {
+        "ID": removed.id,
+        "User": user_of(removed.by.actor),
+        "Program": program_of(removed.by.actor),
+        "RemovedAt": rfc3339_nano(removed.at),
+        "KeptUntil": rfc3339_nano(min(record.until for record in removed.records)),
+        "Objects": objects(removed.records, sizes),
+    }
+
+
+def restored(outcome: Outcome) -> dict[str, object]:
+    return {
+        **removal(outcome.removal, outcome.sizes),
+        "Objects": objects(outcome.records, outcome.sizes),
+        "Warnings": list(outcome.warnings),
+        "Errors": list(outcome.errors),
+    }
+
+
+def objects(records: Iterable[KeptState], sizes: Sizes) -> list[dict[str, object]]:
+    return [
+        {
+            "Type": record.removed.kind.value,
+            "ID": record.removed.key,
+            "Name": record.removed.name,
+            "Size": sizes.get(record.kept_id, -1),
+            "WasRunning": record.removed.was_running,
+            "Restorable": record.is_restorable,
+            "NotKept": record.lost,
+        }
+        for record in records
+    ]
+
+
+def usage(views: Views) -> tuple[int, int]:
+    """Return the number of objects that can be restored, and the bytes that are known to be kept for them."""
+    records = views.kept.listed()
+    return sum(record.is_restorable for record in records), sum(sizes_of(records, views.images).values())

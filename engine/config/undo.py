@@ -1,0 +1,50 @@
+"""The key `undo` of daemon.json: how long removed objects are kept, and how much space they may take."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+
+from engine.gocompat.duration import parse_duration
+from engine.gocompat.units import binary_bytes
+
+KEEP_FOR_NS_MAX = 10 * 365 * 86_400 * 1_000_000_000
+
+
+class UndoConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
+    """The settings of undo. A size is a share of the data root's disk (`15%`) or absolute (`20GB`).
+
+    Attributes:
+        keep_for: A duration in Go's format.
+        max_size: The most that kept files may take.
+        min_free: With less free space, no files are kept.
+        min_free_for_images: With less free space, no layers of images are kept.
+    """
+
+    enabled: bool = True
+    keep_for: str = "24h"
+    max_objects: Annotated[int, msgspec.Meta(ge=1)] = 1000
+    max_size: str = "25%"
+    min_free: str = "15%"
+    min_free_for_images: str = "25%"
+
+    def __post_init__(self) -> None:
+        if not 0 < self.keep_for_ns <= KEEP_FOR_NS_MAX:
+            raise ValueError(f"keep-for must be positive and at most ten years: {self.keep_for}")
+        for size in (self.max_size, self.min_free, self.min_free_for_images):
+            bytes_of(size, 0)
+
+    @property
+    def keep_for_ns(self) -> int:
+        return parse_duration(self.keep_for)
+
+
+def bytes_of(size: str, disk_bytes: int) -> int:
+    """Convert `15%` of a disk, or `20GB`, to bytes. Raises ValueError."""
+    if not size.endswith("%"):
+        return binary_bytes(size)
+    percent = float(size.removesuffix("%"))
+    if not 0 <= percent <= 100:
+        raise ValueError(f"invalid share of the disk: {size}")
+    return int(disk_bytes * percent / 100)

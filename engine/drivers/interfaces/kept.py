@@ -1,0 +1,45 @@
+"""The interface to the files of removed objects that `docker undo` can restore. Every method is idempotent.
+
+The files of a container stay where they are, because its id is not used again. The name of a volume is, so its folder
+moves.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Protocol
+
+from engine.aggregates.values.ids import ContainerID, KeptID, VolumeName
+from engine.drivers.interfaces.build_trees import Disk
+
+
+class KeptFiles(Protocol):
+    """`<data-root>/kept/<id>`, and the space that kept files take. Methods raise DriverError."""
+
+    async def keep_volume(self, name: VolumeName, kept_id: KeptID) -> None:
+        """Move the folder of an unmounted volume aside, durably."""
+        ...
+
+    async def restore_volume(self, kept_id: KeptID, name: VolumeName) -> None:
+        """Move a folder back, durably. It never replaces files."""
+        ...
+
+    async def discard_volume(self, kept_id: KeptID) -> None:
+        """Move a kept folder into the trash."""
+        ...
+
+    async def volumes(self) -> tuple[KeptID, ...]:
+        """Return the ids of all kept folders."""
+        ...
+
+    async def usages(self, containers: Sequence[ContainerID], volumes: Sequence[KeptID]) -> Mapping[str, int]:
+        """Return the bytes of each container (layer and output) and of each kept volume; 0 if they are unreadable."""
+        ...
+
+    async def empty_trash(self) -> None:
+        """Delete now what was discarded, so that its space is free."""
+        ...
+
+    async def disk(self) -> Disk:
+        """Return the space of the data root. As in `df`, blocks that are reserved for root do not count."""
+        ...

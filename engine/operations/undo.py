@@ -1,0 +1,364 @@
+"""Lists, restores and forgets removed objects.
+
+A restore checks everything first, and then appends one transaction. Reactors complete it, also after a crash.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+from itertools import islice
+
+import msgspec
+import trio
+from msgspec.structs import replace
+
+from engine.aggregates.catalog import CONTAINER, IMAGE, KEPT, NETWORK, PORTS, VOLUME
+from engine.aggregates.container.lifecycle import Status
+from engine.aggregates.decider import Cause
+from engine.aggregates.image.image import ImageStatus
+from engine.aggregates.kept import DiscardKept, KeptState, KeptStatus, RemovedImage
+from engine.aggregates.network.network import NetworkStatus
+from engine.aggregates.values.ids import ChainID, ImageID
+from engine.aggregates.values.image.reference import parse
+from engine.aggregates.volume import VolumeStatus
+from engine.errors import DriverError, Reason, Rejected
+from engine.operations.container.start_stop import wait_until_settled
+from engine.operations.context import EngineContext
+from engine.operations.image.content.holds import Hold
+from engine.operations.image.manager import ImageManager
+from engine.planning.image import removal as image_removal
+from engine.planning.image.requests import PullRequest
+from engine.planning.undo import limits
+from engine.planning.undo.removals import Choice, Removal, removals_of, select
+from engine.planning.undo.restore import (
+    Rehearsal,
+    Selection,
+    check_name_is_free,
+    commands_for,
+    rehearse_starts,
+    selection_of,
+)
+
+PORTS_CHECKED_MAX = 64
+"""Of larger ranges, only the first ports are looked up among the host's programs."""
+
+
+class Outcome(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of an undo.
+
+    Attributes:
+        removal: What the user has chosen.
+        records: What was restored or forgotten.
+        sizes: The bytes that they kept.
+        warnings: What was left out, or has changed outside the engine.
+        errors: What exists again, but could not be started or created by the kernel.
+    """
+
+    removal: Removal
+    records: Sequence[KeptState]
+    sizes: limits.Sizes
+    warnings: Sequence[str] = ()
+    errors: Sequence[str] = ()
+
+
+class UndoOperations:
+    """`docker undo`. Methods raise Rejected, and DriverError if the disk or a registry fails.
+
+    Args:
+        subnet_lock: Held from the choice of a subnet until its network is in the log.
+        files_lock: Held while kept files are deleted before that is in the log.
+    """
+
+    def __init__(
+        self, context: EngineContext, images: ImageManager, subnet_lock: trio.Lock, files_lock: trio.Lock
+    ) -> None:
+        self._context = context
+        self._images = images
+        self._subnet_lock = subnet_lock
+        self._files_lock = files_lock
+
+    def removals(self) -> list[Removal]:
+        """Return all removals, the newest first."""
+        return removals_of(self._context.views.kept.listed())
+
+    def sizes(self) -> limits.Sizes:
+        views = self._context.views
+        return limits.sizes_of(views.kept.listed(), views.images)
+
+    async def restore(self, choice: Choice, cause: Cause, *, new_name: str = "", dry_run: bool = False) -> Outcome:
+        """Restore a removal or an object, and wait until the containers that ran are started."""
+        if not self._context.config.undo.enabled:
+            raise Rejected(Reason.NOT_IMPLEMENTED, 'undo is turned off by "undo" in daemon.json')
+        removals = self.removals()
+        removal = select(removals, choice, cause.actor)
+        sizes = self.sizes()
+        selection = selection_of(removal.records, self._context.views, new_name)
+        warnings = [*selection.notes, *self._limit_warnings(removal), *await self._missing_binds(selection.records)]
+        pulls = await self._restore(selection, cause, dry_run=dry_run)
+        if dry_run:
+            warnings += [f"{record.removed} would be pulled from its registry" for record in pulls]
+        errors = [] if dry_run else await self._wait_for(selection.records)
+        return Outcome(removal=removal, records=selection.records, sizes=sizes, warnings=warnings, errors=errors)
+
+    async def restore_image(self, image_id: ImageID, cause: Cause) -> None:
+        """Restore an image without its names, unless it exists."""
+        if self._context.views.images.get(image_id) is not None:
+            return
+        for record in reversed(self._context.views.kept.listed()):
+            image = record.removed.image
+            if image is not None and image.deleted and record.removed.key == image_id:
+                unnamed = replace(record, removed=replace(record.removed, image=replace(image, tags={})))
+                await self._restore(selection_of([unnamed], self._context.views), cause, dry_run=False)
+                return
+        raise Rejected(Reason.NOT_FOUND, f"No such image: {image_id}")
+
+    async def forget(self, choice: Choice | None, cause: Cause, *, dry_run: bool = False) -> Outcome:
+        """Delete the files and keys of the chosen objects, or with None of all. Return when they are gone."""
+        context = self._context
+        removal = (
+            Removal(context.views.kept.listed()) if choice is None else select(self.removals(), choice, cause.actor)
+        )
+        outcome = Outcome(removal=removal, records=removal.records, sizes=self.sizes())
+        if dry_run:
+            return outcome
+        commands = [
+            DiscardKept(kept_id=record.kept_id, reason="a user asked to forget it", forget=True)
+            for record in removal.records
+        ]
+        committed = await context.application.execute(*commands, cause=cause)
+        forgotten = {recorded.key for recorded in committed.recorded}
+        for record in context.views.kept:
+            if record.forget and (choice is None or record.kept_id in forgotten):
+                await context.pump.until(KEPT, record.kept_id, lambda state: state.status is KeptStatus.ABSENT)
+        return replace(outcome, records=[record for record in removal.records if record.kept_id in forgotten])
+
+    # -- the transaction -----------------------------------------------------------------------------------------------
+
+    async def _restore(self, selection: Selection, cause: Cause, *, dry_run: bool) -> list[KeptState]:
+        """Check, pull and append. Return the images whose content was missing."""
+        records = selection.records
+        self._check_removals_are_complete(records)
+        async with self._images.holds.hold() as hold:
+            pulls = await self._images_to_pull(records, hold)
+            await self._check_files(records, pulls)
+            await self._check_host_ports(records, self._rehearse(records, cause))
+            if dry_run:
+                return pulls
+            pulled: list[ImageID] = []
+            try:
+                for record in pulls:
+                    pulled.append(await self._pull(record, cause))
+                await self._append(selection, cause)
+            except BaseException:
+                with trio.CancelScope(shield=True):
+                    await self._remove_pulled(pulled, records, cause)
+                raise
+        return pulls
+
+    async def _append(self, selection: Selection, cause: Cause) -> None:
+        context = self._context
+        forgotten = [DiscardKept(kept_id=record.kept_id, reason=record.lost, forget=True) for record in selection.lost]
+        async with self._files_lock:
+            await self._check_files(selection.records, ())
+            async with self._subnet_lock, self._images.registrar.names_lock:
+                self._rehearse(selection.records, cause)
+                commands = commands_for(selection.records, context.views, _requester(cause), context.clock.now_ns())
+                with trio.CancelScope(shield=True):  # The next holder of the locks must see this commit.
+                    await context.application.execute(*commands, *forgotten, cause=cause)
+
+    def _rehearse(self, records: Sequence[KeptState], cause: Cause) -> Rehearsal:
+        """Decide the transaction and the starts after it, without changing anything."""
+        context = self._context
+        for record in records:
+            # The creation of a volume that exists is no error, so one that no projection has yet is looked up here.
+            if record.removed.volume is not None:
+                volume = context.application.newest(VOLUME, record.removed.key)
+                check_name_is_free(record, None if volume.status is VolumeStatus.ABSENT else volume)
+        rehearsal = Rehearsal(context.application.newest)
+        rehearsal.execute(commands_for(records, context.views, _requester(cause), context.clock.now_ns()))
+        rehearse_starts(rehearsal, records, context.views, context.host_profile.ephemeral)
+        return rehearsal
+
+    # -- checks --------------------------------------------------------------------------------------------------------
+
+    def _check_removals_are_complete(self, records: Sequence[KeptState]) -> None:
+        for record in records:
+            if is_being_removed(self._context, record):
+                raise Rejected(Reason.CONFLICT, f"the removal of {record.removed} is still in progress")
+
+    async def _images_to_pull(self, records: Sequence[KeptState], hold: Hold) -> list[KeptState]:
+        """Hold the content of images and containers, and return one record for each image that lacks some."""
+        drivers = self._context.drivers
+        pulls: dict[str, KeptState] = {}
+        for record in records:
+            await hold.add(layers=_layers_of(record))
+            image = record.removed.image
+            if image is None or self._context.views.images.get(record.removed.key) is not None:
+                continue
+            await hold.add(blobs=image.blobs)
+            has_blobs = all([await drivers.blobs.has(digest) for digest in image.blobs])
+            if not has_blobs or not all([await drivers.layers.lookup(chain_id) for chain_id in image.chain]):
+                if not image.sources:
+                    raise Rejected(
+                        Reason.CONFLICT, f"the layers of {record.removed} are gone, and no registry had them"
+                    )
+                pulls[record.removed.key] = record
+        return list(pulls.values())
+
+    async def _check_files(self, records: Sequence[KeptState], pulls: Sequence[KeptState]) -> None:
+        """Check that files and keys are still there, and that no unknown folder has the name of a volume."""
+        context = self._context
+        stored = await context.drivers.layers.inventory()
+        layers = {*stored.layers, *(chain_id for record in pulls for chain_id in _layers_of(record))}
+        kept_volumes = set(await context.drivers.kept_files.volumes())
+        stray_volumes = set(await context.drivers.volumes.list()).difference(context.views.volumes.keys())
+        keys = set(context.vault.owners())
+        for record in records:
+            removed = record.removed
+            created = removed.container
+            has_layer = created is not None and created.earlier is not None and created.earlier.started_at > 0
+            if (has_layer and removed.key not in stored.containers) or (
+                removed.volume is not None and record.kept_id not in kept_volumes
+            ):
+                raise Rejected(Reason.CONFLICT, f"the files of {removed} are gone")
+            if removed.volume is not None and removed.key in stray_volumes:
+                raise Rejected(Reason.CONFLICT, f"the folder of {removed} exists, although that volume does not")
+            if created is not None and not layers.issuperset(_layers_of(record)):
+                message = f"{removed} needs the image {created.config.image} ({created.image_id}), which is gone"
+                raise Rejected(Reason.CONFLICT, f"{message}; build or load it, and try again")
+            if _has_secrets(record) and removed.key_owner not in keys:
+                raise Rejected(Reason.CONFLICT, f"the key of the secrets of {removed} was erased")
+
+    async def _check_host_ports(self, records: Sequence[KeptState], rehearsal: Rehearsal) -> None:
+        """Check that no program of the host listens on a port that a container publishes on all addresses."""
+        held = rehearsal.state(PORTS, "host").held
+        ports = {
+            (port.host_port, port.protocol): record
+            for record in records
+            if record.removed.container is not None
+            for port in held.get(record.removed.key, ())
+            if port.host_ip in ("0.0.0.0", "::") and _is_fixed(record, port.host_port)  # noqa: S104 - compared
+        }
+        for (number, protocol), record in islice(ports.items(), PORTS_CHECKED_MAX):
+            if program := await self._context.drivers.process_table.port_program(number, protocol):
+                message = f"{record.removed} could not run: port {number}/{protocol} is in use by {program}"
+                raise Rejected(Reason.CONFLICT, message)
+
+    async def _missing_binds(self, records: Sequence[KeptState]) -> list[str]:
+        warnings = []
+        for record in records:
+            for point in record.removed.container.mounts if record.removed.container else ():
+                if point.type == "bind":
+                    try:
+                        await self._context.drivers.host_paths.ensure(point.source, create=False)
+                    except DriverError:
+                        warnings.append(f"{record.removed} binds {point.source}, which is gone; binds are not kept")
+        return warnings
+
+    def _limit_warnings(self, removal: Removal) -> list[str]:
+        listed = self._context.views.kept.listed()
+        limit = self._context.config.undo.max_objects
+        # The oldest records go first, and half of the limit is reserved for volumes.
+        if len(listed) >= limit and 2 * len(removal.records) >= limit:
+            return [f"at most {limit} objects are kept, so the first ones of this removal may be missing"]
+        return []
+
+    # -- images --------------------------------------------------------------------------------------------------------
+
+    async def _pull(self, record: KeptState, cause: Cause) -> ImageID:
+        image = record.removed.image
+        assert image is not None, "only images are pulled"
+        failures = []
+        for source in _sources(image):
+            request = PullRequest(reference=parse(source), platform=image.added.platform)
+            try:
+                image_id = await self._images.pull(request, _ignore_progress, cause)
+            except (DriverError, Rejected) as error:
+                failures.append(f"{source}: {error.message}")
+                continue
+            if image_id == record.removed.key:
+                return image_id
+            failures.append(f"{source} is another image")
+        message = f"the layers of {record.removed} were not kept, and its pull failed: {'; '.join(failures)}"
+        raise Rejected(Reason.CONFLICT, f"{message}; if the registry needs a login, pull it yourself, and try again")
+
+    async def _remove_pulled(self, pulled: Sequence[ImageID], records: Sequence[KeptState], cause: Cause) -> None:
+        """Remove the images that were pulled for a restore which has failed."""
+        context = self._context
+        if not all(context.application.newest(KEPT, record.kept_id).status is KeptStatus.KEPT for record in records):
+            return  # Restored after all, by this request or another.
+        for image_id in pulled:
+            state = context.application.newest(IMAGE, image_id)
+            if not state.references and not context.views.containers.using_image(image_id):
+                removal = image_removal.Removal(names=image_removal.names_of(state), delete=True)
+                with suppress(Rejected, DriverError):
+                    await context.application.execute(*removal.commands(state, context.clock.now_ns()), cause=cause)
+                    await context.pump.until(IMAGE, image_id, lambda now: now.status is not ImageStatus.REMOVING)
+
+    # -- the outcome ---------------------------------------------------------------------------------------------------
+
+    async def _wait_for(self, records: Sequence[KeptState]) -> list[str]:
+        """Wait until the reactors have completed a restore, and return what has failed."""
+        context = self._context
+        errors = []
+        for record in records:
+            removed = record.removed
+            after = await context.pump.until(KEPT, record.kept_id, lambda now: now.status is not KeptStatus.RESTORING)
+            if after.error:
+                errors.append(f"{removed} could not be created, and is still kept: {after.error}")
+            if removed.was_running:
+                await wait_until_settled(context, context.container(removed.key).container_id)
+                state = context.application.state(CONTAINER, removed.key)
+                if state.failed_run == state.run:
+                    errors.append(f"{removed} is restored, but could not be started: {state.error}")
+        return errors
+
+
+def is_being_removed(context: EngineContext, record: KeptState) -> bool:
+    """Return whether the reactors are still removing the record's object."""
+    removed, views = record.removed, context.views
+    if removed.container is not None:
+        container = views.containers.get(removed.key)
+        return container is not None and container.status is Status.REMOVING
+    if removed.volume is not None:
+        volume = views.volumes.get(removed.key)
+        return volume is not None and volume.status is VolumeStatus.REMOVING and volume.kept_id == record.kept_id
+    if removed.network is not None:
+        return context.application.state(NETWORK, removed.key).status is NetworkStatus.REMOVING
+    image = views.images.get(removed.key)
+    return image is not None and image.status is ImageStatus.REMOVING
+
+
+def _requester(cause: Cause) -> Cause:
+    return Cause(actor=cause.actor, correlation=cause.correlation)
+
+
+def _layers_of(record: KeptState) -> tuple[ChainID, ...]:
+    created, image = record.removed.container, record.removed.image
+    if created is not None:
+        return (*created.layers, *(chain_id for point in created.mounts for chain_id in point.layers))
+    return image.chain if image is not None else ()
+
+
+def _has_secrets(record: KeptState) -> bool:
+    created = record.removed.container
+    if created is None:
+        return bool(record.removed.key_owner)
+    attachments = (attachment.secrets for attachment in created.networks)
+    return any((created.env, created.log_secrets, created.mount_secrets, *attachments))
+
+
+def _is_fixed(record: KeptState, number: int) -> bool:
+    """Return whether the user has asked for this host port. In place of another, a start takes a free one."""
+    bindings = (record.removed.container and record.removed.container.host.port_bindings) or {}
+    return any(binding.host_port == str(number) for port in bindings.values() for binding in port or ())
+
+
+def _sources(image: RemovedImage) -> list[str]:
+    """Return the digests by which to pull an image: those that it had at its removal first."""
+    return list(dict.fromkeys((*image.digests, *image.sources)))
+
+
+async def _ignore_progress(_message: object) -> None:
+    await trio.lowlevel.checkpoint()

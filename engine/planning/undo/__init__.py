@@ -1,0 +1,1 @@
+"""Plans of `docker undo`: what a removal keeps, which objects belong together, their limits and their return."""

@@ -1,0 +1,177 @@
+"""Decides what a removal keeps. Pure.
+
+Each function returns the commands that accompany a removal in its transaction: one, or none if undo is not concerned.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+
+import msgspec
+
+from engine.aggregates.container.events import ContainerCreated, EarlierRuns
+from engine.aggregates.container.lifecycle import Status
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.decider import Cause
+from engine.aggregates.image.image import ImageAdded, ImageState
+from engine.aggregates.kept import KeepObject, ObjectKind, RemovedImage, RemovedObject
+from engine.aggregates.network.network import NetworkCreateRequested, NetworkState
+from engine.aggregates.values.container.signals import SIGKILL
+from engine.aggregates.values.ids import Digest, KeptID, short
+from engine.aggregates.values.image.reference import parse
+from engine.aggregates.values.swarm.cluster import TASK_LABEL
+from engine.aggregates.values.volume.drivers import PLUGIN
+from engine.aggregates.volume import VolumeCreated, VolumeState
+from engine.projections.networks import Networks
+
+ORCHESTRATORS = frozenset({"cri-dockerd", "k3s", "kubelet", "nomad"})
+"""Programs that remove things to free space. The kubelet evicts pods if a removal frees nothing."""
+ORCHESTRATOR_LABELS = ("io.kubernetes.pod.uid", "com.hashicorp.nomad.alloc_id")
+OF_SWARM = "objects of a swarm are not kept"
+
+Commands = tuple[KeepObject, ...]
+
+
+class Terms(msgspec.Struct, frozen=True, kw_only=True):
+    """How one object is kept. Times are in ns.
+
+    Attributes:
+        no_room: Why no files can be kept now, or "".
+        no_room_for_images: The same for layers.
+    """
+
+    kept_id: KeptID
+    by: Cause
+    at: int
+    until: int
+    no_room: str = ""
+    no_room_for_images: str = ""
+
+    def keep(self, removed: RemovedObject, lost: str = "") -> Commands:
+        return (KeepObject(kept_id=self.kept_id, removed=removed, by=self.by, at=self.at, until=self.until, lost=lost),)
+
+
+def container(terms: Terms | None, state: ContainerState, networks: Networks, *, was_stopped: bool) -> Commands:
+    """Keep a container. `was_stopped` says that the command which removes it has stopped it before."""
+    labels = state.config.labels or {}
+    if terms is None or any(label in labels for label in ORCHESTRATOR_LABELS):
+        return ()
+    attached = (networks.get(attachment.network_id) or networks.named(attachment.name) for attachment in state.networks)
+    if state.host.auto_remove:
+        lost = "containers with --rm are not kept"
+    elif TASK_LABEL in labels or any(network and network.settings.of_swarm for network in attached):
+        lost = "tasks and other containers on a swarm's networks are not kept"
+    else:
+        lost = terms.no_room
+    removed = RemovedObject(
+        kind=ObjectKind.CONTAINER,
+        key=state.container_id,
+        name=state.name,
+        was_running=was_stopped or state.alive or state.status is Status.RESTARTING,
+        container=None if lost else _creation(state, terms.at),
+    )
+    return terms.keep(removed, lost)
+
+
+def _creation(state: ContainerState, removed_at: int) -> ContainerCreated:
+    """Return the event that creates the container as it is when its removal has killed it."""
+    earlier = EarlierRuns(
+        run=state.run,
+        exits=state.exits + state.alive,
+        started_at=state.started_at,
+        finished_at=removed_at if state.alive else state.finished_at,
+        exit_code=128 + SIGKILL if state.alive else state.exit_code,
+        oom_killed=state.oom_killed,
+        error=state.error,
+        restart_count=state.restart_count,
+        manually_stopped=state.manually_stopped or state.alive,
+        addresses=state.addresses if state.alive else state.last_addresses,
+        checkpoints=state.checkpoints,
+    )
+    return ContainerCreated(
+        at=state.created_at,
+        name=state.name,
+        image_id=state.image_id,
+        layers=state.layers,
+        config=state.config,
+        env=state.env,
+        log_secrets=state.log_secrets,
+        mount_secrets=state.mount_secrets,
+        host=state.host,
+        networks=state.networks,
+        mounts=state.mounts,
+        platform=state.platform,
+        runtime=state.runtime,
+        selinux=state.selinux,
+        links=state.links,
+        needs_copy_up=False,
+        earlier=earlier,
+    )
+
+
+def volume(terms: Terms | None, state: VolumeState) -> Commands:
+    if terms is None:
+        return ()
+    lost = "its plugin has deleted the data" if PLUGIN in state.local_options else terms.no_room
+    creation = VolumeCreated(
+        at=state.created_at,
+        driver=state.driver,
+        options=state.options,
+        labels=state.labels,
+        anonymous=state.anonymous,
+        mount_options=state.mount_options,
+        secrets=state.secrets,
+    )
+    removed = RemovedObject(kind=ObjectKind.VOLUME, key=state.name, name=state.name, volume=None if lost else creation)
+    return terms.keep(removed, lost)
+
+
+def folder_of(commands: Commands) -> KeptID:
+    """Return the id under which the folder of a volume is kept; "" if it is deleted."""
+    return next((command.kept_id for command in commands if not command.lost), KeptID(""))
+
+
+def network(terms: Terms | None, state: NetworkState) -> Commands:
+    """Keep a network. It has no files, so free space does not matter."""
+    if terms is None:
+        return ()
+    settings = state.settings
+    lost = "networks of plugins are not kept" if settings.has_plugins else ""
+    creation = None if lost else NetworkCreateRequested(at=state.created_at, settings=settings, restored=True)
+    removed = RemovedObject(kind=ObjectKind.NETWORK, key=state.network_id, name=settings.name, network=creation)
+    return terms.keep(removed, lost)
+
+
+def image(terms: Terms | None, state: ImageState, names: Collection[str], *, deleted: bool) -> Commands:
+    """Keep the names that an image loses, and the image if it is deleted."""
+    if terms is None or state.platform is None or state.config is None:
+        return ()
+    added = ImageAdded(
+        at=state.added_at,
+        platform=state.platform,
+        created_at=state.created_at,
+        layers=state.layers,
+        config=state.config,
+        manifest=state.manifest,
+        labels=state.labels,
+        parent=state.parent,
+        origin="undo",
+    )
+    removed_image = RemovedImage(
+        added=added,
+        deleted=deleted,
+        tags={name: state.tagged_indexes.get(name, Digest("")) for name in names if name in state.references},
+        digests=tuple(name for name in names if name in state.repository_digests),
+        sources=tuple(sorted(state.sources)),
+        indexes=tuple(state.indexes.values()),
+        compressed=state.compressed,
+        blobs=tuple(sorted(state.blobs)),
+    )
+    name = next((parse(name).familiar for name in names), short(state.image_id.removeprefix("sha256:")))
+    removed = RemovedObject(kind=ObjectKind.IMAGE, key=state.image_id, name=name, image=removed_image)
+    return terms.keep(removed, (terms.no_room or terms.no_room_for_images) if deleted else "")
+
+
+def swarm_object(terms: Terms | None, kind: ObjectKind, name: str) -> Commands:
+    """List an object of a swarm, so that `docker undo` says that it is not kept, and restores no earlier removal."""
+    return () if terms is None else terms.keep(RemovedObject(kind=kind, key=name, name=name), OF_SWARM)

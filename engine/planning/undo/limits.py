@@ -1,0 +1,119 @@
+"""Decides which kept objects must go: by age, by number, by their share of the disk, and by free space. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+
+from engine.aggregates.image.image import ImageState
+from engine.aggregates.kept import DiscardKept, KeptState, ObjectKind
+from engine.config.undo import UndoConfig, bytes_of
+from engine.drivers.interfaces.build_trees import Disk
+
+Sizes = Mapping[str, int]
+"""The bytes that each record keeps on the disk, by its id. Records that are not measured yet are missing."""
+
+HEADROOM = 1.2
+"""When space is short, this multiple of the limit is freed, so that the next write does not cross it again."""
+
+
+def no_room(limit: str, disk: Disk) -> str:
+    """Return why nothing may be kept under a limit of free space such as `15%`, or ""."""
+    if disk.is_out_of_inodes:
+        return "the disk had no free inodes"
+    return f"less than {limit} of the disk was free" if disk.free < bytes_of(limit, disk.total) else ""
+
+
+def sizes_of(records: Sequence[KeptState], images: Iterable[ImageState]) -> Sizes:
+    """Return the size of each record. A layer counts for the newest record that holds it, unless an image has it."""
+    counted = {chain_id for image in images for chain_id in image.chain}
+    sizes: dict[str, int] = {}
+    for record in reversed(records):
+        if (image := record.held_image) is not None:
+            layers = [layer for layer in image.added.layers if layer.chain_id not in counted]
+            sizes[record.kept_id] = sum(layer.size + layer.blob.size for layer in layers)
+            counted.update(image.chain)
+        elif not has_files(record):
+            sizes[record.kept_id] = 0
+        elif record.size is not None:
+            sizes[record.kept_id] = record.size
+    return sizes
+
+
+def has_files(record: KeptState) -> bool:
+    removed = record.removed
+    return record.is_intact and any(part is not None for part in (removed.container, removed.volume, record.held_image))
+
+
+def is_replaceable(record: KeptState) -> bool:
+    """Return whether a registry had the record's files."""
+    return record.held_image is not None and bool(record.held_image.sources)
+
+
+def eviction_order(records: Iterable[KeptState]) -> list[KeptState]:
+    """Return the records with files: what can be pulled again first, volumes last, and otherwise the oldest first."""
+    return sorted(
+        filter(has_files, records), key=lambda record: (not is_replaceable(record), record.removed.volume is not None)
+    )
+
+
+def enough_of(ordered: Iterable[KeptState], sizes: Sizes, needed_bytes: int) -> Iterator[KeptState]:
+    """Yield the first records, until they free enough.
+
+    No volume follows a record of unknown size, because that may have been enough. The caller looks at the disk again.
+    """
+    is_uncertain = False
+    for record in ordered:
+        if needed_bytes <= 0 or (is_uncertain and record.removed.volume is not None):
+            return
+        yield record
+        needed_bytes -= sizes.get(record.kept_id, 0)
+        is_uncertain = is_uncertain or record.kept_id not in sizes
+
+
+def over_space(records: Sequence[KeptState], sizes: Sizes, config: UndoConfig, disk: Disk) -> tuple[DiscardKept, ...]:
+    """Return the next files to discard for space. After that, the caller asks again with the disk's new state."""
+    ordered = eviction_order(records)
+    share = bytes_of(config.max_size, disk.total)
+    images = [record for record in ordered if record.held_image is not None]
+    oversized = [record for record in ordered if sizes.get(record.kept_id, 0) > share]
+
+    def shortage(limit: str) -> int:
+        return max(1, int(bytes_of(limit, disk.total) * HEADROOM) - disk.free)
+
+    if reason := no_room(config.min_free, disk):
+        chosen = enough_of(ordered, sizes, shortage(config.min_free))
+    elif images and (reason := no_room(config.min_free_for_images, disk)):
+        chosen = enough_of(images, sizes, shortage(config.min_free_for_images))
+    else:
+        reason = f"kept files may take at most {config.max_size} of the disk"
+        chosen = iter(oversized) if oversized else enough_of(ordered, sizes, sum(sizes.values()) - share)
+    return tuple(DiscardKept(kept_id=record.kept_id, reason=reason) for record in chosen)
+
+
+def over_time_or_number(
+    records: Sequence[KeptState], config: UndoConfig, now_ns: int, pinned_images: Collection[str] = ()
+) -> tuple[DiscardKept, ...]:
+    """Return the records to forget, given all listed ones, oldest first.
+
+    Half of the allowed number is reserved for volumes, so that many short-lived containers do not displace them.
+    Records of `pinned_images` are exempt.
+    """
+    if not config.enabled:
+        return tuple(
+            DiscardKept(kept_id=record.kept_id, reason="undo is turned off", forget=True) for record in records
+        )
+    expired: list[KeptState] = []
+    current: list[KeptState] = []
+    for record in records:
+        if not (record.removed.kind is ObjectKind.IMAGE and record.removed.key in pinned_images):
+            (expired if now_ns >= min(record.until, record.at + config.keep_for_ns) else current).append(record)
+    volumes = [record.kept_id for record in reversed(current) if record.removed.volume is not None and not record.lost]
+    reserved = set(volumes[: config.max_objects // 2])
+    surplus = [record for record in current if record.kept_id not in reserved][
+        : max(0, len(current) - config.max_objects)
+    ]
+    too_many = f"at most {config.max_objects} objects are kept"
+    return (
+        *(DiscardKept(kept_id=record.kept_id, reason="its time was over", forget=True) for record in expired),
+        *(DiscardKept(kept_id=record.kept_id, reason=too_many, forget=True) for record in surplus),
+    )

@@ -1,0 +1,117 @@
+"""Groups removed objects by the command that removed them, and finds those that a user means. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+from engine.aggregates.decider import Cause
+from engine.aggregates.kept import KeptState, ObjectKind
+from engine.aggregates.values.image.reference import parse
+from engine.errors import Reason, Rejected
+from engine.planning.undo.actors import program_of, user_of
+
+SINGLE_COMMAND_PROGRAMS = frozenset({"docker", "docker-compose"})
+"""Each process of these is one command."""
+COMMAND_PAUSE_NS_MAX = 3600 * 1_000_000_000
+"""The longest pause within a command that is known by its trace or its process. Process ids are used again."""
+CLIENT_PAUSE_NS_MAX = 5 * 1_000_000_000
+"""Other clients may run for months. What they remove without a longer pause counts as one command."""
+PREFIX_LENGTH_MIN = 4
+
+
+class Removal(NamedTuple):
+    """The objects that one command has removed, oldest first."""
+
+    records: list[KeptState]
+
+    @property
+    def id(self) -> str:
+        return self.records[0].kept_id
+
+    @property
+    def by(self) -> Cause:
+        return self.records[0].by
+
+    @property
+    def at(self) -> int:
+        return self.records[-1].at
+
+
+class Choice(NamedTuple):
+    """What a user names: an object, a removal's id, or with "" the user's last removal."""
+
+    name: str = ""
+    kind: ObjectKind | None = None
+
+
+def is_same_command(earlier: Cause, later: Cause, pause_ns: int) -> bool:
+    """Return whether two requests, with this time between them, belong to one command of one user."""
+    if earlier.correlation == later.correlation and user_of(earlier.actor) == user_of(later.actor):
+        return pause_ns <= COMMAND_PAUSE_NS_MAX
+    is_single = program_of(later.actor) in SINGLE_COMMAND_PROGRAMS
+    return earlier.actor == later.actor and pause_ns <= (COMMAND_PAUSE_NS_MAX if is_single else CLIENT_PAUSE_NS_MAX)
+
+
+def removals_of(records: Iterable[KeptState]) -> list[Removal]:
+    """Group records that are in the order of the log. The removal that ended last comes first."""
+    removals: dict[str, Removal] = {}
+    by_trace: dict[str, Removal] = {}
+    by_actor: dict[str, Removal] = {}
+    for record in records:
+        for removal in (by_trace.get(record.by.correlation), by_actor.get(record.by.actor)):
+            if removal is not None and is_same_command(removal.records[-1].by, record.by, record.at - removal.at):
+                removal.records.append(record)
+                break
+        else:
+            removal = Removal([record])
+        removals.pop(removal.id, None)
+        removals[removal.id] = by_trace[record.by.correlation] = by_actor[record.by.actor] = removal
+    return list(reversed(removals.values()))
+
+
+def select(removals: Sequence[Removal], choice: Choice, actor: str) -> Removal:
+    """Return the chosen removal, or the part of the newest one that has the chosen name.
+
+    Raises:
+        Rejected: NOT_FOUND if nothing matches, INVALID for an ambiguous id.
+    """
+    if not choice.name:
+        if choice.kind is not None:
+            raise Rejected(Reason.INVALID, "a type needs the name of an object")
+        user = user_of(actor)
+        for removal in removals:
+            if user_of(removal.by.actor) == user:
+                return removal
+        raise Rejected(Reason.NOT_FOUND, f"nothing that {user} has removed is kept")
+    by_id: dict[str, Removal] = {}
+    for removal in removals:
+        candidates = [record for record in removal.records if choice.kind in (None, record.removed.kind)]
+        if named := [record for record in candidates if _has_name(record, choice.name)]:
+            return Removal(named)
+        if len(choice.name) >= PREFIX_LENGTH_MIN:
+            if choice.kind is None and any(record.kept_id.startswith(choice.name) for record in removal.records):
+                by_id[removal.id] = removal
+            for key in {record.removed.key for record in candidates if _has_id(record, choice.name)}:
+                by_id.setdefault(key, Removal([record for record in candidates if record.removed.key == key]))
+    if len(by_id) > 1:
+        raise Rejected(Reason.INVALID, f"multiple IDs found with provided prefix: {choice.name}")
+    if not by_id:
+        raise Rejected(Reason.NOT_FOUND, f"nothing named {choice.name} is kept")
+    return next(iter(by_id.values()))
+
+
+def _has_name(record: KeptState, name: str) -> bool:
+    image = record.removed.image
+    if image is not None:
+        with suppress(Rejected):
+            if str(parse(name).with_default_tag()) in (*image.tags, *image.digests):
+                return True
+    return record.removed.name == name.removeprefix("/")
+
+
+def _has_id(record: KeptState, prefix: str) -> bool:
+    removed = record.removed
+    has_id = removed.key != removed.name or (removed.volume is not None and removed.volume.anonymous)
+    return has_id and removed.key.removeprefix("sha256:").startswith(prefix.removeprefix("sha256:"))

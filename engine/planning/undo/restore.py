@@ -1,0 +1,299 @@
+"""Plans the return of removed objects as one transaction. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from engine.aggregates.catalog import ALL_DECIDERS, CONTAINER, NETWORK
+from engine.aggregates.container.commands import StartContainer
+from engine.aggregates.container.events import ContainerCreated
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.decider import Cause, Command, Decider
+from engine.aggregates.image import image as images
+from engine.aggregates.kept import KeptState, ObjectKind, RemovedImage, RestoreKept
+from engine.aggregates.network.network import CreateNetwork, NetworkSettings, NetworkState, ReportNetworkReady
+from engine.aggregates.system.names import NameKind, ReserveName
+from engine.aggregates.values.ids import ContainerID, Digest, ImageID, NetworkID, VolumeName
+from engine.aggregates.values.image.reference import parse
+from engine.aggregates.values.network.endpoints import NetworkAttachment
+from engine.aggregates.values.network.subnet import overlap
+from engine.aggregates.volume import CreateVolume, RestoreVolume
+from engine.errors import Reason, Rejected
+from engine.planning import transactions
+from engine.planning.container.create import checked_name
+from engine.planning.image.references import tag_reference
+from engine.planning.network import ipam
+from engine.planning.network.create import PREDEFINED_NAMES, taken_subnets
+from engine.planning.network.requests import CreateNetworkBody
+from engine.planning.volume import check_name
+from engine.projections.views import Views
+
+_DECIDERS = {command: decider for decider in ALL_DECIDERS for command in decider.commands}
+OTHER_NAME = "`docker undo {name} --as NAME` restores it under another name"
+
+
+class Selection(msgspec.Struct, frozen=True, kw_only=True):
+    """What one undo restores.
+
+    Attributes:
+        records: With what their containers need, and under their new names.
+        lost: The chosen records that cannot be restored.
+        notes: Sentences about what is left out.
+    """
+
+    records: tuple[KeptState, ...]
+    lost: tuple[KeptState, ...] = ()
+    notes: tuple[str, ...] = ()
+
+
+def selection_of(chosen: Sequence[KeptState], views: Views, new_name: str = "") -> Selection:
+    """Complete a user's choice, which is in the order of the log.
+
+    Raises:
+        Rejected: Nothing of it can be restored, a container needs something that cannot, or the new name is invalid.
+    """
+    newest: dict[tuple[ObjectKind, str], KeptState] = {}
+    lost: list[KeptState] = []
+    notes: list[str] = []
+    for record in reversed(chosen):
+        removed = record.removed
+        identity = (removed.kind, record.kept_id if removed.image is not None else removed.name)
+        if not record.is_restorable and not (removed.image is not None and views.images.get(removed.key)):
+            lost.append(record)
+            notes.append(f"{removed} cannot be restored: {record.lost}")
+        elif newest.setdefault(identity, record) is not record:
+            notes.append(f"an earlier {removed} stays removed, because it has the same name")
+    if not newest:
+        raise Rejected(Reason.CONFLICT, "; ".join(notes))
+    if new_name and len(newest) > 1:
+        raise Rejected(
+            Reason.INVALID, "a new name needs a single object: give its name, and its type if that is shared"
+        )
+    records = {record.kept_id: _renamed(record, new_name) if new_name else record for record in newest.values()}
+    by_key: dict[tuple[ObjectKind, str], list[KeptState]] = {}
+    for record in views.kept.listed():
+        for key in {record.removed.key, record.removed.name}:
+            by_key.setdefault((record.removed.kind, key), []).append(record)
+    present = {(record.removed.kind, key) for record in records.values() for key in _keys(record)}
+    for record in list(records.values()):
+        for kind, key in _missing_for(record, views):
+            later = (other for other in by_key.get((kind, key), ()) if other.at >= record.at)
+            if (kind, key) not in present and (needed := _needed(record, kind, key, later)) is not None:
+                records[needed.kept_id] = needed
+                present.update((kind, key) for key in _keys(needed))
+    return Selection(records=tuple(records.values()), lost=tuple(lost), notes=tuple(notes))
+
+
+def _keys(record: KeptState) -> tuple[str, str]:
+    return record.removed.key, record.removed.name
+
+
+def _missing_for(record: KeptState, views: Views) -> Iterator[tuple[ObjectKind, str]]:
+    """Yield the volumes, networks and images that a container refers to and that do not exist."""
+    created = record.removed.container
+    if created is None:
+        return
+    for name in transactions.volume_names(created.mounts):
+        if views.volumes.get(name) is None:
+            yield ObjectKind.VOLUME, name
+    for attachment in created.networks:
+        if views.networks.named(attachment.name) is None:
+            yield ObjectKind.NETWORK, attachment.network_id or attachment.name
+    for image_id in (created.image_id, *(point.image_id for point in created.mounts if point.image_id)):
+        if views.images.get(image_id) is None:
+            yield ObjectKind.IMAGE, image_id
+
+
+def _needed(container: KeptState, kind: ObjectKind, key: str, later: Iterable[KeptState]) -> KeptState | None:
+    """Return the first later removal of something that a container refers to.
+
+    A container can exist without its network and its image, but not without its volume.
+    """
+    record = next((other for other in later if other.removed.image is None or other.removed.image.deleted), None)
+    if record is not None and record.is_restorable:
+        return record
+    if kind is ObjectKind.VOLUME:
+        raise Rejected(
+            Reason.CONFLICT,
+            f"{container.removed} needs volume {key}, which cannot be restored: "
+            f"{record.lost if record else 'it is no longer kept'}; create the volume, and try again",
+        )
+    return None
+
+
+def _renamed(record: KeptState, name: str) -> KeptState:
+    removed = record.removed
+    if removed.container is not None:
+        name = checked_name(name)
+        removed = replace(removed, container=replace(removed.container, name=name))
+    elif removed.network is not None:
+        if not name.strip() or name in PREDEFINED_NAMES:
+            raise Rejected(Reason.INVALID, f"invalid network name: {name}")
+        settings = replace(removed.network.settings, name=name)
+        removed = replace(removed, network=replace(removed.network, settings=settings))
+    elif removed.image is not None:
+        index = next(iter(removed.image.tags.values()), Digest(""))
+        removed = replace(removed, image=replace(removed.image, tags={str(tag_reference(name, "")): index}, digests=()))
+    else:
+        check_name(name)
+        removed = replace(removed, key=name)
+    return replace(record, removed=replace(removed, name=name))
+
+
+def commands_for(records: Sequence[KeptState], views: Views, by: Cause, at: int) -> list[Command]:
+    """Return the transaction that restores the records of a selection. The undo reactor completes it.
+
+    Raises:
+        Rejected: CONFLICT for a name or a subnet that another object has now.
+    """
+    commands: list[Command] = [
+        RestoreKept(kept_id=record.kept_id, by=by, needs_files=record.removed.image is None) for record in records
+    ]
+    commands += _images(records, views, at)
+    networks = [(state.network_id, state.settings) for state in views.networks]
+    for record in records:
+        if (network := record.removed.network) is not None:
+            network_id = NetworkID(record.removed.key)
+            check_name_is_free(record, views.networks.named(network.settings.name))
+            _check_network(network.settings, networks)
+            networks.append((network_id, network.settings))
+            commands += [
+                ReserveName(kind=NameKind.NETWORK, name=network.settings.name, owner=network_id),
+                CreateNetwork(network_id=network_id, at=network.at, settings=network.settings, restored=True),
+            ]
+    volumes = [(record, record.removed.volume) for record in records if record.removed.volume is not None]
+    for record, volume in volumes:
+        check_name_is_free(record, views.volumes.get(record.removed.key))
+        commands.append(CreateVolume(name=VolumeName(record.removed.key), **msgspec.structs.asdict(volume)))
+    network_ids = {network_id for network_id, _ in networks}
+    for record in sorted(records, key=lambda record: record.removed.container.at if record.removed.container else 0):
+        if (created := record.removed.container) is not None:
+            check_name_is_free(record, views.containers.named(created.name))
+            created = _following_names(created, network_ids)
+            commands += transactions.restore(ContainerID(record.removed.key), created)
+    # Last, because a volume gets no references while its folder moves.
+    commands += [RestoreVolume(name=VolumeName(record.removed.key), kept_id=record.kept_id) for record, _ in volumes]
+    return commands
+
+
+def check_name_is_free(record: KeptState, owner: object | None) -> None:
+    """Raise Rejected(CONFLICT) if an object has the name of the record."""
+    if owner is not None:
+        hint = OTHER_NAME.format(name=record.removed.name)
+        raise Rejected(Reason.CONFLICT, f"the name of {record.removed} is in use; {hint}")
+
+
+def _check_network(settings: NetworkSettings, others: Sequence[tuple[NetworkID, NetworkSettings]]) -> None:
+    for subnet in taken_subnets([NetworkState(network_id=NetworkID(""), settings=settings)]):
+        for network_id, other in others:
+            taken = taken_subnets([NetworkState(network_id=network_id, settings=other)])
+            if any(overlap(subnet, other_subnet) for other_subnet in taken):
+                message = f"the subnet {subnet} of network {settings.name} is in use by network {other.name}"
+                raise Rejected(Reason.CONFLICT, message)
+    ipam.check_bridge(settings, others)
+    if not settings.config_only:
+        body = CreateNetworkBody(name=settings.name, driver=settings.driver, options=dict(settings.options))
+        ipam.check_parent(body, others)
+
+
+def _following_names(created: ContainerCreated, network_ids: set[NetworkID]) -> ContainerCreated:
+    """Attach a container by name to networks that are gone, because they may have been created again."""
+
+    def followed(attachment: NetworkAttachment) -> NetworkAttachment:
+        return attachment if attachment.network_id in network_ids else replace(attachment, network_id="")
+
+    return replace(created, networks=tuple(map(followed, created.networks)))
+
+
+def _images(records: Sequence[KeptState], views: Views, at: int) -> Iterator[Command]:
+    """Add the images that do not exist, and their names. Of two records with one name, the first gets it."""
+    named: set[str] = set()
+    for record in records:
+        image = record.removed.image
+        if image is None:
+            continue
+        image_id = ImageID(record.removed.key)
+        existing = views.images.get(image_id)
+        yield from _added(image_id, image) if existing is None else (images.RequireImage(image_id=image_id),)
+        for name, index in image.tags.items():
+            if views.images.owner(name) not in ("", image_id):
+                familiar = parse(name).familiar
+                hint = OTHER_NAME.format(name=familiar)
+                raise Rejected(Reason.CONFLICT, f"the name {familiar} belongs to another image now; {hint}")
+            if name not in named:
+                named.add(name)
+                has_index = existing is None or index in existing.indexes
+                yield from transactions.tag(image_id, name, "", at, index if has_index else Digest(""))
+        for name in image.digests:
+            # The digest of an index may have moved to another of its images.
+            if name not in named and not views.images.owner(name):
+                named.add(name)
+                yield images.RecordRepositoryDigest(image_id=image_id, reference=name)
+
+
+def _added(image_id: ImageID, image: RemovedImage) -> Iterator[Command]:
+    yield images.AddImage(image_id=image_id, **msgspec.structs.asdict(image.added))
+    for member in image.indexes:
+        yield images.RecordIndex(image_id=image_id, **msgspec.structs.asdict(member))
+    for layer, blob in image.compressed.items():
+        yield images.RecordCompressedLayer(image_id=image_id, layer=layer, blob=blob)
+
+
+class Rehearsal:
+    """Decides commands without appending their events.
+
+    Args:
+        newest: Returns the state of a stream in the log.
+    """
+
+    def __init__(self, newest: Callable[[Decider[Any], str], Any]) -> None:
+        self._newest = newest
+        self._states: dict[str, Any] = {}
+
+    def state(self, decider: Decider[Any], key: str) -> Any:
+        stream = decider.stream(key)
+        return self._states[stream] if stream in self._states else self._newest(decider, key)
+
+    def execute(self, commands: Iterable[Command]) -> None:
+        """Apply commands to the rehearsed states. Raises Rejected if a rule refuses a command."""
+        for command in commands:
+            decider = _DECIDERS[type(command)]
+            state = self.state(decider, command.key)
+            for event in decider.decide(state, command):
+                state = decider.evolve(state, event)
+            self._states[decider.stream(command.key)] = state
+
+
+def rehearse_starts(
+    rehearsal: Rehearsal, records: Sequence[KeptState], views: Views, ephemeral: transactions.EphemeralRange
+) -> None:
+    """After the transaction, check that the containers which ran get their networks, addresses and ports.
+
+    Raises:
+        Rejected: CONFLICT, with what is missing or taken.
+    """
+    network_ids = {state.settings.name: state.network_id for state in views.networks}
+    for record in records:
+        if record.removed.network is not None:
+            network_ids[record.removed.name] = NetworkID(record.removed.key)
+            rehearsal.execute([ReportNetworkReady(network_id=NetworkID(record.removed.key))])
+
+    def find_network(reference: str) -> NetworkState | None:
+        state: NetworkState = rehearsal.state(NETWORK, network_ids.get(reference, reference))
+        return state if state.settled else None
+
+    for record in records:
+        if record.removed.was_running:
+            state: ContainerState = rehearsal.state(CONTAINER, record.removed.key)
+            intent = StartContainer(container_id=state.container_id, at=record.at)
+            try:
+                start = transactions.start(
+                    state, intent, find_network=find_network, endpoint_ids=str, seed=bytes, ephemeral=ephemeral
+                )
+                rehearsal.execute(start)
+            except Rejected as error:
+                raise Rejected(Reason.CONFLICT, f"{record.removed} could not run: {error.message}") from error

@@ -1,0 +1,256 @@
+"""Keeps removed objects within their limits, deletes the files of those that go, and completes restores."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection, Sequence
+from functools import partial
+
+import trio
+
+from engine.aggregates.catalog import KEPT, NETWORK, VOLUME
+from engine.aggregates.container import commands as c
+from engine.aggregates.container.lifecycle import Status
+from engine.aggregates.container.shared_namespaces import by_dependency
+from engine.aggregates.decider import Cause, Recorded
+from engine.aggregates.kept import (
+    DiscardKept,
+    KeptDiscardRequested,
+    KeptRestoreRequested,
+    KeptState,
+    KeptStatus,
+    ReportKeptDiscarded,
+    ReportKeptRestored,
+    ReportKeptSize,
+)
+from engine.aggregates.network.network import NetworkStatus
+from engine.aggregates.values.ids import ContainerID
+from engine.aggregates.volume import VolumeStatus
+from engine.concurrency.bulkhead import run_forever
+from engine.concurrency.keyed_tasks import KeyedTasks, log_failure
+from engine.concurrency.waiting import Notifier
+from engine.config.undo import bytes_of
+from engine.drivers.interfaces.build_trees import Disk
+from engine.errors import DriverError, ErrorKind, Rejected
+from engine.operations.container.start_stop import record_refused_start, start_commands, wait_until_settled
+from engine.operations.context import EngineContext, follow_log
+from engine.operations.image.manager import ImageManager
+from engine.operations.undo import is_being_removed
+from engine.planning.undo import limits
+from engine.reactors.container.key_erasure import keys_in_use
+
+logger = logging.getLogger("ishmael.undo")
+NAME = "undo"
+CHECK_S_MIN, CHECK_S_MAX = 0.1, 5.0
+WRITE_BYTES_PER_S = 1 << 30
+"""The disk is checked again before a writer this fast can cross the limit of free space."""
+MEASURE_DELAY_S = 3.0
+"""Measuring starts a process, so it waits for the other removals of the same command."""
+RETRY_S = 1.0
+
+
+class UndoReactor:
+    """Performs what the records of removed objects require. It runs after the reactors of those objects.
+
+    Args:
+        context: The engine's shared components.
+        images: Discards layers.
+        pinned_images: Returns the ids of images whose records are limited only by space, not by time or number.
+    """
+
+    def __init__(
+        self, context: EngineContext, images: ImageManager, pinned_images: Callable[[], Collection[str]] = tuple
+    ) -> None:
+        self._context = context
+        self._config = context.config.undo
+        self._kept = context.views.kept
+        self._images = images
+        self._pinned_images = pinned_images
+        self._changed = Notifier()
+        self._discard_requested = Notifier()
+        self.files_lock = trio.Lock()
+        """Held while files are deleted, which on a full disk happens before that is in the log."""
+
+    async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Complete what an earlier engine has left, then follow the log from `after`."""
+        async with trio.open_nursery() as nursery:
+            tasks = KeyedTasks(nursery)
+            for requester in dict.fromkeys(r.restored_by for r in self._kept if r.status is KeptStatus.RESTORING):
+                self._start_restore(tasks, requester)
+            run_forever(nursery, "limits of undo", self._apply_limits_forever)
+            run_forever(nursery, "sizes of kept files", self._measure_forever)
+            run_forever(nursery, "discards of kept files", self._discard_forever)
+            task_status.started()
+            await follow_log(self._context, NAME, after, KEPT.name, handle=partial(self._handle, tasks))
+
+    def _handle(self, tasks: KeyedTasks, recorded: Recorded) -> None:
+        self._changed.notify()
+        match recorded.event:
+            case KeptRestoreRequested(by=requester):
+                self._start_restore(tasks, requester)
+            case KeptDiscardRequested():
+                self._discard_requested.notify()
+
+    # -- restores ------------------------------------------------------------------------------------------------------
+
+    def _start_restore(self, tasks: KeyedTasks, requester: Cause) -> None:
+        def pending() -> list[KeptState]:
+            return [r for r in self._kept if r.status is KeptStatus.RESTORING and r.restored_by == requester]
+
+        tasks.start(requester, lambda: self._complete_restore(pending(), requester), lambda: bool(pending()))
+
+    async def _complete_restore(self, records: Sequence[KeptState], requester: Cause) -> None:
+        """Wait for the volumes and networks of one undo, and then start its containers in their original order."""
+        context = self._context
+        to_start = {record.removed.key: record for record in records if record.removed.was_running}
+        reports = [
+            ReportKeptRestored(kept_id=record.kept_id, error=await self._wait_for(record))
+            for record in records
+            if not record.removed.was_running
+        ]
+        await context.report(NAME, requester.correlation, *reports)
+        for state in by_dependency(sorted(map(context.container, to_start), key=lambda state: state.started_at)):
+            await self._start(to_start[state.container_id], requester)
+
+    async def _wait_for(self, record: KeptState) -> str:
+        """Wait until a volume or network can be used. Return the error of a network that the kernel has refused."""
+        pump, removed = self._context.pump, record.removed
+        if removed.volume is not None:
+            # It may have another name now, so it is found by its record.
+            for volume in self._context.views.volumes:
+                if volume.kept_id == record.kept_id:
+                    await pump.until(VOLUME, volume.name, lambda now: now.status is not VolumeStatus.RESTORING)
+        elif removed.network is not None:
+            network = await pump.until(NETWORK, removed.key, lambda now: now.settled)
+            return network.error if network.status is NetworkStatus.FAILED else ""
+        return ""
+
+    async def _start(self, record: KeptState, requester: Cause) -> None:
+        """Request the start together with the end of the record, so that a crash cannot repeat it."""
+        context = self._context
+        container_id = ContainerID(record.removed.key)
+        restored = ReportKeptRestored(kept_id=record.kept_id)
+        state = context.newest(container_id)
+        created = record.removed.container
+        is_untouched = created is not None and created.earlier is not None and state.run == created.earlier.run
+        if state.status is Status.EXITED and is_untouched:
+            intent = c.StartContainer(container_id=container_id, at=context.clock.now_ns())
+            try:
+                await context.application.execute(*start_commands(context, state, intent), restored, cause=requester)
+            except Rejected as error:
+                await record_refused_start(context, container_id, error.message, requester)
+        await context.report(NAME, requester.correlation, restored)
+        await wait_until_settled(context, container_id)
+
+    # -- limits --------------------------------------------------------------------------------------------------------
+
+    async def _apply_limits_forever(self) -> None:
+        while True:
+            while not self._kept:
+                await self._changed.next.wait()
+            delay_s = RETRY_S
+            try:
+                delay_s = await self._apply_limits()
+            except DriverError as error:
+                logger.warning("cannot apply the limits of undo: %s", error.message)
+            await trio.sleep(delay_s)
+
+    async def _apply_limits(self) -> float:
+        """Discard what is over a limit, and return the seconds until the next check."""
+        context, files = self._context, self._context.drivers.kept_files
+        disk = await files.disk()
+        if self._over_space(disk):
+            await log_failure(files.empty_trash, "cannot empty the trash")  # That may free enough.
+            disk = await files.disk()
+        if discards := self._over_space(disk):
+            await self.discard_files(discards)
+            return CHECK_S_MIN
+        now_ns = context.clock.now_ns()
+        if expired := limits.over_time_or_number(self._kept.listed(), self._config, now_ns, self._pinned_images()):
+            await context.report(NAME, NAME, *expired)
+        margin_bytes = disk.free - bytes_of(self._config.min_free, disk.total)
+        if margin_bytes < 0 and not any(map(limits.has_files, self._kept)):
+            return CHECK_S_MAX
+        return min(max(margin_bytes / WRITE_BYTES_PER_S, CHECK_S_MIN), CHECK_S_MAX)
+
+    def _over_space(self, disk: Disk) -> tuple[DiscardKept, ...]:
+        records = self._kept.listed()
+        return limits.over_space(records, limits.sizes_of(records, self._context.views.images), self._config, disk)
+
+    async def discard_files(self, discards: Sequence[DiscardKept]) -> None:
+        """Discard the files of records, and return when their space is free. Raises DriverError.
+
+        If the log has no room, the files are deleted first. A restore checks that they exist, so a crash in between
+        does no harm.
+        """
+        context = self._context
+        try:
+            await context.report(NAME, NAME, *discards)
+        except DriverError as error:
+            if error.kind is not ErrorKind.DISK_FULL:
+                raise
+            async with self.files_lock:
+                records = [context.application.newest(KEPT, discard.kept_id) for discard in discards]
+                await self._delete([r for r in records if r.is_intact and not is_being_removed(context, r)])
+                await context.report(NAME, NAME, *discards)
+        await self._complete_discards()
+
+    # -- discards ------------------------------------------------------------------------------------------------------
+
+    async def _discard_forever(self) -> None:
+        while True:
+            requested = self._discard_requested.next
+            await log_failure(self._complete_discards, "cannot delete kept files")
+            if any(record.status is KeptStatus.DISCARDING for record in self._kept):
+                with trio.move_on_after(RETRY_S):
+                    await requested.wait()
+            else:
+                await requested.wait()
+
+    async def _complete_discards(self) -> None:
+        """Delete files and keys, except those of objects whose removal is still in progress."""
+        context = self._context
+        async with self.files_lock:
+            due = [r for r in self._kept if r.status is KeptStatus.DISCARDING and not is_being_removed(context, r)]
+            if due:
+                await self._delete(due)
+                owners = {record.removed.key_owner for record in due} - keys_in_use(context.views) - {""}
+                await context.vault.erase(*sorted(owners))
+                await context.report(NAME, NAME, *(ReportKeptDiscarded(kept_id=record.kept_id) for record in due))
+
+    async def _delete(self, records: Sequence[KeptState]) -> None:
+        drivers = self._context.drivers
+        for record in records:
+            removed = record.removed
+            if removed.container is not None and self._context.views.containers.get(removed.key) is None:
+                await drivers.rootfs.discard_rootfs(ContainerID(removed.key))
+                await drivers.folders.discard(ContainerID(removed.key))
+            elif removed.volume is not None:
+                await drivers.kept_files.discard_volume(record.kept_id)
+        if images := {record.kept_id for record in records if record.removed.image is not None}:
+            await self._images.collect_kept(images)
+        await drivers.kept_files.empty_trash()
+
+    # -- sizes ---------------------------------------------------------------------------------------------------------
+
+    async def _measure_forever(self) -> None:
+        while True:
+            changed = self._changed.next
+            if not self._unmeasured():
+                await changed.wait()
+            await trio.sleep(MEASURE_DELAY_S)
+            await log_failure(self._measure, "cannot measure kept files")
+
+    def _unmeasured(self) -> list[KeptState]:
+        return [r for r in self._kept if r.size is None and r.removed.image is None and limits.has_files(r)]
+
+    async def _measure(self) -> None:
+        records = [record for record in self._unmeasured() if not is_being_removed(self._context, record)]
+        if not records:
+            return
+        containers = {ContainerID(r.removed.key): r.kept_id for r in records if r.removed.container is not None}
+        volumes = [record.kept_id for record in records if record.removed.volume is not None]
+        sizes = await self._context.drivers.kept_files.usages(list(containers), volumes)
+        reports = [ReportKeptSize(kept_id=kept_id, size=sizes[owner]) for owner, kept_id in containers.items()]
+        reports += [ReportKeptSize(kept_id=kept_id, size=sizes[kept_id]) for kept_id in volumes]
+        await self._context.report(NAME, NAME, *reports)

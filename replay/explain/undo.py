@@ -1,0 +1,26 @@
+"""Says whether a removed object can be restored, and until when."""
+
+from __future__ import annotations
+
+import shlex
+
+from engine.aggregates.catalog import KEPT
+from engine.aggregates.kept import KeptState
+from replay.log.reader import LogReader
+from replay.log.state import living_at
+from replay.output.local_time import LocalTime
+from replay.output.people import person
+
+
+def undo_facts(log: LogReader, stream: str, times: LocalTime) -> tuple[tuple[str, str], ...]:
+    """Return the fact `undo` about the last removal of a container, image, network or volume, if it is listed."""
+    records: list[KeptState] = living_at(log, [KEPT], log.head).living(KEPT.name)
+    for record in reversed(records):
+        removed = record.removed
+        if record.is_listed and stream == f"{removed.kind.value}:{removed.key}":
+            removal = f"what {person(record.by.actor)} removed {times.at(record.at)}"
+            if not record.is_restorable:
+                return (("undo", f"{removal} cannot be restored: {record.lost}"),)
+            command = f"docker undo {shlex.quote(removed.name)}"
+            return (("undo", f"`{command}` restores {removal}, until {times.mark(record.until)}"),)
+    return ()

@@ -1,0 +1,1 @@
+"""`docker undo`, protection from removal, and dry runs of prunes."""

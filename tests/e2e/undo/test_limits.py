@@ -1,0 +1,121 @@
+"""Kept objects are never in the way: their time ends, and they give way to a writer on a small disk."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.undo.conftest import ANY_DISK, undo_flag
+from tests.support.audit import settled_without_leaks
+from tests.support.engine import Engine, running_engine
+from tests.support.images import busybox_image, image_of, layer_of
+from tests.support.network.neighbour_host import standing_in
+from tests.support.rootless import RootlessEngine
+from tests.support.servers.registry import running_registry
+
+pytestmark = pytest.mark.root
+MB = 1_000_000
+
+
+@pytest.fixture
+def small_disk_engine() -> Iterator[Engine]:
+    """An engine with the default limits on a disk of 1 GB."""
+    engine = Engine()
+    engine.data_root.mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={1000 * MB}", "tmpfs", engine.data_root], check=True)
+    try:
+        engine.start()
+        yield engine
+    finally:
+        if engine.process is not None:
+            engine.stop()
+        engine.end_supervisor()
+        subprocess.run(["umount", "--lazy", engine.data_root], check=True)
+        engine.close()
+
+
+def kept_names(engine: Engine) -> list[str]:
+    return [item["Name"] for removal in engine.json("/undo") for item in removal["Objects"] if not item["NotKept"]]
+
+
+@pytest.mark.timeout(300)
+def test_a_writer_gets_the_space_of_kept_files(small_disk_engine: Engine) -> None:
+    """WIN-28: kept data has filled its share, and 950 MB arrive at 100 MB/s."""
+    engine = small_disk_engine
+    for number in range(4):
+        data = Path(engine.post("/volumes/create", {"Name": f"old{number}"})["Mountpoint"])
+        (data / "file").write_bytes(bytes(80 * MB))
+        engine.request("DELETE", f"/volumes/old{number}")
+    engine.wait_for(lambda: kept_names(engine) == ["old1", "old2", "old3"])
+
+    chunk = bytes(10 * MB)
+    with (Path(engine.post("/volumes/create", {"Name": "busy"})["Mountpoint"]) / "file").open("wb", 0) as file:
+        for _ in range(95):
+            began = time.monotonic()
+            assert file.write(chunk) == len(chunk)
+            time.sleep(max(0.0, began + 0.1 - time.monotonic()))
+    assert kept_names(engine) == []
+
+    engine.request("DELETE", "/volumes/busy")
+    assert engine.json("/undo")[0]["Objects"][-1]["NotKept"] == "less than 15% of the disk was free"
+    engine.wait_for(lambda: (usage := os.statvfs(engine.data_root)).f_bavail * usage.f_frsize > 900 * MB)
+
+
+def test_an_image_without_layers_is_pulled_and_time_ends(tmp_path: Path) -> None:
+    flag = undo_flag(tmp_path, {**ANY_DISK, "min-free-for-images": "100%"})
+    with running_engine(flag) as engine, standing_in(engine.name):
+        with running_registry(tmp_path) as registry:
+            registry.push("app", "1", image_of(layer_of({"a": b"a" * 1000})))
+            name = f"{registry.address}/app:1"
+            engine.cli("pull", name)
+            before = engine.json(f"/images/{name}/json")
+            layers = len(list((engine.data_root / "layers").iterdir()))
+            engine.request("DELETE", f"/images/{name}")
+            assert len(list((engine.data_root / "layers").iterdir())) == layers - 1
+            engine.post("/undo/restore")
+            after = engine.json(f"/images/{name}/json")
+            assert [after[key] == before[key] for key in ("Id", "RepoTags", "RepoDigests")] == [True] * 3
+        engine.post("/volumes/create", {"Name": "data"})
+        for path in ("/volumes/data", f"/images/{name}"):
+            engine.request("DELETE", path, **{"X-Request-Id": "one command"})
+        status, answer = engine.request("POST", "/undo/restore")
+        assert (status, b"its pull failed" in answer) == (409, True)
+        assert not engine.json("/volumes")["Volumes"]
+
+        undo_flag(tmp_path, {"keep-for": "1ms"})
+        engine.restart()
+        engine.wait_for(lambda: engine.json("/undo") == [])
+        settled_without_leaks(engine)
+
+
+def test_a_rootless_engine_restores_files_of_other_users() -> None:
+    engine = RootlessEngine()
+    try:
+        engine.start()
+        engine.request("POST", "/images/load", busybox_image().docker_archive("busybox:latest"))
+        script = "mkdir -m 700 /data/private; chown 999 /data/private"
+        engine.cli("run", "--name", "job", "--network", "none", "-v", "data:/data", "busybox", "sh", "-c", script)
+        engine.cli("rm", "job")
+        engine.cli("volume", "rm", "data")
+        engine.post("/undo/restore?name=job")
+        look = (
+            "run",
+            "--rm",
+            "--network",
+            "none",
+            "--volumes-from",
+            "job",
+            "busybox",
+            "stat",
+            "-c",
+            "%u",
+            "/data/private",
+        )
+        assert engine.out(*look) == "999"
+    finally:
+        engine.close()

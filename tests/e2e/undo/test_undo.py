@@ -1,0 +1,177 @@
+"""What users get back with `docker undo`, with the real CLI and Compose."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import sqlite3
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+from urllib.parse import quote
+
+import pytest
+
+from tests.support.audit import TRASH, settled_without_leaks
+from tests.support.clients.compose import install_plugin
+from tests.support.engine import Engine
+from tests.support.guides import Guide
+from tests.support.images import image_of, layer_of
+
+pytestmark = pytest.mark.root
+
+
+def create(engine: Engine, name: str, *command: str, labels: dict[str, str] | None = None, **host: Any) -> str:
+    body = {"Image": "busybox", "Cmd": command or ("sleep", "1000"), "Env": ["PASSWORD=hunter2"], "Labels": labels}
+    return str(engine.post(f"/containers/create?name={name}", {**body, "HostConfig": host})["Id"])
+
+
+def remove(engine: Engine, command: str, *paths: str) -> None:
+    """Remove objects as one command, which a client's address tells from others of this process."""
+    for path in paths:
+        status, answer = engine.request("DELETE", path, **{"X-Forwarded-For": command})
+        assert status < 300, answer
+
+
+def refusal(engine: Engine, query: str = "") -> str:
+    """Return why an undo is refused, after checking that it has changed nothing."""
+    paths = ("/containers/json?all=1&filters=" + quote('{"status":["created","exited"]}'), "/volumes", "/networks")
+    before = [engine.request("GET", path)[1].count(b'"Name') for path in (*paths, "/undo")]
+    status, answer = engine.request("POST", f"/undo/restore{query}")
+    assert status in (404, 409), answer
+    assert [engine.request("GET", path)[1].count(b'"Name') for path in (*paths, "/undo")] == before
+    return str(json.loads(answer)["message"])
+
+
+def prune(engine: Engine, kind: str, **filters: str) -> Any:
+    encoded = quote(json.dumps({name.replace("_", "-"): [value] for name, value in filters.items()}))
+    return engine.post(f"/{kind}/prune?filters={encoded}")
+
+
+def test_the_guide(engine: Engine, tmp_path: Path) -> None:
+    """WIN-28, WIN-29: a project comes back with its data, and Compose recreates nothing."""
+    install_plugin(engine)
+    with Guide("guides/undo.md", tmp_path) as guide:
+        output = guide.run(engine)
+    assert "Recreat" not in output
+
+
+def test_a_container_returns_as_it_was(engine: Engine) -> None:
+    """WIN-28: with its id, environment, files, output, volumes, address and port, also after a restart."""
+    engine.post("/networks/create", {"Name": "front"})
+    script = "echo $PASSWORD | tee -a /file /data/file /anonymous/file; exec sleep 1000"
+    ports = {"80/tcp": [{"HostPort": "8080"}]}
+    binds = ["data:/data", "/anonymous"]
+    web = create(engine, "web", "sh", "-c", script, Binds=binds, NetworkMode="front", PortBindings=ports)
+    engine.post("/containers/web/start")
+    engine.wait_for(lambda: b"hunter2" in engine.request("GET", "/containers/web/logs?stdout=1")[1])
+    before = engine.json("/containers/web/json")
+    remove(engine, "1.1", "/containers/web?force=1&v=1", "/networks/front", "/volumes/data")
+    assert engine.request("GET", f"/containers/{web}/json")[0] == 404
+    assert not list((engine.data_root / "volumes").iterdir())
+    engine.restart()
+    assert engine.json("/drift") == []
+    assert "`docker undo data` restores what root" in " ".join(engine.replay("why", "data").stdout.split())
+    assert engine.json("/system/df")["UndoUsage"]["TotalCount"] == 4
+
+    assert engine.post("/undo/restore")["Errors"] == []
+
+    after = engine.json("/containers/web/json")
+    for key in ("Id", "Created", "Config", "HostConfig", "Mounts"):
+        assert after[key] == before[key]
+    assert after["State"]["Running"]
+    for key in ("NetworkID", "IPAddress"):
+        assert after["NetworkSettings"]["Networks"]["front"][key] == before["NetworkSettings"]["Networks"]["front"][key]
+    engine.wait_for(lambda: engine.request("GET", "/containers/web/logs?stdout=1")[1].count(b"hunter2") == 2)
+    files = ("/file", "/data/file", "/anonymous/file")
+    engine.wait_for(lambda: engine.out("exec", "web", "cat", *files).split() == ["hunter2"] * 6)
+    assert engine.json("/undo") == []
+    settled_without_leaks(engine, besides=TRASH)
+    assert engine.replay("verify").returncode == 0
+    assert web in engine.replay("sql", "SELECT id FROM containers WHERE removed_at IS NULL", "--json").stdout
+
+
+def test_what_was_taken_meanwhile_is_named_and_nothing_changes(engine: Engine) -> None:
+    ports = {"80/tcp": [{"HostPort": "8080"}]}
+    subnet = {"Config": [{"Subnet": "10.77.0.0/24"}]}
+    engine.post("/networks/create", {"Name": "front", "IPAM": subnet})
+    create(engine, "web", Binds=["data:/data"], NetworkMode="front", PortBindings=ports)
+    engine.post("/containers/web/start")
+    remove(engine, "1.1", "/containers/web?force=1", "/networks/front", "/volumes/data")
+    removal = "?name=" + engine.json("/undo")[0]["ID"][:12]
+
+    engine.post("/networks/create", {"Name": "other", "IPAM": subnet})
+    assert refusal(engine) == "the subnet 10.77.0.0/24 of network front is in use by network other"
+    remove(engine, "2.2", "/networks/other")
+    create(engine, "web", PortBindings=ports)
+    assert "the name of container web is in use" in refusal(engine, removal)
+    engine.post("/containers/web/rename?name=new")
+    engine.post("/containers/new/start")
+    assert "0.0.0.0:8080 failed: port is already allocated" in refusal(engine, removal)
+    engine.post("/containers/new/kill")
+
+    restored = engine.post("/undo/restore?name=web&as=old")
+    assert sorted(item["Name"] for item in restored["Objects"]) == ["data", "front", "old"]
+    assert engine.json("/containers/old/json")["State"]["Running"]
+
+
+def test_forgetting_erases_files_and_keys(engine: Engine) -> None:
+    """WIN-15: the key of a removed container stays only while the container can be restored."""
+
+    def has_key() -> bool:
+        with closing(sqlite3.connect(f"file:{engine.data_root}/keys.db?mode=ro", uri=True)) as keys:
+            return bool(keys.execute("SELECT 1 FROM keys WHERE owner=?", [f"container:{web}"]).fetchall())
+
+    web = create(engine, "web", Binds=["data:/data"])
+    engine.post("/containers/web/start")
+    remove(engine, "1.1", "/containers/web?force=1", "/volumes/data")
+    assert has_key()
+    engine.post("/undo/forget")
+    assert not has_key()
+    assert [
+        path for name in ("rootfs", "containers", "kept", "trash") for path in engine.data_root.glob(f"{name}/*")
+    ] == []
+    assert refusal(engine) == "nothing that root has removed is kept"
+
+
+def test_what_is_not_kept_is_said(engine: Engine) -> None:
+    engine.post("/volumes/create", {"Name": "data"})
+    remove(engine, "1.1", "/volumes/data")
+    create(engine, "job", AutoRemove=True)
+    remove(engine, "2.2", "/containers/job")
+    create(engine, "pod", labels={"io.kubernetes.pod.uid": "1"})
+    remove(engine, "3.3", "/containers/pod")
+    assert refusal(engine) == "container job cannot be restored: containers with --rm are not kept"
+    shutil.rmtree(next((engine.data_root / "kept").iterdir()))
+    assert refusal(engine, "?name=data") == "the files of volume data are gone"
+    assert len(engine.post("/drift/repair")) == 1
+    assert engine.json("/undo")[-1]["Objects"][0]["NotKept"] == "its files were deleted"
+
+
+def test_a_dry_run_lists_what_the_prune_then_removes(engine: Engine) -> None:
+    """WIN-29: and a protected object stays, while an image's label protects nothing."""
+    keep = {"ishmael.keep": "true"}
+    create(engine, "vault", labels=keep)
+    engine.post("/volumes/create", {"Name": "safe", "Labels": keep})
+    create(engine, "job", Binds=["/anonymous"])
+    image = engine.post("/commit?container=vault&repo=child")["Id"]
+    engine.post("/containers/create?name=heir", {"Image": image})
+    engine.post("/networks/create", {"Name": "front"})
+    engine.request("POST", "/images/load", image_of(layer_of({"a": b"a" * 1000})).docker_archive("spare:1"))
+    assert engine.request("DELETE", "/containers/vault?force=1")[0] == 403
+    assert engine.request("DELETE", "/volumes/safe?force=1")[0] == 403
+    assert "spare:1" in engine.replay("fork", "--what-if", "system prune -a").stdout
+
+    for kind, filters in (
+        ("containers", {}), ("networks", {}), ("volumes", {"all": "1"}), ("images", {"dangling": "0"}), ("build", {}),
+    ):  # fmt: skip
+        listed = prune(engine, kind, dry_run="true", **filters)
+        assert prune(engine, kind, **filters) == listed
+        assert kind == "build" or any(listed.values())
+
+    assert [row["Names"] for row in engine.json("/containers/json?all=1")] == [["/vault"]]
+    assert prune(engine, "volumes", protected="safe")["VolumesDeleted"] == ["safe"]
+    assert len(prune(engine, "containers", protected="vault")["ContainersDeleted"]) == 1
+    engine.post("/undo/restore?name=heir")
+    assert engine.json("/images/child/json")["Id"] == image
+    remove(engine, "1.1", "/containers/heir", "/images/child")
