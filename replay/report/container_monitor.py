@@ -13,6 +13,7 @@ from collections import deque
 from contextlib import suppress
 from itertools import pairwise
 from typing import Any, NamedTuple
+from urllib.parse import urlencode
 
 import msgspec
 
@@ -97,13 +98,29 @@ class ContainerMonitor:
 
     def change(self, container_id: str, action: str, client: str) -> None:
         """Ask the engine for one of ACTIONS on behalf of the browser at the address `client`, and wait."""
-        if not self._controls:
-            raise HttpStatusError(403, "the page is read-only; `replay serve --control` allows changes")
+        self._check_controls()
         if container_id not in self._samples or not any(action in actions for actions in ACTIONS.values()):
             raise HttpStatusError(404, "no such container or action")
         method, verb = ("DELETE", "") if action == "remove" else ("POST", f"/{action}")
         request_engine(self._socket, f"/containers/{container_id}{verb}", ACTION_TIMEOUT_S, method, client=client)
         self.refresh(take_samples=False)
+
+    def removals(self) -> bytes:
+        """Return a JSON object with the engine's list of `removals`, and whether the page `controls` them."""
+        removals = msgspec.Raw(request_engine(self._socket, "/undo", READ_TIMEOUT_S))
+        return msgspec.json.encode({"removals": removals, "controls": self._controls})
+
+    def undo(self, removal_id: str, client: str) -> bytes:
+        """Restore a removal on behalf of the browser at the address `client`, and return the engine's answer."""
+        self._check_controls()
+        if not removal_id:  # The engine would choose a removal itself.
+            raise HttpStatusError(404, "no such removal")
+        target = f"/undo/restore?{urlencode({'name': removal_id})}"
+        return request_engine(self._socket, target, ACTION_TIMEOUT_S, "POST", client=client)
+
+    def _check_controls(self) -> None:
+        if not self._controls:
+            raise HttpStatusError(403, "the page is read-only; `replay serve --control` allows changes")
 
     def _live_container(self, row: dict[str, Any]) -> LiveContainer:
         samples = self._samples[row["Id"]]

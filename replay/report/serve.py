@@ -249,6 +249,10 @@ class _Handler(BaseHTTPRequestHandler):
                 return (200, JSON, msgspec.json.encode(monitor.containers)) if monitor else (204, JSON, b"")
             case "GET", "output" if monitor:
                 return 200, JSON, msgspec.json.encode(monitor.output(query.get("id", "")))
+            case "GET", "undo" if monitor:
+                return 200, JSON, monitor.removals()
+            case "POST", "undo" if monitor:
+                return 200, JSON, monitor.undo(query.get("id", ""), self.client_address[0])
             case "POST", action if monitor:
                 monitor.change(query.get("id", ""), action, self.client_address[0])
                 return 200, JSON, msgspec.json.encode(monitor.containers)

@@ -117,6 +117,17 @@ def test_the_page_changes_containers_with_control(engine: Engine, browser: Brows
     assert "for a client at 127.0.0.1" in " ".join(engine.replay("why", "shop").stdout.split())
 
 
+def test_the_page_undoes_a_removal_with_control(engine: Engine, browser: Browser) -> None:
+    engine.post("/volumes/create", {"Name": "orders"})
+    engine.request("DELETE", "/volumes/orders")
+    with serving(engine, "--control") as url:
+        browser.open(url)
+        click_when_there(engine, browser, "#tabs a[href='#/removed']")
+        click_when_there(engine, browser, "[aria-label='undo the removal of orders']")
+        engine.wait_for(lambda: "Restored 1 object." in browser.text("#removed"), 60)
+    assert engine.json("/volumes/orders")
+
+
 def test_only_the_page_can_ask_for_a_change(engine: Engine, tmp_path: Path) -> None:
     assert "needs --tlscert" in engine.replay("serve", "--control", "--host=0.0.0.0", "--port=0").stderr
     target, cert = engine.out("create", "busybox", "true"), certificate(tmp_path)[0]
