@@ -27,6 +27,7 @@ from engine.eventlog.pump import Pump
 from engine.eventlog.vault import Vault, decrypt_strings
 from engine.eventlog.write.application import Committed
 from engine.operations.backlog import Backlog
+from engine.operations.dry_runs import DryRuns
 from engine.operations.host_profile import HostProfile
 from engine.projections.views import Views
 
@@ -52,6 +53,7 @@ class EngineContext(msgspec.Struct, frozen=True, kw_only=True):
     span_readers: list[Callable[[bytes], None]] = []
     """Get the OpenTelemetry spans that clients of builds send."""
     backlog: Backlog = msgspec.field(default_factory=Backlog)
+    dry_runs: DryRuns = msgspec.field(default_factory=DryRuns)
 
     @property
     def pump(self) -> Pump:

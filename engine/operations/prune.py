@@ -10,12 +10,14 @@ from contextlib import contextmanager
 
 import trio
 
+from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.decider import Cause
 from engine.aggregates.system.prune import ReportPruned
 from engine.errors import Reason, Rejected
 from engine.gocompat import timestamps
 from engine.operations.context import EngineContext
 from engine.operations.filters import Filters
+from engine.projections.containers import Containers
 
 PRUNE_FILTERS = frozenset({"until", "label", "label!", "dry-run"})
 PROTECTED = "protected"
@@ -46,6 +48,18 @@ def is_dry_run(filters: Filters) -> bool:
     if "dry-run" in filters and not filters.get("dry-run"):
         raise filters.invalid("dry-run")
     return filters.boolean("dry-run", default=False)
+
+
+def containers_for(context: EngineContext, cause: Cause, *, dry_run: bool) -> Containers:
+    """Return the containers that a prune must respect. A dry run leaves out those that its command would remove."""
+    gone = context.dry_runs.containers(cause, context.clock.now_ns()) if dry_run else frozenset()
+    if not gone:
+        return context.views.containers
+    remaining = Containers()
+    for state in context.views.containers:
+        if state.container_id not in gone:
+            remaining.settle(CONTAINER.stream(state.container_id), state)
+    return remaining
 
 
 def passes_protection(filters: Filters, name: str, *, is_protected: bool) -> bool:

@@ -422,7 +422,9 @@ class ContainerOperations:
                     continue  # it was started or removed meanwhile
                 removed.append(state.container_id)
                 reclaimed_bytes += size
-            if not dry_run:
+            if dry_run:
+                self._context.dry_runs.note(cause, self._context.clock.now_ns(), removed)
+            else:
                 await record_prune(self._context, "container", reclaimed_bytes, cause)
             return removed, reclaimed_bytes
 

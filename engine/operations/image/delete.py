@@ -21,7 +21,7 @@ from engine.operations.context import EngineContext
 from engine.operations.filters import Filters
 from engine.operations.image.manager import ImageManager
 from engine.operations.keeping import terms_for
-from engine.operations.prune import PRUNE_FILTERS, PruneFilter, is_dry_run, record_prune, single_prune
+from engine.operations.prune import PRUNE_FILTERS, PruneFilter, containers_for, is_dry_run, record_prune, single_prune
 from engine.planning.image.removal import Removal, RemovalPlans, names_of
 from engine.planning.prune import ImagePrune, is_prunable_image
 from engine.planning.undo import keeping
@@ -86,7 +86,7 @@ class ImageRemovals:
             only_dangling = filters.boolean("dangling", default=True)
             selection = PruneFilter(filters, self._context.clock.now_ns())
             if is_dry_run(filters):
-                return await self._dry_run(selection, only_dangling=only_dangling)
+                return await self._dry_run(selection, cause, only_dangling=only_dangling)
             images = self._context.views.images
             all_records: list[Record] = []
             reclaimed_bytes = 0
@@ -108,9 +108,8 @@ class ImageRemovals:
             await record_prune(self._context, "image", reclaimed_bytes, cause)
             return all_records, reclaimed_bytes
 
-    async def _dry_run(self, selection: PruneFilter, *, only_dangling: bool) -> tuple[list[Record], int]:
-        views = self._context.views
-        prune = ImagePrune(views.images, views.containers)
+    async def _dry_run(self, selection: PruneFilter, cause: Cause, *, only_dangling: bool) -> tuple[list[Record], int]:
+        prune = ImagePrune(self._context.views.images, containers_for(self._context, cause, dry_run=True))
         records: list[Record] = []
         reclaimed_bytes = 0
         for state, removal in prune.removals(

@@ -26,12 +26,13 @@ from engine.eventlog.network_secrets import encrypt_settings
 from engine.operations.context import EngineContext
 from engine.operations.filters import Filters
 from engine.operations.keeping import terms_for
-from engine.operations.prune import PRUNE_FILTERS, PruneFilter, is_dry_run, record_prune, single_prune
+from engine.operations.prune import PRUNE_FILTERS, PruneFilter, containers_for, is_dry_run, record_prune, single_prune
 from engine.operations.swarm.access import SwarmAccess
 from engine.planning.network.create import NetworkPlanner, is_for_swarm
 from engine.planning.network.requests import CreateNetworkBody
 from engine.planning.prune import is_unused_network
 from engine.planning.undo import keeping
+from engine.projections.containers import Containers
 
 if TYPE_CHECKING:
     from engine.operations.swarm.networks import SwarmNetworks
@@ -158,7 +159,7 @@ class NetworkOperations:
             and filters.exact("scope", state.settings.scope)
             and filters.exact("type", "builtin" if state.predefined else "custom")
             and filters.labels("label", state.settings.labels)
-            and (dangling is None or dangling == self._is_dangling(state, swarm))
+            and (dangling is None or dangling == self._is_dangling(state, swarm, self._context.views.containers))
         ]
 
     def decrypted(self, state: NetworkState) -> NetworkState:
@@ -171,11 +172,11 @@ class NetworkOperations:
             return list(networks)
         return [*(state for state in networks if not state.settings.of_swarm), *swarm.all()]
 
-    def _is_dangling(self, state: NetworkState, swarm: SwarmNetworks | None) -> bool:
+    def _is_dangling(self, state: NetworkState, swarm: SwarmNetworks | None, containers: Containers) -> bool:
         """Return whether a user created the network, and no container is connected to it or names it."""
         if state.settings.of_swarm:
             return swarm is not None and swarm.is_unused(state.network_id)
-        return is_unused_network(state, self._context.views.containers)
+        return is_unused_network(state, containers)
 
     # -- remove --------------------------------------------------------------------------------------------------------
 
@@ -207,11 +208,13 @@ class NetworkOperations:
             selection = PruneFilter(filters, self._context.clock.now_ns())
             swarm = await self.swarm_networks()
             dry_run = is_dry_run(filters)
+            containers = containers_for(self._context, cause, dry_run=dry_run)
             removed = []
             for state in self._all(swarm):
                 if state.status is not NetworkStatus.READY or state.settings.config_only:
                     continue
-                if not (self._is_dangling(state, swarm) and selection.matches(state.created_at, state.settings.labels)):
+                is_dangling = self._is_dangling(state, swarm, containers)
+                if not (is_dangling and selection.matches(state.created_at, state.settings.labels)):
                     continue
                 try:
                     if not dry_run:

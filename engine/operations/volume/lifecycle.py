@@ -21,6 +21,7 @@ from engine.operations.filters import Filters
 from engine.operations.keeping import terms_for
 from engine.operations.prune import (
     PROTECTED,
+    containers_for,
     is_dry_run,
     matches_label_filters,
     passes_protection,
@@ -188,12 +189,14 @@ class VolumeOperations:
         """
         with single_prune(self._prune_lock):
             dry_run = is_dry_run(filters)
+            containers = containers_for(self._context, cause, dry_run=dry_run)
             include_named = include_named or PROTECTED in filters
             removed: list[str] = []
             reclaimed_bytes = 0
             for state in self._context.views.volumes:
                 driver = self._settings.facts.volume_drivers.get(state.driver)
-                if state.status is not VolumeStatus.READY or state.references or driver is None or not driver.pruned:
+                is_used = any(map(containers.get, state.references))
+                if state.status is not VolumeStatus.READY or is_used or driver is None or not driver.pruned:
                     continue
                 if not (include_named or state.anonymous) or not matches_label_filters(filters, state.labels):
                     continue

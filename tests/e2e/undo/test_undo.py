@@ -175,3 +175,17 @@ def test_a_dry_run_lists_what_the_prune_then_removes(engine: Engine) -> None:
     engine.post("/undo/restore?name=heir")
     assert engine.json("/images/child/json")["Id"] == image
     remove(engine, "1.1", "/containers/heir", "/images/child")
+
+
+def test_a_system_prune_is_foreseen_and_taken_back(engine: Engine) -> None:
+    """WIN-28, WIN-29: with what only its stopped containers used."""
+    engine.post("/networks/create", {"Name": "front"})
+    job = create(engine, "job", "sh", "-c", "echo result > /anonymous/file", Binds=["/anonymous"], NetworkMode="front")
+    engine.post("/containers/job/start")
+    engine.post("/containers/job/wait")
+    before = engine.json("/containers/job/json")
+    foreseen = engine.out("system", "prune", "-af", "--volumes", "--filter", "dry-run=true")
+    assert engine.out("system", "prune", "-af", "--volumes") == foreseen
+    assert "1 container, 1 network, 1 volume" in engine.out("undo")
+    assert engine.json(f"/containers/{job}/json") == before
+    assert Path(before["Mounts"][0]["Source"], "file").read_text() == "result\n"
