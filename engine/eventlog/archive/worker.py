@@ -173,9 +173,10 @@ def main() -> int:
     """Write the manifest's new entries as JSON to standard output."""
     parser = argparse.ArgumentParser(prog="engine.eventlog.archive.worker")
     parser.add_argument("log", type=Path)
-    parser.add_argument("--events", type=int, default=0, help="write a segment of this many events")
-    parser.add_argument("--thin", type=int, default=0, help="thin the segment with this first position")
-    parser.add_argument("--states", action="store_true", help="write the state snapshots again")
+    job = parser.add_mutually_exclusive_group(required=True)
+    job.add_argument("--events", type=int, help="write a segment of this many events")
+    job.add_argument("--thin", type=int, help="thin the segment with this first position")
+    job.add_argument("--states", action="store_true", help="write the state snapshots again")
     parser.add_argument(
         "--level",
         type=int,

@@ -163,3 +163,9 @@ def test_an_image_that_is_being_removed_gets_no_new_content(command: Command) ->
 
 def test_the_layers_of_a_container_stay_in_use_without_its_image() -> None:
     assert used([], [ContainerState(container_id="c", layers=(CHAIN,))], []) == (frozenset(), {CHAIN})
+
+
+def test_an_image_knows_the_index_that_it_is_in() -> None:
+    index = replace(MANIFEST, digest="sha256:" + "1d" * 32)
+    state = after(ADD, RecordIndex(image_id=ID, index=index, manifest=MANIFEST))
+    assert (state.indexes[index.digest].index, state.indexes[index.digest].manifest) == (index, MANIFEST)

@@ -140,6 +140,16 @@ async def test_a_projection_without_a_snapshot_begins_with_the_states_of_archive
             assert application.live(COUNTER) == living
 
 
+async def test_past_states_start_from_the_nearest_snapshot(sealed: Path) -> None:
+    async with counters(sealed).running() as application:
+        archive = application.archive
+        living = states.live_states_at(archive, [COUNTER], archive.floor)
+        assert living.since == {"counter": archive.floor}
+        folded = states.LiveStates([COUNTER])
+        folded.fold(archive.rows(1, archive.floor))
+        assert living.states == folded.states
+
+
 async def test_without_archived_history_no_states_are_made(tmp_path: Path) -> None:
     async def refuse(arguments: list[str]) -> SegmentEntry | None:
         raise AssertionError(arguments)

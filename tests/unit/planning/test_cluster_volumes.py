@@ -108,7 +108,7 @@ def test_a_task_says_that_it_waits_for_a_drained_volume() -> None:
 
 def test_the_plugin_gets_the_masked_options_with_the_current_availability() -> None:
     settings = msgspec.convert({"Name": "data", "DriverOpts": {"password": "hunter2"}}, VolumeSettings)
-    assert "hunter2" not in repr(settings.masked())
+    assert settings.masked().driver_opts == {"password": "<sealed>"}
     paused = replace(settings, spec=replace(settings.spec, availability="pause"))
     encrypted = EncryptedValue(owner="volume", box=msgspec.json.encode(settings))
     state = ClusterVolumeState(id="data", settings=paused.masked(), settings_secrets=encrypted)

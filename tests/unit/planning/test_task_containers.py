@@ -3,22 +3,27 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
+from engine.aggregates.network.network import NetworkSettings, NetworkState
 from engine.aggregates.swarm.service import CreateService
 from engine.aggregates.swarm.task import TaskState
 from engine.aggregates.values.encrypted import EncryptedValue
+from engine.aggregates.values.network.subnet import Pool
 from engine.aggregates.values.swarm.cluster import NodeDescription
 from engine.aggregates.values.swarm.service import ContainerSpec, Revision
 from engine.planning.container.create import Request
 from engine.planning.network.requests import CreateNetworkBody
 from engine.planning.swarm.assignment.assignments import Assignments
-from engine.planning.swarm.assignment.containers import container_request
-from engine.planning.swarm.assignment.items import PEERS, spec_key
+from engine.planning.swarm.assignment.containers import container_request, with_volumes
+from engine.planning.swarm.assignment.items import PEERS, Assigned, spec_key
+from engine.planning.swarm.assignment.node_network import plan_data_path
 from engine.planning.swarm.networks import create_swarm_network
 from engine.planning.swarm.templates import TaskTemplates
-from tests.support.models.cluster_model import ModelSwarm, spec_of
+from tests.support.models.cluster_model import ModelSwarm, node_key, spec_of
 
 
 def request_of(container: dict[str, Any], **fields: Any) -> Request:
@@ -76,3 +81,33 @@ def test_a_node_gets_the_credentials_for_its_image_and_the_mtu_of_the_mesh() -> 
     items = Assignments(model.views, lambda value: value.box).items_for(task.node_id, {})
     assert items[spec_key(task)].credentials == b"token"
     assert items[PEERS].mesh_mtu == 1350
+
+
+def test_a_template_that_computes_with_the_id_of_the_task_is_accepted() -> None:
+    assert expanded(Env=["A={{len .Task.ID}}"]).env == ("A=2",)
+
+
+def test_cluster_volumes_become_binds_and_devices() -> None:
+    mounts = [{"Type": "tmpfs", "Target": "/a"}, *({"Type": "cluster", "Source": "v", "Target": f"/{n}"} for n in "bc")]
+    request = container_request(TaskState(id="t1"), spec_of(ContainerSpec={"Image": "v1", "Mounts": mounts}), {}, {})
+    host = with_volumes(request, [("/mnt/v", False), ("/dev/v", True)]).host
+    assert [(mount.type, mount.source) for mount in host.mounts] == [("tmpfs", ""), ("bind", "/mnt/v")]
+    assert [(device.path_on_host, device.path_in_container) for device in host.devices] == [("/dev/v", "/c")]
+
+
+def test_a_node_without_a_task_forwards_a_published_port_to_the_node_that_has_one() -> None:
+    model = ModelSwarm(2)
+    body = CreateNetworkBody(name="mesh", driver="overlay", ingress=True)
+    model.execute(*create_swarm_network(model.views, body, "mesh", model.now))
+    for number in range(2):
+        node = model.views.nodes.find(node_key(number))
+        model.put(f"node:{node.id}", replace(node, number=number + 1))
+    model.deploy(EndpointSpec={"Ports": [{"TargetPort": 80, "PublishedPort": 8080}]})
+    assert model.placed() == [1, 0]
+    settings = NetworkSettings(
+        name="gateway", driver="bridge", pools=(Pool(subnet="172.18.0.0/16", gateway="172.18.0.1"),)
+    )
+    local = Mock(named=lambda _: NetworkState(network_id="g" * 64, settings=settings), __iter__=lambda _: iter(()))
+    assigned = Assigned(Assignments(model.views, bytes).items_for(node_key(1), {}))
+    (port,) = plan_data_path(assigned, node_key(1), (), local).mesh.ports
+    assert (port.place, port.local, port.remote) == ("8080/tcp", (), {1: 1})

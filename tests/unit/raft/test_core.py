@@ -17,6 +17,7 @@ from engine.raft.core.messages import (
     Configuration,
     Entry,
     Heartbeat,
+    HeartbeatReply,
     InstallSnapshot,
     PeerID,
     Snapshot,
@@ -24,7 +25,7 @@ from engine.raft.core.messages import (
     VoteRequest,
 )
 from engine.raft.core.progress import Sending
-from engine.raft.core.ready import Options, ProposalDroppedError, Ready
+from engine.raft.core.ready import Options, ProposalDroppedError, ReadIndex, Ready
 from engine.raft.core.state_machine import Raft
 
 ONE, TWO, THREE = map(PeerID, (1, 2, 3))
@@ -228,3 +229,11 @@ def test_a_leader_does_not_step_down_for_a_member_that_had_no_time_to_respond() 
     turn(raft)
     raft.members.use(BOTH)
     assert raft.members.heard_majority()
+
+
+def test_a_leader_answers_a_read_when_a_majority_has_confirmed_it() -> None:
+    raft = leader()
+    assert raft.read_index(7)
+    (heartbeat,) = turn(raft)
+    raft.step(HeartbeatReply(sender=TWO, to=ONE, term=1, round=heartbeat.round))
+    assert raft.ready().reads == (ReadIndex(7, 1),)
