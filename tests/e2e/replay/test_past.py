@@ -78,6 +78,7 @@ def test_a_read_at_a_position_or_time_returns_the_response_of_then(engine: Engin
                 answer = {**answer, "Config": {key: value for key, value in answer["Config"].items() if key != "Env"}}
             assert found == answer, (moment, path)
     assert engine.request("GET", "/containers/was/json")[0] == 404
+    engine.forget()
     deadline = time.monotonic() + 30
     while read(engine, "/containers/was/json", past.position)["Config"]["Env"] != ["<erased>"]:
         assert time.monotonic() < deadline, "the keys of a removed container are erased, and with them its environment"
