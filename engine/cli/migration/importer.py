@@ -19,6 +19,7 @@ from pathlib import Path
 import httpx
 import trio
 
+from engine.aggregates.system.names import IMPORT_PREFIX
 from engine.cli.migration.docker_root import CHUNK_BYTES, UNREADABLE, DockerRoot, Document, container_body
 from engine.config.daemon import ConfigError
 from engine.drivers.linux import libc
@@ -155,7 +156,7 @@ class _Import:
 
     async def _container(self, record: Document, names: dict[str, str]) -> str:
         name = names[record["ID"]]
-        staged = f"importing-{record['ID']}"
+        staged = IMPORT_PREFIX + record["ID"]
         body = container_body(record, names)
         if (await self._get(f"/containers/{name}/json")).get("Name") == record["Name"]:
             return EXISTS

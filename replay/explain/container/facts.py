@@ -17,7 +17,7 @@ from engine.aggregates.values.ids import short
 from replay.explain.container.exit_sentences import Formatter
 from replay.explain.container.host_events import host_events_around
 from replay.explain.container.orchestrated import name_in_sentences
-from replay.explain.container.recent_changes import recent_changes
+from replay.explain.container.recent_changes import docker_id_in, recent_changes
 from replay.explain.container.runs import ContainerHistory, end_request, history_of
 from replay.explain.container.start_error_sentences import without_preamble
 from replay.explain.container.state_sentences import Verdict, verdict
@@ -99,6 +99,9 @@ def _facts(history: ContainerHistory, result: Verdict, times: LocalTime) -> Iter
     image = created.config.image if isinstance(created, c.ContainerCreated) else ""
     names = [event.name for event in (recorded.event for recorded in history.events) if isinstance(event, NAMING)]
     names = [name for name, _ in groupby(names)]  # An undo creates it again with the same name.
+    if len(names) > 1 and (docker_id := docker_id_in(names[0])):
+        yield "imported", f"from Docker, where its id was {short(docker_id)}"
+        del names[0]
     if len(names) > 1:
         yield "name", f"{names[-1]}, before that {', '.join(reversed(names[:-1]))}"
     yield "container", f"{short(state.container_id)}, image {image or short(state.image_id)}"

@@ -15,7 +15,7 @@ from engine.aggregates.container import exec as x
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Event, Recorded
 from engine.aggregates.system import daemon
-from engine.aggregates.system.names import NameKind, NameReserved, name_key
+from engine.aggregates.system.names import IMPORT_PREFIX, NameKind, NameReserved, name_key
 from engine.aggregates.values.container.config import Resources
 from engine.clock import SECOND_NS
 from replay.explain.container.exit_sentences import size
@@ -32,6 +32,7 @@ EVENTS_MAX = 20_000
 REPLACED_NS = 86_400 * SECOND_NS
 """A container is compared with its predecessor if it was created within this time before the event."""
 NEIGHBOURS_MAX = 20
+ID_LENGTH = 64
 
 
 NetworkName = Callable[[str], str]
@@ -126,8 +127,16 @@ def _container_changes(history: ContainerHistory, recorded: Recorded, network_na
             yield Change(recorded.time_ns, f"its health check failed{output}", 1)
         case c.ContainerOutOfMemory():
             yield Change(recorded.time_ns, "the kernel killed a process in it for lack of memory", 0)
+        case c.ContainerRenamed() if docker_id_in(event.old_name):
+            yield Change(recorded.time_ns, f"{who} imported it from Docker", 3)
         case c.ContainerRenamed():
             yield Change(recorded.time_ns, f"{who} renamed it from {event.old_name}", 3)
+
+
+def docker_id_in(name: str) -> str:
+    """Return Docker's id if `name` is the temporary name of a container during its import, else ""."""
+    docker_id = name.removeprefix(IMPORT_PREFIX)
+    return docker_id if docker_id != name and len(docker_id) == ID_LENGTH else ""
 
 
 def _limit(history: ContainerHistory, update: Recorded, memory_bytes: int) -> str:

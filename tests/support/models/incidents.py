@@ -157,6 +157,10 @@ class Incident:
         self._tell(by, c.UpdateContainer(container_id=key, at=self.now, resources=resources, restart_policy=None))
         self._tell("reactor:lifecycle", c.ReportUpdated(container_id=key, update=self._state(name).updates))
 
+    def rename(self, name: str, new_name: str, by: str = ROOT) -> None:
+        self.ids[new_name] = self.ids.pop(name)
+        self._tell(by, c.RenameContainer(container_id=self.ids[new_name], name=new_name))
+
     def pause(self, by: str = CAROL, name: str = "web") -> None:
         self._tell(by, c.PauseContainer(container_id=self.ids[name], at=self.now))
         self._tell("reactor:lifecycle", c.ReportPaused(container_id=self.ids[name], at=self.now))

@@ -553,3 +553,16 @@ def test_a_containers_name_hides_no_change() -> None:
     incident.exit(1, name="memory-cache")
     changes = [change.text for change in incident.why("memory-cache").before]
     assert "the kernel killed a process in it for lack of memory" in changes
+
+
+def test_an_import_is_not_described_as_a_renaming() -> None:
+    incident = Incident()
+    temporary = "importing-" + "d0" * 32
+    incident.create(temporary)
+    incident.rename(temporary, "shop")
+    incident.rename("shop", "web")
+    incident.start()
+    assert sorted(changes(incident)) == ["root imported it from Docker", "root renamed it from shop"]
+    facts = dict(incident.why().facts)
+    assert facts["imported"] == "from Docker, where its id was d0d0d0d0d0d0"
+    assert facts["name"] == "web, before that shop"
