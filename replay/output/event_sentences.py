@@ -52,6 +52,7 @@ def sentence(recorded: Recorded) -> str:
     return (
         _of_undo(event)
         or _of_container(event)
+        or _of_connections(event)
         or _of_plugins(event)
         or _of_others(event)
         or _of_snapshot(event)
@@ -109,13 +110,25 @@ def _of_container(event: Event) -> str:
             return f"renamed from {event.old_name!r} to {event.name!r}"
         case c.ContainerUnlinked():
             return f"no longer linked as {event.alias!r}"
-        case c.ContainerConnected():
-            return f"connected to network {event.attachment.network_id[:12]}"
         case c.ContainerRemoveRequested():
             how = "by --rm" if event.auto else "by force" if event.force else ""
             return f"asked to be removed {how}".rstrip()
         case c.ContainerRemoved():
             return "removed"
+        case _:
+            return ""
+
+
+def _of_connections(event: Event) -> str:
+    match event:
+        case c.ContainerConnectRequested():
+            return f"asked to connect to network {event.attachment.name}"
+        case c.ContainerDisconnectRequested():
+            return f"asked to disconnect from network {short(event.network_id)}"
+        case c.ContainerDisconnected():
+            return f"disconnected from network {event.name or short(event.network_id)}"
+        case c.ContainerConnected():
+            return f"connected to network {event.attachment.network_id[:12]}"
         case _:
             return ""
 

@@ -1,7 +1,8 @@
 """Finds what changed shortly before an event of a container.
 
 Candidates are changes of its limits, networks and health, commands that people ran in it, other containers on its
-networks that ended, restarts of the engine, and differences from the previous container with the same name.
+networks that ended or were disconnected, restarts of the engine, and differences from the previous container with the
+same name.
 """
 
 from __future__ import annotations
@@ -33,6 +34,8 @@ REPLACED_NS = 86_400 * SECOND_NS
 """A container is compared with its predecessor if it was created within this time before the event."""
 NEIGHBOURS_MAX = 20
 ID_LENGTH = 64
+DEFAULT_NETWORKS = frozenset({"bridge", "host", "none"})
+"""Sharing one of these does not suggest that two containers depend on each other."""
 
 
 NetworkName = Callable[[str], str]
@@ -100,6 +103,12 @@ def _changes_before(
                 continue  # only its newest end counts
             neighbours.add(recorded.stream)
             yield from _neighbour_changes(log, history.state, recorded)
+        elif isinstance(recorded.event, c.ContainerDisconnectRequested):
+            if (verdict.failure or history.state.alive) and len(neighbours) < NEIGHBOURS_MAX:
+                neighbours.add(f"{recorded.stream}@{recorded.position}")  # counts, but hides no end of that container
+                yield from _neighbour_disconnection(
+                    log, history.state, recorded, network_name(recorded.event.network_id)
+                )
         elif isinstance(recorded.event, x.ExecCreated) and recorded.event.container_id == key:
             if is_person(recorded.cause.actor):
                 text = f"{person(recorded.cause.actor)} ran {recorded.event.entrypoint!r} in it"
@@ -118,7 +127,8 @@ def _container_changes(history: ContainerHistory, recorded: Recorded, network_na
         case c.ContainerDisconnectRequested():
             yield Change(recorded.time_ns, f"{who} disconnected it from network {network_name(event.network_id)}", 0)
         case c.ContainerConnected(attachment=attachment):
-            yield Change(recorded.time_ns, f"it was connected to network {attachment.name}", 0)
+            who = person(_connect_request(history, recorded, attachment.network_id).cause.actor)
+            yield Change(recorded.time_ns, f"{who} connected it to network {attachment.name}", 0)
         case c.ContainerConnectFailed():
             yield Change(recorded.time_ns, f"it could not join network {network_name(event.network_id)}", 0)
         case c.ContainerHealthReported() if event.status.value == "unhealthy":
@@ -131,6 +141,20 @@ def _container_changes(history: ContainerHistory, recorded: Recorded, network_na
             yield Change(recorded.time_ns, f"{who} imported it from Docker", 3)
         case c.ContainerRenamed():
             yield Change(recorded.time_ns, f"{who} renamed it from {event.old_name}", 3)
+
+
+def _connect_request(history: ContainerHistory, connected: Recorded, network_id: str) -> Recorded:
+    """Return the event that names who asked for a connection. Only a running container has a separate request."""
+    index = bisect_left(history.events, connected.position, key=lambda recorded: recorded.position)
+    for earlier in reversed(history.events[:index]):
+        match earlier.event:
+            case c.ContainerConnectRequested(attachment=attachment) if attachment.network_id == network_id:
+                return earlier
+            case c.ContainerConnected(attachment=attachment) if attachment.network_id == network_id:
+                break
+            case c.ContainerConnectFailed() as failed if failed.network_id == network_id:
+                break
+    return connected
 
 
 def docker_id_in(name: str) -> str:
@@ -169,7 +193,7 @@ def _neighbour_changes(log: Log, state: ContainerState, recorded: Recorded) -> I
     exits, so its clients may fail first.
     """
     other = history_of(list(log.history(recorded.stream, upto=recorded.position)))
-    shared = {a.name for a in state.networks} & {a.name for a in other.state.networks} - {"bridge", "host", "none"}
+    shared = {a.name for a in state.networks} & {a.name for a in other.state.networks} - DEFAULT_NETWORKS
     if not shared or not other.runs or other.state.name == state.name:
         return
     name = f"{other.state.name}, on the same network"
@@ -182,6 +206,16 @@ def _neighbour_changes(log: Log, state: ContainerState, recorded: Recorded) -> I
         else:
             text = f"{name}, ended with exit code {describe_exit_code(ended.exited.exit_code)}"
         yield Change(ended.exited.at, text, 1)
+
+
+def _neighbour_disconnection(log: Log, state: ContainerState, request: Recorded, network: str) -> Iterator[Change]:
+    """Describe the request to take another running container off `network`, if this container is on it."""
+    if network in DEFAULT_NETWORKS or all(attachment.name != network for attachment in state.networks):
+        return
+    other = history_of(list(log.history(request.stream, upto=request.position))).state
+    if other.alive:
+        text = f"{person(request.cause.actor)} disconnected {other.name} from network {network}"
+        yield Change(request.time_ns, text, 1)
 
 
 def _verb(request: Event) -> str:

@@ -165,6 +165,13 @@ class Incident:
         self._tell(by, c.PauseContainer(container_id=self.ids[name], at=self.now))
         self._tell("reactor:lifecycle", c.ReportPaused(container_id=self.ids[name], at=self.now))
 
+    def connect(self, by: str = CAROL, name: str = "web", *, to: str = "shop") -> None:
+        key, network_id = self.ids[name], NETWORKS[to]
+        attachment = NetworkAttachment(name=to, network_id=network_id)
+        self._tell(by, c.ConnectContainer(container_id=key, at=self.now, attachment=attachment))
+        endpoint = Endpoint(endpoint_id="e0" * 32, network_id=network_id, container_id=key)
+        self._tell("reactor:lifecycle", c.ReportConnected(container_id=key, network_id=network_id, endpoint=endpoint))
+
     def disconnect(self, by: str = CAROL, name: str = "web", *, from_: str = "shop") -> None:
         key, network_id = self.ids[name], NETWORKS[from_]
         self._tell(by, c.DisconnectContainer(container_id=key, at=self.now, network_id=network_id, name=from_))

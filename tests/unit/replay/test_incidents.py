@@ -8,6 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from engine.aggregates.container.events import ContainerExited
+from replay.output.event_sentences import sentence as event_sentence
 from tests.support.models.incidents import CAROL, ROOT, SCRIPT, Incident
 
 MIB = 1 << 20
@@ -566,3 +567,34 @@ def test_an_import_is_not_described_as_a_renaming() -> None:
     facts = dict(incident.why().facts)
     assert facts["imported"] == "from Docker, where its id was d0d0d0d0d0d0"
     assert facts["name"] == "web, before that shop"
+
+
+@pytest.mark.parametrize("runs_again", [False, True])
+def test_a_neighbour_that_was_disconnected_is_mentioned(runs_again: bool) -> None:
+    incident = Incident()
+    incident.run("db")
+    incident.run("elsewhere", networks=("bridge",))
+    incident.run()
+    incident.disconnect(name="db")
+    incident.disconnect(name="elsewhere", from_="bridge")
+    if runs_again:
+        incident.restart(ROOT)
+        incident.exit(0)
+        incident.restarted_by_policy()
+    else:
+        incident.exit(3)
+    assert changes(incident) == ["carol (as root) disconnected db from network shop"]
+
+
+def test_changes_of_networks_are_described_with_who_asked_for_them() -> None:
+    incident = Incident()
+    incident.run(networks=("bridge",))
+    incident.connect()
+    assert changes(incident) == ["carol (as root) connected it to network shop"]
+    incident.disconnect()
+    assert [event_sentence(recorded) for recorded in incident.memory.log[-4:]] == [
+        "asked to connect to network shop",
+        "connected to network b1b1b1b1b1b1",
+        "asked to disconnect from network b1b1b1b1b1b1",
+        "disconnected from network b1b1b1b1b1b1",
+    ]
