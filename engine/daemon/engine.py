@@ -67,8 +67,8 @@ from engine.projections.volumes import Volumes
 from engine.reactors.conditions import checks
 from engine.reactors.conditions.monitor import ConditionMonitor
 from engine.reactors.conditions.swarm import swarm_conditions
+from engine.reactors.container import shutdown
 from engine.reactors.container.reactor import SURVIVORS_S
-from engine.reactors.container.shutdown import stop_containers
 from engine.reactors.swarm.reactor import LoadSwarm
 from engine.version import ENGINE_VERSION
 
@@ -341,17 +341,19 @@ class Engine:
             plugins=tuple((kind, name) for kind, names in drivers.items() for name in names),
         )
 
-    async def stop_containers(self) -> None:
+    async def stop_containers(self, cause: Cause = shutdown.CAUSE) -> None:
         """Stop all containers with the engine, and unmount their volumes."""
         await self._reactors.swarm.stop()  # first, or it would replace its tasks
-        await stop_containers(self.reactor_context, self.config.shutdown_timeout_s, self.config.default_stop_timeout_s)
+        await shutdown.stop_containers(
+            self.reactor_context, self.config.shutdown_timeout_s, self.config.default_stop_timeout_s, cause
+        )
         await self._reactors.mounts.release_all()
         await self._reactors.plugins.stop_all()
 
     async def teardown(self) -> None:
         """Stop all containers, and remove what they needed from the kernel. The next start is like one after a boot."""
         await self._reactors.drift.stop_watching()
-        await self.stop_containers()
+        await self.stop_containers(shutdown.TEARDOWN)
         await self._reactors.swarm.teardown()
         for network in self.reactor_context.views.networks:
             await self._drivers.networks.remove(spec_of(network))

@@ -14,6 +14,9 @@ from msgspec.structs import replace
 
 from engine.aggregates.decider import Command, Decider, Event
 
+TEARDOWN_ACTOR = "reactor:teardown"
+"""The actor of the stops that `ishmaeld teardown` requests."""
+
 SAME_LOSS_NS = 10 * 10**9
 
 

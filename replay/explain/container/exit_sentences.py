@@ -10,6 +10,7 @@ import msgspec
 
 from engine.aggregates.container import events as c
 from engine.aggregates.decider import Event, Recorded
+from engine.aggregates.system.daemon import TEARDOWN_ACTOR
 from engine.clock import SECOND_NS
 from replay.explain.container.host_events import HostEvents
 from replay.explain.container.runs import Run, end_request
@@ -118,7 +119,9 @@ def _requested_ending(
     match request.event:
         case c.ContainerStopRequested(shutdown=True):
             next_start = host_events.started_again
-            if next_start is not None and next_start.rebooted:
+            if request.cause.actor == TEARDOWN_ACTOR:
+                text = f"`ishmaeld teardown` stopped {name} {when}."
+            elif next_start is not None and next_start.rebooted:
                 text = f"The host was shut down {when}, and {name} was stopped with it."
             else:
                 text = f"The engine was stopped {when}, and {name} with it."

@@ -131,6 +131,7 @@ def test_a_teardown_leaves_only_data(engine: Activated) -> None:
     engine.wait_for(lambda: len(engine.in_namespace("ip", "-o", "link").stdout.splitlines()) == engine.links)
     engine.start()
     engine.wait_for(lambda: engine.out("ps", "--format", "{{.Names}}") == "web")
+    assert "`ishmaeld teardown` stopped web" in engine.replay("why", "web").stdout
 
 
 def test_an_installation_has_every_file_and_its_removal_leaves_none(tmp_path: Path) -> None:

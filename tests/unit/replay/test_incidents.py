@@ -359,6 +359,15 @@ def stop_of_the_engine(incident: Incident) -> None:
     incident.engine_stops()
 
 
+@told("`ishmaeld teardown` stopped web at 03:01:10 UTC.")
+def teardown_for_a_move_to_another_host(incident: Incident) -> None:
+    incident.run()
+    incident.stop("reactor:teardown", shutdown=True)
+    incident.exit(143, signal=15)
+    incident.engine_stops()
+    incident.engine_starts(boot="another-host")
+
+
 @told("The host was shut down at 03:01:10 UTC, and web was stopped with it.")
 def shutdown_of_the_host(incident: Incident) -> None:
     incident.run()
