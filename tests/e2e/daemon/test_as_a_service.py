@@ -150,6 +150,24 @@ def test_an_installation_has_every_file_and_its_removal_leaves_none(tmp_path: Pa
     assert all(path.is_dir() for path in (tmp_path / "opt").rglob("*"))
 
 
+@pytest.mark.parametrize(
+    ("programs", "command"),
+    [(["getent"], "ishmaeld"), (["getent", "dockerd"], "ishmaeld -H unix:///run/ishmael.sock")],
+    ids=["alone", "beside-docker"],
+)
+def test_an_installation_without_systemd_says_how_to_start_the_engine(
+    tmp_path: Path, programs: list[str], command: str
+) -> None:
+    for program in programs:
+        (tmp_path / program).symlink_to("/bin/true")
+    for program in ("mkdir", "cat", "grep"):
+        (tmp_path / program).symlink_to(f"/bin/{program}")
+    script = 'mount -t tmpfs none /run && mount -t tmpfs none /etc && PATH="$0" exec /bin/sh "$1" installed'
+    done = run(["unshare", "--mount", "sh", "-c", script, str(tmp_path), str(ROOT / "deploy/lifecycle")])
+    assert (done.returncode, done.stderr) == (0, "")
+    assert done.stdout.endswith(f"the engine was not started. Start it with: {command}\n")
+
+
 STAND_IN = """
 import sys
 
