@@ -138,6 +138,13 @@ simulate-trouble: setup
 stack: setup tools
 	$(BIN)/python -m tests.crash.stack
 
+# Undo, clones and a rollback of PostgreSQL under pgbench, on loop devices and rootless. Needs root and apt; five minutes.
+# One of them: make recovery HOSTS=xfs.
+.PHONY: recovery
+recovery: setup tools
+	scripts/install-packages.sh btrfs-progs
+	$(BIN)/python -m tests.crash.recovery $(HOSTS)
+
 # Updates 60 services of 5 replicas at once on five real engines, while a client asks one of them. Needs root.
 stack-update: setup tools
 	$(BIN)/python -m tests.crash.stack_update

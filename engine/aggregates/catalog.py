@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from engine.aggregates import kept, plugin, snapshot, volume
+from engine.aggregates import deployment, kept, plugin, snapshot, volume
 from engine.aggregates.builder import build, cache
 from engine.aggregates.container import decide as container
 from engine.aggregates.container import exec as exec_
@@ -26,6 +26,7 @@ CONTENT = content.DECIDER
 CURSOR = cursor.DECIDER
 DAEMON = daemon.DECIDER
 CONDITIONS = conditions.DECIDER
+DEPLOYMENT = deployment.DECIDER
 DRIFT = drift.DECIDER
 EXEC = exec_.DECIDER
 GRANTS = grants.DECIDER
@@ -52,6 +53,7 @@ ALL_DECIDERS: tuple[Decider[Any], ...] = (
     CONTENT,
     CURSOR,
     DAEMON,
+    DEPLOYMENT,
     DRIFT,
     CONDITIONS,
     EXEC,

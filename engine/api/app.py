@@ -13,7 +13,7 @@ from engine.api.authorization.gate import Gate
 from engine.api.backends import Backends
 from engine.api.http.app import EngineApp, Middleware
 from engine.api.past import Past
-from engine.api.routes import networks, plugins, snapshots, undo, volumes
+from engine.api.routes import deployments, networks, plugins, snapshots, undo, volumes
 from engine.api.routes.builder import build, grpc
 from engine.api.routes.container import (
     attach,
@@ -79,6 +79,7 @@ def blueprints(backends: Backends) -> tuple[Blueprint, ...]:
         volumes.blueprint(backends.volumes, backends.swarm, context.config.data_root),
         snapshots.blueprint(backends.snapshots, context.views.snapshots),
         undo.blueprint(backends.undo),
+        deployments.blueprint(backends.rollbacks),
         build.blueprint(context, backends.builder),
         grpc.blueprint(backends.builder),
         plugins.blueprint(backends.plugins),

@@ -27,6 +27,7 @@ from engine.operations.image.manager import ImageManager
 from engine.operations.network.lifecycle import NetworkOperations
 from engine.operations.plugin.manager import PluginManager
 from engine.operations.refusals import Refusals
+from engine.operations.rollback.requests import RollbackOperations
 from engine.operations.settings import LiveSettings
 from engine.operations.swarm.access import SwarmAccess
 from engine.operations.undo import UndoOperations
@@ -64,6 +65,7 @@ class Backends:
     volumes: VolumeOperations
     snapshots: SnapshotOperations
     undo: UndoOperations
+    rollbacks: RollbackOperations
     sizes: Sizes
     refusals: Refusals
     swarm: SwarmAccess

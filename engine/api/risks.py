@@ -44,6 +44,7 @@ GROUPS = (
         "They replace the images that others run. An import also fetches any URL that the host can reach.",
     ),
     ActionGroup(Risk.ROOT, "volume.create", "A volume that others will use can be any folder or device of the host."),
+    ActionGroup(Risk.ROOT, "deployment.rollback", "It starts earlier containers, also privileged ones."),
     ActionGroup(Risk.ROOT, "snapshot.import", "Its files can become those of any volume."),
     ActionGroup(Risk.ROOT, "undo.restore", "It starts any removed container, and gives any name to a removed image."),
     ActionGroup(Risk.ROOT, "network.create", "It changes the host's interfaces and routes."),
@@ -79,7 +80,7 @@ GROUPS = (
     ActionGroup(
         Risk.PLAIN,
         "container.list container.top container.changes container.stats container.wait container.checkpoints "
-        "image.list network.list snapshot.list undo.list "
+        "image.list network.list snapshot.list undo.list deployment.list deployment.inspect "
         "network.inspect node.list node.inspect secret.list secret.inspect cursor.inspect drift.list system.events "
         "system.health system.info system.ping system.version",
         "They show names, labels, command lines and states.",
@@ -101,7 +102,7 @@ GROUPS = (
         Risk.PLAIN,
         "container.remove container.prune image.remove image.prune volume.remove volume.prune network.remove "
         "network.prune build.prune config.remove secret.remove service.remove node.remove plugin.remove cursor.remove "
-        "snapshot.remove undo.forget",
+        "snapshot.remove undo.forget deployment.remove",
         "They delete data.",
     ),
 )

@@ -65,7 +65,9 @@ def _erase(root: Path, owners: Sequence[str]) -> list[str]:
     async def erase() -> list[str]:
         async with Vault(root / "keys.db", SystemEntropy()).running() as vault:
             existing = set(vault.owners())
-            await vault.erase(*existing.intersection(owners))
-            return [owner for owner in owners if owner not in existing]
+            # An earlier deployment has a copy of a container's values, whose key's owner ends with the container's.
+            found = {owner: [key for key in existing if key.endswith(owner)] for owner in owners}
+            await vault.erase(*(key for keys in found.values() for key in keys))
+            return [owner for owner, keys in found.items() if not keys]
 
     return trio.run(erase)

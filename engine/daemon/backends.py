@@ -23,6 +23,7 @@ from engine.operations.context import EngineContext
 from engine.operations.image.delete import ImageRemovals
 from engine.operations.network.lifecycle import NetworkOperations
 from engine.operations.refusals import Refusals
+from engine.operations.rollback.requests import RollbackOperations
 from engine.operations.settings import LiveSettings
 from engine.operations.swarm.access import SwarmAccess
 from engine.operations.undo import UndoOperations
@@ -43,7 +44,8 @@ def create_backends(
     stats = StatsSampler(drivers.meter, drivers.host, context.views.containers, render_stats)
     run_forever(nursery, "sampling", stats.run)
     swarm = SwarmAccess(context, None if read_only else reactors.swarm, mark_response_stale)
-    networks = NetworkOperations(context, swarm, routes_at_start=lambda: reactors.networks.host_routes)
+    networks = NetworkOperations(context, swarm, lambda: reactors.networks.host_routes, reactors.subnet_lock)
+    undo = UndoOperations(context, reactors.images, networks.subnet_lock, reactors.undo.files_lock)
     return Backends(
         context=context,
         settings=settings,
@@ -62,7 +64,8 @@ def create_backends(
         networks=networks,
         volumes=VolumeOperations(context, settings, reactors.sizes, reactors.snapshot_operations),
         snapshots=reactors.snapshot_operations,
-        undo=UndoOperations(context, reactors.images, networks.subnet_lock, reactors.undo.files_lock),
+        undo=undo,
+        rollbacks=RollbackOperations(context, reactors.deployments, undo),
         sizes=reactors.sizes,
         refusals=Refusals(context),
         swarm=swarm,

@@ -25,14 +25,18 @@ from engine.operations.container.volume_mounts import VolumeMounts
 from engine.operations.context import EngineContext
 from engine.operations.disk_usage import Sizes
 from engine.operations.image.manager import ImageManager
+from engine.operations.network.lifecycle import NetworkOperations
 from engine.operations.plugin.manager import PluginManager
+from engine.operations.rollback.history import DeploymentHistory
 from engine.operations.settings import LiveSettings
+from engine.operations.swarm.access import SwarmAccess
 from engine.operations.volume.snapshots import SnapshotOperations
 from engine.reactors.container.group import ContainerReactorGroup
 from engine.reactors.network.group import NetworkReactorGroup
 from engine.reactors.recovery.drift import Drift
 from engine.reactors.recovery.inspectors import KeptInspector, LeaseInspector, ProcessInspector, StorageInspector
 from engine.reactors.recovery.reconcile import Reconcile
+from engine.reactors.rollback import RollbackReactor
 from engine.reactors.snapshot import SnapshotReactor
 from engine.reactors.swarm.agent.task_support import TaskSupport
 from engine.reactors.swarm.reactor import LoadSwarm, SwarmReactor
@@ -76,12 +80,13 @@ class Reactors:
         self.volumes = VolumeReactor(context, self.mounts)
         self.containers = ContainerReactorGroup(context, network, self.mounts, self._other_ended)
         self.snapshot_operations = SnapshotOperations(context)
+        self.deployments = DeploymentHistory(context, self.snapshot_operations)
         drivers = context.drivers
         removal_delay = self.containers.removal_delay
         self.sizes = Sizes(drivers.rootfs, drivers.volumes, drivers.layers, context.views, nursery)
         creator = ContainerCreator(context, settings, self.images, adjuster, removal_delay)
         self.container_operations = ContainerOperations(
-            context, settings, creator, removal_delay, self.sizes, lambda: self.swarm.attachments
+            context, settings, creator, removal_delay, self.sizes, lambda: self.swarm.attachments, self.deployments
         )
         support = TaskSupport(
             containers=self.container_operations,
@@ -91,7 +96,8 @@ class Reactors:
             describe=describe_node,
         )
         self.swarm: SwarmReactor = SwarmReactor(context, support, load_swarm)
-        self.undo = UndoReactor(context, self.images)
+        self.undo = UndoReactor(context, self.images, context.views.deployments.image_ids)
+        self.subnet_lock = trio.Lock()
         self.in_order: tuple[Reactor, ...] = (
             self.images,
             self.builds,
@@ -101,7 +107,21 @@ class Reactors:
             SnapshotReactor(context),
             self.containers,
             self.undo,
+            self._rollback_reactor(),
             self.swarm,
+        )
+
+    def _rollback_reactor(self) -> RollbackReactor:
+        context = self._context
+        no_swarm = SwarmAccess(context, None, on_stale=lambda: None)
+        networks = NetworkOperations(context, no_swarm, lambda: self.networks.host_routes, self.subnet_lock)
+        return RollbackReactor(
+            context,
+            self.deployments,
+            self.container_operations,
+            networks,
+            self.snapshot_operations,
+            self.containers.booted,
         )
 
     def _other_processes(self) -> tuple[str, ...]:

@@ -7,6 +7,7 @@ import msgspec
 from engine.projections.base import Projection
 from engine.projections.builds import Builds
 from engine.projections.containers import Containers
+from engine.projections.deployments import Deployments
 from engine.projections.events.feed import EventsFeed
 from engine.projections.execs import Execs
 from engine.projections.images import Images
@@ -28,6 +29,7 @@ class Views(msgspec.Struct, frozen=True, kw_only=True):
     events: EventsFeed
     snapshots: Snapshots = msgspec.field(default_factory=Snapshots)
     kept: KeptObjects = msgspec.field(default_factory=KeptObjects)
+    deployments: Deployments = msgspec.field(default_factory=Deployments)
     steps: Steps = msgspec.field(default_factory=Steps)
     builds: Builds = msgspec.field(default_factory=Builds)
 
@@ -50,6 +52,7 @@ class Views(msgspec.Struct, frozen=True, kw_only=True):
             self.networks,
             self.volumes,
             self.snapshots,
+            self.deployments,
             self.execs,
             self.events,
             self.steps,

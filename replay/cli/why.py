@@ -24,6 +24,7 @@ from replay.explain.container.facts import why
 from replay.explain.container.group import find_members, label_value, why_group
 from replay.explain.container.requested_ends import requested_ends
 from replay.explain.content import why_content
+from replay.explain.deployment import rollback_facts, why_deployment
 from replay.explain.explanation import FAILURES_MAX, Explanation, Failure, steps
 from replay.explain.failures.host import suspects
 from replay.explain.failures.overview import failures_in
@@ -248,6 +249,9 @@ def _explain_stream(invocation: Invocation, stream: str, times: LocalTime) -> Ex
         explanation = replace(explanation, facts=(*explanation.facts, *end))
     else:
         explanation = why(reader, stream, times, reader.path.parent, log_end=log_end)
+        explanation = replace(
+            explanation, facts=(*rollback_facts(reader, stream, explanation.label, times), *explanation.facts)
+        )
     return replace(explanation, facts=(*undo_facts(reader, stream, times), *explanation.facts))
 
 
@@ -257,6 +261,8 @@ def _explain_image_network_volume(reader: LogReader, stream: str, times: LocalTi
             return why_image(reader, stream, times)
         case "network":
             return why_network(reader, stream, times)
+        case "deployment":
+            return why_deployment(reader, stream, times)
         case "snapshot":
             return why_snapshot(reader, stream, times)
         case _:

@@ -22,7 +22,7 @@ SHOWN_MAX = 4
 
 
 def find_stream(log: LogReader, reference: str) -> str | None:
-    """Return the stream of a container, image, network, volume or snapshot, or of an object in a swarm's log.
+    """Return the stream of a container, image, network, volume, snapshot or project, or of an object in a swarm's log.
 
     Returns:
         None if the reference may be a part of an image's id or of a digest, which need the whole log.
@@ -48,6 +48,8 @@ def find_stream(log: LogReader, reference: str) -> str | None:
         return f"network:{network}"
     if any(log.history(f"volume:{name}")):
         return f"volume:{name}"
+    if any(log.history(f"deployment:project/{name}")):
+        return f"deployment:project/{name}"
     return _by_id(log, reference)
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import signal
 from collections.abc import Callable, Iterable
 
-from engine.aggregates import kept, plugin, snapshot, volume
+from engine.aggregates import deployment, kept, plugin, snapshot, volume
 from engine.aggregates.container import events as c
 from engine.aggregates.container import exec as x
 from engine.aggregates.decider import Event, Recorded
@@ -56,6 +56,7 @@ def sentence(recorded: Recorded) -> str:
         or _of_plugins(event)
         or _of_others(event)
         or _of_snapshot(event)
+        or _of_deployment(event)
         or _of_engine(event)
         or of_swarm(event)
         or _of_any(event)
@@ -188,6 +189,26 @@ def _of_others(event: Event) -> str:
             return f"used by container {short(event.container_id)}"
         case volume.VolumeReleased():
             return f"no longer used by container {short(event.container_id)}"
+        case _:
+            return ""
+
+
+def _of_deployment(event: Event) -> str:
+    match event:
+        case deployment.DeploymentRecorded(deployment=recorded):
+            return (
+                f"deployment {recorded.number} is being replaced: {', '.join(each.name for each in recorded.members)}"
+            )
+        case deployment.DeploymentSnapshotsSettled():
+            return f"deployment {event.number} has " + (
+                f"no snapshots: {event.skipped}" if event.skipped else "snapshots"
+            )
+        case deployment.DeploymentDropped():
+            return f"deployment {event.number} dropped: {event.reason}"
+        case deployment.DeploymentsEnded():
+            return "no deployment is left"
+        case deployment.RollbackRequested():
+            return f"asked to roll back to deployment {event.rollback.to}"
         case _:
             return ""
 

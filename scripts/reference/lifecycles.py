@@ -14,7 +14,7 @@ from typing import Any
 
 import msgspec
 
-from engine.aggregates import kept, plugin, snapshot, volume
+from engine.aggregates import deployment, kept, plugin, snapshot, volume
 from engine.aggregates.builder import build
 from engine.aggregates.container import exec as exec_
 from engine.aggregates.container import lifecycle as container
@@ -78,6 +78,12 @@ OTHERS = (
         transitions=config.KIND.transitions,
         begin=FileStatus.ABSENT,
         ends=frozenset({FileStatus.REMOVED}),
+    ),
+    Lifecycle(
+        name="deployment",
+        transitions=deployment.TRANSITIONS,
+        begin=deployment.HistoryStatus.ABSENT,
+        ends=frozenset({deployment.HistoryStatus.ABSENT}),
     ),
     Lifecycle(
         name="exec",

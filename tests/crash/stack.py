@@ -36,12 +36,17 @@ REQUESTS = int(os.environ.get("ISHMAEL_REQUESTS", 10_000))
 """Updates are repeated until they have seen this many."""
 
 
-def load_image(hosts: Hosts) -> None:
+def image_archive() -> bytes:
+    """Return the image `shop`, with Debian's nginx, Redis and PostgreSQL."""
     if not (PACKAGES / "layer.tar").exists():
         PACKAGES.mkdir(exist_ok=True)
         subprocess.run(["sh", "-ec", FETCH], cwd=PACKAGES, check=True)
     layers = (PACKAGES / "layer.tar").read_bytes(), busybox_layer(), layer_of({"var/lib/nginx": None})
-    archive = image_of(*layers, compress="none", Env=["PATH=/pg:/bin:/usr/bin:/usr/sbin"]).docker_archive("shop:latest")
+    return image_of(*layers, compress="none", Env=["PATH=/pg:/bin:/usr/bin:/usr/sbin"]).docker_archive("shop:latest")
+
+
+def load_image(hosts: Hosts) -> None:
+    archive = image_archive()
     for engine in hosts.engines:
         engine.post("/images/load?quiet=1", archive)
 

@@ -46,6 +46,7 @@ class Client:
             (2, self.disconnect), (1, self.create_volume), (1, self.remove_volume), (4, self.rest), (2, self.build),
             (4, self.snapshot), (2, self.restore_snapshot), (1, self.clone), (1, self.remove_snapshot),
             (5, self.undo), (1, self.forget),
+            (3, self.deploy), (2, self.roll_back),
         ]  # fmt: skip
         for _ in range(steps):
             verb = self._random.choices([verb for _, verb in verbs], [weight for weight, _ in verbs])[0]
@@ -240,3 +241,35 @@ class Client:
 
     async def remove_snapshot(self) -> None:
         await self.ask("DELETE", f"/snapshots/@{self._random.choice(SNAPSHOTS)}")
+
+    # -- rollbacks -----------------------------------------------------------------------------------------------------
+
+    async def deploy(self) -> None:
+        """Create or replace a service of a project twice, with the requests of Compose."""
+        service = self._random.choice(("api", "store"))
+        name = f"shop-{service}"
+        await self.ask("POST", "/volumes/create", {"Name": "data", "Labels": {"ishmael.snapshot": "on-replace"}})
+        for version in self._random.sample("123", 2):
+            labels = {"project": "shop", "service": service, "config-hash": version}
+            labels["depends_on"] = "store:service_started" if service == "api" else ""
+            body = {
+                "Image": IMAGE,
+                "Env": [f"VERSION={version}"],
+                "Labels": {f"com.docker.compose.{key}": value for key, value in labels.items()},
+                "HostConfig": {
+                    "Binds": ["data:/data"],
+                    "RestartPolicy": {"Name": self._random.choice(("no", "always"))},
+                },
+            }
+            await self.ask("POST", f"/containers/create?name=new-{name}", body)
+            await self.ask("DELETE", f"/containers/{name}?force=1")
+            await self.ask("POST", f"/containers/new-{name}/rename?name={name}")
+            await self.ask("POST", f"/containers/{name}/start")
+        await self.roll_back()
+
+    async def roll_back(self) -> None:
+        name = self._random.choice(("shop", "shop", "shop-api", self.some))
+        if self._random.random() < 0.1:
+            await self.ask("DELETE", f"/deployments/{name}")
+        else:
+            await self.ask("POST", f"/deployments/{name}/rollback?with-data={self._random.choice((0, 1))}")

@@ -50,10 +50,12 @@ class CreateOptions(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         platform: The platform that the image must have, as `linux/arm64`; "" for any.
         writable_submounts: Mounts below a read-only bind stay writable, as they did before API 1.44.
+        image_id: The image to use, whatever the request's name for it refers to now.
     """
 
     platform: str = ""
     writable_submounts: bool = False
+    image_id: str = ""
 
 
 class CreatedContainer(msgspec.Struct, frozen=True, kw_only=True):
@@ -103,7 +105,7 @@ class ContainerCreator:
             context.views, self._settings.config, facts, hostname=socket.gethostname(), new_name=context.entropy.hex_id
         )
         try:
-            image, warnings = self._find_image(request.config.image, options.platform)
+            image, warnings = self._find_image(options.image_id or request.config.image, options.platform)
         except Rejected:
             # Report errors in the request first, so that the client does not pull an image in vain.
             planner.checked(request, request.config)

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
-from typing import NamedTuple
+from typing import NamedTuple, Protocol
 
 import trio
+from msgspec.structs import replace
 
 from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.container import commands as c
@@ -67,6 +68,14 @@ class _Stop(NamedTuple):
     cause: Cause
 
 
+class UpdateObserver(Protocol):
+    """Is told of containers that may replace others (operations/rollback/history.py). Raises Rejected, DriverError."""
+
+    async def container_created(self, new: ContainerState, cause: Cause) -> None: ...
+
+    async def before_start(self, state: ContainerState, cause: Cause) -> None: ...
+
+
 class ContainerOperations:
     """The life cycle of containers. Methods raise Rejected, and DriverError if the log cannot be written."""
 
@@ -78,6 +87,7 @@ class ContainerOperations:
         removal_delay: RemovalDelay,
         sizes: Sizes,
         attachments: Callable[[], SwarmAttachments | None],
+        updates: UpdateObserver,
     ) -> None:
         self._context = context
         self._settings = settings
@@ -85,6 +95,7 @@ class ContainerOperations:
         self._removal_delay = removal_delay
         self._sizes = sizes
         self._attachments = attachments
+        self._updates = updates
         self._prune_lock = trio.Lock()
         self._stops: dict[ContainerID, _Stop] = {}
         """The last stop of each container by a client. Compose stops a container before it removes it."""
@@ -104,7 +115,14 @@ class ContainerOperations:
         container_id = await context.vault.new_container_id()
         async with self._key_erased_on_failure(container_id), AsyncExitStack() as stack:
             request = await with_swarm_networks(context.views, self._attachments(), stack, container_id, request)
-            return await self._creator.create(container_id, name, request, options, cause)
+            created = await self._creator.create(container_id, name, request, options, cause)
+        try:
+            if name:
+                await self._updates.container_created(context.container(container_id), cause)
+        except (Rejected, DriverError) as error:
+            warning = f"`docker rollback` cannot take this update back: {error.message}"
+            return replace(created, warnings=(*created.warnings, warning))
+        return created
 
     async def create_for_task(self, container_id: ContainerID, name: str, request: Request, cause: Cause) -> None:
         """Create the container of a task, whose id and addresses the swarm has chosen."""
@@ -131,6 +149,7 @@ class ContainerOperations:
         container_id = state.container_id
         if state.filling:
             await wait_until_settled(context, container_id)
+        await self._updates.before_start(state, cause)
         command = c.StartContainer(container_id=container_id, at=context.clock.now_ns(), checkpoint=checkpoint)
         state = context.newest(container_id)
         if state.status is Status.RESTARTING:
@@ -209,6 +228,7 @@ class ContainerOperations:
 
     async def restart(self, state: ContainerState, options: StopOptions, cause: Cause) -> None:
         """Stop a container if it is running, start it, and wait for the outcome."""
+        await self._updates.before_start(state, cause)
         state = await wait_until_settled(self._context, state.container_id)
         now_ns = self._context.clock.now_ns()
         timeout_s = stop_timeout_s(state, self._settings.config.default_stop_timeout_s, options)

@@ -48,15 +48,20 @@ class NetworkOperations:
     Args:
         routes_at_start: Returns the destinations of the host's routes when the engine started. New networks overlap
             neither these nor the current ones.
+        subnet_lock: That of another instance for the same engine.
     """
 
     def __init__(
-        self, context: EngineContext, swarm: SwarmAccess, routes_at_start: Callable[[], Sequence[str]]
+        self,
+        context: EngineContext,
+        swarm: SwarmAccess,
+        routes_at_start: Callable[[], Sequence[str]],
+        subnet_lock: trio.Lock | None = None,
     ) -> None:
         self._context = context
         self._swarm = swarm
         self._routes_at_start = routes_at_start
-        self.subnet_lock = trio.Lock()
+        self.subnet_lock = subnet_lock or trio.Lock()
         self._prune_lock = trio.Lock()
 
     async def swarm_networks(self) -> SwarmNetworks | None:

@@ -38,7 +38,7 @@ class Freezer:
 
     def check(self, volumes: Iterable[str]) -> None:
         """Raise Rejected if containers write to these volumes, and this engine cannot pause them."""
-        running = [writer.name for writer in self._writers(volumes) if writer.alive]
+        running = sorted({writer.name for writer in self._writers(volumes) if writer.alive})
         if running and self._context.config.cgroup_driver == "none":
             message = f"a rootless engine without cgroups cannot pause containers: stop {', '.join(running)} first"
             raise Rejected(Reason.NOT_IMPLEMENTED, message)

@@ -105,10 +105,11 @@ class KeyReactor:
 
 
 def keys_in_use(views: Views) -> set[str]:
-    """Return the owners of the keys that containers, volumes and networks need, now or after an undo."""
+    """Return the owners of the keys that containers, volumes and networks need, now or to be restored."""
     owners = {f"container:{state.container_id}" for state in views.containers}
     owners.update(state.secrets.owner for state in views.volumes if state.secrets)
     owners.update(map(_key_owner, views.networks))
+    owners.update(member.recipe.owner for member in views.deployments.members())
     for record in views.kept:
         # A network whose creation fails is kept again.
         if record.is_intact or (record.status is KeptStatus.RESTORING and record.removed.network is not None):

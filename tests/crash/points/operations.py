@@ -228,6 +228,34 @@ def remove_snapshot(place: Place) -> Call:
     return Call("DELETE", "/snapshots/@one")
 
 
+def _deploy_twice(place: Place) -> None:
+    """Run a service, and create its replacement as Compose does. `pids` tells the two apart."""
+    place.do("POST", "/volumes/create", {"Name": "left", "Labels": {"ishmael.snapshot": "on-replace"}})
+    place.write("left", "old")
+    for name, pids in (("victim", 71), ("new", 72)):
+        labels = {f"com.docker.compose.{key}": "shop" for key in ("project", "service")}
+        labels["com.docker.compose.config-hash"] = name
+        host = {"Binds": ["left:/left"], "PidsLimit": pids}
+        body = {"Image": "busybox", "Cmd": ["sleep", "1000"], "StopTimeout": 0, "Labels": labels, "HostConfig": host}
+        place.do("POST", f"/containers/create?name={name}", body)
+        if name == "victim":
+            place.do("POST", "/containers/victim/start")
+    place.do("DELETE", "/containers/victim?force=1")
+    place.do("POST", "/containers/new/rename?name=victim")
+
+
+def roll_back(place: Place) -> Call:
+    _deploy_twice(place)
+    place.do("POST", "/containers/victim/start")
+    place.write("left", "new")
+    return Call("POST", "/deployments/shop/rollback?with-data=1")
+
+
+def forget_deployments(place: Place) -> Call:
+    roll_back(place)
+    return Call("DELETE", "/deployments/shop")
+
+
 def load(place: Place) -> Call:
     return Call("POST", "/images/load", IMAGE.docker_archive("loaded:1"))
 
@@ -313,7 +341,7 @@ OPERATIONS: dict[str, Operation] = {
         execute, commit, prune_containers, connect, disconnect, create_network, remove_network, create_volume,
         remove_volume, prune_volumes, load, pull, push, tag, remove_image, prune_images, build, buildx,
         buildx_with_push, prune_builds, undo, forget,
-        snapshot, restore_snapshot, clone, import_snapshot, remove_snapshot,
+        snapshot, restore_snapshot, clone, import_snapshot, remove_snapshot, roll_back, forget_deployments,
     )
 }  # fmt: skip
 KEPT_IMAGE = "busybox:latest"
@@ -334,6 +362,7 @@ def look(engine: Engine) -> dict[str, Any]:
         "containers": containers,
         "networks": sorted(network["Name"] for network in engine.json("/networks")),
         "volumes": sorted("anonymous" if len(name) == 64 else name for name in volumes),
+        "deployments": [len(engine.json(f"/deployments/{name}")) for name in engine.json("/deployments")],
         "data": {mark.parts[-3]: mark.read_text() for mark in engine.data_root.glob(f"volumes/*/_data/{MARK}")},
         "snapshots": sorted((row["Volume"], row["Name"].rstrip("0123456789-")) for row in engine.json("/snapshots")),
         "images": sorted(name for image in engine.json("/images/json") for name in image["RepoTags"]),
@@ -343,6 +372,8 @@ def look(engine: Engine) -> dict[str, Any]:
 def tidy(place: Place) -> None:
     """Restore the state before the first operation."""
     engine = place.engine
+    for name in engine.json("/deployments"):
+        engine.request("DELETE", f"/deployments/{name}")
     for row in engine.json("/containers/json?all=1"):
         engine.request("DELETE", f"/containers/{row['Id']}?force=1&v=1")
     for network in engine.json("/networks"):

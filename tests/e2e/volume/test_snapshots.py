@@ -1,10 +1,8 @@
-"""`docker snapshot`, with the real CLI. tests/crash/recovering.py does the same to a PostgreSQL under load."""
+"""`docker snapshot`, with the real CLI. tests/crash/recovery.py does the same to a PostgreSQL under load."""
 
 from __future__ import annotations
 
 import json
-import os
-import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -98,20 +96,3 @@ def test_bad_requests_change_nothing(engine: Engine) -> None:
     assert [row["Name"] for row in engine.json("/snapshots")] == ["one"]
     assert len(engine.json("/volumes")["Volumes"]) == 2
     settled_without_leaks(engine, besides=TRASH)
-
-
-def test_a_copy_that_cannot_fit_is_refused_before_anything_is_paused(tmp_path: Path) -> None:
-    small = Engine()
-    small.data_root.mkdir()
-    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=100m", "tmpfs", small.data_root], check=True)
-    try:
-        small.start()
-        small.post("/volumes/create", {"Name": "db"})
-        (data_of(small, "db") / "file").write_bytes(os.urandom(30 << 20))
-        assert "the copy needs 31 MB" in refusal(small, "POST", "/snapshots/create?of=db&name=one")
-        assert "It failed: " in small.replay("why", "db@one").stdout
-        assert small.json("/snapshots") == []
-    finally:
-        subprocess.run(["umount", "--lazy", small.data_root], check=True)
-        small.kill()
-        small.close()

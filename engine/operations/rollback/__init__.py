@@ -1,0 +1,1 @@
+"""`docker rollback`: records deployments, and requests the way back to one."""

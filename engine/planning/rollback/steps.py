@@ -1,0 +1,194 @@
+"""Plans the steps back to an earlier deployment, and checks that they can work. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+
+import msgspec
+
+from engine.aggregates.container.lifecycle import Status
+from engine.aggregates.deployment import Deployment, HistoryState
+from engine.aggregates.network.network import NetworkSettings, NetworkState
+from engine.errors import Reason, Rejected
+from engine.gocompat import regexp
+from engine.gocompat.timestamps import timestamp_ns
+from engine.planning.network.requests import ConfigReference, CreateNetworkBody, IPAMBody, IPAMConfigBody
+from engine.planning.rollback.recipes import PROJECT_LABEL, Recipe, differences, in_dependency_order
+from engine.projections.views import Views
+
+_NUMBER = regexp.compile(r"[0-9]{1,8}")
+"""Longer numbers are Unix times."""
+
+
+class Plan(msgspec.Struct, frozen=True, kw_only=True):
+    """A rollback with the recipes in the clear. The fields are those of `Rollback`.
+
+    Attributes:
+        actions: For users, as (verb, object).
+    """
+
+    stop: list[list[Recipe]]
+    remove: list[Recipe]
+    restore: Sequence[str]
+    remove_networks: list[NetworkState]
+    create: list[Recipe]
+    start: list[str]
+    actions: list[tuple[str, str]]
+
+
+def deployment_at(history: HistoryState, moment: str, now_ns: int) -> Deployment:
+    """Return the deployment with a number, or the one that ran at a time. Raises Rejected."""
+    if _NUMBER.fullmatch(moment):
+        found = history.numbered(int(moment))
+    else:
+        time_ns = timestamp_ns(moment, now_ns=now_ns)
+        found = next((each for each in history.deployments if each.deployed_at <= time_ns < each.replaced_at), None)
+    if found is None:
+        raise Rejected(Reason.NOT_FOUND, f"no earlier deployment of {history.name} matches {moment}")
+    return found
+
+
+def plan_rollback(
+    present: Sequence[Recipe], wanted: Sequence[Recipe], restore: Sequence[str], views: Views, *, is_whole: bool
+) -> Plan:
+    """Plan a rollback.
+
+    Args:
+        present: The scope's containers.
+        wanted: Those that it shall have.
+        restore: The snapshots to restore.
+        views: The existing objects.
+        is_whole: False if only one container of a project goes back. Then networks stay, and a restore stops only the
+            containers that use its volumes.
+
+    Raises:
+        Rejected: Something that the rollback does not own is in its way, or is missing.
+    """
+    by_role = {recipe.role: recipe for recipe in present}
+    networks = list(_changed_networks(wanted, views)) if is_whole else []
+    reasons = _reasons_to_create(by_role, wanted, {network.settings.name for network in networks})
+    ordered = [recipe for group in in_dependency_order(wanted) for recipe in group]
+    create = [recipe for recipe in ordered if recipe.role in reasons]
+    staying = {recipe.role for recipe in wanted} - reasons.keys()
+    remove = [recipe for recipe in present if recipe.role not in staying]
+    volumes = {reference.partition("@")[0] for reference in restore}
+    interrupted = {
+        recipe.role
+        for recipe in present
+        if recipe.role in staying
+        and _is_active(recipe, views)
+        and ((is_whole and volumes) or volumes.intersection((*recipe.volumes, *recipe.anonymous_volumes.values())))
+    }
+    stopping = [recipe for recipe in present if recipe.role not in staying or recipe.role in interrupted]
+    plan = Plan(
+        stop=in_dependency_order(stopping)[::-1],
+        remove=remove,
+        restore=restore,
+        remove_networks=networks,
+        create=create,
+        start=[
+            (recipe if recipe.role in reasons else by_role[recipe.role]).name
+            for recipe in ordered
+            if recipe.role in reasons or recipe.role in interrupted
+        ],
+        actions=[
+            *(("remove", recipe.name) for recipe in remove if recipe.role not in reasons),
+            *(("replace", f"network {network.settings.name}") for network in networks),
+            *(("replace", f"{each.name}: {reasons[each.role]}") for each in create if each.role in by_role),
+            *(("create", recipe.name) for recipe in create if recipe.role not in by_role),
+            *(("restore", reference) for reference in restore),
+            *(("restart", by_role[role].name) for role in sorted(interrupted)),
+        ],
+    )
+    if obstacles := [*_missing(plan, volumes, views), *_in_the_way(plan, volumes, views)]:
+        raise Rejected(Reason.CONFLICT, f"cannot roll back: {'; '.join(dict.fromkeys(obstacles))}")
+    return plan
+
+
+def _is_active(recipe: Recipe, views: Views) -> bool:
+    state = views.containers.get(recipe.container_id)
+    return state is not None and (state.alive or state.starting or state.status is Status.RESTARTING)
+
+
+def _changed_networks(wanted: Sequence[Recipe], views: Views) -> Iterator[NetworkState]:
+    """Yield the project's own networks that have other settings now."""
+
+    def requested(settings: NetworkSettings) -> object:
+        labels = {key: value for key, value in settings.labels.items() if key != "com.docker.compose.version"}
+        return settings.driver, settings.internal, settings.enable_ipv6, settings.split_secrets()[0].options, labels
+
+    projects = {recipe.labels.get(PROJECT_LABEL) for recipe in wanted} - {None}
+    for name, settings in {settings.name: settings for recipe in wanted for settings in recipe.networks}.items():
+        network = views.networks.named(name)
+        is_own = network is not None and network.settings.labels.get(PROJECT_LABEL) in projects
+        if network is not None and is_own and requested(network.settings) != requested(settings):
+            yield network
+
+
+def _reasons_to_create(
+    present: Mapping[str, Recipe], wanted: Sequence[Recipe], changed_networks: Collection[str]
+) -> dict[str, str]:
+    """Return why a container must be created, by its role."""
+    reasons = {}
+    for recipe in wanted:
+        found = differences(present[recipe.role], recipe) if recipe.role in present else ["missing"]
+        if found or any(network.name in changed_networks for network in recipe.networks):
+            reasons[recipe.role] = ", ".join(found) or "its network"
+    roles = {recipe.role for recipe in wanted}
+    for group in in_dependency_order(list(present.values())):
+        leaving = {each.container_id for role, each in present.items() if role in reasons or role not in roles}
+        for recipe in group:
+            if recipe.role in roles and recipe.referenced & leaving:
+                reasons.setdefault(recipe.role, "it shares with a replaced container")
+    return reasons
+
+
+def _missing(plan: Plan, restored: Collection[str], views: Views) -> Iterator[str]:
+    for reference in plan.restore:
+        if views.snapshots.ready(reference) is None:
+            yield f"there is no snapshot {reference}"
+    for recipe in plan.create:
+        for volume in recipe.volumes:
+            if volume not in restored and views.volumes.get(volume) is None:
+                yield f"volume {volume} was removed"
+
+
+def _in_the_way(plan: Plan, restored: Collection[str], views: Views) -> Iterator[str]:
+    removed = {recipe.container_id for recipe in plan.remove}
+    stopped = {recipe.container_id for group in plan.stop for recipe in group}
+    names = {recipe.name for recipe in plan.create}
+    networks = {network.settings.name for network in plan.remove_networks}
+    for state in views.containers:
+        if state.container_id in removed:
+            if state.is_protected:
+                yield f"container {state.name} is protected against removal"
+            continue
+        if state.name in names:
+            yield f"another container has the name {state.name}"
+        if state.alive and state.container_id not in stopped:
+            yield from (f"container {state.name} uses volume {m.name}" for m in state.mounts if m.name in restored)
+        yield from (f"container {state.name} is on network {a.name}" for a in state.networks if a.name in networks)
+
+
+def network_request(settings: NetworkSettings, *, with_subnets: bool) -> CreateNetworkBody:
+    """Return the request that creates a network again."""
+    if settings.config_from:
+        source = ConfigReference(network=settings.config_from)
+        return CreateNetworkBody(name=settings.name, driver=settings.driver, config_from=source)
+    pools = tuple(
+        IPAMConfigBody(subnet=pool.subnet, ip_range=pool.ip_range, gateway=pool.gateway, auxiliary=pool.auxiliary)
+        for pool in settings.pools
+    )
+    return CreateNetworkBody(
+        name=settings.name,
+        driver=settings.driver,
+        internal=settings.internal,
+        attachable=settings.attachable,
+        ipam=IPAMBody(
+            driver=settings.ipam_driver, config=pools if with_subnets else None, options=settings.ipam_options
+        ),
+        enable_ipv4=settings.enable_ipv4,
+        enable_ipv6=settings.enable_ipv6,
+        options=settings.options,
+        labels=settings.labels,
+    )

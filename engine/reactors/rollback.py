@@ -1,0 +1,275 @@
+"""Carries rollbacks out, and drops the deployments that are no longer kept.
+
+Each step of a rollback first looks whether it is still needed, so after a crash all steps are run again. The data is
+copied before anything is stopped. It is exchanged after the newer containers are removed, so that a restart policy
+cannot start them on it.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+
+import trio
+
+from engine.aggregates.catalog import CONTAINER, DEPLOYMENT, KEPT, NETWORK, SNAPSHOT
+from engine.aggregates.container.events import ContainerRemoved
+from engine.aggregates.container.lifecycle import Status
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.decider import Cause, Recorded
+from engine.aggregates.deployment import HistoryState, ReportDataRolledBack, ReportRolledBack, Rollback
+from engine.aggregates.network.network import NetworkSettings, NetworkStatus
+from engine.aggregates.snapshot import SnapshotStatus
+from engine.aggregates.values.container.health import HealthStatus
+from engine.aggregates.values.ids import ContainerID
+from engine.concurrency.bulkhead import run_forever
+from engine.concurrency.keyed_tasks import RETRY_S_MAX, KeyedLocks, KeyedTasks, log_failure, retry_until_done
+from engine.drivers.interfaces.snapshots import Progress
+from engine.errors import DriverError, Reason, Rejected, ungrouped
+from engine.operations.container.create import CreateOptions
+from engine.operations.container.lifecycle import ContainerOperations
+from engine.operations.container.start_stop import StopOptions, wait_until_settled
+from engine.operations.context import EngineContext, follow_log
+from engine.operations.network.lifecycle import NetworkOperations
+from engine.operations.rollback.history import DeploymentHistory
+from engine.operations.volume.snapshots import SnapshotOperations
+from engine.planning.rollback.recipes import SERVICE_LABEL, depends_on, request_for, scope_of
+from engine.planning.rollback.steps import network_request
+
+NAME = "rollback"
+DEPLOYMENTS_KEPT = 3
+TIDY_DELAY_S = 1.0
+_SETTLED_SNAPSHOT = (SnapshotStatus.ABSENT, SnapshotStatus.READY)
+
+
+class RollbackReactor:
+    """Performs what the histories of deployments require.
+
+    Args:
+        booted: Set when restart policies have started their containers, which a rollback may have to stop again.
+    """
+
+    def __init__(
+        self,
+        context: EngineContext,
+        history: DeploymentHistory,
+        containers: ContainerOperations,
+        networks: NetworkOperations,
+        snapshots: SnapshotOperations,
+        booted: trio.Event,
+    ) -> None:
+        self._context = context
+        self._history = history
+        self._containers = containers
+        self._networks = networks
+        self._snapshots = snapshots
+        self._booted = booted
+        self._running = KeyedLocks()
+        self._tidy_due = trio.Event()
+
+    async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Continue the rollbacks of an earlier engine, then follow the log from `after`."""
+        async with trio.open_nursery() as nursery:
+            tasks = KeyedTasks(nursery)
+            for history in self._context.views.deployments:
+                self._dispatch(tasks, history.scope, "start-up")
+            run_forever(nursery, "limits of deployments", self._tidy_forever)
+            task_status.started()
+            topics = (DEPLOYMENT.name, KEPT.name, ContainerRemoved.NAME)
+            await follow_log(self._context, NAME, after, *topics, handle=partial(self._handle, tasks))
+
+    def _handle(self, tasks: KeyedTasks, recorded: Recorded) -> None:
+        if recorded.kind == DEPLOYMENT.name:
+            self._dispatch(tasks, recorded.key, recorded.cause.correlation)
+        elif self._context.views.deployments:
+            self._tidy_due.set()
+
+    def _dispatch(self, tasks: KeyedTasks, scope: str, correlation: str) -> None:
+        def is_open() -> bool:
+            return self._context.application.state(DEPLOYMENT, scope).rollback is not None
+
+        self._tidy_due.set()
+        if is_open():
+            cause = Cause(actor=f"reactor:{NAME}", correlation=correlation)
+            tasks.start((scope, correlation), partial(self._roll_back, scope, cause), is_open)
+
+    # -- rollbacks -----------------------------------------------------------------------------------------------------
+
+    async def _roll_back(self, scope: str, cause: Cause) -> None:
+        """Run all steps, and record the outcome. An error that may pass is raised, so that they are run again."""
+        await self._booted.wait()
+        async with self._running.hold(scope):
+            history = self._context.application.state(DEPLOYMENT, scope)
+            if (rollback := history.rollback) is None:
+                return
+            errors = []
+            try:
+                await self._replace(history, rollback, cause)
+            except (Rejected, DriverError) as error:
+                if isinstance(error, DriverError) and error.retriable:
+                    raise
+                errors.append(error.message)
+            is_untouched = bool(errors) and self._is_untouched(scope)
+            await self._settle_snapshots(scope, cause, is_wanted=not is_untouched)
+            errors += await self._start(rollback, history.deployments[-1].replaced_at, cause)
+            await self._finish(scope, "; ".join(errors), cause, is_untouched=is_untouched)
+
+    async def _replace(self, history: HistoryState, rollback: Rollback, cause: Cause) -> None:
+        context = self._context
+        if rollback.restore:
+            await self._restore(rollback, cause)
+            await context.application.execute(ReportDataRolledBack(scope=history.scope), cause=cause)
+        elif any(map(context.views.containers.get, rollback.remove)):
+            await self._take_down(rollback, cause)
+        for network in filter(None, map(context.views.networks.get, rollback.remove_networks)):
+            if network.status is not NetworkStatus.REMOVING:
+                await self._networks.remove(network, cause)
+            await context.pump.until(NETWORK, network.network_id, lambda now: now.status is not NetworkStatus.REMOVING)
+        names: dict[str, str] = {m.container_id: m.name for each in history.deployments for m in each.members}
+        for member in rollback.create:
+            existing = context.views.containers.named(member.name)
+            if existing is not None and scope_of(existing) == history.scope and existing.image_id == member.image_id:
+                continue
+            recipe = self._history.open(member)
+            for settings in recipe.networks:
+                await self._ensure_network(settings, cause)
+            request = request_for(recipe, names, lambda name: context.views.volumes.get(name) is not None)
+            await self._containers.create(member.name, request, CreateOptions(image_id=member.image_id), cause)
+
+    async def _restore(self, rollback: Rollback, cause: Cause) -> None:
+        """Restore the volumes, and take the containers down just before. A copy that fails is not tried again."""
+        context = self._context
+        former = [f"{reference.partition('@')[0]}@{rollback.keep_as}" for reference in rollback.restore]
+        for reference in former:  # An earlier attempt is being completed or removed.
+            await context.pump.until(SNAPSHOT, reference, lambda state: state.status in _SETTLED_SNAPSHOT)
+        if any(map(context.views.snapshots.ready, former)):
+            return
+        snapshots = [context.views.snapshots.find(reference) for reference in rollback.restore]
+
+        async def take_down() -> None:
+            await retry_until_done(partial(self._take_down, rollback, cause), "cannot stop containers for a rollback")
+
+        try:
+            await self._snapshots.restore(snapshots, Progress(), cause, keep_as=rollback.keep_as, stop_users=take_down)
+        except DriverError as error:
+            raise Rejected(Reason.SYSTEM, error.message) from error
+
+    async def _take_down(self, rollback: Rollback, cause: Cause) -> None:
+        context = self._context
+        for group in rollback.stop:
+            with ungrouped():
+                async with trio.open_nursery() as nursery:
+                    for container_id in group:
+                        nursery.start_soon(self._stop, container_id, cause, name="stop for a rollback")
+        for container_id in rollback.remove:
+            state = context.newest(container_id)
+            if state.status is Status.REMOVING:
+                await self._containers.wait(state, "removed")
+            elif state.status is not Status.REMOVED:
+                await self._containers.remove(state, cause, force=True, volumes=False)
+
+    async def _stop(self, container_id: ContainerID, cause: Cause) -> None:
+        with suppress(Rejected):  # It does not run. If it cannot be killed, the next step says so.
+            state = await self._containers.stop(self._context.container(container_id), StopOptions(), cause)
+            await self._containers.wait_for_stop(state)
+
+    async def _ensure_network(self, settings: NetworkSettings, cause: Cause) -> None:
+        """Create a network that is missing, with other subnets if its own have been taken."""
+        if (network := self._context.views.networks.named(settings.name)) is not None:
+            await self._context.pump.until(NETWORK, network.network_id, lambda now: now.settled)
+            return
+        try:
+            await self._networks.create(network_request(settings, with_subnets=True), cause)
+        except Rejected:
+            await self._networks.create(network_request(settings, with_subnets=False), cause)
+
+    async def _settle_snapshots(self, scope: str, cause: Cause, *, is_wanted: bool) -> None:
+        """Take the snapshots of the replaced deployment. Unlike an update, a rollback goes on without them."""
+        try:
+            if is_wanted:
+                await self._history.take_snapshots(scope, cause)
+            else:
+                await self._history.skip_snapshots(scope, "the rollback has failed", cause)
+        except (Rejected, DriverError) as error:
+            await self._history.skip_snapshots(scope, error.message, cause)
+
+    async def _start(self, rollback: Rollback, began_at: int, cause: Cause) -> list[str]:
+        """Start the containers that were created or stopped, each after its dependencies. Return the errors."""
+        errors = []
+        created = {member.name for member in rollback.create}
+        for name in rollback.start:
+            if (state := self._context.views.containers.named(name)) is None:
+                continue
+            state = await wait_until_settled(self._context, state.container_id)
+            is_new = name in created and state.container_id not in rollback.remove
+            is_due = not state.has_been_started if is_new else state.finished_at >= began_at
+            if state.alive or not is_due:
+                continue
+            try:
+                await self._wait_for_dependencies(state)
+                await self._containers.start(state, cause)
+            except Rejected as error:
+                if error.reason is not Reason.NOT_MODIFIED:
+                    errors.append(f"cannot start {name}: {error.message}")
+        return errors
+
+    async def _wait_for_dependencies(self, state: ContainerState) -> None:
+        """Wait for the conditions of Compose's `depends_on`. Raises Rejected if one is not met."""
+        conditions = depends_on(state.config.labels)
+        until = partial(self._context.pump.until, CONTAINER)
+        for other in self._history.containers(scope_of(state)):
+            match conditions.get((other.config.labels or {}).get(SERVICE_LABEL, "")):
+                case "service_healthy":
+                    other = await until(other.container_id, _has_verdict_on_health)
+                    if not other.alive or other.health.status is HealthStatus.UNHEALTHY:
+                        raise Rejected(Reason.CONFLICT, f"{other.name} is not healthy")
+                case "service_completed_successfully":
+                    other = await until(other.container_id, lambda now: not (now.alive or now.starting))
+                    if other.exit_code or not other.has_been_started:
+                        raise Rejected(Reason.CONFLICT, f"{other.name} has not completed successfully")
+
+    def _is_untouched(self, scope: str) -> bool:
+        """Return whether the containers and the data are still those from before the rollback."""
+        history = self._history.state(scope)
+        present = history.deployments[-1]
+        has_all = {state.container_id for state in self._history.containers(scope)} == {
+            member.container_id for member in present.members
+        }
+        is_recorded_for_it = history.rollback is not None and present.snapshot == history.rollback.keep_as
+        return is_recorded_for_it and has_all and not any(map(self._context.views.snapshots.ready, present.snapshots))
+
+    async def _finish(self, scope: str, error: str, cause: Cause, *, is_untouched: bool) -> None:
+        """Record the outcome. If nothing was replaced, the deployment that was recorded for it is still the present."""
+        async with self._history.locks.hold(scope):
+            needless = self._history.state(scope).deployments[-1:] if is_untouched else ()
+            report = ReportRolledBack(scope=scope, error=error)
+            await self._history.drop(scope, needless, "the rollback has changed nothing", cause, report)
+
+    # -- limits --------------------------------------------------------------------------------------------------------
+
+    async def _tidy_forever(self) -> None:
+        while True:
+            await self._tidy_due.wait()
+            await trio.sleep(TIDY_DELAY_S)
+            self._tidy_due = trio.Event()
+            if not await log_failure(self._tidy, "cannot drop deployments"):
+                await trio.sleep(RETRY_S_MAX)
+                self._tidy_due.set()
+
+    async def _tidy(self) -> None:
+        """Drop all but the last deployments, and all of a scope that has no containers, not even kept ones."""
+        cause = Cause(actor=f"reactor:{NAME}", correlation="deployments")
+        await self._history.erase_unused_keys()
+        for scope in self._context.views.deployments.keys():  # noqa: SIM118 - a projection, not a dict
+            async with self._history.locks.hold(scope):
+                history = self._history.state(scope)
+                if history.rollback is not None:
+                    continue
+                if not (self._history.containers(scope) or any(self._history.removed_containers(scope))):
+                    await self._history.drop(scope, history.deployments, "all its containers are gone", cause)
+                elif oldest := history.deployments[:-DEPLOYMENTS_KEPT]:
+                    await self._history.drop(scope, oldest, f"only the last {DEPLOYMENTS_KEPT} are kept", cause)
+
+
+def _has_verdict_on_health(state: ContainerState) -> bool:
+    return not state.starting and not (state.alive and state.health.status is HealthStatus.STARTING)

@@ -1,0 +1,195 @@
+"""`docker rollback`, with the real CLI and Compose."""
+
+from __future__ import annotations
+
+import json
+import os
+import sqlite3
+import subprocess
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.clients import compose
+from tests.support.engine import Engine
+from tests.support.guides import Guide
+from tests.support.images import busybox_layer, image_of
+
+SHOP = """
+services:
+  db:
+    image: busybox
+    stop_signal: SIGKILL
+    command: sh -c 'sleep 0.5; touch /ready; exec sleep 1000'
+    healthcheck: {{test: test -e /ready, interval: 100ms, retries: 600}}
+    environment: {{VERSION: "{version}"}}
+  app:
+    image: app
+    stop_signal: SIGKILL
+    command: sleep 1000
+    depends_on: {{db: {{condition: service_healthy}}}}
+    networks: [{network}]
+  sidecar:
+    image: busybox
+    stop_signal: SIGKILL
+    command: sleep 1000
+    network_mode: service:app
+{more}
+networks:
+  {network}:
+"""
+CACHE = "  cache: {image: busybox, stop_signal: SIGKILL, command: sleep 1000}"
+
+
+@pytest.fixture(autouse=True)
+def plugins(engine: Engine) -> Iterator[None]:
+    compose.install_plugin(engine)
+    yield
+    for name in engine.json("/deployments"):
+        engine.request("DELETE", f"/deployments/{name}")
+
+
+def inspect(engine: Engine, name: str) -> Any:
+    return engine.json(f"/containers/{name}/json")
+
+
+def run_web(engine: Engine, secret: str, **host: Any) -> None:
+    """Replace the container `web`."""
+    engine.request("DELETE", "/containers/web?force=1")
+    body = {"Image": "busybox", "Cmd": ["sleep", "1000"], "StopTimeout": 0, "Env": [f"TOKEN={secret}"]}
+    engine.post("/containers/create?name=web", {**body, "Volumes": {"/cache": {}}, "HostConfig": host})
+    engine.post("/containers/web/start")
+
+
+def deployment_keys(engine: Engine) -> int:
+    with closing(sqlite3.connect(f"file:{engine.data_root}/keys.db?mode=ro", uri=True)) as keys:
+        return int(keys.execute("SELECT count(*) FROM keys WHERE owner LIKE 'deployment:%'").fetchone()[0])
+
+
+def test_the_guide(engine: Engine, tmp_path: Path) -> None:
+    """WIN-31."""
+    with Guide("guides/rollback.md", tmp_path) as guide:
+        guide.run(engine)
+    assert "asked to roll shop back to deployment 1 with its data" in engine.replay("why", "shop").stdout
+    assert "asked to roll shop back" in engine.replay("why", "shop-app-1").stdout
+    assert engine.json("/snapshots") == []
+
+
+def test_a_project_gets_its_pruned_image_and_its_network_back_in_order(engine: Engine, tmp_path: Path) -> None:
+    def deploy(version: str, network: str, more: str) -> compose.Project:
+        engine.request(
+            "POST",
+            "/images/load?quiet=1",
+            image_of(busybox_layer(), Env=[f"BUILD={version}"]).docker_archive("app:latest"),
+        )
+        project = compose.Project(engine, tmp_path).write(
+            compose=SHOP.format(version=version, network=network, more=more)
+        )
+        project("up", "-d")
+        return project
+
+    deploy("1", "old", "")
+    before = inspect(engine, "shop-app-1")
+    deploy("2", "new", CACHE)
+    engine.cli("system", "prune", "-f")
+    assert engine.request("GET", f"/images/{before['Image']}/json")[0] == 404
+    assert [row["Number"] for row in engine.json("/deployments/shop")] == [1, None]
+
+    assert "removed shop-cache-1" in engine.out("rollback", "shop")
+    db, app, sidecar = (inspect(engine, f"shop-{service}-1") for service in ("db", "app", "sidecar"))
+    assert (app["Image"], app["Config"]["Image"], app["Config"]["Env"]) == (
+        before["Image"],
+        "app",
+        before["Config"]["Env"],
+    )
+    assert list(app["NetworkSettings"]["Networks"]) == ["shop_old"]
+    assert sidecar["HostConfig"]["NetworkMode"] == f"container:{app['Id']}"
+    assert db["State"]["Health"]["Status"] == "healthy"
+    assert len(engine.json("/containers/json")) == 3
+
+    engine.cli("rollback", "shop-db-1")
+    assert "VERSION=2" in inspect(engine, "shop-db-1")["Config"]["Env"]
+    assert inspect(engine, "shop-app-1")["Id"] == app["Id"]
+
+
+def test_a_rollback_of_a_container_can_be_rolled_back(engine: Engine) -> None:
+    run_web(engine, "first-secret")
+    cache = inspect(engine, "web")["Mounts"][0]["Name"]
+    run_web(engine, "second-secret")
+    run_web(engine, "second-secret")
+    assert [row["Changes"] for row in engine.json("/deployments/web")] == [[], ["web: environment (TOKEN)"]]
+    status, answer = engine.request("POST", "/deployments/web/rollback?with-data=1")
+    assert (status, "has no data" in json.loads(answer)["message"]) == (409, True)
+    engine.post("/deployments/web/rollback")
+    web = inspect(engine, "web")
+    assert "TOKEN=first-secret" in web["Config"]["Env"] and web["State"]["Running"]
+    assert [mount["Name"] for mount in web["Mounts"]] == [cache]
+    engine.post("/deployments/web/rollback")
+    assert "TOKEN=second-secret" in inspect(engine, "web")["Config"]["Env"]
+
+
+def test_old_secrets_are_encrypted_survive_a_restart_and_go_with_their_deployment(engine: Engine) -> None:
+    for number in range(5):
+        run_web(engine, f"secret-number-{number}")
+    engine.wait_for(lambda: [row["Number"] for row in engine.json("/deployments/web")] == [2, 3, 4, None])
+    assert not any(b"secret-number" in file.read_bytes() for file in engine.data_root.glob("*.db*"))
+    engine.forget()
+    engine.restart()
+    engine.wait_for(lambda: deployment_keys(engine) == 3)
+    engine.post("/deployments/web/rollback?to=2")
+    assert "TOKEN=secret-number-1" in inspect(engine, "web")["Config"]["Env"]
+    engine.request("DELETE", "/containers/web?force=1")
+    engine.forget()
+    engine.wait_for(lambda: deployment_keys(engine) == 0)
+    assert engine.json("/deployments") == []
+
+
+def test_nothing_changes_if_something_is_in_the_way(engine: Engine) -> None:
+    engine.post("/volumes/create", {"Name": "data", "Labels": {"ishmael.snapshot": "on-replace"}})
+    for secret in ("one", "two"):
+        run_web(engine, secret, Binds=["data:/data"])
+    engine.cli("run", "-d", "--name", "backup", "-v", "data:/data:ro", "busybox", "sleep", "1000")
+    web = inspect(engine, "web")
+    status, answer = engine.request("POST", "/deployments/web/rollback?with-data=1")
+    assert (status, json.loads(answer)["message"]) == (409, "cannot roll back: container backup uses volume data")
+    assert engine.request("POST", "/deployments/web/rollback?to=9")[0] == 404
+    assert inspect(engine, "web") == web
+
+
+@pytest.fixture
+def small_engine() -> Iterator[Engine]:
+    """An engine on a disk that has room for one copy of 40 MiB, but not for a second."""
+    engine = Engine()
+    engine.data_root.mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "-o", "size=170m", "tmpfs", engine.data_root], check=True)
+    try:
+        engine.start()
+        engine.load_busybox()
+        yield engine
+    finally:
+        engine.close()
+        subprocess.run(["umount", "--lazy", engine.data_root], check=True)
+        engine.data_root.rmdir()
+        engine.root.rmdir()
+
+
+def test_without_room_for_a_copy_nothing_is_rolled_back_and_no_update_starts(small_engine: Engine) -> None:
+    engine = small_engine
+    engine.post("/volumes/create", {"Name": "data", "Labels": {"ishmael.snapshot": "on-replace"}})
+    (engine.data_root / "volumes/data/_data/file").write_bytes(os.urandom(40 << 20))
+    for secret in ("one", "two"):
+        run_web(engine, secret, Binds=["data:/data"])
+    web, deployments = inspect(engine, "web"), engine.json("/deployments/web")
+    status, answer = engine.request("POST", "/deployments/web/rollback?with-data=1")
+    assert status == 500 and b"the copy needs 42 MB" in answer
+    assert (inspect(engine, "web"), engine.json("/deployments/web")) == (web, deployments)
+
+    engine.cli("rm", "-f", "web")
+    update = ("run", "-d", "--name", "web", "-v", "data:/data", "busybox", "sleep", "1000")
+    assert "cannot take a snapshot before the update" in engine.cli(*update, check=False).stderr
+    engine.cli("rm", "web")
+    engine.cli(update[0], "--label", "ishmael.snapshot=skip", *update[1:])
+    assert [len(row["Snapshots"]) for row in engine.json("/deployments/web")] == [1, 0, 0]
