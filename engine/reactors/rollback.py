@@ -39,6 +39,7 @@ from engine.planning.rollback.steps import network_request
 NAME = "rollback"
 DEPLOYMENTS_KEPT = 3
 TIDY_DELAY_S = 1.0
+START_RETRY_DELAYS_S = (0.5, 2.0)
 _SETTLED_SNAPSHOT = (SnapshotStatus.ABSENT, SnapshotStatus.READY)
 
 
@@ -207,11 +208,24 @@ class RollbackReactor:
                 continue
             try:
                 await self._wait_for_dependencies(state)
-                await self._containers.start(state, cause)
+                await self._start_patiently(state, cause)
             except Rejected as error:
                 if error.reason is not Reason.NOT_MODIFIED:
                     errors.append(f"cannot start {name}: {error.message}")
         return errors
+
+    async def _start_patiently(self, state: ContainerState, cause: Cause) -> None:
+        """Start a container, and try again after a failure of the system, such as the loss of the supervisor."""
+        for delay_s in START_RETRY_DELAYS_S:
+            try:
+                await self._containers.start(state, cause)
+            except Rejected as error:
+                if error.reason is not Reason.SYSTEM:
+                    raise
+            else:
+                return
+            await trio.sleep(delay_s)
+        await self._containers.start(state, cause)
 
     async def _wait_for_dependencies(self, state: ContainerState) -> None:
         """Wait for the conditions of Compose's `depends_on`. Raises Rejected if one is not met."""

@@ -250,6 +250,7 @@ def revive(place: Place) -> None:
         ("stop", "in cgroups.remove", "supervisor"),  # the next supervisor did not know the cgroup
         ("execute", "before append", "engine"),  # the copier had the client, but its exec was neither started nor ended
         ("execute", "before runtime.execute", "engine"),
+        ("roll back", "in report.child_fds", "supervisor"),  # the old container was created, but not started
     ],
 )
 def test_deaths_that_once_left_something(place: Place, operation: str, point: str, victim: str) -> None:
