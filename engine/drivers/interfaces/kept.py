@@ -33,7 +33,7 @@ class KeptFiles(Protocol):
         ...
 
     async def usages(self, containers: Sequence[ContainerID], volumes: Sequence[KeptID]) -> Mapping[str, int]:
-        """Return the bytes of each container (layer and output) and of each kept volume; 0 if they are unreadable."""
+        """Return the disk space of each container (layer and output) and kept volume, in bytes; 0 if unreadable."""
         ...
 
     async def empty_trash(self) -> None:

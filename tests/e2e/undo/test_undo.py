@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import sqlite3
 from contextlib import closing
@@ -189,3 +190,15 @@ def test_a_system_prune_is_foreseen_and_taken_back(engine: Engine) -> None:
     assert "1 container, 1 network, 1 volume" in engine.out("undo")
     assert engine.json(f"/containers/{job}/json") == before
     assert Path(before["Mounts"][0]["Source"], "file").read_text() == "result\n"
+
+
+def test_a_sparse_file_counts_with_the_space_that_it_takes(engine: Engine) -> None:
+    image = Path(engine.post("/volumes/create", {"Name": "machine"})["Mountpoint"], "disk.img")
+    image.write_bytes(b"boot sector")
+    os.truncate(image, shutil.disk_usage(image).total)
+    remove(engine, "1.1", "/volumes/machine")
+    engine.wait_for(lambda: engine.json("/undo")[0]["Objects"][0]["Size"] >= 0)
+    assert 0 < engine.json("/undo")[0]["Objects"][0]["Size"] < 1 << 24
+    engine.post("/undo/restore")
+    with image.open("rb") as file:
+        assert file.read(11) == b"boot sector"

@@ -78,7 +78,7 @@ class LinuxKeptFiles:
             trees[container_id, "output"] = f"{self._layout.data_root}/containers/{container_id}"
         sizes = {owner: 0 for owner, _ in trees}
         existing = {part: path for part, path in trees.items() if os.path.isdir(path)}
-        for (owner, _), size in (await tree_sizes(self._workers, existing)).items():
+        for (owner, _), size in (await tree_sizes(self._workers, existing, allocated=True)).items():
             sizes[owner] += size
         return sizes
 

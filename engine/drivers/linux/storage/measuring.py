@@ -14,13 +14,14 @@ _BATCH_MAX = 500
 """Each tree is a mount in the worker's root."""
 
 
-async def tree_sizes(workers: Workers, trees: Mapping[Name, str]) -> dict[Name, int]:
+async def tree_sizes(workers: Workers, trees: Mapping[Name, str], *, allocated: bool = False) -> dict[Name, int]:
     """Return the total size of each tree's files in bytes. Only one measurement runs at a time.
 
-    An unreadable tree is omitted, and a missing one has the size 0. Raises DriverError.
+    An unreadable tree is omitted, and a missing one has the size 0. With `allocated`, a file counts with the space that
+    it takes on the disk, so without its holes. Raises DriverError.
     """
     binds = {name: Bind(path, optional=True, follow_links=False) for name, path in trees.items()}
-    return await _measured(workers, binds)
+    return await _measured(workers, binds, allocated=allocated)
 
 
 async def changed_sizes(workers: Workers, trees: Mapping[Name, Mapping[str, object]]) -> dict[Name, int]:
@@ -28,11 +29,11 @@ async def changed_sizes(workers: Workers, trees: Mapping[Name, Mapping[str, obje
     return await _measured(workers, trees)
 
 
-async def _measured(workers: Workers, trees: Mapping[Name, object]) -> dict[Name, int]:
+async def _measured(workers: Workers, trees: Mapping[Name, object], *, allocated: bool = False) -> dict[Name, int]:
     sizes: list[int] = []
     all_trees = list(trees.values())
     for start in range(0, len(all_trees), _BATCH_MAX):
         async with workers.walking:
             batch = all_trees[start : start + _BATCH_MAX]
-            sizes += checked(await workers.run("measure", {"trees": batch}), list[int])
+            sizes += checked(await workers.run("measure", {"trees": batch, "allocated": allocated}), list[int])
     return {name: size for name, size in zip(trees, sizes, strict=True) if size >= 0}

@@ -455,9 +455,13 @@ class DiscardFillFields(TypedDict):
 
 
 class MeasureFields(TypedDict):
-    """A path stands for all files of a tree, and a diff for the changed ones."""
+    """A path stands for all files of a tree, and a diff for the changed ones.
+
+    With `allocated`, the files under a path count with the blocks that they take, not with their lengths.
+    """
 
     trees: list[str | DiffFields]
+    allocated: bool
 
 
 class ProbeFields(TypedDict):

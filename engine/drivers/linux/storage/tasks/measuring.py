@@ -13,30 +13,35 @@ from engine.drivers.linux.storage.tree.comparison import changed_size
 from engine.drivers.linux.storage.tree.rooted import Root, joined
 from engine.drivers.linux.storage.tree.spilling import Table, inode_of
 
+_BLOCK_BYTES = 512
+"""The unit of `st_blocks`."""
+
 
 def measure(fields: MeasureFields) -> list[int]:
     """Return the size of each tree in bytes, or -1 if it cannot be read."""
-    return [_measured(tree) for tree in fields["trees"]]
+    return [_measured(tree, allocated=fields["allocated"]) for tree in fields["trees"]]
 
 
-def _measured(tree: str | DiffFields) -> int:
+def _measured(tree: str | DiffFields, *, allocated: bool) -> int:
     try:
-        return tree_size(tree) if isinstance(tree, str) else changed_size(tree["upper"], tree["lowers"])
+        if isinstance(tree, str):
+            return tree_size(tree, allocated=allocated)
+        return changed_size(tree["upper"], tree["lowers"])
     except OSError:
         return -1
 
 
-def tree_size(path: str) -> int:
+def tree_size(path: str, *, allocated: bool = False) -> int:
     """Return the total size of a tree's files in bytes, counting hard links once; 0 if the tree is missing."""
     try:
         root = Root(path)
     except (FileNotFoundError, NotADirectoryError):
         return 0
     with contextlib.closing(root):
-        return _size_of(root)
+        return _size_of(root, allocated=allocated)
 
 
-def _size_of(root: Root) -> int:
+def _size_of(root: Root, *, allocated: bool) -> int:
     total = 0
     seen = Table()
     level = Table()
@@ -53,7 +58,7 @@ def _size_of(root: Root) -> int:
                 elif status.st_nlink == 1 or seen.get(inode_of(status)) is None:
                     if status.st_nlink > 1:
                         seen[inode_of(status)] = b""
-                    total += status.st_size
+                    total += status.st_blocks * _BLOCK_BYTES if allocated else status.st_size
     return total
 
 
