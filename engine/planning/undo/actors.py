@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+SSH_SERVERS = frozenset({"sshd", "sshd-session"})
+
 
 def user_of(actor: str) -> str:
     """Return who made a request: a user's login (also through sudo), the name in a certificate, or an address."""
@@ -17,6 +19,17 @@ def user_of(actor: str) -> str:
 def program_of(actor: str) -> str:
     """Return the file name of a local client's program, or ""."""
     return _fields(actor).get("exe", "").removesuffix(r"\x20(deleted)").rpartition("/")[2]
+
+
+def client_of(actor: str) -> str:
+    """Return the actor without what differs between the connections of one remote command.
+
+    That is the port of a TCP client, and with `ssh://` the id of the process that the SSH server starts for each.
+    """
+    if actor.startswith("tcp:"):
+        return actor.rpartition(":")[0]
+    fields = _fields(actor)
+    return actor.replace(f" pid={fields.get('pid')} ", " ") if fields.get("parent") in SSH_SERVERS else actor
 
 
 def _fields(actor: str) -> dict[str, str]:

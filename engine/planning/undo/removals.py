@@ -10,7 +10,7 @@ from engine.aggregates.decider import Cause
 from engine.aggregates.kept import KeptState, ObjectKind
 from engine.aggregates.values.image.reference import parse
 from engine.errors import Reason, Rejected
-from engine.planning.undo.actors import program_of, user_of
+from engine.planning.undo.actors import client_of, program_of, user_of
 
 SINGLE_COMMAND_PROGRAMS = frozenset({"docker", "docker-compose"})
 """Each process of these is one command."""
@@ -50,24 +50,26 @@ def is_same_command(earlier: Cause, later: Cause, pause_ns: int) -> bool:
     """Return whether two requests, with this time between them, belong to one command of one user."""
     if earlier.correlation == later.correlation and user_of(earlier.actor) == user_of(later.actor):
         return pause_ns <= COMMAND_PAUSE_NS_MAX
-    is_single = program_of(later.actor) in SINGLE_COMMAND_PROGRAMS
-    return earlier.actor == later.actor and pause_ns <= (COMMAND_PAUSE_NS_MAX if is_single else CLIENT_PAUSE_NS_MAX)
+    if earlier.actor == later.actor and program_of(later.actor) in SINGLE_COMMAND_PROGRAMS:
+        return pause_ns <= COMMAND_PAUSE_NS_MAX
+    return client_of(earlier.actor) == client_of(later.actor) and pause_ns <= CLIENT_PAUSE_NS_MAX
 
 
 def removals_of(records: Iterable[KeptState]) -> list[Removal]:
     """Group records that are in the order of the log. The removal that ended last comes first."""
     removals: dict[str, Removal] = {}
     by_trace: dict[str, Removal] = {}
-    by_actor: dict[str, Removal] = {}
+    by_client: dict[str, Removal] = {}
     for record in records:
-        for removal in (by_trace.get(record.by.correlation), by_actor.get(record.by.actor)):
+        client = client_of(record.by.actor)
+        for removal in (by_trace.get(record.by.correlation), by_client.get(client)):
             if removal is not None and is_same_command(removal.records[-1].by, record.by, record.at - removal.at):
                 removal.records.append(record)
                 break
         else:
             removal = Removal([record])
         removals.pop(removal.id, None)
-        removals[removal.id] = by_trace[record.by.correlation] = by_actor[record.by.actor] = removal
+        removals[removal.id] = by_trace[record.by.correlation] = by_client[client] = removal
     return list(reversed(removals.values()))
 
 

@@ -22,6 +22,7 @@ SECOND_NS = 10**9
 CLI = "uid=0 gid=0 pid=7 user=root exe=/usr/bin/docker"
 PORTAINER = "uid=0 gid=0 pid=8 user=root exe=/portainer"
 CAROL = "uid=0 gid=0 pid=9 user=root login=carol exe=/usr/bin/docker"
+OVER_SSH = "uid=0 gid=0 pid={} user=root parent=sshd exe=/usr/bin/docker"
 
 
 def record(name: str, actor: str = CLI, at_s: int = 0, trace: str = "") -> KeptState:
@@ -46,6 +47,12 @@ def record(name: str, actor: str = CLI, at_s: int = 0, trace: str = "") -> KeptS
         (record("a", PORTAINER), record("b", PORTAINER, 60), 2),
         (record("a", CLI, trace="t"), record("b", PORTAINER, 60, trace="t"), 1),
         (record("a", CLI, trace="t"), record("b", CAROL, trace="t"), 2),
+        (record("a", CLI), record("b", CLI.replace("pid=7", "pid=8")), 2),
+        (record("a", "tcp:10.0.0.7:5001"), record("b", "tcp:10.0.0.7:5002"), 1),
+        (record("a", "tcp:10.0.0.7:5001"), record("b", "tcp:10.0.0.7:5002", 60), 2),
+        (record("a", "tcp:10.0.0.7:5001"), record("b", "tcp:10.0.0.8:5001"), 2),
+        (record("a", OVER_SSH.format(1)), record("b", OVER_SSH.format(2)), 1),
+        (record("a", OVER_SSH.format(1)), record("b", OVER_SSH.format(2), 60), 2),
     ],
 )
 def test_a_command_is_known_by_its_process_or_its_trace(first: KeptState, second: KeptState, count: int) -> None:
