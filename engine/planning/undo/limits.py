@@ -70,6 +70,21 @@ def enough_of(ordered: Iterable[KeptState], sizes: Sizes, needed_bytes: int) -> 
         is_uncertain = is_uncertain or record.kept_id not in sizes
 
 
+def sparing_containers(chosen: Sequence[KeptState], sizes: Sizes, needed_bytes: int) -> list[KeptState]:
+    """Return the chosen records without the containers, newest first, whose space is not needed after all.
+
+    Containers come before volumes. If a volume must go anyway, it usually frees enough alone.
+    """
+    surplus_bytes = sum(sizes.get(record.kept_id, 0) for record in chosen) - needed_bytes
+    spared = set()
+    for record in reversed(chosen):
+        size = sizes.get(record.kept_id)
+        if record.removed.container is not None and size is not None and size <= surplus_bytes:
+            spared.add(record.kept_id)
+            surplus_bytes -= size
+    return [record for record in chosen if record.kept_id not in spared]
+
+
 def over_space(records: Sequence[KeptState], sizes: Sizes, config: UndoConfig, disk: Disk) -> tuple[DiscardKept, ...]:
     """Return the next files to discard for space. After that, the caller asks again with the disk's new state."""
     ordered = eviction_order(records)
@@ -80,13 +95,16 @@ def over_space(records: Sequence[KeptState], sizes: Sizes, config: UndoConfig, d
     def shortage(limit: str) -> int:
         return max(1, int(bytes_of(limit, disk.total) * HEADROOM) - disk.free)
 
+    def freeing(candidates: Sequence[KeptState], needed_bytes: int) -> list[KeptState]:
+        return sparing_containers(list(enough_of(candidates, sizes, needed_bytes)), sizes, needed_bytes)
+
     if reason := no_room(config.min_free, disk):
-        chosen = enough_of(ordered, sizes, shortage(config.min_free))
+        chosen = freeing(ordered, shortage(config.min_free))
     elif images and (reason := no_room(config.min_free_for_images, disk)):
-        chosen = enough_of(images, sizes, shortage(config.min_free_for_images))
+        chosen = freeing(images, shortage(config.min_free_for_images))
     else:
         reason = f"kept files may take at most {config.max_size} of the disk"
-        chosen = iter(oversized) if oversized else enough_of(ordered, sizes, sum(sizes.values()) - share)
+        chosen = oversized or freeing(ordered, sum(sizes.values()) - share)
     return tuple(DiscardKept(kept_id=record.kept_id, reason=reason) for record in chosen)
 
 

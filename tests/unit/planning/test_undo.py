@@ -72,6 +72,8 @@ def test_a_user_undoes_only_her_own_last_removal() -> None:
         (500, {"v1": 50, "a": 50, "b": 50}, []),
         (500, {"v1": 100, "a": 100, "b": 100}, ["a"]),
         (500, {"v1": 300, "a": 10, "b": 10}, ["v1"]),
+        (140, {"v1": 100, "a": 1, "b": 1}, ["v1"]),
+        (140, {"v1": 30, "a": 15, "b": 15}, ["a", "v1"]),
         (140, {"v1": 50, "a": 30, "b": 30}, ["a", "b"]),
         (10, {"v1": 50, "a": 30, "b": 30}, ["a", "b", "v1"]),
         (10, {"v1": 50, "a": 30}, ["a", "b"]),
@@ -81,6 +83,12 @@ def test_volumes_give_way_last(free: int, sizes: dict[str, int], discarded: list
     records = [record("v1"), record("a"), record("b")]
     discards = limits.over_space(records, sizes, UndoConfig(), Disk(total=1000, free=free))
     assert [discard.kept_id for discard in discards] == discarded
+
+
+def test_a_project_stays_whole_if_an_older_volume_frees_enough() -> None:
+    records = [record("v1"), record("a"), record("v2")]
+    discards = limits.over_space(records, {"v1": 200, "a": 1, "v2": 100}, UndoConfig(), Disk(total=1000, free=500))
+    assert [discard.kept_id for discard in discards] == ["v1"]
 
 
 def test_many_containers_do_not_displace_a_volume() -> None:
