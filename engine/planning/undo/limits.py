@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from engine.aggregates.image.image import ImageState
-from engine.aggregates.kept import DiscardKept, KeptState, ObjectKind
+from engine.aggregates.kept import DiscardKept, KeptState
 from engine.config.undo import UndoConfig, bytes_of
 from engine.drivers.interfaces.build_trees import Disk
 
@@ -114,16 +114,21 @@ def over_time_or_number(
     """Return the records to forget, given all listed ones, oldest first.
 
     Half of the allowed number is reserved for volumes, so that many short-lived containers do not displace them.
-    Records of `pinned_images` are exempt.
+    The last record that has deleted one of the `pinned_images` is exempt.
     """
     if not config.enabled:
         return tuple(
             DiscardKept(kept_id=record.kept_id, reason="undo is turned off", forget=True) for record in records
         )
+    pinned = {
+        record.removed.key: record.kept_id
+        for record in records
+        if record.removed.image is not None and record.removed.image.deleted and record.removed.key in pinned_images
+    }
     expired: list[KeptState] = []
     current: list[KeptState] = []
     for record in records:
-        if not (record.removed.kind is ObjectKind.IMAGE and record.removed.key in pinned_images):
+        if pinned.get(record.removed.key) != record.kept_id:
             (expired if now_ns >= min(record.until, record.at + config.keep_for_ns) else current).append(record)
     volumes = [record.kept_id for record in reversed(current) if record.removed.volume is not None and not record.lost]
     reserved = set(volumes[: config.max_objects // 2])

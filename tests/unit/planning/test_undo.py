@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import pytest
+from msgspec.structs import replace
 
 from engine.aggregates.container.events import ContainerCreated
 from engine.aggregates.decider import Cause
 from engine.aggregates.image.image import ImageAdded
-from engine.aggregates.kept import KeptState, KeptStatus, ObjectKind, RemovedObject
+from engine.aggregates.kept import KeptState, KeptStatus, ObjectKind, RemovedImage, RemovedObject
 from engine.aggregates.network.network import NetworkCreateRequested
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig
 from engine.aggregates.values.ids import ImageID, KeptID
@@ -95,6 +98,16 @@ def test_many_containers_do_not_displace_a_volume() -> None:
     records = [record("v1"), *(record(f"c{number}") for number in range(5))]
     discards = limits.over_time_or_number(records, UndoConfig(max_objects=4), 0)
     assert [discard.kept_id for discard in discards] == ["c0", "c1"]
+
+
+def test_an_image_of_a_deployment_has_one_record_beyond_its_time() -> None:
+    def of_image(name: str, *, deleted: bool) -> KeptState:
+        image = RemovedImage(added=Mock(ImageAdded), deleted=deleted)
+        return replace(record(name), removed=RemovedObject(kind=ObjectKind.IMAGE, key="app", name=name, image=image))
+
+    records = [of_image("earlier", deleted=True), of_image("last", deleted=True), of_image("tag", deleted=False)]
+    discards = limits.over_time_or_number(records, UndoConfig(), records[0].until, {"app"})
+    assert [discard.kept_id for discard in discards] == ["earlier", "tag"]
 
 
 def test_the_events_inside_a_record_need_no_upcaster() -> None:
