@@ -85,7 +85,18 @@ def selection_of(chosen: Sequence[KeptState], views: Views, new_name: str = "") 
             if (kind, key) not in present and (needed := _needed(record, kind, key, later)) is not None:
                 records[needed.kept_id] = needed
                 present.update((kind, key) for key in _keys(needed))
+    notes += _newer_volumes(list(records.values()), views)
     return Selection(records=tuple(records.values()), lost=tuple(lost), notes=tuple(notes))
+
+
+def _newer_volumes(records: Sequence[KeptState], views: Views) -> Iterator[str]:
+    """Yield a note for each volume that a container gets in place of the one which had that name before."""
+    restored = {record.removed.key: record.removed.volume.at for record in records if record.removed.volume}
+    for record in records:
+        for name in transactions.volume_names(record.removed.container.mounts) if record.removed.container else ():
+            existing = views.volumes.get(name)
+            if restored.get(name, existing.created_at if existing else 0) > record.at:
+                yield f"{record.removed} gets a volume {name} that was created after its removal, not its former data"
 
 
 def _keys(record: KeptState) -> tuple[str, str]:

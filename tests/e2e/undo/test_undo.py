@@ -116,6 +116,16 @@ def test_what_was_taken_meanwhile_is_named_and_nothing_changes(engine: Engine) -
     assert engine.json("/containers/old/json")["State"]["Running"]
 
 
+def test_another_volume_with_the_same_name_is_said(engine: Engine) -> None:
+    create(engine, "db", Binds=["data:/data"])
+    remove(engine, "1.1", "/containers/db", "/volumes/data")
+    assert engine.post("/undo/restore?name=db&dry-run=1")["Warnings"] == []
+    engine.post("/volumes/create", {"Name": "data"})
+    assert engine.post("/undo/restore?name=db")["Warnings"] == [
+        "container db gets a volume data that was created after its removal, not its former data"
+    ]
+
+
 def test_forgetting_erases_files_and_keys(engine: Engine) -> None:
     """WIN-15: the key of a removed container stays only while the container can be restored."""
 
