@@ -23,6 +23,9 @@ THREADS_MAX = 4
 """For each kind."""
 CLIENT_BYTES_MAX = 32 << 10
 """A client whose handshake is not complete after this is refused. A server may send OpenSSL's 100 kB."""
+NO_COMPRESSED_CERTIFICATES = 1 << 33
+"""SSL_OP_NO_RX_CERTIFICATE_COMPRESSION of OpenSSL 3.2, for which `ssl` has no name. A server needs this option, because
+compressed certificates would get round CLIENT_BYTES_MAX."""
 
 
 class _Threads:

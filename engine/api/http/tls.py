@@ -21,6 +21,7 @@ from engine.api.http.connection import LINGER_S, READ_BYTES
 from engine.api.http.peer import Peer
 from engine.concurrency.quotas import client_of
 from engine.config.daemon import ConfigError, DaemonConfig
+from engine.tls.handshakes import NO_COMPRESSED_CERTIFICATES
 from engine.tls.stream import TlsStream
 
 logger = logging.getLogger("ishmael.tls")
@@ -34,6 +35,7 @@ _DISCONNECTS = (trio.BrokenResourceError, trio.ClosedResourceError, OSError)
 def server_context(config: DaemonConfig) -> ssl.SSLContext:
     """Read certificate, key and authority. Raises ConfigError."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.options |= NO_COMPRESSED_CERTIFICATES
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     context.set_ciphers("ECDHE+AESGCM:ECDHE+CHACHA20")
     context.set_alpn_protocols(["http/1.1"])

@@ -16,6 +16,7 @@ from engine.concurrency.bulkhead import Bulkhead
 from engine.drivers.interfaces.peers import LOST_S, Caller, Channel, Credentials, PeerGone, PeerListener
 from engine.errors import DriverError, ErrorKind
 from engine.sockets.accepting import accept_forever
+from engine.tls.handshakes import NO_COMPRESSED_CERTIFICATES
 from engine.tls.socket_stream import TlsSocket
 
 UNTIMELY = (9, 10)
@@ -113,6 +114,7 @@ class _Caller:
 
 def _context(credentials: Credentials, *, server: bool) -> ssl.SSLContext:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if server else ssl.PROTOCOL_TLS_CLIENT)
+    context.options |= NO_COMPRESSED_CERTIFICATES
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
     if credentials.roots:
