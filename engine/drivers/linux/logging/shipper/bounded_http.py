@@ -62,6 +62,8 @@ class BoundedHttp:
             if self._socket is not None:
                 self._socket.close()
             self._socket = facts["return_value"].get_extra_info("socket").dup()  # TLS takes the original over.
+            # What the kernel has buffered is still parsed after the deadline, and megabytes of it take a minute.
+            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, ANSWER_BYTES_MAX)
         if self._is_late:
             self._abort()
 
