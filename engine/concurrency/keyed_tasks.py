@@ -36,9 +36,8 @@ class KeyedTasks:
             key: Identifies the task.
             work: What the task does.
             is_needed: Returns whether the task is still required. As long as it is, a failed task is repeated with
-            delays
-                from 0.1 s to 30 s, and a task that was requested again while it ran is repeated once, because it may
-                have used an older state. Without it, the task runs once.
+                delays from 0.1 s to 30 s, and a task that was requested again while it ran is repeated once, because it
+                may have used an older state. Without it, the task runs once.
         """
         if key in self._running:
             self._requested_again.add(key)

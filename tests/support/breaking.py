@@ -11,6 +11,7 @@ import os
 import socket
 import sys
 from collections.abc import Callable, Iterator
+from itertools import pairwise
 from types import FrameType
 from typing import Any
 
@@ -58,7 +59,7 @@ class BreakableEngine(Engine):
         return [SeenTask(number, name, tuple(waits)) for number, name, waits in self._tell("tasks")]
 
     def break_task(self, number: int) -> bool:
-        """Return False for a task that cannot be woken, because it waits for a thread or has ended."""
+        """Return False for a task that cannot be woken, because it waits for a thread, is idle or has ended."""
         return bool(self._tell(f"break {number}"))
 
     def _tell(self, line: str) -> Any:
@@ -104,10 +105,16 @@ def _waits(task: trio.lowlevel.Task) -> Iterator[str]:
         yield frame.f_code.co_name
 
 
+def _is_working(task: trio.lowlevel.Task) -> bool:
+    """Return False while a task only waits for its children, or for its restart after an earlier error."""
+    waits = list(_waits(task))
+    return "_nested_child_finished" not in waits and ("supervise", "sleep") not in pairwise(waits)
+
+
 def _break(task: trio.lowlevel.Task) -> bool:
     """Cancel the wait like trio does, and raise the error in its place."""
     error = UnexpectedError("raised by a test")
-    if task._abort_func is None:
+    if task._abort_func is None or not _is_working(task):
         return False
 
     def raise_it() -> None:

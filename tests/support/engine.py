@@ -25,6 +25,7 @@ from typing import Any, ClassVar
 import docker
 import pytest
 
+from engine.config.daemon import DEFAULT_CONFIG_FILE
 from engine.daemon import stalls
 from tests.support.images import busybox_image
 from tests.support.leaks import container_ids, leaks
@@ -105,7 +106,10 @@ class Engine:
 
     @property
     def arguments(self) -> list[str]:
+        # The machine may have an installation of its own, whose settings must not apply.
+        sees_machines_config = "/etc" not in self.covers and os.path.exists(DEFAULT_CONFIG_FILE)
         return [
+            *(("--config-file", os.devnull) if sees_machines_config else ()),
             "-H", f"unix://{self.socket}", "--data-root", str(self.root / "data"),
             "--exec-root", str(self.root / "exec"), "--pidfile", str(self.root / "pid"), *self.flags,
         ]  # fmt: skip

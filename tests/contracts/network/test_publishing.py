@@ -392,6 +392,8 @@ async def test_trusted_interfaces_reach_published_ports_at_the_containers_addres
 async def test_the_engines_own_changes_do_not_cause_a_check(world: World) -> None:
     inspector = world.networking.inspector
     spec = await world.network(18)
+    with trio.move_on_after(1):  # On a host with iptables, that program has just added the engine's chain.
+        await inspector.wait_for_change()
     container = await world.container(spec, 2, published(8080))
     world.end(container)
     await world.networking.sandboxes.leave(container.container_id, container.joins, sandbox_gone=True)

@@ -252,4 +252,5 @@ def test_monitoring_tools_find_a_version_and_a_mount_id(engine: Engine) -> None:
         os.path.normpath(engine.data_root / "overlay2" / (mount / "mount-id").read_text() / "diff/written")
     )
     engine.cli("rm", container)
+    engine.forget()
     assert not mount.exists()

@@ -40,10 +40,8 @@ def engine() -> Iterator[BreakableEngine]:
         engine.start()
         engine.load_busybox()
         yield engine
-    except BaseException:
-        print(engine.log_tails())
-        raise
     finally:
+        print(engine.log_tails())
         engine.close()
 
 
@@ -103,6 +101,7 @@ def test_no_task_takes_the_engine_with_it(engine: BreakableEngine) -> None:
             tries[name] += 1
             if engine.break_task(due.number) or tries[name] == TRIES:
                 broken.add(name)
+                print("broke", name, due.waits)
                 check(engine, name)
                 if name in survivors and "serve_api/" not in name:
                     print("waiting for", name)

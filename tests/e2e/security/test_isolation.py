@@ -75,7 +75,9 @@ SYSCTLS = (
 )
 REPORT = {
     # SEC-01, SEC-03, SEC-06, SEC-09: all five sets, no_new_privs, mode and number of filters, ids, groups, signals.
-    "process": "grep -vE '^(Name|State|Pid|PPid|[TN]gid|Vm|Rss|Huge|SigQ|.*ctxt|(Cpus|Mems)_allowed:)' /proc/1/status",
+    # Only the child shows blocked signals, because glibc 2.41 blocks all of them in the parent while it forks.
+    "process": "grep -vE '^(Name|State|Pid|PPid|[TN]gid|Vm|Rss|Huge|Sig[QB]|.*ctxt|(Cpus|Mems)_allowed:)'"
+    " /proc/1/status",
     "child": "grep -E '^(Cap|NoNew|Seccomp|Speculation|[UG]id|Groups|Sig[BI]|Umask)' /proc/self/status; umask",
     # RES-04, RES-06
     "limits": "cat /proc/self/limits /proc/self/oom_score_adj /proc/self/coredump_filter",
