@@ -4,6 +4,8 @@
 PYTHON ?= /usr/bin/python3
 VENV := .venv
 BIN := $(VENV)/bin
+# Without bytecode, every worker and every helper process would compile the tests again.
+PYTEST := env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest
 SETUP := $(VENV)/.installed
 SYSTEM := .tools/.installed
 RUNNER := engine/drivers/linux/supervisor/runner/runner
@@ -16,7 +18,7 @@ demo: setup
 
 # Three workers for two processors, because tests with real engines often wait.
 test: setup tools check
-	$(BIN)/python -m pytest -n 3 --dist loadfile
+	$(PYTEST) -n 3 --dist loadfile
 
 # The suite with the oldest libraries that pyproject.toml allows. To run a part: make test-lowest TESTS=tests/unit/api.
 LOWEST := .venv-lowest
@@ -35,10 +37,10 @@ CLIENT_TESTS := tests/e2e/builder tests/e2e/api/test_compose.py $(wildcard tests
 test-newest-clients: setup tools
 	ISHMAEL_CLIENTS_ON_PATH=1 $(BIN)/python -m pytest -n 3 --dist loadfile $(CLIENT_TESTS)
 
-# The tests that need no root.
+# The unit tests that need no root and little time.
 .PHONY: quick
 quick: setup
-	$(BIN)/python -m pytest -m "not root" tests/unit tests/fuzz tests/architecture
+	$(PYTEST) -n auto --dist loadfile -m "not root and not slow" tests/unit
 
 # Long crash tests: 50 kills at random moments, 100 kills during transfers of images, 200 networks with 500 endpoints,
 # 6 deaths of each operation, and pulls over 200 faulty networks. The suite uses 6, 6, 16, 2 and 12. Then the kills again

@@ -13,6 +13,8 @@ from engine.errors import Rejected
 from engine.llb.graph import from_definition, to_definition
 from tests.unit.dockerfile.support import build_text
 
+pytestmark = pytest.mark.slow
+
 KEYWORDS = (
     "FROM RUN CMD LABEL MAINTAINER EXPOSE ENV ADD COPY ENTRYPOINT VOLUME USER WORKDIR ARG ONBUILD STOPSIGNAL "
     "HEALTHCHECK SHELL"

@@ -26,6 +26,8 @@ from replay.log.reader import LogReader
 from replay.verify.hash_chain import verify
 from tests.support.models.counter import CAUSE, COUNTER, Add, CounterState, End, SteppingClock, Totals, counters
 
+pytestmark = pytest.mark.slow
+
 POLICY = Policy(kept_events=50, segment_events=100, low_days=0)
 
 

@@ -16,6 +16,8 @@ from engine.eventlog.codec import EventCodec, LogError, UnknownEventError
 from scripts.reference import events
 from tests.support.models.strategies import structs, values
 
+pytestmark = pytest.mark.slow
+
 EVENTS = tuple(event for decider in EVERY_DECIDER for event in decider.events)
 SAMPLES = Path(__file__).parent / "samples"
 CAUSE = Cause(actor="uid=0", correlation="req-1", causation="@7")

@@ -10,10 +10,13 @@ import sys
 import textwrap
 from pathlib import Path
 
+import pytest
 import trio
 
 from replay.verify.hash_chain import verify
 from tests.support.models.counter import COUNTER, Totals, counters
+
+pytestmark = pytest.mark.slow
 
 ROUNDS = 6
 

@@ -13,6 +13,8 @@ from engine.projections.networks import Networks
 from engine.projections.volumes import Volumes
 from tests.architecture.imports import imports, modules
 
+pytestmark = pytest.mark.slow
+
 FOLDS = [*ALL_DECIDERS, Containers, Images, Networks, Volumes, EventsFeed]
 BY_NAME = {decider.name: decider for decider in ALL_DECIDERS}
 

@@ -14,6 +14,8 @@ from engine.rpc.messages import ELEMENTS_MAX, decode, encode
 from engine.rpc.proto import buildkit_pb2 as pb
 from tests.unit.llb.test_graph import image_and_run
 
+pytestmark = pytest.mark.slow
+
 TRIES = 3_000
 
 

@@ -20,6 +20,8 @@ from tests.unit.peers.test_certificates import ECDSA, NO_NAME, der
 from tests.unit.peers.test_floods import LongestStep
 from tests.unit.peers.test_server import HOST, echoes, keys_of, served
 
+pytestmark = pytest.mark.slow
+
 
 def slow_certificate() -> str:
     """Its key is a compressed point on a curve of its own. Square roots modulo k * 2**640 + 1 are slow."""

@@ -16,6 +16,8 @@ from engine.errors import Reason, Rejected
 from engine.planning import transactions
 from tests.support.models.world import CONTAINERS, IMAGES, NETWORKS, TAG, World, histories, steps
 
+pytestmark = pytest.mark.slow
+
 WEB, DB, _ = CONTAINERS
 FRONT = NETWORKS["front"]
 

@@ -25,6 +25,8 @@ from tests.support.models.counter import CAUSE, COUNTER, Add, End
 from tests.unit.eventlog.test_model import limit_pages
 from tests.unit.raft.cluster import network
 
+pytestmark = pytest.mark.slow
+
 SEEDS = 20
 
 

@@ -10,6 +10,8 @@ import pytest
 from tests.unit.raft.linearizable import NEVER, Operation, is_linearizable
 from tests.unit.raft.simulation import run
 
+pytestmark = pytest.mark.slow
+
 SEEDS = int(os.environ.get("ISHMAEL_RAFT_SIMULATIONS", "1000"))
 FOUND = {
     "no leader after one had committed its own removal and was restarted": (16993, 60761, 87491, 95260, 96462),

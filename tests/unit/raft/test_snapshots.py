@@ -26,6 +26,8 @@ from tests.simulation.simulation import determined
 from tests.support.models.counter import CAUSE, COUNTER, Add
 from tests.unit.raft.cluster import Network, network
 
+pytestmark = pytest.mark.slow
+
 Given = list[tuple[int, int]]
 
 

@@ -14,6 +14,8 @@ from tests.simulation.lives import IMAGE
 from tests.simulation.swarm.swarm import Swarm, must, play
 from tests.unit.replay.conftest import Replay
 
+pytestmark = pytest.mark.slow
+
 BEFORE = str(SimulatedClock.BEGAN_NS // 10**9 + 19)
 
 

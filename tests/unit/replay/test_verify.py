@@ -14,6 +14,8 @@ from hypothesis import strategies as st
 from replay.verify.hash_chain import Verification, verify
 from tests.support.models.counter import CAUSE, Add, counters
 
+pytestmark = pytest.mark.slow
+
 EVENTS = 60
 
 

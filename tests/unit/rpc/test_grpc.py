@@ -20,6 +20,8 @@ from engine.rpc.http2 import (
     StreamClosedError,
 )
 
+pytestmark = pytest.mark.slow
+
 
 @asynccontextmanager
 async def joined(**methods: Method) -> AsyncIterator[Caller]:

@@ -22,6 +22,8 @@ from replay.report.serve import CLIENTS_MAX
 from tests.support.clients.browser import CHROMIUM, Browser
 from tests.unit.replay.conftest import Replay
 
+pytestmark = pytest.mark.slow
+
 needs_browser = pytest.mark.skipif(CHROMIUM is None, reason="the Debian package chromium is not installed")
 
 
