@@ -17,6 +17,7 @@ from engine.aggregates.decider import Cause
 from engine.aggregates.swarm.membership import SELF
 from engine.aggregates.values.condition import Condition
 from engine.aggregates.values.swarm.cluster import NodeID
+from engine.concurrency.bulkhead import run_forever
 from engine.errors import Reason, Rejected
 from engine.operations.context import EngineContext
 from engine.planning.swarm.membership import NO_MANAGER, AddressRequest, InitSwarm, JoinSwarm, SwarmStatus
@@ -50,8 +51,8 @@ class SwarmReactor:
         async with trio.open_nursery() as self._nursery:
             if self._is_joined or self._folder.path.exists():
                 await self._load().recover()
+            run_forever(self._nursery, "swarm", trio.sleep_forever)  # Keeps the nursery open for a later membership.
             task_status.started()
-            await trio.sleep_forever()
 
     def _load(self) -> Membership:
         if self._membership is None:
