@@ -5,7 +5,6 @@ Source: opentelemetry-proto, trace/v1/trace.proto and docs/specification.md.
 
 from __future__ import annotations
 
-import ssl
 from collections.abc import Mapping
 from typing import cast
 from urllib.parse import unquote, urlsplit
@@ -20,6 +19,7 @@ from engine.rpc import grpc
 from engine.rpc.http2 import ByteStream, Connection, StreamClosedError
 from engine.rpc.proto.otlp_pb2 import Status, Value
 from engine.sockets.http_transport import HttpTransport
+from engine.tls.contexts import client_context
 from engine.tls.stream import TlsStream
 
 INTERNAL = 1
@@ -57,7 +57,7 @@ class Collector:
         self._url = url
         self._headers = pairs(setting("HEADERS"))
         self._is_grpc = setting("PROTOCOL") == "grpc"
-        self._tls = ssl.create_default_context(cafile=setting("CERTIFICATE") or None)
+        self._tls = client_context(setting("CERTIFICATE") or None)
         if setting("CLIENT_CERTIFICATE"):
             self._tls.load_cert_chain(setting("CLIENT_CERTIFICATE"), setting("CLIENT_KEY") or None, password="")
 

@@ -14,6 +14,7 @@ import msgspec
 from engine.errors import DriverError
 from engine.gocompat import regexp
 from engine.gocompat.json_matching import fold
+from engine.tls.contexts import client_context
 
 _NAME = regexp.compile(r"[\w][\w.-]{0,200}")
 """Clients choose the name, so it must not lead to a socket elsewhere."""
@@ -57,7 +58,7 @@ def _read(path: Path) -> tuple[str, ssl.SSLContext | None]:
     if scheme != "https":
         return spec.addr if scheme == "unix" else f"http://{rest}", None
     tls = spec.tls_config or _Tls()
-    context = ssl.create_default_context(cafile=tls.ca_file or None)
+    context = client_context(tls.ca_file or None)
     if tls.insecure_skip_verify:
         context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     if tls.cert_file:

@@ -18,6 +18,7 @@ import msgspec
 from engine.aggregates.values.image.reference import DEFAULT_DOMAIN
 from engine.errors import DriverError, ErrorKind
 from engine.sockets.http_backend import Subnet
+from engine.tls.contexts import client_context
 
 HUB_HOST = "registry-1.docker.io"
 HUB_LOGIN_SERVERS = frozenset({"", DEFAULT_DOMAIN, "index.docker.io", HUB_HOST})
@@ -124,7 +125,7 @@ def trust_state(policy: RegistryPolicy, host: str) -> tuple[tuple[str, int], ...
 
 def tls_context(policy: RegistryPolicy, host: str, *, verify: bool) -> ssl.SSLContext:
     """Return the TLS context for one host, with its certificates. Raises DriverError for inconsistent files."""
-    context = ssl.create_default_context()
+    context = client_context()
     if not verify:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import socket
-import ssl
 import threading
 from collections.abc import Mapping
 
@@ -14,10 +13,11 @@ import httpx
 
 from engine.drivers.linux.logging.shipper.destination import REQUEST_S, DestinationError
 from engine.printable import without_password
+from engine.tls.contexts import client_context
 
 DEADLINE_S = 30.0
 ANSWER_BYTES_MAX = 1 << 16
-_host_authorities = functools.cache(ssl.create_default_context)
+_host_authorities = functools.cache(client_context)
 
 
 class BoundedHttp:
@@ -30,7 +30,7 @@ class BoundedHttp:
     """
 
     def __init__(self, authority: str | None = None, name: str | None = None, *, verifies: bool = True) -> None:
-        trusted = ssl.create_default_context(cafile=authority) if authority else _host_authorities()
+        trusted = client_context(authority) if authority else _host_authorities()
         self._client = httpx.Client(
             verify=verifies and trusted, timeout=REQUEST_S, headers={"Accept-Encoding": "identity"}
         )

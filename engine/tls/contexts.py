@@ -1,0 +1,19 @@
+"""TLS contexts for connections to other programs."""
+
+from __future__ import annotations
+
+import ssl
+
+
+def client_context(authorities_file: str | None = None) -> ssl.SSLContext:
+    """Return a context that trusts the certificates in a file, or by default those of the host.
+
+    Since Python 3.13, the default context refuses many certificates of private authorities, such as those without an
+    authority key identifier. Docker accepts them, and so does this context.
+
+    Raises:
+        OSError: If the file cannot be loaded. ssl.SSLError is one.
+    """
+    context = ssl.create_default_context(cafile=authorities_file)
+    context.verify_flags &= ~ssl.VERIFY_X509_STRICT
+    return context
