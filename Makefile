@@ -169,7 +169,7 @@ crash-matrix: setup tools
 # on first use. Some of them: make guest GUEST_TESTS="tests/e2e/network/test_macvlan.py tests/e2e/volume/test_quota.py".
 GUEST_TESTS := tests/linux/sandbox/test_confinement.py tests/e2e/security/test_process_table.py \
   tests/e2e/container/test_fast_path_and_fallback.py tests/linux/supervisor/test_devices_bpf.py \
-  tests/e2e/container/test_systemd_scopes.py tests/e2e/container/test_resources.py \
+  tests/e2e/container/test_systemd_scopes.py tests/e2e/container/test_resources.py tests/e2e/container/test_usage.py \
   tests/contracts/test_runtime_lifecycle.py tests/e2e/security/test_security_options.py::test_apparmor_confines \
   tests/e2e/container/test_logging.py::test_the_journal_finds_a_containers_lines_by_its_name \
   tests/e2e/network/test_macvlan.py tests/e2e/volume/test_quota.py tests/contracts/network/test_overlays.py \

@@ -56,6 +56,7 @@ nav:
       - guides/upgrade.md
       - guides/troubleshoot.md
       - guides/investigate.md
+      - guides/resource-usage.md
       - guides/console.md
       - guides/what-if.md
       - guides/verify.md

@@ -55,3 +55,15 @@ def zone_name(when: datetime) -> str:
 def duration(length_ns: int) -> str:
     """Return `19 seconds` or `about an hour`."""
     return human_duration(length_ns).lower()
+
+
+def exact_duration(length_ns: int) -> str:
+    """Format a measured time: `12 ms`, `3.4 s`, `28 s`, `2 min 5 s` or `3 h 10 min`."""
+    seconds = length_ns / SECOND_NS
+    if seconds < 0.9995:
+        return f"{seconds * 1000:.0f} ms"
+    if seconds < 9.95:
+        return f"{seconds:.1f} s"
+    minutes, seconds = divmod(round(seconds), 60)
+    hours, minutes = divmod(minutes, 60)
+    return f"{hours} h {minutes} min" if hours else f"{minutes} min {seconds} s" if minutes else f"{seconds} s"

@@ -17,6 +17,7 @@ from engine.aggregates.values.container.health import HealthResult, HealthStatus
 from engine.aggregates.values.container.links import Link
 from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.container.selinux import SecurityLabels
+from engine.aggregates.values.container.usage import Usage
 from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.ids import ChainID, ContainerID, ImageID
 from engine.aggregates.values.network.endpoints import Endpoint, NetworkAttachment, PublishedPort
@@ -93,6 +94,7 @@ class ReportStarted(ContainerCommand, frozen=True, kw_only=True):
     endpoints: tuple[Endpoint, ...]
     ports: tuple[PublishedPort, ...]
     port_endpoint: str = ""
+    slow_phases: Mapping[str, int] = {}
 
 
 class ReportStartFailed(ContainerCommand, frozen=True, kw_only=True):
@@ -198,8 +200,7 @@ class ReportExited(ContainerCommand, frozen=True, kw_only=True):
     lost: bool = False
     ran_for_ns: int | None = None
     signal: int | None = None
-    memory_peak_bytes: int = 0
-    """Of a run with an OOM kill; 0 if unknown."""
+    usage: Usage | None = None
 
 
 class ReportHealth(ContainerCommand, frozen=True, kw_only=True):

@@ -17,6 +17,7 @@ from engine.aggregates.values.container.health import HealthResult, HealthStatus
 from engine.aggregates.values.container.links import Link
 from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.container.selinux import SecurityLabels
+from engine.aggregates.values.container.usage import Usage
 from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.ids import ChainID, ImageID
 from engine.aggregates.values.network.endpoints import Endpoint, NetworkAttachment, PublishedPort
@@ -100,8 +101,8 @@ class ContainerStarted(Event, frozen=True, kw_only=True):
 
     Attributes:
         port_endpoint: The endpoint that published ports lead to. In older logs it is "", which means the endpoint with
-        the
-            default route.
+            the default route.
+        slow_phases: The time (ns) that `volume` (volumes and binds) and `network` took, each only if it was slow.
     """
 
     NAME: ClassVar[str] = "container.started"
@@ -111,6 +112,7 @@ class ContainerStarted(Event, frozen=True, kw_only=True):
     endpoints: tuple[Endpoint, ...] = ()
     ports: tuple[PublishedPort, ...] = ()
     port_endpoint: str = msgspec.field(default="", name="carrier")
+    slow_phases: Mapping[str, int] = {}
 
 
 class ContainerStartFailed(Event, frozen=True, kw_only=True):
@@ -210,6 +212,8 @@ class ContainerExited(Event, frozen=True, kw_only=True):
 
     Attributes:
         signal: The signal that ended it; 0 if it exited by itself; None if only the exit code is known.
+        usage: What the run has used; None if nothing is known.
+        memory_peak_bytes: Only from version 0.1, which had no `usage`, and only after an OOM kill.
     """
 
     NAME: ClassVar[str] = "container.exited"
@@ -219,8 +223,8 @@ class ContainerExited(Event, frozen=True, kw_only=True):
     oom_killed: bool = False
     lost: bool = False
     signal: int | None = None
-    memory_peak_bytes: int = 0
-    """Of a run with an OOM kill; 0 if unknown."""
+    usage: Usage | None = None
+    memory_peak_bytes: int | None = None
 
 
 class ContainerStopped(Event, frozen=True, kw_only=True):

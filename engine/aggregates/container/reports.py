@@ -65,6 +65,7 @@ def report(state: ContainerState, command: ReportCommand) -> Events:
                     endpoints=command.endpoints,
                     ports=command.ports,
                     port_endpoint=command.port_endpoint,
+                    slow_phases=command.slow_phases,
                 ),
             )
         case c.ReportStartFailed():
@@ -212,7 +213,7 @@ def _exited(state: ContainerState, command: c.ReportExited) -> Events:
         oom_killed=command.oom_killed,
         lost=command.lost,
         signal=command.signal,
-        memory_peak_bytes=command.memory_peak_bytes,
+        usage=command.usage,
     )
     if state.status is Status.REMOVING:
         return (exited,)

@@ -12,6 +12,7 @@ from typing import Any, Protocol
 import msgspec
 
 from engine.aggregates.values.container.checkpoint import Checkpoint
+from engine.aggregates.values.container.usage import Usage
 from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.values.logging.subject import LogSubject
 
@@ -124,6 +125,7 @@ class Exit(msgspec.Struct, frozen=True, kw_only=True):
         ran_for_ns: By a monotonic clock; None if it was not measured.
         signal: The one that ended the process; 0 for none (a program can itself exit with 137); None if only the code
             is known.
+        usage: Of a container's run; None if it was not measured at the exit.
     """
 
     container_id: str
@@ -135,6 +137,7 @@ class Exit(msgspec.Struct, frozen=True, kw_only=True):
     finished_at_ns: int
     ran_for_ns: int | None = None
     signal: int | None = None
+    usage: Usage | None = None
 
 
 class OutOfMemory(msgspec.Struct, frozen=True, kw_only=True):
@@ -353,8 +356,8 @@ class Sample(msgspec.Struct, frozen=True, kw_only=True):
 class Meter(Protocol):
     """Measures containers without changing them."""
 
-    def memory_peak(self, container_id: str) -> int:
-        """Return the most bytes that a container has used, until its exit is forgotten; 0 if unknown."""
+    def usage(self, container_id: str) -> Usage | None:
+        """Return what the cgroup of an ended container still tells, until its exit is forgotten; None if nothing."""
         ...
 
     async def samples(self, pids: Mapping[str, int], *, again: bool = False) -> Mapping[str, Sample]:

@@ -51,6 +51,7 @@ from engine.operations.volume.freezing import wait_for_snapshots
 from engine.planning import transactions
 from engine.reactors.container import plan as effects
 from engine.reactors.container.log_plugins import LogPlugins
+from engine.reactors.container.start_phases import NETWORK, VOLUME, PhaseTimer
 
 logger = logging.getLogger("ishmael.lifecycle")
 NAME = "lifecycle"
@@ -95,8 +96,9 @@ class StartHandler:
         """
         state = self._context.container(effect.container_id)
         outcome: tuple[Command, ...]
+        timer = PhaseTimer()
         try:
-            pid = await self._launch_on_free_ports(state, correlation)
+            pid = await self._launch_on_free_ports(state, correlation, timer)
         except (DriverError, Rejected) as error:
             if await self._has_already_run(state, error):
                 # The process was started and has ended: the start succeeded, and the exit is reported separately.
@@ -108,10 +110,10 @@ class StartHandler:
             logger.exception("the start of %s failed unexpectedly", state.container_id)
             outcome = self._failure_reports(state, f"internal error: {error!r}", 0)
         else:
-            outcome = (self._start_report(state, pid),)
+            outcome = (replace(self._start_report(state, pid), slow_phases=timer.slow_phases()),)
         await self._context.report_with_retry(NAME, correlation, *outcome)
 
-    def _start_report(self, state: ContainerState, pid: int) -> Command:
+    def _start_report(self, state: ContainerState, pid: int) -> c.ReportStarted:
         endpoints, ports = self._allocation(state)
         now = self._context.clock.now_ns()
         return started(self._with_networks(state), endpoints, ports, self._context.views.networks, pid=pid, at=now)
@@ -203,12 +205,12 @@ class StartHandler:
             logger.warning("container %s could not be restarted: %s", state.container_id, error.message)
             await record_refused_start(context, state.container_id, error.message, cause)
 
-    async def _launch_on_free_ports(self, state: ContainerState, correlation: str) -> int:
+    async def _launch_on_free_ports(self, state: ContainerState, correlation: str, timer: PhaseTimer) -> int:
         """Launch and return the pid. If another program has one of the ephemeral ports, others are tried."""
         avoid = self._ephemeral.avoid
         for _ in range(PORT_ATTEMPTS - 1):
             try:
-                return await self._launch_or_undo(state, correlation)
+                return await self._launch_or_undo(state, correlation, timer)
             except DriverError as error:
                 avoid |= {port.host_port for port in self._allocation(state).published_ports}
                 others = transactions.other_ports(
@@ -219,12 +221,12 @@ class StartHandler:
                 if error.errno != errno.EADDRINUSE or not others:
                     raise
                 await self._context.report(NAME, correlation, *others)
-        return await self._launch_or_undo(state, correlation)
+        return await self._launch_or_undo(state, correlation, timer)
 
-    async def _launch_or_undo(self, state: ContainerState, correlation: str) -> int:
+    async def _launch_or_undo(self, state: ContainerState, correlation: str, timer: PhaseTimer) -> int:
         """Launch, and leave the networks again if that fails. Return the pid."""
         try:
-            pid = await self._launch(state, correlation)
+            pid = await self._launch(state, correlation, timer)
         except Exception:
             # This happens before the failure is reported, because the report releases the addresses and ports. An
             # earlier attempt that a crash interrupted may have made more changes than this one.
@@ -237,7 +239,7 @@ class StartHandler:
         self._network.names.watch(state.container_id, pid)
         return pid
 
-    async def _launch(self, state: ContainerState, correlation: str) -> int:
+    async def _launch(self, state: ContainerState, correlation: str, timer: PhaseTimer) -> int:
         """Start the process with everything that it needs. Return its pid."""
         runtime = self._runtimes.get(state.runtime)
         if runtime is None:  # It may have been a sandbox, such as gVisor, so no other takes its place.
@@ -248,16 +250,16 @@ class StartHandler:
         rootfs = await self._rootfs.prepare(
             state.container_id, state.layers, volatile=state.host.auto_remove, limit_bytes=state.host.limit_bytes
         )
-        mounts = await self._prepare_mounts(state, rootfs)
+        mounts = await timer.timed(VOLUME, self._prepare_mounts)(state, rootfs)
         owner_pids = self._processes.namespace_owners(state)  # before any of their pids is used
-        sandboxing = await self._open_netns(state, joined=bool(joins))
+        sandboxing = await timer.timed(NETWORK, self._open_netns)(state, joined=bool(joins))
         try:
             has_network_plugin = sandboxing.netns_fd >= 0 and any(map(self._network.has_plugins, endpoints))
             if has_network_plugin:
-                await self._attach(state, sandboxing.netns_fd, correlation)
+                await timer.timed(NETWORK, self._attach)(state, sandboxing.netns_fd, correlation)
                 endpoints = self._allocation(state).endpoints
                 joins = self._joins(state)
-            connect = partial(self._connect, state, sandboxing.netns_fd, endpoints, joins)
+            connect = partial(timer.timed(NETWORK, self._connect), state, sandboxing.netns_fd, endpoints, joins)
             # The runtime may prepare the process while the networks are joined. Not with plugins, which may be slow and
             # must not hear of a run twice; nor with shared namespaces, whose owners' pids must be fresh in the spec.
             uses_plugins = has_network_plugin or self.log_plugins.has_plugin(state)

@@ -213,7 +213,8 @@ class StopHandler:
             lost=exited.lost,
             ran_for_ns=exited.ran_for_ns,
             signal=exited.signal,
-            memory_peak_bytes=self._context.drivers.meter.memory_peak(state.container_id) if exited.oom_killed else 0,
+            # An exit from the journal, or from the supervisor of an older version, comes without it.
+            usage=None if exited.lost else exited.usage or self._context.drivers.meter.usage(state.container_id),
         )
         correlation = f"exit:{state.container_id}:{exited.run}"
         releases = transactions.release(state, self._context.views.networks.lookup)

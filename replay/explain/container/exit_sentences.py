@@ -243,8 +243,8 @@ def _out_of_memory(run: Run, exited: c.ContainerExited, formatter: Formatter, *,
     name = formatter.name
     parent = run.state.host.cgroup_parent
     host_shortage = f"The host{f' or the cgroup {parent}' if parent else ''} ran out of memory {when}"
-    if 0 < exited.memory_peak_bytes < NEAR_LIMIT * limit:
-        used = f"which had used {size(exited.memory_peak_bytes)} of its limit of {size(limit)}"
+    if 0 < run.memory_peak_bytes < NEAR_LIMIT * limit:
+        used = f"which had used {size(run.memory_peak_bytes)} of its limit of {size(limit)}"
         victim = name if killed else f"a process in {name}"
         return f"{host_shortage}, and the kernel killed {victim}, {used} (exit code {exited.exit_code})."
     if limit:

@@ -19,8 +19,10 @@ from replay.explain.container.host_events import host_events_around
 from replay.explain.container.orchestrated import name_in_sentences
 from replay.explain.container.recent_changes import docker_id_in, recent_changes
 from replay.explain.container.runs import ContainerHistory, end_request, history_of
+from replay.explain.container.slow_start import slow_start_facts
 from replay.explain.container.start_error_sentences import without_preamble
 from replay.explain.container.state_sentences import Verdict, verdict
+from replay.explain.container.usage_sentences import usage_facts
 from replay.explain.explanation import Explanation
 from replay.log.last_output import last_output
 from replay.log.names import network_name
@@ -60,7 +62,7 @@ def why(log: Log, stream: str, times: LocalTime, data_root: Path | None = None, 
         lately=history.state.alive,
         facts=(
             *(_instead_of_output(history) if is_output_missing and history.runs else ()),
-            *_facts(history, result, times),
+            *_facts(log, history, result, times),
         ),
     )
 
@@ -82,7 +84,7 @@ def _instead_of_output(history: ContainerHistory) -> Iterator[tuple[str, str]]:
         yield "command", command if len(command) <= COMMAND_LENGTH_MAX else f"{command[: COMMAND_LENGTH_MAX - 1]}…"
 
 
-def _facts(history: ContainerHistory, result: Verdict, times: LocalTime) -> Iterator[tuple[str, str]]:
+def _facts(log: Log, history: ContainerHistory, result: Verdict, times: LocalTime) -> Iterator[tuple[str, str]]:
     state: ContainerState = history.state
     run = history.runs[-1] if history.runs else None
     request = end_request(run) if run is not None else None
@@ -95,6 +97,8 @@ def _facts(history: ContainerHistory, result: Verdict, times: LocalTime) -> Iter
         error = without_preamble(state.error)
         if error not in result.text:
             yield "error", error
+    yield from usage_facts(history)
+    yield from slow_start_facts(log, history)
     created = history.events[0].event
     image = created.config.image if isinstance(created, c.ContainerCreated) else ""
     names = [event.name for event in (recorded.event for recorded in history.events) if isinstance(event, NAMING)]

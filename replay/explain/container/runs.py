@@ -10,6 +10,7 @@ from engine.aggregates.container import events as c
 from engine.aggregates.container.decide import DECIDER
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Event, Recorded
+from engine.aggregates.values.container.usage import Usage
 from engine.clock import SECOND_NS
 from replay.log.reader import UnknownEvent
 from replay.output.people import is_person
@@ -49,6 +50,16 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
         """The event in `exit`."""
         event = self.exit.event if self.exit is not None else None
         return event if isinstance(event, c.ContainerExited) else None
+
+    @property
+    def usage(self) -> Usage | None:
+        return self.exited.usage if self.exited is not None else None
+
+    @property
+    def memory_peak_bytes(self) -> int:
+        """The most memory that it has used; 0 if unknown."""
+        source = self.usage or self.exited
+        return (source.memory_peak_bytes or 0) if source is not None else 0
 
     @property
     def failed_start(self) -> Recorded | None:

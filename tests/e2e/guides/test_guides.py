@@ -72,6 +72,11 @@ def test_investigate(own_engine: Engine, tmp_path: Path) -> None:
         guide.run(own_engine)
 
 
+def test_resource_usage(engine: Engine, tmp_path: Path) -> None:
+    with Guide("guides/resource-usage.md", tmp_path) as guide:
+        guide.run(engine)
+
+
 def test_what_if(engine: Engine, tmp_path: Path) -> None:
     with Guide("guides/what-if.md", tmp_path) as guide:
         guide.run(engine)

@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 
 import trio
 
+from engine.aggregates.values.container.usage import Usage
 from engine.drivers.interfaces.runtime import (
     ExecLaunch,
     Exit,
@@ -173,8 +174,8 @@ class SimulatedRuntime:
 
         await self._ask("signal", send, may_lie=True)
 
-    def memory_peak(self, container_id: str) -> int:
-        return 0
+    def usage(self, container_id: str) -> Usage | None:
+        return None
 
     async def freeze(self, container_id: str) -> None:
         await self._turn(container_id, frozen=True)

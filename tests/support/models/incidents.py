@@ -9,11 +9,13 @@ from engine.aggregates.container import commands as c
 from engine.aggregates.container import exec as x
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause, Command, Recorded
+from engine.aggregates.image import transfer
 from engine.aggregates.network import network
 from engine.aggregates.system import daemon, names
 from engine.aggregates.system.names import NameKind
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig, Resources, RestartPolicy
 from engine.aggregates.values.container.health import HealthResult, HealthStatus
+from engine.aggregates.values.container.usage import Usage
 from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.network.endpoints import Endpoint, NetworkAttachment
 from replay.explain.container.facts import why
@@ -28,6 +30,10 @@ ROOT = "uid=0 gid=0 pid=412 user=root exe=/usr/bin/docker"
 CAROL = "uid=0 gid=0 pid=413 user=root login=carol exe=/usr/bin/docker"
 SCRIPT = "uid=1000 gid=1000 pid=414 user=backup exe=/usr/bin/python3.11"
 NETWORKS = {"bridge": "b0" * 32, "shop": "b1" * 32}
+
+
+def _image_id(image: str) -> str:
+    return f"sha256:{image.encode().hex():0<64.64}"
 
 
 class MemoryLog:
@@ -100,26 +106,34 @@ class Incident:
             network_mode=networks[0],
         )
         created = c.CreateContainer(
-            container_id=key, at=self.now, name=name, image_id=f"sha256:{image.encode().hex():0<64.64}", layers=(),
+            container_id=key, at=self.now, name=name, image_id=_image_id(image), layers=(),
             config=ContainerConfig(image=image, labels=labels), env=None, host=host, mounts=(), platform="linux",
             runtime="native",
             networks=tuple(NetworkAttachment(name=network, network_id=NETWORKS[network]) for network in networks),
         )  # fmt: skip
         self._tell(by, names.ReserveName(kind=NameKind.CONTAINER, name=name, owner=key), created)
 
-    def start(self, name: str = "web", by: str = ROOT) -> None:
-        self._tell(by, c.StartContainer(container_id=self.ids[name], at=self.now))
-        self.started(name)
+    def pull(self, image: str, by: str = ROOT, *, seconds: float) -> None:
+        key = f"{len(self.memory.log):064x}"
+        self._tell(by, transfer.BeginTransfer(transfer_id=key, at=self.now, kind="pull", reference=image))
+        self.wait(seconds)
+        self._tell("reactor:images", transfer.ReportTransferDone(transfer_id=key, images=(_image_id(image),)))
 
-    def started(self, name: str = "web") -> None:
+    def start(self, name: str = "web", by: str = ROOT, *, seconds: float = 0, **slow_phases: int) -> None:
+        self._tell(by, c.StartContainer(container_id=self.ids[name], at=self.now))
+        self.wait(seconds)
+        self.started(name, **slow_phases)
+
+    def started(self, name: str = "web", **slow_phases: int) -> None:
         state = self._state(name)
         endpoints = tuple(
             Endpoint(endpoint_id=f"{n:064x}", network_id=attachment.network_id, container_id=self.ids[name])
             for n, attachment in enumerate(state.networks)
         )
         report = c.ReportStarted(
-            container_id=self.ids[name], run=state.run, at=self.now, pid=4711, endpoints=endpoints, ports=()
-        )
+            container_id=self.ids[name], run=state.run, at=self.now, pid=4711, endpoints=endpoints, ports=(),
+            slow_phases=slow_phases,
+        )  # fmt: skip
         self._tell("reactor:lifecycle", report)
 
     def run(self, name: str = "web", by: str = ROOT, **options: object) -> None:
@@ -190,12 +204,13 @@ class Incident:
     # -- containers ----------------------------------------------------------------------------------------------------
 
     def exit(
-        self, code: int, name: str = "web", *, signal: int | None = 0, oom: bool = False, lost: bool = False
-    ) -> None:
+        self, code: int, name: str = "web", *, signal: int | None = 0, oom: bool = False, lost: bool = False,
+        usage: Usage | None = None,
+    ) -> None:  # fmt: skip
         """Record an exit. `signal` is 0 for an exit without a signal, and None as in older logs."""
         report = c.ReportExited(
             container_id=self.ids[name], run=self._state(name).run, at=self.now, exit_code=code, oom_killed=oom,
-            lost=lost, signal=signal,
+            lost=lost, signal=signal, usage=usage,
         )  # fmt: skip
         self._tell("reactor:lifecycle", report)
 

@@ -23,6 +23,7 @@ import msgspec
 import trio
 
 from engine.aggregates.values.container.security import APPARMOR_DEFAULT
+from engine.aggregates.values.container.usage import Usage
 from engine.aggregates.values.ids import ContainerID
 from engine.concurrency.bulkhead import Bulkhead
 from engine.drivers.interfaces.runtime import (
@@ -173,7 +174,8 @@ class LinuxRuntime:
             for process in listing["running"]
         }
         for record in listing["exits"]:
-            self._add_exit(Exit(**record))
+            used = listing.get("usages", {}).get((record["container_id"], record["exec_id"], record["run"]))
+            self._add_exit(Exit(**record, usage=_usage(used)))
         for container_id, run, exec_id in set(self._running) - set(live) - set(self._exits):
             self._add_exit(
                 Exit(
@@ -211,7 +213,7 @@ class LinuxRuntime:
 
     def _on_notification(self, notification: Notification) -> None:
         if notification[0] == "exit":
-            self._add_exit(Exit(**notification[1]))
+            self._add_exit(Exit(**notification[1], usage=_usage(notification[2] if len(notification) == 3 else None)))
         elif notification[0] == "oom":
             self._add_oom(OutOfMemory(**notification[1]))
         elif notification[0] == "output_dropped":
@@ -564,6 +566,11 @@ class LinuxRuntime:
 
     async def drained(self, container_id: str, run: int, *, exec_id: str = "") -> None:
         await self._request(messages.WAIT_DRAINED, messages.RunRef(container_id=container_id, run=run, exec_id=exec_id))
+
+
+def _usage(counters: Mapping[str, int] | None) -> Usage | None:
+    """Convert the supervisor's counters. Those that only a newer version knows are ignored."""
+    return msgspec.convert(counters, Usage) if counters else None
 
 
 def _valid_fds(*fds: int) -> tuple[int, ...]:

@@ -14,12 +14,15 @@ from collections.abc import Mapping
 
 import trio
 
+from engine.aggregates.values.container.usage import Usage
 from engine.drivers.interfaces.runtime import Sample
 from engine.drivers.linux.host.cgroups import HostFacts
+from engine.drivers.linux.runtime.cgroup_plan import group_plan
 from engine.drivers.linux.runtime.driver import LinuxRuntime
 from engine.drivers.linux.runtime.survivors import describe_survivors
 from engine.drivers.linux.supervisor import cgroups
 from engine.drivers.linux.supervisor.kernel import status_fields
+from engine.drivers.linux.supervisor.usage import of_cgroup
 
 NETWORK_COLUMNS = (
     (0, "rx_bytes"), (1, "rx_packets"), (2, "rx_errors"), (3, "rx_dropped"),
@@ -61,17 +64,9 @@ class LinuxMeter:
         self._gauges: dict[str, Gauge] = {}
         self._gauges_max = resource.getrlimit(resource.RLIMIT_NOFILE)[0] // 32
 
-    def memory_peak(self, container_id: str) -> int:
-        facts = self._runtime.facts
-        path = self._runtime.cgroup_of(container_id)
-        root, name = (
-            (facts.unified, "peak") if facts.version == 2 else (facts.mountpoint("memory"), "max_usage_in_bytes")
-        )
-        try:
-            with open(f"{root}{path}/memory.{name}", "rb") as file:
-                return int(file.read())
-        except (OSError, ValueError):
-            return 0
+    def usage(self, container_id: str) -> Usage | None:
+        counters = of_cgroup(group_plan(self._runtime.facts, self._runtime.cgroup_of(container_id), {}))
+        return Usage(**counters) if counters else None
 
     async def samples(self, pids: Mapping[str, int], *, again: bool = False) -> Mapping[str, Sample]:
         if not self._runtime.facts.has_cgroups:

@@ -3,8 +3,9 @@
 The engine sends `(sequence, verb, arguments)`, and the supervisor replies `(sequence, ok, value)`, where the value is
 an `ErrorReply` if `ok` is false. A `Notification` is sent as the value of a reply with the sequence 0.
 
-Any change here or in plans.py needs a new `wire.PROTOCOL_VERSION`. The frames above and the requests `hello`, `leave`
-and `shutdown` never change, so that an engine can recognize a supervisor of any version.
+A change here or in plans.py needs a new `wire.PROTOCOL_VERSION`, unless it adds something that an older receiver
+ignores and a newer one can do without. The frames above and the requests `hello`, `leave` and `shutdown` never change,
+so that an engine can recognize a supervisor of any version.
 
 The supervisor imports this module only under TYPE_CHECKING, because it does not load `typing`.
 """
@@ -12,7 +13,7 @@ The supervisor imports this module only under TYPE_CHECKING, because it does not
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import Generic, Literal, TypedDict, TypeVar
+from typing import Generic, Literal, NotRequired, TypedDict, TypeVar
 
 from .plans import CheckpointPlan, ContainerPlan, ExecPlan, ExitRecord, ExternalRuntimePlan, GroupPlan, StreamPlan
 
@@ -121,11 +122,17 @@ class RunningProcess(RunRef):
 
 
 class ListReply(TypedDict):
-    """All that the supervisor holds. `starting` counts the containers whose program does not run yet."""
+    """All that the supervisor holds.
+
+    Attributes:
+        starting: The number of containers whose program does not run yet.
+        usages: The fields of `Usage` for the exits, by container, exec and run. Version 0.1 does not send them.
+    """
 
     running: list[RunningProcess]
     exits: list[ExitRecord]
     starting: int
+    usages: NotRequired[dict[tuple[str, str, int], dict[str, int]]]
 
 
 class OomRecord(TypedDict):
@@ -163,7 +170,8 @@ RESIZE = Verb[ResizeRequest, None]("resize")
 WAIT_DRAINED = Verb[RunRef, None]("wait_drained")
 
 Notification = (
-    tuple[Literal["exit"], ExitRecord]
+    tuple[Literal["exit"], ExitRecord, dict[str, int]]  # the fields of `Usage`
+    | tuple[Literal["exit"], ExitRecord]  # from version 0.1
     | tuple[Literal["oom"], OomRecord]
     | tuple[Literal["output_dropped"], str]  # container id
     | tuple[Literal["stream_end"], int, str, int]  # attachment id, reason, run

@@ -67,6 +67,8 @@ class ProcessTable:
         self.by_pid: dict[int, Process] = {}
         self.exits: dict[tuple[str, str, int], ExitRecord] = {}
         """By container, exec and run, until they are forgotten."""
+        self.usages: dict[tuple[str, str, int], dict[str, int]] = {}
+        """What the containers among them have used. The journal does not keep this."""
         self.on_container_end: Callable[[str], None] = lambda container: None
         self.helpers: dict[int, Callable[[int], None]] = {}
         """Functions by pid, called with the exit status of a reaped child that is not a process of a container."""
@@ -312,6 +314,9 @@ class ProcessTable:
                 return
         self._remove(process)
         self._ooms.final_check(process)
+        oom_killed = not process.exec_id and cgroups.oom_kills(process.group["oom"]) > 0
+        # Early, because systemd is about to remove the cgroup
+        used = self.usages[process.run_key] = {} if process.exec_id else process.take_usage()
         self._ooms.forget(process)
         if not process.exec_id:
             self.on_container_end(process.id)
@@ -322,7 +327,7 @@ class ProcessTable:
             "run": process.run,
             "exec_id": process.exec_id,
             "exit_code": os.WEXITSTATUS(status) if os.WIFEXITED(status) else 128 + os.WTERMSIG(status),
-            "oom_killed": not process.exec_id and cgroups.oom_kills(process.group["oom"]) > 0,
+            "oom_killed": oom_killed,
             "finished_at_ns": now,
             "ran_for_ns": time.monotonic_ns() - process.started_ns,
             "signal": os.WTERMSIG(status) if os.WIFSIGNALED(status) else 0,
@@ -330,7 +335,7 @@ class ProcessTable:
         self.exits[process.id, process.exec_id, process.run] = exit_
         durable = not self._engines
         # Sent before the write to disk, because a client waits for it, and a disk error cannot prevent it
-        self._engines.broadcast(("exit", exit_))
+        self._engines.broadcast(("exit", exit_, used))
         self._journal.record(exit_, durable=durable)
         self._copier.exited(process)
         if process.bundle is not None and not process.exec_id:

@@ -194,7 +194,7 @@ class Supervisor:
             if process.started
         ]
         exits = list(self._table.exits.values())
-        return {"running": running, "exits": exits, "starting": self._table.starting}
+        return {"running": running, "exits": exits, "starting": self._table.starting, "usages": self._table.usages}
 
     def _on_start(self, request: messages.StartRequest, call: Call) -> object:
         """Start a container's first process, and reply with its pid, or 0 if that run has ended.
@@ -306,6 +306,7 @@ class Supervisor:
         """Drop an exit and the container's cgroup, or disconnect the clients of an exec that will not run."""
         container_id, exec_id, run = key = _run_key(request)
         self._table.exits.pop(key, None)
+        self._table.usages.pop(key, None)
         self._journal.forget(container_id, run, exec_id)
         self._copier.on_exit_logged(key)
         if self._table.find(container_id, exec_id) is not None:

@@ -10,6 +10,7 @@ import os
 import struct
 import termios
 
+from .. import usage
 from ..init import child
 from ..init.report import Report
 from ..logs.files import open_log
@@ -43,6 +44,7 @@ class Process:
         master: That of its terminal, or -1.
         log_fd: The log's file or the connection to its server, until a copier has it.
         spool_fd: Entries that its log server has not taken yet (logs/spool.py).
+        interfaces_fd: The counters of its own network namespace, or -1. It keeps the namespace alive.
         kills_group: Its cgroup is killed when it exits, because it has no pid namespace of its own.
     """
 
@@ -57,6 +59,7 @@ class Process:
         "group",
         "helpers",
         "id",
+        "interfaces_fd",
         "kills_group",
         "log_fd",
         "master",
@@ -85,7 +88,7 @@ class Process:
         self.report: Report | None = None
         self.callers: list[Call] = []
         self.started = False
-        self.master = self.log_fd = self.spool_fd = -1
+        self.master = self.log_fd = self.spool_fd = self.interfaces_fd = -1
         self.fds: dict[str, int] = {}
         self.group: GroupPlan = NO_GROUP
         self.kills_group = False
@@ -126,7 +129,21 @@ class Process:
         if self.stdio["log"].get("handed"):
             self.log_fd = os.dup(fds[-1])
             fds = fds[:-1]
-        return self.hold(os.dup(fds[0])) if fds else -1
+        if not fds:
+            return -1
+        netns_fd = self.hold(os.dup(fds[0]))
+        self.interfaces_fd = usage.open_interfaces(netns_fd)
+        return netns_fd
+
+    def take_usage(self) -> dict[str, int]:
+        """Return what an ended container has used, and release its network namespace."""
+        try:
+            return usage.of_cgroup(self.group) | usage.of_interfaces(self.interfaces_fd)
+        except (ValueError, IndexError):  # A kernel with another format must not cost the exit.
+            return {}
+        finally:
+            _close(self.interfaces_fd)
+            self.interfaces_fd = -1
 
     def hold(self, fd: int) -> int:
         """Return a descriptor, and close it when the process has started or failed."""
@@ -240,8 +257,8 @@ class Process:
     def close(self) -> None:
         self.finish_setup()
         self._close_stdio()
-        _close(self.log_fd, self.spool_fd)
-        self.log_fd = self.spool_fd = -1
+        _close(self.log_fd, self.spool_fd, self.interfaces_fd)
+        self.log_fd = self.spool_fd = self.interfaces_fd = -1
         if self.report is not None:
             self.report.close()
 

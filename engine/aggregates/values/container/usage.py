@@ -1,0 +1,31 @@
+"""What one run of a container has used."""
+
+from __future__ import annotations
+
+import msgspec
+
+
+class Usage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The kernel's counters at the end of a run, including its execs. A value that the host cannot give is None.
+
+    Attributes:
+        memory_peak_bytes: The most memory at one time, including cached files.
+        memory_cache_bytes: The cached files at the end, which the kernel could have dropped.
+        cpu_ns: User and system time.
+        throttled_ns: How long its CPU limit kept it from running, summed over the host's CPUs.
+        throttled_periods: In how many periods of the limit that happened.
+        disk_read_bytes: From block devices; reads from the cache do not count.
+        disk_written_bytes: To block devices, until the exit.
+        network_received_bytes: On the interfaces that its own network namespace had at the end, except loopback.
+        network_sent_bytes: Likewise.
+    """
+
+    memory_peak_bytes: int | None = None
+    memory_cache_bytes: int | None = None
+    cpu_ns: int | None = None
+    throttled_ns: int | None = None
+    throttled_periods: int | None = None
+    disk_read_bytes: int | None = None
+    disk_written_bytes: int | None = None
+    network_received_bytes: int | None = None
+    network_sent_bytes: int | None = None
