@@ -173,7 +173,7 @@ GUEST_TESTS := tests/linux/sandbox/test_confinement.py tests/e2e/security/test_p
   tests/contracts/test_runtime_lifecycle.py tests/e2e/security/test_security_options.py::test_apparmor_confines \
   tests/e2e/container/test_logging.py::test_the_journal_finds_a_containers_lines_by_its_name \
   tests/e2e/network/test_macvlan.py tests/e2e/volume/test_quota.py tests/contracts/network/test_overlays.py \
-  tests/e2e/swarm/test_encrypted_overlay.py \
+  tests/e2e/swarm/test_encrypted_overlay.py tests/e2e/security/test_own_ids.py \
   tests/contracts/network/test_publishing.py::test_a_published_sctp_port_answers_another_host_and_a_sibling
 guest: setup tools
 	scripts/guest.sh $(GUEST_TESTS)

@@ -51,6 +51,7 @@ nav:
       - guides/undo.md
       - guides/monitor.md
       - guides/snapshots.md
+      - guides/ids.md
       - guides/rollback.md
       - guides/backup.md
       - guides/upgrade.md

@@ -15,7 +15,7 @@ from engine.aggregates.decider import Decider
 from engine.aggregates.image import content, image, transfer
 from engine.aggregates.network import grants, network, ports
 from engine.aggregates.swarm import cluster, config, membership, node, secret
-from engine.aggregates.system import conditions, cursor, daemon, drift, names, prune, refusal, segment
+from engine.aggregates.system import conditions, cursor, daemon, drift, id_ranges, names, prune, refusal, segment
 
 BUILD = build.DECIDER
 BUILD_CACHE = cache.DECIDER
@@ -30,6 +30,7 @@ DEPLOYMENT = deployment.DECIDER
 DRIFT = drift.DECIDER
 EXEC = exec_.DECIDER
 GRANTS = grants.DECIDER
+ID_RANGES = id_ranges.DECIDER
 IMAGE = image.DECIDER
 KEPT = kept.DECIDER
 MEMBERSHIP = membership.DECIDER
@@ -58,6 +59,7 @@ ALL_DECIDERS: tuple[Decider[Any], ...] = (
     CONDITIONS,
     EXEC,
     GRANTS,
+    ID_RANGES,
     IMAGE,
     KEPT,
     MEMBERSHIP,

@@ -112,6 +112,8 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True):
         default_cgroupns_mode: "" means private with cgroup v2, and the host's with v1.
         seccomp_profile: `builtin`, `unconfined` or a path.
         userns_remap: `default`, or the `user[:group]` whose subordinate ids containers use.
+        default_userns_mode: With `auto`, each new container gets a range of ids of its own.
+        userns_auto_user: The user in /etc/subuid and /etc/subgid whose ids these ranges are taken from.
         bridge: An existing interface for the default network, `none` for no such network, or "" for docker0.
         bip: The default bridge's address with prefix length; "" for the first free pool. `bip6` is the same for IPv6.
         fixed_cidr: The range of containers' addresses, and also the subnet if the bridge has no configured address.
@@ -186,6 +188,8 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True):
     no_new_privileges: bool = False
     seccomp_profile: str = "builtin"
     userns_remap: str = ""
+    default_userns_mode: str = "host"
+    userns_auto_user: str = "ishmael"
     selinux_enabled: bool = False
     rootless: bool = False
     rootless_network: str = ""
@@ -297,6 +301,12 @@ def _validate_container_defaults(config: DaemonConfig) -> None:
     if config.default_cgroupns_mode not in ("", "host", "private"):
         hint = 'use "host" or "private"'
         raise ConfigError(f"default cgroup namespace mode ({config.default_cgroupns_mode}) is invalid; {hint}")
+    if config.default_userns_mode not in ("host", "auto"):
+        raise ConfigError(
+            f'default user namespace mode ({config.default_userns_mode}) is invalid; use "host" or "auto"'
+        )
+    if config.default_userns_mode == "auto" and (config.userns_remap or config.rootless):
+        raise ConfigError("default-userns-mode=auto cannot be used with userns-remap, or by a rootless engine")
     if config.default_stop_timeout_s < 0:
         raise ConfigError(f"invalid default stop timeout: {config.default_stop_timeout_s}: must not be negative")
     versions = [ipaddress.ip_address(address).version for address in config.host_gateway_ips if _is_address(address)]

@@ -254,6 +254,8 @@ OPTIONS: tuple[Option, ...] = (
     ),
     _option("history-max-size", Kind.SIZE, "size limit of the archive; 0 is no limit", field="history_bytes_max"),
     _option("default-ipc-mode", Kind.TEXT, "private or shareable, for containers that do not set it"),
+    _option("default-userns-mode", Kind.TEXT, "auto gives each new container ids of its own; see docs/guides/ids.md"),
+    _option("userns-auto-user", Kind.TEXT, "user in /etc/subuid and /etc/subgid whose ids userns=auto hands out"),
     _option("default-cgroupns-mode", Kind.TEXT, "private or host, for containers that do not set it"),
     _option(
         "default-stop-timeout",

@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any
 
 from engine.aggregates.container.rules import RuleFacts
-from engine.aggregates.values.container.id_map import IdMap
+from engine.aggregates.values.container.id_map import KERNEL_MIN, IdMap
 from engine.aggregates.values.image.platform import Platform
 from engine.config.daemon import BUILT_IN_RUNTIMES, ConfigError, DaemonConfig
 from engine.drivers.interfaces.host import HostFacts
@@ -30,8 +30,9 @@ def read_host_profile(config: DaemonConfig, facts: HostFacts, id_map: IdMap | No
     Raises:
         ConfigError: The seccomp profile cannot be loaded.
     """
+    traits = _traits(config, facts, id_map)
     return HostProfile(
-        traits=_traits(config, facts, id_map),
+        traits=traits,
         rules=RuleFacts(
             cpus=frozenset(os.sched_getaffinity(0)),
             mems=facts.mems,
@@ -41,6 +42,7 @@ def read_host_profile(config: DaemonConfig, facts: HostFacts, id_map: IdMap | No
             cgroup_v2=facts.cgroup_version == "2",
             cgroup_driver=config.cgroup_driver,
             remapped=id_map is not None,
+            id_mapping_obstacle=_id_mapping_obstacle(traits),
         ),
         platform=Platform(os="linux", architecture=facts.machine).normalized,
         ephemeral=_ephemeral_range(),
@@ -69,6 +71,12 @@ def _traits(config: DaemonConfig, facts: HostFacts, id_map: IdMap | None) -> Hos
         cgroup_parent=config.cgroup_parent,
         ulimits=config.default_ulimits,
     )
+
+
+def _id_mapping_obstacle(traits: HostTraits) -> str:
+    if traits.rootless:
+        return "a rootless engine may not create id-mapped mounts"
+    return "it needs Linux {}.{} or later".format(*KERNEL_MIN) if traits.kernel < KERNEL_MIN else ""
 
 
 def _seccomp_profile(name: str) -> Mapping[str, Any] | None:

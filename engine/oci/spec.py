@@ -13,7 +13,7 @@ import msgspec
 
 from engine.aggregates.values.container import capabilities as caps
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig, Ulimit
-from engine.aggregates.values.container.id_map import IdMap, IdRange
+from engine.aggregates.values.container.id_map import IdMap
 from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.container.security import (
     FALSE,
@@ -25,7 +25,7 @@ from engine.aggregates.values.container.security import (
 )
 from engine.aggregates.values.container.selinux import SecurityLabels
 from engine.aggregates.values.container.sysctls import dotted
-from engine.oci import resources, rootless, seccomp
+from engine.oci import id_mappings, resources, rootless, seccomp
 from engine.oci.resources import DeviceNode
 
 OCI_VERSION = "1.0.2"
@@ -336,8 +336,8 @@ def linux(inputs: SpecInput, capability_names: Sequence[str]) -> dict[str, objec
         "sysctl": sysctls(inputs),
     }
     if inputs.traits.id_map is not None and is_remapped(host, inputs.traits):
-        document["uidMappings"] = _mappings(inputs.traits.id_map.uids)
-        document["gidMappings"] = _mappings(inputs.traits.id_map.gids)
+        document["uidMappings"] = id_mappings.encode(inputs.traits.id_map.uids)
+        document["gidMappings"] = id_mappings.encode(inputs.traits.id_map.gids)
     propagation = rootfs_propagation(inputs.mounts)
     if propagation:
         document["rootfsPropagation"] = propagation
@@ -355,10 +355,6 @@ def linux(inputs: SpecInput, capability_names: Sequence[str]) -> dict[str, objec
 def is_remapped(host: HostConfig, traits: HostTraits) -> bool:
     """Whether the container's root is another user on the host (SEC-10)."""
     return traits.id_map is not None and host.userns_mode != "host"
-
-
-def _mappings(ranges: Sequence[IdRange]) -> list[dict[str, int]]:
-    return [{"containerID": id_range.inside, "hostID": id_range.outside, "size": id_range.size} for id_range in ranges]
 
 
 def seccomp_profile(host: HostConfig, traits: HostTraits) -> Mapping[str, object] | None:

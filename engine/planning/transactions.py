@@ -19,9 +19,11 @@ from engine.aggregates.decider import Command
 from engine.aggregates.image.image import RequireImage, TagImage, UntagImage
 from engine.aggregates.network.network import AllocateEndpoint, NetworkSettings, NetworkState, ReleaseEndpoint
 from engine.aggregates.network.ports import ReleasePorts, ReservePorts
+from engine.aggregates.system.id_ranges import ReleaseIdRange
 from engine.aggregates.system.names import MoveName, NameKind, ReleaseName, ReserveName
 from engine.aggregates.values.container.config import EndpointConfig
 from engine.aggregates.values.container.mounts import MountPoint
+from engine.aggregates.values.container.security import has_own_range
 from engine.aggregates.values.ids import ContainerID, Digest, EndpointID, ImageID, NetworkID, VolumeName
 from engine.aggregates.values.network.bridge_options import host_addresses, is_routed
 from engine.aggregates.values.network.drivers import OVERLAY
@@ -229,13 +231,15 @@ def restore(container_id: ContainerID, created: ContainerCreated) -> tuple[Comma
 
 
 def removed(state: ContainerState, at: int, find_network: FindNetwork) -> tuple[Command, ...]:
-    """End a container: release its name, its volumes, its addresses and its ports."""
+    """End a container: release its name, its volumes, its addresses, its ports and its range of ids."""
+    id_ranges = [ReleaseIdRange(container_id=state.container_id)] if has_own_range(state.host) else []
     volumes = [ReleaseVolume(name=name, container_id=state.container_id) for name in volume_names(state.mounts)]
     return (
         c.ReportRemoved(container_id=state.container_id, at=at),
         ReleaseName(kind=NameKind.CONTAINER, name=state.name, owner=state.container_id),
         *volumes,
         *release(state, find_network),
+        *id_ranges,
     )
 
 

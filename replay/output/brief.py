@@ -15,7 +15,7 @@ from replay.output.to_plain import with_short_ids
 
 _PROBES_MAX = 10
 """Further failed health checks in a row are left out."""
-_LEDGERS = frozenset({"name", "ports", "segment", "content", "cursor", "grants", "build_cache"})
+_LEDGERS = frozenset({"name", "ports", "id_ranges", "segment", "content", "cursor", "grants", "build_cache"})
 _BOOKKEEPING = (
     c.ContainerVolumesFilled, c.ContainerStopped, network.EndpointAllocated, network.EndpointReleased,
     volume.VolumeReferenced, volume.VolumeReleased, transfer.ContentLeased, transfer.LeaseReleased,

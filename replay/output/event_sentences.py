@@ -14,7 +14,7 @@ from engine.aggregates.container import exec as x
 from engine.aggregates.decider import Event, Recorded
 from engine.aggregates.image import content, image, transfer
 from engine.aggregates.network import grants, network, ports
-from engine.aggregates.system import conditions, daemon, drift, names, segment
+from engine.aggregates.system import conditions, daemon, drift, id_ranges, names, segment
 from engine.aggregates.system.refusal import RequestRefused
 from engine.aggregates.values.ids import short
 from engine.aggregates.values.network.endpoints import Endpoint, PublishedPort
@@ -55,6 +55,7 @@ def sentence(recorded: Recorded) -> str:
         or _of_connections(event)
         or _of_plugins(event)
         or _of_others(event)
+        or _of_id_ranges(event)
         or _of_snapshot(event)
         or _of_deployment(event)
         or _of_engine(event)
@@ -209,6 +210,16 @@ def _of_deployment(event: Event) -> str:
             return "no deployment is left"
         case deployment.RollbackRequested():
             return f"asked to roll back to deployment {event.rollback.to}"
+        case _:
+            return ""
+
+
+def _of_id_ranges(event: Event) -> str:
+    match event:
+        case id_ranges.IdRangeLeased():
+            return f"the ids from {event.first_id} leased to container {short(event.container_id)}"
+        case id_ranges.IdRangeReleased():
+            return f"the ids of container {short(event.container_id)} free again"
         case _:
             return ""
 

@@ -22,6 +22,7 @@ LEDGERS = {
     "daemon",
     "conditions",
     "drift",
+    "id_ranges",
     "name",
     "ports",
     "prune",

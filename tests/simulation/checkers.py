@@ -1,8 +1,8 @@
 """Rules for a log and the simulated machine, checked with independent folds.
 
-`safety` checks the whole history: no name, address or port has two owners at any position, no exit is lost or invented,
-no restart is too early. `settled` compares the machine with the log when everything is at rest. Both return sentences
-about violations.
+`safety` checks the whole history: no name, address, port or id has two owners at any position, no exit is lost or
+invented, no restart is too early. `settled` compares the machine with the log when everything is at rest. Both return
+sentences about violations.
 """
 
 from __future__ import annotations
@@ -23,6 +23,7 @@ from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.decider import Recorded
 from engine.aggregates.network.network import EndpointAllocated, EndpointReleased, NetworkStatus
 from engine.aggregates.network.ports import PortsReleased, PortsReserved
+from engine.aggregates.system.id_ranges import IdRangeLeased, IdRangeReleased
 from engine.aggregates.volume import VolumeReferenced, VolumeReleased, VolumeRemoveRequested, VolumeStatus
 from engine.clock import SystemClock
 from engine.eventlog.codec import EventCodec
@@ -57,7 +58,7 @@ def safety(log: Path, machine: Machine, promised: Mapping[int, bytes]) -> list[s
     """
     events = history(log)
     violations = [*_names(events), *_addresses(events), *_ports(events), *_exits(events, machine), *_restarts(events)]
-    violations += [*_promises(log, promised), *_references(events), *_snapshots(events)]
+    violations += [*_promises(log, promised), *_references(events), *_snapshots(events), *_id_ranges(events)]
     result = verify(log)
     if not result.whole:
         violations.append(f"the chain does not verify: {result}")
@@ -176,6 +177,32 @@ def _ports(events: Iterable[Recorded]) -> Iterator[str]:
             holders[event.container_id] = event.ports
         elif isinstance(event, PortsReleased):
             holders.pop(event.container_id, None)
+
+
+def _id_ranges(events: Iterable[Recorded]) -> Iterator[str]:
+    """No two containers have the same ids, and one with `userns=auto` runs only while it holds a range."""
+    holders: dict[str, int] = {}
+    with_own_range: set[str] = set()
+    running: set[str] = set()
+    for recorded in events:
+        where = f"position {recorded.position}"
+        match recorded.event:
+            case c.ContainerCreated(host=host) if "userns=auto" in (host.security_opt or ()):
+                with_own_range.add(recorded.key)
+            case c.ContainerStarted():
+                running.add(recorded.key)
+                if recorded.key in with_own_range - holders.keys():
+                    yield f"{where}: {recorded.key[:12]} runs without a range of ids"
+            case c.ContainerExited():
+                running.discard(recorded.key)
+            case IdRangeLeased(container_id=holder) | IdRangeReleased(container_id=holder) if holder in running:
+                yield f"{where}: the ids of {holder[:12]} change while it runs"
+            case IdRangeLeased(container_id=holder, first_id=first_id):
+                if any(abs(first_id - other) < 65536 for other in holders.values()):
+                    yield f"{where}: the ids from {first_id} are given twice"
+                holders[holder] = first_id
+            case IdRangeReleased(container_id=holder):
+                del holders[holder]
 
 
 def _exits(events: Iterable[Recorded], machine: Machine) -> Iterator[str]:

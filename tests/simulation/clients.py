@@ -116,6 +116,8 @@ class Client:
             body["Healthcheck"] = {"Test": ["CMD", *check], "Interval": 10**9, "Timeout": 2 * 10**9, "Retries": 2}
         if r.random() < 0.2 and mode in NETWORKS:
             body["NetworkingConfig"] = {"EndpointsConfig": {mode: {"Aliases": ["alias"]}}}
+        if r.random() < 0.3:
+            host["SecurityOpt"] = ["userns=auto"]
         name = self._random.choice(NAMES)
         created = await self.ask("POST", f"/containers/create?name={name}", body)
         if created.status in (201, 409):
@@ -258,6 +260,7 @@ class Client:
                 "Labels": {f"com.docker.compose.{key}": value for key, value in labels.items()},
                 "HostConfig": {
                     "Binds": ["data:/data"],
+                    "SecurityOpt": ["userns=auto"] if service == "api" else [],
                     "RestartPolicy": {"Name": self._random.choice(("no", "always"))},
                 },
             }

@@ -266,6 +266,8 @@ def ledgers(world: StateAt) -> Iterator[str]:
         yield from (
             f"ports are held by {holder[:12]}, which does not run" for holder in ports.held.keys() - alive.keys()
         )
+    if (id_ranges := world.states.get("id_ranges:host")) is not None:
+        yield from (f"ids are held by {holder[:12]}, which is gone" for holder in id_ranges.held.keys() - existing)
     for volume in world.living("volume"):
         for container_id in volume.references - existing:
             yield f"volume {volume.name} is referenced by {container_id[:12]}, which is gone"

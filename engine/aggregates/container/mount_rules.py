@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.values.container.config import BindOptions, ContainerConfig, HostConfig, Mount
 from engine.aggregates.values.container.mounts import MountPoint
+from engine.aggregates.values.container.security import idmap_destinations
 from engine.aggregates.values.ids import RESTRICTED_NAME
 from engine.errors import Reason, Rejected
 
@@ -60,7 +61,17 @@ def mount_points(
         path = _destination(destination)
         if path not in points:
             points[path] = _anonymous(path, new_name(), host.volume_driver)
+    for destination in idmap_destinations(host):
+        path = _destination(destination)
+        if path not in points or points[path].type != "bind":
+            raise Rejected(Reason.INVALID, f"invalid --security-opt idmap={destination}: no bind mount has this target")
+        points[path] = _id_mapped(points[path])
     return tuple(points.values())
+
+
+def _id_mapped(point: MountPoint) -> MountPoint:
+    """Mark a bind. Its source must exist, because a new one would have no owner to map."""
+    return replace(point, idmap=True, create_source=False)
 
 
 def is_propagation_requested(point: MountPoint, host: HostConfig) -> bool:
@@ -122,8 +133,9 @@ def parse_bind(spec: str, volume_driver: str, new_name: NewName) -> MountPoint:
     if kind == "bind":
         _refuse_field(spec, "bind", "VolumeOptions", is_set="nocopy" in options)
         clean = posixpath.normpath(source)
-        return replace(point, source=clean, create_source=True, propagation=propagation or "rprivate")
-    _refuse_field(spec, "volume", "BindOptions", is_set=bool(propagation))
+        point = replace(point, source=clean, create_source=True, propagation=propagation or "rprivate")
+        return _id_mapped(point) if "idmap" in options else point
+    _refuse_field(spec, "volume", "BindOptions", is_set=bool(propagation) or "idmap" in options)
     if not RESTRICTED_NAME.fullmatch(source):
         raise Rejected(
             Reason.INVALID,
@@ -145,6 +157,7 @@ _MODES: Mapping[str, str] = {
     **dict.fromkeys(("z", "Z"), "label"),
     **dict.fromkeys(PROPAGATIONS, "propagation"),
     "nocopy": "copy",
+    "idmap": "owner",
     **dict.fromkeys(("consistent", "cached", "delegated"), "consistency"),
 }
 
@@ -327,7 +340,8 @@ def _volumes_from(spec: str, mounts_of: FindMounts) -> Iterable[MountPoint]:
     if not spec:
         raise Rejected(Reason.INVALID, "volumes-from specification cannot be an empty string")
     name, _, mode = spec.partition(":")
-    if mode and (not _valid_mode(mode) or {"propagation", "copy"} & {_MODES[option] for option in mode.split(",")}):
+    kinds = {_MODES.get(option) for option in mode.split(",")}
+    if mode and (not _valid_mode(mode) or kinds & {"propagation", "copy", "owner"}):
         raise Rejected(Reason.INVALID, f"invalid mode: {mode}")
     for point in mounts_of(name):
         if point.type == "tmpfs" or point.is_task_file:

@@ -50,6 +50,8 @@ class RuleFacts(ResourceFacts, frozen=True, kw_only=True):
     runtimes: frozenset[str] = frozenset({"native"})
     cgroup_v2: bool = False
     remapped: bool = False
+    id_mapping_obstacle: str = ""
+    """Why no container can have `userns=auto` or `idmap`; "" if they can."""
     selinux: SecurityLabels | None = None
     """The policy's labels for containers; None if they get none."""
     quotas: bool = False
@@ -259,6 +261,10 @@ def _check_security(host: HostConfig) -> None:
                 continue
             case "seccomp" | "apparmor" if value:
                 continue
+            case "userns" if value == "auto":
+                continue
+            case "idmap" if value.startswith("/"):
+                continue
             case "systempaths" if value == "unconfined":
                 continue
             case "label" if value:
@@ -308,5 +314,6 @@ def _check_supported(host: HostConfig, facts: RuleFacts) -> None:
         hint = SHIM_HINT if host.runtime.startswith("io.containerd.") else ""
         _invalid(f"unknown or invalid runtime name: {host.runtime}{hint}")
     if host.userns_mode not in ("", "host"):
-        _invalid(f"invalid USER mode: {host.userns_mode}")
+        hint = " (hint: use the security option userns=auto)" if host.userns_mode == "auto" else ""
+        _invalid(f"invalid USER mode: {host.userns_mode}{hint}")
     _check_storage(host, facts)

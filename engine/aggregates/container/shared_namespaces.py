@@ -11,6 +11,7 @@ from enum import Enum
 
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.container.config import HostConfig
+from engine.aggregates.values.container.security import OWN_RANGE, has_own_range
 from engine.aggregates.values.ids import ContainerID
 from engine.errors import Reason, Rejected
 
@@ -73,7 +74,11 @@ def check_namespace_owner(state: ContainerState, owner: ContainerState, kind: Ki
     if not owner.alive:
         reason = Reason.SYSTEM if kind is Kind.PID else Reason.CONFLICT
         raise Rejected(reason, f"failed to join {kind.value} namespace: container {owner.container_id} is not running")
-    if (owner.host.userns_mode == "host") != (state.host.userns_mode == "host"):
+    if has_own_range(owner.host):
+        if kind is not Kind.NETWORK:
+            message = f"container {owner.container_id} has {OWN_RANGE}, so its {kind.value} namespace cannot be shared"
+            raise Rejected(Reason.INVALID, message)
+    elif (owner.host.userns_mode == "host") != (state.host.userns_mode == "host"):
         raise Rejected(
             Reason.INVALID,
             f"container {owner.container_id}: its {kind.value} namespace belongs to another user namespace "

@@ -239,7 +239,7 @@ def security_options(facts: InfoFacts) -> list[str]:
         options.append(f"name=seccomp,profile={facts.config.seccomp_profile}")
     if facts.selinux:
         options.append("name=selinux")
-    if facts.config.userns_remap:
+    if facts.config.userns_remap or facts.config.default_userns_mode == "auto":
         options.append("name=userns")
     if facts.config.rootless:
         options.append("name=rootless")

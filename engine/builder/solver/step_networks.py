@@ -100,7 +100,8 @@ class StepNetworks:
                 for name, config in admitted.items():
                     await self._allocate(step_id, self._networks.find(name), config, undo)
             joined = bool(self._endpoints(step_id))
-            netns_fd = await sandboxes.create_netns(step_id, {}, pooled=joined, remapped=remapped)
+            id_map = self._context.host_profile.traits.id_map if remapped else None
+            netns_fd = await sandboxes.create_netns(step_id, {}, pooled=joined, id_map=id_map)
             try:
                 if joined:
                     await self._connect(step_id, netns_fd, hostname, undo)

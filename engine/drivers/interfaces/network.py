@@ -11,6 +11,7 @@ from typing import Protocol
 
 import msgspec
 
+from engine.aggregates.values.container.id_map import IdMap
 from engine.aggregates.values.ids import ContainerID, NetworkID
 from engine.aggregates.values.network.drivers import NetworkDriver
 from engine.aggregates.values.network.endpoint_options import DEFAULT_PREFIX
@@ -190,7 +191,7 @@ class Sandboxes(Protocol):
         sysctls: Mapping[str, str],
         *,
         pooled: bool = True,
-        remapped: bool = False,
+        id_map: IdMap | None = None,
         userns_pid: int = 0,
     ) -> int:
         """Create a network namespace with loopback up.
@@ -203,7 +204,7 @@ class Sandboxes(Protocol):
             sysctls: `net.*` settings to write in it.
             pooled: Take a prepared namespace. The caller must then call `join` or `leave`, even without endpoints,
                 because the driver holds the namespace until then.
-            remapped: Let it belong to a new user namespace with the engine's id map.
+            id_map: Let it belong to a new user namespace with this mapping.
             userns_pid: Let it belong to the user namespace of this process instead; 0 for none.
 
         Returns:

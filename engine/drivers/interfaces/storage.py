@@ -11,6 +11,7 @@ from typing import Protocol
 
 import msgspec
 
+from engine.aggregates.values.container.id_map import IdMap
 from engine.aggregates.values.ids import ChainID, ContainerID, DiffID, Digest
 from engine.aggregates.values.image.descriptor import GZIP, Codec
 from engine.aggregates.values.image.descriptor import Descriptor as Descriptor
@@ -217,6 +218,8 @@ class FilesMount(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         subpath: The path inside the source to mount. Symlinks cannot lead out of the source.
         lowers: The directories of an image, topmost first.
+        id_map: From the owners that the container sees to those on disk, if that is not the engine's mapping.
+        maps_owner: It is an `idmap` bind. Files that are extracted into it get its owner.
     """
 
     source: str
@@ -224,6 +227,8 @@ class FilesMount(msgspec.Struct, frozen=True, kw_only=True):
     rw: bool
     subpath: str = ""
     lowers: tuple[str, ...] = ()
+    id_map: IdMap | None = None
+    maps_owner: bool = False
     optional: bool = False
     """Left out if the source does not exist."""
 

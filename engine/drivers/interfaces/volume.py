@@ -88,6 +88,14 @@ class HostPaths(Protocol):
         """
         ...
 
+    async def owner(self, path: str) -> tuple[int, int]:
+        """Return the uid and gid of the source of an `idmap` bind.
+
+        Raises:
+            DriverError: INVALID if it cannot be examined, or if the path contains a symbolic link.
+        """
+        ...
+
     async def check_propagation(self, path: str, propagation: str) -> None:
         """Raise DriverError unless the mount that contains `path` supports this propagation mode."""
         ...

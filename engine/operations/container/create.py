@@ -32,6 +32,7 @@ from engine.aggregates.values.volume.secrets import masked, split_mounts
 from engine.drivers.interfaces.plugins import LOG, exists
 from engine.errors import DriverError, NameInUseError, Rejected
 from engine.eventlog.network_secrets import encrypt_attachment
+from engine.operations.container import ids
 from engine.operations.container.removal_delay import RemovalDelay
 from engine.operations.context import EngineContext
 from engine.operations.image.manager import ImageManager
@@ -217,7 +218,7 @@ class ContainerCreator:
         async with with_encrypted_options(self._context, volumes) as encrypted_volumes:
 
             async def append_as(name: str) -> None:
-                commands = transactions.create(replace(command, name=name))
+                commands = (*transactions.create(replace(command, name=name)), *ids.first_lease(self._context, command))
                 await self._context.application.execute(*encrypted_volumes, *commands, cause=cause)
 
             if command.name:

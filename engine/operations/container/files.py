@@ -15,6 +15,7 @@ from engine.aggregates.decider import Cause
 from engine.aggregates.values.ids import ContainerID
 from engine.drivers.interfaces.storage import Change, FilesMount, FilesRoot, PathStat
 from engine.errors import Reason, Rejected
+from engine.operations.container import ids
 from engine.operations.container.notes import note
 from engine.operations.container.volume_mounts import VolumeMounts, wait_for_restored_volumes
 from engine.operations.context import EngineContext
@@ -113,22 +114,24 @@ class ContainerFiles:
         )
         if with_mounts and not state.pid:
             await self._create_volume_directories(state)
-        mounts = tuple(
+        mounts = [
             FilesMount(
                 source=point.in_data_root(self._context.config.data_root).source,
                 destination=point.destination,
                 rw=point.rw,
                 subpath=point.subpath,
                 lowers=driver.lowers(point.layers),
+                id_map=None if state.pid else await ids.view_of_mount(self._context, state, point, rootfs),
+                maps_owner=point.idmap,
             )
             for point in state.listed_mounts
             if point.type != "tmpfs" and with_mounts
-        )
+        ]
         return FilesRoot(
             container_id=state.container_id,
             pid=state.pid if with_mounts else 0,
             rootfs=rootfs,
-            mounts=mounts,
+            mounts=tuple(mounts),
             withheld=tuple(point.destination for point in state.mounts if point.is_task_file),
             running=state.pid,
             readonly=state.host.readonly_rootfs,

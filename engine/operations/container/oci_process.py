@@ -25,6 +25,7 @@ from engine.errors import Reason, Rejected
 from engine.oci import cdi
 from engine.oci import spec as oci
 from engine.oci.resources import DeviceNode, limited_devices
+from engine.operations.container import ids
 from engine.operations.container.networking.etc_files import EtcPaths
 from engine.operations.container.networking.legacy_links import LegacyLinks
 from engine.operations.context import EngineContext
@@ -135,6 +136,7 @@ class ProcessSpecs:
         if process.selinux:
             await self._relabel(process, process.selinux)
         spec = await process_spec(self._context, process)
+        await ids.add_to_spec(self._context, state, spec, process.files)
         for edit in edits:
             cdi.apply(spec, edit)
         return spec
@@ -182,10 +184,6 @@ class ProcessSpecs:
             ):
                 nodes[node.path] = msgspec.structs.replace(node, **changes)
         return list(nodes.values())
-
-    def is_remapped(self, state: ContainerState) -> bool:
-        """Whether its namespaces belong to a separate user namespace."""
-        return oci.is_remapped(state.host, self._traits)
 
     def env(self, state: ContainerState) -> tuple[str, ...]:
         """Return the decrypted environment from the container's creation."""

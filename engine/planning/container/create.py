@@ -14,6 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from engine.aggregates.container.commands import CreateContainer
+from engine.aggregates.container.id_rules import check_ids
 from engine.aggregates.container.log_options import check_log_options, with_daemon_defaults
 from engine.aggregates.container.mount_rules import following_data_root, mount_points
 from engine.aggregates.container.rules import HOST_NETWORK_AND_LINKS, RuleFacts, check, check_namespaces
@@ -30,6 +31,7 @@ from engine.aggregates.values.container.config import (
 )
 from engine.aggregates.values.container.links import Link, parse_link
 from engine.aggregates.values.container.mounts import MountPoint
+from engine.aggregates.values.container.security import OWN_RANGE, has_own_range
 from engine.aggregates.values.container.selinux import SecurityLabels, labels_of, unused_level
 from engine.aggregates.values.ids import RESTRICTED_NAME, ContainerID, VolumeName, short
 from engine.aggregates.values.network.endpoints import NetworkAttachment
@@ -131,6 +133,7 @@ class ContainerPlanner:
         runtime = host.runtime or self._daemon.default_runtime
         if runtime in self._daemon.runtimes and any(point.subpath or point.type == "image" for point in mounts):
             raise Rejected(Reason.NOT_IMPLEMENTED, f"runtime {runtime}: no mounts of images and of subpaths")
+        check_ids(host, mounts, self._facts, runtime if runtime in self._daemon.runtimes else "")
         command = CreateContainer(
             container_id=container_id,
             at=at,
@@ -169,6 +172,8 @@ class ContainerPlanner:
         daemon = self._daemon
         mode = host.network_mode if host.network_mode not in ("", "default") else "bridge"
         log = with_daemon_defaults(host.log_config, LogConfig(type=daemon.log_driver, config=daemon.log_opts))
+        if daemon.default_userns_mode == "auto" and host.userns_mode != "host" and not has_own_range(host):
+            host = replace(host, security_opt=(*(host.security_opt or ()), OWN_RANGE))
         return replace(
             host,
             network_mode=self._resolved(mode),

@@ -40,6 +40,7 @@ from engine.config.daemon import BUILT_IN_RUNTIMES, DaemonConfig
 from engine.drivers.interfaces.network import Join, PortInUseError
 from engine.drivers.interfaces.runtime import Launch, RootFilesystem, Stdio
 from engine.errors import DriverError, Reason, Rejected
+from engine.operations.container import ids
 from engine.operations.container.log_spec import log_spec
 from engine.operations.container.networking.sandbox import ContainerNetwork
 from engine.operations.container.oci_process import ProcessSpecs, Sandboxing
@@ -244,6 +245,7 @@ class StartHandler:
         runtime = self._runtimes.get(state.runtime)
         if runtime is None:  # It may have been a sandbox, such as gVisor, so no other takes its place.
             raise Rejected(Reason.INVALID, f"unknown or invalid runtime name: {state.runtime}")
+        await ids.prepare_start(self._context, state, "" if runtime == "native" else state.runtime, correlation)
         endpoints, ports = self._allocation(state)
         joins = self._network.plan_joins(state, endpoints, ports)
         self._network.legacy_links.check(state, endpoints)
@@ -355,17 +357,17 @@ class StartHandler:
             return Sandboxing(netns_fd=-1, path=f"/proc/{network_owner.pid}/ns/net")
         configured = {dotted(name): value for name, value in (state.host.sysctls or {}).items()}
         sysctls = {name: value for name, value in configured.items() if name.startswith(NETWORK_SYSCTL)}
-        remapped = self._processes.is_remapped(state)
+        id_map = ids.id_map_of(self._context, state)
         userns_owner = (
             (self._processes.namespace_owner(state, Kind.IPC) or self._processes.namespace_owner(state, Kind.PID))
-            if remapped
+            if id_map is not None
             else None
         )
         netns_fd = await self._network.sandboxes.create_netns(
             state.container_id,
             sysctls,
             pooled=joined,
-            remapped=remapped,
+            id_map=id_map,
             userns_pid=userns_owner.pid if userns_owner else 0,
         )
         return Sandboxing(netns_fd=netns_fd)

@@ -145,6 +145,8 @@ def test_what_needs_cgroups_or_root_says_so(own: RootlessEngine) -> None:
     assert "rootless" in own.cli("swarm", "init", check=False).stderr
     assert own.json("/containers/web/stats?stream=0&one-shot=1")["memory_stats"]["usage"] > 0
     assert "/etc/subuid" in own.cli("run", "--rm", "-u", "70000", "busybox", "true", check=False).stderr
+    for option in ("--security-opt=userns=auto", "--volume=/usr:/src:ro,idmap"):
+        assert "a rootless engine may not" in own.cli("create", option, "busybox", check=False).stderr
     own.cli("commit", "web")
 
 

@@ -96,6 +96,13 @@ def test_the_hosts_files_are_strangers(engine: Engine, tmp_path: Path) -> None:
     assert done.stderr.count("Permission denied") + done.stderr.count("not permitted") == 3
 
 
+def test_the_owner_of_a_bind_can_be_mapped(engine: Engine, tmp_path: Path) -> None:
+    """WIN-40: `idmap` also works with userns-remap."""
+    os.chown(tmp_path, 1000, 1001)
+    engine.cli("run", "--rm", "-u", "5:6", "-v", f"{tmp_path}:/src:idmap", "busybox", "touch", "/src/new")
+    assert ((tmp_path / "new").stat().st_uid, (tmp_path / "new").stat().st_gid) == (1000, 1001)
+
+
 def test_it_is_root_in_its_own_namespaces(engine: Engine) -> None:
     """SEC-10: it can change its own network, hostname and sysctls; terminals, devices and limits work as usual."""
     can = ("--cap-add", "NET_ADMIN", "--cap-add", "SYS_ADMIN", "--security-opt", "seccomp=unconfined")
@@ -222,6 +229,7 @@ def test_an_image_made_of_it_has_the_containers_owners(engine: Engine) -> None:
         (("--network", "host"), "cannot share the host's network namespace when user namespaces are enabled"),
         (("--pid", "host"), "cannot share the host PID namespace when user namespaces are enabled"),
         (("--userns", "nonsense"), "invalid USER mode"),
+        (("--security-opt", "userns=auto"), "conflicting options: userns=auto and userns-remap"),
         (("--mount", "type=image,src=busybox,dst=/i"), "not implemented with user namespaces"),
     ],
 )

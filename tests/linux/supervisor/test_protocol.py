@@ -37,6 +37,12 @@ async def test_a_supervisor_of_another_version_is_reported_and_keeps_its_contain
     assert await port.runtime.list() == before
 
 
+async def test_an_extension_that_the_supervisor_would_ignore_is_refused(port: RuntimeFixture) -> None:
+    await port.runtime._require_extension("idmap")
+    with pytest.raises(DriverError, match="teleport needs a newer supervisor"):
+        await port.runtime._require_extension("teleport")
+
+
 async def test_a_spare_supervisor_of_another_version_is_replaced(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

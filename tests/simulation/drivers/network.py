@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 
 import trio
 
+from engine.aggregates.values.container.id_map import IdMap
 from engine.aggregates.values.drift import Deviation, Difference
 from engine.aggregates.values.ids import ContainerID, NetworkID
 from engine.aggregates.values.network.drivers import BRIDGED, DOCKERS
@@ -135,7 +136,7 @@ class SimulatedSandboxes:
         sysctls: Mapping[str, str],
         *,
         pooled: bool = True,
-        remapped: bool = False,
+        id_map: IdMap | None = None,
         userns_pid: int = 0,
     ) -> int:
         def make() -> int:

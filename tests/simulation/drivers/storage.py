@@ -211,6 +211,9 @@ class SimulatedHostPaths(Part):
     async def ensure(self, path: str, *, create: bool) -> None:
         await self.perform("ensure path", lambda: None)
 
+    async def owner(self, path: str) -> tuple[int, int]:
+        return await self.perform("examine path", lambda: (1000, 1000))
+
     async def check_propagation(self, path: str, propagation: str) -> None:
         """All simulated mounts are shared."""
 

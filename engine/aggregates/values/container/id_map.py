@@ -2,12 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 import msgspec
 
+KERNEL_MIN = (5, 19)
+"""The first kernel whose overlays accept id-mapped layers."""
+RANGE_SIZE = 65536
+"""The number of ids of a container with `userns=auto`."""
+ID_LIMIT = 2**32 - 1
+"""Ids are below this number, which stands for -1."""
+NO_RANGE = ID_LIMIT - RANGE_SIZE
+"""The first id of a range that is in no pool. It stands in for the range of a container that holds none."""
 
-class IdRange(msgspec.Struct, frozen=True):
+
+class IdRange(msgspec.Struct, frozen=True, order=True):
     """Maps `size` ids from `inside` in the container to the ids from `outside` on the host."""
 
     inside: int
@@ -16,7 +25,7 @@ class IdRange(msgspec.Struct, frozen=True):
 
 
 class IdMap(msgspec.Struct, frozen=True, kw_only=True):
-    """The mapping of one engine. Neither list is empty, and both start with the container's root."""
+    """The mapping of a user namespace or a mount. Neither list is empty, and both are sorted by `inside`."""
 
     uids: tuple[IdRange, ...]
     gids: tuple[IdRange, ...]
@@ -25,6 +34,26 @@ class IdMap(msgspec.Struct, frozen=True, kw_only=True):
     def root(self) -> tuple[int, int]:
         """The host's uid and gid of the containers' root."""
         return self.uids[0].outside, self.gids[0].outside
+
+
+ALL_IDS = IdMap(uids=(IdRange(0, 0, ID_LIMIT),), gids=(IdRange(0, 0, ID_LIMIT),))
+
+
+class IdPool(msgspec.Struct, frozen=True, kw_only=True):
+    """The ids from which containers get ranges of their own.
+
+    Attributes:
+        user: Their owner in /etc/subuid and /etc/subgid.
+        spans: Each as (first id, last id + 1), in ascending order.
+    """
+
+    user: str
+    spans: tuple[tuple[int, int], ...]
+
+    @property
+    def first_ids(self) -> tuple[range, ...]:
+        """For each span, the first ids of the ranges that fit into it."""
+        return tuple(range(start, end - RANGE_SIZE + 1, RANGE_SIZE) for start, end in self.spans)
 
 
 def outside(ranges: Iterable[IdRange], inside: int) -> int | None:
@@ -48,3 +77,74 @@ def joined(subordinate: Iterable[tuple[int, int]]) -> tuple[IdRange, ...]:
 def table(ranges: Iterable[IdRange]) -> str:
     """Format for /proc/<pid>/uid_map."""
     return "".join(f"{id_range.inside} {id_range.outside} {id_range.size}\n" for id_range in ranges)
+
+
+def reverse(id_map: IdMap) -> IdMap:
+    """Return the map from the host's ids to the container's."""
+
+    def reversed_ranges(ranges: tuple[IdRange, ...]) -> tuple[IdRange, ...]:
+        return tuple(sorted(IdRange(id_range.outside, id_range.inside, id_range.size) for id_range in ranges))
+
+    return IdMap(uids=reversed_ranges(id_map.uids), gids=reversed_ranges(id_map.gids))
+
+
+def own_range(first_id: int) -> IdMap:
+    """Return the mapping of a container whose range begins at this id."""
+    ranges = (IdRange(0, first_id, RANGE_SIZE),)
+    return IdMap(uids=ranges, gids=ranges)
+
+
+def with_owner(id_map: IdMap, owner: tuple[int, int], *, user: tuple[int, int], root: tuple[int, int]) -> IdMap:
+    """Return the mapping of an `idmap` bind, from the ids that processes see to those on disk.
+
+    The user is mapped to the owner. The roots on both sides get no other mapping, so that nobody can create a setuid
+    program or file capabilities of root. In particular the two ids are not swapped: if the user is root, a process
+    with the owner's id would then write as root.
+
+    Args:
+        id_map: The mapping of all other ids.
+        owner: The uid and gid of the bind's source on disk.
+        user: Those of the container's user.
+        root: Those of the container's root.
+    """
+
+    def mapped(ranges: tuple[IdRange, ...], kind: int) -> tuple[IdRange, ...]:
+        result = [IdRange(user[kind], owner[kind], 1)]
+        for id_range in ranges:
+            offset = id_range.outside - id_range.inside
+            holes = ((hole, hole + 1) for hole in (user[kind], root[kind], owner[kind] - offset, -offset))
+            spans = _without([(id_range.inside, id_range.inside + id_range.size)], holes)
+            result += (IdRange(start, start + offset, end - start) for start, end in spans)
+        return tuple(sorted(result))
+
+    return IdMap(uids=mapped(id_map.uids, 0), gids=mapped(id_map.gids, 1))
+
+
+def subordinate_ids(text: str) -> Iterator[tuple[str, int, int]]:
+    """Yield (user, first id, count) for each valid line of subuid(5) or subgid(5)."""
+    for line in text.splitlines():
+        fields = line.strip().split(":")
+        if len(fields) == 3 and fields[1].isdecimal() and fields[2].isdecimal() and not fields[0].startswith("#"):
+            yield fields[0], int(fields[1]), int(fields[2])
+
+
+def pool_of(user: str, subuid: str, subgid: str) -> IdPool:
+    """Return the ids that the texts of both files give to this user and to no other.
+
+    The lowest ids are those of real users, and are left out whatever the files say.
+    """
+    usable = [(RANGE_SIZE, NO_RANGE)]
+    excluded: list[tuple[int, int]] = []
+    for text in (subuid, subgid):
+        lines = [(name, (start, start + count)) for name, start, count in subordinate_ids(text)]
+        excluded += _without(usable, (span for name, span in lines if name == user))
+        excluded += (span for name, span in lines if name != user)
+    return IdPool(user=user, spans=tuple(_without(usable, excluded)))
+
+
+def _without(spans: list[tuple[int, int]], holes: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:
+    """Subtract half-open intervals from others."""
+    for first, last in holes:
+        parts = (part for start, end in spans for part in ((start, min(end, first)), (max(start, last), end)))
+        spans = [(start, end) for start, end in parts if start < end]
+    return spans

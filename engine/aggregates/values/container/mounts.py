@@ -29,6 +29,7 @@ class MountPoint(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         anonymous: `rm -v` removes the volume.
         copy_up: Copy the image's files into the volume if it is empty.
         read_only_non_recursive: Mounts below a read-only bind stay writable.
+        idmap: The owner of a bind's source is mapped to the container's user.
         subpath: Below the volume's root. Symbolic links cannot leave it.
         options: Of a tmpfs (`size=64m`, `mode=1777`).
         layers: Of an image, lowest first.
@@ -48,6 +49,7 @@ class MountPoint(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     create_source: bool = False
     non_recursive: bool = False
     read_only_non_recursive: bool = False
+    idmap: bool = False
     subpath: str = ""
     options: tuple[str, ...] = ()
     image_id: ImageID = ImageID("")

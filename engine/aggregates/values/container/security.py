@@ -6,6 +6,7 @@ from engine.aggregates.values.container.config import HostConfig
 
 APPARMOR_DEFAULT = "docker-default"
 APPARMOR_UNCONFINED = "unconfined"
+OWN_RANGE = "userns=auto"
 MASKED_PATHS = (
     "/proc/acpi",
     "/proc/asound",
@@ -33,6 +34,16 @@ def security_option(host: HostConfig, name: str) -> str:
             if option.startswith(name + separator):
                 return option[len(name) + 1 :]
     return ""
+
+
+def has_own_range(host: HostConfig) -> bool:
+    """Whether the container has a user namespace with ids that no other container has."""
+    return security_option(host, "userns") == "auto"
+
+
+def idmap_destinations(host: HostConfig) -> list[str]:
+    """Return the paths in the `idmap` options."""
+    return [option[len("idmap=") :] for option in host.security_opt or () if option.startswith(("idmap=", "idmap:"))]
 
 
 def has_writable_cgroups(host: HostConfig) -> bool:

@@ -21,7 +21,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from engine.aggregates.values.container.id_map import IdMap, IdRange, joined, table
+from engine.aggregates.values.container.id_map import KERNEL_MIN, IdMap, joined, subordinate_ids, table
 from engine.config.daemon import ConfigError
 from engine.drivers.linux import libc
 from engine.drivers.linux.supervisor import kernel
@@ -29,8 +29,6 @@ from engine.drivers.linux.supervisor import kernel
 DEFAULT_USER = "dockremap"
 SUBORDINATE_SIZE = 65536
 SLEEP_S = 5
-KERNEL_MIN = (5, 19)
-"""The first kernel whose overlays accept id-mapped layers."""
 
 
 def id_map_of(remap: str, etc: Path = Path("/etc")) -> IdMap:
@@ -85,15 +83,10 @@ def _group(text: str) -> tuple[str, int]:
 def subordinate(path: Path, name: str, number: str) -> list[tuple[int, int]]:
     """Return (start, size) of each line of subuid(5) with this user, by name or number, lowest first."""
     try:
-        lines = path.read_text().splitlines()
+        text = path.read_text()
     except FileNotFoundError:
         return []
-    ranges = []
-    for line in lines:
-        fields = line.strip().split(":")
-        if len(fields) == 3 and fields[0] in (name, number) and fields[1].isdecimal() and fields[2].isdecimal():
-            ranges.append((int(fields[1]), int(fields[2])))
-    return sorted(ranges)
+    return sorted((start, size) for user, start, size in subordinate_ids(text) if user in (name, number))
 
 
 def _ensure_default_user(etc: Path) -> None:
@@ -120,13 +113,8 @@ def _ensure_default_user(etc: Path) -> None:
 
 def _first_free_id(path: Path) -> int:
     """Return the first id after all assigned ranges."""
-    ends = [100_000]
-    if path.exists():
-        for line in path.read_text().splitlines():
-            fields = line.strip().split(":")
-            if len(fields) == 3 and fields[1].isdecimal() and fields[2].isdecimal():
-                ends.append(int(fields[1]) + int(fields[2]))
-    return max(ends)
+    lines = subordinate_ids(path.read_text() if path.exists() else "")
+    return max((100_000, *(start + size for _, start, size in lines)))
 
 
 def new_network_namespace(id_map: IdMap) -> int:
@@ -161,15 +149,6 @@ def network_namespace_owned_by(pid: int) -> int:
 
 def new_user_namespace(id_map: IdMap) -> int:
     return _with_sleeper(kernel.CLONE_NEWUSER, id_map, "user")
-
-
-def reverse(id_map: IdMap) -> IdMap:
-    """Return the reverse map: from the host's owners of a container's files to those that the container sees."""
-
-    def reversed_ranges(ranges: tuple[IdRange, ...]) -> tuple[IdRange, ...]:
-        return tuple(IdRange(id_range.outside, id_range.inside, id_range.size) for id_range in ranges)
-
-    return IdMap(uids=reversed_ranges(id_map.uids), gids=reversed_ranges(id_map.gids))
 
 
 def _with_sleeper(flags: int, id_map: IdMap, kind: str) -> int:

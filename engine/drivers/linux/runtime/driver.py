@@ -273,6 +273,8 @@ class LinuxRuntime:
         spec_filter = (launch.spec.get("linux") or {}).get("seccomp")
         compiled = self._compile(spec_filter) if spec_filter else Filter()
         start_plan = plan.container_plan(launch, self.facts, compiled, self._log_drivers)
+        if any("id_map" in mount for mount in start_plan["mounts"]):
+            await self._require_extension("idmap")
         self._learn_cgroup(launch)
         async with self._log_connection(start_plan["stdio"]["log"]) as log_fd:
             # Last, because only the supervisor's reply releases the scope.
@@ -280,6 +282,15 @@ class LinuxRuntime:
             request = messages.StartRequest(plan=start_plan, has_gate=gate_fd >= 0, has_sources=launch.sources_fd >= 0)
             fds = _valid_fds(gate_fd, launch.sources_fd, launch.netns_fd, log_fd)
             return await self._connection.request(messages.START, request, fds)
+
+    async def _require_extension(self, name: str) -> None:
+        """Raise DriverError if the supervisor is from before an upgrade, and would ignore a part of the plan."""
+        if name not in (await self._connection.request(messages.HELLO, {})).get("extensions", ()):
+            message = (
+                f"{name} needs a newer supervisor than the one that has been running since before the upgrade: "
+                "stop all containers once, and restart the engine"
+            )
+            raise DriverError("start", message, kind=ErrorKind.CONFLICT)
 
     async def _start_external(self, launch: Launch) -> int:
         # runc refuses a link in the path of a root, and /var/run is one.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
@@ -87,7 +87,7 @@ def mount_entry(mount: Mapping[str, Any]) -> MountPlan:
         attributes = options.flags & MS_RDONLY
     if options.recursive_attributes:
         attributes, recursive = attributes | options.recursive_attributes, True
-    return {
+    entry: MountPlan = {
         "type": kind,
         "source": mount.get("source") or kind,
         "destination": mount["destination"],
@@ -104,3 +104,11 @@ def mount_entry(mount: Mapping[str, Any]) -> MountPlan:
         "from_sources": mount.get("from_sources", False),
         "shifted": mount.get("shifted", False),
     }
+    if "uidMappings" in mount:
+        entry["id_map"] = {"uids": id_ranges(mount["uidMappings"]), "gids": id_ranges(mount["gidMappings"])}
+    return entry
+
+
+def id_ranges(mappings: Iterable[Mapping[str, int]]) -> list[tuple[int, int, int]]:
+    """Convert `uidMappings` or `gidMappings` to the lines of a uid_map."""
+    return [(mapping["containerID"], mapping["hostID"], mapping["size"]) for mapping in mappings]

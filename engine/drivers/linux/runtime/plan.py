@@ -22,7 +22,7 @@ from engine.drivers.linux.host.cgroups import HostFacts
 from engine.drivers.linux.logging.log_driver import LinuxLogDriver
 from engine.drivers.linux.logging.table import log_plan
 from engine.drivers.linux.runtime import cgroup_plan
-from engine.drivers.linux.runtime.mount_options import ATTRIBUTES, PROPAGATION, mount_entry
+from engine.drivers.linux.runtime.mount_options import ATTRIBUTES, PROPAGATION, id_ranges, mount_entry
 from engine.drivers.linux.runtime.scope_plan import rounded, scope_of
 from engine.drivers.linux.seccomp.compiler import Filter
 from engine.errors import DriverError, ErrorKind
@@ -146,6 +146,8 @@ def external_runtime_plan(launch: Launch, facts: HostFacts, exec_root: str, logs
         raise unsupported(f"a user namespace with the runtime {launch.runtime}")
     if any("subpath" in mount or "lowers" in mount for mount in spec.get("mounts") or ()):
         raise unsupported(f"a mount of a subpath or of an image with the runtime {launch.runtime}")
+    if any("uidMappings" in mount for mount in spec.get("mounts") or ()):  # some would ignore them
+        raise unsupported(f"idmap with the runtime {launch.runtime}")
     for entry in namespaces:
         if entry["type"] == "network" and launch.netns_fd >= 0:
             entry["path"] = bundle + "/netns"
@@ -204,10 +206,7 @@ def user_namespace(linux: Mapping[str, Any], namespaces: Mapping[str, str], netn
     """Return the user namespace of a container: the owner of its network namespace, or another container's."""
     if not namespaces["user"] and netns_fd < 0:
         raise unsupported("a user namespace without a network namespace that belongs to it")
-    ranges = {
-        kind: [(entry["containerID"], entry["hostID"], entry["size"]) for entry in linux.get(f"{kind}Mappings") or ()]
-        for kind in ("uid", "gid")
-    }
+    ranges = {kind: id_ranges(linux.get(f"{kind}Mappings") or ()) for kind in ("uid", "gid")}
     return {
         "path": namespaces["user"],
         "uids": ranges["uid"],

@@ -7,14 +7,13 @@ all of the engine's privileges, before any foreign byte is read. All functions r
 from __future__ import annotations
 
 import contextlib
-import errno
 import os
 import stat
 from collections.abc import Iterator, Sequence
 
 from engine.drivers.linux.libc import mount_overlay
 from engine.drivers.linux.sandbox.protocol import IdMaps, Mount
-from engine.drivers.linux.supervisor import kernel
+from engine.drivers.linux.supervisor import id_maps, kernel
 
 NO_SETUID, NO_DEVICES, NO_PROGRAMS, NO_LINKS = 0x2, 0x4, 0x8, 0x200000
 """MOUNT_ATTR_NOSUID, _NODEV, _NOEXEC and _NOSYMFOLLOW."""
@@ -164,32 +163,11 @@ def _attach(tree: int, target: str) -> None:
 
 
 def _user_namespace(id_map: IdMaps) -> int:
-    """Return a user namespace that maps a container's ids on the host to its own. A short-lived child creates it."""
-    release_reader, release_writer = os.pipe()
-    child = kernel.clone3(kernel.CLONE_NEWUSER)
-    if child == 0:
-        os.close(release_writer)
-        os.read(release_reader, 1)
-        os._exit(0)
-    os.close(release_reader)
-    try:
-        directory = _proc_directory(child)
-        for name, ranges in (("uid_map", id_map["uids"]), ("gid_map", id_map["gids"])):
-            with open(f"{directory}/{name}", "w") as file:
-                file.write("".join(f"{outside} {inside} {size}\n" for inside, outside, size in ranges))
-        return os.open(f"{directory}/ns/user", os.O_RDONLY | os.O_CLOEXEC)
-    finally:
-        os.close(release_writer)
-        os.waitpid(child, 0)
-
-
-def _proc_directory(child: int) -> str:
-    """/proc belongs to the engine's PID namespace, in which a child of a worker has another number."""
-    with _closing(kernel.pidfd_open(child)) as pidfd, open(f"/proc/self/fdinfo/{pidfd}") as lines:
-        for line in lines:
-            if line.startswith("Pid:"):
-                return f"/proc/{int(line.split()[1])}"
-    raise OSError(errno.ESRCH, os.strerror(errno.ESRCH))
+    """Return a user namespace that maps a container's ids on the host to its own."""
+    uids, gids = (
+        [(outside, inside, size) for inside, outside, size in ids] for ids in (id_map["uids"], id_map["gids"])
+    )
+    return id_maps.new_user_namespace(uids, gids)
 
 
 @contextlib.contextmanager

@@ -275,11 +275,12 @@ def owner_of(namespace: int) -> int:
     return fcntl.ioctl(namespace, NS_GET_USERNS)
 
 
-def act_as(uid: int, gid: int) -> None:
-    """Create files as this user of the host from now on, and keep all capabilities."""
-    _libc.setfsgid(gid)
-    _libc.setfsuid(uid)
+def act_as(uid: int, gid: int) -> tuple[int, int]:
+    """Create files as this user from now on, and keep all capabilities. Return the previous uid and gid."""
+    previous_gid = _libc.setfsgid(gid)
+    previous_uid = _libc.setfsuid(uid)
     raise_capabilities()
+    return previous_uid, previous_gid
 
 
 def permitted_capabilities() -> int:

@@ -47,6 +47,9 @@ class LinuxHostPaths:
         except ValueError as error:  # a zero byte
             raise _mkdir_failed(path, errno.EINVAL) from error
 
+    async def owner(self, path: str) -> tuple[int, int]:
+        return await user_paths.access(path, partial(_owner_of, path))
+
     async def check_propagation(self, path: str, propagation: str) -> None:
         if propagation not in ("shared", "rshared", "slave", "rslave"):
             return
@@ -76,6 +79,20 @@ class LinuxHostPaths:
     async def relabel(self, path: str, label: str) -> None:
 
         await user_paths.run_apart(path, partial(relabel, path, label), math.inf)  # a large tree takes hours
+
+
+def _owner_of(path: str) -> tuple[int, int]:
+    """Return the owner, and refuse links. The runtime follows none either, in case one appears after this check."""
+    try:
+        real_path = os.path.realpath(path, strict=True)
+        status = os.lstat(real_path)
+    except OSError as error:
+        message = f"idmap: {path}: {os.strerror(error.errno or 0).lower()}"
+        raise DriverError("bind", message, kind=ErrorKind.INVALID) from error
+    if real_path != "/" + path.lstrip("/"):
+        message = f"idmap: {path} contains a symbolic link: if you mean {real_path}, name that path"
+        raise DriverError("bind", message, kind=ErrorKind.INVALID)
+    return status.st_uid, status.st_gid
 
 
 def _mount_of(path: str) -> tuple[str, list[str]]:

@@ -18,6 +18,7 @@ from functools import partial
 import trio
 from msgspec.structs import replace
 
+from engine.aggregates.values.container.id_map import IdMap
 from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.values.network import endpoint_options
 from engine.aggregates.values.network.drivers import OVERLAY
@@ -102,10 +103,10 @@ class LinuxSandboxes:
         sysctls: Mapping[str, str],
         *,
         pooled: bool = True,
-        remapped: bool = False,
+        id_map: IdMap | None = None,
         userns_pid: int = 0,
     ) -> int:
-        owner = Owner(id_map=self._kernel.options.id_map if remapped else None, pid=userns_pid)
+        owner = Owner(id_map=id_map, pid=userns_pid)
         if not pooled:
             try:
                 bare = await self._kernel.links.call(lambda: namespaces.make_sandbox(sysctls, owner))

@@ -84,6 +84,7 @@ class LinuxFiles:
                 "with_mounts": bool(root.pid),
                 "root": _overlay(root, writable=writable),
                 "mounts": [(self._source(root, mount), mount.destination, mount.rw) for mount in root.mounts],
+                "id_mapped": [mount.destination for mount in root.mounts if mount.maps_owner],
                 "working_directory": root.working_directory,
                 "readonly": root.readonly,
                 "writable": writable,
@@ -110,7 +111,7 @@ class LinuxFiles:
         # The kernel protects what is read-only for the container, because a link in an archive may lead there.
         if mount.lowers:
             return Overlay(mount.lowers, subpath=mount.subpath)
-        id_map = encode_id_map(self._id_map if root.remapped else None)
+        id_map = encode_id_map(mount.id_map or (self._id_map if root.remapped else None))
         return Bind(mount.source, writable=mount.rw, subpath=mount.subpath, optional=mount.optional, id_map=id_map)
 
 

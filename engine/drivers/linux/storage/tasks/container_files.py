@@ -20,6 +20,7 @@ from engine.drivers.linux.storage.tar.decompress import CompressionError, decomp
 from engine.drivers.linux.storage.tar.reader import TarError, TarReader
 from engine.drivers.linux.storage.tar.unpack import Rules, Unpacker, UnpackError
 from engine.drivers.linux.storage.tar.writer import TreeWriter
+from engine.drivers.linux.storage.tasks.container_root import mapped_owner
 from engine.drivers.linux.storage.tasks.fields import ExtractFields, FilesFields, FileStat
 from engine.drivers.linux.storage.tasks.users import read_file, resolve_user
 from engine.drivers.linux.storage.tree.rooted import Root
@@ -81,7 +82,7 @@ def extract(fields: ExtractFields) -> None:
     if not stat_bits.S_ISDIR(os.lstat(target).st_mode):
         raise TaskError("invalid", "extraction point is not a directory")
     _refuse_readonly(target, fields)
-    owner = _owner(fields["user"]) if fields["copy_uid_gid"] and fields["user"] else None
+    owner = mapped_owner(fields) or (_owner(fields["user"]) if fields["copy_uid_gid"] and fields["user"] else None)
     report(ready=True)
     rules = Rules(layer=False, keep_directories=fields["keep_directories"], owner=owner)
     root_fd = os.open("/", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)

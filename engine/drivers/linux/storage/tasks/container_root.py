@@ -16,7 +16,7 @@ from engine.drivers.linux.libc import openat2
 from engine.drivers.linux.sandbox.protocol import Mount, TaskError
 from engine.drivers.linux.sandbox.root import NO_DEVICES, NO_PROGRAMS, cover, enter_empty_root, unshare_mounts
 from engine.drivers.linux.storage.tasks.fields import RootFields
-from engine.drivers.linux.supervisor import kernel
+from engine.drivers.linux.supervisor import id_maps, kernel
 
 _KERNEL_FILE_SYSTEMS = frozenset(
     b"binfmt_misc bpf cgroup cgroup2 configfs debugfs devpts efivarfs mqueue proc securityfs sysfs tracefs".split()
@@ -40,7 +40,22 @@ def enter(fields: RootFields, mounts: Sequence[Mount]) -> list[Mount]:
         _enter_stopped(fields, mounts)
         _restrict_tree(own_process, attributes)
     kernel.close_all_but({0, 1, 2})
+    if fields["writable"] and (owner := mapped_owner(fields)):
+        kernel.act_as(*owner)  # Root cannot create files there.
     return [{"target": "/", "writable": fields["writable"]}]
+
+
+def mapped_owner(fields: RootFields) -> tuple[int, int] | None:
+    """Return the owner of the `idmap` bind that contains the task's path, if there is one. Call it after `enter`."""
+    if not fields["id_mapped"] or "\0" in fields["path"]:
+        return None
+    path = os.path.realpath("/" + fields["path"]) + "/"
+    mount_points = ((os.path.realpath(destination) + "/", destination) for _, destination, _ in fields["mounts"])
+    _, innermost = max((point for point in mount_points if path.startswith(point[0])), default=("", ""))
+    if innermost not in fields["id_mapped"]:
+        return None
+    status = os.stat(innermost)
+    return status.st_uid, status.st_gid
 
 
 def _enter_running(process: int, own_process: int, attributes: int) -> None:
@@ -127,8 +142,17 @@ def _mount_point(root: int, source: str, destination: str) -> int:
         _make_directories(root, path)
     else:
         _make_directories(root, path.rpartition(b"/")[0])
-        os.close(openat2(root, path, os.O_WRONLY | os.O_CREAT | os.O_NONBLOCK, mode=0o755))
+        _make_file(root, path)
     return openat2(root, path, os.O_PATH)
+
+
+def _make_file(root: int, path: bytes) -> None:
+    directory = openat2(root, path.rpartition(b"/")[0] or b".", os.O_PATH | os.O_DIRECTORY)
+    try:
+        flags = os.O_WRONLY | os.O_CREAT | os.O_NONBLOCK
+        id_maps.create_in(directory, lambda: os.close(openat2(root, path, flags, mode=0o755)))
+    finally:
+        os.close(directory)
 
 
 def _make_directories(root: int, path: bytes) -> None:
@@ -142,6 +166,6 @@ def _make_directory(root: int, path: bytes) -> None:
     directory = openat2(root, parent or b".", os.O_PATH | os.O_DIRECTORY)
     try:
         with contextlib.suppress(FileExistsError):
-            os.mkdir(base, 0o755, dir_fd=directory)
+            id_maps.create_in(directory, lambda: os.mkdir(base, 0o755, dir_fd=directory))
     finally:
         os.close(directory)

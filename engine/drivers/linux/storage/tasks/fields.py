@@ -19,6 +19,8 @@ class RootFields(TypedDict):
         with_mounts: Whether the mounts of a running container belong to the tree.
         root: The root of a stopped container.
         mounts: Its mounts, each as (tree, destination, writable).
+        id_mapped: The destinations of its `idmap` binds.
+        path: What the task reads or writes.
         working_directory: Created if it is missing, or "".
         readonly: Whether the container's root is read-only.
         writable: Whether the task changes the tree.
@@ -28,6 +30,8 @@ class RootFields(TypedDict):
     with_mounts: bool
     root: str
     mounts: list[tuple[str, str, bool]]
+    id_mapped: list[str]
+    path: str
     working_directory: str
     readonly: bool
     writable: bool
@@ -37,7 +41,6 @@ class FilesFields(RootFields):
     """The fields of `stat`, `archive` and `export`. `container` is its name for error messages."""
 
     container: str
-    path: str
     withheld: list[str]
 
 

@@ -127,7 +127,7 @@ def container(request: tuple[Any, ...], stdio: Stdio, settings: Settings, report
         _write("/proc/self/oom_score_adj", str(plan["oom_score_adj"]).encode())
     if "gate" in plan:
         _pass_gate(plan["gate"], report)
-    _build_tree(plan, settings.mountpoint)
+    _build_tree(plan, settings)
     _set_hostname(plan)
     _write_sysctls(plan)
     slave = _open_terminal(plan, report, console=True)
@@ -247,7 +247,7 @@ def build_remapped_tree(
     _renew_guard(settings)
     if plan["loopback"]:
         _raise_loopback()
-    _build_tree(plan, settings.mountpoint, user_namespace_fd)
+    _build_tree(plan, settings, user_namespace_fd)
     _set_hostname(plan)
     if plan["sysctls"]:
         _write_sysctls_as_root(plan, user, settings)
@@ -340,8 +340,9 @@ def _fork_inside(report: Reporter) -> None:
     os.setsid()
 
 
-def _build_tree(plan: ContainerPlan, mountpoint: bytes, user_namespace_fd: int = -1) -> None:
+def _build_tree(plan: ContainerPlan, settings: Settings, user_namespace_fd: int = -1) -> None:
     """Mount the container's file tree and enter it. The root of `user_namespace_fd`, if any, owns the layers' files."""
+    mountpoint = settings.mountpoint
     propagation = plan["propagation"]
     shared = bool(propagation & kernel.MS_SHARED)
     kernel.mount(None, b"/", None, propagation)
@@ -366,6 +367,7 @@ def _build_tree(plan: ContainerPlan, mountpoint: bytes, user_namespace_fd: int =
     # Created before the root becomes read-only
     rootfs.make_working_directory(root_fd, os.fsencode(plan["process"]["cwd"]))
     os.close(root_fd)
+    _renew_guard(settings)  # after `id_maps.create_in`
     rootfs.enter(mountpoint, shared=shared)
     if plan["root_propagation"]:
         kernel.mount(None, b"/", None, plan["root_propagation"])

@@ -15,7 +15,7 @@ import errno
 import os
 import stat
 
-from .. import kernel
+from .. import id_maps, kernel
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -128,7 +128,7 @@ def shift_layers(layer: RootfsPlan, mountpoint: bytes, user_namespace: int) -> R
     folders = [folder for folder in (*layer["lowers"], layer["upper"], layer["work"]) if folder]
     common = os.path.commonpath(folders)
     tree = kernel.open_tree(os.fsencode(common), recursive=False)
-    kernel.shift_owners(tree, user_namespace, recursive=False)
+    _shift_owners(tree, user_namespace, common)
     attach(tree, mountpoint)
     os.close(tree)
 
@@ -204,7 +204,7 @@ def _make_missing(parent: int, name: bytes, *, directory: bool) -> None:
     try:
         os.stat(name, dir_fd=parent, follow_symlinks=False)
     except FileNotFoundError:
-        _make(parent, name, directory=directory)
+        id_maps.create_in(parent, lambda: _make(parent, name, directory=directory))
 
 
 def _make(parent: int, name: bytes, *, directory: bool) -> None:
@@ -228,7 +228,9 @@ def mount_one(root_fd: int, entry: MountPlan, user_namespace: int = -1, label: s
     try:
         if entry["type"] == "bind":
             is_shifted = user_namespace >= 0 and entry["shifted"]
-            if entry["from_sources"]:
+            if "id_map" in entry:
+                tree = _id_mapped_source(entry)
+            elif entry["from_sources"]:
                 tree = _clone_beneath(sources, os.fsencode(entry["subpath"]), recursive=False)
                 if is_shifted:
                     kernel.shift_owners(tree, user_namespace, recursive=False)
@@ -325,11 +327,38 @@ def _mount_bind(root_fd: int, entry: MountPlan, destination: bytes, tree: int) -
     os.close(tree)
 
 
+def _shift_owners(tree: int, user_namespace: int, path: str, *, recursive: bool = False) -> None:
+    """Like `kernel.shift_owners`, with the reason for a failure."""
+    try:
+        kernel.shift_owners(tree, user_namespace, recursive=recursive)
+    except OSError as error:
+        where = "at or below" if recursive else "at"
+        if error.errno == errno.EINVAL:
+            raise MountError(error.errno, f"a file system {where} {path} has no id-mapped mounts") from error
+        if error.errno == errno.EPERM:
+            raise MountError(error.errno, f"a mount {where} {path} is id-mapped already, or locked") from error
+        raise
+
+
+def _id_mapped_source(entry: MountPlan) -> int:
+    """Return the source of an `idmap` bind, detached.
+
+    No link is followed: a container that can write to a parent could otherwise reach all files of the same owner.
+    """
+    root = os.open(b"/", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+    source = kernel.open_in_root(root, os.fsencode(entry["source"]), os.O_PATH, resolve=kernel.RESOLVE_NO_SYMLINKS)
+    tree = kernel.open_tree(b"", dir_fd=source, recursive=entry["recursive"])
+    os.close(source)
+    os.close(root)
+    _shift_owners(tree, entry["id_map"]["namespace"], entry["source"], recursive=entry["recursive"])
+    return tree
+
+
 def _shifted_bind_source(root_fd: int, entry: MountPlan, user_namespace: int) -> int:
     """Like `_bind_source`, with mapped owners. An overlay cannot be mapped itself, so the folder with its layers is."""
     if len(entry["lowers"]) <= 1 and not entry["upper"]:
         tree = _bind_source(root_fd, entry)
-        kernel.shift_owners(tree, user_namespace, recursive=False)
+        _shift_owners(tree, user_namespace, entry["source"])
         return tree
     real = {path: os.path.realpath(path) for path in (*entry["lowers"], entry["upper"], entry["work"]) if path}
     common = os.path.commonpath(list(real.values()))

@@ -58,6 +58,17 @@ class RootfsPlan(TypedDict):
     label: str
 
 
+class MountIdMap(TypedDict):
+    """The mapping of an `idmap` bind, in ranges of (first id on disk, first id shown, count).
+
+    The supervisor sets `namespace`, the descriptor of a user namespace with this mapping.
+    """
+
+    uids: list[tuple[int, int, int]]
+    gids: list[tuple[int, int, int]]
+    namespace: NotRequired[int]
+
+
 class MountPlan(TypedDict):
     """See `mount_entry` in mount_options.py. The last four are there for cgroup mounts only."""
 
@@ -76,6 +87,7 @@ class MountPlan(TypedDict):
     work: str
     from_sources: bool
     shifted: bool
+    id_map: NotRequired[MountIdMap]
     unified: NotRequired[bool]
     namespaced: NotRequired[bool]
     hierarchies: NotRequired[list[tuple[str, str, str]]]

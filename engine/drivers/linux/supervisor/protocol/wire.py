@@ -19,6 +19,8 @@ if TYPE_CHECKING:
 
 PROTOCOL_VERSION = 1
 """Of messages.py and plans.py. A supervisor outlives its engine, so an upgraded engine may meet another version."""
+EXTENSIONS = ("idmap",)
+"""Optional parts of plans that were added within this version. The engine asks for one before it uses it."""
 INLINE_MAX = 96 * 1024
 FDS_MAX = 16
 # Version 2 of marshal has no references, and every Python 3 can read it, so engine and supervisor may differ

@@ -127,6 +127,8 @@ def _mount(encoded: bytes) -> bytes:
         raise UnsupportedError(f"a mount at {path}")
     if entry["lowers"] or entry["upper"] or entry["subpath"]:
         raise UnsupportedError("a mount of layers or of a subpath")
+    if "id_map" in entry:
+        raise UnsupportedError("an id-mapped bind")
     attributes = _attributes(TREE, entry["attributes"], recursive=entry["attributes_recursive"])
     if kind == "bind":
         return _source(entry["source"], entry["recursive"]) + attributes + _bind(path, propagation)

@@ -33,7 +33,7 @@ def fork_container(
     """
     with Report() as report:
         if plan["user_namespace"] is None:
-            keep_fds = {netns_fd, plan.get("gate", -1), plan.get("sources", -1), *(fd for fd, _ in joins)}
+            keep_fds = {netns_fd, plan.get("gate", -1), *_mount_fds(plan), *(fd for fd, _ in joins)}
             pids = [_clone(plan["clone_flags"], plan["cgroup"]["into"])]
             _after_clone(
                 pids[0], "container", (plan, netns_fd, joins), stdio, settings, keep_fds, report, reexec=plan["traced"]
@@ -46,6 +46,11 @@ def fork_container(
             finally:
                 os.close(user_namespace_fd)
     return (0, report, tuple(pids)) if plan["pid_namespace"] else (pids[0], report, tuple(pids[1:]))
+
+
+def _mount_fds(plan: ContainerPlan) -> list[int]:
+    """Return the descriptors that are needed to mount the container's file tree."""
+    return [plan.get("sources", -1), *(mount["id_map"]["namespace"] for mount in plan["mounts"] if "id_map" in mount)]
 
 
 def fork_placeholder() -> int:
@@ -95,7 +100,7 @@ def _fork_remapped(
             if builder == 0:
                 container_sock.close()
                 no_stdio = Stdio(-1, -1, -1)
-                keep_fds = {pidfd, user_namespace_fd, builder_sock.fileno(), plan.get("sources", -1)}
+                keep_fds = {pidfd, user_namespace_fd, builder_sock.fileno(), *_mount_fds(plan)}
                 child.guard(
                     report_fds,
                     no_stdio,

@@ -11,7 +11,7 @@ import errno
 import os
 import struct
 
-from .. import kernel
+from .. import id_maps, kernel
 from ..init import rootfs
 from ..protocol import wire
 from ..runner import steps
@@ -97,6 +97,8 @@ class NativeRuns:
                 plan["gate"] = process.hold(os.dup(plan["gate"]))
             if "sources" in plan:
                 plan["sources"] = process.hold(os.dup(plan["sources"]))
+            for id_map in (mount["id_map"] for mount in plan["mounts"] if "id_map" in mount):
+                id_map["namespace"] = process.hold(id_maps.new_user_namespace(id_map["uids"], id_map["gids"]))
             _pin_namespace_owners(process, plan)
             # Joining a pid namespace affects only children of the process; see child.py.
             paths = (*plan["joins"], (plan["pid_namespace"], kernel.CLONE_NEWPID))

@@ -18,7 +18,7 @@ from .. import kernel
 from ..init import pre_exec
 from ..init.child import Settings
 from ..loop import Loop
-from ..protocol.wire import PROTOCOL_VERSION
+from ..protocol.wire import EXTENSIONS, PROTOCOL_VERSION
 from . import launch
 from .container_cgroups import ContainerCgroups
 from .copier_link import CopierLink
@@ -158,7 +158,13 @@ class Supervisor:
         }
 
     def _on_hello(self, request: messages.NoArguments, call: Call) -> messages.HelloReply:
-        return {"protocol": PROTOCOL_VERSION, "pid": os.getpid(), "copier": self._copier.pid, "spare": self._is_spare()}
+        return {
+            "protocol": PROTOCOL_VERSION,
+            "pid": os.getpid(),
+            "copier": self._copier.pid,
+            "spare": self._is_spare(),
+            "extensions": EXTENSIONS,
+        }
 
     def _on_leave(self, request: messages.NoArguments, call: Call) -> None:
         """End if nothing is lost by that. In any case the engine's connection ends."""

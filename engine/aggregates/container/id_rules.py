@@ -1,0 +1,73 @@
+"""Which containers can have a range of ids of their own, and id-mapped binds (docs/guides/ids.md). Pure.
+
+What cannot be enforced is refused. These rules are checked at the creation and again at each start, because the host or
+the engine's configuration may have changed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+
+from engine.aggregates.container.rules import RuleFacts
+from engine.aggregates.values.container.config import HostConfig
+from engine.aggregates.values.container.mounts import MountPoint
+from engine.aggregates.values.container.security import OWN_RANGE, has_own_range, has_writable_cgroups
+from engine.aggregates.values.volume.drivers import PLUGIN
+from engine.errors import Reason, Rejected
+
+EXEMPTION_HINT = " (hint: if it is the engine's default, --userns=host exempts a container)"
+
+
+def check_ids(host: HostConfig, mounts: Sequence[MountPoint], facts: RuleFacts, external_runtime: str) -> None:
+    """Check `userns=auto` and `idmap`. `external_runtime` is "" for the native one.
+
+    Raises:
+        Rejected: INVALID if one of them cannot be enforced.
+    """
+    option = OWN_RANGE if has_own_range(host) else "idmap" if any(point.idmap for point in mounts) else ""
+    if not option:
+        return
+    if facts.id_mapping_obstacle:
+        raise Rejected(Reason.INVALID, f"{option} cannot be used: {facts.id_mapping_obstacle}")
+    conflicts = [f"the runtime {external_runtime}"] if external_runtime else []
+    if has_own_range(host):
+        conflicts += _conflicts_of_range(host, mounts, facts)
+    if conflicts:
+        hint = EXEMPTION_HINT if has_own_range(host) and host.userns_mode != "host" else ""
+        raise Rejected(Reason.INVALID, f"conflicting options: {option} and {conflicts[0]}{hint}")
+
+
+def _conflicts_of_range(host: HostConfig, mounts: Sequence[MountPoint], facts: RuleFacts) -> Iterator[str]:
+    if host.userns_mode == "host":
+        yield "the host's user namespace"
+    if facts.remapped:
+        yield "userns-remap, which gives all containers the same ids"
+    if host.privileged:
+        yield "privileged mode"
+    for kind, mode in (("network", host.network_mode), ("PID", host.pid_mode), ("IPC", host.ipc_mode)):
+        if mode == "host":
+            yield f"the host's {kind} namespace"
+        elif mode.startswith("container:"):
+            yield f"the {kind} namespace of another container"
+    if has_writable_cgroups(host):
+        yield "writable cgroups"
+    for point in mounts:
+        if point.propagation in ("shared", "rshared"):
+            yield f"the shared propagation of {point.destination}"
+
+
+def check_volume(name: str, local_options: Mapping[str, str]) -> None:
+    """Check that a container with its own range can use a volume.
+
+    Its root writes to volumes as the host's root. That is safe only where no other user of the host can reach them.
+
+    Raises:
+        Rejected: INVALID if the volume's files are outside the data root.
+    """
+    if PLUGIN in local_options:
+        kind = "belongs to a plugin"
+    elif {"bind", "rbind"} & set(local_options.get("o", "").split(",")):
+        kind = "is a folder of the host; mount the folder with idmap instead"
+    else:
+        return
+    raise Rejected(Reason.INVALID, f"conflicting options: {OWN_RANGE} and the volume {name}, which {kind}")

@@ -1,0 +1,382 @@
+"""`idmap` and `userns=auto`: the owners on both sides, and what a hostile container cannot do with them."""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+import stat
+import struct
+import subprocess
+import tarfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.security.test_user_namespaces import copy_of_etc
+from tests.support.clients.compose import install_plugin
+from tests.support.engine import Engine, running_engine
+from tests.support.guides import Guide, config_flag
+
+pytestmark = pytest.mark.root
+BASE, SIZE = 1_900_000_000, 65536
+OWN = ("--security-opt", "userns=auto")
+ALL_RIGHTS = ("--cap-add", "ALL", "--security-opt", "seccomp=unconfined", "--security-opt", "apparmor=unconfined")
+with_and_without_range = pytest.mark.parametrize("userns", [OWN, ()], ids=["own range", "host's ids"])
+
+
+@pytest.fixture(scope="module")
+def module_engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
+    etc = copy_of_etc(tmp_path_factory.mktemp("etc") / "etc")
+    with running_engine("--add-runtime", "other=/bin/false", config_flag(etc / "ishmael"), etc=etc) as engine:
+        yield engine
+
+
+@pytest.fixture(autouse=True)
+def _pool(module_engine: Engine) -> None:
+    set_pool(module_engine, 100)
+
+
+@pytest.fixture
+def project(tmp_path: Path) -> Path:
+    """A private folder of user 1000 and group 1001."""
+    folder = tmp_path / "project"
+    folder.mkdir(0o700)
+    os.chown(folder, 1000, 1001)
+    return folder
+
+
+def set_pool(engine: Engine, ranges: int, first_id: int = BASE) -> None:
+    for name in ("subuid", "subgid"):
+        (engine.covers["/etc"] / name).write_text(f"ishmael:{first_id}:{ranges * SIZE}\n" if ranges else "")
+
+
+def shell(engine: Engine, script: str, *options: str) -> list[str]:
+    """Run a script in a new container, and return the words of its output. Its commands may fail."""
+    return engine.out("run", "--rm", *options, "busybox", "sh", "-c", f"{script}\ntrue").split()
+
+
+def refusal(engine: Engine, *arguments: str) -> str:
+    done = engine.cli(*arguments, check=False)
+    assert done.returncode, done.stdout
+    return done.stderr
+
+
+def sleeper(engine: Engine, name: str, *options: str) -> int:
+    """Start a container, and return its user on the host."""
+    engine.cli("run", "-d", "--name", name, *options, "busybox", "sleep", "1000")
+    return host_user(engine, name)
+
+
+def host_user(engine: Engine, name: str) -> int:
+    return os.stat(f"/proc/{engine.json(f'/containers/{name}/json')['State']['Pid']}").st_uid
+
+
+def owner(path: Path) -> tuple[int, int]:
+    return path.lstat().st_uid, path.lstat().st_gid
+
+
+def copy_in(engine: Engine, container: str, folder: str, name: str = "copied") -> int:
+    """Extract a folder and a file of user 12 and group 13, and return the status of the response."""
+    archive = io.BytesIO()
+    with tarfile.open(fileobj=archive, mode="w") as tar:
+        for path, kind in ((name, tarfile.DIRTYPE), (f"{name}/file", tarfile.REGTYPE)):
+            member = tarfile.TarInfo(path)
+            member.uid, member.gid, member.type, member.mode = 12, 13, kind, 0o755
+            tar.addfile(member)
+    return engine.request("PUT", f"/containers/{container}/archive?path={folder}", archive.getvalue())[0]
+
+
+def owners_in(engine: Engine, route: str) -> dict[str, tuple[int, int]]:
+    status, body = engine.request("GET", route)
+    assert status == 200, body
+    with tarfile.open(fileobj=io.BytesIO(body)) as tar:
+        return {member.name: (member.uid, member.gid) for member in tar}
+
+
+def test_the_guide(engine: Engine, tmp_path: Path) -> None:
+    """WIN-40: through the real CLI and a Compose file."""
+    install_plugin(engine)
+    set_pool(engine, 0)
+    assert "add a line such as ishmael:" in refusal(engine, "create", *OWN, "busybox")
+    etc = engine.covers["/etc"]
+    try:
+        with Guide("guides/ids.md", tmp_path, {"/etc/sub": f"{etc}/sub"}) as guide:
+            guide.run(engine)
+        assert "name=userns" in engine.json("/info")["SecurityOptions"]
+        assert "--userns=host exempts" in refusal(engine, "create", "--privileged", "busybox")
+        assert shell(engine, "cat /proc/self/uid_map", "--userns=host", "--privileged")[1] == "0"
+    finally:
+        config_flag(etc / "ishmael")
+        engine.restart()
+
+
+# -- a range of its own
+
+
+def test_a_container_with_a_range_has_everything_that_others_have(engine: Engine) -> None:
+    """WIN-40: its files, a terminal, an init, names, health checks and execs."""
+    engine.cli("network", "create", "sea")
+    mounts = ("-v", "etc:/etc", "--tmpfs", "/scratch", "--mount", "type=image,src=busybox,dst=/image")
+    health = (
+        "--health-cmd",
+        "test $(id -u) = 0 && ! grep -q ' 4294967295' /proc/self/uid_map",
+        "--health-interval=50ms",
+    )
+    first_id = sleeper(engine, "web", *OWN, *mounts, *health, "--init", "-t", "--network", "sea")
+    files = "/ /bin/busybox /etc/passwd /etc/hosts /etc/resolv.conf /scratch /image/bin /dev/null /dev/shm /dev/console"
+    script = f"cat /proc/self/?id_map; stat -c %u:%g {files} | cut -d: -f1 | uniq; echo >> /etc/hosts"
+    assert engine.out("exec", "web", "sh", "-c", script).split() == [*["0", str(first_id), str(SIZE)] * 2, "0"]
+    assert engine.out("exec", "-t", "-u", "nobody", "web", "id", "-u").strip() == "65534"
+    assert shell(engine, "ping -qc1 web > /dev/null && echo reached", *OWN, "--network", "sea") == ["reached"]
+    assert shell(engine, "stat -c %u /etc/hosts; ls /sys/class/net", "--network=container:web") == ["0", "eth0", "lo"]
+    engine.wait_for(lambda: engine.json("/containers/web/json")["State"]["Health"]["Status"] == "healthy")
+
+
+def test_no_id_of_a_range_reaches_the_data_root_or_an_archive(engine: Engine) -> None:
+    """WIN-40: layers are shared; diff, cp, export and commit have the container's ids; so have volumes."""
+    layers = set(os.listdir(engine.data_root / "layers"))
+    sleeper(engine, "maker", *OWN, "-v", "data:/data")
+    engine.cli("exec", "maker", "sh", "-c", "umask 077; echo x | tee /made /data/made; chown 3:4 /made /data/made")
+    assert set(os.listdir(engine.data_root / "layers")) == layers
+    for name in ("running", "stopped"):
+        for folder in ("/tmp", "/data"):
+            assert copy_in(engine, "maker", folder, name) == 200
+            assert owners_in(engine, f"/containers/maker/archive?path={folder}/{name}/file") == {"file": (12, 13)}
+        exported = owners_in(engine, "/containers/maker/export")
+        assert (exported["made"], exported["bin/busybox"]) == ((3, 4), (0, 0))
+        assert "A /made" in engine.out("diff", "maker")
+        engine.cli("stop", "-t0", "maker")
+    engine.cli("commit", "maker", "made")
+    for userns in (OWN, ()):
+        command = ("stat", "-c", "%u:%g", "/made", "/data/made", "/tmp/running/file", "/data/stopped/file")
+        assert engine.out("run", "--rm", *userns, "-v", "data:/data", "made", *command).split() == [
+            "3:4", "3:4", "12:13", "12:13",
+        ]  # fmt: skip
+    engine.cli("rmi", "made")
+    assert max(max(owner(path)) for path in engine.data_root.glob("[rvc]*/*/**/*")) < SIZE
+
+
+def test_a_range_lasts_until_the_removal(engine: Engine) -> None:
+    """WIN-40: over restarts and a crash of the engine. Without a free range, nothing is created or started."""
+    set_pool(engine, 2)
+    first_id = sleeper(engine, "first", *OWN)
+    engine.cli("exec", "first", "sh", "-c", "umask 077; echo mine > /note")
+    engine.cli("create", "--name", "second", *OWN, "busybox")
+    engine.kill()
+    engine.start()
+    assert engine.out("exec", "first", "cat", "/proc/self/uid_map").split()[1] == str(first_id)
+    assert "all ranges of ids are in use (2 of 2)" in refusal(engine, "create", "--name", "third", *OWN, "busybox")
+    engine.cli("restart", "-t0", "first")
+    assert host_user(engine, "first") == first_id
+    engine.cli("rm", "-f", "first")
+    assert sleeper(engine, "third", *OWN) == first_id
+
+    engine.post("/undo/restore")
+    assert "all ranges of ids are in use" in refusal(engine, "start", "first")
+    engine.cli("rm", "second")
+    engine.cli("start", "first")
+    assert abs(host_user(engine, "first") - first_id) == SIZE
+    set_pool(engine, 1, first_id=3_000_000_000)
+    engine.cli("restart", "-t0", "first")
+    assert host_user(engine, "first") == 3_000_000_000
+    assert engine.out("exec", "first", "sh", "-c", "stat -c %u /note; cat /note").split() == ["0", "mine"]
+    assert "the ids from 3000000000 leased to container" in engine.replay("log", "--all").stdout
+
+
+def test_one_range_cannot_reach_the_files_of_another_or_of_the_host(engine: Engine, tmp_path: Path) -> None:
+    """WIN-40: with every capability, and even if the data root and the host's /proc are mounted."""
+    shared = tmp_path / "shared"
+    shared.mkdir()
+    shared.chmod(0o1777)
+    (shared / "hosts").touch(0o600)
+    victim_id = sleeper(engine, "victim", *OWN, "-v", f"{shared}:/shared", "-v", "private:/private")
+    engine.cli("exec", "victim", "sh", "-c", "umask 077; echo secret | tee /note /private/note /shared/note")
+    assert owner(shared / "note") == (victim_id, victim_id)
+    victim = engine.json("/containers/victim/json")
+    targets = (
+        f"/shared/note /shared/hosts /host/{victim['State']['Pid']}/root/note /host/{victim['State']['Pid']}/environ "
+        f"/data/volumes/private/_data/note /data/rootfs/{victim['Id']}/upper/note"
+    )
+    script = f"""
+        for file in {targets}; do
+            chown 0 $file && echo owned; chmod 666 $file && echo changed
+            cat $file && echo read
+        done
+        chown {victim_id} /bin/busybox && echo given
+        umount /shared && echo unmounted; mknod /tmp/disk b 254 0 && echo device; echo end
+    """
+    mounts = ("-v", f"{shared}:/shared", "-v", f"{engine.data_root}:/data", "-v", "/proc:/host")
+    assert shell(engine, script, *OWN, *ALL_RIGHTS, *mounts) == ["end"]
+
+
+def test_a_reused_range_inherits_nothing(engine: Engine) -> None:
+    """WIN-40: the files that undo keeps of its last holder, and that one's volume, are not the new holder's."""
+    set_pool(engine, 1)
+    sleeper(engine, "earlier", *OWN, "-v", "private:/private")
+    engine.cli("exec", "earlier", "sh", "-c", "umask 077; echo secret | tee /note /private/note")
+    upper = engine.json("/containers/earlier/json")["GraphDriver"]["Data"]["UpperDir"]
+    engine.cli("rm", "-f", "earlier")
+    mounts = ("-v", f"{upper}:/upper", "-v", f"{engine.data_root}/volumes/private/_data:/volume")
+    script = "cat /proc/self/uid_map /upper/note /volume/note; stat -c %u /upper/note /volume/note"
+    assert shell(engine, script, *OWN, *ALL_RIGHTS, *mounts) == ["0", str(BASE), str(SIZE), "65534", "65534"]
+
+
+def test_a_link_does_not_let_docker_cp_do_more_than_the_container(engine: Engine, tmp_path: Path) -> None:
+    """WIN-40: a CI job that leaves its artifacts as a link into a bind that it cannot read or write."""
+    (tmp_path / "private").mkdir(0o700)
+    (tmp_path / "private" / "key").touch()
+    tmp_path.chmod(0o755)
+    engine.cli("run", "--name", "job", *OWN, "-v", f"{tmp_path}:/host", "busybox", "ln", "-s", "/host/private", "/out")
+    assert engine.request("GET", "/containers/job/archive?path=/out/key")[0] != 200
+    assert copy_in(engine, "job", "/out") != 200
+    assert os.listdir(tmp_path / "private") == ["key"]
+
+
+def test_no_user_of_the_host_can_run_a_setuid_program_of_a_volume(engine: Engine) -> None:
+    """WIN-40: it belongs to root on disk, behind the data root's mode."""
+    shell(engine, "cp /bin/busybox /data/sh; chmod 4755 /data/sh; chmod 777 /data", *OWN, "-v", "data:/data")
+    program = Path(engine.json("/volumes/data")["Mountpoint"], "sh")
+    assert program.stat().st_mode & stat.S_ISUID
+    engine.root.chmod(0o755)
+    with pytest.raises(PermissionError):
+        subprocess.run([program, "-c", "true"], user=1000, group=1000, extra_groups=[], check=False)
+
+
+# -- idmap
+
+
+@with_and_without_range
+@pytest.mark.parametrize("user", ["0:0", "999:998"])
+def test_the_owner_of_a_folder_is_the_containers_user(
+    engine: Engine, project: Path, userns: tuple[str, ...], user: str
+) -> None:
+    """WIN-40: for its programs, for mount points and the working directory, and for docker cp."""
+    mounts = ("-v", f"{project}:/src:idmap", "-v", "/src/modules/cache", "-w", "/src/build")
+    engine.cli("create", "--name", "job", *userns, "-u", user, *mounts, "busybox", "sleep", "1000")
+    assert copy_in(engine, "job", "/src", "stopped") == 200
+    seen = owners_in(engine, "/containers/job/archive?path=/src/stopped/file")
+    assert "{}:{}".format(*seen["file"]) == user
+    (project / "modules" / "cache").rmdir()
+    engine.cli("start", "job")
+    assert copy_in(engine, "job", "/src", "running") == 200
+    assert copy_in(engine, "job", "/src/modules/cache") == 200
+    script = "touch made; stat -c %u:%g /src /src/* made | uniq; stat -c %u:%g /src/modules/cache/copied"
+    assert engine.out("exec", "job", "sh", "-c", script).split() == [user, "12:13"]
+    assert {str(path.relative_to(project)): owner(path) for path in project.rglob("*")} == dict.fromkeys(
+        "build build/made modules modules/cache running running/file stopped stopped/file".split(), (1000, 1001)
+    )
+
+
+@with_and_without_range
+@pytest.mark.parametrize("user", ["0:0", "999:998"])
+def test_nothing_of_root_can_be_planted_through_a_mapped_folder(
+    engine: Engine, project: Path, userns: tuple[str, ...], user: str
+) -> None:
+    """WIN-40: the container's root tries every id, and a setuid program of root that is there already."""
+    (project / "old").write_text("old")
+    (project / "old").chmod(0o4777)
+    project.chmod(0o777)
+    sleeper(engine, "attacker", *userns, *ALL_RIGHTS, "-u", user, "-v", f"{project}:/src:idmap")
+    script = """
+        cd /src; echo new > old; chmod 6777 old; touch $1-own; chmod 6755 $1-own
+        for id in 0 999 1000 1001 65534; do
+            cp /bin/true $1-$id; chown $id:$id $1-$id; chown :$id $1-$id; chmod 6755 $1-$id
+        done
+        for id in 0 1000; do chown $id:$id 999-own; done; true
+    """
+    for uid in ("999:998", "1000:1001", "0:0"):
+        engine.cli("exec", "-u", uid, "attacker", "sh", "-c", script, "sh", uid.partition(":")[0])
+    planted = [path for path in project.iterdir() if path.name != "old"]
+    assert planted
+    assert [path.name for path in planted if 0 in owner(path)] == []
+    assert (project / "old").read_text() == "old"
+
+
+@with_and_without_range
+def test_file_capabilities_of_a_mapped_folder_do_not_hold_on_the_host(
+    engine: Engine, project: Path, userns: tuple[str, ...]
+) -> None:
+    """WIN-40: the kernel ties them to the owner's user namespaces. The host's Python stands in for setcap."""
+    cap_setuid = struct.pack("<5I", 0x02000001, 1 << 7, 0, 0, 0)
+    program = f"import os; open('/src/tool', 'w'); os.setxattr('/src/tool', 'security.capability', {cap_setuid!r})"
+    host_programs = [
+        word for path in ("/usr", "/lib", "/lib64") if os.path.exists(path) for word in ("-v", f"{path}:{path}:ro")
+    ]
+    options = (*userns, *host_programs, "-v", f"{project}:/src:idmap")
+    engine.cli("run", "--rm", *options, "busybox", "/usr/bin/python3", "-Sc", program)
+    version, *_, root_id = struct.unpack("<6I", os.getxattr(project / "tool", "security.capability"))
+    assert (version >> 24, root_id) == (3, 1000)
+
+
+def test_a_folder_of_root_is_mapped_only_for_reading(engine: Engine, project: Path) -> None:
+    """WIN-40: and the container cannot make it writable."""
+    for ids in ((1000, 0), (0, 1000), (0, 0)):
+        os.chown(project, *ids)
+        assert "setuid programs of root" in refusal(engine, "run", *OWN, "-v", f"{project}:/src:idmap", "busybox")
+    assert "setuid programs of root" in refusal(engine, "run", "-u", "999", "-v", f"{project}:/src:idmap", "busybox")
+    assert shell(engine, "stat -c %u /src", "-v", f"{project}:/src:idmap") == ["0"]
+    script = "ls /src && stat -c %u /src; mount -o remount,rw,bind /src; touch /src/x"
+    assert shell(engine, script, *OWN, *ALL_RIGHTS, "-v", f"{project}:/src:ro,idmap") == ["0"]
+    assert os.listdir(project) == []
+
+
+def test_a_source_that_is_replaced_by_a_link_is_refused(engine: Engine, project: Path, tmp_path: Path) -> None:
+    """WIN-40: the link would give the container the rights of whoever owns its target."""
+    (project / "cache").mkdir()
+    os.chown(project / "cache", 1000, 1001)
+    mounts = ("-v", f"{project}:/src:idmap", "-v", f"{project}/cache:/cache:ro,idmap")
+    engine.cli(
+        "run", "--name", "job", *OWN, *mounts, "busybox", "sh", "-c", f"rmdir /src/cache; ln -s {tmp_path} /src/cache"
+    )
+    assert "contains a symbolic link" in refusal(engine, "start", "job")
+    assert engine.request("GET", "/containers/job/archive?path=/cache")[0] != 200
+
+
+# -- refusals
+
+
+@pytest.mark.parametrize(
+    ("host", "message"),
+    [
+        ({"Privileged": True}, "userns=auto and privileged mode"),
+        ({"UsernsMode": "host"}, "userns=auto and the host's user namespace"),
+        ({"UsernsMode": "auto"}, "use the security option userns=auto"),
+        ({"NetworkMode": "host"}, "the host's network namespace"),
+        ({"PidMode": "host"}, "the host's PID namespace"),
+        ({"IpcMode": "host"}, "the host's IPC namespace"),
+        ({"Runtime": "other"}, "userns=auto and the runtime other"),
+        ({"Binds": ["/mnt:/mnt:rshared"]}, "the shared propagation of /mnt"),
+        ({"SecurityOpt": ["userns=auto", "writable-cgroups=true"]}, "writable cgroups"),
+        ({"SecurityOpt": ["userns=keep-id"]}, "invalid --security-opt"),
+        ({"SecurityOpt": ["idmap=/src"]}, "no bind mount has this target"),
+        ({"SecurityOpt": [], "Runtime": "other", "Binds": ["/mnt:/src:idmap"]}, "idmap and the runtime other"),
+        ({"Binds": ["volume:/src:idmap"]}, "must not be specified"),
+        ({"Binds": ["/no/such/folder:/src:idmap"]}, "bind source path does not exist"),
+        ({"VolumesFrom": ["any:idmap"]}, "invalid mode: idmap"),
+    ],
+)
+def test_what_cannot_be_enforced_is_not_created(engine: Engine, host: dict[str, object], message: str) -> None:
+    """WIN-40: with the reason."""
+    body = {"Image": "busybox", "HostConfig": {"SecurityOpt": ["userns=auto"], **host}}
+    status, answer = engine.request("POST", "/containers/create", body)
+    assert status == 400
+    assert message in json.loads(answer)["message"]
+
+
+def test_what_cannot_be_enforced_is_not_started(engine: Engine, tmp_path: Path) -> None:
+    """WIN-40: shared namespaces, volumes outside the data root, ids outside the range, other file systems."""
+    sleeper(engine, "own", *OWN, "--ipc", "shareable")
+    engine.cli("volume", "create", "-o", "type=none", "-o", "o=bind", "-o", f"device={tmp_path}", "folder")
+    engine.cli("volume", "create", "-o", "type=sysfs", "-o", "device=sysfs", "kernel")
+    for options, message in (
+        ((*OWN, "--network", "container:own"), "the network namespace of another container"),
+        (("--pid", "container:own"), "its PID namespace cannot be shared"),
+        (("--ipc", "container:own"), "its IPC namespace cannot be shared"),
+        ((*OWN, "-v", "folder:/data"), "the volume folder, which is a folder of the host"),
+        ((*OWN, "-v", "kernel:/data:nocopy"), "has no id-mapped mounts"),
+        ((*OWN, "-u", "70000"), "only the ids up to 65535"),
+        (("-v", "/sys/kernel:/src:ro,idmap"), "has no id-mapped mounts"),
+    ):
+        assert message in refusal(engine, "run", *options, "busybox", "true")
