@@ -115,6 +115,17 @@ JOBS ?= $(shell nproc)
 simulate: setup
 	$(BIN)/python -m tests.simulation --first $(FIRST) --count $(SEEDS) --jobs $(JOBS)
 
+# The same with `keep-free`, while images are pulled and the disk runs short. `make test` runs 3.
+.PHONY: simulate-space full-disk
+simulate-space: SEEDS = 1000
+simulate-space: setup
+	$(BIN)/python -m tests.simulation --space --first $(FIRST) --count $(SEEDS) --jobs $(JOBS)
+
+# A container floods its output while 1,000 images are pulled and run, on a disk of 1 GB. Needs root; ten minutes.
+full-disk: setup tools
+	ISHMAEL_DISK_TRIAL=full $(BIN)/python -m pytest -s tests/e2e/disk/test_keep_free.py \
+	  tests/e2e/undo/test_limits.py -k 'flood or container_gets'
+
 # Clusters of consensus cores in one process, by seed. One takes 30 ms of CPU time; `make test` runs 1,000. Failed seeds
 # are printed, and `python -m tests.unit.raft.simulation SEED` repeats one.
 simulate-raft: SEEDS = 100000

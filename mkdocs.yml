@@ -49,6 +49,7 @@ nav:
       - guides/access.md
       - guides/rootless.md
       - guides/undo.md
+      - guides/disk.md
       - guides/monitor.md
       - guides/snapshots.md
       - guides/ids.md
@@ -111,6 +112,7 @@ nav:
           - internals/design/images.md
           - internals/design/storage.md
           - internals/design/undo.md
+          - internals/design/disk.md
           - internals/design/build.md
           - internals/design/network.md
           - internals/design/plugins.md

@@ -166,7 +166,7 @@ async def _serve(
         logger.info("API listens on %s", ", ".join(config.hosts))
         systemd.notify(systemd.READY)
         nursery.start_soon(engine.watch_conditions, lambda: tls.validities if tls else {}, name="conditions")
-        run_forever(nursery, "disk watch", engine.watch_disk)
+        run_forever(nursery, "disk alarm", engine.report_full_disk)
         run_forever(nursery, "memory", memory.tidy)
         run_forever(nursery, "watchdog", systemd.feed_watchdog)
         await Bulkhead("signals").supervise(partial(process.handle_signals, signals, reload, config.exec_root))

@@ -15,7 +15,7 @@ from engine.aggregates.decider import Decider
 from engine.aggregates.image import content, image, transfer
 from engine.aggregates.network import grants, network, ports
 from engine.aggregates.swarm import cluster, config, membership, node, secret
-from engine.aggregates.system import conditions, cursor, daemon, drift, id_ranges, names, prune, refusal, segment
+from engine.aggregates.system import conditions, cursor, daemon, disk, drift, id_ranges, names, prune, refusal, segment
 
 BUILD = build.DECIDER
 BUILD_CACHE = cache.DECIDER
@@ -27,6 +27,7 @@ CURSOR = cursor.DECIDER
 DAEMON = daemon.DECIDER
 CONDITIONS = conditions.DECIDER
 DEPLOYMENT = deployment.DECIDER
+DISK = disk.DECIDER
 DRIFT = drift.DECIDER
 EXEC = exec_.DECIDER
 GRANTS = grants.DECIDER
@@ -55,6 +56,7 @@ ALL_DECIDERS: tuple[Decider[Any], ...] = (
     CURSOR,
     DAEMON,
     DEPLOYMENT,
+    DISK,
     DRIFT,
     CONDITIONS,
     EXEC,

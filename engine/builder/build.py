@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 import msgspec
 from msgspec.structs import replace
 
-from engine.aggregates.builder.build import ChangedFiles, Step
+from engine.aggregates.builder.build import ChangedFiles, ReportBuildFinished, Step
 from engine.aggregates.decider import Cause
 from engine.aggregates.image.image import ImageLayer
 from engine.aggregates.values.ids import ChainID, Digest, ImageID
@@ -130,6 +130,11 @@ class Build:
             raise
         finally:
             self.progress.show(replace(vertex, completed_at=clock.now_ns(), error=error))
+
+    def finished(self, at: int) -> ReportBuildFinished:
+        """Return the report of its success at a time, in ns."""
+        sources = tuple(dict.fromkeys(image_id for image_id, _ in self.resolved.values()))
+        return ReportBuildFinished(build_id=self.build_id, at=at, images=tuple(self.images), sources=sources)
 
     def temporary_snapshot(self, snapshot: str) -> str:
         """Register a snapshot that is discarded after the build."""

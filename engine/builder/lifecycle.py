@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager, suppress
 
 import trio
 
-from engine.aggregates.builder.build import BeginBuild, ReportBuildFailed, ReportBuildFinished
+from engine.aggregates.builder.build import BeginBuild, ReportBuildFailed
 from engine.aggregates.decider import Cause, Command
 from engine.builder.build import Build, Settings
 from engine.builder.documents.redaction import without_arguments, without_values
@@ -108,7 +108,7 @@ class BuildLifecycle:
             if scope.cancelled_caught:
                 _raise_cancelled()
             now = self._context.clock.now_ns()
-            finished = ReportBuildFinished(build_id=build.build_id, at=now, images=tuple(build.images))
+            finished = build.finished(now)
             await self._record(build, finished, is_recorded=is_recorded)
         except BaseException as error:
             if is_recorded:

@@ -21,6 +21,7 @@ from engine.aggregates.container.log_options import DRIVERS, check_log_options
 from engine.aggregates.values.container.config import LogConfig, Ulimit
 from engine.config.authorization import Rule
 from engine.config.builder import BuilderConfig
+from engine.config.disk import DiskConfig
 from engine.config.undo import UndoConfig
 from engine.errors import Rejected
 from engine.gocompat import regexp
@@ -170,6 +171,7 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True):
 
     builder: BuilderConfig = BuilderConfig()
     undo: UndoConfig = UndoConfig()
+    disk: DiskConfig = DiskConfig()
     features: Mapping[str, bool] = {}
 
     default_runtime: str = "native"

@@ -32,6 +32,7 @@ from engine.config.daemon import (
     split_host,
     validate,
 )
+from engine.config.disk import DiskConfig
 from engine.config.undo import UndoConfig
 from engine.gocompat import regexp
 from engine.printable import is_secret, without_password
@@ -70,6 +71,7 @@ class Kind(enum.Enum):
     RUNTIMES = "runtimes"
     BUILDER = "builder"
     UNDO = "undo"
+    DISK = "disk"
     WEBHOOKS = "webhooks"
     RULES = "rules"
     FEATURES = "features"
@@ -274,6 +276,7 @@ OPTIONS: tuple[Option, ...] = (
     _option("min-api-version", Kind.TEXT, "oldest supported version of the API", in_file_only=True),
     _accept("allow-nondistributable-artifacts", Kind.ANY, "dockerd ignores it, too", in_file_only=True),
     _option("builder", Kind.BUILDER, "entitlements of builds, and how much their cache may keep", in_file_only=True),
+    _option("disk", Kind.DISK, "how much space is kept free; see docs/guides/disk.md", in_file_only=True),
     _option("undo", Kind.UNDO, "how long removed objects are kept; see docs/guides/undo.md", in_file_only=True),
     _accept("containerd", Kind.TEXT, "containers run without containerd"),
     _accept("containerd-namespace", Kind.TEXT, "containers run without containerd"),
@@ -745,6 +748,7 @@ _READERS: Mapping[Kind, Callable[[object], Any]] = {
     Kind.ULIMITS: _ulimits,
     Kind.RUNTIMES: _runtimes,
     Kind.BUILDER: builder.read,
+    Kind.DISK: lambda source: msgspec.convert(source, DiskConfig),
     Kind.UNDO: lambda source: msgspec.convert(source, UndoConfig),
     Kind.DRIVER_OPTIONS: _driver_options,
     Kind.WEBHOOKS: lambda source: msgspec.convert(source, tuple[Webhook, ...]),

@@ -9,6 +9,7 @@ import msgspec
 from engine.gocompat.duration import parse_duration
 from engine.gocompat.units import binary_bytes
 
+MIN_FREE = "15%"
 KEEP_FOR_NS_MAX = 10 * 365 * 86_400 * 1_000_000_000
 
 
@@ -18,7 +19,7 @@ class UndoConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab", forb
     Attributes:
         keep_for: A duration in Go's format.
         max_size: The most that kept files may take.
-        min_free: With less free space, no files are kept.
+        min_free: With less free space, no files are kept. If it is "", `keep-free` applies, or else MIN_FREE.
         min_free_for_images: With less free space, no layers of images are kept.
     """
 
@@ -26,13 +27,13 @@ class UndoConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab", forb
     keep_for: str = "24h"
     max_objects: Annotated[int, msgspec.Meta(ge=1)] = 1000
     max_size: str = "25%"
-    min_free: str = "15%"
+    min_free: str = ""
     min_free_for_images: str = "25%"
 
     def __post_init__(self) -> None:
         if not 0 < self.keep_for_ns <= KEEP_FOR_NS_MAX:
             raise ValueError(f"keep-for must be positive and at most ten years: {self.keep_for}")
-        for size in (self.max_size, self.min_free, self.min_free_for_images):
+        for size in (self.max_size, self.min_free or MIN_FREE, self.min_free_for_images):
             bytes_of(size, 0)
 
     @property

@@ -34,7 +34,6 @@ from engine.config.daemon import DaemonConfig, offered_resources
 from engine.config.reload import attributes, reloaded
 from engine.daemon.backends import create_backends
 from engine.daemon.daemon_events import DaemonEventRecorder
-from engine.daemon.disk_watch import watch_disk
 from engine.daemon.listeners import unix_listener
 from engine.daemon.reactors import Reactors
 from engine.daemon.roots import engine_id
@@ -258,6 +257,7 @@ class Engine:
         in_memory = (
             partial(checks.damage, context, lambda: self.damage),
             partial(checks.network, self._reactors.drift.unrepaired),
+            self._reactors.disk_alarm.conditions,
             partial(checks.unkillable, context),
             partial(checks.dropped_output, context),
             partial(swarm_conditions, context, self._reactors.swarm),
@@ -308,10 +308,10 @@ class Engine:
             self.conditions.add_check(partial(checks.certificates, self.reactor_context, validities))
             await Bulkhead("conditions").supervise(self.conditions.run)
 
-    async def watch_disk(self) -> None:
+    async def report_full_disk(self) -> None:
         """Record when the disk runs full, until cancelled. A read-only engine records nothing."""
         if not self.damage:
-            await watch_disk(self.reactor_context, self._reactors.sizes)
+            await self._reactors.disk_alarm.run()
 
     async def _keep_history(self) -> None:
         await trio.sleep(HISTORY_AFTER_S)

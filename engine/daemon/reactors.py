@@ -32,6 +32,9 @@ from engine.operations.settings import LiveSettings
 from engine.operations.swarm.access import SwarmAccess
 from engine.operations.volume.snapshots import SnapshotOperations
 from engine.reactors.container.group import ContainerReactorGroup
+from engine.reactors.disk.alarm import DiskAlarm
+from engine.reactors.disk.reclaim import SpaceReclaimer
+from engine.reactors.disk.watch import DiskWatch
 from engine.reactors.network.group import NetworkReactorGroup
 from engine.reactors.recovery.drift import Drift
 from engine.reactors.recovery.inspectors import KeptInspector, LeaseInspector, ProcessInspector, StorageInspector
@@ -96,7 +99,10 @@ class Reactors:
             describe=describe_node,
         )
         self.swarm: SwarmReactor = SwarmReactor(context, support, load_swarm)
-        self.undo = UndoReactor(context, self.images, context.views.deployments.image_ids)
+        disk_watch = DiskWatch(context)
+        self.undo = UndoReactor(context, self.images, disk_watch.next_reading, context.views.deployments.image_ids)
+        reclaimer = SpaceReclaimer(context, disk_watch, self.undo, self.builds, self.images)
+        self.disk_alarm = DiskAlarm(context, disk_watch, reclaimer, self.sizes)
         self.subnet_lock = trio.Lock()
         self.in_order: tuple[Reactor, ...] = (
             self.images,
@@ -107,6 +113,8 @@ class Reactors:
             SnapshotReactor(context),
             self.containers,
             self.undo,
+            reclaimer,
+            disk_watch,
             self._rollback_reactor(),
             self.swarm,
         )

@@ -19,6 +19,15 @@ _UNITS_NS = {
 }
 _LENGTH_MAX = 256
 _TERM = regexp.compile(r"(?P<number>\d+\.?\d*|\.\d+)(?P<unit>[^\d.]*)")
+_DAYS = regexp.compile(r"(?P<days>[0-9]{1,5})d(?P<rest>[0-9.].*)?")
+
+
+def parse_duration_with_days(text: str) -> int:
+    """Like `parse_duration`, but the text may begin with days, which Go lacks: `30d`, `1d12h`."""
+    match = _DAYS.fullmatch(text)
+    if match is None:
+        return parse_duration(text)
+    return int(match["days"]) * 24 * _UNITS_NS["h"] + parse_duration(match["rest"] or "0")
 
 
 def parse_duration(text: str) -> int:

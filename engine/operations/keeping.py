@@ -7,6 +7,7 @@ from contextlib import suppress
 from engine.aggregates.decider import Cause
 from engine.aggregates.kept import ObjectKind
 from engine.aggregates.values.ids import KeptID
+from engine.config.undo import MIN_FREE
 from engine.errors import DriverError
 from engine.operations.context import EngineContext
 from engine.planning.undo import keeping, limits
@@ -23,7 +24,7 @@ async def terms_for(context: EngineContext, cause: Cause) -> keeping.Terms | Non
     no_room = no_room_for_images = ""
     with suppress(DriverError):  # The undo reactor applies the limits in any case.
         disk = await context.drivers.kept_files.disk()
-        no_room = limits.no_room(config.min_free, disk)
+        no_room = limits.no_room(config.min_free or context.config.disk.keep_free or MIN_FREE, disk)
         no_room_for_images = limits.no_room(config.min_free_for_images, disk)
     now_ns = context.clock.now_ns()
     return keeping.Terms(

@@ -10,6 +10,7 @@ from engine.projections.containers import Containers
 from engine.projections.deployments import Deployments
 from engine.projections.events.feed import EventsFeed
 from engine.projections.execs import Execs
+from engine.projections.image_uses import ImageUses
 from engine.projections.images import Images
 from engine.projections.kept import KeptObjects
 from engine.projections.networks import Networks
@@ -30,6 +31,7 @@ class Views(msgspec.Struct, frozen=True, kw_only=True):
     snapshots: Snapshots = msgspec.field(default_factory=Snapshots)
     kept: KeptObjects = msgspec.field(default_factory=KeptObjects)
     deployments: Deployments = msgspec.field(default_factory=Deployments)
+    image_uses: ImageUses = msgspec.field(default_factory=ImageUses)
     steps: Steps = msgspec.field(default_factory=Steps)
     builds: Builds = msgspec.field(default_factory=Builds)
 
@@ -58,4 +60,5 @@ class Views(msgspec.Struct, frozen=True, kw_only=True):
             self.steps,
             self.builds,
             self.kept,
+            self.image_uses,
         )

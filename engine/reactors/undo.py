@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import logging
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from functools import partial
 
 import trio
+from msgspec.structs import replace
 
 from engine.aggregates.catalog import KEPT, NETWORK, VOLUME
 from engine.aggregates.container import commands as c
@@ -29,7 +29,6 @@ from engine.aggregates.volume import VolumeStatus
 from engine.concurrency.bulkhead import run_forever
 from engine.concurrency.keyed_tasks import KeyedTasks, log_failure
 from engine.concurrency.waiting import Notifier
-from engine.config.undo import bytes_of
 from engine.drivers.interfaces.build_trees import Disk
 from engine.errors import DriverError, ErrorKind, Rejected
 from engine.operations.container.start_stop import record_refused_start, start_commands, wait_until_settled
@@ -39,11 +38,12 @@ from engine.operations.undo import is_being_removed
 from engine.planning.undo import limits
 from engine.reactors.container.key_erasure import keys_in_use
 
-logger = logging.getLogger("ishmael.undo")
 NAME = "undo"
-CHECK_S_MIN, CHECK_S_MAX = 0.1, 5.0
-WRITE_BYTES_PER_S = 1 << 30
-"""The disk is checked again before a writer this fast can cross the limit of free space."""
+CHECK_S = 5.0
+SHRINK_BYTES = 1 << 20
+"""The limits are applied again after CHECK_S, or when the free space has shrunk by this much."""
+SETTLE_S = 0.1
+"""The pause after a discard, in which removals that are still in progress free their space."""
 MEASURE_DELAY_S = 3.0
 """Measuring starts a process, so it waits for the other removals of the same command."""
 RETRY_S = 1.0
@@ -55,14 +55,22 @@ class UndoReactor:
     Args:
         context: The engine's shared components.
         images: Discards layers.
+        next_reading: Waits for the next reading of the free space.
         pinned_images: Returns the ids of images whose records are limited only by space, not by time or number.
     """
 
     def __init__(
-        self, context: EngineContext, images: ImageManager, pinned_images: Callable[[], Collection[str]] = tuple
+        self,
+        context: EngineContext,
+        images: ImageManager,
+        next_reading: Callable[[], Awaitable[Disk]],
+        pinned_images: Callable[[], Collection[str]] = tuple,
     ) -> None:
         self._context = context
         self._config = context.config.undo
+        if context.config.disk.keep_free and not self._config.min_free:
+            self._config = replace(self._config, min_free="0%")  # The disk reactor deletes other things first.
+        self._next_reading = next_reading
         self._kept = context.views.kept
         self._images = images
         self._pinned_images = pinned_images
@@ -145,33 +153,28 @@ class UndoReactor:
     # -- limits --------------------------------------------------------------------------------------------------------
 
     async def _apply_limits_forever(self) -> None:
+        due_at = due_below_bytes = 0.0
         while True:
             while not self._kept:
                 await self._changed.next.wait()
-            delay_s = RETRY_S
-            try:
-                delay_s = await self._apply_limits()
-            except DriverError as error:
-                logger.warning("cannot apply the limits of undo: %s", error.message)
-            await trio.sleep(delay_s)
+            disk = await self._next_reading()
+            if trio.current_time() >= due_at or disk.free < due_below_bytes:
+                await log_failure(partial(self._apply_limits, disk), "cannot apply the limits of undo")
+                due_at = trio.current_time() + CHECK_S
+                due_below_bytes = disk.free - SHRINK_BYTES
 
-    async def _apply_limits(self) -> float:
-        """Discard what is over a limit, and return the seconds until the next check."""
-        context, files = self._context, self._context.drivers.kept_files
-        disk = await files.disk()
+    async def _apply_limits(self, disk: Disk) -> None:
+        """Discard what is over a limit."""
+        context = self._context
+        files = context.drivers.kept_files
         if self._over_space(disk):
             await log_failure(files.empty_trash, "cannot empty the trash")  # That may free enough.
-            disk = await files.disk()
-        if discards := self._over_space(disk):
-            await self.discard_files(discards)
-            return CHECK_S_MIN
+            while discards := self._over_space(await files.disk()):
+                await self.discard_files(discards)
+                await trio.sleep(SETTLE_S)
         now_ns = context.clock.now_ns()
         if expired := limits.over_time_or_number(self._kept.listed(), self._config, now_ns, self._pinned_images()):
             await context.report(NAME, NAME, *expired)
-        margin_bytes = disk.free - bytes_of(self._config.min_free, disk.total)
-        if margin_bytes < 0 and not any(map(limits.has_files, self._kept)):
-            return CHECK_S_MAX
-        return min(max(margin_bytes / WRITE_BYTES_PER_S, CHECK_S_MIN), CHECK_S_MAX)
 
     def _over_space(self, disk: Disk) -> tuple[DiscardKept, ...]:
         records = self._kept.listed()

@@ -12,6 +12,7 @@ from engine.aggregates.decider import Recorded
 from engine.aggregates.image import image
 from engine.aggregates.network import network
 from engine.aggregates.values.ids import short
+from engine.gocompat.duration import human_duration
 from replay.explain.explanation import CHANGES_MAX, Change, Explanation
 from replay.explain.snapshot import snapshot_changes
 from replay.log.names import container_name
@@ -96,9 +97,21 @@ def why_image(log: LogReader, stream: str, times: LocalTime) -> Explanation:
         text = f"image {title} exists: it was added{how} {times.at(added.time_ns)}. {used}"
     else:
         removal = _action_clause(events, image.ImageRemoveRequested, f"removed image {name}", times)
-        text = f"{removal}. {_deleted(events[-1])}"
+        text = f"{removal}{_reason_for_collection(events)}. {_deleted(events[-1])}"
     return _explanation(
         stream, name, text, before=(), facts=(("image", short(state.image_id.removeprefix("sha256:"))),)
+    )
+
+
+def _reason_for_collection(events: Sequence[Recorded]) -> str:
+    """Return the clause that says why the engine itself removed an image, or ""."""
+    requests = [recorded.event for recorded in events if isinstance(recorded.event, image.ImageRemoveRequested)]
+    if not requests[-1].unused_ns:
+        return ""
+    return (
+        ", because the disk had less free space than keep-free, and nothing had used the image for "
+        f"{human_duration(requests[-1].unused_ns).lower()}, which is longer than images-unused-for. It came from a "
+        "registry, so `docker pull` can fetch it again"
     )
 
 

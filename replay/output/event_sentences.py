@@ -14,7 +14,7 @@ from engine.aggregates.container import exec as x
 from engine.aggregates.decider import Event, Recorded
 from engine.aggregates.image import content, image, transfer
 from engine.aggregates.network import grants, network, ports
-from engine.aggregates.system import conditions, daemon, drift, id_ranges, names, segment
+from engine.aggregates.system import conditions, daemon, disk, drift, id_ranges, names, segment
 from engine.aggregates.system.refusal import RequestRefused
 from engine.aggregates.values.ids import short
 from engine.aggregates.values.network.endpoints import Endpoint, PublishedPort
@@ -28,6 +28,13 @@ from replay.output.swarm_event_sentences import of_swarm
 from replay.output.to_plain import clock_time, payload, plain
 
 VALUE_LENGTH_MAX = 60
+_FREED = {
+    disk.FreeingStep.KEPT_LAYERS: "layers kept for undo",
+    disk.FreeingStep.BUILD_CACHE: "build cache",
+    disk.FreeingStep.ROTATED_OUTPUT: "rotated output",
+    disk.FreeingStep.UNUSED_IMAGES: "unused images",
+    disk.FreeingStep.KEPT_FILES: "files kept for undo",
+}
 
 
 def actor(text: str) -> str:
@@ -307,6 +314,11 @@ def _of_engine(event: Event) -> str:
             return f"recovered: containers that ran on: {event.adopted}, lost: {event.lost}"
         case daemon.DiskFilled():
             return "found its disk nearly full"
+        case disk.OutputDiscardRequested():
+            return f"is deleting rotated output of {', '.join(map(short, event.containers))}"
+        case disk.SpaceFreed():
+            shortage = f"{human_size(event.free_bytes)} were free, and keep-free is {human_size(event.keep_free_bytes)}"
+            return f"freed {human_size(event.freed_bytes)} of {_FREED[event.step]}: {shortage}"
         case daemon.SupervisorLost():
             return "lost the process that holds all containers"
         case conditions.ConditionRaised():

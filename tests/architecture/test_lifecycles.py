@@ -21,6 +21,7 @@ LEDGERS = {
     "grants",
     "daemon",
     "conditions",
+    "disk",
     "drift",
     "id_ranges",
     "name",

@@ -15,7 +15,15 @@ import pytest
 import trio
 
 from engine.aggregates.values.ids import ContainerID, Digest, VolumeName
-from engine.drivers.interfaces.storage import BlobStore, ContainerFolders, LayerStore, RootFilesystems, StorageInventory
+from engine.drivers.interfaces.storage import (
+    BlobStore,
+    ContainerFolders,
+    LayerStore,
+    OutputFiles,
+    RootFilesystems,
+    RotatedFile,
+    StorageInventory,
+)
 from engine.drivers.interfaces.volume import Volumes
 from engine.drivers.linux.storage.container.folders import LinuxContainerFolders
 from engine.drivers.linux.storage.store import LinuxStorage
@@ -121,6 +129,20 @@ async def test_files_of_a_folder_are_written_changed_and_discarded(place: Place)
     for _ in range(2):
         await place.folders.discard(ONE)
     assert await place.folders.list_folders() == ()
+
+
+async def test_the_oldest_rotated_files_of_a_log_are_deleted(place: Place) -> None:
+    log = f"{await place.folders.write(ONE, {})}/{ONE}-json.log"
+    assert await place.folders.output_files({ONE: log}) == {ONE: OutputFiles()}
+    if isinstance(place.folders, SimulatedFolders):
+        place.folders.machine.rotated[log] = [RotatedFile(size=size, written_at=0) for size in (10, 9, 2)]
+    else:
+        # The newest rotated file is being compressed.
+        for suffix, size in (("", 0), (".1", 1), (".1.gz.new", 1), (".2.gz", 2), (".9.gz", 9), (".10", 10)):
+            Path(log + suffix).write_bytes(bytes(size))
+    assert [file.size for file in (await place.folders.output_files({ONE: log}))[ONE].rotated] == [10, 9, 2]
+    assert await place.folders.discard_rotated(log, 2) == [10, 9]
+    assert await place.folders.discard_rotated(log, 2) == [2]
 
 
 async def test_a_file_that_is_not_there_is_not_changed(place: Place) -> None:

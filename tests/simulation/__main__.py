@@ -30,6 +30,7 @@ def main() -> int:
     parser.add_argument("--swarm", action="store_true", help="several engines that form a swarm")
     parser.add_argument("--services", action="store_true", help="a swarm that runs services")
     parser.add_argument("--trouble", action="store_true", help="a swarm whose disks, addresses and clocks are changed")
+    parser.add_argument("--space", action="store_true", help="an engine that frees space on its disk")
     arguments = parser.parse_args()
     if os.environ.get("PYTHONHASHSEED") != "0":
         # Sets of strings have another order in each process, so a seed would not be reproducible.
@@ -63,6 +64,8 @@ def outcomes(seeds: Iterable[int], jobs: int, keep: Path | None, kind: argparse.
         from tests.simulation.swarm.services import run
     elif kind.swarm:
         from tests.simulation.swarm.simulation import run
+    elif kind.space:
+        from tests.simulation.space import run
     else:
         from tests.simulation.simulation import run
 

@@ -31,6 +31,7 @@ from engine.api.http.app import EngineApp
 from engine.api.http.peer import Peer
 from engine.builder.facade import Builder
 from engine.config.daemon import ConfigError, DaemonConfig
+from engine.config.disk import DiskConfig
 from engine.daemon.engine import Engine, Loaders
 from engine.errors import DriverError
 from engine.planning import transactions
@@ -130,6 +131,7 @@ class Lives:
         self.number = 0
         self.disk = root / "0"
         self.disk.mkdir()
+        self.disk_config = DiskConfig()
         self.refused_starts = 0
         self._refused_in_a_row = 0
         self.stopping = False
@@ -186,7 +188,7 @@ class Lives:
     def _compose(self) -> Engine:
         drivers = simulated_drivers(self._machine, self._gate, self._faults)
         return Engine(
-            DaemonConfig(data_root=str(self.disk)),
+            DaemonConfig(data_root=str(self.disk), disk=self.disk_config),
             drivers,
             HOST_PROFILE,
             SimulatedClock(),

@@ -19,6 +19,7 @@ import trio
 from engine.aggregates.values.network.endpoints import PublishedPort
 from engine.drivers.interfaces.network import NetworkSpec
 from engine.drivers.interfaces.runtime import Exit
+from engine.drivers.interfaces.storage import RotatedFile
 from tests.simulation.drivers.csi import SimulatedStorage
 from tests.simulation.drivers.swarm import simulated_swarm_drivers
 
@@ -151,6 +152,10 @@ class Machine:
         """Published port -> endpoint id."""
         self.rootfs: set[str] = set()
         self.folders: dict[str, dict[str, str]] = {}
+        self.rotated: dict[str, list[RotatedFile]] = {}
+        """By the path of the current log file, oldest first."""
+        self.foreign_bytes = 0
+        """What other programs have on the disk."""
         self.parts: dict[str, dict[str, bytes]] = {}
         """Parts of builds: files by path."""
         self.snapshots: set[str] = set()
@@ -332,6 +337,12 @@ class Machine:
             if family and (other.host_port, other.protocol) == (port.host_port, port.protocol) and owner != endpoint_id:
                 self.violations.append(f"port {port.host_port} of {endpoint_id[:7]} is {owner[:7]}'s already")
         self.published[port] = endpoint_id
+
+    @property
+    def used_bytes(self) -> int:
+        """The space of blobs, rotated output and other programs. Nothing else takes any."""
+        output_bytes = sum(file.size for files in self.rotated.values() for file in files)
+        return self.foreign_bytes + output_bytes + sum(map(len, self.blobs.values()))
 
     def close(self) -> None:
         for namespace in self.namespaces:

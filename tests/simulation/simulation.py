@@ -24,6 +24,7 @@ import trio
 import trio.testing
 
 from engine.aggregates.catalog import DRIFT
+from engine.config.disk import DiskConfig
 from engine.projections.containers import Containers
 from engine.projections.events.feed import EventsFeed
 from engine.projections.execs import Execs
@@ -139,6 +140,8 @@ class Steps(trio.abc.Instrument):
 
 
 class Simulation:
+    disk_config = DiskConfig()
+
     def __init__(self, seed: int, root: Path, steps: Steps, complaints: Complaints, outcome: Outcome) -> None:
         self._random = Random(seed)
         self._root = root
@@ -159,6 +162,7 @@ class Simulation:
             nursery.start_soon(free_the_stuck, nursery.cancel_scope, STUCK_S, tell, name="watchdog")
             machine = Machine(Random(f"{self._outcome.seed}/machine"), nursery, self._clock.now_ns)
             lives = Lives(self._root, self._random, machine, self._faults)
+            lives.disk_config = self.disk_config
             self._complaints.alive = lambda: not lives.dying
             try:
                 async with trio.open_nursery() as engines:

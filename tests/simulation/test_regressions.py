@@ -13,6 +13,7 @@ import trio
 import trio.testing
 
 from engine.aggregates.container.lifecycle import Status
+from engine.config.disk import DiskConfig
 from engine.errors import DriverError
 from engine.planning.builder.requests import ArchiveBuild
 from tests.simulation.checkers import settled
@@ -97,7 +98,7 @@ class World:
         return go_on
 
 
-def play(tmp_path: Path, story: Callable[[World], Awaitable[None]]) -> None:
+def play(tmp_path: Path, story: Callable[[World], Awaitable[None]], disk: DiskConfig | None = None) -> None:
     async def main() -> None:
         from random import Random
 
@@ -105,6 +106,7 @@ def play(tmp_path: Path, story: Callable[[World], Awaitable[None]]) -> None:
         async with trio.open_nursery() as nursery:
             machine = Machine(Random(1), nursery, clock.now_ns)
             lives = Lives(tmp_path, Random(1), machine, Faults(Random(1)))
+            lives.disk_config = disk or DiskConfig()
             async with trio.open_nursery() as engines:
                 engines.start_soon(lives.run)
                 await story(World(lives, machine))

@@ -33,6 +33,7 @@ from engine.config.undo import UndoConfig
 from engine.drivers.interfaces.network import NetworkInventory, NetworkSpec
 from engine.drivers.interfaces.registry import Credentials, RemoteManifest, SearchResult
 from engine.drivers.linux.host.devices import LinuxHostDevices
+from engine.drivers.linux.storage.container.folders import LinuxContainerFolders
 from engine.drivers.linux.storage.store import LinuxStorage
 from engine.drivers.plugins.catalog import HostPlugins
 from engine.entropy import SystemEntropy
@@ -372,6 +373,7 @@ async def running_engine(
         plugins=HostPlugins(()),
         volumes=DirectoryVolumes(data_root / "volumes"),
         rootfs=storage.rootfs,
+        folders=LinuxContainerFolders(storage.layout),
         layers=storage.layers,
         blobs=storage.blobs,
         archives=storage.archives,

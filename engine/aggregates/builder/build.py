@@ -126,6 +126,7 @@ class ReportBuildFinished(BuildCommand, frozen=True, kw_only=True):
     """Report success, with the images that the build made; none if the result went to the client."""
 
     images: tuple[ImageID, ...] = ()
+    sources: tuple[ImageID, ...] = ()
 
 
 class ReportBuildFailed(BuildCommand, frozen=True, kw_only=True):
@@ -183,11 +184,12 @@ class BuildStepFailed(Event, frozen=True, kw_only=True):
 
 
 class BuildFinished(Event, frozen=True, kw_only=True):
-    """The build has succeeded."""
+    """The build has succeeded. It has made `images`, and read the images in `sources`."""
 
     NAME: ClassVar[str] = "build.finished"
     at: int
     images: tuple[ImageID, ...] = ()
+    sources: tuple[ImageID, ...] = ()
 
 
 class BuildFailed(Event, frozen=True, kw_only=True):
@@ -307,7 +309,7 @@ def decide(state: BuildState, command: BuildCommands) -> tuple[Event, ...]:
         case ReportStepFailed():
             return (BuildStepFailed(at=command.at, part=command.part, error=command.error),)
         case ReportBuildFinished():
-            return (BuildFinished(at=command.at, images=command.images),)
+            return (BuildFinished(at=command.at, images=command.images, sources=command.sources),)
         case ReportBuildFailed(cancelled=True):
             return (BuildCancelled(at=command.at, why=command.error),)
         case ReportBuildFailed():

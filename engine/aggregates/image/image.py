@@ -144,6 +144,7 @@ class NoteImage(ImageCommand, frozen=True, kw_only=True):
 
 class RemoveImage(ImageCommand, frozen=True, kw_only=True):
     at: int
+    unused_ns: int = 0
 
 
 class ReportImageRemoved(ImageCommand, frozen=True, kw_only=True):
@@ -227,8 +228,11 @@ class ImageNoted(Event, frozen=True, kw_only=True):
 
 
 class ImageRemoveRequested(Event, frozen=True, kw_only=True):
+    """The image is to be deleted. If the engine does that to free space, `unused_ns` says how long it was unused."""
+
     NAME: ClassVar[str] = "image.remove_requested"
     at: int
+    unused_ns: int = 0
 
 
 class ImageRemoved(Event, frozen=True, kw_only=True):
@@ -268,7 +272,7 @@ TRANSITIONS: dict[tuple[ImageStatus, type[Event]], tuple[ImageStatus, str]] = {
     (ImageStatus.READY, ImageIndexed): (ImageStatus.READY, "images reactor"),
     (ImageStatus.READY, LayerCompressed): (ImageStatus.READY, "images reactor"),
     (ImageStatus.READY, ImageNoted): (ImageStatus.READY, "user"),
-    (ImageStatus.READY, ImageRemoveRequested): (ImageStatus.REMOVING, "user"),
+    (ImageStatus.READY, ImageRemoveRequested): (ImageStatus.REMOVING, "user, disk reactor"),
     (ImageStatus.REMOVING, ImageRemoved): (ImageStatus.ABSENT, "images reactor"),
 }
 
@@ -486,7 +490,8 @@ def decide(state: ImageState, command: ImageCommands) -> tuple[Event, ...]:
             if state.status is ImageStatus.REMOVING:
                 raise Rejected(Reason.CONFLICT, f"image {state.image_id} is being removed")
             names = sorted(state.references | state.repository_digests)
-            return (*(ImageUntagged(reference=name) for name in names), ImageRemoveRequested(at=command.at))
+            requested = ImageRemoveRequested(at=command.at, unused_ns=command.unused_ns)
+            return (*(ImageUntagged(reference=name) for name in names), requested)
         case ReportImageRemoved():
             is_removing = state.status is ImageStatus.REMOVING
             return (ImageRemoved(layers=command.layers, blobs=command.blobs),) if is_removing else ()

@@ -12,6 +12,7 @@ from engine.aggregates.image.image import ImageState
 from engine.aggregates.values.image.manifest import descriptor
 from engine.api.serializers import image_manifests
 from engine.api.serializers import images as serializers
+from engine.api.serializers.times import rfc3339_nano
 from engine.config.daemon import DaemonConfig
 from engine.operations.image.manager import ImageManager
 from engine.projections.views import Views
@@ -43,6 +44,7 @@ class ImageSerializer:
 
     async def inspection(self, state: ImageState, version: ApiVersion, *, manifests: bool) -> dict[str, Any]:
         document = serializers.inspect(state, await self._images.config_of(state), self._config, version)
+        document["Metadata"]["LastUsedTime"] = rfc3339_nano(self._views.image_uses.get(state.image_id).used_at)
         if version >= (1, 53):
             document |= self._identity(state)
         return document | await self._target(state, version, manifests=manifests, identity=False)

@@ -15,7 +15,7 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from engine.aggregates.builder.build import ReportBuildFinished, Step
+from engine.aggregates.builder.build import Step
 from engine.aggregates.image.image import AddImage, ImageLayer
 from engine.aggregates.values.ids import ChainID, DiffID, Digest, ImageID
 from engine.aggregates.values.image.descriptor import DOCKER_CONFIG, Descriptor
@@ -102,7 +102,7 @@ class ImagePacker:
                     add_command = replace(add_command, parent=self._named_base(product, add_command.image_id))
             with progress.action(f"writing image {add_command.image_id}"):
                 build.images.append(add_command.image_id)
-                finished = ReportBuildFinished(build_id=build.build_id, at=add_command.at, images=tuple(build.images))
+                finished = build.finished(add_command.at)
                 await self._registrar.add(
                     add_command, cause=build.cause, names=names, also=(finished,) if is_last else ()
                 )

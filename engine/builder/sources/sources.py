@@ -10,7 +10,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from engine.aggregates.image.image import ImageLayer, ImageState, ImageStatus
-from engine.aggregates.values.ids import DiffID, ImageID
+from engine.aggregates.values.ids import DiffID, Digest, ImageID
 from engine.aggregates.values.image.manifest import Manifest, choose, parse_image_config, parse_manifest
 from engine.aggregates.values.image.platform import Platform
 from engine.aggregates.values.image.reference import Reference
@@ -249,6 +249,7 @@ class Sources:
             current = await self._last_base(reference, build, platform, progress, must_ask)
             state, digest = current or await self._pull(reference, build, platform, progress, must_ask)
         build.resolved[name, platform, must_ask] = state.image_id, digest
+        await build.hold.add(blobs=(Digest(state.image_id),))  # from now on, it is not deleted to free space
         return state, digest
 
     async def _last_base(

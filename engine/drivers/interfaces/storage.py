@@ -363,6 +363,24 @@ class ImageArchives(Protocol):
         ...
 
 
+class RotatedFile(msgspec.Struct, frozen=True, kw_only=True):
+    """An older file of a log, with its size in bytes and the time of its last write in ns."""
+
+    size: int
+    written_at: int
+
+
+class OutputFiles(msgspec.Struct, frozen=True, kw_only=True):
+    """The files of one container's log. The rotated ones are oldest first."""
+
+    current_bytes: int = 0
+    rotated: tuple[RotatedFile, ...] = ()
+
+    @property
+    def size(self) -> int:
+        return self.current_bytes + sum(file.size for file in self.rotated)
+
+
 class ContainerFolders(Protocol):
     """`<data-root>/containers/<id>/`: the generated files and the logs of a container."""
 
@@ -386,3 +404,11 @@ class ContainerFolders(Protocol):
     async def discard(self, container_id: ContainerID) -> None: ...
 
     async def list_folders(self) -> tuple[ContainerID, ...]: ...
+
+    async def output_files(self, log_paths: Mapping[ContainerID, str]) -> Mapping[ContainerID, OutputFiles]:
+        """Return the files of logs, given the paths of their current files. A missing log is empty."""
+        ...
+
+    async def discard_rotated(self, log_path: str, count: int) -> Sequence[int]:
+        """Delete up to `count` of a log's oldest rotated files at once, and return their sizes in bytes."""
+        ...

@@ -100,6 +100,13 @@ class ContainerCreator:
             Rejected: The request is invalid, the image is missing, or the name is taken.
             DriverError: A plugin, the vault or a volume failed.
         """
+        mounted_images = (mount.source for mount in request.host.mounts or () if mount.type == "image")
+        async with self._images.reserved((options.image_id or request.config.image, *mounted_images)):
+            return await self._create(container_id, name, request, options, cause)
+
+    async def _create(
+        self, container_id: ContainerID, name: str, request: Request, options: CreateOptions, cause: Cause
+    ) -> CreatedContainer:
         context = self._context
         facts = await self._facts_with_plugins(request.host, cause)
         planner = ContainerPlanner(

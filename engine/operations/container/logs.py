@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Mapping
 from contextlib import aclosing
 
 from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.log_options import reads_from_cache
 from engine.aggregates.container.state import ContainerState
+from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.values.logging.files import LogFile, log_file
 from engine.drivers.interfaces.logs import LogEntry, LogQuery
 from engine.errors import Reason, Rejected
@@ -85,3 +86,16 @@ def readable_log(state: ContainerState, folder: str) -> LogFile | None:
     """Return the file that `docker logs` reads; None for a driver that cannot be read and has no cache."""
     config = state.host.log_config
     return log_file(config.type, cached=reads_from_cache(config), folder=folder, container_id=state.container_id)
+
+
+def log_paths(context: EngineContext, states: Iterable[ContainerState]) -> Mapping[ContainerID, str]:
+    """Return the current log files of those containers whose output is stored on this host."""
+    folders = context.drivers.folders
+    logs = {state.container_id: readable_log(state, folders.path(state.container_id)) for state in states}
+    return {container_id: log.path for container_id, log in logs.items() if log is not None}
+
+
+async def output_sizes(context: EngineContext, states: Iterable[ContainerState]) -> Mapping[ContainerID, int]:
+    """Return the bytes in all log files of each container that has a log on this host. Raises DriverError."""
+    outputs = await context.drivers.folders.output_files(log_paths(context, states))
+    return {container_id: output.size for container_id, output in outputs.items()}

@@ -5,7 +5,7 @@ The images reactor discards the content. Source: moby daemon/images/image_delete
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import aclosing
 from typing import Any, cast
 
@@ -17,6 +17,7 @@ from engine.aggregates.image.image import ImageRemoved, ImageState
 from engine.aggregates.values.image.platform import Platform
 from engine.aggregates.values.image.reference import parse
 from engine.errors import Reason, Rejected
+from engine.gocompat.duration import parse_duration_with_days
 from engine.operations.context import EngineContext
 from engine.operations.filters import Filters
 from engine.operations.image.manager import ImageManager
@@ -28,6 +29,8 @@ from engine.planning.undo import keeping
 
 Record = dict[str, str]
 """`{"Untagged": name}` or `{"Deleted": id}`."""
+Matcher = Callable[[ImageState], bool]
+UNUSED_FOR = "unused-for"
 
 
 class ImageRemovals:
@@ -81,19 +84,19 @@ class ImageRemovals:
         Returns:
             What was untagged and deleted, and the bytes in the deleted layers.
         """
-        filters.validate(PRUNE_FILTERS | {"dangling"})
+        filters.validate(PRUNE_FILTERS | {"dangling", UNUSED_FOR})
         with single_prune(self._prune_lock):
             only_dangling = filters.boolean("dangling", default=True)
-            selection = PruneFilter(filters, self._context.clock.now_ns())
+            matches = self._matcher(filters)
             if is_dry_run(filters):
-                return await self._dry_run(selection, cause, only_dangling=only_dangling)
+                return await self._dry_run(matches, cause, only_dangling=only_dangling)
             images = self._context.views.images
             all_records: list[Record] = []
             reclaimed_bytes = 0
             for state in images:
                 if not is_prunable_image(state, images, only_dangling=only_dangling):
                     continue
-                if not selection.matches(state.created_at, state.labels):
+                if not matches(state):
                     continue
                 sizes = {str(layer.chain_id): layer.size for layer in state.layers}
                 try:
@@ -108,13 +111,27 @@ class ImageRemovals:
             await record_prune(self._context, "image", reclaimed_bytes, cause)
             return all_records, reclaimed_bytes
 
-    async def _dry_run(self, selection: PruneFilter, cause: Cause, *, only_dangling: bool) -> tuple[list[Record], int]:
+    def _matcher(self, filters: Filters) -> Matcher:
+        """Return the function that applies a prune's filters. Raises Rejected(INVALID)."""
+        views = self._context.views
+        now_ns = self._context.clock.now_ns()
+        selection = PruneFilter(filters, now_ns)
+        unused_ns = _unused_for_ns(filters)
+
+        def matches(state: ImageState) -> bool:
+            is_unused = unused_ns is None or (
+                views.image_uses.get(state.image_id).used_at <= now_ns - unused_ns
+                and not views.containers.using_image(state.image_id)
+            )
+            return is_unused and selection.matches(state.created_at, state.labels)
+
+        return matches
+
+    async def _dry_run(self, matches: Matcher, cause: Cause, *, only_dangling: bool) -> tuple[list[Record], int]:
         prune = ImagePrune(self._context.views.images, containers_for(self._context, cause, dry_run=True))
         records: list[Record] = []
         reclaimed_bytes = 0
-        for state, removal in prune.removals(
-            lambda image: selection.matches(image.created_at, image.labels), only_dangling=only_dangling
-        ):
+        for state, removal in prune.removals(matches, only_dangling=only_dangling):
             records += [{"Untagged": parse(name).familiar} for name in removal.names]
             if removal.delete:
                 layers = prune.unused_layers(state)
@@ -169,3 +186,17 @@ class ImageRemovals:
                 if recorded.stream == f"image:{image_id}" and isinstance(recorded.event, ImageRemoved):
                     return recorded.event.layers
         raise AssertionError("the log does not end")
+
+
+def _unused_for_ns(filters: Filters) -> int | None:
+    """Return the duration of the filter `unused-for`, if there is one. Raises Rejected(INVALID)."""
+    if UNUSED_FOR not in filters:
+        return None
+    try:
+        (text,) = filters.get(UNUSED_FOR)
+        duration_ns = parse_duration_with_days(text)
+    except ValueError:
+        raise filters.invalid(UNUSED_FOR) from None
+    if duration_ns < 0:
+        raise filters.invalid(UNUSED_FOR)
+    return duration_ns

@@ -5,8 +5,8 @@ It combines pull, push, load, commit, names, removal and collection, which share
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Collection, Mapping, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from typing import Any
 
 import trio
@@ -22,6 +22,7 @@ from engine.aggregates.values.image.manifest import ImageConfig
 from engine.aggregates.values.image.platform import Platform
 from engine.aggregates.values.image.reference import Reference
 from engine.config.daemon import DaemonConfig
+from engine.errors import Rejected
 from engine.operations.context import EngineContext
 from engine.operations.image.commit import ImageCommitter
 from engine.operations.image.content.compression import Compression
@@ -129,6 +130,15 @@ class ImageManager:
     async def expire(self, now_ns: int) -> None:
         """Release expired leases, and discard their content."""
         await self._collector.expire(now_ns)
+
+    @asynccontextmanager
+    async def reserved(self, names: Iterable[str]) -> AsyncIterator[None]:
+        """Keep the images with these names from being deleted to free space. Unknown names are skipped."""
+        async with self.holds.hold() as hold:
+            for name in names if self._context.config.disk.images_unused_for else ():
+                with suppress(Rejected):
+                    await hold.add(blobs=(Digest(self._context.views.images.find(name).image_id),))
+            yield
 
     async def config_of(self, image: ImageState) -> ImageConfig:
         return await self.configs.read(image)

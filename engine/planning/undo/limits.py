@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from engine.aggregates.image.image import ImageState
 from engine.aggregates.kept import DiscardKept, KeptState
-from engine.config.undo import UndoConfig, bytes_of
+from engine.config.undo import MIN_FREE, UndoConfig, bytes_of
 from engine.drivers.interfaces.build_trees import Disk
 
 Sizes = Mapping[str, int]
@@ -85,6 +85,11 @@ def sparing_containers(chosen: Sequence[KeptState], sizes: Sizes, needed_bytes: 
     return [record for record in chosen if record.kept_id not in spared]
 
 
+def freeing(ordered: Sequence[KeptState], sizes: Sizes, needed_bytes: int) -> list[KeptState]:
+    """Return the records to discard so that this many bytes are freed, as far as possible."""
+    return sparing_containers(list(enough_of(ordered, sizes, needed_bytes)), sizes, needed_bytes)
+
+
 def over_space(records: Sequence[KeptState], sizes: Sizes, config: UndoConfig, disk: Disk) -> tuple[DiscardKept, ...]:
     """Return the next files to discard for space. After that, the caller asks again with the disk's new state."""
     ordered = eviction_order(records)
@@ -95,16 +100,14 @@ def over_space(records: Sequence[KeptState], sizes: Sizes, config: UndoConfig, d
     def shortage(limit: str) -> int:
         return max(1, int(bytes_of(limit, disk.total) * HEADROOM) - disk.free)
 
-    def freeing(candidates: Sequence[KeptState], needed_bytes: int) -> list[KeptState]:
-        return sparing_containers(list(enough_of(candidates, sizes, needed_bytes)), sizes, needed_bytes)
-
-    if reason := no_room(config.min_free, disk):
-        chosen = freeing(ordered, shortage(config.min_free))
+    min_free = config.min_free or MIN_FREE
+    if reason := no_room(min_free, disk):
+        chosen = freeing(ordered, sizes, shortage(min_free))
     elif images and (reason := no_room(config.min_free_for_images, disk)):
-        chosen = freeing(images, shortage(config.min_free_for_images))
+        chosen = freeing(images, sizes, shortage(config.min_free_for_images))
     else:
         reason = f"kept files may take at most {config.max_size} of the disk"
-        chosen = oversized or freeing(ordered, sum(sizes.values()) - share)
+        chosen = oversized or freeing(ordered, sizes, sum(sizes.values()) - share)
     return tuple(DiscardKept(kept_id=record.kept_id, reason=reason) for record in chosen)
 
 

@@ -16,15 +16,8 @@ ANSWER_TIMEOUT_S = 4.0
 """How long a share, a plugin or another process may take to answer a probe."""
 DROPPED_RECENTLY_S = 10.0
 EXPIRES_SOON_NS = 14 * 86_400 * 10**9
-_LOW_SHARE = 0.02
-_LOW_BYTES_MAX = 1 << 30
 _FREE_DESCRIPTORS_MIN = 32
 _NAMES_MAX = 5
-
-
-def low_space_bytes(total_bytes: int) -> float:
-    """Return the free space below which a file system of this size is nearly full."""
-    return min(_LOW_SHARE * total_bytes, _LOW_BYTES_MAX)
 
 
 def is_near_expiry(starts_at: int, expires_at: int, now: int) -> bool:
@@ -97,19 +90,6 @@ def certificates(
                 cause=f"the certificate {path} " + ("has expired" if has_expired else f"expires in {hours_left} hours"),
                 remedy="Replace the file, and reload the engine with `systemctl reload ishmael` or SIGHUP.",
             )
-
-
-async def disk(context: EngineContext) -> list[Condition]:
-    usage = await context.drivers.build_trees.disk()
-    root = context.config.data_root
-    if usage.free < low_space_bytes(usage.total):
-        cause = f"the disk of {root} is nearly full: {usage.free >> 20} MiB are free"
-    elif usage.is_out_of_inodes:
-        cause = f"the disk of {root} has no free inodes"
-    else:
-        return []
-    remedy = "`docker system df` shows what takes the space, and `docker system prune` removes what is unused."
-    return [Condition(kind="disk", subject=root, cause=cause, remedy=remedy)]
 
 
 async def exec_root(context: EngineContext) -> list[Condition]:
@@ -196,4 +176,4 @@ def _plugins_in_use(context: EngineContext) -> set[str]:
     return names - {"", "none"}
 
 
-PROBES = (disk, exec_root, descriptors, supervisor, resolver, forwarding, shares, plugins)
+PROBES = (exec_root, descriptors, supervisor, resolver, forwarding, shares, plugins)

@@ -18,6 +18,7 @@ import pytest
 from tests.support.engine import Engine
 
 TYPES: dict[str, dict[str, str]] = json.loads((Path(__file__).parents[2] / "unit/api/moby-fields.json").read_text())
+TYPES["image.Metadata"]["LastUsedTime"] = ""  # docs/reference/api-extensions.md
 EMPTY = (None, "", 0, False, [], {})
 
 

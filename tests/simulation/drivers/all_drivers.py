@@ -26,13 +26,13 @@ from tests.simulation.drivers.peers import SimulatedPeers, Switch
 from tests.simulation.drivers.runtime import SimulatedRuntime
 from tests.simulation.drivers.snapshots import SimulatedSnapshotFiles
 from tests.simulation.drivers.storage import (
-    NoRegistry,
     SimulatedBlobs,
     SimulatedFolders,
     SimulatedHostPaths,
     SimulatedKeptFiles,
     SimulatedLayers,
     SimulatedProcessTable,
+    SimulatedRegistry,
     SimulatedRootFilesystems,
     SimulatedVolumes,
 )
@@ -93,7 +93,7 @@ def simulated_drivers(machine: Machine, gate: Gate, faults: Faults) -> Drivers:
         logs=absent,
         inspectors=(SimulatedNetworkInspector(*common),),
         process_table=cast(Any, SimulatedProcessTable()),
-        registry=cast(Any, NoRegistry()),
+        registry=cast(Any, SimulatedRegistry()),
         repositories=absent,
         peers=SimulatedPeers(Switch(faults.random), "10.0.2.15", SimulatedClock()),
         swarm=lambda: machine.swarm,

@@ -11,13 +11,21 @@ from typing import Any
 import trio
 
 from engine.aggregates.values.ids import ChainID, ContainerID, Digest, KeptID, VolumeName
+from engine.aggregates.values.image.descriptor import Descriptor
 from engine.drivers.interfaces.build_trees import Disk
+from engine.drivers.interfaces.registry import RemoteManifest
 from engine.drivers.interfaces.runtime import RootFilesystem
-from engine.drivers.interfaces.storage import Change, Layer, StorageInventory
+from engine.drivers.interfaces.storage import Change, Layer, OutputFiles, StorageInventory
 from engine.drivers.interfaces.volume import Fill
 from engine.errors import DriverError, ErrorKind
 from tests.simulation.faults import Faults, Gate
 from tests.simulation.machine import Machine
+from tests.support.images import TestImage, digest, image_of
+
+FREE_BYTES = 1 << 39
+"""Of a disk with nothing on it that counts."""
+REGISTRY = "registry.test"
+IMAGE_BYTES = 250_000
 
 
 class Part:
@@ -42,7 +50,10 @@ class SimulatedBlobs(Part):
 
         return bytes(await self.perform("read blob", look))
 
-    async def ingest(self, source: AsyncIterator[bytes], expected: Digest) -> int:
+    async def partial(self, digest: Digest) -> int:
+        return 0
+
+    async def ingest(self, source: AsyncIterator[bytes], expected: Digest, **_options: Any) -> int:
         body = b"".join([chunk async for chunk in source])
         await self.perform("ingest blob", lambda: self.machine.blobs.__setitem__(expected, body), writes=True)
         return len(body)
@@ -123,6 +134,20 @@ class SimulatedFolders(Part):
         folders = await self.perform("list folders", lambda: tuple(sorted(self.machine.folders)))
         return tuple(ContainerID(container_id) for container_id in folders)
 
+    async def output_files(self, log_paths: Mapping[ContainerID, str]) -> Mapping[ContainerID, OutputFiles]:
+        def look() -> dict[ContainerID, OutputFiles]:
+            rotated = self.machine.rotated
+            return {owner: OutputFiles(rotated=tuple(rotated.get(path, ()))) for owner, path in log_paths.items()}
+
+        return dict(await self.perform("list log files", look))
+
+    async def discard_rotated(self, log_path: str, count: int) -> Sequence[int]:
+        def drop() -> list[int]:
+            files = self.machine.rotated.get(log_path, [])
+            return [files.pop(0).size for _ in files[:count]]
+
+        return list(await self.perform("delete log file", drop))
+
 
 class SimulatedVolumes(Part):
     async def create(
@@ -196,7 +221,7 @@ class SimulatedKeptFiles(Part):
         await self.perform("empty trash", lambda: None)
 
     async def disk(self) -> Disk:
-        return Disk(total=1 << 40, free=0 if self.faults.disk.full else 1 << 39)
+        return Disk(total=1 << 40, free=0 if self.faults.disk.full else max(0, FREE_BYTES - self.machine.used_bytes))
 
 
 class SimulatedProcessTable:
@@ -221,13 +246,24 @@ class SimulatedHostPaths(Part):
         await self.perform("relabel path", lambda: None)
 
 
-class NoRegistry:
-    """A registry that cannot be reached."""
+class SimulatedRegistry:
+    """REGISTRY has an image without layers in every repository. Other registries cannot be reached."""
 
-    async def manifest(self, reference: Any, credentials: Any) -> Any:
+    async def manifest(self, reference: Any, credentials: Any) -> RemoteManifest:
         await trio.sleep(0.2)
-        raise DriverError("pull manifest", "dial tcp: no route to host", kind=ErrorKind.UNAVAILABLE)
+        image = self._image(reference)
+        descriptor = Descriptor(
+            media_type=image.media_type, digest=Digest(digest(image.manifest)), size=len(image.manifest)
+        )
+        return RemoteManifest(descriptor=descriptor, body=image.manifest)
 
-    async def blob(self, *arguments: Any) -> AsyncIterator[bytes]:
-        raise DriverError("pull blob", "dial tcp: no route to host", kind=ErrorKind.UNAVAILABLE)
-        yield b""  # makes this an asynchronous generator, like the port's
+    async def blob(self, reference: Any, *_arguments: Any) -> AsyncIterator[bytes]:
+        yield self._image(reference).config
+
+    @staticmethod
+    def _image(reference: Any) -> TestImage:
+        if not reference.repository.startswith(f"{REGISTRY}/"):
+            raise DriverError("pull manifest", "dial tcp: no route to host", kind=ErrorKind.UNAVAILABLE)
+        return image_of(
+            Cmd=["act", "", "0", "143", "0"], Env=[f"NAME={reference.repository}"], Padding=" " * IMAGE_BYTES
+        )

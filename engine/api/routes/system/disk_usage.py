@@ -24,6 +24,7 @@ from engine.api.serializers.container_filters import image_name
 from engine.api.serializers.times import rfc3339_nano
 from engine.builder.loader import BuilderLoader
 from engine.errors import Reason, Rejected
+from engine.operations.container.logs import output_sizes
 from engine.operations.context import EngineContext
 from engine.operations.disk_usage import Sizes
 from engine.planning.builder.cache_policy import Record
@@ -116,9 +117,12 @@ class DiskUsage:
         )
 
     async def containers(self, version: ApiVersion, *, legacy: bool, verbose: bool) -> dict[str, Any]:
+        """Return the containers. Their sizes include their output, because clients have no other place to show it."""
         views = self._context.views
         sizes = self._sizes
-        measured = await sizes.containers()
+        layers = await sizes.containers()
+        outputs = await output_sizes(self._context, (state for state, _ in layers))
+        measured = [(state, size + outputs.get(state.container_id, 0)) for state, size in layers]
         items = []
         for state, size in measured:
             row = container_serializers.summary(

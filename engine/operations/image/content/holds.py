@@ -64,6 +64,10 @@ class Holds:
                     if key in self._spared:
                         self.request_collection()
 
+    def has_image(self, image_id: str) -> bool:
+        """Return whether a task holds an image, whose id is the digest of its configuration blob."""
+        return f"blob {image_id}" in self.counts
+
     def request_collection(self) -> None:
         """Note that content may have become unused: that of an ended lease, or content spared because of a hold."""
         self._is_collection_due = True

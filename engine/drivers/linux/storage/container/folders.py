@@ -8,11 +8,13 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 
 import trio
 
 from engine.aggregates.values.ids import ContainerID
+from engine.drivers.interfaces.storage import OutputFiles
+from engine.drivers.linux.storage.container.output_files import discard_rotated, list_output
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, DataRootLayout
 
@@ -64,6 +66,17 @@ class LinuxContainerFolders:
         except FileNotFoundError:
             return ()
         return tuple(ContainerID(name) for name in names)
+
+    async def output_files(self, log_paths: Mapping[ContainerID, str]) -> Mapping[ContainerID, OutputFiles]:
+        def list_all() -> Mapping[ContainerID, OutputFiles]:
+            return {container_id: list_output(path) for container_id, path in log_paths.items()}
+
+        with as_driver_error("list log files"):
+            return await trio.to_thread.run_sync(list_all)
+
+    async def discard_rotated(self, log_path: str, count: int) -> Sequence[int]:
+        with as_driver_error("delete log file"):
+            return await trio.to_thread.run_sync(discard_rotated, log_path, count)
 
 
 def _open_truncated(path: str) -> int:

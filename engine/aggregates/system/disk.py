@@ -1,0 +1,113 @@
+"""What the engine has deleted to keep space free on its disk. One stream, `disk:host`.
+
+Images, results of builds and what undo keeps also have the events of their own removals.
+"""
+
+from __future__ import annotations
+
+import enum
+from typing import ClassVar
+
+import msgspec
+
+from engine.aggregates.decider import Command, Decider, Event
+from engine.aggregates.values.ids import ContainerID
+
+HOST = "host"
+REACTOR = "disk"
+"""The name of the reactor that frees space, as in the actor of its events."""
+
+
+class FreeingStep(enum.Enum):
+    """What is deleted to free space, in this order.
+
+    Attributes:
+        KEPT_LAYERS: Layers that undo keeps of images which a registry had.
+        BUILD_CACHE: Results of build steps, build contexts and cache mounts.
+        ROTATED_OUTPUT: Rotated log files of containers.
+        UNUSED_IMAGES: Images that were pulled, and not used for a long time.
+        KEPT_FILES: All other files that undo keeps.
+    """
+
+    KEPT_LAYERS = "kept-layers"
+    BUILD_CACHE = "build-cache"
+    ROTATED_OUTPUT = "rotated-output"
+    UNUSED_IMAGES = "unused-images"
+    KEPT_FILES = "kept-files"
+
+
+class DiskCommand(Command, frozen=True, kw_only=True):
+    @property
+    def key(self) -> str:
+        return HOST
+
+
+class DiscardOutput(DiskCommand, frozen=True, kw_only=True):
+    """See `OutputDiscardRequested`."""
+
+    containers: tuple[ContainerID, ...]
+
+
+class ReportFreed(DiskCommand, frozen=True, kw_only=True):
+    """See `SpaceFreed`."""
+
+    step: FreeingStep
+    count: int
+    freed_bytes: int
+    free_bytes: int
+    keep_free_bytes: int
+
+
+class OutputDiscardRequested(Event, frozen=True, kw_only=True):
+    """The oldest rotated log files of these containers are about to be deleted."""
+
+    NAME: ClassVar[str] = "disk.output_discard_requested"
+    containers: tuple[ContainerID, ...]
+
+
+class SpaceFreed(Event, frozen=True, kw_only=True):
+    """A step has freed space.
+
+    Attributes:
+        count: How many images, files or records it has deleted.
+        freed_bytes: Their size.
+        free_bytes: What was free before the step.
+        keep_free_bytes: What the configuration wants to be free.
+    """
+
+    NAME: ClassVar[str] = "disk.freed"
+    step: FreeingStep
+    count: int
+    freed_bytes: int
+    free_bytes: int
+    keep_free_bytes: int
+
+
+class DiskState(msgspec.Struct, frozen=True, kw_only=True):
+    """The bytes that all steps have freed."""
+
+    host: str
+    freed_bytes: int = 0
+
+
+def evolve(state: DiskState, event: OutputDiscardRequested | SpaceFreed) -> DiskState:
+    if isinstance(event, SpaceFreed):
+        return DiskState(host=state.host, freed_bytes=state.freed_bytes + event.freed_bytes)
+    return state
+
+
+def decide(_state: DiskState, command: DiscardOutput | ReportFreed) -> tuple[Event, ...]:
+    if isinstance(command, DiscardOutput):
+        return (OutputDiscardRequested(containers=command.containers),)
+    return (SpaceFreed(**msgspec.structs.asdict(command)),)
+
+
+DECIDER: Decider[DiskState] = Decider(
+    name="disk",
+    initial=lambda key: DiskState(host=key),
+    decide=decide,
+    evolve=evolve,
+    terminal=lambda _state: False,
+    commands=(DiscardOutput, ReportFreed),
+    events=(OutputDiscardRequested, SpaceFreed),
+)

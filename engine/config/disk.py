@@ -1,0 +1,33 @@
+"""The key `disk` of daemon.json: how much space the engine keeps free, and which images it may delete for that."""
+
+from __future__ import annotations
+
+import msgspec
+
+from engine.clock import SECOND_NS
+from engine.config.undo import bytes_of
+from engine.gocompat.duration import parse_duration_with_days
+
+
+class DiskConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
+    """The settings for freeing space. Both are "" if they are not set.
+
+    Attributes:
+        keep_free: A share of the data root's disk (`10%`) or a size (`20GB`).
+        images_unused_for: A duration in Go's format, which may begin with days (`30d`).
+    """
+
+    keep_free: str = ""
+    images_unused_for: str = ""
+
+    def __post_init__(self) -> None:
+        if self.keep_free:
+            bytes_of(self.keep_free, 0)
+        if self.images_unused_for and not self.keep_free:
+            raise ValueError("images-unused-for needs keep-free, because images are deleted only when space is short")
+        if self.images_unused_for and self.images_unused_for_ns < SECOND_NS:
+            raise ValueError(f"images-unused-for must be at least one second: {self.images_unused_for}")
+
+    @property
+    def images_unused_for_ns(self) -> int:
+        return parse_duration_with_days(self.images_unused_for)

@@ -1,0 +1,125 @@
+"""Decides what is deleted when the disk runs short: how much, which rotated log files, and which images. Pure."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping, Sequence
+
+from engine.aggregates.image.image import ImageState, ImageStatus
+from engine.aggregates.kept import KeptStatus
+from engine.aggregates.values.ids import ContainerID
+from engine.config.undo import bytes_of
+from engine.drivers.interfaces.build_trees import Disk
+from engine.drivers.interfaces.storage import OutputFiles
+from engine.planning.undo.limits import HEADROOM
+from engine.projections.views import Views
+
+SHRUNK_SHARE = 0.9
+"""If only this share of the free space is left, a wait ends early."""
+IMAGES_MAX = 64
+"""The most images that one transaction removes."""
+
+
+def is_short(keep_free: str, disk: Disk) -> bool:
+    """Return whether less than `keep_free`, such as `10%`, is free."""
+    return disk.free < bytes_of(keep_free, disk.total)
+
+
+def missing_bytes(keep_free: str, disk: Disk) -> int:
+    """Return how much is still to be freed, once a shortage has begun."""
+    return max(0, int(bytes_of(keep_free, disk.total) * HEADROOM) - disk.free)
+
+
+def is_space_pending(before: Disk, now: Disk, freed_bytes: int) -> bool:
+    """Return whether to wait before deleting more, because the file system does not show the freed space yet.
+
+    There is no time to wait while a writer takes what is left.
+    """
+    return before.free * SHRUNK_SHARE <= now.free < before.free + freed_bytes // 2
+
+
+def rotated_to_discard(outputs: Mapping[ContainerID, OutputFiles], needed_bytes: int) -> Mapping[ContainerID, int]:
+    """Return how many rotated files each container loses, so that the oldest of all go first."""
+    files = [(file, container_id) for container_id, output in outputs.items() for file in output.rotated]
+    counts: Counter[ContainerID] = Counter()
+    for _, container_id in sorted(files, key=lambda pair: pair[0].written_at):
+        if needed_bytes <= 0:
+            break
+        needed_bytes -= outputs[container_id].rotated[counts[container_id]].size
+        counts[container_id] += 1
+    return counts
+
+
+def collectable_images(views: Views, held: Collection[str], used_until_ns: int) -> list[ImageState]:
+    """Return the images that may be deleted without asking, least recently used first.
+
+    Args:
+        views: The current projections.
+        held: The ids of images that an operation is using.
+        used_until_ns: An image that was used after this time stays.
+    """
+    images = views.images
+    uses = views.image_uses
+    needed = {*held, *_needed_images(views)}
+
+    def is_collectable(state: ImageState) -> bool:
+        use = uses.get(state.image_id)
+        is_replaceable = use.is_pulled and not use.own_tags
+        is_unused = use.used_at <= used_until_ns and state.image_id not in needed
+        return state.status is ImageStatus.READY and is_replaceable and is_unused
+
+    staying = [state for state in images if not is_collectable(state)]
+    staying_layers = {chain_id for state in staying for chain_id in state.chain}
+    # The images of an index share its names, so they stay together.
+    staying_indexes = {index for state in staying for index in state.indexes}
+    collectable = [
+        state
+        for state in images
+        if is_collectable(state)
+        and staying_layers.isdisjoint(state.chain[-1:])
+        and staying_indexes.isdisjoint(state.indexes)
+    ]
+    return sorted(collectable, key=lambda state: uses.get(state.image_id).used_at)
+
+
+def _needed_images(views: Views) -> Iterator[str]:
+    """Yield the ids of the images that containers, other images, an undo or a rollback need."""
+    restorable = [
+        record.removed.container for record in views.kept if record.is_intact or record.status is KeptStatus.RESTORING
+    ]
+    for container in (*views.containers, *restorable):
+        if container is not None:
+            yield container.image_id
+            yield from (point.image_id for point in container.mounts)
+    yield from (state.parent for state in views.images)
+    yield from views.deployments.image_ids()
+
+
+def images_to_collect(
+    views: Views, collectable: Sequence[ImageState], needed_bytes: int
+) -> list[tuple[ImageState, int]]:
+    """Return the first images that free enough, each with the bytes that its removal frees after the earlier ones."""
+    references = Counter(digest for state in views.images for digest in content_sizes(state))
+    references.update(chain_id for container in views.containers for chain_id in container.layers)
+    for record in views.kept:
+        if record.held_image is not None:
+            references.update((*record.held_image.chain, *record.held_image.blobs))
+    chosen = []
+    for state in collectable[:IMAGES_MAX]:
+        if needed_bytes <= 0:
+            break
+        sizes = content_sizes(state)
+        references.subtract(sizes.keys())
+        freed_bytes = sum(size for digest, size in sizes.items() if not references[digest])
+        chosen.append((state, freed_bytes))
+        needed_bytes -= freed_bytes
+    return chosen
+
+
+def content_sizes(state: ImageState) -> Mapping[str, int]:
+    """Return the bytes of an image's unpacked layers by chain id, and of its blobs by digest."""
+    sizes: Counter[str] = Counter({layer.chain_id: layer.size for layer in state.layers})
+    blobs = (state.config, *(layer.blob for layer in state.layers))
+    # The uncompressed blob of a lowest layer has its chain id as its digest, so their sizes are added.
+    sizes.update({blob.digest: blob.size for blob in blobs if blob is not None})
+    return sizes

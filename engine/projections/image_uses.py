@@ -1,0 +1,110 @@
+"""When each image was last used, and whether a pull would bring it back."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+import msgspec
+from msgspec.structs import replace
+
+from engine.aggregates.builder.build import BuildFinished
+from engine.aggregates.container.events import ContainerCreated, ContainerRemoved
+from engine.aggregates.decider import Recorded
+from engine.aggregates.image.image import (
+    ImageAdded,
+    ImageBuilt,
+    ImageFetchedForBuild,
+    ImageNoted,
+    ImageRemoved,
+    ImageTagged,
+    ImageUntagged,
+)
+from engine.aggregates.image.transfer import TransferDone
+
+_TRANSFERS_ACTOR = "reactor:images"
+
+
+class ImageUse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The use of one image.
+
+    Attributes:
+        used_at: The last time, in ns.
+        is_pulled: A pull has added it, and no build has had it as its result.
+        own_tags: The tags that a user has given it, sorted.
+    """
+
+    used_at: int = 0
+    is_pulled: bool = False
+    own_tags: tuple[str, ...] = ()
+
+
+_Dumped = tuple[dict[str, ImageUse], dict[str, tuple[str, ...]]]
+
+
+class ImageUses:
+    """A projection (base.Projection) of image id -> ImageUse."""
+
+    name = "image_uses"
+    kinds = frozenset(("build", "container", "image", "transfer"))
+    event_types = (
+        BuildFinished,
+        ContainerCreated,
+        ContainerRemoved,
+        ImageAdded,
+        ImageBuilt,
+        ImageFetchedForBuild,
+        ImageNoted,
+        ImageRemoved,
+        ImageTagged,
+        ImageUntagged,
+        TransferDone,
+    )
+
+    def __init__(self) -> None:
+        self._uses: dict[str, ImageUse] = {}
+        self._of_container: dict[str, tuple[str, ...]] = {}
+
+    def get(self, image_id: str) -> ImageUse:
+        return self._uses.get(image_id) or ImageUse()
+
+    def apply(self, recorded: Recorded) -> None:
+        key = recorded.key
+        used: Iterable[str] = (key,)
+        match recorded.event:
+            case ContainerCreated(image_id=image_id, mounts=mounts):
+                used = self._of_container[key] = (image_id, *(point.image_id for point in mounts if point.image_id))
+            case ContainerRemoved():
+                used = self._of_container.pop(key, ())
+            case TransferDone(images=images) | BuildFinished(sources=images):
+                used = images
+            case ImageAdded(origin=origin):
+                self._uses[key] = ImageUse(is_pulled=origin == "pull")
+            case ImageBuilt():
+                self._uses[key] = replace(self.get(key), is_pulled=False)
+            case ImageTagged(reference=tag) if recorded.cause.actor != _TRANSFERS_ACTOR:
+                self._set_own_tags(key, {*self.get(key).own_tags, tag})
+            case ImageUntagged(reference=tag):
+                self._set_own_tags(key, {*self.get(key).own_tags} - {tag})
+                return
+            case ImageRemoved():
+                self._uses.pop(key, None)
+            case ImageTagged() | ImageFetchedForBuild() | ImageNoted():
+                pass
+            case _:
+                return
+        for used_id in used:
+            if (use := self._uses.get(used_id)) is not None:
+                self._uses[used_id] = replace(use, used_at=max(use.used_at, recorded.time_ns))
+
+    def _set_own_tags(self, image_id: str, tags: Iterable[str]) -> None:
+        self._uses[image_id] = replace(self.get(image_id), own_tags=tuple(sorted(tags)))
+
+    def dump(self) -> object:
+        return (dict(self._uses), dict(self._of_container))
+
+    def restore(self, dumped: bytes) -> None:
+        self._uses, self._of_container = msgspec.msgpack.decode(dumped, type=_Dumped)
+
+    def reset(self) -> None:
+        self._uses.clear()
+        self._of_container.clear()

@@ -1,0 +1,1 @@
+"""The engine keeps its disk from filling."""

@@ -1,0 +1,146 @@
+"""Freeing space in virtual time: the order of the steps, races with users of an image, failures, and some seeds."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import trio
+from msgspec.structs import replace
+
+from engine.aggregates.system.disk import FreeingStep, SpaceFreed
+from tests.simulation.checkers import history
+from tests.simulation.drivers.storage import FREE_BYTES, REGISTRY
+from tests.simulation.lives import IMAGE
+from tests.simulation.space import CONFIG, KEEP_FREE_BYTES, add_rotated_file, leave_free
+from tests.simulation.test_regressions import World, play
+from tests.simulation.test_simulation import simulate
+from tests.support.images import layer_of
+
+
+async def pull(world: World, *names: str) -> None:
+    for name in names:
+        await world.ask("POST", f"/images/create?fromImage={REGISTRY}/{name}:1", status=200)
+        await trio.sleep(1)
+
+
+async def pulled(world: World) -> set[str]:
+    tags = (tag for row in (await world.ask("GET", "/images/json")).json for tag in row["RepoTags"])
+    return {tag.removeprefix(f"{REGISTRY}/").removesuffix(":1") for tag in tags if tag.startswith(REGISTRY)}
+
+
+def steps(world: World) -> list[FreeingStep]:
+    events = (recorded.event for recorded in history(world.lives.disk / "events.db"))
+    return [event.step for event in events if isinstance(event, SpaceFreed)]
+
+
+def test_the_steps_come_in_order_and_leave_what_exists(tmp_path: Path) -> None:
+    """WIN-34."""
+
+    async def story(world: World) -> None:
+        await pull(world, "removed", "unused")
+        await world.ask("DELETE", f"/images/{REGISTRY}/removed:1", status=200)
+        context = layer_of({"Dockerfile": f"FROM {IMAGE}\nCOPY f /f\n".encode(), "f": b"text"})
+        await world.ask("POST", "/build?t=built", context, status=200)
+        await world.create("web", Binds=["data:/data"])
+        add_rotated_file(world.machine, world.state("web").container_id, 1000)
+        await world.ask("POST", "/volumes/create", {"Name": "old"}, status=201)
+        await world.ask("DELETE", "/volumes/old", status=204)
+        await trio.sleep(10)
+        leave_free(world.machine, FREE_BYTES * 2 // 3)  # a third of the disk, which is enough for undo
+        await trio.sleep(200)
+        assert steps(world) == list(FreeingStep)
+        assert not [
+            item
+            for removal in (await world.ask("GET", "/undo")).json
+            for item in removal["Objects"]
+            if not item["NotKept"]
+        ]
+        assert (await pulled(world), list(world.machine.volumes), world.machine.kept_volumes) == (
+            set(),
+            ["data"],
+            set(),
+        )
+        await world.ask("POST", "/containers/web/start", status=204)
+
+    play(tmp_path, story, replace(CONFIG, keep_free="40%"))
+
+
+def test_only_as_much_goes_as_is_missing_and_a_removed_volume_goes_last(tmp_path: Path) -> None:
+    async def story(world: World) -> None:
+        await pull(world, "first", "second", "third", "first")
+        await world.ask("POST", "/volumes/create", {"Name": "old"}, status=201)
+        await world.ask("DELETE", "/volumes/old", status=204)
+        await trio.sleep(10)
+        leave_free(world.machine, KEEP_FREE_BYTES)
+        await trio.sleep(10)
+        assert steps(world) == []
+        leave_free(world.machine, KEEP_FREE_BYTES - 1)
+        await trio.sleep(60)
+        assert (await pulled(world), steps(world)) == ({"first", "third"}, [FreeingStep.UNUSED_IMAGES])
+        await world.ask("POST", "/undo/restore", status=200)
+
+    play(tmp_path, story, CONFIG)
+
+
+def test_an_image_stays_while_a_container_is_created_from_it(tmp_path: Path) -> None:
+    async def story(world: World) -> None:
+        await pull(world, "wanted", "unused")
+        await trio.sleep(10)
+        go_on = world.hold("ensure path")
+        mount = {"Type": "bind", "Source": "/srv", "Target": "/srv"}
+        body = {"Image": f"{REGISTRY}/wanted:1", "HostConfig": {"Mounts": [mount]}}
+
+        async def create() -> None:
+            await world.ask("POST", "/containers/create", body, status=201)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(create)
+            await trio.sleep(1)
+            leave_free(world.machine, 1000)
+            await trio.sleep(60)
+            assert (await pulled(world), (await world.ask("GET", "/containers/json?all=1")).json) == ({"wanted"}, [])
+            go_on.set()
+
+    play(tmp_path, story, CONFIG)
+
+
+def test_an_image_stays_while_a_build_reads_it_and_that_is_a_use(tmp_path: Path) -> None:
+    async def story(world: World) -> None:
+        await pull(world, "base")
+        await trio.sleep(10)
+        path = f"/images/{REGISTRY}/base:1/json"
+        before = (await world.ask("GET", path)).json["Metadata"]["LastUsedTime"]
+        dockerfile = f'FROM {REGISTRY}/base:1\nRUN ["act", "30", "0", "143", "0"]\n'
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(world.ask, "POST", "/build", layer_of({"Dockerfile": dockerfile.encode()}))
+            await trio.sleep(1)
+            leave_free(world.machine, 1000)
+        assert (await world.ask("GET", path, status=200)).json["Metadata"]["LastUsedTime"] > before
+
+    play(tmp_path, story, CONFIG)
+
+
+def test_a_step_that_fails_does_not_stop_the_later_ones(tmp_path: Path) -> None:
+    async def story(world: World) -> None:
+        await pull(world, "unused")
+        await trio.sleep(10)
+        world.refuse("list log files", times=100)
+        leave_free(world.machine, 1000)
+        await trio.sleep(10)
+        assert await pulled(world) == set()
+
+    play(tmp_path, story, CONFIG)
+
+
+def test_without_keep_free_nothing_is_deleted(tmp_path: Path) -> None:
+    async def story(world: World) -> None:
+        await pull(world, "unused")
+        leave_free(world.machine, 1000)
+        await trio.sleep(60)
+        assert (await pulled(world), steps(world)) == ({"unused"}, [])
+
+    play(tmp_path, story)
+
+
+def test_seeds() -> None:
+    assert " 0 failed" in simulate("--space", "--count", "3")

@@ -1,0 +1,139 @@
+"""What is deleted when the disk runs short, and the settings for that."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgspec
+import pytest
+
+from engine.aggregates.catalog import IMAGE
+from engine.aggregates.container.lifecycle import Status
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.decider import Cause
+from engine.aggregates.deployment import Deployment, HistoryState, HistoryStatus, Member
+from engine.aggregates.image.image import ImageLayer, ImageState, ImageStatus, Membership
+from engine.aggregates.values.encrypted import EncryptedValue
+from engine.aggregates.values.ids import ChainID, ContainerID, DiffID, Digest, ImageID
+from engine.aggregates.values.image.descriptor import Descriptor
+from engine.config.disk import DiskConfig
+from engine.drivers.interfaces.build_trees import Disk
+from engine.drivers.interfaces.storage import OutputFiles, RotatedFile
+from engine.planning import disk
+from engine.projections.events.feed import EventsFeed
+from engine.projections.image_uses import ImageUse
+from engine.projections.views import Views
+from engine.reactors.disk.watch import interval_s
+
+NOW = 100
+
+
+def blob(name: str) -> Descriptor:
+    return Descriptor(media_type="", digest=Digest(f"blob of {name}"), size=10)
+
+
+def add_image(views: Views, name: str, *chain: str, use: ImageUse | None = None, **fields: Any) -> None:
+    """Add a pulled image. Each layer takes 110 bytes."""
+    layers = tuple(
+        ImageLayer(diff_id=DiffID(layer), chain_id=ChainID(layer), blob=blob(layer), size=100)
+        for layer in chain or (name,)
+    )
+    state = ImageState(image_id=ImageID(name), status=ImageStatus.READY, layers=layers, **fields)
+    views.images.settle(IMAGE.stream(name), state)
+    uses, containers = msgspec.to_builtins(views.image_uses.dump())
+    uses[name] = use or ImageUse(used_at=len(uses), is_pulled=True)
+    views.image_uses.restore(msgspec.msgpack.encode((uses, containers)))
+
+
+def collectable(views: Views, *held: str) -> list[str]:
+    return [state.image_id for state in disk.collectable_images(views, held, NOW)]
+
+
+@pytest.fixture
+def views() -> Views:
+    return Views.empty(EventsFeed())
+
+
+def test_only_pulled_images_that_nobody_has_named_or_used_lately_go_oldest_first(views: Views) -> None:
+    add_image(views, "older", use=ImageUse(used_at=NOW, is_pulled=True))
+    add_image(views, "oldest", use=ImageUse(used_at=1, is_pulled=True))
+    add_image(views, "recent", use=ImageUse(used_at=NOW + 1, is_pulled=True))
+    add_image(views, "built", use=ImageUse())
+    add_image(views, "named", use=ImageUse(is_pulled=True, own_tags=("mine",)))
+    add_image(views, "held")
+    assert collectable(views, "held") == ["oldest", "older"]
+
+
+def test_an_image_stays_for_what_needs_it(views: Views) -> None:
+    index = {Digest("index"): Membership(index=blob("index"), manifest=blob("manifest"))}
+    for name in ("base", "parent", "deployed", "unused"):
+        add_image(views, name)
+    add_image(views, "built", "base", "top", use=ImageUse(), parent="parent")
+    add_image(views, "amd64", indexes=index)
+    add_image(views, "arm64", indexes=index)
+    container = ContainerState(container_id=ContainerID("web"), status=Status.EXITED, image_id=ImageID("arm64"))
+    views.containers.settle("container:web", container)
+    recipe = EncryptedValue(owner="", box=b"")
+    member = Member(container_id=ContainerID("old"), name="old", image_id=ImageID("deployed"), recipe=recipe)
+    by = Cause(actor="", correlation="")
+    deployment = Deployment(number=1, deployed_at=0, replaced_at=0, replaced_by=by, members=(member,))
+    history = HistoryState(scope="shop", status=HistoryStatus.RECORDED, deployments=(deployment,))
+    views.deployments.settle("deployment:shop", history)
+    assert collectable(views) == ["unused"]
+
+
+def test_a_shared_layer_counts_for_the_last_image_that_has_it(views: Views) -> None:
+    for name in ("a", "b", "c"):
+        add_image(views, name, "base", name)
+
+    def freed(needed_bytes: int) -> list[int]:
+        return [
+            size for _, size in disk.images_to_collect(views, disk.collectable_images(views, (), NOW), needed_bytes)
+        ]
+
+    assert (freed(110), freed(111), freed(1000)) == ([110], [110, 110], [110, 110, 220])
+
+
+def test_the_oldest_rotated_files_of_all_containers_go_first() -> None:
+    outputs = {
+        ContainerID(name): OutputFiles(
+            current_bytes=1000, rotated=tuple(RotatedFile(size=10, written_at=at) for at in times)
+        )
+        for name, times in (("web", (1, 4)), ("db", (2, 3)), ("job", ()))
+    }
+    assert disk.rotated_to_discard(outputs, 10) == {"web": 1}
+    assert disk.rotated_to_discard(outputs, 21) == {"web": 1, "db": 2}
+    assert disk.rotated_to_discard(outputs, 1000) == {"web": 2, "db": 2}
+
+
+@pytest.mark.parametrize(("free", "is_pending"), [(100, True), (95, True), (89, False), (150, False)])
+def test_freed_space_is_waited_for_unless_a_writer_takes_the_rest(free: int, is_pending: bool) -> None:
+    assert disk.is_space_pending(Disk(total=1000, free=100), Disk(total=1000, free=free), 100) is is_pending
+
+
+def test_the_disk_is_read_often_only_while_little_is_free_and_that_shrinks() -> None:
+    def interval(before_mib: int, now_mib: int) -> float:
+        return interval_s(Disk(total=0, free=before_mib << 20), Disk(total=0, free=now_mib << 20))
+
+    assert [interval(110, 100), interval(100, 100), interval(3000, 2048), interval(9999, 9000)] == [0.1, 0.5, 1, 2.5]
+
+
+def test_days_are_a_unit() -> None:
+    assert DiskConfig(keep_free="20GB", images_unused_for="1d12h").images_unused_for_ns == 36 * 3600 * 10**9
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {"keep-free": "110%"},
+        {"keep-free": "much"},
+        {"keep_free": "10%"},
+        {"images-unused-for": "30d"},
+        {"keep-free": "10%", "images-unused-for": "0"},
+        {"keep-free": "10%", "images-unused-for": "30"},
+        {"keep-free": "10%", "images-unused-for": "30days"},
+    ],
+)
+def test_invalid_settings_are_refused(settings: dict[str, str]) -> None:
+    with pytest.raises(msgspec.ValidationError):
+        msgspec.convert(settings, DiskConfig)
