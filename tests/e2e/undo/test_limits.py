@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import os
-import subprocess
 import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from tests.e2e.disk.small_disk import IS_FULL_TRIAL, MB, engine_on_small_disk
 from tests.e2e.undo.conftest import ANY_DISK, undo_flag
 from tests.support.audit import settled_without_leaks
 from tests.support.engine import Engine, running_engine
@@ -19,24 +19,13 @@ from tests.support.rootless import RootlessEngine
 from tests.support.servers.registry import running_registry
 
 pytestmark = pytest.mark.root
-MB = 1_000_000
 
 
 @pytest.fixture
 def small_disk_engine() -> Iterator[Engine]:
     """An engine with the default limits on a disk of 1 GB."""
-    engine = Engine()
-    engine.data_root.mkdir()
-    subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={1000 * MB}", "tmpfs", engine.data_root], check=True)
-    try:
-        engine.start()
+    with engine_on_small_disk(1000 * MB, {}) as engine:
         yield engine
-    finally:
-        if engine.process is not None:
-            engine.stop()
-        engine.end_supervisor()
-        subprocess.run(["umount", "--lazy", engine.data_root], check=True)
-        engine.close()
 
 
 def kept_names(engine: Engine) -> list[str]:
@@ -64,6 +53,23 @@ def test_a_writer_gets_the_space_of_kept_files(small_disk_engine: Engine) -> Non
     engine.request("DELETE", "/volumes/busy")
     assert engine.json("/undo")[0]["Objects"][-1]["NotKept"] == "less than 15% of the disk was free"
     engine.wait_for(lambda: (usage := os.statvfs(engine.data_root)).f_bavail * usage.f_frsize > 900 * MB)
+
+
+@pytest.mark.timeout(300)
+@pytest.mark.parametrize("settings", [{}, {"disk": {"keep-free": "10%"}}] if IS_FULL_TRIAL else [{}], ids=str)
+def test_a_container_gets_the_space_of_kept_files(settings: dict[str, object]) -> None:
+    """WIN-28: kept data has filled its share, and a container writes at 100 MB/s into all the space that it takes."""
+    with engine_on_small_disk(1000 * MB, settings) as engine:
+        engine.load_busybox()
+        for number in range(3):
+            data = Path(engine.post("/volumes/create", {"Name": f"old{number}"})["Mountpoint"])
+            (data / "file").write_bytes(bytes(80 * MB))
+            engine.request("DELETE", f"/volumes/old{number}")
+        write = "dd if=/dev/zero of=/file$number bs=1000000 count=10 2>/dev/null"
+        script = f"for number in $(seq 94); do sleep 0.1 & {write} || exit 1; wait; done"
+        assert kept_names(engine) == ["old0", "old1", "old2"]
+        engine.cli("run", "--network", "none", "busybox", "sh", "-c", script)
+        engine.wait_for(lambda: kept_names(engine) == [])
 
 
 def test_an_image_without_layers_is_pulled_and_time_ends(tmp_path: Path) -> None:
