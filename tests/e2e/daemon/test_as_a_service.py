@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import select
 import shutil
@@ -166,6 +167,35 @@ def test_an_installation_without_systemd_says_how_to_start_the_engine(
     done = run(["unshare", "--mount", "sh", "-c", script, str(tmp_path), str(ROOT / "deploy/lifecycle")])
     assert (done.returncode, done.stderr) == (0, "")
     assert done.stdout.endswith(f"the engine was not started. Start it with: {command}\n")
+
+
+@pytest.mark.parametrize(
+    ("before", "step", "keys"),
+    [
+        ("", "installed", {"log-opts", "disk"}),
+        (
+            ": >/run/bin/dockerd; chmod +x /run/bin/dockerd",
+            "installed",
+            {"log-opts", "disk", "default-bridge-name", "ip-forward-no-drop", "default-address-pools"},
+        ),
+        ("mkdir /etc/ishmael; echo '{\"debug\": true}' >/etc/ishmael/daemon.json", "installed", {"debug"}),
+        ("mkdir /var/lib/ishmael; : >/var/lib/ishmael/events.db", "installed", set()),
+        ("", "upgraded", set()),
+    ],
+    ids=["new", "beside-docker", "configured", "installed-again", "upgraded"],
+)
+def test_only_a_new_installation_gets_limits_for_the_disk(before: str, step: str, keys: set[str]) -> None:
+    script = f"""set -e
+        for folder in /run /etc /var/lib; do mount -t tmpfs none $folder; done
+        mkdir /run/bin; ln -s /bin/mkdir /bin/grep /run/bin; ln -s /bin/true /run/bin/getent
+        {before}
+        PATH=/run/bin /bin/sh "$0" {step} >&2
+        cat /etc/ishmael/daemon.json 2>/dev/null || echo {{}}"""
+    done = run(["unshare", "--mount", "sh", "-c", script, str(ROOT / "deploy/lifecycle")])
+    settings = json.loads(done.stdout)
+    assert set(settings) == keys
+    assert ("keeps 10% of the disk" in done.stderr) == ("disk" in keys)
+    assert settings.get("disk") in (None, {"keep-free": "10%"})
 
 
 STAND_IN = """
