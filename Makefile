@@ -94,6 +94,11 @@ test-programs: setup tools
 kubernetes nomad: setup tools
 	ISHMAEL_ORCHESTRATOR=$@ ISHMAEL_FORMER=$(FORMER) $(BIN)/python -m pytest -xsvv tests/programs/test_$@.py
 
+# Recreates a Compose service 20 times under 20 requests a second from another host. The suite does it twice.
+.PHONY: replacements
+replacements: setup tools
+	ISHMAEL_REPLACEMENTS=20 $(BIN)/python -m pytest -s --timeout 900 tests/e2e/network/test_held_ports.py -k compose
+
 # Races that fast clients could win, with a thousand attempts each. The suite makes eight.
 .PHONY: races
 races: setup tools

@@ -19,6 +19,7 @@ import msgspec
 
 from engine.aggregates.container.log_options import DRIVERS, check_log_options
 from engine.aggregates.values.container.config import LogConfig, Ulimit
+from engine.aggregates.values.network.port_holds import HOLD_S_MAX
 from engine.config.authorization import Rule
 from engine.config.builder import BuilderConfig
 from engine.config.disk import DiskConfig
@@ -222,6 +223,8 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True):
     icc: bool = True
     userland_proxy: bool = True
     filter_published_ports: bool = False
+    hold_ports: bool = False
+    hold_ports_timeout_s: int = 30
     dns: tuple[str, ...] = ()
     dns_opts: tuple[str, ...] = ()
     dns_search: tuple[str, ...] = ()
@@ -235,6 +238,11 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True):
     def classic_store(self) -> bool:
         """Whether clients are offered only what dockerd's graph drivers can do (docs/internals/design/images.md)."""
         return self.features.get(SNAPSHOTTER) is False
+
+    @property
+    def can_hold_ports(self) -> bool:
+        """Whether the engine may write the rules in the host's firewall that hold a published port."""
+        return self.iptables and not self.rootless
 
 
 def validate(config: DaemonConfig) -> DaemonConfig:
@@ -260,6 +268,7 @@ def validate(config: DaemonConfig) -> DaemonConfig:
             raise ConfigError(f"not an absolute path: {path}")
     _validate_container_defaults(config)
     _validate_rootless(config)
+    _validate_port_holds(config)
     _validate_labels(config.labels)
     offered_resources(config.node_generic_resources)
     for host in config.hosts:
@@ -294,6 +303,13 @@ def _validate_rootless(config: DaemonConfig) -> None:
         raise ConfigError("a rootless engine cannot publish ports without userland-proxy")
     if config.filter_published_ports and (config.allow_direct_routing or not config.userland_proxy):
         raise ConfigError("filter-published-ports needs userland-proxy, and cannot be used with allow-direct-routing")
+
+
+def _validate_port_holds(config: DaemonConfig) -> None:
+    if not 1 <= config.hold_ports_timeout_s <= HOLD_S_MAX:
+        raise ConfigError(f"invalid hold-ports-timeout: {config.hold_ports_timeout_s}: use 1 to {HOLD_S_MAX} seconds")
+    if config.hold_ports and not config.can_hold_ports:
+        raise ConfigError("hold-ports needs iptables, and is not supported by a rootless engine")
 
 
 def _validate_container_defaults(config: DaemonConfig) -> None:

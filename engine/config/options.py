@@ -241,6 +241,19 @@ OPTIONS: tuple[Option, ...] = (
     _option("ip-masq", Kind.BOOLEAN, "masquerade the default bridge"),
     _option("icc", Kind.BOOLEAN, "containers of the default bridge may reach each other"),
     _option(
+        "hold-ports",
+        Kind.BOOLEAN,
+        "new TCP connections wait while a container is replaced, unless its label ishmael.hold-ports is false",
+        in_file_only=True,
+    ),
+    _option(
+        "hold-ports-timeout",
+        Kind.NUMBER,
+        "seconds for which the ports of a container are held after its exit",
+        field="hold_ports_timeout_s",
+        in_file_only=True,
+    ),
+    _option(
         "filter-published-ports",
         Kind.BOOLEAN,
         "the host's firewall decides who reaches a container's published port; not for a swarm's routing mesh",

@@ -18,6 +18,7 @@ from engine.aggregates.system import conditions, daemon, disk, drift, id_ranges,
 from engine.aggregates.system.refusal import RequestRefused
 from engine.aggregates.values.ids import short
 from engine.aggregates.values.network.endpoints import Endpoint, PublishedPort
+from engine.aggregates.values.network.port_holds import HoldReason
 from engine.gocompat.duration import human_duration
 from engine.gocompat.units import human_size
 from replay.log.reader import name_of
@@ -136,6 +137,8 @@ def _of_connections(event: Event) -> str:
             return f"asked to disconnect from network {short(event.network_id)}"
         case c.ContainerDisconnected():
             return f"disconnected from network {event.name or short(event.network_id)}"
+        case c.ContainerPortsHeld():
+            return describe_hold(event)
         case c.ContainerConnected():
             return f"connected to network {event.attachment.network_id[:12]}"
         case _:
@@ -365,6 +368,19 @@ def _settings(event: c.ContainerUpdated | c.ContainerUpdateRequested) -> str:
 def _brief(value: object) -> str:
     text = str(value)
     return text if len(text) <= VALUE_LENGTH_MAX else f"{text[: VALUE_LENGTH_MAX - 1]}…"
+
+
+def describe_hold(event: c.ContainerPortsHeld) -> str:
+    """Return `port 8080 was held for 30 seconds after its stop, as its label asks`."""
+    numbers = sorted({port.host_port for port in event.ports})
+    subject = f"port {numbers[0]} was" if len(numbers) == 1 else f"ports {_brief(', '.join(map(str, numbers)))} were"
+    when = {
+        HoldReason.STOPPING: "while it was being stopped",
+        HoldReason.STOPPED: "after its stop",
+        HoldReason.RESTARTING: "for its restart",
+    }[event.reason]
+    source = "its label" if event.by_label else "daemon.json"
+    return f"{subject} held for {round((event.until - event.at) / 1e9)} seconds {when}, as {source} asks"
 
 
 def signal_name(number: int) -> str:

@@ -59,6 +59,7 @@ def safety(log: Path, machine: Machine, promised: Mapping[int, bytes]) -> list[s
     events = history(log)
     violations = [*_names(events), *_addresses(events), *_ports(events), *_exits(events, machine), *_restarts(events)]
     violations += [*_promises(log, promised), *_references(events), *_snapshots(events), *_id_ranges(events)]
+    violations += _holds(events)
     result = verify(log)
     if not result.whole:
         violations.append(f"the chain does not verify: {result}")
@@ -203,6 +204,24 @@ def _id_ranges(events: Iterable[Recorded]) -> Iterator[str]:
                 holders[holder] = first_id
             case IdRangeReleased(container_id=holder):
                 del holders[holder]
+
+
+def _holds(events: Iterable[Recorded]) -> Iterator[str]:
+    """A container holds only ports that it has had in this run, for a limited time, and only if its label says so."""
+    labels: dict[str, str] = {}
+    ports: dict[str, set[Any]] = {}
+    for recorded in events:
+        match recorded.event:
+            case c.ContainerCreated() as event:
+                labels[recorded.key] = (event.config.labels or {}).get("ishmael.hold-ports", "")
+            case c.ContainerStarted() as event:
+                ports[recorded.key] = set(event.ports)
+            case c.ContainerPortsMoved() as event:
+                ports[recorded.key] |= set(event.ports)
+            case c.ContainerPortsHeld() as event:
+                is_allowed = labels[recorded.key] == "true" and ports[recorded.key] >= set(event.ports)
+                if not is_allowed or event.until - event.at > 30 * 10**9:
+                    yield f"position {recorded.position}: {recorded.key[:12]} must not have {event}"
 
 
 def _exits(events: Iterable[Recorded], machine: Machine) -> Iterator[str]:

@@ -111,6 +111,7 @@ class Client:
         if r.random() < 0.3 and not mode.startswith("container:"):
             body["ExposedPorts"] = {"80/tcp": {}}
             host["PortBindings"] = {"80/tcp": [{"HostPort": r.choice(("", "8080", "8081"))}]}
+            body["Labels"] = {"ishmael.hold-ports": "false" if removed else "true"}
         if r.random() < 0.15:
             check = Behaviour(after_s=r.choice((0.01, 3.0)), code=r.choice((0, 0, 1))).words
             body["Healthcheck"] = {"Test": ["CMD", *check], "Interval": 10**9, "Timeout": 2 * 10**9, "Retries": 2}

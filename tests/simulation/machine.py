@@ -8,6 +8,7 @@ as a `violation`. Does not know: engines, ports, the log.
 
 from __future__ import annotations
 
+import math
 import os
 import select
 from collections.abc import Callable
@@ -150,6 +151,8 @@ class Machine:
         self.bridges: dict[str, NetworkSpec] = {}
         self.published: dict[PublishedPort, str] = {}
         """Published port -> endpoint id."""
+        self.held_until: dict[tuple[str, int], float] = {}
+        """Address and port of the host -> the end of its hold, on trio's clock."""
         self.rootfs: set[str] = set()
         self.folders: dict[str, dict[str, str]] = {}
         self.rotated: dict[str, list[RotatedFile]] = {}
@@ -298,6 +301,7 @@ class Machine:
         self.cgroups.clear()
         self.bridges.clear()
         self.published.clear()
+        self.held_until.clear()
         self.volumes = dict.fromkeys(self.volumes, False)
 
     # -- network -------------------------------------------------------------------------------------------------------
@@ -343,6 +347,10 @@ class Machine:
         """The space of blobs, rotated output and other programs. Nothing else takes any."""
         output_bytes = sum(file.size for files in self.rotated.values() for file in files)
         return self.foreign_bytes + output_bytes + sum(map(len, self.blobs.values()))
+
+    def is_held(self, host_port: int, host_ip: str = "0.0.0.0") -> bool:
+        """Whether a client waits if nothing listens."""
+        return self.held_until.get((host_ip, host_port), -math.inf) > trio.current_time()
 
     def close(self) -> None:
         for namespace in self.namespaces:

@@ -21,6 +21,7 @@ from engine.aggregates.values.container.usage import Usage
 from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.ids import ChainID, ContainerID, ImageID
 from engine.aggregates.values.network.endpoints import Endpoint, NetworkAttachment, PublishedPort
+from engine.aggregates.values.network.port_holds import HoldReason
 
 
 class ContainerCommand(Command, frozen=True, kw_only=True):
@@ -353,6 +354,17 @@ class ReportPortsMoved(ContainerCommand, frozen=True, kw_only=True):
     run: int
     port_endpoint: str = ""
     ports: tuple[PublishedPort, ...] = ()
+
+
+class ReportPortsHeld(ContainerCommand, frozen=True, kw_only=True):
+    """See `ContainerPortsHeld`."""
+
+    run: int
+    at: int
+    until: int
+    ports: tuple[PublishedPort, ...]
+    reason: HoldReason
+    by_label: bool = False
 
 
 class RemoveContainer(ContainerCommand, frozen=True, kw_only=True):

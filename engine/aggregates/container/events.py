@@ -21,6 +21,7 @@ from engine.aggregates.values.container.usage import Usage
 from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.ids import ChainID, ImageID
 from engine.aggregates.values.network.endpoints import Endpoint, NetworkAttachment, PublishedPort
+from engine.aggregates.values.network.port_holds import HoldReason
 
 
 class EarlierRuns(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -404,6 +405,22 @@ class ContainerPortsMoved(Event, frozen=True, kw_only=True):
     ports: tuple[PublishedPort, ...]
 
 
+class ContainerPortsHeld(Event, frozen=True, kw_only=True):
+    """New TCP connections to these ports of the host wait until something listens, instead of being refused.
+
+    Attributes:
+        until: When the hold ends by itself, in ns.
+        by_label: The container's label asks for it, not the engine's default.
+    """
+
+    NAME: ClassVar[str] = "container.ports_held"
+    at: int
+    until: int
+    ports: tuple[PublishedPort, ...]
+    reason: HoldReason
+    by_label: bool = False
+
+
 class ContainerRemoveRequested(Event, frozen=True, kw_only=True):
     NAME: ClassVar[str] = "container.remove_requested"
     at: int
@@ -457,6 +474,7 @@ ContainerEvent = (
     | ContainerDisconnectRequested
     | ContainerDisconnected
     | ContainerPortsMoved
+    | ContainerPortsHeld
     | ContainerRemoveRequested
     | ContainerRemoved
 )

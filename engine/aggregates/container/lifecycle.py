@@ -114,6 +114,7 @@ UNMOVED: dict[type[Event], frozenset[Status]] = {
     e.ContainerDisconnectRequested: ALIVE,
     e.ContainerDisconnected: _EXISTING,
     e.ContainerPortsMoved: ALIVE | {S.REMOVING},
+    e.ContainerPortsHeld: ALIVE | {S.REMOVING},
 }
 
 

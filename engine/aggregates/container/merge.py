@@ -7,6 +7,7 @@ import posixpath
 from msgspec.structs import replace
 
 from engine.aggregates.values.container.config import ContainerConfig, HealthConfig
+from engine.aggregates.values.network.port_holds import HOLD_LABEL
 from engine.aggregates.values.network.ports import check_image_ranges
 from engine.aggregates.values.protection import KEEP_LABEL
 from engine.errors import Reason, Rejected
@@ -15,8 +16,8 @@ from engine.errors import Reason, Rejected
 def merge(user: ContainerConfig, image: ContainerConfig) -> ContainerConfig:
     """Return the effective configuration. Both must have `env` set. Raises Rejected(INVALID) if there is no command."""
     check_image_ranges(image.exposed_ports or ())
-    # Only the user protects a container from removal.
-    image_labels = {name: value for name, value in (image.labels or {}).items() if name != KEEP_LABEL}
+    # Only the user protects a container from removal, or lets it hold its ports.
+    image_labels = {name: value for name, value in (image.labels or {}).items() if name not in (KEEP_LABEL, HOLD_LABEL)}
     merged = inherit(user, replace(image, labels=image_labels))
     if not merged.entrypoint and not merged.cmd:
         raise Rejected(Reason.INVALID, "no command specified")

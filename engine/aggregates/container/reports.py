@@ -21,7 +21,12 @@ UNEXECUTABLE = 128
 """The exit code of a container whose start failed before there was a process. Source: moby daemon/start.go."""
 
 NetworkReport = (
-    c.ReportConnected | c.ReportGatewayNeeded | c.ReportConnectFailed | c.ReportDisconnected | c.ReportPortsMoved
+    c.ReportConnected
+    | c.ReportGatewayNeeded
+    | c.ReportConnectFailed
+    | c.ReportDisconnected
+    | c.ReportPortsMoved
+    | c.ReportPortsHeld
 )
 ReportCommand = (
     c.ReportVolumesFilled
@@ -133,6 +138,15 @@ def _network_report(state: ContainerState, command: NetworkReport) -> Events:
             if is_unchanged or not state.alive or command.run != state.run:
                 return ()
             return (e.ContainerPortsMoved(port_endpoint=command.port_endpoint, ports=command.ports),)
+        case c.ReportPortsHeld():
+            held = e.ContainerPortsHeld(
+                at=command.at,
+                until=command.until,
+                ports=command.ports,
+                reason=command.reason,
+                by_label=command.by_label,
+            )
+            return (held,) if state.alive and command.run == state.run else ()
         case _:
             assert_never(command)
 

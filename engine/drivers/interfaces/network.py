@@ -266,6 +266,17 @@ class Sandboxes(Protocol):
         """Stop publishing the ports of an endpoint, which stays. Idempotent."""
         ...
 
+    async def hold_ports(self, ports: Sequence[PublishedPort], duration_s: float) -> None:
+        """Let new connections to these TCP ports of the host wait while nothing listens, instead of refusing them.
+
+        The hold replaces an earlier one of the same port. It ends after `duration_s`, also if no engine runs then. It
+        does not keep anybody from publishing or binding the port.
+
+        Raises:
+            DriverError: The engine writes no firewall rules, or the kernel refused them.
+        """
+        ...
+
     async def open_between(self, join: Join) -> None:
         """Let a joined endpoint reach exactly `join.openings`, replacing the previous ones.
 

@@ -40,6 +40,7 @@ from engine.aggregates.values.volume.drivers import DOCKERS, LOCAL, VolumeDriver
 from engine.aggregates.volume import CreateVolume
 from engine.config.daemon import DaemonConfig
 from engine.errors import Reason, Rejected
+from engine.planning.container.port_holds import check_hold_label
 from engine.planning.network.ipam import check_endpoint
 from engine.planning.volume import check_driver, mount_options
 from engine.projections.containers import Containers
@@ -155,7 +156,8 @@ class ContainerPlanner:
     def checked(self, request: Request, config: ContainerConfig) -> tuple[HostConfig, tuple[str, ...]]:
         """Return the host configuration with defaults, and warnings: all checks that need no image. Raises Rejected."""
         check_namespaces(request.config, request.host)
-        return check(config, self._with_defaults(request.host), self._facts)
+        host, warnings = check(config, self._with_defaults(request.host), self._facts)
+        return host, (*warnings, *check_hold_label(config.labels, self._daemon))
 
     def _labels(self, host: HostConfig, container_id: ContainerID) -> SecurityLabels | None:
         if self._facts.selinux is None:

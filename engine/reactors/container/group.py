@@ -46,14 +46,16 @@ class ContainerReactorGroup:
         self.log_plugins = self._start_handler.log_plugins
         pause_handler = PauseHandler(context)
         stop_handler = StopHandler(context, network, pause_handler, self._exec_ended, handle_step_exit)
+        self._port_holder = stop_handler.port_holder
         self._lifecycle = ContainerReactor(context, network, mounts, self._start_handler, pause_handler, stop_handler)
         self.removal_delay = self._lifecycle.removal_delay
         self.booted = self._lifecycle.booted
         self._keys = KeyReactor(context)
 
     def configure(self, config: DaemonConfig) -> None:
-        """Apply a reloaded configuration to starts from now on."""
+        """Apply a reloaded configuration to starts and stops from now on."""
         self._start_handler.configure(config)
+        self._port_holder.configure(config)
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Execute the effects that all containers require now, then follow the log from `after`."""

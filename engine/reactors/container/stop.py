@@ -19,7 +19,7 @@ from engine.aggregates.container import events as e
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.shared_namespaces import Kind, namespace_owners
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.decider import Recorded
+from engine.aggregates.decider import Command, Recorded
 from engine.aggregates.system.daemon import ReportSupervisorLost
 from engine.aggregates.values.container.signals import SIGKILL
 from engine.aggregates.values.ids import ContainerID, ExecID
@@ -32,6 +32,7 @@ from engine.planning import transactions
 from engine.reactors.container import plan as effects
 from engine.reactors.container.exit_messages import Message, exit_message, out_of_memory_message
 from engine.reactors.container.pause import PauseHandler
+from engine.reactors.container.port_holder import PortHolder
 from engine.reactors.container.port_mover import may_publish
 
 logger = logging.getLogger("ishmael.containers")
@@ -69,6 +70,7 @@ class StopHandler:
         self._pause_handler = pause_handler
         self._exec_ended = exec_ended
         self._handle_step_exit = handle_step_exit
+        self.port_holder = PortHolder(context)
 
     async def signal_once(self, recorded: Recorded) -> None:
         """Send a signal that does not end the container (`docker kill -s HUP`)."""
@@ -85,7 +87,7 @@ class StopHandler:
         state = self._context.container(effect.container_id)
         if state.kill_signal:
             return
-        await self._runtime.signal(effect.container_id, effect.signal)
+        await self._signal_end(effect.container_id, effect.run, effect.signal)
         deadline = trio.CancelScope()
         if effect.deadline and state.stop is not None:
             deadline = trio.move_on_after(state.stop.left_ns(self._context.clock.now_ns()) / 1e9)
@@ -101,14 +103,21 @@ class StopHandler:
 
     async def _kill_until_ended(self, container_id: ContainerID, run: int, signal: int) -> None:
         """Send the signal, and wait for the exit. Only SIGKILL is repeated: a process may survive any other."""
+        await self._signal_end(container_id, run, signal)
         while True:
-            await self._runtime.signal(container_id, signal)
             if signal == SIGKILL and self._context.container(container_id).status in (Status.PAUSED, Status.REMOVING):
                 await self._pause_handler.thaw_killed(container_id, run)
             with trio.move_on_after(KILL_AGAIN_S if signal == SIGKILL else math.inf):
                 await self._wait_for_exit(container_id, run)
                 return
             await self._report_survivors(container_id, run)
+            await self._runtime.signal(container_id, signal)
+
+    async def _signal_end(self, container_id: ContainerID, run: int, signal: int) -> None:
+        """Send a signal that should end this run, with its ports held."""
+        async with self.port_holder.around_signal(self._context.container(container_id)):
+            if self._context.container(container_id).run == run:  # The next one may have begun in the meantime.
+                await self._runtime.signal(container_id, signal)
 
     async def _report_survivors(self, container_id: ContainerID, run: int) -> None:
         """Record why SIGKILL has no effect. Clients that wait for the end then get an error; the kill goes on."""
@@ -165,6 +174,9 @@ class StopHandler:
         """Record the exit and release everything that the container held, in one transaction. Idempotent."""
         container_id = ContainerID(exited.container_id)
         await self._wait_for_start(container_id, exited.run)
+        holds: tuple[Command, ...] = ()
+        if self._is_current_run(exited):
+            holds = await self.port_holder.at_exit(self._context.container(container_id), exited)
         with trio.move_on_after(DRAIN_S):
             await self._streams.drained(container_id, exited.run)
         if exited.lost:
@@ -173,7 +185,7 @@ class StopHandler:
         if self._is_current_run(exited):
             await self._leave_networks(self._context.container(container_id))
         if self._is_current_run(exited):
-            await self._report_exit(exited, self._context.newest(container_id))
+            await self._report_exit(exited, self._context.newest(container_id), holds)
         await self._runtime.forget(container_id, exited.run)
 
     def _is_current_run(self, exited: Exit) -> bool:
@@ -198,7 +210,7 @@ class StopHandler:
             sharing_with = namespace_owners(self._context.container(sharing_with).host).get(Kind.NETWORK)
         return sharing_with == owner
 
-    async def _report_exit(self, exited: Exit, state: ContainerState) -> None:
+    async def _report_exit(self, exited: Exit, state: ContainerState, holds: tuple[Command, ...]) -> None:
         """Report an exit, and release what the run held.
 
         `state` must be the newest: a network that was joined while the exit waited for the last output is released,
@@ -219,7 +231,7 @@ class StopHandler:
         correlation = f"exit:{state.container_id}:{exited.run}"
         releases = transactions.release(state, self._context.views.networks.lookup)
         loss = (ReportSupervisorLost(engine_id=self._context.engine_id, at=exited.finished_at_ns),)
-        await self._context.report(NAME, correlation, *(loss if exited.lost else ()), report, *releases)
+        await self._context.report(NAME, correlation, *(loss if exited.lost else ()), *holds, report, *releases)
         _log(exit_message(state, exited))
 
     async def _record_exec_exit(self, exited: Exit) -> None:

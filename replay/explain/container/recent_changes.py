@@ -20,6 +20,7 @@ from engine.aggregates.system.names import IMPORT_PREFIX, NameKind, NameReserved
 from engine.aggregates.values.container.config import Resources
 from engine.clock import SECOND_NS
 from replay.explain.container.exit_sentences import size
+from replay.explain.container.held_ports import held_ports
 from replay.explain.container.runs import RECORDED_WITHIN_NS, ContainerHistory, end_request, history_of
 from replay.explain.container.state_sentences import Verdict
 from replay.explain.explanation import CHANGES_MAX, Change
@@ -49,6 +50,7 @@ def recent_changes(
     changes = [
         *_replacement(log, history, verdict),
         *_address_changes(history, network_name),
+        *held_ports(log, history),
         *_changes_before(log, history, verdict, network_name),
     ]
     if history.state.alive:

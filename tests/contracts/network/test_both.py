@@ -196,6 +196,34 @@ async def test_a_bridge_that_is_gone_is_found_and_made_again(world: World) -> No
     assert await world.networking.inspector.inspect(ledger) == []
 
 
+async def test_a_hold_replaces_the_one_before_and_ends_by_itself(world: World) -> None:
+    """WIN-35."""
+    sandboxes = world.networking.sandboxes
+    assert await is_refused(world, 8080)
+    await sandboxes.hold_ports([WEB], 120)
+    assert (await is_refused(world, 8080), await is_refused(world, 8081)) == (False, True)
+    await sandboxes.hold_ports([WEB], 0.1)
+    with trio.fail_after(30):
+        while not await is_refused(world, 8080):
+            await trio.sleep(0.05)
+    await sandboxes.hold_ports([WEB], 120)
+    assert not await is_refused(world, 8080)
+    await world.container(await world.network(18), 2, WEB)
+    assert (await inventory(world)).ports == (WEB,)
+
+
+async def is_refused(world: World, port: int) -> bool:
+    """Whether a client on the host is refused by a port on which nothing listens."""
+    sandboxes = world.networking.sandboxes
+    if isinstance(sandboxes, SimulatedSandboxes):
+        return not sandboxes._machine.is_held(port)
+    with trio.socket.socket() as client, trio.move_on_after(0.2):
+        with pytest.raises(ConnectionRefusedError):
+            await client.connect(("127.0.0.1", port))
+        return True
+    return False
+
+
 async def test_a_namespace_of_nobody_is_not_entered(world: World) -> None:
     nobody = 2**22 - 1
     for method in (world.networking.sandboxes.enter, world.networking.sandboxes.free_interface):

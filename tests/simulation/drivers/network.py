@@ -11,6 +11,7 @@ from engine.aggregates.values.container.id_map import IdMap
 from engine.aggregates.values.drift import Deviation, Difference
 from engine.aggregates.values.ids import ContainerID, NetworkID
 from engine.aggregates.values.network.drivers import BRIDGED, DOCKERS
+from engine.aggregates.values.network.endpoints import PublishedPort
 from engine.aggregates.values.network.interfaces import HostInterface
 from engine.drivers.interfaces.drift import Ledger
 from engine.drivers.interfaces.network import NO_NAMES, Join, LinkAliases, NameRecord, NetworkInventory, NetworkSpec
@@ -212,6 +213,13 @@ class SimulatedSandboxes:
 
     async def withdraw(self, container_id: ContainerID, join: Join) -> None:
         await self.leave(container_id, [join], sandbox_gone=True)
+
+    async def hold_ports(self, ports: Sequence[PublishedPort], duration_s: float) -> None:
+        def hold() -> None:
+            for port in ports:
+                self._machine.held_until[port.host_ip, port.host_port] = trio.current_time() + duration_s
+
+        await self._faults.perform(self._gate, "hold ports", hold)
 
     async def open_between(self, join: Join) -> None:
         await self._faults.perform(self._gate, "open between", lambda: None)

@@ -17,7 +17,8 @@ from typing import Any, Protocol
 from msgspec.structs import replace
 
 from engine.aggregates.values.drift import Difference
-from engine.drivers.linux.network.firewall import drift, link_rules, published_ports, ruleset
+from engine.aggregates.values.network.endpoints import PublishedPort
+from engine.drivers.linux.network.firewall import drift, held_ports, link_rules, published_ports, ruleset
 from engine.drivers.linux.network.firewall.libnftables import Nftables
 from engine.drivers.linux.network.firewall.published_ports import Publication
 from engine.drivers.linux.network.firewall.ruleset import BridgeRules
@@ -73,6 +74,10 @@ class Firewall(Protocol):
     def publish(self, publications: Sequence[Publication]) -> None: ...
 
     def withdraw(self, publications: Sequence[Publication]) -> None: ...
+
+    def hold(self, ports: Sequence[PublishedPort], duration_s: float) -> None:
+        """Drop the refusals of connections to these TCP ports of the host, for a time."""
+        ...
 
     def published(self) -> list[Publication]:
         """Return the published ports, by DNAT or at the containers' own addresses, without those of other engines."""
@@ -199,7 +204,7 @@ class NftablesFirewall:
 
     def delete_tables(self) -> None:
         for family, name in self._nft.tables():
-            if name == ruleset.TABLE:
+            if name in (ruleset.TABLE, held_ports.TABLE):
                 self._nft.apply(f"delete table {family} {name}")
 
     def open_between(self, veth: str, openings: Mapping[str, Iterable[str]]) -> None:
@@ -236,6 +241,10 @@ class NftablesFirewall:
         )
         conntrack.forget_udp(self._netfilter, [publication.port for publication in publications])
         self._port_changed(publications, False)
+
+    def hold(self, ports: Sequence[PublishedPort], duration_s: float) -> None:
+        if commands := held_ports.held(ports, duration_s, self._families):
+            self._nft.apply(commands)
 
     def _assert_free(self, publications: Sequence[Publication]) -> None:
         """Raise DriverError for a port that a container of another engine uses, even if that engine does not run."""
@@ -330,6 +339,9 @@ class DisabledFirewall:
     def publish(self, publications: Sequence[Publication]) -> None: ...
 
     def withdraw(self, publications: Sequence[Publication]) -> None: ...
+
+    def hold(self, ports: Sequence[PublishedPort], duration_s: float) -> None:
+        raise DriverError("hold", "ports cannot be held without firewall rules", kind=ErrorKind.UNAVAILABLE)
 
     def published(self) -> list[Publication]:
         return []

@@ -139,7 +139,8 @@ class LinuxOverlays:
                 if reserved is not None and reserved.socket is not None:
                     scope = trio.CancelScope()
                     self._relayed[port.place] = reserved, scope
-                    self._kernel.nursery.start_soon(self._relays.run, scope, reserved.socket, (_LOOPBACK, port.port))
+                    target = (_LOOPBACK, port.port)
+                    self._kernel.nursery.start_soon(self._relays.run, scope, reserved.socket, published, target)
 
     async def balance(self, netns_fd: int, vips: VirtualIPs) -> None:
         await self._kernel.links.call(partial(virtual_ips.install, vips), netns_fd=netns_fd)

@@ -17,8 +17,10 @@ from functools import partial
 
 import trio
 
+from engine.aggregates.values.network.endpoints import PublishedPort
 from engine.concurrency.bulkhead import Bulkhead
 from engine.drivers.linux.network.connections import ConnectionLimiter, Slot, serve_connections
+from engine.drivers.linux.network.proxy.relay_holds import Connect, RelayHolds
 from engine.sockets.accepting import SHORT_OF_DESCRIPTORS
 
 _CHUNK_BYTES = 65536
@@ -29,7 +31,6 @@ _UDP_IDLE_S = 90
 """The same as moby's UDPConnTrackTimeout."""
 OpenSocket = Callable[[int, int], Awaitable[trio.socket.SocketType]]
 """By family and kind."""
-Connect = Callable[[], Awaitable[trio.socket.SocketType]]
 
 
 class Relays:
@@ -41,25 +42,42 @@ class Relays:
         # The sender of a datagram can be forged, so UDP flows must not displace TCP connections.
         self._udp_limiter = ConnectionLimiter(_connections_max())
         self._bulkhead = Bulkhead("port relay")
+        self.holds = RelayHolds()
 
-    async def run(self, scope: trio.CancelScope, bound: socket.socket, target: tuple[str, int]) -> None:
-        """Serve until `scope` is cancelled. A client's error ends only that client. SCTP is not relayed."""
+    async def run(
+        self, scope: trio.CancelScope, bound: socket.socket, port: PublishedPort, target: tuple[str, int]
+    ) -> None:
+        """Serve until `scope` is cancelled. A client's error ends only that client. SCTP is not relayed.
+
+        Connections that arrive while the port is held outlive the scope, because they may be for the next container.
+        """
         listener = trio.socket.from_stdlib_socket(bound)
         connect = partial(_connected, self._open_socket, listener.type, target)
 
         async def serve(client: trio.SocketStream, slot: Slot) -> None:
+            if self.holds.is_held(port):
+                held_connections.start_soon(self._serve_held, _detached(client), port, name="connection")
+                return
             with contextlib.suppress(OSError):
                 await _join_streams(client, connect, slot)
 
-        with scope:
-            if listener.type == socket.SOCK_DGRAM:
-                await self._bulkhead.supervise(
-                    partial(_serve_udp, listener, connect, self._udp_limiter, self._bulkhead)
-                )
-            elif listener.proto in (0, socket.IPPROTO_TCP):
-                await serve_connections(
-                    trio.SocketListener(listener), serve, self._tcp_limiter, _peer_of, self._bulkhead
-                )
+        async with trio.open_nursery() as held_connections:
+            with scope:
+                if listener.type == socket.SOCK_DGRAM:
+                    await self._bulkhead.supervise(
+                        partial(_serve_udp, listener, connect, self._udp_limiter, self._bulkhead)
+                    )
+                elif listener.proto in (0, socket.IPPROTO_TCP):
+                    with self.holds.leading_to(port, connect):
+                        await serve_connections(
+                            trio.SocketListener(listener), serve, self._tcp_limiter, _peer_of, self._bulkhead
+                        )
+
+    async def _serve_held(self, accepted: socket.socket, port: PublishedPort) -> None:
+        with self._bulkhead.contain(), contextlib.suppress(OSError), trio.socket.from_stdlib_socket(accepted) as sock:
+            client = trio.SocketStream(sock)
+            with self._tcp_limiter.take(_peer_of(client)) as slot:
+                await _join_streams(client, partial(self.holds.connect, port), slot)
 
 
 def _connections_max() -> int:

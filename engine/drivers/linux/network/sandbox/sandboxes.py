@@ -222,6 +222,10 @@ class LinuxSandboxes:
             await self._kernel.links.call(lambda: self._kernel.firewall.withdraw(self._publications(join)))
             self._release(container_id, join)
 
+    async def hold_ports(self, ports: Sequence[PublishedPort], duration_s: float) -> None:
+        await self._kernel.links.call(lambda: self._kernel.firewall.hold(ports, duration_s))
+        self._relays.holds.add(ports, duration_s)
+
     async def open_between(self, join: Join) -> None:
         if self._icc_disabled(join):
             await self._kernel.links.call(lambda: self._open_between(join))
@@ -289,7 +293,8 @@ class LinuxSandboxes:
                 target = (target_of(join, reservation.port), reservation.port.container_port)
                 scope = trio.CancelScope()
                 resources.relays.append(scope)
-                nursery.start_soon(self._relays.run, scope, reservation.socket, target, name="port-relay")
+                relay = partial(self._relays.run, scope, reservation.socket, reservation.port, target)
+                nursery.start_soon(relay, name="port-relay")
 
     def _publications(self, *joins: Join) -> list[Publication]:
         return [publication for join in joins for publication in publications_of(join, self._kernel.options.policy)]
