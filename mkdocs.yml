@@ -47,6 +47,7 @@ nav:
       - guides/logs.md
       - guides/plugins.md
       - guides/access.md
+      - guides/sockets.md
       - guides/rootless.md
       - guides/undo.md
       - guides/disk.md

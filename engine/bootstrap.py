@@ -59,6 +59,7 @@ from engine.drivers.linux.network.table import NETWORK_DRIVERS
 from engine.drivers.linux.network.uplink import Uplink
 from engine.drivers.linux.peers import TlsNetwork
 from engine.drivers.linux.runtime.checkpoints import LinuxCheckpoints
+from engine.drivers.linux.runtime.clients import LinuxClients
 from engine.drivers.linux.runtime.driver import LinuxRuntime
 from engine.drivers.linux.runtime.meter import LinuxMeter
 from engine.drivers.linux.runtime.users import LinuxIdentities
@@ -370,6 +371,7 @@ def _drivers(
         watching_inspector=networking.inspector,
         process_table=ProcessTable(),
         explainer=ReplayExplainer(config.data_root),
+        clients=LinuxClients(config.exec_root),
         registry=registry,
         plugins=plugins,
         plugin_files=LinuxPluginFiles(storage.layout, storage.workers, config.exec_root),

@@ -12,6 +12,7 @@ from quart import Blueprint
 from engine.api.authorization.gate import Gate
 from engine.api.backends import Backends
 from engine.api.http.app import EngineApp, Middleware
+from engine.api.http.peer import Containers
 from engine.api.past import Past
 from engine.api.routes import deployments, networks, plugins, snapshots, undo, volumes
 from engine.api.routes.builder import build, grpc
@@ -45,6 +46,8 @@ def create_app(backends: Backends) -> EngineApp:
     app = EngineApp()
     app.oldest = parse_min_api_version(config.min_api_version)
     app.any_host_name = config.tls is not None
+    if (clients := backends.context.drivers.clients) is not None:
+        app.containers = Containers(clients, partial(_container_name, backends.context))
     for blueprint in blueprints(backends):
         app.register_blueprint(blueprint)
     app.past = Past(backends.context, partial(_app_for_the_past, backends)).answer
@@ -94,13 +97,18 @@ async def authorization(context: EngineContext, config: DaemonConfig) -> tuple[M
     """Return the gate that a configuration asks for, if any.
 
     Raises:
-        ConfigError: A rule names no action, or a plugin does not answer.
+        ConfigError: A rule names no action or cannot be enforced, or a plugin does not answer.
     """
     if config.authorization_rules is None and not config.authorization_plugins:
         return ()
-    gate = Gate(config, context.drivers.plugins, Refusals(context))
+    gate = Gate(config, context.drivers.plugins, Refusals(context), context.drivers.clients)
     await gate.validate()
     return (gate,)
+
+
+def _container_name(context: EngineContext, container_id: str) -> str:
+    state = context.views.containers.get(container_id)
+    return state.name if state is not None else ""
 
 
 def _app_for_the_past(backends: Backends, context: EngineContext) -> EngineApp:

@@ -21,6 +21,7 @@ class Rule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
         users: Names or ids of users on a unix socket. Here and in the next two, `*` matches any.
         groups: Names or ids of their groups.
         certificates: Common names of TLS clients.
+        containers: Shell patterns of the names of containers that use a unix socket.
         anonymous: Whether it applies to TCP clients without a certificate.
         allow: Shell patterns of actions, such as `container.*`.
         deny: Likewise; it takes precedence.
@@ -30,13 +31,14 @@ class Rule(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     users: tuple[str, ...] = ()
     groups: tuple[str, ...] = ()
     certificates: tuple[str, ...] = ()
+    containers: tuple[str, ...] = ()
     anonymous: bool = False
     allow: tuple[str, ...] = ()
     deny: tuple[str, ...] = ()
 
     def __post_init__(self) -> None:
-        if not (self.users or self.groups or self.certificates or self.anonymous):
-            raise ValueError("a rule needs users, groups, certificates or anonymous")
+        if not (self.users or self.groups or self.certificates or self.containers or self.anonymous):
+            raise ValueError("a rule needs users, groups, certificates, containers or anonymous")
         if not (self.allow or self.deny):
             raise ValueError("a rule needs allow or deny")
 
@@ -47,6 +49,8 @@ class Client(msgspec.Struct, frozen=True, kw_only=True):
     users: tuple[str, ...] = ()
     groups: tuple[str, ...] = ()
     certificates: tuple[str, ...] = ()
+    container: str | None = None
+    """The name of its container, "" if that has none. Such a client has no other names."""
 
 
 def read(source: object) -> tuple[Rule, ...]:
@@ -83,9 +87,11 @@ def unmatched_patterns(rules: Iterable[Rule], actions: Sequence[str]) -> list[st
 def _applies(rule: Rule, client: Client) -> bool:
     if client == Client():
         return rule.anonymous
+    if client.container is not None:
+        return _matches(rule.containers, client.container)
     pairs = ((rule.users, client.users), (rule.groups, client.groups), (rule.certificates, client.certificates))
     return any(name in listed or ANYBODY in listed for listed, names in pairs for name in names)
 
 
-def _matches(patterns: Iterable[str], action: str) -> bool:
-    return any(fnmatchcase(action, pattern) for pattern in patterns)
+def _matches(patterns: Iterable[str], name: str) -> bool:
+    return any(fnmatchcase(name, pattern) for pattern in patterns)

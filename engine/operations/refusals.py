@@ -17,6 +17,7 @@ from engine.aggregates.decider import Cause
 from engine.aggregates.system.refusal import Refusal, ReportRefusal
 from engine.errors import DriverError
 from engine.operations.context import EngineContext
+from engine.planning.undo.actors import container_of
 from engine.printable import printable, without_password
 
 logger = logging.getLogger("ishmael.refusals")
@@ -64,8 +65,12 @@ class Refusals:
             logger.warning("cannot record a refusal: %s", error.message)
 
     def _bucket(self, actor: str) -> _Bucket:
-        """Return the client's bucket. A client is a user, a certificate or an address, whatever its process or port."""
+        """Return the bucket of a user, a container, a certificate or an address, whatever its process or port."""
         client = actor.rpartition(":")[0] if actor.startswith("tcp:") else actor.partition(" gid=")[0]
+        if container := container_of(actor):
+            client = f"container {container}"
+        elif " container=?" in actor:
+            client = "unidentified"
         if client not in self._buckets and len(self._buckets) >= CLIENTS_MAX:
             client = "all others"
         now = trio.current_time()

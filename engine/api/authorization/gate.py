@@ -18,12 +18,13 @@ from engine.api.actions import PING, further_action
 from engine.api.authorization import plugins
 from engine.api.http.app import Route
 from engine.api.http.hijack import HIJACKED
-from engine.api.http.peer import Peer, user_name
+from engine.api.http.peer import Origin, Peer, user_name
 from engine.api.http.request import EngineRequest
 from engine.api.params import cause_of
 from engine.api.risks import RISKS, warnings_of
 from engine.config.authorization import Client, Rule, denial, unmatched_patterns
 from engine.config.daemon import ConfigError, DaemonConfig
+from engine.drivers.interfaces.host import Clients
 from engine.drivers.interfaces.plugins import AUTHORIZATION, Plugins
 from engine.errors import DriverError, Reason, Rejected
 from engine.operations.refusals import Refusals
@@ -40,15 +41,23 @@ def check_rules(rules: Sequence[Rule]) -> None:
 class Gate:
     """A middleware for one configuration. A reload makes a new one."""
 
-    def __init__(self, config: DaemonConfig, driver: Plugins, refusals: Refusals) -> None:
+    def __init__(self, config: DaemonConfig, driver: Plugins, refusals: Refusals, clients: Clients | None) -> None:
         self._driver = driver
+        self._clients = clients
         self._rules = config.authorization_rules
+        self._names_containers = any(rule.containers for rule in self._rules or ())
         self._plugins = tuple(dict.fromkeys(config.authorization_plugins))
         self._refusals = refusals
 
     async def validate(self) -> None:
-        """Warn of risky rules. Raises ConfigError if a rule names no action, or if a plugin does not answer."""
+        """Warn of risky rules.
+
+        Raises:
+            ConfigError: A rule names no action or cannot be enforced, or a plugin does not answer.
+        """
         check_rules(self._rules or ())
+        if self._names_containers and (obstacle := self._clients.obstacle if self._clients else "it has no driver"):
+            raise ConfigError(f"invalid authorization-rules: the engine cannot identify containers: {obstacle}")
         for warning in warnings_of(self._rules or ()):
             logger.warning("%s", warning)
         for name in self._plugins:
@@ -82,11 +91,19 @@ class Gate:
         return response
 
     def _check_rules(self, request: EngineRequest) -> None:
-        """Apply the rules, except to root, who can edit them anyway, and to the ping with which every client begins."""
+        """Apply the rules, except to root, who can edit them anyway, and to the ping with which every client begins.
+
+        If any rule names containers, a container's root is not the host's.
+        """
         peer = request.peer
-        if self._rules is None or peer.uid == 0 or request.action == PING:
+        if self._rules is None or request.action == PING:
             return
-        client = _client(peer)
+        container_id, doubt = peer.origin if self._names_containers else Origin()
+        if doubt:
+            raise Rejected(Reason.FORBIDDEN, f"authorization denied: the client cannot be identified: {doubt}")
+        if peer.uid == 0 and not container_id:
+            return
+        client = Client(container=peer.container_name) if container_id else _client(peer)
         reason = denial(self._rules, client, request.action)
         if not reason and (further := further_action(request.action, request.args)):
             reason = denial(self._rules, client, further)

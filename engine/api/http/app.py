@@ -23,7 +23,7 @@ from werkzeug.exceptions import NotFound
 from werkzeug.routing import MapAdapter
 
 from engine.api.http import browsers, errors, targets, versions
-from engine.api.http.peer import correlation_of
+from engine.api.http.peer import Containers, correlation_of
 from engine.api.http.request import EngineRequest, current_request
 from engine.api.http.responses import empty
 from engine.errors import Reason, Rejected
@@ -81,6 +81,8 @@ class EngineApp(QuartTrio):
     """The oldest supported API version."""
     middleware: tuple[Middleware, ...] = ()
     """The outermost comes first."""
+    containers: Containers | None = None
+    """Names the containers of clients."""
     any_host_name = False
     """See browsers.py."""
 

@@ -76,7 +76,8 @@ class Connection:
     async def run(self) -> None:
         self._open_connections.add(self)
         try:
-            state = {"connection": self, "slot": self._slot, "peer": self._tls_peer or Peer.of(self._stream.socket)}
+            peer = self._tls_peer or Peer.of(self._stream.socket, self._server.containers)
+            state = {"connection": self, "slot": self._slot, "peer": peer}
             async with trio.open_nursery() as nursery:
                 self._protocols = HttpProtocols(self._server, self, self._stream.socket, nursery, state)
                 try:

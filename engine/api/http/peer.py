@@ -1,4 +1,4 @@
-"""Identifies the client of a request for the log: SO_PEERCRED, and the correlation id."""
+"""Identifies the client of a request for the log: SO_PEERCRED, its container, and the correlation id."""
 
 from __future__ import annotations
 
@@ -9,11 +9,14 @@ import pwd
 import secrets
 import socket
 import struct
-from collections.abc import Iterable
-from typing import Any
+from collections.abc import Callable, Iterable
+from typing import Any, NamedTuple
 
+from engine.aggregates.values.ids import short
 from engine.aggregates.values.traceparent import traceparent
 from engine.config import rootless
+from engine.drivers.interfaces.host import Clients
+from engine.errors import DriverError
 from engine.gocompat import regexp
 from engine.printable import printable
 
@@ -26,6 +29,29 @@ _SCRIPT_DESCRIPTORS = {"bash": (255,), "dash": (10,), "sh": (10, 255)}
 """Where shells keep their script open."""
 
 
+class Origin(NamedTuple):
+    """Where a local client runs. Without any value, it is a process of the host.
+
+    Attributes:
+        container_id: That of its container.
+        doubt: Why it is not known whether it runs in a container.
+    """
+
+    container_id: str = ""
+    doubt: str = ""
+
+
+class Containers(NamedTuple):
+    """What is needed to name a client's container.
+
+    Attributes:
+        name_of: Returns the current name for an id; "" for what has none, such as a plugin.
+    """
+
+    clients: Clients
+    name_of: Callable[[str], str]
+
+
 class Peer:
     """The process at the other end of a connection.
 
@@ -33,7 +59,16 @@ class Peer:
     actor.
     """
 
-    def __init__(self, *, uid: int = -1, gid: int = -1, pid: int = 0, address: str = "", sock: Any = None) -> None:
+    def __init__(
+        self,
+        *,
+        uid: int = -1,
+        gid: int = -1,
+        pid: int = 0,
+        address: str = "",
+        sock: Any = None,
+        containers: Containers | None = None,
+    ) -> None:
         self.uid = uid
         self.gid = gid
         self.pid = pid
@@ -41,14 +76,15 @@ class Peer:
         self.certificate = self.common_name = ""
         """Of a client that TLS has verified; the certificate in PEM."""
         self._socket = sock
+        self._containers = containers
         self._actor = ""
 
     @classmethod
-    def of(cls, sock: Any) -> Peer:
+    def of(cls, sock: Any, containers: Containers | None = None) -> Peer:
         """Create from a connected socket. A unix socket has the credentials of the process that connected."""
         if sock.family == socket.AF_UNIX:
             pid, uid, gid = struct.unpack("3i", sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
-            return cls(uid=uid, gid=gid, pid=pid, sock=sock)
+            return cls(uid=uid, gid=gid, pid=pid, sock=sock, containers=containers)
         host, port = sock.getpeername()[:2]
         return cls(address=f"{host}:{port}")
 
@@ -60,6 +96,21 @@ class Peer:
         """
         return (self.gid, *memoryview(self._socket.getsockopt(socket.SOL_SOCKET, SO_PEERGROUPS, 1024)).cast("I"))
 
+    @functools.cached_property
+    def origin(self) -> Origin:
+        """Where the process that connected runs, as of the first use."""
+        if self._containers is None:
+            return Origin()
+        try:
+            return Origin(container_id=self._containers.clients.container_of(self._socket, self.pid))
+        except DriverError as error:
+            return Origin(doubt=error.message)
+
+    @property
+    def container_name(self) -> str:
+        """The current name of its container; "" if there is none."""
+        return self._containers.name_of(self.origin.container_id) if self._containers is not None else ""
+
     @property
     def actor(self) -> str:
         """The client as the log records it, as of the first use.
@@ -68,6 +119,9 @@ class Peer:
         exe=/usr/bin/docker`. There `login` is the user who started the session, if that is another one (sudo), and
         `parent` is the script or program that has run the client. Unknown parts are omitted, and all parts about the
         process if it has ended.
+
+        A process in a container is `uid=0 gid=0 pid=412 container=watchtower:4f5e2a01bc9d exe=/watchtower`. One that
+        may be in a container or not has `container=?`.
         """
         if self.certificate:
             return f"tls:{printable(self.common_name)}"
@@ -86,8 +140,16 @@ class Peer:
     def _describe(self) -> str:
         uid, gid = (self.uid == 0 and rootless.owner()) or (self.uid, self.gid)
         fields = [f"uid={uid}", f"gid={gid}", f"pid={self.pid}"]
+        container_id, doubt = self.origin
+        if container_id:  # The host's users and logins say nothing about it.
+            fields.append(f"container={self.container_name}:{short(container_id)}")
+            return " ".join(fields + _program_of(self.pid))
+        if doubt:
+            fields.append("container=?")
         if name := user_name(uid):
             fields.append(f"user={name}")
+        if doubt:  # The pid may be another process's by now.
+            return " ".join(fields)
         with contextlib.suppress(OSError, ValueError):
             login = int(_read(f"/proc/{self.pid}/loginuid"))
             if login not in (self.uid, LOGINUID_UNSET):
@@ -95,9 +157,15 @@ class Peer:
         with contextlib.suppress(OSError, ValueError):
             if name := _caller_of(self.pid):
                 fields.append(_field("parent", name))
-        with contextlib.suppress(OSError):
-            fields.append(_field("exe", os.readlink(f"/proc/{self.pid}/exe")))
-        return " ".join(fields)
+        return " ".join(fields + _program_of(self.pid))
+
+
+def _program_of(pid: int) -> list[str]:
+    """Return the field `exe`, or no field if it cannot be read."""
+    try:
+        return [_field("exe", os.readlink(f"/proc/{pid}/exe"))]
+    except OSError:
+        return []
 
 
 def _caller_of(pid: int) -> str:

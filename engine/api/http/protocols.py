@@ -96,6 +96,7 @@ class Server:
 
     def __init__(self, app: EngineApp) -> None:
         self.app = ASGIWrapper(app)
+        self.containers = app.containers
         self.config = hypercorn_config()
         self.context = WorkerContext(None)
 

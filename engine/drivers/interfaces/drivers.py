@@ -12,7 +12,7 @@ from engine.aggregates.values.network.drivers import DEFAULT_IPAM, NULL_IPAM, Av
 from engine.config.daemon import DaemonConfig
 from engine.drivers.interfaces.build_trees import BuildTrees
 from engine.drivers.interfaces.drift import Inspector, WatchingInspector
-from engine.drivers.interfaces.host import Explainer, Host, ProcessTable
+from engine.drivers.interfaces.host import Clients, Explainer, Host, ProcessTable
 from engine.drivers.interfaces.identities import HostDevices, Identities
 from engine.drivers.interfaces.kept import KeptFiles
 from engine.drivers.interfaces.logs import Logs
@@ -89,6 +89,7 @@ class Drivers(msgspec.Struct, frozen=True, kw_only=True):
     nri: Callable[[], NriPlugins] | None = None
     """Loads the driver."""
     explainer: Explainer | None = None
+    clients: Clients | None = None
     checkpoints: Checkpoints | None = None
     """Only in experimental mode."""
     end_processes: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint

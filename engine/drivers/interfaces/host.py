@@ -109,6 +109,36 @@ class ProcessTable(Protocol):
         ...
 
 
+class ConnectedSocket(Protocol):
+    """A unix socket of trio or of the standard library."""
+
+    def getsockopt(self, level: int, option: int, /) -> int: ...
+
+
+class Clients(Protocol):
+    """Tells which container a client of a unix socket runs in."""
+
+    @property
+    def obstacle(self) -> str:
+        """Why that is impossible on this host; "" if it is possible."""
+        ...
+
+    def container_of(self, sock: ConnectedSocket, pid: int) -> str:
+        """Return the id of the container whose process has connected. Fast enough for the event loop.
+
+        Args:
+            sock: The engine's end of the connection.
+            pid: That of its peer's credentials.
+
+        Returns:
+            "" for a process that is in none of this engine's containers, and for every process if there is an obstacle.
+
+        Raises:
+            DriverError: It cannot be told for this client, usually because the process has ended.
+        """
+        ...
+
+
 class Question(msgspec.Struct, frozen=True, kw_only=True):
     """The arguments of `replay why`.
 

@@ -6,14 +6,22 @@ SSH_SERVERS = frozenset({"sshd", "sshd-session"})
 
 
 def user_of(actor: str) -> str:
-    """Return who made a request: a user's login (also through sudo), the name in a certificate, or an address."""
+    """Return who made a request: a login (also through sudo), a container, a certificate's name, or an address."""
     kind, _, rest = actor.partition(":")
     if kind == "tls":
         return f"{rest} (TLS)"
     if kind == "tcp":
         return rest.rpartition(":")[0]
+    if container := container_of(actor):
+        return f"container {container}"
     fields = _fields(actor)
     return fields.get("login") or fields.get("user") or (f"user {fields['uid']}" if "uid" in fields else actor)
+
+
+def container_of(actor: str) -> str:
+    """Return the name of a client's container, or its short id if it has none; "" if no container is known."""
+    name, colon, short_id = _fields(actor).get("container", "").partition(":")
+    return (name or short_id) if colon else ""
 
 
 def program_of(actor: str) -> str:

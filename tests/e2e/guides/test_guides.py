@@ -10,7 +10,9 @@ from pathlib import Path
 import pytest
 
 from tests.support.clients.buildx import install_buildx
+from tests.support.clients.cli_plugins import install_cli_plugins
 from tests.support.clients.compose import install_plugin
+from tests.support.clients.in_container import docker_cli_image
 from tests.support.engine import Engine, running_engine
 from tests.support.guides import Guide, config_flag
 from tests.support.images import write_docker_archive
@@ -106,6 +108,14 @@ def test_a_backup_is_restored_on_another_host(tmp_path: Path) -> None:
 def test_access(own_engine: Engine, tmp_path: Path) -> None:
     with Guide("guides/access.md", tmp_path) as guide:
         guide.run(own_engine, HOST="localhost")
+
+
+def test_sockets(own_engine: Engine, tmp_path: Path) -> None:
+    """WIN-37: `docker why` names the container that stopped another."""
+    install_cli_plugins(own_engine)
+    replace = {"-v /var/run/docker.sock:": f"-v {own_engine.socket}:", "docker:cli": docker_cli_image()}
+    with Guide("guides/sockets.md", tmp_path, replace) as guide:
+        guide.run(own_engine)
 
 
 def test_monitor(own_engine: Engine, tmp_path: Path) -> None:

@@ -1,0 +1,92 @@
+"""A container that has the socket is named in the log and judged by rules, and cannot pass for somebody else."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.clients.in_container import run_client
+from tests.support.engine import Engine, running_engine
+from tests.support.servers.registry import tool
+
+pytestmark = pytest.mark.root
+RULES = [
+    {"users": ["*"], "allow": ["*"]},
+    {"containers": ["trusted*"], "allow": ["volume.create"]},
+]
+DENIED = "authorization denied: no rule allows volume.create"
+UNIDENTIFIED = "authorization denied: the client cannot be identified"
+
+
+@pytest.fixture(scope="module")
+def module_engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
+    config = tmp_path_factory.mktemp("clients") / "daemon.json"
+    config.write_text(json.dumps({"authorization-rules": RULES, "live-restore": True}))
+    with running_engine(f"--config-file={config}") as engine:
+        yield engine
+
+
+def create_volume(engine: Engine, trick: str, *options: str) -> str:
+    return run_client(engine, engine.socket, f"{trick} POST /volumes/create", *options)
+
+
+def test_the_log_has_the_container_and_not_the_hosts_user(engine: Engine) -> None:
+    """WIN-37: name and id of the container are recorded, and `why` names it."""
+    volume = json.loads(create_volume(engine, "plain", "--name=trusted", "--user=1:0"))["Name"]
+    container_id = engine.json("/containers/trusted/json")["Id"]
+    engine.cli("rm", "trusted")
+    assert "the container trusted" in engine.replay("why", volume).stdout.lower()
+    events = engine.replay("log", "--json", "--actor", f"container=trusted:{container_id[:12]}").stdout
+    assert volume in events
+    assert "user=" not in events
+
+
+@pytest.mark.parametrize("options", [(), ("--pid=host",), ("--user=1:0",)], ids=["root", "host pids", "other user"])
+def test_rules_for_users_and_the_exemption_of_root_do_not_apply(engine: Engine, options: tuple[str, ...]) -> None:
+    assert DENIED in create_volume(engine, "plain", *options)
+
+
+def test_a_child_cgroup_with_the_id_of_another_container_gives_nothing(engine: Engine) -> None:
+    victim = engine.out("run", "-d", "--network=none", "--name=trusted", "busybox", "sleep", "1000")
+    options = ("--name=mallory", "--security-opt=writable-cgroups=true", "-e", f"VICTIM={victim}")
+    assert DENIED in create_volume(engine, "child_cgroup", *options)
+    assert "The container mallory was denied volume.create" in " ".join(engine.replay("why").stdout.split())
+
+
+def test_nested_namespaces_hide_nothing(engine: Engine) -> None:
+    unconfined = ("--security-opt=seccomp=unconfined", "--security-opt=apparmor=unconfined")
+    assert DENIED in create_volume(engine, "nested_namespaces", *unconfined)
+    assert "Mountpoint" in create_volume(engine, "nested_namespaces", "--name=trusted", *unconfined)
+
+
+@pytest.mark.parametrize("trick", ["exited", "zombie"])
+def test_a_connection_whose_process_has_ended_is_denied(engine: Engine, trick: str) -> None:
+    assert f"{UNIDENTIFIED}: its process has ended" in create_volume(engine, trick, "--name=trusted")
+    assert "root (unidentified process) was denied" in " ".join(engine.replay("why").stdout.split())
+
+
+def test_a_process_without_its_first_thread_is_not_taken_for_the_host(engine: Engine) -> None:
+    assert "authorization denied" in create_volume(engine, "first_thread_exited", "--pid=host")
+
+
+def test_an_exec_is_named_after_a_restart_and_a_rename(engine: Engine) -> None:
+    mounts = ("-v", f"{engine.root}:/engine", "-v", f"{tool('docker')}:/bin/docker:ro")
+    engine.cli("run", "-d", "--network=none", "--name=plain", *mounts, "busybox", "sleep", "1000")
+    engine.kill()
+    engine.start()
+    create = ("docker", "-H", f"unix:///engine/{engine.socket.name}", "volume", "create")
+    assert DENIED in engine.cli("exec", "plain", *create, check=False).stderr
+    engine.cli("rename", "plain", "trusted-now")
+    engine.cli("exec", "trusted-now", *create)
+
+
+def test_root_on_the_host_is_exempt_also_with_mounts_of_its_own(engine: Engine) -> None:
+    with open("/proc/self/cgroup") as cgroups:
+        paths = [line for line in cgroups if line.startswith("0::") or not line.endswith(":/\n")]
+    if len(paths) == 1 and Path("/sys/fs/cgroup/memory").exists():
+        pytest.skip("with cgroup v1, such a process is unidentified if it is in no cgroup")
+    subprocess.run(["unshare", "--mount", tool("docker"), "volume", "create"], env=engine.environment, check=True)

@@ -1,0 +1,28 @@
+"""Runs clients of the engine's API inside containers."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from tests.support.engine import Engine
+from tests.support.servers.registry import tool
+
+HOST_PROGRAMS = ("-v", "/usr:/usr:ro", "-v", "/lib:/lib:ro", "-v", "/lib64:/lib64:ro")
+SCRIPT = Path(__file__).with_name("socket_client.py")
+
+
+def docker_cli_image() -> str:
+    """Return options of `docker run` and an image that stand for `docker:cli`."""
+    return f"{' '.join(HOST_PROGRAMS)} -v {tool('docker')}:/bin/docker:ro busybox"
+
+
+def run_client(engine: Engine, socket: Path, request: str, *options: str) -> str:
+    """Run socket_client.py in a container with a socket, and return the output of `docker run`.
+
+    Args:
+        request: `TRICK METHOD PATH`.
+        options: Those of `docker run`.
+    """
+    mounts = (*HOST_PROGRAMS, "-v", f"{SCRIPT}:/client.py:ro", "-v", f"{socket}:/var/run/docker.sock")
+    command = ("/usr/bin/python3", "-S", "/client.py", *request.split())
+    return engine.out("run", "--network=none", *mounts, *options, "busybox", *command).strip()
