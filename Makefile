@@ -88,6 +88,12 @@ test-programs: setup tools
 	ISHMAEL_PROGRAMS=$(CURDIR)/.tools/programs/bin \
 	  unshare --pid --fork --mount-proc tini -- $(BIN)/python -m pytest tests/programs
 
+# Traefik and Prometheus on a read-only socket. Needs root, and micromamba, which installs them from conda-forge.
+.PHONY: test-sockets
+test-sockets: setup tools
+	test -d .tools/socket-clients || micromamba create -y -p .tools/socket-clients -c conda-forge traefik prometheus
+	ISHMAEL_SOCKET_CLIENTS=$(CURDIR)/.tools/socket-clients/bin $(BIN)/python -m pytest tests/programs/test_socket_clients.py
+
 # An orchestrator from PATH, on engines that are killed and upgraded under it (docs/guides/kubernetes.md and nomad.md).
 # Needs root. FORMER is the source tree of the version to upgrade from; by default it is a copy of this one.
 .PHONY: kubernetes nomad

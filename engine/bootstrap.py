@@ -10,6 +10,7 @@ from __future__ import annotations
 import functools
 import logging
 import os
+import resource
 import signal
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
@@ -27,6 +28,9 @@ from engine.aggregates.values.container.selinux import SecurityLabels
 from engine.aggregates.values.drift import Outcome
 from engine.api.http.listener import READER_LIMITS, serve_api
 from engine.api.http.tls import TlsTerminator
+from engine.api.restricted.grants import check_sockets
+from engine.api.restricted.guard import LIMITS as RESTRICTED_LIMITS
+from engine.api.restricted.guard import Guard
 from engine.clock import SystemClock
 from engine.concurrency.bulkhead import Bulkhead, run_forever
 from engine.config import proxies, rootless
@@ -34,7 +38,13 @@ from engine.config.daemon import ConfigError, DaemonConfig, accepted_mark, split
 from engine.daemon import memory, process, roots, systemd
 from engine.daemon.engine import Engine, Loaders
 from engine.daemon.host_facts import read_host_profile
-from engine.daemon.listeners import check_exposure, close_listeners, metrics_listeners, open_listeners
+from engine.daemon.listeners import (
+    check_exposure,
+    close_listeners,
+    metrics_listeners,
+    open_listeners,
+    restricted_listeners,
+)
 from engine.daemon.stalls import StallReporter
 from engine.daemon.start_errors import explained
 from engine.drivers.interfaces.drivers import Drivers
@@ -61,6 +71,7 @@ from engine.drivers.linux.peers import TlsNetwork
 from engine.drivers.linux.runtime.checkpoints import LinuxCheckpoints
 from engine.drivers.linux.runtime.clients import LinuxClients
 from engine.drivers.linux.runtime.driver import LinuxRuntime
+from engine.drivers.linux.runtime.kept_listeners import take_kept_listeners
 from engine.drivers.linux.runtime.meter import LinuxMeter
 from engine.drivers.linux.runtime.users import LinuxIdentities
 from engine.drivers.linux.storage import quota
@@ -81,6 +92,7 @@ from engine.drivers.registry.policy import RegistryPolicy
 from engine.entropy import SystemEntropy
 from engine.errors import Rejected
 from engine.operations.host_profile import HostProfile
+from engine.operations.refusals import Refusals
 from engine.version import ENGINE_VERSION
 
 if TYPE_CHECKING:
@@ -113,6 +125,7 @@ async def run(config: DaemonConfig, reread: Callable[[], DaemonConfig]) -> None:
     """
     proxies.export(config, os.environ)
     initial_config = config
+    check_sockets(config.sockets)
     tls = _load_tls(config)
     config, id_map = _prepare(config)
     if not config.rootless:
@@ -129,12 +142,15 @@ async def run(config: DaemonConfig, reread: Callable[[], DaemonConfig]) -> None:
         try:
             check_exposure(sockets, config)
             config = replace(config, storage_driver=await storage_driver(config.data_root, config.storage_driver))
-            async with _running_engine(config, id_map) as engine:
+            async with (
+                _restricted_sockets(config, sockets) as restricted,
+                _running_engine(config, id_map, tuple(sock.fileno() for sock in restricted)) as engine,
+            ):
                 memory.settle()
                 await engine.until_booted()
                 try:
                     reload = partial(process.reload, engine, initial_config, reread, tls)
-                    await _serve(engine, sockets, metrics, tls, signals, reload)
+                    await _serve(engine, sockets, restricted, metrics, tls, signals, reload)
                 finally:
                     close_listeners(sockets)
                 if not engine.config.live_restore and not engine.damage:
@@ -146,9 +162,29 @@ async def run(config: DaemonConfig, reread: Callable[[], DaemonConfig]) -> None:
             close_listeners(sockets)
 
 
+@asynccontextmanager
+async def _restricted_sockets(
+    config: DaemonConfig, unrestricted: Sequence[socket.socket]
+) -> AsyncIterator[Sequence[socket.socket]]:
+    """Open `config.sockets`. That must precede the start of containers, which mount their files."""
+    kept = await take_kept_listeners(config.exec_root) if config.sockets else []
+    with restricted_listeners(config, kept, unrestricted) as sockets:
+        yield sockets
+
+
+async def _serve_restricted(engine: Engine, sockets: Sequence[socket.socket], nursery: trio.Nursery) -> None:
+    """Start to serve `config.sockets`. Together, their connections get at most an eighth of the descriptors."""
+    for entry, sock in zip(engine.config.sockets, sockets, strict=True):
+        share = resource.getrlimit(resource.RLIMIT_NOFILE)[0] // (8 * len(sockets))
+        limits = replace(RESTRICTED_LIMITS, connections=min(RESTRICTED_LIMITS.connections, share))
+        guard = Guard(entry, Refusals(engine.reactor_context))
+        await nursery.start(partial(serve_api, grace_s=GRACE_S, limits=limits, restriction=guard), engine.app, [sock])
+
+
 async def _serve(
     engine: Engine,
     sockets: Sequence[socket.socket],
+    restricted: Sequence[socket.socket],
     metrics: Sequence[socket.socket],
     tls: TlsTerminator | None,
     signals: AsyncIterator[int],
@@ -159,6 +195,7 @@ async def _serve(
     async with trio.open_nursery() as nursery:
         answer_s = RESPONSE_GRACE_S if any(host.startswith("fd://") for host in config.hosts) else 0.0
         await nursery.start(partial(serve_api, grace_s=GRACE_S, answer_s=answer_s, tls=tls), engine.app, sockets)
+        await _serve_restricted(engine, restricted, nursery)
         if metrics:
             await nursery.start(_serve_readers, engine.metrics_app(_load_metrics()), metrics)
         run_forever(nursery, "metrics for plugins", partial(_serve_collectors, engine))
@@ -253,23 +290,32 @@ async def unserved(config: DaemonConfig) -> AsyncIterator[Engine]:
 
 
 @asynccontextmanager
-async def _running_engine(config: DaemonConfig, id_map: IdMap | None) -> AsyncIterator[Engine]:
-    """Run an engine on this machine's kernel. Raises ConfigError if it cannot start."""
+async def _running_engine(
+    config: DaemonConfig, id_map: IdMap | None, listener_fds: tuple[int, ...] | None = None
+) -> AsyncIterator[Engine]:
+    """Run an engine on this machine's kernel, whose supervisor keeps `listener_fds` open for the next one.
+
+    Raises:
+        ConfigError: It cannot start.
+    """
     started = False
     with explained(lambda: not started):
-        async with _open_engine(config, id_map) as unstarted, unstarted.running() as engine:
+        async with _open_engine(config, id_map, listener_fds=listener_fds) as unstarted, unstarted.running() as engine:
             started = True
             yield engine
 
 
 @asynccontextmanager
-async def _open_engine(config: DaemonConfig, id_map: IdMap | None, *, read_only: bool = False) -> AsyncIterator[Engine]:
+async def _open_engine(
+    config: DaemonConfig, id_map: IdMap | None, *, read_only: bool = False, listener_fds: tuple[int, ...] | None = None
+) -> AsyncIterator[Engine]:
     host = LinuxHost()
     clock = SystemClock()
     entropy = SystemEntropy()
     async with watches() as file_watches:
         logs = FileLogs(file_watches, clock=clock, limiter=trio.CapacityLimiter(4))
-        drivers = _drivers(config, host, logs, id_map, read_only=read_only)
+        runtime = _runtime(config, host, listener_fds, read_only=read_only)
+        drivers = _drivers(config, host, logs, id_map, runtime, read_only=read_only)
         yield Engine(
             config,
             drivers,
@@ -326,24 +372,15 @@ def with_cgroup_driver(config: DaemonConfig, facts: HostFacts) -> DaemonConfig:
 
 
 def _drivers(
-    config: DaemonConfig, host: LinuxHost, logs: FileLogs, id_map: IdMap | None, *, read_only: bool = False
+    config: DaemonConfig, host: LinuxHost, logs: FileLogs, id_map: IdMap | None, runtime: LinuxRuntime, read_only: bool
 ) -> Drivers:
     """Create all concrete drivers. They change nothing before `begin`, and read-only drivers never do."""
-    runtime = _runtime(config, host, read_only=read_only)
     registry = RegistryClient(_registry_policy(config))
     storage = LinuxStorage(config.data_root, id_map=id_map, driver=config.storage_driver, confirm_pid=runtime.confirm)
     networking = _networking(config, id_map, runtime, read_only=read_only)
     plugins = HostPlugins(config.plugin_dirs)
     engine_id = roots.engine_id(config.data_root, SystemEntropy())
     volumes = PluggedVolumes(storage.layout, storage.workers, id_map, plugins, engine_id)
-
-    async def begin(nursery: trio.Nursery) -> None:
-        await nursery.start(runtime.run)
-        await nursery.start(networking.run)
-        if not read_only:
-            await storage.layers.repair()
-            run_forever(nursery, "storage sweeper", storage.sweep)
-
     folders = LinuxContainerFolders(storage.layout, id_map.root if id_map is not None else (0, 0))
     return Drivers(
         host=host,
@@ -381,11 +418,21 @@ def _drivers(
         swarm=functools.cache(partial(_swarm_drivers, config, networking, plugins, id_map)),
         checkpoints=LinuxCheckpoints(runtime, folders, config.checkpoint_timeout_s) if config.experimental else None,
         nri=partial(HostNriPlugins, ENGINE_VERSION),
-        begin=begin,
+        begin=partial(_begin, runtime, networking, storage, read_only=read_only),
         end_processes=runtime.shutdown,
         leave_clients_attached=runtime.leave_clients_attached,
         configure=lambda config: registry.configure(_registry_policy(config)),
     )
+
+
+async def _begin(
+    runtime: LinuxRuntime, networking: LinuxNetworking, storage: LinuxStorage, nursery: trio.Nursery, *, read_only: bool
+) -> None:
+    await nursery.start(runtime.run)
+    await nursery.start(networking.run)
+    if not read_only:
+        await storage.layers.repair()
+        run_forever(nursery, "storage sweeper", storage.sweep)
 
 
 def _swarm_drivers(
@@ -424,10 +471,19 @@ def _load_tracer() -> type[Tracer]:
     return Tracer
 
 
-def _runtime(config: DaemonConfig, host: LinuxHost, *, read_only: bool) -> LinuxRuntime:
+def _runtime(
+    config: DaemonConfig, host: LinuxHost, listener_fds: tuple[int, ...] | None, *, read_only: bool
+) -> LinuxRuntime:
     parser = apparmor.parser_of() if "apparmor" in host.security else None
     confinement = apparmor.AppArmor(parser) if parser else None
-    return LinuxRuntime(config.exec_root, config.data_root, confinement, log_drivers=LOG_DRIVERS, read_only=read_only)
+    return LinuxRuntime(
+        config.exec_root,
+        config.data_root,
+        confinement,
+        log_drivers=LOG_DRIVERS,
+        read_only=read_only,
+        listener_fds=listener_fds,
+    )
 
 
 def _networking(
@@ -506,7 +562,11 @@ def remapped(config: DaemonConfig) -> tuple[DaemonConfig, IdMap | None]:
 def _lock_roots(config: DaemonConfig, id_map: IdMap | None) -> Iterator[None]:
     """Lock both roots during the block; see `roots.locked`."""
     group = id_map.root[1] if id_map is not None else 0
-    others = (config.pidfile, *(split_host(host)[1] for host in config.hosts))
+    others = (
+        config.pidfile,
+        *(split_host(host)[1] for host in config.hosts),
+        *(entry.path for entry in config.sockets),
+    )
     with roots.locked(
         config.data_root, config.exec_root, remapped_group=group, rootless=config.rootless, others=others
     ):

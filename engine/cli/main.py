@@ -83,11 +83,15 @@ def _run_subcommand(arguments: argparse.Namespace) -> int:
 
 
 def _check_rules(config: DaemonConfig) -> None:
-    """Raise ConfigError for invalid authorization rules. An engine's start checks them once it has its routes."""
+    """Raise ConfigError for invalid authorization rules or sockets. An engine's start checks them itself."""
     if config.authorization_rules:
         from engine.api.authorization.gate import check_rules
 
         check_rules(config.authorization_rules)
+    if config.sockets:
+        from engine.api.restricted.grants import check_sockets
+
+        check_sockets(config.sockets)
 
 
 def configure_logging(config: DaemonConfig) -> None:

@@ -23,6 +23,7 @@ from engine.aggregates.values.network.port_holds import HOLD_S_MAX
 from engine.config.authorization import Rule
 from engine.config.builder import BuilderConfig
 from engine.config.disk import DiskConfig
+from engine.config.sockets import SocketConfig
 from engine.config.undo import UndoConfig
 from engine.errors import Rejected
 from engine.gocompat import regexp
@@ -156,6 +157,7 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True):
     authorization_plugins: tuple[str, ...] = ()
     authorization_rules: tuple[Rule, ...] | None = None
     """None allows everything; an empty list allows nothing."""
+    sockets: tuple[SocketConfig, ...] = ()
 
     metrics_addr: str = ""
     network_diagnostic_port: int = 0

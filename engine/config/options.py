@@ -18,7 +18,7 @@ from typing import Any
 import msgspec
 
 from engine.aggregates.values.container.config import Ulimit
-from engine.config import authorization, builder, rootless
+from engine.config import authorization, builder, rootless, sockets
 from engine.config.daemon import (
     DEFAULT_CONFIG_FILE,
     DEFAULT_HOST,
@@ -74,6 +74,7 @@ class Kind(enum.Enum):
     DISK = "disk"
     WEBHOOKS = "webhooks"
     RULES = "rules"
+    SOCKETS = "sockets"
     FEATURES = "features"
     NRI = "object"
     ANY = "anything"
@@ -169,6 +170,7 @@ OPTIONS: tuple[Option, ...] = (
     _option("tlskey", Kind.TEXT, "the engine's key (~/.docker/key.pem)"),
     _option("authorization-plugin", Kind.LIST, "plugins that must allow each request", key="authorization-plugins"),
     _option("authorization-rules", Kind.RULES, "who may do what; see docs/guides/access.md", in_file_only=True),
+    _option("sockets", Kind.SOCKETS, "further sockets with few rights; see docs/guides/sockets.md", in_file_only=True),
     _option(
         "plugin-dir", Kind.LIST, "folders with sockets and files of plugins, instead of Docker's", key="plugin-dirs"
     ),
@@ -766,6 +768,7 @@ _READERS: Mapping[Kind, Callable[[object], Any]] = {
     Kind.DRIVER_OPTIONS: _driver_options,
     Kind.WEBHOOKS: lambda source: msgspec.convert(source, tuple[Webhook, ...]),
     Kind.RULES: authorization.read,
+    Kind.SOCKETS: sockets.read,
     Kind.FEATURES: _features,
     Kind.NRI: _nri,
     Kind.ANY: lambda source: source,

@@ -75,6 +75,53 @@ def unix_listener(path: str) -> Iterator[socket.socket]:
         close_listeners(sockets)
 
 
+@contextlib.contextmanager
+def restricted_listeners(
+    config: DaemonConfig, kept: Sequence[socket.socket], unrestricted: Sequence[socket.socket]
+) -> Iterator[Sequence[socket.socket]]:
+    """Listen on each of `config.sockets` during the block. Their files stay, and so do the supervisor's duplicates.
+
+    Args:
+        config: Has their paths, groups and modes.
+        kept: The sockets of the previous engine. They are used again if possible, and closed in any case.
+        unrestricted: The API's own sockets.
+
+    Raises:
+        ConfigError: A socket cannot be opened.
+    """
+    taken = {os.path.realpath(sock.getsockname()) for sock in unrestricted if _has_file(sock)}
+    with contextlib.ExitStack() as stack:
+        kept_by_path = {sock.getsockname(): stack.enter_context(sock) for sock in kept}
+        sockets = []
+        for entry in config.sockets:
+            if os.path.realpath(entry.path) in taken:
+                raise ConfigError(f"invalid sockets: {entry.path} is also a socket with all rights")
+            group = config.group if entry.group is None else entry.group
+            try:
+                if entry.path in kept_by_path and _is_socket(entry.path):
+                    _set_access(entry.path, group, int(entry.mode, 8))
+                    sockets.append(kept_by_path.pop(entry.path))
+                else:
+                    sockets.append(stack.enter_context(_open_unix(entry.path, group, int(entry.mode, 8))))
+            except OSError as error:
+                reason = error.strerror or error
+                raise ConfigError(f"failed to load listeners: can't create socket {entry.path}: {reason}") from error
+        for unused in kept_by_path.values():
+            unused.close()
+        yield sockets
+
+
+def _has_file(sock: socket.socket) -> bool:
+    return sock.family == socket.AF_UNIX and isinstance(sock.getsockname(), str)
+
+
+def _is_socket(path: str) -> bool:
+    try:
+        return stat.S_ISSOCK(os.stat(path).st_mode)
+    except FileNotFoundError:
+        return False
+
+
 def check_exposure(sockets: Sequence[socket.socket], config: DaemonConfig) -> None:
     """Raise ConfigError if other hosts could use the API, and the administrator has not chosen how they may."""
     for sock in sockets:
@@ -111,7 +158,7 @@ def _open(host: str, group: str, environment: Mapping[str, str]) -> list[socket.
         ) from error
 
 
-def _open_unix(path: str, group: str) -> socket.socket:
+def _open_unix(path: str, group: str, mode: int = SOCKET_MODE) -> socket.socket:
     folder = os.path.dirname(path) or "."
     os.makedirs(folder, exist_ok=True)
     with _lock_folder(folder):
@@ -120,7 +167,7 @@ def _open_unix(path: str, group: str) -> socket.socket:
         with contextlib.suppress(FileNotFoundError):
             if stat.S_ISSOCK(os.stat(path).st_mode):
                 os.unlink(path)  # left by a process that died
-        return _bind_unix(path, group)
+        return _bind_unix(path, group, mode)
 
 
 @contextlib.contextmanager
@@ -137,18 +184,22 @@ def _lock_folder(folder: str) -> Iterator[None]:
         os.close(fd)
 
 
-def _bind_unix(path: str, group: str) -> socket.socket:
+def _bind_unix(path: str, group: str, mode: int) -> socket.socket:
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         # `listen` comes last, so that no client can connect before the mode is set.
         sock.bind(path)
-        os.chown(path, 0 if os.geteuid() == 0 else -1, _group_id(group))
-        os.chmod(path, SOCKET_MODE)
+        _set_access(path, group, mode)
         sock.listen(BACKLOG)
     except BaseException:
         sock.close()
         raise
     return sock
+
+
+def _set_access(path: str, group: str, mode: int) -> None:
+    os.chown(path, 0 if os.geteuid() == 0 else -1, _group_id(group))
+    os.chmod(path, mode)
 
 
 def _open_tcp(address: str) -> socket.socket:

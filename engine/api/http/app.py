@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import nullcontext
 from functools import partial
-from typing import Any, cast
+from typing import Any, Protocol, cast
 from urllib.parse import urlsplit
 
 import trio
@@ -32,6 +32,14 @@ from engine.version import API_VERSION_MAX, API_VERSION_MIN
 Route = Callable[[], Awaitable[Response]]
 Middleware = Callable[[EngineRequest, Route], Awaitable[Response]]
 """Surrounds every request. The route returns its errors as responses; a middleware raises its own."""
+
+
+class Restriction(Protocol):
+    """The two middlewares of a socket with few rights. The application's own come between them."""
+
+    async def admit(self, request: EngineRequest, route: Route) -> Response: ...
+
+    async def redact(self, request: EngineRequest, route: Route) -> Response: ...
 
 
 class RequestTasks(TrioASGIHTTPConnection):
@@ -96,10 +104,14 @@ class EngineApp(QuartTrio):
         self.register_error_handler(Exception, errors.render)
 
     async def full_dispatch_request(self, request_context: RequestContext | None = None) -> ResponseTypes:
-        if excess := current_request().state.get("excess"):
+        state = current_request().state
+        if excess := state.get("excess"):
             return await _with_common_headers(await errors.render(Rejected(Reason.INVALID, excess)))
         route = cast(Route, partial(super().full_dispatch_request, request_context))
-        for middleware in reversed(self.middleware):
+        middlewares = self.middleware
+        if (restriction := cast("Restriction | None", state.get("restriction"))) is not None:
+            middlewares = (restriction.admit, *middlewares, restriction.redact)
+        for middleware in reversed(middlewares):
             route = partial(_call_middleware, middleware, route)
         return await route()
 

@@ -77,12 +77,14 @@ class Connection:
         self._open_connections.add(self)
         try:
             peer = self._tls_peer or Peer.of(self._stream.socket, self._server.containers)
-            state = {"connection": self, "slot": self._slot, "peer": peer}
+            state = {"connection": self, "slot": self._slot, "peer": peer, "restriction": self._server.restriction}
             async with trio.open_nursery() as nursery:
                 self._protocols = HttpProtocols(self._server, self, self._stream.socket, nursery, state)
                 try:
                     await self._read_data()
                 except Http2Preface as preface:
+                    if self._server.restriction is not None:
+                        return  # Its limits count connections, and with HTTP/2 each could have many requests.
                     with trio.CancelScope() as self._read_scope:
                         await Http2Requests(self._server, self, self._stream, state).run(preface.args[0])
         except OSError:

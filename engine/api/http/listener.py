@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import resource
 import socket
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 import trio
 from msgspec.structs import replace
 
-from engine.api.http.app import EngineApp
+from engine.api.http.app import EngineApp, Restriction
 from engine.api.http.connection import Connection
 from engine.api.http.errors import TOO_MANY_CONNECTIONS, encode_error_response
 from engine.api.http.peer import Peer
@@ -56,6 +56,7 @@ async def serve_api(
     answer_s: float = 0.0,
     limits: Limits = API_LIMITS,
     tls: TlsTerminator | None = None,
+    restriction: Restriction | None = None,
     task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Serve an application until cancelled, then close its connections in an orderly way.
@@ -67,10 +68,11 @@ async def serve_api(
         answer_s: How long responses that have not begun may take before that. Streams begin theirs at once.
         limits: What each client may hold, and for how long.
         tls: For the tcp sockets.
+        restriction: Applies to every request, for unix sockets with few rights.
         task_status: Started when connections are accepted.
     """
     open_connections: set[Connection] = set()
-    server = Server(app)
+    server = Server(app, restriction)
     descriptors_max = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     quotas = Quotas(replace(limits, connections=min(limits.connections, descriptors_max // 2)))
 
@@ -80,7 +82,7 @@ async def serve_api(
         connections = await nursery.start(_keep_connections, closing)
 
         def start_connection(stream: trio.SocketStream) -> None:
-            if slot := _admit(quotas, stream):
+            if slot := _admit(server, quotas, stream):
                 connections.start_soon(_serve, server, open_connections, tls, slot, stream, name="API connection")
 
         try:
@@ -107,14 +109,22 @@ async def serve_api(
             closing.set()
 
 
-def _admit(quotas: Quotas, stream: trio.SocketStream) -> Slot | None:
+def _admit(server: Server, quotas: Quotas, stream: trio.SocketStream) -> Slot | None:
     """Return a slot for a new connection, or refuse and close it."""
     with suppress(OSError):  # the client has disconnected
-        if slot := quotas.admit(client_of(stream)):
+        if slot := quotas.admit(_client_of(server, stream)):
             return slot
         os.write(stream.socket.fileno(), encode_error_response(429, TOO_MANY_CONNECTIONS))
     stream.socket.close()
     return None
+
+
+def _client_of(server: Server, stream: trio.SocketStream) -> Hashable:
+    """Return who is charged for a connection. On a restricted socket it is the container, whatever its users are."""
+    if server.restriction is None:
+        return client_of(stream)
+    container_id, doubt = Peer.of(stream.socket, server.containers).origin
+    return "unidentified" if doubt else container_id or client_of(stream)
 
 
 async def _serve(

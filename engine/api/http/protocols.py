@@ -36,7 +36,7 @@ from hypercorn.trio.worker_context import WorkerContext
 from hypercorn.typing import AppWrapper, ASGIReceiveEvent, ASGISendEvent, ConnectionState, Scope
 from hypercorn.utils import parse_socket_addr
 
-from engine.api.http.app import EngineApp
+from engine.api.http.app import EngineApp, Restriction
 from engine.api.http.errors import log_interruption
 from engine.errors import DriverError, ErrorKind
 from engine.gocompat import regexp
@@ -92,9 +92,10 @@ class Client(Protocol):
 
 
 class Server:
-    """What all connections of one application share."""
+    """What all connections of one listener share."""
 
-    def __init__(self, app: EngineApp) -> None:
+    def __init__(self, app: EngineApp, restriction: Restriction | None = None) -> None:
+        self.restriction = restriction
         self.app = ASGIWrapper(app)
         self.containers = app.containers
         self.config = hypercorn_config()

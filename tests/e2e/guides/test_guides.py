@@ -113,7 +113,11 @@ def test_access(own_engine: Engine, tmp_path: Path) -> None:
 def test_sockets(own_engine: Engine, tmp_path: Path) -> None:
     """WIN-37: `docker why` names the container that stopped another."""
     install_cli_plugins(own_engine)
+    install_plugin(own_engine)
     replace = {"-v /var/run/docker.sock:": f"-v {own_engine.socket}:", "docker:cli": docker_cli_image()}
+    replace |= {"/run/docker-": f"{own_engine.root}/docker-"}
+    # tests/programs has the real Traefik.
+    replace |= {"image: traefik": "image: busybox\n    init: true", "[--providers.docker]": '[sleep, "1000"]'}
     with Guide("guides/sockets.md", tmp_path, replace) as guide:
         guide.run(own_engine)
 

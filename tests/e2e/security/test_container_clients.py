@@ -25,7 +25,8 @@ UNIDENTIFIED = "authorization denied: the client cannot be identified"
 @pytest.fixture(scope="module")
 def module_engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
     config = tmp_path_factory.mktemp("clients") / "daemon.json"
-    config.write_text(json.dumps({"authorization-rules": RULES, "live-restore": True}))
+    runtimes = {"external": {"path": tool("runc")}}
+    config.write_text(json.dumps({"authorization-rules": RULES, "live-restore": True, "runtimes": runtimes}))
     with running_engine(f"--config-file={config}") as engine:
         yield engine
 
@@ -45,9 +46,9 @@ def test_the_log_has_the_container_and_not_the_hosts_user(engine: Engine) -> Non
     assert "user=" not in events
 
 
-@pytest.mark.parametrize("options", [(), ("--pid=host",), ("--user=1:0",)], ids=["root", "host pids", "other user"])
-def test_rules_for_users_and_the_exemption_of_root_do_not_apply(engine: Engine, options: tuple[str, ...]) -> None:
-    assert DENIED in create_volume(engine, "plain", *options)
+@pytest.mark.parametrize("option", ["--pid=host", "--user=1:0", "--runtime=external"])
+def test_rules_for_users_and_the_exemption_of_root_do_not_apply(engine: Engine, option: str) -> None:
+    assert DENIED in create_volume(engine, "plain", option)
 
 
 def test_a_child_cgroup_with_the_id_of_another_container_gives_nothing(engine: Engine) -> None:

@@ -19,9 +19,7 @@ def docker_cli_image() -> str:
 def run_client(engine: Engine, socket: Path, request: str, *options: str) -> str:
     """Run socket_client.py in a container with a socket, and return the output of `docker run`.
 
-    Args:
-        request: `TRICK METHOD PATH`.
-        options: Those of `docker run`.
+    The request is `TRICK METHOD PATH`, and the options are those of `docker run`.
     """
     mounts = (*HOST_PROGRAMS, "-v", f"{SCRIPT}:/client.py:ro", "-v", f"{socket}:/var/run/docker.sock")
     command = ("/usr/bin/python3", "-S", "/client.py", *request.split())

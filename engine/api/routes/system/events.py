@@ -7,7 +7,7 @@ message, and each message then has its `cursor`. `Accept: text/event-stream` sel
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import aclosing
 from functools import partial
 from typing import Any, TypeVar, cast
@@ -22,6 +22,7 @@ from engine.api.http.request import EngineRequest, current_request
 from engine.api.http.responses import JSON, empty, json_response
 from engine.api.http.streaming import EVENT_STREAM, JSON_LINES, JSON_SEQUENCE, NDJSON, RECORD_SEPARATOR
 from engine.api.params import Query, cause_of
+from engine.api.restricted.events import shown
 from engine.api.serializers import events as serializers
 from engine.errors import Reason, Rejected
 from engine.gocompat import regexp
@@ -80,9 +81,8 @@ def blueprint(context: EngineContext) -> Blueprint:
         cursor = _checked_cursor(feed, events_query.after)
         kind = EVENT_STREAM if EVENT_STREAM in request.headers.get("Accept", "") else content_type(request)
         render = RENDERERS.get(kind, line)
-        return Response(
-            stream_messages(feed, events_query, now_ns, cursor, partial(encoder, render)), content_type=kind
-        )
+        encode = encoder if request.state.get("restriction") is None else _encode_restricted
+        return Response(stream_messages(feed, events_query, now_ns, cursor, partial(encode, render)), content_type=kind)
 
     @routes.route("/cursors/<name>", methods=["GET", "PUT", "DELETE"])
     async def named_cursor(name: str) -> Response:
@@ -206,6 +206,13 @@ class MessageEncoder:
         return document
 
 
+def _encode_restricted(render: Render, messages: Sequence[FeedMessage], query: EventsQuery) -> Iterator[bytes]:
+    """Encode messages for a restricted socket. Filters see what the client sees, so they cannot reveal the rest."""
+    for message in map(shown, messages):
+        if message is not None and query.includes(message):
+            yield render(message.cursor, msgspec.json.encode(_message_document(message, query)))
+
+
 def _add_to_cache(cache: dict[object, T], size_max: int, key: object, value: T) -> T:
     if len(cache) >= size_max:
         cache.clear()
@@ -218,7 +225,7 @@ async def stream_messages(
     query: EventsQuery,
     now_ns: int,
     cursor: int,
-    encode: Callable[[Sequence[FeedMessage], EventsQuery], Page],
+    encode: Callable[[Sequence[FeedMessage], EventsQuery], Iterable[bytes]],
 ) -> AsyncGenerator[bytes, None]:
     """Yield the messages of a response: requested past ones, then those after `cursor`, until `until`."""
     if query.includes_past:

@@ -25,6 +25,7 @@ from engine.drivers.linux.supervisor import kernel
 from engine.drivers.linux.supervisor.protocol import wire
 from engine.drivers.linux.supervisor.protocol.messages import (
     HELLO,
+    KEEP_LISTENERS,
     LEAVE,
     LIST,
     SHUTDOWN,
@@ -137,9 +138,14 @@ async def _send_last(sock: trio.socket.SocketType, verb: Verb[NoArguments, None]
 
 
 class Connection:
-    """The connection to the supervisor of an exec root, across that process's restarts."""
+    """The connection to the supervisor of an exec root, across that process's restarts.
 
-    def __init__(self, exec_root: str, data_root: str) -> None:
+    Args:
+        listener_fds: Sockets that each supervisor keeps open for the next engine. None leaves it those that it has.
+    """
+
+    def __init__(self, exec_root: str, data_root: str, listener_fds: tuple[int, ...] | None = None) -> None:
+        self._listener_fds = listener_fds
         self._exec_root = exec_root
         self._data_root = data_root
         self._sock: trio.socket.SocketType | None = None
@@ -222,6 +228,8 @@ class Connection:
                     continue
                 self._sock = sock
                 self._raw = raw
+                if self._listener_fds is not None:
+                    self.notify(KEEP_LISTENERS, {}, self._listener_fds)
                 self._connected.set()
                 return
         raise _unreachable_error("connect")
@@ -312,12 +320,12 @@ class Connection:
             for pending in self._pending.values():
                 pending.done.set()
 
-    def notify(self, verb: Verb[Arguments, Reply], arguments: Arguments) -> None:
+    def notify(self, verb: Verb[Arguments, Reply], arguments: Arguments, fds: tuple[int, ...] = ()) -> None:
         """Like `request`, for optional work: does not wait, and ignores the reply."""
         self._sequence += 1
         memory = -1
         try:
-            data, fds, memory = wire.pack((self._sequence, verb.name, arguments))
+            data, fds, memory = wire.pack((self._sequence, verb.name, arguments), fds)
             if self._sock is not None and not self._sending.locked():
                 self._try_send(data, fds)
         except OSError:

@@ -78,6 +78,7 @@ class LinuxRuntime:
         apparmor: None if the host has none.
         log_drivers: The available ones.
         read_only: Do not start a supervisor. If there is none, no containers are running.
+        listener_fds: See `Connection`.
     """
 
     def __init__(
@@ -88,6 +89,7 @@ class LinuxRuntime:
         *,
         log_drivers: Sequence[LinuxLogDriver] = LOG_DRIVERS,
         read_only: bool = False,
+        listener_fds: tuple[int, ...] | None = None,
     ) -> None:
         self._log_drivers = {driver.record.name: driver for driver in log_drivers}
         self._read_only = read_only
@@ -96,7 +98,7 @@ class LinuxRuntime:
         """Whether the last supervisor was dismissed, so that the next one has nothing to tell."""
         self._exec_root = exec_root
         self._apparmor = apparmor
-        self._connection = Connection(exec_root, data_root)
+        self._connection = Connection(exec_root, data_root, listener_fds)
         self._groups_or_none: ContainerGroups | None = None
         self._running: dict[Key, int] = {}
         self._exits: dict[Key, Exit] = {}

@@ -4,8 +4,8 @@ The engine sends `(sequence, verb, arguments)`, and the supervisor replies `(seq
 an `ErrorReply` if `ok` is false. A `Notification` is sent as the value of a reply with the sequence 0.
 
 A change here or in plans.py needs a new `wire.PROTOCOL_VERSION`, unless it adds something that an older receiver
-ignores and a newer one can do without, or that is listed in `wire.EXTENSIONS`. The frames above and the requests
-`hello`, `leave` and `shutdown` never change, so that an engine can recognize a supervisor of any version.
+ignores or refuses and a newer one can do without, or that is listed in `wire.EXTENSIONS`. The frames above and the
+requests `hello`, `leave` and `shutdown` never change, so that an engine can recognize a supervisor of any version.
 
 The supervisor imports this module only under TYPE_CHECKING, because it does not load `typing`.
 """
@@ -170,6 +170,10 @@ ATTACH = Verb[AttachRequest, int]("attach")
 CANCEL_ATTACHMENT = Verb[int, None]("cancel_attachment")
 RESIZE = Verb[ResizeRequest, None]("resize")
 WAIT_DRAINED = Verb[RunRef, None]("wait_drained")
+KEEP_LISTENERS = Verb[NoArguments, None]("keep_listeners")
+"""Its descriptors replace those that the supervisor keeps open for the next engine. Older supervisors refuse it."""
+RETURN_LISTENERS = Verb[NoArguments, None]("return_listeners")
+"""The reply has those descriptors. Older supervisors refuse it."""
 
 Notification = (
     tuple[Literal["exit"], ExitRecord, dict[str, int]]  # the fields of `Usage`

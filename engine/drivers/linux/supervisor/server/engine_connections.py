@@ -74,6 +74,10 @@ class EngineConnections:
     def reply(self, call: Call, value: object) -> None:
         self._send(call.connection, call.sequence, True, value)
 
+    def reply_with_descriptors(self, call: Call, fds: tuple[int, ...]) -> None:
+        """Reply before everything that is queued. Raises OSError if the engine's socket is full."""
+        wire.send(call.connection.sock, (call.sequence, True, None), fds)
+
     def reply_error(self, call: Call, error: ErrorReply) -> None:
         self._send(call.connection, call.sequence, False, error)
 

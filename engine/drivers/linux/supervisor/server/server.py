@@ -63,6 +63,7 @@ class Supervisor:
         self._external = ExternalRuns(exec_root, self._settings, self._null, self._groups, self._table)
         self._native = NativeRuns(self._loop, self._settings, self._null, self._groups, self._table)
         self._placeholders: set[int] = set()
+        self._kept_listeners: tuple[int, ...] = ()
         self._idle_since = time.monotonic()
         self._stopping = False
 
@@ -155,6 +156,8 @@ class Supervisor:
             "cancel_attachment": self._on_cancel_attachment,
             "resize": self._on_resize,
             "wait_drained": self._on_wait_drained,
+            "keep_listeners": self._on_keep_listeners,
+            "return_listeners": self._on_return_listeners,
         }
 
     def _on_hello(self, request: messages.NoArguments, call: Call) -> messages.HelloReply:
@@ -185,6 +188,15 @@ class Supervisor:
         while not self._groups.sweep() and time.monotonic() < deadline:
             time.sleep(0.01)
         self._stopping = True
+
+    def _on_keep_listeners(self, request: messages.NoArguments, call: Call) -> None:
+        previous, self._kept_listeners = self._kept_listeners, tuple(map(os.dup, call.fds))
+        for fd in previous:
+            os.close(fd)
+
+    def _on_return_listeners(self, request: messages.NoArguments, call: Call) -> object:
+        self._engines.reply_with_descriptors(call, self._kept_listeners)
+        return LATER
 
     def _on_list(self, request: messages.NoArguments, call: Call) -> messages.ListReply:
         running: list[messages.RunningProcess] = [

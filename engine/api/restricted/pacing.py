@@ -1,0 +1,51 @@
+"""Slows down a client that would take more than its share of the engine's time."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Hashable
+
+import trio
+
+BURST_S = 2.0
+"""What a client that was quiet may spend without waiting."""
+CLIENTS_KEPT = 1024
+
+
+class Budget:
+    """The time of one client. Each request spends some, and it grows back with the clock.
+
+    Attributes:
+        turn: Held while a request waits, so that concurrent requests cannot spend the same time.
+    """
+
+    def __init__(self) -> None:
+        self.turn = trio.Lock()
+        self._spent_until = -math.inf
+
+    @property
+    def is_unused(self) -> bool:
+        """Whether a new budget would behave the same."""
+        return not self.turn.locked() and self._spent_until <= trio.current_time() - BURST_S
+
+    async def wait(self) -> None:
+        """Wait until all that was spent has grown back. The caller holds `turn`."""
+        if self._spent_until > trio.current_time():
+            await trio.sleep_until(self._spent_until)
+
+    def spend(self, seconds: float) -> None:
+        self._spent_until = max(self._spent_until, trio.current_time() - BURST_S) + seconds
+
+
+class Budgets:
+    """The budgets of all clients of a socket."""
+
+    def __init__(self) -> None:
+        self._budgets: dict[Hashable, Budget] = {}
+
+    def of(self, client: Hashable) -> Budget:
+        if client not in self._budgets:
+            if len(self._budgets) >= CLIENTS_KEPT:
+                self._budgets = {other: budget for other, budget in self._budgets.items() if not budget.is_unused}
+            self._budgets[client] = Budget()
+        return self._budgets[client]

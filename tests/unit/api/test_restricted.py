@@ -1,0 +1,77 @@
+"""The configuration of restricted sockets, their lists of fields, and the pacing of their clients."""
+
+from __future__ import annotations
+
+import json
+import socket
+from pathlib import Path
+
+import pytest
+import trio
+import trio.testing
+
+from engine.api.restricted import fields
+from engine.api.restricted.grants import GRANTS, allowed_actions
+from engine.api.restricted.pacing import BURST_S, CLIENTS_KEPT, Budgets
+from engine.api.risks import RISKS, Risk
+from engine.cli import main
+from engine.config.daemon import ConfigError, DaemonConfig
+from engine.config.sockets import SocketConfig
+from engine.daemon.listeners import restricted_listeners
+
+
+@pytest.mark.parametrize(
+    ("entry", "message"),
+    [
+        ({"allow": ["container.create"]}, "cannot allow container.create"),
+        ({"allow": ["read-only", "container.exec", "build.run"]}, "cannot allow build.run, container.exec"),
+        ({"allow": ["*"]}, "cannot allow build.cancel"),
+        ({"deny": ["volume.lits"]}, "no action matches volume.lits"),
+        ({"path": "docker.sock"}, "must be absolute"),
+        ({"mode": "rw"}, "must be octal"),
+        ({"readonly": True}, "unknown field"),
+    ],
+)
+def test_invalid_entries_are_refused(
+    entry: dict[str, object], message: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (file := tmp_path / "daemon.json").write_text(json.dumps({"sockets": [{"path": "/run/a.sock", **entry}]}))
+    assert main.main(["--validate", f"--config-file={file}"]) == 1
+    assert message in capsys.readouterr().err
+
+
+def test_deny_takes_precedence() -> None:
+    entry = SocketConfig(path="/a", allow=("container.st*",), deny=("container.start",))
+    assert allowed_actions(entry) == {"system.ping", "container.stats", "container.stop"}
+
+
+def test_nothing_that_leads_to_root_can_be_granted() -> None:
+    assert not [action for action in GRANTS if RISKS[action] is Risk.ROOT]
+
+
+def test_the_path_of_a_socket_with_all_rights_is_refused(tmp_path: Path) -> None:
+    (tmp_path / "link").symlink_to(tmp_path)
+    config = DaemonConfig(sockets=(SocketConfig(path=f"{tmp_path}/link/a"),))
+    with socket.socket(socket.AF_UNIX) as unrestricted:
+        unrestricted.bind(f"{tmp_path}/a")
+        with pytest.raises(ConfigError, match="all rights"), restricted_listeners(config, [], [unrestricted]):
+            pass
+
+
+def test_new_fields_are_hidden_at_every_depth() -> None:
+    document = {"New": 1, "Name": {"New": 1}, "Mounts": [{"RW": True, "New": 1}], "Config": {"Labels": {"a": "b"}}}
+    shown = {"Name": {}, "Mounts": [{"RW": True}], "Config": {"Labels": {"a": "b"}}}
+    assert fields.select(document, fields.CONTAINER) == shown
+
+
+def test_a_client_waits_for_what_it_has_spent_and_others_do_not() -> None:
+    async def scenario() -> None:
+        budgets = Budgets()
+        budgets.of("greedy").spend(BURST_S + 10)
+        for other in range(2 * CLIENTS_KEPT):
+            await budgets.of(other).wait()
+        assert trio.current_time() == 0
+        await budgets.of("greedy").wait()
+        assert trio.current_time() == 10
+
+    trio.run(scenario, clock=trio.testing.MockClock(autojump_threshold=0))
