@@ -26,7 +26,7 @@ LOWEST := .venv-lowest
 test-lowest: setup tools
 	$(PYTHON) -m venv --clear $(LOWEST)
 	$(BIN)/python -m scripts.lowest > $(LOWEST)/constraints.txt
-	$(LOWEST)/bin/pip install -qq --constraint $(LOWEST)/constraints.txt --editable '.[aws,gcp,dev]' \
+	$(LOWEST)/bin/pip install -qq --constraint $(LOWEST)/constraints.txt --editable '.[aws,gcp,sigstore,dev]' \
 	  --config-settings editable_mode=compat
 	$(LOWEST)/bin/python -m pytest -n 3 --dist loadfile $(TESTS)
 

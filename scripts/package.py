@@ -61,7 +61,8 @@ AWS_SERVICES = frozenset({"logs", "signin", "sso", "sso-oidc", "sts"})
 def runtime_lock() -> str:
     """Return the entries of requirements.lock that the engine needs, without the tools of its developers."""
     extras = PROJECT["optional-dependencies"]
-    waiting = [Requirement(text) for text in (*PROJECT["dependencies"], *extras["aws"], *extras["gcp"])]
+    optional = (*extras["aws"], *extras["gcp"], *extras["sigstore"])
+    waiting = [Requirement(text) for text in (*PROJECT["dependencies"], *optional)]
     seen = set()
     while waiting:
         requirement = waiting.pop()
