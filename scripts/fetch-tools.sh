@@ -4,6 +4,7 @@
 #   runc, crun        foreign OCI runtimes
 #   docker            the CLI, unless one of version 28 is on PATH
 #   docker compose    version 2, as a plugin of the CLI; docker buildx, too
+#   cosign            signs images
 #   skopeo, dockerd   other programs with which images are exchanged
 # The tests prefer these programs to those on PATH, so they pass whichever Docker the machine has.
 #   iptables, ufw, firewalld   into a root of their own, which a test lays over a host of its own
@@ -132,6 +133,13 @@ fetch_skopeo() {
     ! lacks skopeo libgpg-error || fetch libgpg-error0 "$libraries/libgpg-error.so.0"
 }
 fetch_skopeo || echo "no skopeo: its tests will be skipped" >&2
+
+# Debian 12 does not have it.
+fetch_cosign() {
+    [ ! -e "$tools/usr/bin/cosign" ] || return 0
+    fetch cosign usr/bin/cosign 2>/dev/null || with_release trixie fetch cosign usr/bin/cosign
+}
+fetch_cosign || echo "no cosign: the tests of signatures will be skipped" >&2
 
 # It is in sbin on Debian, and in bin on Ubuntu.
 fetch_dockerd() {
