@@ -48,6 +48,7 @@ nav:
       - guides/plugins.md
       - guides/access.md
       - guides/sockets.md
+      - guides/signed-images.md
       - guides/rootless.md
       - guides/undo.md
       - guides/disk.md

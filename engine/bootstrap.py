@@ -74,6 +74,7 @@ from engine.drivers.linux.runtime.driver import LinuxRuntime
 from engine.drivers.linux.runtime.kept_listeners import take_kept_listeners
 from engine.drivers.linux.runtime.meter import LinuxMeter
 from engine.drivers.linux.runtime.users import LinuxIdentities
+from engine.drivers.linux.signatures.verifier import SandboxedVerifier
 from engine.drivers.linux.storage import quota
 from engine.drivers.linux.storage.container.folders import LinuxContainerFolders
 from engine.drivers.linux.storage.driver_choice import OVERLAY, storage_driver
@@ -410,6 +411,7 @@ def _drivers(
         explainer=ReplayExplainer(config.data_root),
         clients=LinuxClients(config.exec_root),
         registry=registry,
+        signatures=SandboxedVerifier(storage.workers.launcher),
         plugins=plugins,
         plugin_files=LinuxPluginFiles(storage.layout, storage.workers, config.exec_root),
         network_plugins=partial(RemoteNetworks, plugins),

@@ -20,6 +20,7 @@ from engine.aggregates.image.image import ImageAdded, Membership
 from engine.aggregates.network.network import NetworkCreateRequested
 from engine.aggregates.values.ids import ChainID, Digest, KeptID
 from engine.aggregates.values.image.descriptor import Descriptor
+from engine.aggregates.values.image.signature import Signature
 from engine.aggregates.volume import VolumeCreated
 from engine.errors import Reason, Rejected
 
@@ -54,6 +55,7 @@ class RemovedImage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     indexes: tuple[Membership, ...] = ()
     compressed: Mapping[Digest, Descriptor] = {}
     blobs: tuple[Digest, ...] = ()
+    signatures: tuple[Signature, ...] = ()
 
     @property
     def chain(self) -> tuple[ChainID, ...]:

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from engine.aggregates.decider import Command, Decider, Event
 from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.image.descriptor import Descriptor
+from engine.aggregates.values.image.signature import Signature
 from engine.aggregates.values.plugins import PluginConfig
 from engine.errors import Reason, Rejected
 
@@ -27,6 +28,7 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
         reference: Where it was pulled from; "" if it was created here.
         service_id: The swarm's service, if one of its tasks has installed the plugin.
         task_id: That task.
+        signature: What its pull has verified, if the image policy required it.
     """
 
     tree: str = ""
@@ -35,6 +37,7 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
     layers: tuple[Descriptor, ...] = ()
     service_id: str = ""
     task_id: str = ""
+    signature: Signature | None = None
 
 
 class PluginCommand(Command, frozen=True, kw_only=True):

@@ -73,7 +73,7 @@ class Builder:
         gateway = Gateway(context, frontend, solver, processes, worker)
 
         packer = ImagePacker(context, content, images.registrar)
-        caches = CacheTransfers(context, content, sessions, packer, images.compression)
+        caches = CacheTransfers(context, content, sessions, packer, images.compression, images.enforcer)
 
         new_bridge = partial(
             Bridge,

@@ -23,6 +23,7 @@ from engine.aggregates.values.network.port_holds import HOLD_S_MAX
 from engine.config.authorization import Rule
 from engine.config.builder import BuilderConfig
 from engine.config.disk import DiskConfig
+from engine.config.image_policy import ImagePolicy
 from engine.config.sockets import SocketConfig
 from engine.config.undo import UndoConfig
 from engine.errors import Rejected
@@ -171,6 +172,7 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True):
     max_concurrent_downloads: int = 3
     max_concurrent_uploads: int = 5
     max_download_attempts: int = 5
+    image_policy: ImagePolicy | None = None
 
     builder: BuilderConfig = BuilderConfig()
     undo: UndoConfig = UndoConfig()

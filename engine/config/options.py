@@ -18,7 +18,7 @@ from typing import Any
 import msgspec
 
 from engine.aggregates.values.container.config import Ulimit
-from engine.config import authorization, builder, rootless, sockets
+from engine.config import authorization, builder, image_policy, rootless, sockets
 from engine.config.daemon import (
     DEFAULT_CONFIG_FILE,
     DEFAULT_HOST,
@@ -77,6 +77,7 @@ class Kind(enum.Enum):
     SOCKETS = "sockets"
     FEATURES = "features"
     NRI = "object"
+    IMAGE_POLICY = "image policy"
     ANY = "anything"
     DRIVER_OPTIONS = "driver options"
 
@@ -288,6 +289,7 @@ OPTIONS: tuple[Option, ...] = (
     ),
     _option("ip-forward-no-drop", Kind.BOOLEAN, "do not drop other forwarded packets when forwarding is enabled"),
     _option("log-format", Kind.TEXT, "format of the engine's own log: text or json"),
+    _option("image-policy", Kind.IMAGE_POLICY, "allowed images; see docs/guides/signed-images.md", in_file_only=True),
     _option("min-api-version", Kind.TEXT, "oldest supported version of the API", in_file_only=True),
     _accept("allow-nondistributable-artifacts", Kind.ANY, "dockerd ignores it, too", in_file_only=True),
     _option("builder", Kind.BUILDER, "entitlements of builds, and how much their cache may keep", in_file_only=True),
@@ -771,6 +773,7 @@ _READERS: Mapping[Kind, Callable[[object], Any]] = {
     Kind.SOCKETS: sockets.read,
     Kind.FEATURES: _features,
     Kind.NRI: _nri,
+    Kind.IMAGE_POLICY: image_policy.read,
     Kind.ANY: lambda source: source,
 }
 _BY_FLAG = {option.flag: option for option in OPTIONS if option.flag}

@@ -65,7 +65,7 @@ def create_backends(
         volumes=VolumeOperations(context, settings, reactors.sizes, reactors.snapshot_operations),
         snapshots=reactors.snapshot_operations,
         undo=undo,
-        rollbacks=RollbackOperations(context, reactors.deployments, undo),
+        rollbacks=RollbackOperations(context, reactors.deployments, undo, reactors.images.enforcer),
         sizes=reactors.sizes,
         refusals=Refusals(context),
         swarm=swarm,

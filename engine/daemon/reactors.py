@@ -76,7 +76,7 @@ class Reactors:
         self.images = ImageManager(context)
         network = ContainerNetwork(context)
         self.builds = BuilderLoader(context, self.images, network, lambda: self.swarm.attachments, load_builder)
-        self.plugins = PluginManager(context, self.images.host_platform)
+        self.plugins = PluginManager(context, self.images.host_platform, self.images.enforcer)
         self.drift = Drift(context, network.legacy_links, self.mounts, self._inspectors(), self._other_processes)
         self.reconcile = Reconcile(context, network, self.drift)
         self.networks = NetworkReactorGroup(context, network, self.reconcile.unrestored)

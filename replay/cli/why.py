@@ -142,15 +142,16 @@ def _explain_group(reader: LogReader, reference: str, times: LocalTime) -> Expla
 def _latest_refusal(reader: LogReader, reference: str) -> refusals.RefusalGroup | None:
     """Return the latest refused request that named an object."""
     name = reference.removeprefix("/")
+    names = (name, f"{name}:latest")
     recent = reader.events(after=max(0, reader.head - RECENT_EVENTS_MAX), kinds=("refusal",))
     matching = (
         recorded
         for recorded in recent
-        if isinstance(recorded.event, RequestRefused) and recorded.event.refusal.subject == name
+        if isinstance(recorded.event, RequestRefused) and recorded.event.refusal.subject in names
     )
     first = next(matching, None)
     later_events = reader.events(after=first.position - 1, kinds=refusals.KINDS) if first else ()
-    return next((group for group in reversed(refusals.refused(later_events)) if group.refusal.subject == name), None)
+    return next((group for group in reversed(refusals.refused(later_events)) if group.refusal.subject in names), None)
 
 
 def _with_hint(facts: tuple[tuple[str, str], ...], arguments: Namespace) -> tuple[tuple[str, str], ...]:

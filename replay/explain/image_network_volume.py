@@ -98,9 +98,12 @@ def why_image(log: LogReader, stream: str, times: LocalTime) -> Explanation:
     else:
         removal = _action_clause(events, image.ImageRemoveRequested, f"removed image {name}", times)
         text = f"{removal}{_reason_for_collection(events)}. {_deleted(events[-1])}"
-    return _explanation(
-        stream, name, text, before=(), facts=(("image", short(state.image_id.removeprefix("sha256:"))),)
+    signers = "; ".join(
+        f"by {signature.signer} for {signature.repository}, verified {times.at(signature.verified_at)}"
+        for signature in state.signatures
     )
+    facts = (("image", short(state.image_id.removeprefix("sha256:"))), *([("signed", signers)] if signers else ()))
+    return _explanation(stream, name, text, before=(), facts=facts)
 
 
 def _reason_for_collection(events: Sequence[Recorded]) -> str:

@@ -159,6 +159,8 @@ def _of_others(event: Event) -> str:
             return f"made by the build {event.build}"
         case image.ImageFetchedForBuild():
             return f"fetched by a build as {familiar(event.base.reference)}"
+        case image.SignatureVerified(signature=signature):
+            return f"signature by {signature.signer} verified for {signature.repository}"
         case image.ImageTagged():
             return f"tagged {familiar(event.reference)}"
         case image.ImageUntagged():

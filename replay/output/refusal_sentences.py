@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from engine.aggregates.system.refusal import CREATE_CONTAINER, Refusal
+from engine.aggregates.system.refusal import CREATE_CONTAINER, PULL_IMAGE, Refusal
 from engine.gocompat import regexp
 from replay.output.to_plain import with_short_ids
 
@@ -14,6 +14,8 @@ def attempt(refusal: Refusal) -> str:
     """Return `could not create web` or `was denied container.stop of web`."""
     if refusal.action == CREATE_CONTAINER and not refusal.denied:
         return f"could not create {refusal.subject or f'a container from {refusal.image}'}"
+    if refusal.action == PULL_IMAGE and refusal.subject:
+        return f"was not allowed to pull {with_short_ids(refusal.subject)}"
     return f"was denied {refusal.action}" + (f" of {with_short_ids(refusal.subject)}" if refusal.subject else "")
 
 

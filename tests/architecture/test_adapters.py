@@ -1,4 +1,4 @@
-"""Only two adapters use internals of libraries, and this file names what they rely on.
+"""Only three adapters use internals of libraries, and this file names what they rely on.
 
 If a test here fails after an upgrade, read the library's change before raising its bound in pyproject.toml.
 """
@@ -23,6 +23,7 @@ from tests.architecture.imports import ROOT
 
 HYPERCORN_ADAPTER = "engine/api/http/protocols.py"
 QUART_ADAPTER = "engine/api/http/app.py"
+SIGSTORE_ADAPTER = "engine/drivers/linux/signatures/keyless.py"
 PUBLIC_DESPITE_UNDERSCORE = {"_exit", "_replace", "_asdict", "_fields", "_make", "_Hash"}
 """Of the standard library and its type stubs."""
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
@@ -70,6 +71,7 @@ def test_no_other_module_reads_private_names_of_libraries() -> None:
     assert {(path, name) for path, name in used if name not in defined} == {
         (HYPERCORN_ADAPTER, "_handle_events"),
         (QUART_ADAPTER, "_create_request_from_scope"),
+        (SIGSTORE_ADAPTER, "_verify_set"),
     }
 
 
@@ -110,9 +112,22 @@ def test_what_the_adapter_needs_of_quart() -> None:
     assert parameters(TrioASGIHTTPConnection.handle_request) == "self nursery request send"
 
 
+def test_what_the_adapter_needs_of_sigstore() -> None:
+    from sigstore.models import TransparencyLogEntry
+    from sigstore.verify import Verifier
+
+    assert parameters(TransparencyLogEntry._verify) == parameters(TransparencyLogEntry._verify_set) == "self keyring"
+    assert parameters(TransparencyLogEntry) == "inner"
+    assert "self._inner = inner" in inspect.getsource(TransparencyLogEntry.__init__)
+    common_checks = inspect.getsource(Verifier._verify_common_signing_cert)
+    assert "entry = bundle.log_entry" in common_checks
+    assert "entry._verify(" in common_checks
+
+
 def test_every_imported_library_is_declared_with_a_lower_bound_that_the_lock_meets() -> None:
     extras = PROJECT["optional-dependencies"]
-    requirements = [Requirement(text) for text in (*PROJECT["dependencies"], *extras["aws"], *extras["gcp"])]
+    optional = (*extras["aws"], *extras["gcp"], *extras["sigstore"])
+    requirements = [Requirement(text) for text in (*PROJECT["dependencies"], *optional)]
     for requirement in requirements:
         assert ">=" in {bound.operator for bound in requirement.specifier}, requirement
         assert metadata.version(requirement.name) in requirement.specifier, requirement

@@ -18,6 +18,7 @@ from engine.aggregates.values.ids import ChainID, DiffID, Digest, ImageID
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.platform import Platform
 from engine.aggregates.values.image.reference import parse as parse_reference
+from engine.aggregates.values.image.signature import Signature
 from engine.errors import Reason, Rejected
 
 BUILDS_KEPT = 16
@@ -113,6 +114,12 @@ class RecordBaseImage(ImageCommand, frozen=True, kw_only=True):
     base: BaseImage
 
 
+class RecordSignature(ImageCommand, frozen=True, kw_only=True):
+    """A pull has verified a signature that the image policy requires."""
+
+    signature: Signature
+
+
 class RecordIndex(ImageCommand, frozen=True, kw_only=True):
     """The image is part of an index, with this manifest. All blobs are stored. See `Membership`."""
 
@@ -201,6 +208,13 @@ class ImageFetchedForBuild(Event, frozen=True, kw_only=True):
     base: BaseImage
 
 
+class SignatureVerified(Event, frozen=True, kw_only=True):
+    """A pull has verified a signature of the image, or of an index that contains it."""
+
+    NAME: ClassVar[str] = "image.signature_verified"
+    signature: Signature
+
+
 class ImageIndexed(Event, frozen=True, kw_only=True):
     """The image is part of an index. The fields are those of `Membership`."""
 
@@ -248,6 +262,7 @@ ImageEvent = (
     | ImageUntagged
     | RepositoryDigestRecorded
     | ImageFetchedForBuild
+    | SignatureVerified
     | ImageIndexed
     | LayerCompressed
     | ImageNoted
@@ -269,6 +284,7 @@ TRANSITIONS: dict[tuple[ImageStatus, type[Event]], tuple[ImageStatus, str]] = {
     (ImageStatus.READY, ImageUntagged): (ImageStatus.READY, "user"),
     (ImageStatus.READY, RepositoryDigestRecorded): (ImageStatus.READY, "images reactor"),
     (ImageStatus.READY, ImageFetchedForBuild): (ImageStatus.READY, "images reactor"),
+    (ImageStatus.READY, SignatureVerified): (ImageStatus.READY, "images reactor"),
     (ImageStatus.READY, ImageIndexed): (ImageStatus.READY, "images reactor"),
     (ImageStatus.READY, LayerCompressed): (ImageStatus.READY, "images reactor"),
     (ImageStatus.READY, ImageNoted): (ImageStatus.READY, "user"),
@@ -305,6 +321,7 @@ class ImageState(msgspec.Struct, frozen=True, kw_only=True):
         sources: All repository digests that it ever had.
         builds: The references and times of its builds, oldest first.
         bases: The latest fetch by a build for each reference and platform.
+        signatures: The latest verified one for each repository and signer.
     """
 
     image_id: ImageID
@@ -326,6 +343,7 @@ class ImageState(msgspec.Struct, frozen=True, kw_only=True):
     sources: frozenset[str] = frozenset()
     builds: tuple[tuple[str, int], ...] = ()
     bases: tuple[BaseImage, ...] = ()
+    signatures: tuple[Signature, ...] = ()
 
     @property
     def size(self) -> int:
@@ -404,6 +422,8 @@ def evolve(state: ImageState, event: ImageEvent) -> ImageState:
         case ImageFetchedForBuild(base=base):
             earlier = (old for old in state.bases if (old.reference, old.platform) != (base.reference, base.platform))
             return replace(state, bases=(*earlier, base), sources=state.sources | {base.repository_digest})
+        case SignatureVerified():
+            return replace(state, signatures=_with_signature(state.signatures, event.signature))
         case ImageIndexed():
             member = Membership(
                 index=event.index, manifest=event.manifest, layers=event.layers, attestations=event.attestations
@@ -421,6 +441,10 @@ def evolve(state: ImageState, event: ImageEvent) -> ImageState:
             assert_never(event)
 
 
+def _with_signature(signatures: Sequence[Signature], new: Signature) -> tuple[Signature, ...]:
+    return (*(old for old in signatures if (old.repository, old.signer) != (new.repository, new.signer)), new)
+
+
 def _without(mapping: Mapping[str, Digest], key: str) -> Mapping[str, Digest]:
     return {name: value for name, value in mapping.items() if name != key}
 
@@ -431,6 +455,7 @@ ImageCommands = (
     | UntagImage
     | RecordRepositoryDigest
     | RecordBaseImage
+    | RecordSignature
     | RecordIndex
     | RecordCompressedLayer
     | RequireImage
@@ -438,17 +463,26 @@ ImageCommands = (
     | RemoveImage
     | ReportImageRemoved
 )
+_NEED_READY_IMAGE = (
+    TagImage
+    | RecordRepositoryDigest
+    | RecordBaseImage
+    | RecordSignature
+    | RecordIndex
+    | RecordCompressedLayer
+    | RemoveImage
+)
 
 
 def decide(state: ImageState, command: ImageCommands) -> tuple[Event, ...]:
     if state.status is ImageStatus.ABSENT and not isinstance(command, AddImage | NoteImage | ReportImageRemoved):
         raise Rejected(Reason.NOT_FOUND, f"No such image: {state.image_id}")
+    if state.status is ImageStatus.REMOVING and isinstance(command, _NEED_READY_IMAGE):
+        raise Rejected(Reason.CONFLICT, f"image {state.image_id} is being removed")
     match command:
         case AddImage():
             return _add(state, command)
         case TagImage():
-            if state.status is ImageStatus.REMOVING:
-                raise Rejected(Reason.CONFLICT, f"image {state.image_id} is being removed")
             index = state.tagged_indexes.get(command.reference, "")
             is_recorded = command.reference in state.references and index == command.index
             return (
@@ -458,17 +492,13 @@ def decide(state: ImageState, command: ImageCommands) -> tuple[Event, ...]:
             is_recorded = command.reference in state.references | state.repository_digests
             return (ImageUntagged(reference=command.reference),) if is_recorded else ()
         case RecordRepositoryDigest():
-            if state.status is ImageStatus.REMOVING:
-                raise Rejected(Reason.CONFLICT, f"image {state.image_id} is being removed")
             is_recorded = command.reference in state.repository_digests
             return () if is_recorded else (RepositoryDigestRecorded(reference=command.reference),)
         case RecordBaseImage():
-            if state.status is ImageStatus.REMOVING:
-                raise Rejected(Reason.CONFLICT, f"image {state.image_id} is being removed")
             return (ImageFetchedForBuild(base=command.base),)
+        case RecordSignature():
+            return (SignatureVerified(signature=command.signature),)
         case RecordIndex():
-            if state.status is ImageStatus.REMOVING:
-                raise Rejected(Reason.CONFLICT, f"image {state.image_id} is being removed")
             member = state.indexes.get(command.index.digest)
             is_recorded = member is not None and bool(member.attestations or not command.attestations)
             indexed = ImageIndexed(
@@ -476,8 +506,6 @@ def decide(state: ImageState, command: ImageCommands) -> tuple[Event, ...]:
             )
             return () if is_recorded else (indexed,)
         case RecordCompressedLayer():
-            if state.status is ImageStatus.REMOVING:
-                raise Rejected(Reason.CONFLICT, f"image {state.image_id} is being removed")
             is_recorded = command.layer in state.compressed
             return () if is_recorded else (LayerCompressed(layer=command.layer, blob=command.blob),)
         case RequireImage():
@@ -487,8 +515,6 @@ def decide(state: ImageState, command: ImageCommands) -> tuple[Event, ...]:
         case NoteImage():
             return (ImageNoted(action=command.action),) if state.status is ImageStatus.READY else ()
         case RemoveImage():
-            if state.status is ImageStatus.REMOVING:
-                raise Rejected(Reason.CONFLICT, f"image {state.image_id} is being removed")
             names = sorted(state.references | state.repository_digests)
             requested = ImageRemoveRequested(at=command.at, unused_ns=command.unused_ns)
             return (*(ImageUntagged(reference=name) for name in names), requested)

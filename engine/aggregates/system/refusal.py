@@ -12,6 +12,7 @@ import msgspec
 from engine.aggregates.decider import Command, Decider, Event, Retention
 
 CREATE_CONTAINER = "container.create"
+PULL_IMAGE = "image.pull"
 
 
 class Refusal(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -22,7 +23,7 @@ class Refusal(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         message: What the client was told.
         subject: The object as the client named it, if it did.
         image: Of a container that was to be created.
-        denied: Authorization refused it, and not a rule of the engine.
+        denied: Authorization or the image policy refused it, and not a rule of the engine.
     """
 
     action: str

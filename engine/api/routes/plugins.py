@@ -74,7 +74,7 @@ def blueprint(plugins: PluginManager | None) -> Blueprint:
 def _add_transfers(routes: Blueprint, manager: Callable[[], PluginManager]) -> None:
     @routes.get("/privileges")
     async def privileges() -> Response:
-        return json_response(await manager().privileges(_pull_request()))
+        return json_response(await manager().privileges(_pull_request(), cause_of(request)))
 
     @routes.post("/pull")
     @routes.post("/<path:upgraded>/upgrade")

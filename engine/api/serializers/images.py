@@ -16,6 +16,7 @@ from engine.aggregates.image.image import ImageState
 from engine.aggregates.values.container.config import ContainerConfig
 from engine.aggregates.values.image.manifest import ImageConfig, layer_history
 from engine.aggregates.values.image.reference import parse
+from engine.aggregates.values.image.signature import Signature
 from engine.api.serializers.times import ZERO_TIME, rfc3339_nano
 from engine.clock import SECOND_NS
 from engine.config.daemon import DaemonConfig
@@ -113,11 +114,27 @@ def inspect(state: ImageState, config: ImageConfig, daemon: DaemonConfig, versio
 def identity(state: ImageState, repositories: Iterable[str]) -> dict[str, Any]:
     """Return the field `Identity`, or no field for an image of unknown origin."""
     origins = {
+        "Signature": [_signature(signature) for signature in state.signatures],
         "Pull": [{"Repository": repository} for repository in repositories],
         "Build": [{"Ref": build, "CreatedAt": rfc3339_nano(at)} for build, at in sorted(state.builds)],
     }
     known_origins = {kind: entries for kind, entries in origins.items() if entries}
     return {"Identity": known_origins} if known_origins else {}
+
+
+def _signature(signature: Signature) -> dict[str, Any]:
+    """Return Moby's SignatureIdentity. It has no field for a key, so that is only in `Name`."""
+    signer = signature.signer
+    document: dict[str, Any] = {"Name": f"Key {signer.key_id}" if signer.key_id else f"Keyless {signer.identity}"}
+    if signature.signed_name:
+        document["DockerReference"] = signature.signed_name
+    if signer.identity:
+        document["Signer"] = {
+            "CertificateIssuer": signer.authority,
+            "SubjectAlternativeName": signer.identity,
+            "Issuer": signer.issuer,
+        }
+    return document | {"SignatureType": signature.format}
 
 
 def graph_driver(state: ImageState, daemon: DaemonConfig) -> dict[str, Any]:

@@ -32,6 +32,7 @@ from engine.drivers.interfaces.storage import ImportedLayer
 from engine.errors import DriverError, Reason, Rejected
 from engine.operations.context import EngineContext
 from engine.operations.image.content.compression import Compression
+from engine.operations.image.policy import PolicyEnforcer
 
 INLINE = "inline"
 BACKENDS = {"registry": "registry", "local": "client directory", "gha": "GitHub Actions Cache"}
@@ -57,12 +58,14 @@ class CacheTransfers:
         sessions: Sessions,
         packer: ImagePacker,
         compression: Compression,
+        enforcer: PolicyEnforcer,
     ) -> None:
         self._context = context
         self._content = content
         self._sessions = sessions
         self._packer = packer
         self._compression = compression
+        self._enforcer = enforcer
 
     async def _store(self, build: Build, backend: Exporter) -> Store:
         attributes = backend.attributes
@@ -98,6 +101,8 @@ class CacheTransfers:
         As in dockerd, a local image with a cache makes the registry unnecessary. The classic builder, which has no
         session, never asks the registry.
         """
+        if backend.type == "registry":
+            self._enforcer.check_cache(parse(backend.attributes.get("ref", "")))
         store = await self._store(build, backend)
         has_cache = False
         for image in self._images_named(backend.attributes["ref"]) if backend.type == "registry" else ():

@@ -244,6 +244,8 @@ class Sources:
         if (state := self._context.views.images.get(image_id)) is not None:
             return state, digest
         if not must_ask and (state := self._local(name, platform)) is not None:
+            is_id = self._context.views.images.lookup(name) is None
+            await self._images.enforcer.check_use(reference.familiar_name if is_id else name, state)
             digest = _digest_in(state, reference)
         else:
             current = await self._last_base(reference, build, platform, progress, must_ask)
@@ -260,6 +262,8 @@ class Sources:
         if last is None or (build.settings.is_classic and not reference.digest):
             return None
         state, base = last
+        if not await self._images.enforcer.allows_use(str(reference), state):
+            return None
         if reference.digest:
             return state, base.digest
         credentials = await self._sessions.credentials(build, reference)
@@ -292,7 +296,8 @@ class Sources:
             raise DriverError("pull", f"the local image has no {platform}: {error.message}", kind=error.kind) from error
         if state is None:
             raise Rejected(Reason.NOT_FOUND, f"No such image: {reference}")
-        if request.is_base and (last := images.last_base(reference, platform)) is not None:
+        last = images.last_base(reference, platform) if request.is_base else None
+        if last is not None and await self._images.enforcer.allows_use(str(reference), last[0]):
             return last[0], last[1].digest
         return state, _digest_in(state, reference)
 

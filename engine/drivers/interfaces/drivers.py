@@ -22,6 +22,7 @@ from engine.drivers.interfaces.plugins import IPAM, NETWORK, PluginFiles, Plugin
 from engine.drivers.interfaces.registry import Registry
 from engine.drivers.interfaces.repositories import Repositories
 from engine.drivers.interfaces.runtime import Checkpoints, Meter, Runtime, Streams
+from engine.drivers.interfaces.signatures import SignatureVerifier
 from engine.drivers.interfaces.snapshots import SnapshotFiles
 from engine.drivers.interfaces.storage import (
     BlobStore,
@@ -72,6 +73,7 @@ class Drivers(msgspec.Struct, frozen=True, kw_only=True):
     """Compare networks and mounts with the log."""
     process_table: ProcessTable
     registry: Registry
+    signatures: SignatureVerifier
     plugins: Plugins
     plugin_files: PluginFiles
     network_plugins: Callable[[], NetworkPlugins]

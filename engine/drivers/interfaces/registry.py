@@ -101,6 +101,10 @@ class Registry(Protocol):
         """Return the digest that the registry gives for a tag, or "". Docker Hub does not count this as a pull."""
         ...
 
+    async def referrers(self, reference: Reference, credentials: Credentials | None) -> bytes | None:
+        """Return the first page of the index of what refers to a digest; None if the registry has no such API."""
+        ...
+
     def blob(
         self, reference: Reference, digest: Digest, credentials: Credentials | None, offset: int = 0
     ) -> AsyncIterator[bytes]:

@@ -16,7 +16,7 @@ import trio
 
 from engine.aggregates.values import bounded_json
 from engine.aggregates.values.ids import Digest
-from engine.aggregates.values.image.descriptor import INDEXES, MANIFESTS, SCHEMA1, Descriptor, descriptor_of
+from engine.aggregates.values.image.descriptor import INDEXES, MANIFESTS, OCI_INDEX, SCHEMA1, Descriptor, descriptor_of
 from engine.aggregates.values.image.manifest import MANIFEST_BYTES_MAX
 from engine.aggregates.values.image.reference import DEFAULT_DOMAIN, Reference
 from engine.drivers.interfaces.registry import GET, Credentials, RemoteManifest, SearchResult, WebContent, WebRequest
@@ -79,6 +79,22 @@ class RegistryClient:
     async def manifest_digest(self, reference: Reference, credentials: Credentials | None) -> str:
         response, _ = await self._read(_manifest_request(reference, credentials, "HEAD"), MANIFEST_BYTES_MAX)
         return str(response.headers.get("docker-content-digest", ""))
+
+    async def referrers(self, reference: Reference, credentials: Credentials | None) -> bytes | None:
+        request = RegistryRequest(
+            reference=reference,
+            path=f"/v2/{reference.path}/referrers/{reference.digest}",
+            operation="list referrers",
+            credentials=credentials,
+            headers={"Accept": OCI_INDEX},
+        )
+        try:
+            _, body = await self._read(request, MANIFEST_BYTES_MAX)
+        except DriverError as error:
+            if error.retriable:
+                raise
+            return None  # The specification says 404, but registries also answer 400, 401 and 405.
+        return body
 
     async def blob(
         self, reference: Reference, digest: Digest, credentials: Credentials | None, offset: int = 0

@@ -97,7 +97,7 @@ class ContainerCreator:
         """Make all checks, append the events, and wait until the container's volumes are ready.
 
         Raises:
-            Rejected: The request is invalid, the image is missing, or the name is taken.
+            Rejected: The request is invalid, the image is missing or forbidden, or the name is taken.
             DriverError: A plugin, the vault or a volume failed.
         """
         mounted_images = (mount.source for mount in request.host.mounts or () if mount.type == "image")
@@ -118,11 +118,13 @@ class ContainerCreator:
             # Report errors in the request first, so that the client does not pull an image in vain.
             planner.checked(request, request.config)
             raise
+        await self._images.enforcer.check_use(request.config.image, image)
         image_config = await self._images.config_of(image)
         config = merge(request.config, image_config.config)
         config, host = await self._adjuster.adjust(container_id, name, config, request.host)
         request = replace(request, host=host)
         plan = planner.plan(request, image, config, container_id, name=name, at=context.clock.now_ns())
+        await self._check_mounted_images(plan.command)
         command = await self._with_checked_mounts(plan.command, options, facts)
         command = await self._with_encrypted_secrets(command, plan.env)
         await self._append(command, facts, cause)
@@ -162,6 +164,11 @@ class ContainerCreator:
             f"({host_platform}) and no specific platform was requested"
         )
         return image, (warning,)
+
+    async def _check_mounted_images(self, command: CreateContainer) -> None:
+        for point in command.mounts:
+            if point.type == "image":
+                await self._images.enforcer.check_use(point.source, self._context.views.images.find(point.image_id))
 
     async def _with_checked_mounts(
         self, command: CreateContainer, options: CreateOptions, facts: RuleFacts

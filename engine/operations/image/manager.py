@@ -35,6 +35,7 @@ from engine.operations.image.content.transfers import LEASE_KEPT_NS, NAME
 from engine.operations.image.content.uploads import Uploads
 from engine.operations.image.image_configs import ImageConfigs
 from engine.operations.image.load import ImageLoader
+from engine.operations.image.policy import PolicyEnforcer
 from engine.operations.image.pull import ImagePuller
 from engine.operations.image.push import ImagePusher
 from engine.operations.image.push_targets import Target, TargetResolver
@@ -61,6 +62,7 @@ class ImageManager:
         self.host_platform = context.host_profile.platform
         self.configs = ImageConfigs(blobs)
         self.holds = Holds()
+        self.enforcer = PolicyEnforcer(context)
         self.registrar = ImageRegistrar(context)
         self.downloads = Downloads(
             context.drivers.registry,
@@ -75,7 +77,7 @@ class ImageManager:
         discarder = Discarder(context)
         targets = TargetResolver(context.views.images, blobs, self.configs, self.host_platform)
         self.staging = StagingArea(context, self.holds, discarder)
-        self._puller = ImagePuller(context, self.downloads, self.registrar, self.holds)
+        self._puller = ImagePuller(context, self.downloads, self.registrar, self.holds, self.enforcer)
         self.compression = Compression(context)
         self._pusher = ImagePusher(context, self._uploads, targets, self.compression, self.staging)
         self._loader = ImageLoader(context, self.registrar, self.holds, self.staging)
@@ -85,7 +87,8 @@ class ImageManager:
         self._collector = ContentCollector(context, self.holds, discarder)
 
     def configure(self, config: DaemonConfig) -> None:
-        """Change the limits, also for transfers in progress."""
+        """Change the image policy, and the limits, also for transfers in progress."""
+        self.enforcer.policy = config.image_policy
         self.downloads.configure(parallel=config.max_concurrent_downloads, attempts=config.max_download_attempts)
         self._uploads.limiter.total_tokens = config.max_concurrent_uploads or UNLIMITED
 

@@ -1,7 +1,7 @@
 """Pulls images from a registry.
 
-The steps are: intent, manifest, platform, configuration, layers, one transaction. Fetched content is held until it
-belongs to an image (holds.py), so that no concurrent removal discards a layer that the pull has found.
+The steps are: intent, manifest, platform, signature, configuration, layers, one transaction. Fetched content is held
+until it belongs to an image (holds.py), so that no concurrent removal discards a layer that the pull has found.
 
 Source: moby daemon/internal/distribution/pull_v2.go.
 """
@@ -14,7 +14,15 @@ import msgspec
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Cause, Command
-from engine.aggregates.image.image import AddImage, BaseImage, ImageLayer, ImageState, ImageStatus, RecordBaseImage
+from engine.aggregates.image.image import (
+    AddImage,
+    BaseImage,
+    ImageLayer,
+    ImageState,
+    ImageStatus,
+    RecordBaseImage,
+    RecordSignature,
+)
 from engine.aggregates.image.transfer import ReportTransferDone
 from engine.aggregates.values.ids import ImageID
 from engine.aggregates.values.image.descriptor import Descriptor
@@ -38,6 +46,7 @@ from engine.operations.image.content.holds import Hold, Holds
 from engine.operations.image.content.layers import LayerFetch, layer_specs
 from engine.operations.image.content.leases import superseded
 from engine.operations.image.content.transfers import Transfer, recorded_transfer
+from engine.operations.image.policy import PolicyEnforcer
 from engine.operations.image.registrar import ImageRegistrar, SourceIndex
 from engine.planning.image.requests import PullRequest
 
@@ -73,7 +82,14 @@ class Resolved(msgspec.Struct, frozen=True, kw_only=True):
 class ImagePuller:
     """Pulls images, each as a transfer in the log."""
 
-    def __init__(self, context: EngineContext, downloads: Downloads, registrar: ImageRegistrar, holds: Holds) -> None:
+    def __init__(
+        self,
+        context: EngineContext,
+        downloads: Downloads,
+        registrar: ImageRegistrar,
+        holds: Holds,
+        enforcer: PolicyEnforcer,
+    ) -> None:
         self._context = context
         self._registry = context.drivers.registry
         self._blobs = context.drivers.blobs
@@ -81,6 +97,7 @@ class ImagePuller:
         self._downloads = downloads
         self._registrar = registrar
         self._holds = holds
+        self._enforcer = enforcer
         self._host = context.host_profile.platform
 
     async def pull(self, request: PullRequest, emit: Emit, cause: Cause) -> ImageID:
@@ -91,9 +108,10 @@ class ImagePuller:
 
         Raises:
             DriverError: The registry or the store has failed.
-            Rejected: The image is invalid, or not available for the platform.
+            Rejected: The image is invalid, not available for the platform, or forbidden by the image policy.
         """
         reference = request.reference
+        await self._enforcer.check_pull(reference, cause)
         if not request.all_tags:
             image_id, has_changed = await self._pull_recorded(request, emit, cause)
         else:
@@ -112,11 +130,13 @@ class ImagePuller:
     async def _pull_recorded(self, request: PullRequest, emit: Emit, cause: Cause) -> tuple[ImageID, bool]:
         """Execute one pull between its intent and its outcome in the log. Return the image, and whether it is new."""
         async with recorded_transfer(self._context, "pull", str(request.reference), cause) as transfer:
-            return await self._pull(request, emit, transfer)
+            return await self._pull(request, emit, transfer, cause)
 
-    async def _pull(self, request: PullRequest, emit: Emit, transfer: Transfer) -> tuple[ImageID, bool]:
+    async def _pull(self, request: PullRequest, emit: Emit, transfer: Transfer, cause: Cause) -> tuple[ImageID, bool]:
         reference = request.reference
         resolved = await self._resolve(request)
+        digests = (resolved.top.descriptor.digest, resolved.remote.descriptor.digest)
+        signature = await self._enforcer.verify(reference, digests, request.credentials, cause)
         repository = replace(reference, tag="", digest="")
         await emit(progress.status(f"Pulling from {reference.path}", reference.digest or reference.tag))
         async with self._holds.hold() as hold:
@@ -129,6 +149,8 @@ class ImagePuller:
                 ReportTransferDone(transfer_id=transfer.transfer_id, images=(image_id,)),
                 *lease_releases,
             ]
+            if signature is not None:
+                also.insert(0, RecordSignature(image_id=image_id, signature=signature))
             if request.is_base:
                 platform = request.platform or self._host
                 base = BaseImage(reference=str(reference), platform=platform, digest=digest, fetched_at=image.at)

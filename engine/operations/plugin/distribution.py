@@ -9,6 +9,7 @@ from functools import partial
 import msgspec
 from msgspec.structs import replace
 
+from engine.aggregates.decider import Cause
 from engine.aggregates.plugin import Release
 from engine.aggregates.values.ids import Digest
 from engine.aggregates.values.image import manifest as manifests
@@ -20,6 +21,7 @@ from engine.drivers.interfaces.drivers import Drivers
 from engine.drivers.interfaces.registry import Credentials
 from engine.errors import Reason, Rejected
 from engine.operations.image import progress
+from engine.operations.image.policy import PolicyEnforcer
 
 Emit = Callable[[object], Awaitable[None]]
 
@@ -33,15 +35,19 @@ class Remote:
         self._reference = reference
         self._credentials = credentials
 
-    async def describe(self, platform: Platform) -> tuple[Release, Digest]:
-        """Return the release without a tree, and the digest of its manifest."""
+    async def describe(self, platform: Platform, enforcer: PolicyEnforcer, cause: Cause) -> tuple[Release, Digest]:
+        """Return the release without a tree, and the digest of its manifest, if the image policy allows it."""
+        await enforcer.check_pull(self._reference, cause)
         remote = await self._registry.manifest(self._reference, self._credentials)
+        digests = [remote.descriptor.digest]
         manifest = manifests.parse_manifest(remote.body, remote.descriptor.media_type)
         if isinstance(manifest, manifests.ImageIndex):
             chosen = replace(self._reference, tag="", digest=manifests.choose(manifest, platform).descriptor.digest)
+            digests.append(Digest(chosen.digest))
             manifest = manifests.parse_manifest((await self._registry.manifest(chosen, self._credentials)).body)
         if not isinstance(manifest, manifests.Manifest) or manifest.config.media_type != CONFIG_MEDIA_TYPE:
             raise Rejected(Reason.INVALID, f"did not find plugin config for specified reference {self._reference}")
+        signature = await enforcer.verify(self._reference, digests, self._credentials, cause)
         body = b""
         async for chunk in self._blob(manifest.config):
             body += chunk
@@ -50,7 +56,8 @@ class Remote:
         config = parse_config(body)
         if _descriptor("", body).digest != manifest.config.digest:
             raise Rejected(Reason.INVALID, f"plugin config verification failed for digest {manifest.config.digest}")
-        return Release(reference=str(self._reference), config=config, layers=manifest.layers), remote.descriptor.digest
+        release = Release(reference=str(self._reference), config=config, layers=manifest.layers, signature=signature)
+        return release, remote.descriptor.digest
 
     async def download(self, release: Release, emit: Emit) -> None:
         """Make the release's tree."""

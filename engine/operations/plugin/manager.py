@@ -26,6 +26,7 @@ from engine.drivers.interfaces.runtime import Exit
 from engine.errors import DriverError, Reason, Rejected
 from engine.operations.context import EngineContext
 from engine.operations.image import progress
+from engine.operations.image.policy import PolicyEnforcer
 from engine.operations.plugin.distribution import Emit, Remote
 from engine.operations.plugin.process import PluginProcess
 from engine.planning.plugin import PluginPull, plugin_name
@@ -42,8 +43,9 @@ class PluginManager:
     processes for strays.
     """
 
-    def __init__(self, context: EngineContext, platform: Platform) -> None:
+    def __init__(self, context: EngineContext, platform: Platform, enforcer: PolicyEnforcer) -> None:
         self._context = context
+        self._enforcer = enforcer
         self._platform = platform
         self._config = context.config
         self._processes: dict[str, PluginProcess] = {}
@@ -148,20 +150,22 @@ class PluginManager:
 
     # -- files ---------------------------------------------------------------------------------------------------------
 
-    async def privileges(self, request: PluginPull) -> list[values.Privilege]:
-        release, _ = await self._remote(request.remote, request.credentials).describe(self._platform)
+    async def privileges(self, request: PluginPull, cause: Cause) -> list[values.Privilege]:
+        release, _ = await self._remote(request.remote, request.credentials).describe(
+            self._platform, self._enforcer, cause
+        )
         return list(values.privileges(release.config))
 
     async def pull(self, request: PluginPull, emit: Emit, cause: Cause) -> None:
         self._install_command(request.name, p.Release(), upgrade=request.upgrade)
-        async with self._downloaded(request, emit) as release, self._change():
+        async with self._downloaded(request, emit, cause) as release, self._change():
             await self._execute(self._install_command(request.name, release, upgrade=request.upgrade), cause)
 
     async def pull_for_task(
         self, request: PluginPull, service_id: str, task_id: str, variables: Mapping[str, str], cause: Cause
     ) -> None:
         """Like `pull`, with any variables. The old release runs until the new one is here."""
-        async with self._downloaded(request, _ignore_progress) as pulled:
+        async with self._downloaded(request, _ignore_progress, cause) as pulled:
             config = values.with_settable(pulled.config, variables)
             release = replace(pulled, config=config, service_id=service_id, task_id=task_id)
             if request.upgrade and self.find(request.name).enabled:
@@ -172,9 +176,9 @@ class PluginManager:
                 await self._context.application.execute(install, setting, cause=cause)
 
     @contextlib.asynccontextmanager
-    async def _downloaded(self, request: PluginPull, emit: Emit) -> AsyncIterator[p.Release]:
+    async def _downloaded(self, request: PluginPull, emit: Emit, cause: Cause) -> AsyncIterator[p.Release]:
         remote = self._remote(request.remote, request.credentials)
-        release, digest = await remote.describe(self._platform)
+        release, digest = await remote.describe(self._platform, self._enforcer, cause)
         values.check_granted(release.config, request.granted)
         async with self._new_tree() as tree:
             release = replace(release, tree=tree)
@@ -260,6 +264,7 @@ class PluginManager:
             p.decide(state, command)
             if (kinds := state.release.config.kinds) and kinds <= _UNSUPPORTED:
                 raise Rejected(Reason.NOT_IMPLEMENTED, f"plugins of the kind {min(kinds)} are not implemented")
+            await self._enforcer.check_plugin(state)
             process = self._new_process(state)
             try:
                 await process.start(listen_s)

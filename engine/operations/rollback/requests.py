@@ -18,6 +18,7 @@ from engine.aggregates.deployment import (
 from engine.aggregates.values.ids import VolumeName
 from engine.errors import Reason, Rejected
 from engine.operations.context import EngineContext
+from engine.operations.image.policy import PolicyEnforcer
 from engine.operations.rollback.history import ON_REPLACE, SNAPSHOT_LABEL, DeploymentHistory
 from engine.operations.undo import UndoOperations
 from engine.planning.rollback.recipes import Recipe, changes, differences, role_of, scope_of
@@ -48,10 +49,13 @@ class _Subject(NamedTuple):
 class RollbackOperations:
     """The requests about deployments. Methods raise Rejected and DriverError."""
 
-    def __init__(self, context: EngineContext, history: DeploymentHistory, undo: UndoOperations) -> None:
+    def __init__(
+        self, context: EngineContext, history: DeploymentHistory, undo: UndoOperations, enforcer: PolicyEnforcer
+    ) -> None:
         self._context = context
         self._history = history
         self._undo = undo
+        self._enforcer = enforcer
 
     def names(self) -> list[str]:
         """Return the projects and containers that have earlier deployments."""
@@ -93,6 +97,9 @@ class RollbackOperations:
             for image_id in dict.fromkeys(recipe.image_id for recipe in plan.create):
                 await self._undo.restore_image(image_id, cause)
             target, plan = self._plan(subject, str(target.number), with_data=with_data)  # A pull can take long.
+            for recipe in plan.create:  # before the present containers are removed
+                image = self._context.views.images.find(recipe.image_id)
+                await self._enforcer.check_use(recipe.request.config.image, image)
             await self._request(self._history.state(subject.scope), target, plan, cause)
         after = await self._context.pump.until(DEPLOYMENT, subject.scope, lambda history: history.rollback is None)
         if after.error:

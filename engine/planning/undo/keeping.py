@@ -166,6 +166,7 @@ def image(terms: Terms | None, state: ImageState, names: Collection[str], *, del
         indexes=tuple(state.indexes.values()),
         compressed=state.compressed,
         blobs=tuple(sorted(state.blobs)),
+        signatures=state.signatures,
     )
     name = next((parse(name).familiar for name in names), short(state.image_id.removeprefix("sha256:")))
     removed = RemovedObject(kind=ObjectKind.IMAGE, key=state.image_id, name=name, image=removed_image)

@@ -252,6 +252,8 @@ def _added(image_id: ImageID, image: RemovedImage) -> Iterator[Command]:
         yield images.RecordIndex(image_id=image_id, **msgspec.structs.asdict(member))
     for layer, blob in image.compressed.items():
         yield images.RecordCompressedLayer(image_id=image_id, layer=layer, blob=blob)
+    for signature in image.signatures:
+        yield images.RecordSignature(image_id=image_id, signature=signature)
 
 
 class Rehearsal:

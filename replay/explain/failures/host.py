@@ -139,8 +139,8 @@ def _disk_failures(events: Sequence[Recorded]) -> Iterator[Failure]:
 
 
 def _pull_failures(events: Sequence[Recorded]) -> list[Failure]:
-    """Return the last pull of each reference, if it failed and no refused creation says so already."""
-    explained = {refusal.pull_error for refusal in refused(events)}
+    """Return the last pull of each reference, if it failed and no refusal says so already."""
+    explained = {text for group in refused(events) for text in (group.pull_error, group.refusal.message.rstrip("."))}
     begun: dict[str, tuple[str, str]] = {}
     failed: dict[str, Failure] = {}
     for recorded in events:

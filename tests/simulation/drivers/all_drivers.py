@@ -94,6 +94,7 @@ def simulated_drivers(machine: Machine, gate: Gate, faults: Faults) -> Drivers:
         inspectors=(SimulatedNetworkInspector(*common),),
         process_table=cast(Any, SimulatedProcessTable()),
         registry=cast(Any, SimulatedRegistry()),
+        signatures=absent,
         repositories=absent,
         peers=SimulatedPeers(Switch(faults.random), "10.0.2.15", SimulatedClock()),
         swarm=lambda: machine.swarm,

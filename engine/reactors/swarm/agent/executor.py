@@ -264,7 +264,7 @@ class Executor:
         await context.pump.until(CONTAINER, container.container_id, lambda state: not state.starting)
 
     async def _pull(self, task: TaskState, item: SpecItem) -> None:
-        """Pull the image, unless it is here and named by its digest or id.
+        """Pull the image, unless it is here, named by its digest or id, and allowed by the image policy.
 
         If a tag cannot be pulled, the local image is used, as in moby. Tasks of one revision that are prepared together
         share one attempt.
@@ -273,7 +273,8 @@ class Executor:
         images = self._context.views.images
         key = spec_key(task)
         local = images.lookup(name)
-        if local is not None and ("sha256:" in name or local.image_id.startswith(f"sha256:{name}")):
+        is_pinned = local is not None and ("sha256:" in name or local.image_id.startswith(f"sha256:{name}"))
+        if local is not None and is_pinned and await self._support.images.enforcer.allows_use(name, local):
             return
         pull = self._pulls.setdefault(key, _Pull())
         try:

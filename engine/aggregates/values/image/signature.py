@@ -1,0 +1,48 @@
+"""A verified signature of an image or a plugin."""
+
+from __future__ import annotations
+
+import msgspec
+
+from engine.aggregates.values.ids import Digest
+
+SIMPLE_SIGNING, BUNDLE = "simplesigning-v1", "bundle-v0.3"
+"""The formats of signatures, with Moby's names."""
+
+
+class Signer(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """Who has signed: a key, or an identity with a certificate.
+
+    Attributes:
+        key_id: The digest of the public key in DER.
+        identity: The certificate's subject alternative name: an email address or a URI.
+        issuer: The OpenID provider that has vouched for the identity.
+        authority: The name of the certificate's issuer.
+    """
+
+    key_id: str = ""
+    identity: str = ""
+    issuer: str = ""
+    authority: str = ""
+
+    def __str__(self) -> str:
+        return f"the key {self.key_id[:19]}" if self.key_id else f"{self.identity} (issuer {self.issuer})"
+
+
+class Signature(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A signature that a pull has verified.
+
+    Attributes:
+        repository: Where it was pulled from, as the image policy spells it.
+        digest: Of the signed manifest or index.
+        format: SIMPLE_SIGNING or BUNDLE.
+        signed_name: The image's name in the signature; "" if it has none.
+        verified_at: In ns.
+    """
+
+    repository: str
+    digest: Digest
+    format: str
+    signer: Signer
+    signed_name: str = ""
+    verified_at: int
