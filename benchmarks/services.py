@@ -179,6 +179,11 @@ async def many_workers(managers: Hosts) -> None:
         for engine, used in zip(managers.engines, before, strict=False):
             print(f"  {(cpu_s(engine) - used) * 100 / seconds:.2f} % of a core, {memory(engine):.1f} MiB", flush=True)
 
+    async def wait_for_assignments(count: int) -> None:
+        with trio.fail_after(300):
+            while len(assigned) < count:
+                await trio.sleep(0.02)
+
     async def join(token: str) -> None:
         async with contextlib.aclosing((await stranger()).frames) as frames:
             await frames.send(JoinRequest(token, certificates.request_of(key), addresses, Availability.ACTIVE))
@@ -205,8 +210,7 @@ async def many_workers(managers: Hosts) -> None:
         await wait_until_settled("with their assignments too")
         started_at, used = time.monotonic(), cpu_s(manager)
         manager.post("/services/create", msgspec.to_builtins(spec_of(replicas=1000)))
-        while len(assigned) < 1000:
-            await trio.sleep(0.02)
+        await wait_for_assignments(1000)
         show(f"1000 tasks have reached their nodes (CPU {cpu_s(manager) - used:.2f} s)", time.monotonic() - started_at)
         manager.cli("network", "create", "-d", "overlay", "--subnet", "10.60.0.0/16", "shared")
         for number, replicas in enumerate((100, 1000, 1)):
@@ -214,8 +218,7 @@ async def many_workers(managers: Hosts) -> None:
             spec["TaskTemplate"]["Networks"] = [{"Target": "shared"}]
             started_at, used, expected = time.monotonic(), cpu_s(manager), len(assigned) + replicas
             manager.post("/services/create", spec)
-            while len(assigned) < expected:
-                await trio.sleep(0.02)
+            await wait_for_assignments(expected)
             show(f"{replicas} more on one network (CPU {cpu_s(manager) - used:.2f} s)", time.monotonic() - started_at)
         await wait_until_settled("with tasks on a network")
         nursery.cancel_scope.cancel()
@@ -224,7 +227,7 @@ async def many_workers(managers: Hosts) -> None:
 class Worker:
     def __init__(self, keys: Credentials, managers: list[tuple[str, int]]) -> None:
         self._dial, self._managers = partial(dial, TlsNetwork(), credentials=keys), managers
-        plugins = tuple(("Log", f"driver{number}") for number in range(15))
+        plugins = (("Network", "overlay"), *(("Log", f"driver{number}") for number in range(15)))
         description = NodeDescription(hostname="worker", plugins=plugins, trust=TrustRoot(certificate=keys.roots[0]))
         self._report = msgspec.Raw(msgspec.msgpack.encode(Report(description, "127.0.0.1")))
 
