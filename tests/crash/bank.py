@@ -15,7 +15,7 @@ from tests.support.clients.cli_plugins import install_cli_plugins
 from tests.support.engine import Engine
 from tests.support.rootless import USER, RootlessEngine
 
-POSTGRES = "[ -d /tmp/db ] || { initdb --no-sync -A trust; echo 'host all all all trust' >> /tmp/db/pg_hba.conf; }; exec postgres -h '*' -k /tmp"  # noqa: E501
+POSTGRES = "[ -d /tmp/db ] || { initdb --no-sync -A trust; echo 'host all all all trust' >> /tmp/db/pg_hba.conf; }; exec postgres -h '*' -k /tmp -c jit=off"  # noqa: E501
 COMPOSE = """
 x-common: &common {{image: shop, user: nobody, environment: {{PGDATA: /tmp/db, PGHOST: db, PGDATABASE: postgres}}}}
 services:
