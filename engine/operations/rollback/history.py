@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 
 import msgspec
 import trio
@@ -73,18 +74,20 @@ class DeploymentHistory:
                 yield record, created
 
     def recipe(self, state: ContainerState) -> Recipe:
-        return recipe_of(state, self._network_settings, self._context.vault.decrypt)
+        return recipe_of(state, partial(self._network_settings, state), self._context.vault.decrypt)
 
     def open(self, member: Member) -> Recipe:
         return msgspec.json.decode(self._context.vault.decrypt(member.recipe), type=Recipe)
 
-    def _network_settings(self, name: str) -> NetworkSettings | None:
-        """Return a network of a user, also one that `compose down` has removed."""
+    def _network_settings(self, container: ContainerState, name: str) -> NetworkSettings | None:
+        """Return the user's network on which a container last ran, even if another one has its name now."""
         views = self._context.views
-        if (network := views.networks.named(name)) is not None:
-            return network.settings if network.user_defined and not network.settings.of_swarm else None
-        kept = (record.removed for record in reversed(views.kept.listed()) if record.is_intact)
-        return next((removed.network.settings for removed in kept if removed.network and removed.name == name), None)
+        used_at = max(container.created_at, container.started_at)
+        for record in views.kept.listed():
+            if record.removed.network and record.removed.name == name and record.is_intact and record.at >= used_at:
+                return record.removed.network.settings
+        network = views.networks.named(name)
+        return network.settings if network and network.user_defined and not network.settings.of_swarm else None
 
     # -- updates -------------------------------------------------------------------------------------------------------
 

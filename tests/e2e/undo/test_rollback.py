@@ -41,6 +41,12 @@ services:
 networks:
   {network}:
 """
+ISOLATED = """
+services:
+  app: {{image: busybox, stop_signal: SIGKILL, command: sleep 1000, environment: [VERSION={version}]}}
+networks:
+  default: {{internal: {internal}}}
+"""
 CACHE = "  cache: {image: busybox, stop_signal: SIGKILL, command: sleep 1000}"
 
 
@@ -113,6 +119,18 @@ def test_a_project_gets_its_pruned_image_and_its_network_back_in_order(engine: E
     engine.cli("rollback", "shop-db-1")
     assert "VERSION=2" in inspect(engine, "shop-db-1")["Config"]["Env"]
     assert inspect(engine, "shop-app-1")["Id"] == app["Id"]
+
+
+def test_a_network_whose_settings_were_changed_is_replaced(engine: Engine, tmp_path: Path) -> None:
+    project = compose.Project(engine, tmp_path)
+    for version, internal in (("1", "true"), ("2", "false")):
+        if version == "2":
+            project("down")
+        project.write(compose=ISOLATED.format(version=version, internal=internal))("up", "-d")
+    assert "replaced network shop_default" in engine.out("rollback", "shop")
+    network, app = engine.json("/networks/shop_default"), inspect(engine, "shop-app-1")
+    assert network["Internal"] and list(network["Containers"]) == [app["Id"]]
+    assert "VERSION=1" in app["Config"]["Env"]
 
 
 def test_a_rollback_of_a_container_can_be_rolled_back(engine: Engine) -> None:
