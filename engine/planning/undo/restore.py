@@ -11,13 +11,14 @@ from msgspec.structs import replace
 from engine.aggregates.catalog import ALL_DECIDERS, CONTAINER, NETWORK
 from engine.aggregates.container.commands import StartContainer
 from engine.aggregates.container.events import ContainerCreated
+from engine.aggregates.container.shared_namespaces import namespace_owners
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause, Command, Decider
 from engine.aggregates.image import image as images
 from engine.aggregates.kept import KeptState, ObjectKind, RemovedImage, RestoreKept
 from engine.aggregates.network.network import CreateNetwork, NetworkSettings, NetworkState, ReportNetworkReady
 from engine.aggregates.system.names import NameKind, ReserveName
-from engine.aggregates.values.ids import ContainerID, Digest, ImageID, NetworkID, VolumeName
+from engine.aggregates.values.ids import ContainerID, Digest, ImageID, NetworkID, VolumeName, short
 from engine.aggregates.values.image.reference import parse
 from engine.aggregates.values.network.endpoints import NetworkAttachment
 from engine.aggregates.values.network.subnet import overlap
@@ -86,6 +87,7 @@ def selection_of(chosen: Sequence[KeptState], views: Views, new_name: str = "") 
                 records[needed.kept_id] = needed
                 present.update((kind, key) for key in _keys(needed))
     notes += _newer_volumes(list(records.values()), views)
+    notes += _stopped_namespace_owners(list(records.values()), views)
     return Selection(records=tuple(records.values()), lost=tuple(lost), notes=tuple(notes))
 
 
@@ -97,6 +99,17 @@ def _newer_volumes(records: Sequence[KeptState], views: Views) -> Iterator[str]:
             existing = views.volumes.get(name)
             if restored.get(name, existing.created_at if existing else 0) > record.at:
                 yield f"{record.removed} gets a volume {name} that was created after its removal, not its former data"
+
+
+def _stopped_namespace_owners(records: Sequence[KeptState], views: Views) -> Iterator[str]:
+    """Yield a note for each container that cannot start. It is still restored, because its files may be wanted."""
+    starting = {record.removed.key: record.removed for record in records if record.removed.was_running}
+    for removed in starting.values():
+        for kind, owner_id in namespace_owners(removed.container.host).items() if removed.container else ():
+            owner = views.containers.get(owner_id)
+            if owner_id not in starting and not (owner is not None and owner.alive):
+                name = short(owner_id) if owner is None else owner.name
+                yield f"{removed} cannot start: it shares the {kind.value} namespace of {name}, which does not run"
 
 
 def _keys(record: KeptState) -> tuple[str, str]:

@@ -57,6 +57,18 @@ def test_the_guide(engine: Engine, tmp_path: Path) -> None:
     assert "Recreat" not in output
 
 
+def test_a_dry_run_warns_that_the_owner_of_a_namespace_does_not_run(engine: Engine) -> None:
+    create(engine, "owner")
+    create(engine, "sidecar", NetworkMode="container:owner")
+    engine.cli("start", "owner", "sidecar")
+    remove(engine, "::1", "/containers/sidecar?force=1")
+    assert engine.post("/undo/restore?dry-run=1")["Warnings"] == []
+    engine.cli("kill", "owner")
+    assert engine.post("/undo/restore?dry-run=1")["Warnings"] == [
+        "container sidecar cannot start: it shares the network namespace of owner, which does not run"
+    ]
+
+
 def test_a_container_returns_as_it_was(engine: Engine) -> None:
     """WIN-28: with its id, environment, files, output, volumes, address and port, also after a restart."""
     engine.post("/networks/create", {"Name": "front"})
