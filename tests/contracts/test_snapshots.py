@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import contextlib
+import io
 import mmap
 import os
 import shutil
 import socket
 import stat
+import subprocess
+import tarfile
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterator
 from pathlib import Path
 from random import Random
 
@@ -19,7 +22,7 @@ import trio
 from engine.aggregates.values.ids import VolumeName
 from engine.drivers.interfaces.snapshots import Freeze, Progress, SnapshotFiles, TreeCopy
 from engine.drivers.linux.storage.store import LinuxStorage
-from engine.drivers.linux.volume.snapshots import LinuxSnapshotFiles
+from engine.drivers.linux.volume.snapshots import RESERVE_BYTES, LinuxSnapshotFiles
 from engine.errors import DriverError, ErrorKind
 from tests.simulation.drivers.snapshots import SimulatedSnapshotFiles
 from tests.simulation.faults import Faults, Gate
@@ -146,3 +149,32 @@ async def test_a_tree_that_is_too_deep_is_refused_and_leaves_nothing(
         await linux.copy([TreeCopy("one", DB)], Progress())
     assert failure.value.kind is ErrorKind.INVALID
     assert not any((tmp_path / "snapshots").iterdir())
+
+
+async def archive_with(name: str, size: int) -> AsyncIterator[bytes]:
+    """Yield a compressed archive with one file of zeros."""
+    buffer = io.BytesIO()
+    with tarfile.open(fileobj=buffer, mode="w:gz", compresslevel=1) as archive:
+        entry = tarfile.TarInfo(name)
+        entry.size = size
+        archive.addfile(entry, io.BytesIO(bytes(size)))
+    yield buffer.getvalue()
+
+
+async def test_an_archive_that_could_not_be_restored_is_refused(linux: SnapshotFiles, tmp_path: Path) -> None:
+    with pytest.raises(DriverError, match="nested"):
+        await linux.unpack("one", archive_with("d/" * 300 + "file", 1))
+    assert not any((tmp_path / "snapshots").iterdir())
+
+
+@pytest.fixture
+def small_disk(tmp_path: Path) -> Iterator[None]:
+    subprocess.run(["mount", "-t", "tmpfs", "-o", f"size={RESERVE_BYTES + (16 << 20)}", "tmpfs", tmp_path], check=True)
+    yield
+    subprocess.run(["umount", "--lazy", tmp_path], check=True)
+
+
+async def test_an_archive_does_not_take_the_last_space_of_the_disk(small_disk: None, linux: SnapshotFiles) -> None:
+    assert await linux.unpack("one", archive_with("file", 8 << 20)) == 8 << 20
+    with pytest.raises(DriverError, match="no space left on device"):
+        await linux.unpack("two", archive_with("file", 16 << 20))

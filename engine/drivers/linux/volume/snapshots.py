@@ -71,7 +71,8 @@ class LinuxSnapshotFiles:
 
     async def unpack(self, snapshot_id: str, archive: AsyncIterator[bytes]) -> int:
         with self._new(snapshot_id) as path:
-            fields = {"directory": Bind(path, writable=True, id_map=encode_id_map(self._id_map))}
+            directory = Bind(path, writable=True, id_map=encode_id_map(self._id_map))
+            fields = {"directory": directory, "reserve_bytes": RESERVE_BYTES}
             async with self._workers.start("unpack_volume", fields, stdin=PIPE) as worker:
                 await worker.feed(archive)
                 return checked(await worker.outcome(), int)

@@ -437,6 +437,18 @@ class CopyVolumesFields(TypedDict):
     room_bytes: int | None
 
 
+class UnpackVolumeFields(TypedDict):
+    """An archive of a volume.
+
+    Attributes:
+        directory: Is empty, and gets the files.
+        reserve_bytes: The disk space that must stay free.
+    """
+
+    directory: str
+    reserve_bytes: int
+
+
 class FillFields(TypedDict):
     """Copy-ups from an image into volumes.
 

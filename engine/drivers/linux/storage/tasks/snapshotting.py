@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import os
+from collections.abc import Callable
 
 from engine.drivers.linux import libc
 from engine.drivers.linux.sandbox.protocol import TaskError, report
@@ -11,8 +12,8 @@ from engine.drivers.linux.storage.tar.decompress import CompressionError, decomp
 from engine.drivers.linux.storage.tar.reader import TarError, TarReader
 from engine.drivers.linux.storage.tar.unpack import Rules, Unpacker, UnpackError
 from engine.drivers.linux.storage.tar.writer import TreeWriter
-from engine.drivers.linux.storage.tasks.fields import CopyVolumesFields, DirectoryFields
-from engine.drivers.linux.storage.tree.mirroring import Mirror
+from engine.drivers.linux.storage.tasks.fields import CopyVolumesFields, DirectoryFields, UnpackVolumeFields
+from engine.drivers.linux.storage.tree.mirroring import Mirror, check_depth
 
 _PROGRESS_STEP_BYTES = 8 << 20
 
@@ -56,17 +57,31 @@ def archive_volume(fields: DirectoryFields) -> None:
     writer.finish()
 
 
-def unpack_volume(fields: DirectoryFields) -> int:
+def unpack_volume(fields: UnpackVolumeFields) -> int:
     """Unpack the tar on stdin into a directory, sync it, and return the size of its files in bytes."""
     root = os.open(fields["directory"], os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     unpacker = Unpacker(root, Rules(layer=False, with_root=True))
     try:
-        reader = TarReader(decompressed(io.FileIO(0, closefd=False)))
+        reader = TarReader(_while_there_is_room(decompressed(io.FileIO(0, closefd=False)), root, fields))
         unpacker.apply(reader)
         reader.drain()
     except (TarError, UnpackError, CompressionError) as error:
         raise TaskError("invalid", str(error)) from error
     if not unpacker.entries:
         raise TaskError("invalid", "the archive is empty")
+    check_depth(fields["directory"])
     libc.syncfs(fields["directory"])
     return unpacker.size
+
+
+def _while_there_is_room(source: Callable[[], bytes], root: int, fields: UnpackVolumeFields) -> Callable[[], bytes]:
+    """Wrap the source of an archive, whose size is not known in advance, so that it fails before the disk is full."""
+
+    def read() -> bytes:
+        chunk = source()
+        disk = os.fstatvfs(root)
+        if disk.f_bavail * disk.f_frsize - len(chunk) < fields["reserve_bytes"]:
+            raise TaskError("disk full", "no space left on device: the archive does not fit")
+        return chunk
+
+    return read

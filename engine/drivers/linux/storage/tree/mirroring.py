@@ -74,7 +74,7 @@ class Mirror:
             self._directory(source, target, os.fsencode(self._target), 0)
 
     def _directory(self, source: int, target: int, path: bytes, depth: int) -> None:
-        _check_depth(depth)
+        _limit_depth(depth)
         is_final = self._quiet_since_ns is None
         for name in sorted_names(target):
             if _status(source, name) is None:
@@ -127,8 +127,14 @@ class Mirror:
         copy_attributes(source_path, target_path, status, _EXACT, follow=False)
 
 
+def check_depth(path: str) -> None:
+    """Raise TaskError if a tree is nested too deeply to be mirrored."""
+    with _opened(path) as directory:
+        _allocated_bytes(directory, 0)
+
+
 def _allocated_bytes(directory: int, depth: int) -> int:
-    _check_depth(depth)
+    _limit_depth(depth)
     total = 0
     for name in sorted_names(directory):
         try:
@@ -144,7 +150,7 @@ def _allocated_bytes(directory: int, depth: int) -> int:
     return total
 
 
-def _check_depth(depth: int) -> None:
+def _limit_depth(depth: int) -> None:
     if depth > DEPTH_MAX:
         raise TaskError("invalid", f"the volume has directories that are nested more than {DEPTH_MAX} deep")
 
