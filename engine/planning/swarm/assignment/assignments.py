@@ -153,8 +153,10 @@ class Assignments:
         down = frozenset(node.id for node in views.nodes if node.status is NodeStatus.DOWN)
         for service in views.services:
             inputs = (service, views.tasks.revision_of(service.id), down)
-            cached = previous.get(service.id)
-            items = cached[1] if cached is not None and cached[0] == inputs else _service_items(views, service, down)
+            cached_inputs, items = previous.get(service.id, (None, {}))
+            # An equal result stays the same object, which each node's items are then compared with at no cost.
+            if cached_inputs != inputs and (current := _service_items(views, service, down)) != items:
+                items = current
             self._services[service.id] = inputs, items
             for key, item in items.items():
                 if isinstance(item, PortsItem):

@@ -35,19 +35,16 @@ from engine.peers.task_frames import (
     AttachmentReply,
     AttachmentReport,
     ItemChanges,
-    ToNode,
     VolumeReport,
 )
 from engine.planning.swarm.assignment.assignments import Assignments
-from engine.planning.swarm.assignment.items import AnyItem, Assigned, provided_key
 from engine.planning.swarm.constraints import takes_tasks
 from engine.planning.swarm.specs import require
 from engine.projections.swarm.views import SwarmViews
 from engine.raft.cluster_log import NO_LEADER, ClusterLog
+from engine.reactors.swarm.manager.node_link import NodeLink
 from engine.reactors.swarm.manager.secret_plugins import SecretPlugins
 
-ITEMS_AT_ONCE = 16
-"""An item has up to 1 MB."""
 LEADERLESS_S = 4.0
 """A manager that has had no leader for this long sends its nodes to the others."""
 GATHER_S = 0.005
@@ -57,7 +54,6 @@ LEADER_LINKS = 16
 """The leader serves more nodes than this only if they come back to it."""
 ATTACHMENT_S = 0.02
 """The pause after each report of an attachment, which limits how fast one node can fill the log."""
-OUTBOX_MAX = 256
 NO_CHANGES = ItemChanges({}, is_last=False)
 ATTACHMENTS_MAX = 1024
 """Of one node on one network: as many as a bridge has ports."""
@@ -82,8 +78,9 @@ class Dispatcher:
         self._clock = clock
         self._secrets = secrets
         self._assignments = Assignments(views, decrypt)
-        self._links: dict[NodeID, _NodeLink] = {}
+        self._links: dict[NodeID, NodeLink] = {}
         self._redirected: set[NodeID] = set()
+        self._turns = trio.Lock()
 
     async def run(self) -> None:
         """Keep the connected nodes up to date, until cancelled."""
@@ -161,7 +158,7 @@ class Dispatcher:
             previous.end()
         with ungrouped():
             async with trio.open_nursery() as nursery:
-                link = self._links[node_id] = _NodeLink(frames, node_id, nursery, self._secrets)
+                link = self._links[node_id] = NodeLink(frames, node_id, nursery, self._secrets, self._turns)
                 try:
                     link.assign(self._assignments.items_for(node_id, {}))
                     await self._receive(link)
@@ -170,7 +167,7 @@ class Dispatcher:
                     if self._links.get(node_id) is link:
                         del self._links[node_id]
 
-    async def _receive(self, link: _NodeLink) -> None:
+    async def _receive(self, link: NodeLink) -> None:
         """If a report cannot be recorded, the connection ends, and the node repeats it on the next one."""
         node_id = link.node_id
         cause = Cause(actor=f"node:{node_id}", correlation="tasks")
@@ -261,63 +258,3 @@ class Dispatcher:
             state = f"its state is {node.status.value} and its availability is {node.spec.availability.value}"
             message = f"Could not attach to network {network.name}: this node takes no new containers, as {state}"
             raise Rejected(Reason.FORBIDDEN, message)
-
-
-class _NodeLink:
-    """One node's connection. A manager has thousands, so a sending task exists only while there is something to send.
-
-    Attributes:
-        items: The node's newest assignments.
-    """
-
-    def __init__(self, frames: Frames, node_id: NodeID, nursery: trio.Nursery, secrets: SecretPlugins) -> None:
-        self.items: dict[str, AnyItem] = {}
-        self.frames = frames
-        self.node_id = node_id
-        self._nursery = nursery
-        self._secrets = secrets
-        self._sent: dict[str, AnyItem] | None = None
-        self._outbox: list[ToNode] = []
-        self._is_sending = False
-
-    def end(self) -> None:
-        self._nursery.cancel_scope.cancel()
-
-    def assign(self, items: dict[str, AnyItem]) -> None:
-        for secret_id, task_id in Assigned(items).awaited():
-            if provided_key(secret_id, task_id) not in self.items and not self._nursery.cancel_scope.cancel_called:
-                self._nursery.start_soon(self._fetch_secret, secret_id, task_id, name="secret")
-        self.items = items
-        self._begin_sending()
-
-    async def _fetch_secret(self, secret_id: str, task_id: str) -> None:
-        item = await self._secrets.fetch(secret_id, task_id)
-        if (key := provided_key(secret_id, task_id)) in self.items:
-            self.assign({**self.items, key: item})
-
-    def post(self, message: ToNode) -> None:
-        """Messages that a node does not take in time are dropped."""
-        self._outbox.append(message)
-        del self._outbox[:-OUTBOX_MAX]
-        self._begin_sending()
-
-    def _begin_sending(self) -> None:
-        if not (self._is_sending or self._nursery.cancel_scope.cancel_called):
-            self._is_sending = True
-            self._nursery.start_soon(self._send, name="assignments")
-
-    async def _send(self) -> None:
-        while self._outbox or self._sent is not self.items:
-            if self._sent is not self.items:
-                await self._send_changes()
-            if self._outbox:
-                await self.frames.send(self._outbox.pop(0))
-        self._is_sending = False
-
-    async def _send_changes(self) -> None:
-        previous, self._sent = self._sent or {}, self.items
-        changes: list[tuple[str, AnyItem | None]] = [(key, None) for key in previous if key not in self.items]
-        changes += [(key, item) for key, item in self.items.items() if previous.get(key) != item]
-        for start in range(0, max(len(changes), 1), ITEMS_AT_ONCE):
-            end = start + ITEMS_AT_ONCE
-            await self.frames.send(ItemChanges(dict(changes[start:end]), is_last=end >= len(changes)))
