@@ -24,7 +24,7 @@ import trio
 from benchmarks.swarm import memory, show, timed
 from engine.aggregates.swarm.membership import NodeAddresses
 from engine.aggregates.values.swarm.cluster import Availability, NodeDescription, TrustRoot
-from engine.drivers.interfaces.peers import Credentials
+from engine.drivers.interfaces.peers import Credentials, PeerGone
 from engine.drivers.linux.network import namespaces
 from engine.drivers.linux.peers import TlsNetwork
 from engine.peers import certificates
@@ -251,15 +251,16 @@ class Worker:
             await trio.sleep((await frames.receive(SESSION_MESSAGE)).next_s)
 
     async def take_assignments(self, first: int, assigned: set[str], task_status: trio.TaskStatus[None]) -> None:
+        """Go to the next manager whenever one refuses or ends the connection, as the leader does with most workers."""
         for attempt in itertools.count(first):
             frames = (await self._dial(self._managers[attempt % len(self._managers)])).frames
-            await frames.send(TasksHello())
-            if isinstance(await frames.receive(TO_NODE), ItemChanges):
-                break
+            with contextlib.suppress(PeerGone):
+                await frames.send(TasksHello())
+                while isinstance(changes := await frames.receive(TO_NODE), ItemChanges):
+                    assigned.update(Assigned(changes.items).all(TaskItem))
+                    task_status.started()
+                    task_status = trio.TASK_STATUS_IGNORED
             await frames.aclose()
-        task_status.started()
-        while True:
-            assigned.update(Assigned((await frames.receive(TO_NODE)).items).all(TaskItem))
 
 
 if __name__ == "__main__":
