@@ -34,13 +34,12 @@ from engine.peers.frames import (
     SESSION_MESSAGE,
     Frames,
     JoinRequest,
+    Refusal,
     Report,
     SessionHello,
     TasksHello,
 )
 from engine.peers.secure import dial
-from engine.peers.task_frames import TO_NODE, ItemChanges
-from engine.planning.swarm.assignment.items import Assigned, TaskItem
 from engine.planning.swarm.orchestration.scheduler import Candidate, Needs, SpreadTree
 from tests.support.engine import Engine
 from tests.support.models.cluster_model import ModelSwarm, spec_of
@@ -212,6 +211,7 @@ async def many_workers(managers: Hosts) -> None:
         manager.post("/services/create", msgspec.to_builtins(spec_of(replicas=1000)))
         await wait_for_assignments(1000)
         show(f"1000 tasks have reached their nodes (CPU {cpu_s(manager) - used:.2f} s)", time.monotonic() - started_at)
+        connections = sum(worker.connections for worker in workers)
         manager.cli("network", "create", "-d", "overlay", "--subnet", "10.60.0.0/16", "shared")
         for number, replicas in enumerate((100, 1000, 1)):
             spec = msgspec.to_builtins(spec_of(f"networked{number}", replicas=replicas))
@@ -221,12 +221,27 @@ async def many_workers(managers: Hosts) -> None:
             await wait_for_assignments(expected)
             show(f"{replicas} more on one network (CPU {cpu_s(manager) - used:.2f} s)", time.monotonic() - started_at)
         await wait_until_settled("with tasks on a network")
+        print(f"{sum(worker.connections for worker in workers) - connections} workers had to connect again")
         nursery.cancel_scope.cancel()
+
+
+class UndecodedChanges(msgspec.Struct, array_like=True, tag="ItemChanges"):
+    """`ItemChanges` with encoded items, because one process cannot decode the backends for a thousand nodes in time."""
+
+    items: dict[str, msgspec.Raw]
+
+
+UNDECODED = msgspec.msgpack.Decoder(UndecodedChanges | Refusal)
+
+
+def is_task(item: msgspec.Raw) -> bool:
+    return b"TaskItem" in bytes(memoryview(item)[:16])  # its tag
 
 
 class Worker:
     def __init__(self, keys: Credentials, managers: list[tuple[str, int]]) -> None:
         self._dial, self._managers = partial(dial, TlsNetwork(), credentials=keys), managers
+        self.connections = 0
         plugins = (("Network", "overlay"), *(("Log", f"driver{number}") for number in range(15)))
         description = NodeDescription(hostname="worker", plugins=plugins, trust=TrustRoot(certificate=keys.roots[0]))
         self._report = msgspec.Raw(msgspec.msgpack.encode(Report(description, "127.0.0.1")))
@@ -253,14 +268,15 @@ class Worker:
     async def take_assignments(self, first: int, assigned: set[str], task_status: trio.TaskStatus[None]) -> None:
         """Go to the next manager whenever one refuses or ends the connection, as the leader does with most workers."""
         for attempt in itertools.count(first):
-            frames = (await self._dial(self._managers[attempt % len(self._managers)])).frames
             with contextlib.suppress(PeerGone):
-                await frames.send(TasksHello())
-                while isinstance(changes := await frames.receive(TO_NODE), ItemChanges):
-                    assigned.update(Assigned(changes.items).all(TaskItem))
-                    task_status.started()
-                    task_status = trio.TASK_STATUS_IGNORED
-            await frames.aclose()
+                connection = await self._dial(self._managers[attempt % len(self._managers)])
+                self.connections += 1
+                async with contextlib.aclosing(connection.frames) as frames:
+                    await frames.send(TasksHello())
+                    while isinstance(changes := await frames.receive(UNDECODED), UndecodedChanges):
+                        assigned.update(key for key, item in changes.items.items() if is_task(item))
+                        task_status.started()
+                        task_status = trio.TASK_STATUS_IGNORED
 
 
 if __name__ == "__main__":
