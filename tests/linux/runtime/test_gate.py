@@ -51,6 +51,14 @@ async def test_the_fallback_passes_the_gate_too(port: RuntimeFixture) -> None:
         await port.runtime.start(port.launch("nosuchcmd"), trio.lowlevel.checkpoint)
 
 
+async def test_the_driver_does_not_remember_the_cgroup_of_a_failed_start(port: RuntimeFixture) -> None:
+    launch = port.launch("nosuchcmd")
+    path = launch.spec["linux"]["cgroupsPath"] = f"/docker/other-{launch.container_id}"
+    with pytest.raises(DriverError, match="executable file not found"):
+        await port.runtime.start(launch, trio.lowlevel.checkpoint)
+    assert port.runtime.cgroup_of(launch.container_id) != path
+
+
 async def test_one_that_is_killed_has_not_run(port: RuntimeFixture) -> None:
     launch = port.launch("true")
 

@@ -252,11 +252,17 @@ class LinuxRuntime:
             await self._apparmor.ensure_default()
         if launch.runtime == "native" and launch.spec.get("hooks"):
             launch = msgspec.structs.replace(launch, runtime=_runtime_for_hooks())
-        if prerequisite is not None:
-            if gate.may_wait(launch):
-                return await gate.start_behind(prerequisite, lambda fd: self._start(launch, fd))
-            await prerequisite()
-        return await self._start(launch)
+        try:
+            if prerequisite is not None:
+                if gate.may_wait(launch):
+                    return await gate.start_behind(prerequisite, lambda fd: self._start(launch, fd))
+                await prerequisite()
+            return await self._start(launch)
+        except DriverError as error:
+            # No exit will follow, and so no `forget`. Only if the supervisor was lost, the process may have run.
+            if not error.retriable and all(key[0] != launch.container_id for key in (*self._running, *self._exits)):
+                self._groups.forget(launch.container_id)
+            raise
 
     async def _start(self, launch: Launch, gate_fd: int = -1) -> int:
         is_native = launch.runtime == "native"
