@@ -219,6 +219,9 @@ class _Comparison:
                 return
 
     def _compare_views(self, saved: SavedViews) -> None:
+        if self._reader.archive.splits_thinned_segment(saved.position):
+            self._note(f"views.db is not compared: retention has removed events around its position @{saved.position}")
+            return
         self._advance(saved.position)
         views = SwarmViews.empty() if self._reader.is_of_cluster else Views.empty(EventsFeed())
         views_by_name = {view.name: view for view in views.all() if isinstance(view, States)}

@@ -245,6 +245,13 @@ class Archive:
             if has_stream(place, stream):
                 yield from (row for row in reversed(self._rows(file, place)) if row[1] == stream and row[0] <= last)
 
+    def splits_thinned_segment(self, position: int) -> bool:
+        """Whether retention may have removed both the beginning of a stream up to a position, and its end after it.
+
+        A state that was saved at such a position cannot be continued, because it would keep that object forever.
+        """
+        return any(segment.thinned and segment.first <= position < segment.last for segment in self.segments)
+
     def chain_hash_at(self, position: int) -> bytes | None:
         """Return the chain hash of the commit that ended at an archived position; None if there is no such commit."""
         for segment in self.segments:

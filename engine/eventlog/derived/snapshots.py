@@ -93,7 +93,10 @@ class DerivedState:
             )
             self._views.clear()
         self.restored = restore(
-            self._projections, self._views, fingerprints=self._views_fingerprints, chain_hash_at=chain_hash_at
+            self._projections,
+            self._views,
+            fingerprints=self._views_fingerprints,
+            chain_hash_at=lambda at: None if archive.splits_thinned_segment(at) else chain_hash_at(at),
         )
         self._restore_from(archive)
         catch_up([(projection, self.restored[projection.name]) for projection in self._projections], mapper, batches)

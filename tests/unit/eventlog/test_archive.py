@@ -305,6 +305,23 @@ async def test_a_segment_that_forgets_still_proves_what_it_forgot(
     assert (result.position, result.events) == (head, head - len(dropped))
 
 
+async def test_views_from_the_middle_of_a_thinned_segment_keep_no_removed_object(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """After a crash, views.db can be that old if `history-events` is small."""
+    monkeypatch.setattr(retention, "MORTAL", frozenset({"counter"}))
+    async with counters(tmp_path, totals=Totals()).running() as application:
+        await application.execute(Add(name="brief"), cause=CAUSE)
+    old_views = (tmp_path / "views.db").read_bytes()
+    async with counters(tmp_path, totals=Totals()).running() as application:
+        await application.execute(End(name="brief"), cause=CAUSE)
+        await fill(application)
+        await archiver(application, tmp_path, Policy(kept_events=50, segment_events=100, bytes_max=1)).run_once()
+    (tmp_path / "views.db").write_bytes(old_views)
+    async with counters(tmp_path, totals=Totals()).running() as application:
+        assert "brief" not in application.live(COUNTER)
+
+
 @pytest.fixture
 async def sealed(tmp_path: Path) -> Path:
     async with counters(tmp_path, totals=Totals()).running() as application:
