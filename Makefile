@@ -204,6 +204,13 @@ guest: setup tools
 bench: setup tools
 	$(BIN)/python -m benchmarks.comparison $(BENCH)
 
+# One engine under a mixed load with faults, with a quarter of one core (docs/reliability.md). Needs root. A run of an
+# hour updates that page. A first look: make soak MINUTES=5.
+MINUTES ?= 60
+.PHONY: soak
+soak: setup tools
+	$(BIN)/python -m benchmarks.soak --minutes $(MINUTES)
+
 check: setup
 	$(BIN)/ruff check engine replay tests scripts benchmarks
 	$(BIN)/ruff format --check --quiet engine replay tests scripts benchmarks

@@ -6,11 +6,14 @@ import ast
 import importlib
 from pathlib import Path
 from types import ModuleType
+from xml.etree import ElementTree
 
 import pytest
 
 from benchmarks.comparison import pages
 from benchmarks.comparison.results import ISHMAEL, EngineResults, Results
+from benchmarks.soak import verdict
+from benchmarks.soak.chart import soak_chart
 from tests.architecture.imports import ROOT
 
 
@@ -48,3 +51,17 @@ def test_the_table_shows_losses_failures_and_counts_that_were_not_reached() -> N
     assert "| **60/s** | 6.0/s | failed |" in table
     assert "| Memory, with 1,000 running | 90 MiB | 90 MiB at 640† | failed after 10 |" in table
     assert "Did not reach 1,000 containers in 60 s." in table.replace("\n", " ")
+
+
+def test_the_soak_test_tells_a_leak_from_a_cache_that_fills() -> None:
+    importlib.import_module("benchmarks.soak.__main__")
+    samples = [
+        dict.fromkeys(verdict.MEASURES, 50.0)
+        | {"seconds": 10 * n, "events": 300 * n, "segments": n // 50, "load_per_cpu": 0.2}
+        | {"engine_mib": 80 + min(n, 100) / 5, "start_ms": 2000 if n == 300 else 20, "archive_mib": n // 50 * 0.5}
+        | {"engine_descriptors": 80 + n // 30, "feed_mib": n / 10}
+        for n in range(1, 361)
+    ]
+    failed = [finding.title for finding in verdict.judge(samples) if finding.has_failed]
+    assert failed == ["Descriptors of the engine", "Messages of /events (MiB)"]
+    assert len(ElementTree.fromstring(soak_chart(samples)).findall(".//{*}polyline")) == len(verdict.MEASURES)
