@@ -57,7 +57,8 @@ from engine.drivers.linux.host.cgroups import HostFacts as CgroupFacts
 from engine.drivers.linux.host.cgroups import discover
 from engine.drivers.linux.host.devices import LinuxHostDevices
 from engine.drivers.linux.host.explainer import ReplayExplainer
-from engine.drivers.linux.host.inotify import watches
+from engine.drivers.linux.host.file_watcher import LinuxFileWatcher
+from engine.drivers.linux.host.inotify import Watches, watches
 from engine.drivers.linux.host.process_table import ProcessTable
 from engine.drivers.linux.host.selinux import usual_labels
 from engine.drivers.linux.logging.reading import FileLogs
@@ -314,9 +315,8 @@ async def _open_engine(
     clock = SystemClock()
     entropy = SystemEntropy()
     async with watches() as file_watches:
-        logs = FileLogs(file_watches, clock=clock, limiter=trio.CapacityLimiter(4))
         runtime = _runtime(config, host, listener_fds, read_only=read_only)
-        drivers = _drivers(config, host, logs, id_map, runtime, read_only=read_only)
+        drivers = _drivers(config, host, file_watches, id_map, runtime, read_only=read_only)
         yield Engine(
             config,
             drivers,
@@ -373,7 +373,7 @@ def with_cgroup_driver(config: DaemonConfig, facts: HostFacts) -> DaemonConfig:
 
 
 def _drivers(
-    config: DaemonConfig, host: LinuxHost, logs: FileLogs, id_map: IdMap | None, runtime: LinuxRuntime, read_only: bool
+    config: DaemonConfig, host: LinuxHost, files: Watches, id_map: IdMap | None, runtime: LinuxRuntime, read_only: bool
 ) -> Drivers:
     """Create all concrete drivers. They change nothing before `begin`, and read-only drivers never do."""
     registry = RegistryClient(_registry_policy(config))
@@ -385,6 +385,7 @@ def _drivers(
     folders = LinuxContainerFolders(storage.layout, id_map.root if id_map is not None else (0, 0))
     return Drivers(
         host=host,
+        file_watcher=LinuxFileWatcher(files),
         runtime=runtime,
         streams=runtime,
         meter=LinuxMeter(runtime, trio.CapacityLimiter(4)),
@@ -404,7 +405,7 @@ def _drivers(
         networks=networking.networks,
         sandboxes=networking.sandboxes,
         resolver=networking.resolver,
-        logs=logs,
+        logs=FileLogs(files, clock=SystemClock(), limiter=trio.CapacityLimiter(4)),
         inspectors=(networking.inspector, LinuxMountInspector(config.data_root, config.exec_root, volumes)),
         watching_inspector=networking.inspector,
         process_table=ProcessTable(),

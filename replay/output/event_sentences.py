@@ -139,6 +139,9 @@ def _of_connections(event: Event) -> str:
             return f"disconnected from network {event.name or short(event.network_id)}"
         case c.ContainerPortsHeld():
             return describe_hold(event)
+        case c.ContainerDnsUpdated():
+            outcome = "its own /etc/resolv.conf was left alone" if event.has_own_file else "it follows them"
+            return f"the host's DNS settings changed (name servers {', '.join(event.nameservers)}); {outcome}"
         case c.ContainerConnected():
             return f"connected to network {event.attachment.network_id[:12]}"
         case _:

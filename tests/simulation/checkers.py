@@ -293,6 +293,7 @@ def settled(log: Path, machine: Machine, now_ns: int) -> list[str]:
         *_processes(world, machine),
         *_deadlines(world, now_ns),
         *_network(world, machine),
+        *_name_servers(world, machine),
         *_disk(world, machine),
         *_same("part of a build", machine.parts, results_of_steps(history(log))),
     ]
@@ -356,6 +357,15 @@ def _network(world: StateAt, machine: Machine) -> Iterator[str]:
             yield f"port {port.host_port} leads to {machine.published[port][:7]}, and not to {state.port_endpoint[:7]}"
     if any(not namespace.members for namespace in machine.living_namespaces()):
         yield "a network namespace is held by nobody's process"
+
+
+def _name_servers(world: StateAt, machine: Machine) -> Iterator[str]:
+    """A container on the default bridge alone has the host's name server, unless it has chosen its own."""
+    for state in _alive(world).values():
+        text = machine.folders.get(state.container_id, {}).get("resolv.conf", "")
+        follows = [network.name for network in state.networks] == ["bridge"] and not state.host.dns
+        if follows and "(legacy)" in text and machine.files["/etc/resolv.conf"] not in text:
+            yield f"{state.name} has an old name server: {text!r}"
 
 
 def _same(what: str, actual: Iterable[str], expected: Iterable[str]) -> Iterator[str]:

@@ -21,6 +21,7 @@ from random import Random
 from typing import Any, cast
 
 import trio
+from msgspec.structs import replace
 
 from engine.aggregates.decider import Cause, Command
 from engine.aggregates.image.image import AddImage
@@ -190,7 +191,7 @@ class Lives:
         return Engine(
             DaemonConfig(data_root=str(self.disk), disk=self.disk_config),
             drivers,
-            HOST_PROFILE,
+            replace(HOST_PROFILE, read_file=lambda path: self._machine.files.get(path, "")),
             SimulatedClock(),
             self._entropy,
             Loaders(builder=lambda: Builder, swarm=lambda: Membership),

@@ -153,6 +153,9 @@ class Machine:
         """Published port -> endpoint id."""
         self.held_until: dict[tuple[str, int], float] = {}
         """Address and port of the host -> the end of its hold, on trio's clock."""
+        self.files = {"/etc/resolv.conf": "nameserver 192.0.2.53\n"}
+        """The host's configuration files."""
+        self.file_changed = trio.Event()
         self.rootfs: set[str] = set()
         self.folders: dict[str, dict[str, str]] = {}
         self.rotated: dict[str, list[RotatedFile]] = {}
@@ -288,6 +291,11 @@ class Machine:
             process.held = False
         for notify in list(self.lost):
             notify()
+
+    def write_file(self, path: str, text: str) -> None:
+        self.files[path] = text
+        self.file_changed.set()
+        self.file_changed = trio.Event()
 
     def reboot(self) -> None:
         """Only the contents of the disk are kept."""

@@ -190,6 +190,7 @@ class Simulation:
         async with trio.open_nursery() as trouble:
             trouble.start_soon(self._trouble, machine, lives, name="trouble")
             trouble.start_soon(self._fill_disk, name="full disk")
+            trouble.start_soon(self._change_name_servers, machine, name="name servers")
             await self._let_clients(lives, r.choice((1, 2, 4)), r.choice((5, 15, 30)))
             trouble.cancel_scope.cancel()
         self._steps.at = math.inf
@@ -222,6 +223,13 @@ class Simulation:
             await trio.sleep(r.choice((0.1, 3.0, 40.0)) * r.random())
             self._outcome.story.append(f"{trio.current_time():.3f} the disk has room")
             self._faults.disk.full = False
+
+    async def _change_name_servers(self, machine: Machine) -> None:
+        r = Random(f"{self._outcome.seed}/name servers")
+        for number in range(r.choice((0, 2, 8))):
+            await trio.sleep(r.choice((1.0, 20.0)) * r.random())
+            self._outcome.story.append(f"{trio.current_time():.3f} the host's name server is 198.51.100.{number}")
+            machine.write_file("/etc/resolv.conf", f"nameserver 198.51.100.{number}\n")
 
     async def _trouble(self, machine: Machine, lives: Lives) -> None:
         r = self._random

@@ -367,6 +367,14 @@ class ReportPortsHeld(ContainerCommand, frozen=True, kw_only=True):
     by_label: bool = False
 
 
+class ReportDnsUpdated(ContainerCommand, frozen=True, kw_only=True):
+    """See `ContainerDnsUpdated`."""
+
+    run: int
+    nameservers: tuple[str, ...]
+    has_own_file: bool = False
+
+
 class RemoveContainer(ContainerCommand, frozen=True, kw_only=True):
     at: int
     force: bool

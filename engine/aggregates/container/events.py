@@ -421,6 +421,19 @@ class ContainerPortsHeld(Event, frozen=True, kw_only=True):
     by_label: bool = False
 
 
+class ContainerDnsUpdated(Event, frozen=True, kw_only=True):
+    """The host's DNS settings have changed while the container ran, and the engine has passed them on.
+
+    Attributes:
+        nameservers: Those of the host.
+        has_own_file: The container's /etc/resolv.conf is unchanged, because it may have been edited, or is a mount.
+    """
+
+    NAME: ClassVar[str] = "container.dns_updated"
+    nameservers: tuple[str, ...]
+    has_own_file: bool = False
+
+
 class ContainerRemoveRequested(Event, frozen=True, kw_only=True):
     NAME: ClassVar[str] = "container.remove_requested"
     at: int
@@ -475,6 +488,7 @@ ContainerEvent = (
     | ContainerDisconnected
     | ContainerPortsMoved
     | ContainerPortsHeld
+    | ContainerDnsUpdated
     | ContainerRemoveRequested
     | ContainerRemoved
 )

@@ -115,6 +115,7 @@ UNMOVED: dict[type[Event], frozenset[Status]] = {
     e.ContainerDisconnected: _EXISTING,
     e.ContainerPortsMoved: ALIVE | {S.REMOVING},
     e.ContainerPortsHeld: ALIVE | {S.REMOVING},
+    e.ContainerDnsUpdated: ALIVE | {S.REMOVING},
 }
 
 

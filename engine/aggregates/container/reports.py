@@ -27,6 +27,7 @@ NetworkReport = (
     | c.ReportDisconnected
     | c.ReportPortsMoved
     | c.ReportPortsHeld
+    | c.ReportDnsUpdated
 )
 ReportCommand = (
     c.ReportVolumesFilled
@@ -147,6 +148,9 @@ def _network_report(state: ContainerState, command: NetworkReport) -> Events:
                 by_label=command.by_label,
             )
             return (held,) if state.alive and command.run == state.run else ()
+        case c.ReportDnsUpdated():
+            updated = e.ContainerDnsUpdated(nameservers=command.nameservers, has_own_file=command.has_own_file)
+            return (updated,) if state.alive and command.run == state.run else ()
         case _:
             assert_never(command)
 

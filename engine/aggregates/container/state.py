@@ -344,7 +344,7 @@ def evolve(state: ContainerState, event: e.ContainerEvent) -> ContainerState:
             return _disconnected(state, event)
         case e.ContainerPortsMoved():
             return replace(state, port_endpoint=event.port_endpoint, ports=event.ports)
-        case e.ContainerPortsHeld():
+        case e.ContainerPortsHeld() | e.ContainerDnsUpdated():
             return state
         case e.ContainerRemoveRequested():
             return replace(state, remove_volumes=event.volumes, restart_due_at=0)

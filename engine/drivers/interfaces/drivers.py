@@ -12,7 +12,7 @@ from engine.aggregates.values.network.drivers import DEFAULT_IPAM, NULL_IPAM, Av
 from engine.config.daemon import DaemonConfig
 from engine.drivers.interfaces.build_trees import BuildTrees
 from engine.drivers.interfaces.drift import Inspector, WatchingInspector
-from engine.drivers.interfaces.host import Clients, Explainer, Host, ProcessTable
+from engine.drivers.interfaces.host import Clients, Explainer, FileWatcher, Host, ProcessTable
 from engine.drivers.interfaces.identities import HostDevices, Identities
 from engine.drivers.interfaces.kept import KeptFiles
 from engine.drivers.interfaces.logs import Logs
@@ -49,6 +49,7 @@ class Drivers(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     host: Host
+    file_watcher: FileWatcher
     runtime: Runtime
     streams: Streams
     meter: Meter

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
 import msgspec
@@ -90,6 +91,25 @@ class Host(Protocol):
 
     def cpu_usage(self) -> tuple[int, int]:
         """Return the CPU time of all CPUs since boot, in ns and over all states, and the number of online CPUs."""
+        ...
+
+
+class FileWatch(Protocol):
+    """A watch on some files of the host."""
+
+    async def changed(self) -> None:
+        """Return when one of the files may have changed since the watch began. It may also return without a change."""
+        ...
+
+
+class FileWatcher(Protocol):
+    """Notices changes to small configuration files of the host."""
+
+    def watch(self, paths: Sequence[str]) -> AbstractContextManager[FileWatch]:
+        """Watch what is read at these paths during the block: edits, replacements, and changes of symbolic links.
+
+        The files need not exist. A path may lead elsewhere after a change, so begin a new watch after each.
+        """
         ...
 
 

@@ -314,6 +314,10 @@ class Resolver(Protocol):
         """
         ...
 
+    async def set_upstreams(self, container_id: ContainerID, upstreams: Sequence[str]) -> None:
+        """Replace only the upstreams of a sandbox. Does nothing if it is not served."""
+        ...
+
     def watch(self, container_id: ContainerID, pid: int) -> None:
         """Serve a container until its first process ends, also while no engine runs.
 

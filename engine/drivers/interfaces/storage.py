@@ -391,6 +391,10 @@ class ContainerFolders(Protocol):
         """
         ...
 
+    async def read(self, container_id: ContainerID, name: str) -> str:
+        """Return one of these files, or its beginning if it is too large to edit; "" if it does not exist."""
+        ...
+
     async def edit(self, container_id: ContainerID, name: str, change: Callable[[str], str]) -> None:
         """Change one of these files in place, if it exists. The container may have changed it before.
 

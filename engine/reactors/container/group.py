@@ -15,6 +15,7 @@ from engine.operations.context import EngineContext
 from engine.reactors.container.exec import ExecReactor
 from engine.reactors.container.health import HealthReactor
 from engine.reactors.container.key_erasure import KeyReactor
+from engine.reactors.container.name_servers import NameServerReactor
 from engine.reactors.container.pause import PauseHandler
 from engine.reactors.container.reactor import ContainerReactor
 from engine.reactors.container.start import StartHandler
@@ -51,6 +52,7 @@ class ContainerReactorGroup:
         self.removal_delay = self._lifecycle.removal_delay
         self.booted = self._lifecycle.booted
         self._keys = KeyReactor(context)
+        self._name_servers = NameServerReactor(context, network)
 
     def configure(self, config: DaemonConfig) -> None:
         """Apply a reloaded configuration to starts and stops from now on."""
@@ -62,7 +64,7 @@ class ContainerReactorGroup:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._names.follow, after, name="names")
             self.log_plugins.begin(nursery)
-            for reactor in (self.execs, self._lifecycle, self.health, self._keys):
+            for reactor in (self.execs, self._lifecycle, self.health, self._keys, self._name_servers):
                 await nursery.start(reactor.run, after)
             task_status.started()
 

@@ -25,7 +25,7 @@ from replay.explain.container.runs import RECORDED_WITHIN_NS, ContainerHistory, 
 from replay.explain.container.state_sentences import Verdict
 from replay.explain.explanation import CHANGES_MAX, Change
 from replay.log.reader import Log
-from replay.output.event_sentences import describe_exit_code
+from replay.output.event_sentences import describe_exit_code, sentence
 from replay.output.people import is_person, person
 
 WINDOW_NS = 600 * SECOND_NS
@@ -137,6 +137,8 @@ def _container_changes(history: ContainerHistory, recorded: Recorded, network_na
             lines = event.last.output.strip().splitlines()
             output = f": {lines[-1].strip()[:80]!r}" if lines else ""
             yield Change(recorded.time_ns, f"its health check failed{output}", 1)
+        case c.ContainerDnsUpdated():
+            yield Change(recorded.time_ns, sentence(recorded), 1)
         case c.ContainerOutOfMemory():
             yield Change(recorded.time_ns, "the kernel killed a process in it for lack of memory", 0)
         case c.ContainerRenamed() if docker_id_in(event.old_name):

@@ -217,6 +217,18 @@ async def test_a_failing_upstream_is_passed_over(site: Site) -> None:
     assert refusing == ["example.com."]
 
 
+async def test_new_upstreams_replace_the_old_ones_and_nothing_else(site: Site) -> None:
+    """NET-25."""
+    old, new = await upstream(site.world, "127.0.0.53"), await upstream(site.world, "127.0.0.54")
+    resolver = site.world.networking.resolver
+    await site.ask("before.example")
+    await resolver.set_upstreams(site.container.container_id, ["127.0.0.54"])
+    await resolver.set_upstreams(ContainerID("not served"), ["127.0.0.54"])
+    await site.ask("after.example")
+    assert (old, new) == (["before.example."], ["after.example."])
+    assert addresses(await site.ask("web")) == ["172.18.0.5"]
+
+
 async def test_a_server_that_a_user_named_is_asked_from_the_container(site: Site) -> None:
     """The server may be on an internal network or in the container itself. The host may have another one at that
     address."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import fcntl
 import signal
+import socket
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -12,7 +13,7 @@ import pytest
 
 from tests.e2e.network.test_networks import address, serve
 from tests.support.engine import Engine, running_engine
-from tests.support.network.neighbour_host import Neighbour, fetch_locally, neighbour
+from tests.support.network.neighbour_host import Neighbour, fetch_locally, neighbour, standing_in
 
 pytestmark = pytest.mark.root
 FLAGS = ("--allow-direct-routing", "--bridge-accept-fwmark=0x2/0x3", "--ip6tables=false")
@@ -117,3 +118,32 @@ def test_each_start_reads_the_hosts_name_servers(engine: Engine) -> None:
     assert "nameserver 192.0.2.7" in seen("bridge")
     hosts_file.write_text("nameserver 127.0.0.53\n")
     assert ["127.0.0.53" in seen(network) for network in ("bridge", "own", "host")] == [False, True, True]
+
+
+def test_running_containers_follow_the_hosts_name_servers(engine: Engine) -> None:
+    """CTR-40, NET-25: also a change while the engine is down. A file that was edited stays."""
+    hosts_file = engine.covers["/etc/resolv.conf"] = engine.root / "resolv.conf"
+    hosts_file.write_text("nameserver 192.0.2.7\n")
+    engine.restart()
+    engine.cli("network", "create", "own")
+    for name, network in (("plain", "bridge"), ("edited", "bridge"), ("served", "own")):
+        engine.cli("run", "-d", "--name", name, "--network", network, "busybox", "sleep", "1000")
+    engine.cli("exec", "edited", "sh", "-c", 'text=$(sed s/2.7/2.99/ /etc/resolv.conf); echo "$text" >/etc/resolv.conf')
+
+    def seen(name: str) -> str:
+        return engine.out("exec", name, "cat", "/etc/resolv.conf")
+
+    with standing_in(engine.name), socket.socket(type=socket.SOCK_DGRAM) as name_server:
+        name_server.bind(("127.0.0.77", 53))
+        name_server.settimeout(60)
+        hosts_file.write_text("nameserver 127.0.0.77\nnameserver 192.0.2.8\n")
+        engine.wait_for(lambda: "nameserver 192.0.2.8" in seen("plain") and "192.0.2.8" in seen("served"))
+        engine.cli("exec", "-d", "served", "nslookup", "intranet.example")
+        assert b"intranet" in name_server.recv(512)
+    engine.kill()
+    hosts_file.write_text("nameserver 192.0.2.9\n")
+    engine.start()
+    engine.wait_for(lambda: "nameserver 192.0.2.9" in seen("plain"))
+    why = "the host's DNS settings changed (name servers 192.0.2.9); its own /etc/resolv.conf was left alone"
+    engine.wait_for(lambda: why in " ".join(engine.replay("why", "edited").stdout.split()))
+    assert "nameserver 192.0.2.99" in seen("edited")

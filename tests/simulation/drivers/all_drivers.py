@@ -15,7 +15,7 @@ from engine.oci.spec import HostTraits
 from engine.operations.host_profile import HostProfile
 from engine.planning.transactions import EphemeralRange
 from tests.simulation.drivers.build_trees import SimulatedBuildTrees
-from tests.simulation.drivers.host import NoDevices, SimulatedHost, SimulatedIdentities
+from tests.simulation.drivers.host import NoDevices, SimulatedFileWatcher, SimulatedHost, SimulatedIdentities
 from tests.simulation.drivers.network import (
     SimulatedNetworkInspector,
     SimulatedNetworks,
@@ -71,6 +71,7 @@ def simulated_drivers(machine: Machine, gate: Gate, faults: Faults) -> Drivers:
         network_plugins=lambda: RemoteNetworks(HostPlugins(())),
         plugin_files=NoPluginFiles(),
         host=SimulatedHost(),
+        file_watcher=SimulatedFileWatcher(machine),
         runtime=runtime,
         streams=runtime,
         meter=runtime,

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from types import SimpleNamespace
+from typing import Any
 
 import trio
 
@@ -10,6 +13,7 @@ from engine.drivers.interfaces.host import HostFacts
 from engine.drivers.interfaces.runtime import RootFilesystem
 from engine.oci.resources import DeviceNode
 from engine.oci.spec import Identity
+from tests.simulation.machine import Machine
 
 
 class SimulatedHost:
@@ -58,6 +62,15 @@ class SimulatedHost:
 
     def cpu_usage(self) -> tuple[int, int]:
         return 0, 2
+
+
+class SimulatedFileWatcher:
+    def __init__(self, machine: Machine) -> None:
+        self._machine = machine
+
+    @contextmanager
+    def watch(self, paths: Sequence[str]) -> Iterator[Any]:
+        yield SimpleNamespace(changed=self._machine.file_changed.wait)
 
 
 class SimulatedIdentities:

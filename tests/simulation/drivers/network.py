@@ -242,6 +242,7 @@ class SimulatedResolver:
         self.zones: dict[str, tuple[NameRecord, ...]] = {}
         self.remote_zones: dict[str, tuple[NameRecord, ...]] = {}
         self.served: dict[str, tuple[str, ...]] = {}
+        self.upstreams: dict[str, tuple[str, ...]] = {}
 
     async def serve(
         self,
@@ -255,8 +256,16 @@ class SimulatedResolver:
     ) -> None:
         def begin() -> None:
             self.served[container_id] = tuple(networks)
+            self.upstreams[container_id] = tuple(upstreams)
 
         await self._faults.perform(self._gate, "serve names", begin)
+
+    async def set_upstreams(self, container_id: ContainerID, upstreams: Sequence[str]) -> None:
+        def change() -> None:
+            if container_id in self.served:
+                self.upstreams[container_id] = tuple(upstreams)
+
+        await self._faults.perform(self._gate, "set upstreams", change)
 
     async def stop_serving(self, container_id: ContainerID) -> None:
         await self._faults.perform(

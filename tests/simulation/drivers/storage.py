@@ -116,6 +116,9 @@ class SimulatedFolders(Part):
         )
         return self.path(container_id)
 
+    async def read(self, container_id: ContainerID, name: str) -> str:
+        return await self.perform("read file", lambda: self.machine.folders.get(container_id, {}).get(name, ""))
+
     async def edit(self, container_id: ContainerID, name: str, change: Callable[[str], str]) -> None:
         def rewrite() -> None:
             files = self.machine.folders.get(container_id, {})

@@ -19,10 +19,11 @@ from engine.drivers.linux import libc
 
 IN_MODIFY = 0x2
 IN_MOVED_FROM = 0x40
+IN_MOVED_TO = 0x80
 IN_CREATE = 0x100
 IN_DELETE_SELF = 0x400
 IN_Q_OVERFLOW = 0x4000
-MASK = IN_MODIFY | IN_MOVED_FROM | IN_CREATE | IN_DELETE_SELF
+MASK = IN_MODIFY | IN_MOVED_FROM | IN_MOVED_TO | IN_CREATE | IN_DELETE_SELF
 READ_BYTES = 1 << 16
 
 _EVENT = struct.Struct("iIII")
@@ -51,10 +52,14 @@ class Watches:
         self._waiters: dict[int, list[Watch]] = {}
 
     @contextlib.contextmanager
-    def watch(self, directory: str) -> Iterator[Watch]:
-        """Watch a directory while the block runs. Raises OSError (ENOENT; ENOSPC if the user has no watch left)."""
-        number = libc.inotify_add_watch(self._fd, directory, MASK)
-        watch = Watch()
+    def watch(self, path: str, watch: Watch | None = None) -> Iterator[Watch]:
+        """Watch a directory or a file while the block runs. Pass a `watch` to wait for several paths with it.
+
+        Raises:
+            OSError: ENOENT, or ENOSPC if the user has no watch left.
+        """
+        number = libc.inotify_add_watch(self._fd, path, MASK)
+        watch = watch or Watch()
         waiters = self._waiters.setdefault(number, [])
         waiters.append(watch)
         try:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 
 import msgspec
 
@@ -13,6 +14,7 @@ from engine.aggregates.values.network.endpoints import Endpoint
 from engine.operations.container.networking.dns_names import DnsNames
 from engine.operations.container.networking.legacy_links import LegacyLinks
 from engine.operations.context import EngineContext
+from engine.planning.container.resolv_conf import DIGEST_FILE, Rewrite, digest_line, plan_rewrite
 
 
 class EtcPaths(msgspec.Struct, frozen=True, kw_only=True):
@@ -53,6 +55,7 @@ class EtcFiles:
             "hosts": self._hosts(state, endpoints),
             "resolv.conf": self._resolv_conf(state, endpoints),
         }
+        files[DIGEST_FILE] = digest_line(files["resolv.conf"])
         await self._folders.write(state.container_id, files)
         return EtcPaths(hosts=f"{folder}/hosts", hostname=f"{folder}/hostname", resolv_conf=f"{folder}/resolv.conf")
 
@@ -64,11 +67,52 @@ class EtcFiles:
             Rejected: The container's configuration cannot be rendered.
         """
         container_id = state.container_id
-        conf = self._resolv_conf(state, endpoints)
-        await self._folders.edit(container_id, "resolv.conf", lambda text: conf if render.is_generated(text) else text)
+        if await self._folders.read(container_id, DIGEST_FILE):
+            async with self.rewriting_resolv_conf(state, endpoints):
+                pass
+        else:  # An earlier version has started the container.
+            conf = self._resolv_conf(state, endpoints)
+            await self._folders.edit(
+                container_id, "resolv.conf", lambda text: conf if render.is_generated(text) else text
+            )
         old = self._hosts(state, state.endpoints)
         new = self._hosts(state, endpoints)
         await self._folders.edit(container_id, "hosts", lambda text: render.patched(text, old, new))
+
+    @asynccontextmanager
+    async def rewriting_resolv_conf(
+        self, state: ContainerState, endpoints: Sequence[Endpoint]
+    ) -> AsyncIterator[Rewrite | None]:
+        """Bring a running container's resolv.conf up to date unless it was edited, and yield the change, if any.
+
+        If the block does not complete, the next call yields the change again.
+
+        Raises:
+            DriverError: A file cannot be read or edited.
+        """
+        folders, container_id = self._folders, state.container_id
+        wanted = self._resolv_conf(state, endpoints)
+        digests = await folders.read(container_id, DIGEST_FILE)
+        current = await folders.read(container_id, "resolv.conf")
+        rewrite = plan_rewrite(current, digests, wanted)
+        if rewrite is None:
+            yield None
+            return
+
+        async def swap(name: str, old: str, new: str) -> None:
+            # The container, or its next start, may have written the file in the meantime.
+            await folders.edit(container_id, name, lambda text: new if text == old else text)
+
+        if not rewrite.is_edited:
+            await swap(DIGEST_FILE, digests, rewrite.interim_digests)
+            await swap("resolv.conf", current, wanted)
+        yield rewrite
+        await swap(DIGEST_FILE, rewrite.interim_digests, digest_line(wanted))
+
+    def host_resolv_conf(self, state: ContainerState, endpoints: Sequence[Endpoint]) -> render.ResolvConf:
+        """Return the host's file from which the container's is derived."""
+        reaches_loopback = state.host.network_mode == "host" or bool(self._names.resolver_networks(endpoints))
+        return self._host_profile.resolv_conf(reaches_loopback=reaches_loopback)
 
     def _hosts(self, state: ContainerState, endpoints: Sequence[Endpoint]) -> str:
         """On the host's network, the host's file is used, unless the user adds names, which may have to override it."""
@@ -97,7 +141,7 @@ class EtcFiles:
         on_host = state.host.network_mode == "host"
         is_served = bool(self._names.resolver_networks(endpoints))
         conf = render.override(
-            self._host_profile.resolv_conf(reaches_loopback=on_host or is_served),
+            self.host_resolv_conf(state, endpoints),
             dns=tuple(filter(None, state.host.dns or ())) or self._config.dns,
             search=tuple(state.host.dns_search or ()) or self._config.dns_search,
             options=tuple(state.host.dns_options or ()) or self._config.dns_opts,

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import trio
+from msgspec.structs import replace
 
 from engine.aggregates.values.container.etc_files import RESOLVER_ADDRESS
 from engine.aggregates.values.ids import ContainerID, NetworkID
@@ -120,6 +121,13 @@ class LinuxResolver:
         except OSError as error:
             message = f"cannot start the resolver of container {container_id}: {error.strerror}"
             raise DriverError("serve", message, errno=error.errno or 0) from error
+
+    async def set_upstreams(self, container_id: ContainerID, upstreams: Sequence[str]) -> None:
+        sandbox = self._sandboxes.get(container_id)
+        addresses = tuple(map(_with_numeric_zone, upstreams[:_UPSTREAMS_MAX]))
+        if sandbox is not None and sandbox.request.upstreams != addresses:
+            sandbox.request = replace(sandbox.request, upstreams=addresses)
+            await self._send_sandbox(sandbox)
 
     def watch(self, container_id: ContainerID, pid: int) -> None:
         sandbox = self._sandboxes.get(container_id)

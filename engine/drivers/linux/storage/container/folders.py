@@ -49,6 +49,15 @@ class LinuxContainerFolders:
                 os.close(fd)
         return folder
 
+    async def read(self, container_id: ContainerID, name: str) -> str:
+        with as_driver_error(f"read {name}"), contextlib.suppress(FileNotFoundError):
+            fd = os.open(f"{self.path(container_id)}/{name}", _FLAGS)
+            try:
+                return os.read(fd, EDIT_BYTES_MAX).decode(errors="surrogateescape")
+            finally:
+                os.close(fd)
+        return ""
+
     async def edit(self, container_id: ContainerID, name: str, change: Callable[[str], str]) -> None:
         with as_driver_error(f"edit {name}"), contextlib.suppress(FileNotFoundError):
             fd = os.open(f"{self.path(container_id)}/{name}", _FLAGS)

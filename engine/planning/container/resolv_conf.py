@@ -1,0 +1,46 @@
+"""Decides whether the /etc/resolv.conf of a running container is rewritten. Pure.
+
+The container may edit the file, so the engine keeps the digest of what it has generated in a second file, as moby does.
+"""
+
+from __future__ import annotations
+
+import hashlib
+
+import msgspec
+
+DIGEST_FILE = "resolv.conf.hash"
+
+
+class Rewrite(msgspec.Struct, frozen=True, kw_only=True):
+    """A change of the generated text.
+
+    Attributes:
+        is_edited: Somebody else has changed the file, so it stays as it is.
+        interim_digests: The content of DIGEST_FILE until the change is complete. It accepts the file before and after
+            the rewrite, and differs from the final content, so that an interrupted change is planned again.
+    """
+
+    is_edited: bool
+    interim_digests: str
+
+
+def digest_line(text: str) -> str:
+    """Return the content of DIGEST_FILE for a generated text."""
+    return f"sha256:{hashlib.sha256(text.encode(errors='surrogateescape')).hexdigest()}\n"
+
+
+def plan_rewrite(current: str, digests: str, wanted: str) -> Rewrite | None:
+    """Return what to do about a file, or None if the engine has generated the wanted text already.
+
+    Args:
+        current: The content of the container's file.
+        digests: The content of DIGEST_FILE. It is "" if an earlier version has started the container. Then an edit
+            cannot be ruled out.
+        wanted: The text that a start would write now.
+    """
+    if digests == digest_line(wanted) or (not digests and current == wanted):
+        return None
+    if digest_line(current) not in digests:
+        return Rewrite(is_edited=True, interim_digests=digests)
+    return Rewrite(is_edited=False, interim_digests=digest_line(current) + digest_line(wanted))
