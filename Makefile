@@ -169,6 +169,11 @@ recovery: setup tools
 	scripts/install-packages.sh btrfs-progs
 	$(BIN)/python -m tests.crash.recovery $(HOSTS)
 
+# A power cut under a Compose project with PostgreSQL on a share that comes late. Needs root and apt; two minutes.
+.PHONY: unattended
+unattended: setup tools
+	$(BIN)/python -m tests.crash.unattended
+
 # Updates 60 services of 5 replicas at once on five real engines, while a client asks one of them. Needs root.
 stack-update: setup tools
 	$(BIN)/python -m tests.crash.stack_update
@@ -196,6 +201,7 @@ GUEST_TESTS := tests/linux/sandbox/test_confinement.py tests/e2e/security/test_p
   tests/e2e/container/test_logging.py::test_the_journal_finds_a_containers_lines_by_its_name \
   tests/e2e/network/test_macvlan.py tests/e2e/volume/test_quota.py tests/contracts/network/test_overlays.py \
   tests/e2e/swarm/test_encrypted_overlay.py tests/e2e/security/test_own_ids.py \
+  tests/e2e/daemon/test_startup.py::test_a_project_comes_up_after_a_power_cut_and_its_hung_process_is_replaced \
   tests/contracts/network/test_publishing.py::test_a_published_sctp_port_answers_another_host_and_a_sibling
 guest: setup tools
 	scripts/guest.sh $(GUEST_TESTS)

@@ -50,6 +50,7 @@ nav:
       - guides/sockets.md
       - guides/signed-images.md
       - guides/rootless.md
+      - guides/startup.md
       - guides/undo.md
       - guides/disk.md
       - guides/monitor.md

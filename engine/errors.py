@@ -46,6 +46,10 @@ class UpdateInProgressError(Rejected):
     """The kernel is still applying an earlier update of the container's limits."""
 
 
+class ResourceUnavailableError(Rejected):
+    """A port, a device or another container's namespace is not available now, but may be later."""
+
+
 class ErrorKind(enum.Enum):
     """The kind of a DriverError; engine/api/http/errors.py maps it to a status code."""
 

@@ -20,6 +20,7 @@ import msgspec
 from engine.aggregates.container.log_options import DRIVERS, check_log_options
 from engine.aggregates.values.container.config import LogConfig, Ulimit
 from engine.aggregates.values.network.port_holds import HOLD_S_MAX
+from engine.aggregates.values.container.dependencies import ON_UNHEALTHY_CHOICES
 from engine.config.authorization import Rule
 from engine.config.builder import BuilderConfig
 from engine.config.disk import DiskConfig
@@ -143,6 +144,8 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True):
     min_api_version: str = "1.24"
     live_restore: bool = True
     shutdown_timeout_s: int = 15
+    dependency_timeout_s: int = 300
+    on_unhealthy: str = "none"
     checkpoint_timeout_s: int = 600
     labels: tuple[str, ...] = ()
     swarm_default_advertise_addr: str = ""
@@ -271,6 +274,7 @@ def validate(config: DaemonConfig) -> DaemonConfig:
         if not path.startswith("/"):
             raise ConfigError(f"not an absolute path: {path}")
     _validate_container_defaults(config)
+    _validate_restarts(config)
     _validate_rootless(config)
     _validate_port_holds(config)
     _validate_labels(config.labels)
@@ -296,6 +300,13 @@ def validate(config: DaemonConfig) -> DaemonConfig:
     except Rejected as error:
         raise ConfigError(f"failed to set log opts: {error.message}") from error
     return config
+
+
+def _validate_restarts(config: DaemonConfig) -> None:
+    if not 0 <= config.dependency_timeout_s <= 86_400:
+        raise ConfigError(f"invalid dependency-timeout: {config.dependency_timeout_s}: use 0 to 86400 seconds")
+    if config.on_unhealthy not in ON_UNHEALTHY_CHOICES:
+        raise ConfigError(f"invalid on-unhealthy: {config.on_unhealthy}: use restart or none")
 
 
 def _validate_rootless(config: DaemonConfig) -> None:

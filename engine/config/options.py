@@ -183,6 +183,13 @@ OPTIONS: tuple[Option, ...] = (
     _option("live-restore", Kind.BOOLEAN, "containers keep running when the engine stops"),
     _option("shutdown-timeout", Kind.NUMBER, "seconds to wait for containers to stop", field="shutdown_timeout_s"),
     _option(
+        "dependency-timeout",
+        Kind.NUMBER,
+        "seconds that a start by a restart policy waits for its dependencies",
+        field="dependency_timeout_s",
+    ),
+    _option("on-unhealthy", Kind.TEXT, "what happens to unhealthy containers with a restart policy: none or restart"),
+    _option(
         "node-generic-resource",
         Kind.LIST,
         "a resource that tasks can reserve on this node: KIND=NUMBER or KIND=NAME",

@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from engine.aggregates.values.container.config import DeviceRequest
-from engine.errors import Reason, Rejected
+from engine.errors import Reason, Rejected, ResourceUnavailableError
 
 GPU_KINDS = {"nvidia": "nvidia.com/gpu", "amd": "amd.com/gpu"}
 
@@ -85,7 +85,8 @@ def resolve(requests: Iterable[DeviceRequest], devices: Mapping[str, Sequence[Ed
     """Return the edits for `--device NAME` and `--gpus`, each once. Raises Rejected(INVALID)."""
     names = [name for request in requests for name in _names(request, devices)]
     if missing := [name for name in names if name not in devices]:
-        raise Rejected(Reason.INVALID, f"CDI device injection failed: unresolvable CDI devices {', '.join(missing)}")
+        message = f"CDI device injection failed: unresolvable CDI devices {', '.join(missing)}"
+        raise ResourceUnavailableError(Reason.INVALID, message)
     return tuple(dict.fromkeys(edits for name in names for edits in devices[name]))
 
 

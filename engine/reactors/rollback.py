@@ -33,7 +33,8 @@ from engine.operations.context import EngineContext, follow_log
 from engine.operations.network.lifecycle import NetworkOperations
 from engine.operations.rollback.history import DeploymentHistory
 from engine.operations.volume.snapshots import SnapshotOperations
-from engine.planning.rollback.recipes import SERVICE_LABEL, depends_on, request_for, scope_of
+from engine.planning.container.compose import SERVICE_LABEL, depends_on
+from engine.planning.rollback.recipes import request_for, scope_of
 from engine.planning.rollback.steps import network_request
 
 NAME = "rollback"

@@ -146,7 +146,7 @@ class UndoReactor:
             try:
                 await context.application.execute(*start_commands(context, state, intent), restored, cause=requester)
             except Rejected as error:
-                await record_refused_start(context, container_id, error.message, requester)
+                await record_refused_start(context, container_id, error, requester)
         await context.report(NAME, requester.correlation, restored)
         await wait_until_settled(context, container_id)
 

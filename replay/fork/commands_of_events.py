@@ -89,7 +89,9 @@ def command_events(history: Sequence[Recorded]) -> Iterable[Recorded]:
 def _from_outside(recorded: Recorded) -> bool:
     # The configuration determines the predefined networks.
     actor = recorded.cause.actor
-    return not actor.startswith("reactor:") or actor == "reactor:defaults"
+    # The model has no health checks and no daemon.json, so restarts of unhealthy containers are the recorded ones.
+    is_unhealthy = isinstance(recorded.event, e.ContainerStopRequested) and recorded.event.unhealthy_restart > 0
+    return not actor.startswith("reactor:") or actor == "reactor:defaults" or is_unhealthy
 
 
 def commands_of(
@@ -140,6 +142,10 @@ def _of_container(
         case e.ContainerCreated() as event:
             fields = {name: getattr(event, name) for name in event.__struct_fields__ if name != "earlier"}
             return transactions.create(c.CreateContainer(container_id=container_id, **fields))
+        case e.ContainerStopRequested(at=at, signal=signal, deadline=deadline) as event if event.unhealthy_restart:
+            return (
+                c.RestartUnhealthy(container_id=container_id, run=state.run, at=at, signal=signal, deadline=deadline),
+            )
         case e.ContainerStartRequested(restart=True) | e.ContainerStopRequested(restart=True) as event:
             signal = getattr(event, "signal", SIGTERM)
             deadline = getattr(event, "deadline", 0)

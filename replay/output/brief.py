@@ -46,6 +46,8 @@ def sentence(recorded: Recorded) -> str:
     match recorded.event:
         case c.ContainerStartRequested():
             return "asked to start"
+        case c.ContainerStopRequested(unhealthy_restart=number) if number:
+            return "asked to restart, because it is unhealthy"
         case c.ContainerStopRequested(restart=restart):
             return "asked to restart" if restart else "asked to stop"
         case c.ContainerRestartScheduled(restart_count=0):

@@ -23,6 +23,7 @@ from engine.gocompat.duration import human_duration
 from engine.gocompat.units import human_size
 from replay.log.reader import name_of
 from replay.log.state import familiar
+from replay.output.dependency_sentences import of_dependencies
 from replay.output.people import PEER, process_of
 from replay.output.refusal_sentences import attempt, reason
 from replay.output.swarm_event_sentences import of_swarm
@@ -59,6 +60,7 @@ def sentence(recorded: Recorded) -> str:
     event = recorded.event
     return (
         _of_undo(event)
+        or of_dependencies(event)
         or _of_container(event)
         or _of_connections(event)
         or _of_plugins(event)
@@ -90,7 +92,9 @@ def _of_container(event: Event) -> str:
         case c.ContainerStopRequested():
             verb = "restart" if event.restart else "stop"
             wait = f", SIGKILL {clock_time(event.deadline)}" if event.deadline else ", without a deadline"
-            return f"asked to {verb} with {signal_name(event.signal)}{wait}"
+            reason = ", because it is unhealthy" if event.unhealthy_restart else ""
+            order = f", after {', '.join(event.after)}" if event.after else ""
+            return f"asked to {verb} with {signal_name(event.signal)}{wait}{reason}{order}"
         case c.ContainerKillRequested():
             return f"sent {signal_name(event.signal)}" + ", to remove it by force" * event.removes
         case c.ContainerExited():

@@ -32,6 +32,7 @@ from replay.log.reader import LogReader
 from replay.log.state import StateAt, state_at
 from replay.verify.hash_chain import verify
 from tests.simulation.machine import Key, Machine
+from tests.simulation.restarts.checkers import decisions, overdue
 from tests.support.audit import kept_files, ledgers, results_of_steps, unsettled
 
 CODEC = EventCodec(event for decider in ALL_DECIDERS for event in decider.events)
@@ -60,6 +61,7 @@ def safety(log: Path, machine: Machine, promised: Mapping[int, bytes]) -> list[s
     violations = [*_names(events), *_addresses(events), *_ports(events), *_exits(events, machine), *_restarts(events)]
     violations += [*_promises(log, promised), *_references(events), *_snapshots(events), *_id_ranges(events)]
     violations += _holds(events)
+    violations += decisions(events)
     result = verify(log)
     if not result.whole:
         violations.append(f"the chain does not verify: {result}")
@@ -287,15 +289,16 @@ def _restarts(events: Iterable[Recorded]) -> Iterator[str]:
 
 def settled(log: Path, machine: Machine, now_ns: int) -> list[str]:
     world = world_of(log)
+    events = history(log)
     return [
         *unsettled(world),
         *ledgers(world),
         *_processes(world, machine),
-        *_deadlines(world, now_ns),
+        *overdue(events, now_ns),
         *_network(world, machine),
         *_name_servers(world, machine),
         *_disk(world, machine),
-        *_same("part of a build", machine.parts, results_of_steps(history(log))),
+        *_same("part of a build", machine.parts, results_of_steps(events)),
     ]
 
 
@@ -323,12 +326,6 @@ def _processes(world: StateAt, machine: Machine) -> Iterator[str]:
         if state.status is ExecStatus.RUNNING and state.pid not in machine.processes:
             yield f"exec {state.exec_id[:12]} runs by the log only"
     yield from (f"the exit {key} is still in the journal" for key in machine.journal)
-
-
-def _deadlines(world: StateAt, now_ns: int) -> Iterator[str]:
-    for state in world.living("container"):
-        if state.status is Status.RESTARTING and state.restart_due_at < now_ns - 1_000_000_000:
-            yield f"{state.name} was to start {(now_ns - state.restart_due_at) / 1e9} s ago"
 
 
 def _network(world: StateAt, machine: Machine) -> Iterator[str]:

@@ -46,7 +46,7 @@ class Client:
             (2, self.disconnect), (1, self.create_volume), (1, self.remove_volume), (4, self.rest), (2, self.build),
             (4, self.snapshot), (2, self.restore_snapshot), (1, self.clone), (1, self.remove_snapshot),
             (5, self.undo), (1, self.forget),
-            (3, self.deploy), (2, self.roll_back),
+            (3, self.deploy), (2, self.roll_back), (3, self.compose_up),
         ]  # fmt: skip
         for _ in range(steps):
             verb = self._random.choices([verb for _, verb in verbs], [weight for weight, _ in verbs])[0]
@@ -244,6 +244,30 @@ class Client:
 
     async def remove_snapshot(self) -> None:
         await self.ask("DELETE", f"/snapshots/@{self._random.choice(SNAPSHOTS)}")
+
+    # -- dependencies --------------------------------------------------------------------------------------------------
+
+    async def compose_up(self) -> None:
+        """Run some services that depend on each other, perhaps in a circle. Some crash, and some are never healthy."""
+        r = self._random
+        names = r.sample(NAMES, 3)
+        conditions = ("service_started", "service_healthy", "service_healthy", "service_completed_successfully")
+        for index, name in enumerate(names):
+            needed = names[:index] if r.random() < 0.8 else r.sample(NAMES, 2)
+            labels = {"project": "site", "service": name, "config-hash": "1"}
+            labels["depends_on"] = ",".join(f"{service}:{r.choice(conditions)}:false" for service in needed)
+            check = Behaviour(after_s=0.01, code=r.choice((0, 0, 1))).words
+            body = {
+                "Image": IMAGE,
+                "Cmd": Behaviour(after_s=r.choice((None, None, 15.0)), on_term=r.choice((143, None))).words,
+                "Labels": {f"com.docker.compose.{key}": value for key, value in labels.items()}
+                | {"ishmael.on-unhealthy": r.choice(("restart", "none"))},
+                "Healthcheck": {"Test": ["CMD", *check], "Interval": 5 * 10**9, "Retries": 1},
+                "HostConfig": {"RestartPolicy": {"Name": r.choice(("no", "always", "always", "on-failure"))}},
+            }
+            if (await self.ask("POST", f"/containers/create?name={name}", body)).status in (201, 409):
+                self._lives.names.add(name)
+            await self.ask("POST", f"/containers/{name}/start")
 
     # -- rollbacks -----------------------------------------------------------------------------------------------------
 

@@ -13,6 +13,7 @@ from engine.aggregates.container.events import ContainerCreated
 from engine.aggregates.decider import Command
 from engine.aggregates.values.container.checkpoint import Checkpoint
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig, Resources, RestartPolicy
+from engine.aggregates.values.container.dependencies import Dependency
 from engine.aggregates.values.container.health import HealthResult, HealthStatus
 from engine.aggregates.values.container.links import Link
 from engine.aggregates.values.container.mounts import MountPoint
@@ -86,6 +87,41 @@ class StartContainer(ContainerCommand, frozen=True, kw_only=True):
     networks: tuple[NetworkAttachment, ...] | None = None
     checkpoint: str = ""
     """The name of the checkpoint from which the processes are restored, or ""."""
+    at_boot: bool = False
+    dependencies: tuple[Dependency, ...] = ()
+    """See `ContainerStartRequested`."""
+
+
+class ScheduleStartAtBoot(ContainerCommand, frozen=True, kw_only=True):
+    """Have the restart policy start an exited container when its dependencies are ready."""
+
+    run: int
+    at: int
+
+
+class DeferStart(ContainerCommand, frozen=True, kw_only=True):
+    """See `ContainerStartDeferred`."""
+
+    run: int
+    dependencies: tuple[Dependency, ...]
+    deadline: int
+
+
+class RestartUnhealthy(ContainerCommand, frozen=True, kw_only=True):
+    """Restart a container if it is still unhealthy. The fields are those of `StopContainer`."""
+
+    run: int
+    at: int
+    signal: int
+    deadline: int
+
+
+class DeferUnhealthyRestart(ContainerCommand, frozen=True, kw_only=True):
+    """See `ContainerUnhealthyRestartDeferred`."""
+
+    run: int
+    dependencies: tuple[Dependency, ...]
+    due_at: int
 
 
 class ReportStarted(ContainerCommand, frozen=True, kw_only=True):
@@ -110,6 +146,7 @@ class ReportStartFailed(ContainerCommand, frozen=True, kw_only=True):
     error: str
     exit_code: int
     port_program: str = ""
+    transient: bool = False
 
 
 class StopContainer(ContainerCommand, frozen=True, kw_only=True):
@@ -118,12 +155,14 @@ class StopContainer(ContainerCommand, frozen=True, kw_only=True):
     Attributes:
         deadline: When SIGKILL follows, in ns; 0 for never.
         shutdown: The engine is shutting down, so the next one starts the container again under `unless-stopped`.
+        after: See `ContainerStopRequested`.
     """
 
     at: int
     signal: int
     deadline: int
     shutdown: bool = False
+    after: tuple[str, ...] = ()
 
 
 class ReportStopOverdue(ContainerCommand, frozen=True, kw_only=True):

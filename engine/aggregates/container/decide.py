@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.container import commands as c
 from engine.aggregates.container import events as e
+from engine.aggregates.container.automatic import AutomaticCommand, decide_automatic
 from engine.aggregates.container.checkpoints import CheckpointCommand, decide_checkpoint
 from engine.aggregates.container.lifecycle import ALIVE, STARTABLE, Status
 from engine.aggregates.container.reports import Events, ReportCommand, report, thawed
@@ -48,7 +49,7 @@ UserCommand = (
     | c.DisconnectContainer
     | c.RemoveContainer
 )
-ContainerCommand = UserCommand | ReportCommand | CheckpointCommand
+ContainerCommand = UserCommand | ReportCommand | CheckpointCommand | AutomaticCommand
 
 
 def decide(state: ContainerState, command: ContainerCommand) -> Events:
@@ -58,9 +59,11 @@ def decide(state: ContainerState, command: ContainerCommand) -> Events:
     if state.status is Status.ABSENT and not isinstance(command, c.CreateContainer):
         raise Rejected(Reason.NOT_FOUND, f"No such container: {command.container_id}")
     if state.status is Status.REMOVED:
-        if isinstance(command, ReportCommand | c.NoteContainer | c.ReportCheckpointed):
+        if isinstance(command, ReportCommand | AutomaticCommand | c.NoteContainer | c.ReportCheckpointed):
             return ()
         raise Rejected(Reason.NOT_FOUND, f"No such container: {command.container_id}")
+    if isinstance(command, AutomaticCommand):
+        return decide_automatic(state, command)
     match command:
         case c.CreateContainer():
             return _create(state, command)
@@ -151,14 +154,19 @@ def _start(state: ContainerState, command: c.StartContainer) -> Events:
     assert state.status in STARTABLE
     return (
         e.ContainerStartRequested(
-            run=state.run + 1, at=command.at, networks=command.networks, checkpoint=command.checkpoint
+            run=state.run + 1,
+            at=command.at,
+            networks=command.networks,
+            checkpoint=command.checkpoint,
+            at_boot=command.at_boot,
+            dependencies=command.dependencies,
         ),
     )
 
 
 def _stop(state: ContainerState, command: c.StopContainer) -> Events:
     request = e.ContainerStopRequested(
-        at=command.at, signal=command.signal, deadline=command.deadline, shutdown=command.shutdown
+        at=command.at, signal=command.signal, deadline=command.deadline, shutdown=command.shutdown, after=command.after
     )
     if state.status is Status.RESTARTING:
         return (request, e.ContainerStopped(at=command.at))

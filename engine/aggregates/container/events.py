@@ -13,6 +13,7 @@ import msgspec
 from engine.aggregates.decider import Event, Retention
 from engine.aggregates.values.container.checkpoint import Checkpoint
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig, Resources, RestartPolicy
+from engine.aggregates.values.container.dependencies import Dependency
 from engine.aggregates.values.container.health import HealthResult, HealthStatus
 from engine.aggregates.values.container.links import Link
 from engine.aggregates.values.container.mounts import MountPoint
@@ -95,6 +96,22 @@ class ContainerStartRequested(Event, frozen=True, kw_only=True):
     """The container's networks, if some of them were known only by name until now."""
     checkpoint: str = ""
     """The name of the checkpoint from which the processes are restored, or ""."""
+    at_boot: bool = False
+    """The restart policy starts an exited container because the engine has started."""
+    dependencies: tuple[Dependency, ...] = ()
+    """Of a start by the restart policy. If one is still pending, the time to wait for it was over."""
+
+
+class ContainerStartDeferred(Event, frozen=True, kw_only=True):
+    """A start by the restart policy is due, and waits for other containers.
+
+    Attributes:
+        deadline: When it starts anyway, in ns, unless it would fail without one of them.
+    """
+
+    NAME: ClassVar[str] = "container.start_deferred"
+    dependencies: tuple[Dependency, ...]
+    deadline: int
 
 
 class ContainerStarted(Event, frozen=True, kw_only=True):
@@ -121,6 +138,7 @@ class ContainerStartFailed(Event, frozen=True, kw_only=True):
 
     Attributes:
         port_program: The host's program that had a port which the container publishes, as `nginx (pid 412)`.
+        transient: The cause can pass, so a restart policy tries its own start again.
     """
 
     NAME: ClassVar[str] = "container.start_failed"
@@ -129,6 +147,7 @@ class ContainerStartFailed(Event, frozen=True, kw_only=True):
     error: str
     exit_code: int = 0
     port_program: str = ""
+    transient: bool = False
 
 
 class ContainerStopRequested(Event, frozen=True, kw_only=True):
@@ -138,6 +157,8 @@ class ContainerStopRequested(Event, frozen=True, kw_only=True):
         deadline: When SIGKILL follows, in ns; 0 for never.
         restart: Start the container again after the exit.
         shutdown: Requested by the engine's shutdown, not by a user.
+        after: The names of the dependents that the shutdown has stopped first.
+        unhealthy_restart: If the engine restarts the container because it is unhealthy: which time in a row, from 1.
     """
 
     NAME: ClassVar[str] = "container.stop_requested"
@@ -146,6 +167,8 @@ class ContainerStopRequested(Event, frozen=True, kw_only=True):
     deadline: int = 0
     restart: bool = False
     shutdown: bool = False
+    after: tuple[str, ...] = ()
+    unhealthy_restart: int = 0
 
 
 class ContainerKillRequested(Event, frozen=True, kw_only=True):
@@ -242,12 +265,27 @@ class ContainerRestartScheduled(Event, frozen=True, kw_only=True):
     Attributes:
         due_at: The time of that start, in ns.
         restart_count: The starts by the policy so far, including this one.
+        at_boot: The engine has started, and the container has dependencies. The count begins at 0 again.
     """
 
     NAME: ClassVar[str] = "container.restart_scheduled"
     due_at: int
     delay_ms: int
     restart_count: int
+    at_boot: bool = False
+
+
+class ContainerUnhealthyRestartDeferred(Event, frozen=True, kw_only=True):
+    """The container is unhealthy, and the engine does not restart it yet.
+
+    Attributes:
+        dependencies: Those that are in trouble themselves.
+        due_at: If there are none: the time of the restart, in ns.
+    """
+
+    NAME: ClassVar[str] = "container.unhealthy_restart_deferred"
+    dependencies: tuple[Dependency, ...] = ()
+    due_at: int = 0
 
 
 class ContainerHealthReported(Event, frozen=True, kw_only=True):
@@ -453,6 +491,7 @@ ContainerEvent = (
     | ContainerVolumesFilled
     | ContainerFillFailed
     | ContainerStartRequested
+    | ContainerStartDeferred
     | ContainerStarted
     | ContainerStartFailed
     | ContainerStopRequested
@@ -467,6 +506,7 @@ ContainerEvent = (
     | ContainerExited
     | ContainerStopped
     | ContainerRestartScheduled
+    | ContainerUnhealthyRestartDeferred
     | ContainerHealthReported
     | ContainerCommitRequested
     | ContainerCommitted

@@ -19,7 +19,7 @@ class Status(enum.Enum):
         ABSENT: Before the first event.
         STARTING: The first start is in progress. If it fails, the container returns to CREATED, as in Docker.
         STARTING_AGAIN: A later start is in progress.
-        RESTARTING: Waiting for the restart policy's deadline.
+        RESTARTING: Waiting for the restart policy's deadline, and then for its dependencies.
         REMOVED: After the last event. If `docker undo` restores the container, it begins as ABSENT again.
     """
 
@@ -90,7 +90,9 @@ UNMOVED: dict[type[Event], frozenset[Status]] = {
     e.ContainerStopRequested: ALIVE,
     e.ContainerStopped: frozenset({S.EXITED, S.REMOVING}),
     e.ContainerKillRequested: ALIVE | {S.RESTARTING},
+    e.ContainerStartDeferred: frozenset({S.RESTARTING}),
     e.ContainerHealthReported: ALIVE,
+    e.ContainerUnhealthyRestartDeferred: frozenset({S.RUNNING}),
     e.ContainerOutOfMemory: ALIVE | {S.REMOVING},
     e.ContainerKillOverdue: ALIVE | {S.REMOVING},
     e.ContainerCommitRequested: _EXISTING - {S.STARTING, S.STARTING_AGAIN, S.REMOVING},

@@ -204,9 +204,13 @@ def _start_failed(state: ContainerState, command: c.ReportStartFailed) -> Events
         error=command.error,
         exit_code=command.exit_code or UNEXECUTABLE,
         port_program=command.port_program,
+        transient=command.transient,
     )
     if state.host.auto_remove:
         return (failed, e.ContainerRemoveRequested(at=command.at, volumes=True, auto=True))
+    is_retried = command.transient and state.by_policy
+    if is_retried and wants_restart(state.host.restart_policy, failed.exit_code, state.restart_count, False):
+        return (failed, _next_restart(state, command.at, ran_for_ns=0))
     return (failed,)
 
 
@@ -236,19 +240,25 @@ def _exited(state: ContainerState, command: c.ReportExited) -> Events:
     if state.status is Status.REMOVING:
         return (exited,)
     if state.stop is not None:
-        stopped = e.ContainerStopped(at=at, restart=state.stop.restart)
-        if state.stop.restart:
-            scheduled_now = e.ContainerRestartScheduled(due_at=at, delay_ms=0, restart_count=0)
+        # A user's kill overrides the engine's own restart.
+        restarts = state.stop.restart and not (state.stop.unhealthy and state.manually_stopped)
+        stopped = e.ContainerStopped(at=at, restart=restarts)
+        if restarts:
+            restart_count = state.restart_count + 1 if state.stop.unhealthy else 0
+            scheduled_now = e.ContainerRestartScheduled(due_at=at, delay_ms=0, restart_count=restart_count)
             return (exited, stopped, scheduled_now)
         return (exited, stopped, *_auto_remove(state, at))
     if not wants_restart(state.host.restart_policy, command.exit_code, state.restart_count, state.stays_stopped):
         return (exited, *_auto_remove(state, at))
     ran_for_ns = at - state.started_at if command.ran_for_ns is None else command.ran_for_ns
+    return (exited, _next_restart(state, at, ran_for_ns))
+
+
+def _next_restart(state: ContainerState, at: int, ran_for_ns: int) -> e.ContainerRestartScheduled:
     delay_ms = next_delay_ms(state.restart_delay_ms, ran_for_ns)
-    scheduled = e.ContainerRestartScheduled(
+    return e.ContainerRestartScheduled(
         due_at=at + delay_ms * 1_000_000, delay_ms=delay_ms, restart_count=state.restart_count + 1
     )
-    return (exited, scheduled)
 
 
 def _auto_remove(state: ContainerState, at: int) -> Events:

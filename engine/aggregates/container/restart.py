@@ -11,6 +11,10 @@ from engine.aggregates.values.container.config import RestartPolicy
 DELAY_MS_MIN = 100
 DELAY_MS_MAX = 60_000
 STEADY_RUN_NS = 10_000_000_000
+UNHEALTHY_DELAY_NS_MIN = 10_000_000_000
+UNHEALTHY_DELAY_NS_MAX = 300_000_000_000
+STEADY_HEALTH_NS = 600_000_000_000
+"""A container that becomes unhealthy after such a run is restarted without a delay."""
 
 
 def wants_restart(policy: RestartPolicy, exit_code: int, restart_count: int, manually_stopped: bool) -> bool:
@@ -37,3 +41,10 @@ def next_delay_ms(previous_delay_ms: int, ran_for_ns: int) -> int:
     if previous_delay_ms == 0 or ran_for_ns >= STEADY_RUN_NS:
         return DELAY_MS_MIN
     return min(previous_delay_ms * 2, DELAY_MS_MAX)
+
+
+def unhealthy_delay_ns(earlier_restarts: int) -> int:
+    """Return how long a container stays unhealthy before its restart: not at all at first, then 10 s to 5 minutes."""
+    if earlier_restarts == 0:
+        return 0
+    return min(UNHEALTHY_DELAY_NS_MIN << min(earlier_restarts - 1, 16), UNHEALTHY_DELAY_NS_MAX)

@@ -15,6 +15,7 @@ from engine.aggregates.container.log_options import DRIVERS, LogDriver
 from engine.aggregates.container.resource_rules import ResourceFacts, admitted
 from engine.aggregates.values.container import capabilities, console
 from engine.aggregates.values.container.config import ContainerConfig, HealthConfig, HostConfig, RestartPolicy
+from engine.aggregates.values.container.dependencies import ON_UNHEALTHY_CHOICES, ON_UNHEALTHY_LABEL
 from engine.aggregates.values.container.etc_files import parse_extra_host
 from engine.aggregates.values.container.security import FALSE, TRUE
 from engine.aggregates.values.container.selinux import SecurityLabels
@@ -139,6 +140,8 @@ def _check_config(config: ContainerConfig) -> None:
     check_environment(config.env or ())
     if config.healthcheck is not None:
         _check_health(config.healthcheck)
+    if (action := (config.labels or {}).get(ON_UNHEALTHY_LABEL, "none")) not in ON_UNHEALTHY_CHOICES:
+        _invalid(f"invalid value for the label {ON_UNHEALTHY_LABEL}: {action!r}: use restart or none")
 
 
 def _check_health(health: HealthConfig) -> None:

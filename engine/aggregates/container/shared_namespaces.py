@@ -9,11 +9,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 from enum import Enum
 
+from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.container.config import HostConfig
 from engine.aggregates.values.container.security import OWN_RANGE, has_own_range
 from engine.aggregates.values.ids import ContainerID
-from engine.errors import Reason, Rejected
+from engine.errors import Reason, Rejected, ResourceUnavailableError
 
 
 class Kind(Enum):
@@ -65,15 +66,18 @@ def check_namespace_owner(state: ContainerState, owner: ContainerState, kind: Ki
     """
     if owner.container_id == state.container_id:
         raise Rejected(Reason.SYSTEM, f"cannot join own {kind.value} namespace")
+    not_running = ResourceUnavailableError if owner.starting or owner.status is Status.RESTARTING else Rejected
     if not owner.alive and kind is Kind.NETWORK:
         status = "exited" if owner.has_been_started else "created"
-        raise Rejected(
+        raise not_running(
             Reason.CONFLICT,
             f"cannot join network namespace of a non running container: container {owner.name} is {status}",
         )
     if not owner.alive:
         reason = Reason.SYSTEM if kind is Kind.PID else Reason.CONFLICT
-        raise Rejected(reason, f"failed to join {kind.value} namespace: container {owner.container_id} is not running")
+        raise not_running(
+            reason, f"failed to join {kind.value} namespace: container {owner.container_id} is not running"
+        )
     if has_own_range(owner.host):
         if kind is not Kind.NETWORK:
             message = f"container {owner.container_id} has {OWN_RANGE}, so its {kind.value} namespace cannot be shared"

@@ -35,6 +35,7 @@ class StopIntent(msgspec.Struct, frozen=True, kw_only=True):
     deadline: int
     restart: bool
     shutdown: bool = False
+    unhealthy: bool = False
     at: int = 0
 
     def left_ns(self, now_ns: int) -> int:
@@ -128,6 +129,10 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     port_endpoint: str = msgspec.field(default="", name="carrier")
     """The endpoint that published ports lead to."""
     health: Health = Health()
+    health_since: int = 0
+    """The time of the start, or of the last change of the health status."""
+    unhealthy_restarts: int = 0
+    """The restarts in a row because the container was unhealthy."""
 
     stop: StopIntent | None = None
     manually_stopped: bool = False
@@ -138,6 +143,8 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     restart_count: int = 0
     restart_delay_ms: int = 0
     restart_due_at: int = 0
+    by_policy: bool = False
+    """The scheduled or last start is the engine's own decision, so no client waits for its outcome."""
     freeze_failures: int = 0
     freeze_error: str = ""
     updates: int = 0
@@ -268,11 +275,9 @@ def evolve(state: ContainerState, event: e.ContainerEvent) -> ContainerState:
         case e.ContainerStopRequested():
             return _stop_requested(state, event)
         case e.ContainerKillRequested():
-            return replace(
-                state,
-                kill_signal=event.signal if event.ends else state.kill_signal,
-                manually_stopped=state.manually_stopped or event.by_user or (event.ends and not state.shut_down),
-            )
+            return _kill_requested(state, event)
+        case e.ContainerStartDeferred() | e.ContainerUnhealthyRestartDeferred():
+            return state
         case e.ContainerFreezeFailed():
             failures = state.freeze_failures + 1
             return replace(state, freeze_failures=failures, freeze_error=event.error, frozen_by_commit=False)
@@ -291,15 +296,9 @@ def evolve(state: ContainerState, event: e.ContainerEvent) -> ContainerState:
         case e.ContainerStopped():
             return replace(state, stop=None, restart_due_at=0)
         case e.ContainerRestartScheduled():
-            return replace(
-                state,
-                restart_due_at=event.due_at,
-                restart_delay_ms=event.delay_ms,
-                restart_count=event.restart_count,
-            )
+            return _restart_scheduled(state, event)
         case e.ContainerHealthReported():
-            log = (*state.health.log, event.last)[-HEALTH_LOG_LENGTH:]
-            return replace(state, health=Health(status=event.status, failing_streak=event.failing_streak, log=log))
+            return _health_reported(state, event)
         case e.ContainerCommitRequested():
             frozen = state.frozen_by_commit or event.pauses
             return replace(state, commits=(*state.commits, event.commit_id), frozen_by_commit=frozen)
@@ -394,9 +393,48 @@ def _with_earlier_runs(state: ContainerState, earlier: e.EarlierRuns) -> Contain
 
 def _stop_requested(state: ContainerState, event: e.ContainerStopRequested) -> ContainerState:
     intent = StopIntent(
-        signal=event.signal, deadline=event.deadline, restart=event.restart, shutdown=event.shutdown, at=event.at
+        signal=event.signal,
+        deadline=event.deadline,
+        restart=event.restart,
+        shutdown=event.shutdown,
+        unhealthy=event.unhealthy_restart > 0,
+        at=event.at,
     )
-    return replace(state, stop=intent, manually_stopped=state.manually_stopped if event.shutdown else not event.restart)
+    return replace(
+        state,
+        stop=intent,
+        manually_stopped=state.manually_stopped if event.shutdown else not event.restart,
+        unhealthy_restarts=event.unhealthy_restart or state.unhealthy_restarts,
+    )
+
+
+def _kill_requested(state: ContainerState, event: e.ContainerKillRequested) -> ContainerState:
+    is_stopped_by_engine = state.stop is not None and (state.stop.shutdown or state.stop.unhealthy)
+    return replace(
+        state,
+        kill_signal=event.signal if event.ends else state.kill_signal,
+        manually_stopped=state.manually_stopped or event.by_user or (event.ends and not is_stopped_by_engine),
+    )
+
+
+def _restart_scheduled(state: ContainerState, event: e.ContainerRestartScheduled) -> ContainerState:
+    return replace(
+        state,
+        restart_due_at=event.due_at,
+        restart_delay_ms=event.delay_ms,
+        restart_count=event.restart_count,
+        by_policy=event.restart_count > 0 or event.at_boot,  # The count of `docker restart` is 0.
+        unhealthy_restarts=state.unhealthy_restarts if event.restart_count else 0,
+    )
+
+
+def _health_reported(state: ContainerState, event: e.ContainerHealthReported) -> ContainerState:
+    log = (*state.health.log, event.last)[-HEALTH_LOG_LENGTH:]
+    return replace(
+        state,
+        health=Health(status=event.status, failing_streak=event.failing_streak, log=log),
+        health_since=state.health_since if event.status is state.health.status else event.at,
+    )
 
 
 def _start_requested(state: ContainerState, event: e.ContainerStartRequested, *, by_policy: bool) -> ContainerState:
@@ -412,7 +450,9 @@ def _start_requested(state: ContainerState, event: e.ContainerStartRequested, *,
         networks=networks,
         restored_from=event.checkpoint,
     )
-    return state if by_policy else replace(state, restart_count=0, restart_delay_ms=0)
+    if by_policy:
+        return state
+    return replace(state, restart_count=0, restart_delay_ms=0, unhealthy_restarts=0, by_policy=event.at_boot)
 
 
 def _started(state: ContainerState, event: e.ContainerStarted) -> ContainerState:
@@ -434,6 +474,7 @@ def _started(state: ContainerState, event: e.ContainerStarted) -> ContainerState
         port_endpoint=event.port_endpoint,
         connect_errors=tuple(pair for pair in state.connect_errors if pair[0] not in joined),
         health=Health(status=HealthStatus.STARTING if probed else HealthStatus.NONE),
+        health_since=event.at,
     )
 
 

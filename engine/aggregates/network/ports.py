@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from engine.aggregates.decider import Command, Decider, Event
 from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.values.network.endpoints import PortRequest, PublishedPort
-from engine.errors import Reason, Rejected
+from engine.errors import Reason, ResourceUnavailableError
 
 STREAM_KEY = "host"
 
@@ -116,7 +116,7 @@ def _reserve(state: PortState, command: ReservePorts) -> tuple[PublishedPort, ..
             if all(_is_free(holders, request.host_ip) for request in group):
                 break
         else:
-            raise Rejected(Reason.SYSTEM, _conflict_message(first))
+            raise ResourceUnavailableError(Reason.SYSTEM, _conflict_message(first))
         addresses_by_port[(first.protocol, number)] = holders | {request.host_ip for request in group}
         cursor = number if first.first_port == 0 else cursor
         numbers[index] = number

@@ -173,7 +173,7 @@ class ContainerOperations:
             self._check_namespace_owners(state)
             await request_start(self._context, state, cause, command)
         except Rejected as error:
-            await record_refused_start(self._context, state.container_id, error.message, cause)
+            await record_refused_start(self._context, state.container_id, error, cause)
             raise
 
     def _check_namespace_owners(self, state: ContainerState) -> None:

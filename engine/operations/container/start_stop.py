@@ -20,6 +20,7 @@ from engine.aggregates.values.ids import ContainerID
 from engine.errors import Rejected
 from engine.operations.context import EngineContext
 from engine.planning import transactions
+from engine.planning.container.start_failures import is_transient
 
 
 class StopOptions(msgspec.Struct, frozen=True, kw_only=True):
@@ -68,12 +69,24 @@ def start_commands(
     )
 
 
-async def record_refused_start(context: EngineContext, container_id: ContainerID, error: str, cause: Cause) -> None:
+async def record_refused_start(
+    context: EngineContext,
+    container_id: ContainerID,
+    error: Rejected,
+    cause: Cause,
+    start: c.StartContainer | None = None,
+) -> None:
     """Record a start that was refused as a failed one: its error is kept, and a container with `--rm` is removed."""
     now_ns = context.clock.now_ns()
-    run = context.newest(container_id).run + 1
-    start = c.StartContainer(container_id=container_id, at=now_ns)
-    failure = c.ReportStartFailed(container_id=container_id, run=run, at=now_ns, error=error, exit_code=UNEXECUTABLE)
+    start = start or c.StartContainer(container_id=container_id, at=now_ns)
+    failure = c.ReportStartFailed(
+        container_id=container_id,
+        run=context.newest(container_id).run + 1,
+        at=now_ns,
+        error=error.message,
+        exit_code=UNEXECUTABLE,
+        transient=is_transient(error),
+    )
     with suppress(Rejected):  # another start or a removal was decided first, and its outcome counts
         await context.application.execute(start, failure, cause=cause)
 
@@ -86,11 +99,12 @@ async def request_stop(
     default_timeout_s: int,
     options: StopOptions = _NO_OPTIONS,
     shutdown: bool = False,
+    after: tuple[str, ...] = (),
 ) -> None:
     """Record a stop.
 
     The default timeout applies if neither the options nor the container have one. With `shutdown`, the engine stops the
-    container for its own end, so the restart policy still applies.
+    container for its own end, so the restart policy still applies; `after` names the dependents that it stopped first.
 
     Raises:
         Rejected: The container is not running, or the signal is invalid.
@@ -102,6 +116,7 @@ async def request_stop(
         signal=stop_signal(state, options),
         deadline=stop_deadline(now_ns, stop_timeout_s(state, default_timeout_s, options)),
         shutdown=shutdown,
+        after=after,
     )
     await context.application.execute(command, cause=cause)
 

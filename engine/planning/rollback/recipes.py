@@ -16,14 +16,8 @@ from engine.aggregates.network.network import NetworkSettings
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig, Mount, NetworkingConfig
 from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.ids import ContainerID, ImageID, VolumeName, short
-from engine.gocompat import regexp
+from engine.planning.container.compose import COMPOSE, CONFIG_HASH_LABEL, SERVICE_LABEL, depends_on, project_of
 from engine.planning.container.create import Request
-
-COMPOSE = "com.docker.compose."
-PROJECT_LABEL = COMPOSE + "project"
-SERVICE_LABEL = COMPOSE + "service"
-CONFIG_HASH_LABEL = COMPOSE + "config-hash"
-_PROJECT_NAME = regexp.compile(r"[a-zA-Z0-9][\w.-]{0,254}")
 
 
 class Recipe(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -61,11 +55,8 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 def scope_of(state: ContainerState | ContainerCreated) -> str:
     """Return `project/NAME` for a container of a Compose service, otherwise `container/NAME`."""
-    labels = state.config.labels or {}
-    project = labels.get(PROJECT_LABEL, "")
-    # Compose also labels the images that it builds, but not with a hash.
-    is_service = CONFIG_HASH_LABEL in labels and labels.get(COMPOSE + "oneoff") != "True"
-    return f"project/{project}" if is_service and _PROJECT_NAME.fullmatch(project) else f"container/{state.name}"
+    project = project_of(state.config.labels)
+    return f"project/{project}" if project else f"container/{state.name}"
 
 
 def role_of(name: str, labels: Mapping[str, str] | None) -> str:
@@ -73,12 +64,6 @@ def role_of(name: str, labels: Mapping[str, str] | None) -> str:
     if labels is None or CONFIG_HASH_LABEL not in labels:
         return name
     return f"{labels.get(SERVICE_LABEL, '')}/{labels.get(COMPOSE + 'container-number', '')}"
-
-
-def depends_on(labels: Mapping[str, str] | None) -> dict[str, str]:
-    """Return the services that a container of Compose waits for, each with the condition."""
-    entries = (entry.split(":") for entry in (labels or {}).get(COMPOSE + "depends_on", "").split(",") if entry)
-    return {service: rest[0] if rest else "" for service, *rest in entries}
 
 
 def recipe_of(

@@ -12,8 +12,9 @@ from engine.aggregates.network.network import NetworkSettings, NetworkState
 from engine.errors import Reason, Rejected
 from engine.gocompat import regexp
 from engine.gocompat.timestamps import timestamp_ns
+from engine.planning.container.compose import PROJECT_LABEL
 from engine.planning.network.requests import ConfigReference, CreateNetworkBody, IPAMBody, IPAMConfigBody
-from engine.planning.rollback.recipes import PROJECT_LABEL, Recipe, differences, in_dependency_order
+from engine.planning.rollback.recipes import Recipe, differences, in_dependency_order
 from engine.projections.views import Views
 
 _NUMBER = regexp.compile(r"[0-9]{1,8}")

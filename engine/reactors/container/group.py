@@ -20,6 +20,7 @@ from engine.reactors.container.pause import PauseHandler
 from engine.reactors.container.reactor import ContainerReactor
 from engine.reactors.container.start import StartHandler
 from engine.reactors.container.stop import StopHandler
+from engine.reactors.container.unhealthy import UnhealthyReactor
 
 
 class ContainerReactorGroup:
@@ -51,12 +52,14 @@ class ContainerReactorGroup:
         self._lifecycle = ContainerReactor(context, network, mounts, self._start_handler, pause_handler, stop_handler)
         self.removal_delay = self._lifecycle.removal_delay
         self.booted = self._lifecycle.booted
+        self._unhealthy = UnhealthyReactor(context)
         self._keys = KeyReactor(context)
         self._name_servers = NameServerReactor(context, network)
 
     def configure(self, config: DaemonConfig) -> None:
         """Apply a reloaded configuration to starts and stops from now on."""
-        self._start_handler.configure(config)
+        self._lifecycle.configure(config)
+        self._unhealthy.configure(config)
         self._port_holder.configure(config)
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -64,7 +67,7 @@ class ContainerReactorGroup:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._names.follow, after, name="names")
             self.log_plugins.begin(nursery)
-            for reactor in (self.execs, self._lifecycle, self.health, self._keys, self._name_servers):
+            for reactor in (self.execs, self._lifecycle, self.health, self._unhealthy, self._keys, self._name_servers):
                 await nursery.start(reactor.run, after)
             task_status.started()
 

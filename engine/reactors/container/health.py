@@ -28,7 +28,13 @@ from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Recorded
 from engine.aggregates.values.container.config import HealthConfig
-from engine.aggregates.values.container.health import Health, HealthResult, HealthStatus
+from engine.aggregates.values.container.health import (
+    DEFAULT_INTERVAL_NS,
+    DEFAULT_TIMEOUT_NS,
+    Health,
+    HealthResult,
+    HealthStatus,
+)
 from engine.aggregates.values.container.signals import SIGKILL
 from engine.aggregates.values.ids import ContainerID
 from engine.clock import SECOND_NS
@@ -106,8 +112,8 @@ class _ProbeHistory:
 def schedule(config: HealthConfig) -> Schedule:
     """Return the timing of a health check, with Docker's defaults."""
     return Schedule(
-        interval_s=(config.interval or 30 * SECOND_NS) / SECOND_NS,
-        timeout_s=(config.timeout or 30 * SECOND_NS) / SECOND_NS,
+        interval_s=(config.interval or DEFAULT_INTERVAL_NS) / SECOND_NS,
+        timeout_s=(config.timeout or DEFAULT_TIMEOUT_NS) / SECOND_NS,
         start_period_s=config.start_period / SECOND_NS,
         start_interval_s=(config.start_interval or 5 * SECOND_NS) / SECOND_NS,
         retries=config.retries or 3,

@@ -15,23 +15,24 @@ import trio
 
 from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.container import events as e
-from engine.aggregates.container.decide import restarts_at_boot
 from engine.aggregates.container.lifecycle import Status
-from engine.aggregates.container.shared_namespaces import by_dependency
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Recorded
 from engine.aggregates.values.ids import ContainerID
 from engine.concurrency.bulkhead import Bulkhead, run_forever
-from engine.concurrency.keyed_tasks import KeyedTasks, retry_until_done
+from engine.concurrency.keyed_tasks import KeyedTasks
+from engine.config.daemon import DaemonConfig
 from engine.operations.container.networking.sandbox import ContainerNetwork
 from engine.operations.container.removal_delay import RemovalDelay
 from engine.operations.container.volume_mounts import VolumeMounts
 from engine.operations.context import EngineContext, follow_log
+from engine.planning.container.start_order import has_dependencies
 from engine.reactors.container import plan as effects
 from engine.reactors.container.checkpoint import save
 from engine.reactors.container.copy_up import CopyUpHandler
 from engine.reactors.container.network_connect import NetworkConnections
 from engine.reactors.container.pause import PauseHandler
+from engine.reactors.container.policy_starts import PolicyStarts, is_due_at_boot
 from engine.reactors.container.remove import RemoveHandler
 from engine.reactors.container.shutdown import request_shutdown_stop
 from engine.reactors.container.start import StartHandler
@@ -57,6 +58,7 @@ class ContainerReactor:
     ) -> None:
         self._context = context
         self._start_handler = start_handler
+        self._policy_starts = PolicyStarts(context)
         self._pause_handler = pause_handler
         self._stop_handler = stop_handler
         self._copy_up_handler = CopyUpHandler(context, mounts)
@@ -70,8 +72,15 @@ class ContainerReactor:
         self.booted = trio.Event()
         """Set when the starts that restart policies ask for at the engine's start have their outcomes."""
 
+    def configure(self, config: DaemonConfig) -> None:
+        """Apply a reloaded configuration to starts from now on."""
+        self._start_handler.configure(config)
+        self._policy_starts.configure(config)
+
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Execute the effects that all states require now, then follow the log from `after`."""
+        due = (state for state in self._context.views.containers if state.shut_down or is_due_at_boot(state))
+        self._policy_starts.expect((*due, *self._survivors))
         async with trio.open_nursery() as nursery:
             tasks = KeyedTasks(nursery)
             for state in self._context.views.containers:
@@ -98,19 +107,20 @@ class ContainerReactor:
     async def _start_at_boot(self) -> None:
         """Apply restart policies at a start of the engine.
 
-        Containers start after those on which they depend. Those that the previous engine was about to stop must end
-        first; others do not wait for them.
+        Containers without dependencies come first. Those that the previous engine was about to stop must end before
+        they start again; only their dependents wait for that.
         """
+        starts = self._policy_starts
         async with trio.open_nursery() as nursery:
             await self._stop_survivors()
-            for state in self._context.views.containers:
+            restarting = [state for state in self._context.views.containers if state.status is Status.RESTARTING]
+            expected = sorted(starts.expected, key=has_dependencies)
+            for state in expected:
                 if state.shut_down:
                     nursery.start_soon(self._start_when_ended, state.container_id, name=f"end of {state.name}")
-            restarting = [state for state in self._context.views.containers if state.status is Status.RESTARTING]
-            due = [state for state in self._context.views.containers if _is_due_at_boot(state)]
-            for state in by_dependency(due):
-                await self._start_with_retry(state.container_id)
-            await self._start_handler.wait_for_starts([state.container_id for state in (*due, *restarting)])
+                else:
+                    await starts.start_at_boot(state.container_id)
+            await starts.wait_for_starts((*expected, *restarting))
             self.booted.set()
 
     async def _stop_survivors(self) -> None:
@@ -129,14 +139,8 @@ class ContainerReactor:
                 await context.pump.until(CONTAINER, state.container_id, lambda after: not after.shut_down)
 
     async def _start_when_ended(self, container_id: ContainerID) -> None:
-        if _is_due_at_boot(await self._context.pump.until(CONTAINER, container_id, lambda state: not state.shut_down)):
-            await self._start_with_retry(container_id)
-
-    async def _start_with_retry(self, container_id: ContainerID) -> None:
-        """Start a container at boot, and retry while the log cannot be written."""
-        await retry_until_done(
-            partial(self._start_handler.start_at_boot, container_id), f"container {container_id} is not started yet"
-        )
+        await self._context.pump.until(CONTAINER, container_id, lambda state: not state.shut_down)
+        await self._policy_starts.start_at_boot(container_id)
 
     def _signal(self, tasks: KeyedTasks, state: ContainerState, recorded: Recorded) -> None:
         """Send a signal that is not part of the state, or a further one while an equal one is in progress."""
@@ -163,7 +167,7 @@ class ContainerReactor:
                 await self._pause_handler.wait_until_idle(effect.container_id)
                 await self._start_handler.start(effect, correlation)
             case effects.Restart():
-                await self._start_handler.restart(effect)
+                await self._policy_starts.restart(effect)
             case effects.Stop():
                 await self._stop_handler.stop(effect)
             case effects.Kill():
@@ -184,7 +188,3 @@ class ContainerReactor:
                 await self._remove_handler.remove(effect, correlation)
             case _:
                 raise AssertionError(f"no performer for {effect}")
-
-
-def _is_due_at_boot(state: ContainerState) -> bool:
-    return state.status is Status.EXITED and restarts_at_boot(state)

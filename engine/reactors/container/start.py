@@ -14,26 +14,23 @@ import logging
 import os
 import shlex
 import socket
-from collections.abc import Iterable
 from functools import partial
 from typing import NamedTuple
 
 import trio
 from msgspec.structs import replace
 
-from engine.aggregates.catalog import CONTAINER, PORTS
+from engine.aggregates.catalog import PORTS
 from engine.aggregates.container import commands as c
-from engine.aggregates.container.lifecycle import STARTABLE, Status
 from engine.aggregates.container.mount_rules import is_propagation_requested
 from engine.aggregates.container.reports import UNEXECUTABLE
-from engine.aggregates.container.restart import wait_ns
-from engine.aggregates.container.shared_namespaces import Kind, dependencies, namespace_owners
+from engine.aggregates.container.shared_namespaces import Kind, namespace_owners
 from engine.aggregates.container.state import ContainerState, with_log_secrets
-from engine.aggregates.decider import Cause, Command
+from engine.aggregates.decider import Command
 from engine.aggregates.values.container.checkpoint import Checkpoint
 from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.container.sysctls import dotted
-from engine.aggregates.values.ids import ContainerID, VolumeName
+from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.values.network.endpoints import Endpoint, PublishedPort
 from engine.concurrency.keyed_tasks import retry_until_done
 from engine.config.daemon import BUILT_IN_RUNTIMES, DaemonConfig
@@ -44,12 +41,12 @@ from engine.operations.container import ids
 from engine.operations.container.log_spec import log_spec
 from engine.operations.container.networking.sandbox import ContainerNetwork
 from engine.operations.container.oci_process import ProcessSpecs, Sandboxing
-from engine.operations.container.start_stop import record_refused_start, request_start
 from engine.operations.container.volume_mounts import wait_for_restored_volumes
 from engine.operations.context import EngineContext
 from engine.operations.network.joins import needs_gateway, started
 from engine.operations.volume.freezing import wait_for_snapshots
 from engine.planning import transactions
+from engine.planning.container.start_failures import is_transient
 from engine.reactors.container import plan as effects
 from engine.reactors.container.log_plugins import LogPlugins
 from engine.reactors.container.start_phases import NETWORK, VOLUME, PhaseTimer
@@ -57,7 +54,6 @@ from engine.reactors.container.start_phases import NETWORK, VOLUME, PhaseTimer
 logger = logging.getLogger("ishmael.lifecycle")
 NAME = "lifecycle"
 PORT_ATTEMPTS = 5
-DUE_SOON_NS = 1_000_000_000
 NETWORK_SYSCTL = "net."
 
 
@@ -69,7 +65,7 @@ class _Allocation(NamedTuple):
 
 
 class StartHandler:
-    """Performs the `Start` and `Restart` effects, and the starts by restart policies when the engine boots."""
+    """Performs the `Start` effect."""
 
     def __init__(self, context: EngineContext, network: ContainerNetwork, processes: ProcessSpecs) -> None:
         self._context = context
@@ -105,8 +101,13 @@ class StartHandler:
                 # The process was started and has ended: the start succeeded, and the exit is reported separately.
                 outcome = (self._start_report(state, pid=0),)
             else:
-                port_program = await self._port_program(error)
-                outcome = self._failure_reports(state, error.message, getattr(error, "exit_code", 0), port_program)
+                outcome = self._failure_reports(
+                    state,
+                    error.message,
+                    getattr(error, "exit_code", 0),
+                    await self._port_program(error),
+                    transient=is_transient(error),
+                )
         except Exception as error:
             logger.exception("the start of %s failed unexpectedly", state.container_id)
             outcome = self._failure_reports(state, f"internal error: {error!r}", 0)
@@ -120,7 +121,7 @@ class StartHandler:
         return started(self._with_networks(state), endpoints, ports, self._context.views.networks, pid=pid, at=now)
 
     def _failure_reports(
-        self, state: ContainerState, error: str, exit_code: int, port_program: str = ""
+        self, state: ContainerState, error: str, exit_code: int, port_program: str = "", *, transient: bool = False
     ) -> tuple[Command, ...]:
         """Return the failure, and the release of everything that the start held."""
         report = c.ReportStartFailed(
@@ -130,6 +131,7 @@ class StartHandler:
             error=error,
             exit_code=exit_code or UNEXECUTABLE,
             port_program=port_program,
+            transient=transient,
         )
         return (report, *transactions.release(self._with_networks(state), self._context.views.networks.lookup))
 
@@ -154,57 +156,6 @@ class StartHandler:
         with contextlib.suppress(DriverError):
             await self._runtime.forget(state.container_id, state.run)
         return False
-
-    async def restart(self, effect: effects.Restart) -> None:
-        """Wait until the start is due, and then request it, unless the state has changed in the meantime."""
-        delay_ms = self._context.container(effect.container_id).restart_delay_ms
-        # With trio's clock, because the host's clock may be changed in the meantime. Rounded up, as it is a float.
-        await trio.sleep((wait_ns(effect.due_at, delay_ms, self._context.clock.now_ns()) + 1) / 1e9)
-        await self._wait_for_dependencies(self._context.container(effect.container_id))
-        state = self._context.container(effect.container_id)
-        if state.status is Status.RESTARTING and state.run == effect.run:
-            await self._request_start(state)
-
-    async def start_at_boot(self, container_id: ContainerID) -> None:
-        """Start a stopped container whose policy requires it after a start of the engine.
-
-        The starts of the containers on which it depends must have been requested before.
-        """
-        await self._wait_for_dependencies(self._context.container(container_id))
-        state = self._context.container(container_id)
-        if state.status is Status.EXITED:
-            await self._request_start(state)
-
-    async def _wait_for_dependencies(self, state: ContainerState) -> None:
-        """Wait for the containers on which this one depends, if they are starting.
-
-        Containers that ended together (with the host) start together. If one is due later, this start does not wait for
-        it and fails, as in Docker.
-        """
-        await self.wait_for_starts(dependencies(state))
-
-    async def wait_for_starts(self, containers: Iterable[ContainerID]) -> None:
-        """Wait for the outcome of these containers' starts that are in progress or due within a second."""
-        now_ns = self._context.clock.now_ns()
-
-        def has_outcome(state: ContainerState) -> bool:
-            soon = wait_ns(state.restart_due_at, state.restart_delay_ms, now_ns) <= DUE_SOON_NS
-            return not state.starting and not (state.status is Status.RESTARTING and soon)
-
-        for container_id in containers:
-            await self._context.pump.until(CONTAINER, container_id, has_outcome)
-
-    async def _request_start(self, state: ContainerState) -> None:
-        context = self._context
-        state = context.newest(state.container_id)
-        cause = Cause(actor="reactor:restart", correlation=f"restart:{state.container_id}:{state.run}")
-        try:
-            await request_start(context, state, cause)
-        except Rejected as error:
-            if context.newest(state.container_id).status not in STARTABLE:
-                return  # another request has started it in the meantime, or removes it
-            logger.warning("container %s could not be restarted: %s", state.container_id, error.message)
-            await record_refused_start(context, state.container_id, error.message, cause)
 
     async def _launch_on_free_ports(self, state: ContainerState, correlation: str, timer: PhaseTimer) -> int:
         """Launch and return the pid. If another program has one of the ephemeral ports, others are tried."""

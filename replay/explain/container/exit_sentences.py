@@ -13,7 +13,7 @@ from engine.aggregates.decider import Event, Recorded
 from engine.aggregates.system.daemon import TEARDOWN_ACTOR
 from engine.clock import SECOND_NS
 from replay.explain.container.host_events import HostEvents
-from replay.explain.container.runs import Run, end_request
+from replay.explain.container.runs import Run, deciding_health_check, end_request
 from replay.explain.container.start_error_sentences import start_reason
 from replay.output.event_sentences import describe_exit_code, signal_name
 from replay.output.local_time import LocalTime, duration
@@ -31,6 +31,7 @@ CRASHES = {
 }
 """Signals that the kernel sends to a program for its own errors."""
 NEAR_LIMIT = 0.9
+OUTPUT_LENGTH_MAX = 80
 _KERNEL_SIGNAL_CAUSES = {
     13: "it wrote to a closed pipe or socket",
     24: "its CPU time was used up",
@@ -125,7 +126,13 @@ def _requested_ending(
                 text = f"The host was shut down {when}, and {name} was stopped with it."
             else:
                 text = f"The engine was stopped {when}, and {name} with it."
+            text += f" It was stopped after {', '.join(request.event.after)}." if request.event.after else ""
             text += _timeout_sentence(run, request.event, exited)
+        case c.ContainerStopRequested(unhealthy_restart=number) as stop if number:
+            text = f"The engine restarted {name} {when} because it was unhealthy: {last_health_check(run)}."
+            text += _timeout_sentence(run, stop, exited)
+            mentions = (c.ContainerHealthReported,)
+            return Ending(text=text, at=exited.at, failure=True, mentions=mentions)
         case c.ContainerStopRequested() as stop:
             text = f"{who} {'restarted' if stop.restart else 'stopped'} {name} {when}."
             text += _timeout_sentence(run, stop, exited) or _exit_code_sentence(exited, stop.signal)
@@ -275,3 +282,17 @@ def _failed_start(run: Run, host_events: HostEvents, formatter: Formatter) -> En
     )
     text = f"{formatter.name} could not be started {formatter.times.at(run.ended_at)}: {reason}."
     return Ending(text=text, at=run.ended_at, failure=True)
+
+
+def last_health_check(run: Run) -> str:
+    """Describe the latest health check, or the last one before the engine restarted the container for it."""
+    newest = deciding_health_check(run)
+    assert newest is not None, "it was reported unhealthy"
+    assert isinstance(newest.event, c.ContainerHealthReported)
+    result = newest.event.last
+    lines = result.output.strip().splitlines()
+    last = "the last took too long" if result.exit_code == -1 else f"the last ended with exit code {result.exit_code}"
+    if lines and result.exit_code != -1:
+        last = f"the last said {lines[-1].strip()[:OUTPUT_LENGTH_MAX]!r}"
+    count = newest.event.failing_streak
+    return f"{count} health checks in a row failed, {last}" if count > 1 else f"its health check failed, {last}"

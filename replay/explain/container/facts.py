@@ -14,13 +14,21 @@ from pathlib import Path
 from engine.aggregates.container import events as c
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.ids import short
+from engine.printable import printable
 from replay.explain.container.exit_sentences import Formatter
 from replay.explain.container.host_events import host_events_around
 from replay.explain.container.orchestrated import name_in_sentences
 from replay.explain.container.recent_changes import docker_id_in, recent_changes
-from replay.explain.container.runs import ContainerHistory, end_request, history_of
+from replay.explain.container.runs import (
+    ContainerHistory,
+    deciding_health_check,
+    end_request,
+    history_of,
+    unhealthy_restart,
+)
 from replay.explain.container.slow_start import slow_start_facts
 from replay.explain.container.start_error_sentences import without_preamble
+from replay.explain.container.start_order import order_facts
 from replay.explain.container.state_sentences import Verdict, verdict
 from replay.explain.container.usage_sentences import usage_facts
 from replay.explain.explanation import Explanation
@@ -62,6 +70,8 @@ def why(log: Log, stream: str, times: LocalTime, data_root: Path | None = None, 
         lately=history.state.alive,
         facts=(
             *(_instead_of_output(history) if is_output_missing and history.runs else ()),
+            *order_facts(log, history, times),
+            *_probe_output(history),
             *_facts(log, history, result, times),
         ),
     )
@@ -82,6 +92,15 @@ def _instead_of_output(history: ContainerHistory) -> Iterator[tuple[str, str]]:
     command = shlex.join((*(config.entrypoint or ()), *(config.cmd or ())))
     if command:
         yield "command", command if len(command) <= COMMAND_LENGTH_MAX else f"{command[: COMMAND_LENGTH_MAX - 1]}…"
+
+
+def _probe_output(history: ContainerHistory) -> Iterator[tuple[str, str]]:
+    """Yield the last lines of the health check for which the engine restarted the run that the verdict explains."""
+    ended = next((run for run in reversed(history.runs[-2:]) if run.end is not None), None)
+    report = deciding_health_check(ended) if ended is not None and unhealthy_restart(ended) else None
+    if report is not None and isinstance(report.event, c.ContainerHealthReported):
+        for line in report.event.last.output.strip().splitlines()[-OUTPUT_LINES:]:
+            yield "health check", printable(line.strip()[:COMMAND_LENGTH_MAX])
 
 
 def _facts(log: Log, history: ContainerHistory, result: Verdict, times: LocalTime) -> Iterator[tuple[str, str]]:

@@ -208,6 +208,21 @@ def unhealthy_since(run: Run) -> Recorded | None:
     return since
 
 
+def unhealthy_restart(run: Run) -> Recorded | None:
+    """Return the engine's request to restart the container because this run was unhealthy."""
+    for recorded in run.events:
+        if isinstance(recorded.event, c.ContainerStopRequested) and recorded.event.unhealthy_restart:
+            return recorded
+    return None
+
+
+def deciding_health_check(run: Run) -> Recorded | None:
+    """Return the report of health that led to the run's restart, or else the latest one."""
+    restart = unhealthy_restart(run)
+    events = run.events if restart is None else run.events[: run.events.index(restart)]
+    return msgspec.structs.replace(run, events=events).last(c.ContainerHealthReported)
+
+
 def disconnections(run: Run) -> Iterator[Recorded]:
     """Yield the disconnections by people from networks that the container has not rejoined."""
     by_network: dict[str, Recorded] = {}

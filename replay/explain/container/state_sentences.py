@@ -12,16 +12,16 @@ import msgspec
 from engine.aggregates.container import events as c
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.decider import Event, Recorded
-from replay.explain.container.exit_sentences import Ending, Formatter, ending, size
+from replay.explain.container.exit_sentences import Ending, Formatter, ending, last_health_check, size
 from replay.explain.container.host_events import HostEvents
 from replay.explain.container.runs import ContainerHistory, Run, disconnections, end_request, unhealthy_since
+from replay.output.dependency_sentences import names
 from replay.output.event_sentences import describe_exit_code
 from replay.output.local_time import duration
 from replay.output.people import is_person, person
 
 HostEventsAround = Callable[[int], HostEvents]
 """Returns what happened to the engine and the host around a position."""
-OUTPUT_LENGTH_MAX = 80
 
 
 class Verdict(msgspec.Struct, frozen=True, kw_only=True):
@@ -127,6 +127,9 @@ def _restart_summary(restarts: tuple[Run, ...]) -> str:
     last = restarts[-1].restart
     assert first is not None, "restarts are runs that were followed by one"
     assert last is not None, "restarts are runs that were followed by one"
+    if failed := [run.failed_start for run in restarts if run.failed_start is not None]:
+        span = duration(failed[-1].time_ns - failed[0].time_ns)
+        return f"Its start had failed {len(failed)} times in {span}." if len(failed) > 1 else "One start had failed."
     codes = sorted({run.exited.exit_code for run in restarts if run.exited is not None})
     how = f" after exit code {describe_exit_code(codes[0])}" if len(codes) == 1 else ""
     if len(restarts) == 1:
@@ -179,7 +182,7 @@ def _running(
         troubles.append(
             (
                 unhealthy,
-                f"it {has} been unhealthy since {formatter.times.since(unhealthy.time_ns)}: {_last_health_check(run)}",
+                f"it {has} been unhealthy since {formatter.times.since(unhealthy.time_ns)}: {last_health_check(run)}",
             )
         )
     shortage = run.last(c.ContainerOutOfMemory)
@@ -190,6 +193,7 @@ def _running(
         first = troubles[0][0]
         clauses = "; then ".join(clause for _, clause in troubles)
         text = f"{name} {formatter.tense('is running', 'was running')}, but {clauses}."
+        text += _deferred_restart(run, unhealthy) if unhealthy is not None else ""
         failures = tuple(type(recorded.event) for recorded in (unhealthy, shortage) if recorded is not None)
         return Verdict(text=text, at=first.time_ns, position=first.position, failure=bool(failures), mentions=failures)
     return _how_started(history, run, events_around, formatter)
@@ -205,18 +209,16 @@ def _killed(run: Run) -> str:
     return f"a process in it for lack of memory ({whose})"
 
 
-def _last_health_check(run: Run) -> str:
-    """Describe the latest health check."""
-    newest = run.last(c.ContainerHealthReported)
-    assert newest is not None, "it was reported unhealthy"
-    assert isinstance(newest.event, c.ContainerHealthReported)
-    result = newest.event.last
-    lines = result.output.strip().splitlines()
-    last = "the last took too long" if result.exit_code == -1 else f"the last ended with exit code {result.exit_code}"
-    if lines and result.exit_code != -1:
-        last = f"the last said {lines[-1].strip()[:OUTPUT_LENGTH_MAX]!r}"
-    count = newest.event.failing_streak
-    return f"{count} health checks in a row failed, {last}" if count > 1 else f"its health check failed, {last}"
+def _deferred_restart(run: Run, unhealthy: Recorded) -> str:
+    """Say why the engine has not restarted an unhealthy container yet, if it is to."""
+    deferral = run.last(c.ContainerUnhealthyRestartDeferred)
+    if deferral is None or deferral.position < unhealthy.position:
+        return ""
+    assert isinstance(deferral.event, c.ContainerUnhealthyRestartDeferred)
+    if deferral.event.dependencies:
+        return f" The engine does not restart it while it lacks a healthy {names(deferral.event.dependencies)}."
+    delay = duration(max(0, deferral.event.due_at - unhealthy.time_ns))
+    return f" The engine restarts it when it has been unhealthy for {delay}."
 
 
 def _how_started(history: ContainerHistory, run: Run, events_around: HostEventsAround, formatter: Formatter) -> Verdict:
@@ -238,7 +240,9 @@ def _how_started(history: ContainerHistory, run: Run, events_around: HostEventsA
     ended = ending(before, events_around(before.end.position), formatter)
     end_cause = end_request(before)
     if end_cause is not None and isinstance(end_cause.event, c.ContainerStopRequested) and end_cause.event.restart:
-        text = f"{ended.text} It {formatter.running(since, again=True)}."
+        in_a_row = end_cause.event.unhealthy_restart
+        series = f" That has happened {in_a_row} times in a row." if in_a_row > 1 else ""
+        text = f"{ended.text}{series} It {formatter.running(since, again=True)}."
     else:
         restarts = history.restarts
         again = f" {_restart_summary(restarts)}" if len(restarts) > 1 else ""

@@ -8,6 +8,8 @@ import msgspec
 
 from engine.aggregates.values.encrypted import Decrypt, EncryptedValue
 
+DEFAULT_INTERVAL_NS = DEFAULT_TIMEOUT_NS = 30_000_000_000
+
 
 class HealthStatus(enum.Enum):
     NONE = "none"

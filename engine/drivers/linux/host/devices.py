@@ -40,6 +40,7 @@ class LinuxHostDevices:
                 "no such file or directory",
                 kind=ErrorKind.INVALID,
                 errno=error.errno or 0,
+                retriable=True,
             ) from error
         if stat.S_ISDIR(status.st_mode):
             nodes = _walk(path_on_host)

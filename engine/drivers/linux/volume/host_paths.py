@@ -37,6 +37,7 @@ class LinuxHostPaths:
                 "bind",
                 f'invalid mount config for type "bind": bind source path does not exist: {path}',
                 kind=ErrorKind.INVALID,
+                retriable=True,
             )
         try:
             self._make(path)

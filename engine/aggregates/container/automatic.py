@@ -1,0 +1,57 @@
+"""The rules for the engine's own decisions: starts at boot, waits for dependencies, and restarts when unhealthy.
+
+Like a report, each command names its run, and has no events if the container has changed since the decision.
+"""
+
+from __future__ import annotations
+
+from typing import assert_never
+
+from engine.aggregates.container import commands as c
+from engine.aggregates.container import events as e
+from engine.aggregates.container.lifecycle import Status
+from engine.aggregates.container.restart import STEADY_HEALTH_NS
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.decider import Event
+from engine.aggregates.values.container.health import HealthStatus
+
+AutomaticCommand = c.ScheduleStartAtBoot | c.DeferStart | c.RestartUnhealthy | c.DeferUnhealthyRestart
+
+
+def decide_automatic(state: ContainerState, command: AutomaticCommand) -> tuple[Event, ...]:
+    """Return the event of a decision, or nothing if the decision is outdated."""
+    if command.run != state.run:
+        return ()
+    match command:
+        case c.ScheduleStartAtBoot():
+            scheduled = e.ContainerRestartScheduled(due_at=command.at, delay_ms=0, restart_count=0, at_boot=True)
+            return (scheduled,) if state.status is Status.EXITED else ()
+        case c.DeferStart():
+            deferred = e.ContainerStartDeferred(dependencies=command.dependencies, deadline=command.deadline)
+            return (deferred,) if state.status is Status.RESTARTING else ()
+        case c.RestartUnhealthy():
+            stop = e.ContainerStopRequested(
+                at=command.at,
+                signal=command.signal,
+                deadline=command.deadline,
+                restart=True,
+                unhealthy_restart=earlier_unhealthy_restarts(state) + 1,
+            )
+            return (stop,) if is_left_unhealthy(state) else ()
+        case c.DeferUnhealthyRestart():
+            postponed = e.ContainerUnhealthyRestartDeferred(dependencies=command.dependencies, due_at=command.due_at)
+            return (postponed,) if is_left_unhealthy(state) else ()
+        case _:
+            assert_never(command)
+
+
+def is_left_unhealthy(state: ContainerState) -> bool:
+    """Return whether a container is unhealthy, and nobody has paused it or is ending it."""
+    is_ending = state.stop is not None or state.kill_signal != 0 or state.manually_stopped
+    is_undisturbed = state.status is Status.RUNNING and not is_ending and state.checkpointing is None
+    return is_undisturbed and state.health.status is HealthStatus.UNHEALTHY
+
+
+def earlier_unhealthy_restarts(state: ContainerState) -> int:
+    """Return how often in a row an unhealthy container has been restarted. A long healthy run ends the series."""
+    return 0 if state.health_since - state.started_at >= STEADY_HEALTH_NS else state.unhealthy_restarts

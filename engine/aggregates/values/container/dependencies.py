@@ -1,0 +1,60 @@
+"""What a container needs from other containers, and the label that has it restarted when it is unhealthy."""
+
+from __future__ import annotations
+
+import enum
+
+import msgspec
+
+from engine.aggregates.values.ids import ContainerID
+
+ON_UNHEALTHY_LABEL = "ishmael.on-unhealthy"
+ON_UNHEALTHY_CHOICES = ("none", "restart")
+
+
+class Need(enum.Enum):
+    """What a container needs from a dependency.
+
+    Attributes:
+        STARTED: That it runs.
+        RUNNING: The same, but a start fails without it, because of a shared namespace or a link.
+        HEALTHY: That it is healthy, or that it runs if it has no health check.
+        COMPLETED: That it has ended with exit code 0.
+    """
+
+    STARTED = "started"
+    RUNNING = "running"
+    HEALTHY = "healthy"
+    COMPLETED = "completed"
+
+
+class Readiness(enum.Enum):
+    """Whether a dependency gives what is needed.
+
+    Attributes:
+        READY: It does.
+        PENDING: It runs or is going to be started, so it may yet.
+        STOPPED: Nothing is going to start it.
+        MISSING: There is no such container.
+        CIRCULAR: It depends on the container itself, so it is ignored.
+    """
+
+    READY = "ready"
+    PENDING = "pending"
+    STOPPED = "stopped"
+    MISSING = "missing"
+    CIRCULAR = "circular"
+
+
+class Dependency(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A dependency of a container at the time of a decision.
+
+    Attributes:
+        name: The container's name. If it is missing, the service or the container that was asked for.
+        container_id: "" if it is missing.
+    """
+
+    name: str
+    container_id: ContainerID = ContainerID("")
+    need: Need
+    readiness: Readiness

@@ -1,0 +1,182 @@
+"""Decides what a start by a restart policy waits for, and in which order a shutdown stops containers. Pure.
+
+Dependencies come from Compose's `depends_on`, from `--volumes-from`, and from shared namespaces and links. Only the
+first two can form a circle, because the others name a container by the id that it had before this one was created.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Container, Iterable, Iterator
+from typing import NamedTuple
+
+from engine.aggregates.container import shared_namespaces
+from engine.aggregates.container.lifecycle import Status
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.values.container.dependencies import Dependency, Need, Readiness
+from engine.aggregates.values.container.health import HealthStatus
+from engine.aggregates.values.ids import ContainerID, short
+from engine.planning.container.compose import PROJECT_LABEL, SERVICE_LABEL, depends_on, project_of
+
+RECORDED_MAX = 32
+"""So many dependencies are recorded in an event."""
+NAME_LENGTH_MAX = 128
+_NEEDS = {"service_healthy": Need.HEALTHY, "service_completed_successfully": Need.COMPLETED}
+
+
+class _Edge(NamedTuple):
+    """A declared dependency. `target` is None if no container has the name."""
+
+    name: str
+    need: Need
+    target: ContainerState | None
+
+
+def has_dependencies(state: ContainerState) -> bool:
+    """Return whether a container declares any dependency. It is cheap, unlike building a `DependencyGraph`."""
+    return bool(state.host.volumes_from or shared_namespaces.dependencies(state) or depends_on(state.config.labels))
+
+
+class DependencyGraph:
+    """The dependencies among containers at one moment.
+
+    Args:
+        states: All containers of the host.
+        upcoming: Those that the engine's start is going to start or restart, although their states do not say so yet.
+    """
+
+    def __init__(self, states: Iterable[ContainerState], upcoming: Container[str] = ()) -> None:
+        self.states = {state.container_id: state for state in states}
+        self._upcoming = upcoming
+        self._services: dict[str, dict[str, list[ContainerState]]] = {}
+        self._edges: dict[ContainerID, tuple[_Edge, ...]] = {}
+
+    def dependencies(self, state: ContainerState) -> tuple[Dependency, ...]:
+        """Return the dependencies of a container, each with its readiness.
+
+        Those of a dependency that does not run and is not going to, such as a completed job, are included.
+        """
+        in_circle = self._circle_of(state)
+        found: dict[Dependency, None] = {}
+        seen = {state.container_id}
+        dependents = [state]
+        while dependents:
+            dependent = dependents.pop()
+            for name, declared, target in self._edges_of(dependent):
+                need = Need.STARTED if declared is Need.RUNNING and dependent is not state else declared
+                if target is None:
+                    found[Dependency(name=name[:NAME_LENGTH_MAX], need=need, readiness=Readiness.MISSING)] = None
+                    continue
+                is_ignored = target.container_id in in_circle and need is not Need.RUNNING
+                readiness = Readiness.CIRCULAR if is_ignored else self._readiness(target, need)
+                found[Dependency(name=name, container_id=target.container_id, need=need, readiness=readiness)] = None
+                is_idle = not target.alive and not self._is_coming(target)
+                if is_idle and target.container_id not in in_circle and target.container_id not in seen:
+                    seen.add(target.container_id)
+                    dependents.append(target)
+        return tuple(found)
+
+    def in_start_order(self, states: Iterable[ContainerState]) -> list[ContainerState]:
+        """Sort containers so that each comes after its dependencies, except within a circle."""
+        return sorted(states, key=lambda state: len(self._reachable(state)))
+
+    def _is_coming(self, state: ContainerState) -> bool:
+        """Return whether a new run of the container is on its way."""
+        is_restarting = state.status is Status.RESTARTING or (state.stop is not None and state.stop.restart)
+        return state.starting or is_restarting or state.container_id in self._upcoming
+
+    def _readiness(self, target: ContainerState, need: Need) -> Readiness:
+        if need is Need.COMPLETED and target.exits and target.exit_code == 0 and not (target.alive or target.starting):
+            return Readiness.READY
+        if self._is_coming(target):
+            return Readiness.PENDING
+        if not target.alive:
+            return Readiness.STOPPED
+        is_healthy = target.health.status in (HealthStatus.HEALTHY, HealthStatus.NONE)
+        is_pending = need is Need.COMPLETED or (need is Need.HEALTHY and not is_healthy)
+        return Readiness.PENDING if is_pending else Readiness.READY
+
+    def _edges_of(self, state: ContainerState) -> tuple[_Edge, ...]:
+        if state.container_id not in self._edges:
+            self._edges[state.container_id] = tuple(self._declared(state))
+        return self._edges[state.container_id]
+
+    def _declared(self, state: ContainerState) -> Iterator[_Edge]:
+        for container_id in shared_namespaces.dependencies(state):
+            target = self.states.get(container_id)
+            yield _Edge(target.name if target else short(container_id), Need.RUNNING, target)
+        for source in state.host.volumes_from or ():
+            reference = source.partition(":")[0]
+            target = self._find(reference)
+            yield _Edge(target.name if target else reference, Need.STARTED, target)
+        project = project_of(state.config.labels)
+        for service, condition in depends_on(state.config.labels).items() if project else ():
+            need = _NEEDS.get(condition, Need.STARTED)
+            targets = self._services_of(project).get(service)
+            yield from (_Edge(target.name, need, target) for target in targets or ())
+            if not targets:
+                yield _Edge(service, need, None)
+
+    def _services_of(self, project: str) -> dict[str, list[ContainerState]]:
+        if project not in self._services:
+            services = self._services[project] = defaultdict(list)
+            for state in self.states.values():
+                labels = state.config.labels
+                if labels and labels.get(PROJECT_LABEL) == project and project_of(labels):
+                    services[labels.get(SERVICE_LABEL, "")].append(state)
+        return self._services[project]
+
+    def _find(self, reference: str) -> ContainerState | None:
+        """Find a container by its id, its name, or the beginning of its id."""
+        name = reference.removeprefix("/")
+        named = (state for state in self.states.values() if state.name == name)
+        exact = self.states.get(ContainerID(reference)) or next(named, None)
+        return exact or next((state for key, state in self.states.items() if key.startswith(reference)), None)
+
+    def _reachable(self, state: ContainerState) -> dict[ContainerID, list[ContainerID]]:
+        """Return the container and all that it depends on, each with its direct dependents among them."""
+        dependents: dict[ContainerID, list[ContainerID]] = {state.container_id: []}
+        unvisited = [state]
+        while unvisited:
+            dependent = unvisited.pop()
+            for target in (edge.target for edge in self._edges_of(dependent) if edge.target is not None):
+                if target.container_id not in dependents:
+                    unvisited.append(target)
+                dependents.setdefault(target.container_id, []).append(dependent.container_id)
+        return dependents
+
+    def _circle_of(self, state: ContainerState) -> set[ContainerID]:
+        """Return the container, and those of its dependencies that depend on it in turn."""
+        dependents = self._reachable(state)
+        circle = {state.container_id}
+        unvisited = [state.container_id]
+        while unvisited:
+            further = set(dependents[unvisited.pop()]) - circle
+            circle |= further
+            unvisited += further
+        return circle
+
+
+def awaited(dependencies: Iterable[Dependency], *, is_overdue: bool = False) -> tuple[Dependency, ...]:
+    """Return the dependencies that a start waits for. After the time limit, only those without which it would fail."""
+    return tuple(
+        dependency
+        for dependency in dependencies
+        if dependency.readiness is Readiness.PENDING and (dependency.need is Need.RUNNING or not is_overdue)
+    )
+
+
+def for_the_record(dependencies: Iterable[Dependency]) -> tuple[Dependency, ...]:
+    """Return at most RECORDED_MAX dependencies. Those that are not ready explain more, so they come first."""
+    return tuple(sorted(dependencies, key=lambda dependency: dependency.readiness is Readiness.READY)[:RECORDED_MAX])
+
+
+def stopped_before(graph: DependencyGraph, states: Iterable[ContainerState]) -> dict[ContainerID, list[ContainerState]]:
+    """Return, for each of the containers that a shutdown stops, those among them that have to end first."""
+    stopping = {state.container_id: state for state in states}
+    dependents: dict[ContainerID, list[ContainerState]] = {container_id: [] for container_id in stopping}
+    for state in filter(has_dependencies, stopping.values()):
+        needed = (other for other in graph.dependencies(state) if other.readiness is not Readiness.CIRCULAR)
+        for container_id in dict.fromkeys(other.container_id for other in needed if other.container_id in stopping):
+            dependents[container_id].append(state)
+    return dependents

@@ -1,0 +1,71 @@
+"""Decides whether and when an unhealthy container is restarted. Pure."""
+
+from __future__ import annotations
+
+import msgspec
+
+from engine.aggregates.container.automatic import earlier_unhealthy_restarts, is_left_unhealthy
+from engine.aggregates.container.restart import unhealthy_delay_ns
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.values.container.config import HealthConfig
+from engine.aggregates.values.container.dependencies import ON_UNHEALTHY_LABEL, Dependency, Need, Readiness
+from engine.aggregates.values.container.health import DEFAULT_INTERVAL_NS, DEFAULT_TIMEOUT_NS, HealthStatus
+from engine.aggregates.values.swarm.cluster import TASK_LABEL
+from engine.planning.container.compose import is_one_off
+from engine.planning.container.start_order import DependencyGraph
+
+
+class RestartPlan(msgspec.Struct, frozen=True, kw_only=True):
+    """When to restart an unhealthy container.
+
+    Attributes:
+        blockers: The dependencies that are in trouble themselves. While there are any, it is not restarted.
+        due_at: The time of the restart, in ns; 0 while there are blockers.
+        delay_ns: The whole delay that ends at `due_at`.
+    """
+
+    blockers: tuple[Dependency, ...] = ()
+    due_at: int = 0
+    delay_ns: int = 0
+
+
+def needs_restart(state: ContainerState, default: str) -> bool:
+    """Return whether a container is unhealthy and is to be restarted for it.
+
+    Args:
+        state: The container.
+        default: `on-unhealthy` of daemon.json, which applies to containers with a restart policy.
+    """
+    labels = state.config.labels or {}
+    if not is_left_unhealthy(state) or TASK_LABEL in labels or is_one_off(labels):
+        return False
+    has_policy = state.host.restart_policy.name not in ("", "no")
+    return labels.get(ON_UNHEALTHY_LABEL, default if has_policy else "none") == "restart"
+
+
+def plan_restart(state: ContainerState, graph: DependencyGraph) -> RestartPlan:
+    """Plan the restart of a container that `needs_restart`."""
+    dependencies = [
+        (dependency, graph.states[dependency.container_id])
+        for dependency in graph.dependencies(state)
+        if dependency.readiness not in (Readiness.MISSING, Readiness.CIRCULAR) and dependency.need is not Need.COMPLETED
+    ]
+    if blockers := tuple(dependency for dependency, target in dependencies if _is_in_trouble(dependency, target)):
+        return RestartPlan(blockers=blockers)
+    delay_ns = unhealthy_delay_ns(earlier_unhealthy_restarts(state))
+    due_at = state.health_since + delay_ns
+    recovered_at = max((target.health_since for _, target in dependencies if target.alive), default=0)
+    if recovered_at > state.health_since:
+        # The container may have been unhealthy only because of its dependency, so one more probe decides.
+        check = state.config.healthcheck or HealthConfig()
+        probe_ns = (check.interval or DEFAULT_INTERVAL_NS) + (check.timeout or DEFAULT_TIMEOUT_NS)
+        if recovered_at + probe_ns > due_at:
+            return RestartPlan(due_at=recovered_at + probe_ns, delay_ns=probe_ns)
+    return RestartPlan(due_at=due_at, delay_ns=delay_ns)
+
+
+def _is_in_trouble(dependency: Dependency, target: ContainerState) -> bool:
+    if dependency.readiness is Readiness.STOPPED:
+        return dependency.need is not Need.STARTED  # One that only had to start may be a job, or hold volumes.
+    is_ailing = target.health.status in (HealthStatus.STARTING, HealthStatus.UNHEALTHY)
+    return dependency.readiness is Readiness.PENDING or is_ailing

@@ -1,0 +1,163 @@
+"""Requests the starts that restart policies ask for: after an exit, after a failed start, and when the engine starts.
+
+A start waits for its delay, and then for its dependencies (planning/container/start_order.py). The container is
+RESTARTING meanwhile, so the next engine continues after a crash. It gives the dependencies their full time again,
+because the host may have been down.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+from functools import partial
+
+import trio
+
+from engine.aggregates.catalog import CONTAINER
+from engine.aggregates.container import commands as c
+from engine.aggregates.container.decide import restarts_at_boot
+from engine.aggregates.container.lifecycle import STARTABLE, Status
+from engine.aggregates.container.restart import wait_ns
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.decider import Cause
+from engine.aggregates.values.container.dependencies import Dependency
+from engine.aggregates.values.ids import ContainerID
+from engine.clock import SECOND_NS
+from engine.concurrency.keyed_tasks import retry_until_done
+from engine.concurrency.waiting import until_first
+from engine.config.daemon import DaemonConfig
+from engine.errors import Rejected
+from engine.operations.container.start_stop import record_refused_start, request_start
+from engine.operations.context import EngineContext
+from engine.planning.container.start_order import DependencyGraph, awaited, for_the_record, has_dependencies
+from engine.reactors.container import plan as effects
+
+logger = logging.getLogger("ishmael.lifecycle")
+DUE_SOON_NS = SECOND_NS
+
+
+class PolicyStarts:
+    """Performs the `Restart` effect, and the starts by restart policies when the engine starts."""
+
+    def __init__(self, context: EngineContext) -> None:
+        self._context = context
+        self._upcoming: dict[ContainerID, trio.Event] = {}
+        """The containers for which `start_at_boot` is yet to be called, each with an event that is set afterwards."""
+        self.configure(context.config)
+
+    def configure(self, config: DaemonConfig) -> None:
+        """Apply a reloaded configuration to waits that begin from now on."""
+        self._timeout_s = config.dependency_timeout_s
+
+    def expect(self, states: Iterable[ContainerState]) -> None:
+        """Announce calls of `start_at_boot`, so that dependents do not take these containers for stopped or ready."""
+        self._upcoming = {state.container_id: trio.Event() for state in states}
+
+    @property
+    def expected(self) -> list[ContainerState]:
+        """The announced containers that have not been handled yet."""
+        return [self._context.container(container_id) for container_id in self._upcoming]
+
+    async def start_at_boot(self, container_id: ContainerID) -> None:
+        """Start a container if its policy requires it after a start of the engine. Does not wait for dependencies."""
+        await retry_until_done(partial(self._start_at_boot, container_id), f"{container_id} is not started yet")
+        if (handled := self._upcoming.pop(container_id, None)) is not None:
+            handled.set()
+
+    async def _start_at_boot(self, container_id: ContainerID) -> None:
+        state = self._context.newest(container_id)
+        if not is_due_at_boot(state):
+            return
+        now_ns = self._context.clock.now_ns()
+        if has_dependencies(state):
+            schedule = c.ScheduleStartAtBoot(container_id=container_id, run=state.run, at=now_ns)
+            await self._context.application.execute(schedule, cause=_cause(state))
+        else:
+            await self._request_start(state, c.StartContainer(container_id=container_id, at=now_ns, at_boot=True))
+
+    async def wait_for_starts(self, states: Iterable[ContainerState]) -> None:
+        """Wait for the outcomes of those starts that are in progress, or due within a second and not held up."""
+        context = self._context
+        now_ns = context.clock.now_ns()
+
+        def has_outcome(state: ContainerState) -> bool:
+            is_soon = wait_ns(state.restart_due_at, state.restart_delay_ms, now_ns) <= DUE_SOON_NS
+            is_first_attempt = state.status is Status.RESTARTING and state.failed_run != state.run
+            return not state.starting and not (is_first_attempt and is_soon)
+
+        for state in self._graph().in_start_order(states):
+            await trio.lowlevel.checkpoint()
+            if not awaited(self._dependencies(context.container(state.container_id))):
+                await context.pump.until(CONTAINER, state.container_id, has_outcome)
+
+    async def restart(self, effect: effects.Restart) -> None:
+        """Wait until the start is due and its dependencies are ready, and request it unless it was cancelled."""
+        context = self._context
+        delay_ms = context.container(effect.container_id).restart_delay_ms
+        # With trio's clock, because the host's clock may be changed in the meantime. Rounded up, as it is a float.
+        await trio.sleep((wait_ns(effect.due_at, delay_ms, context.clock.now_ns()) + 1) / 1e9)
+        dependencies = await self._wait_for_dependencies(effect)
+        state = context.newest(effect.container_id)
+        if effect in effects.plan(state):
+            start = c.StartContainer(
+                container_id=state.container_id, at=context.clock.now_ns(), dependencies=for_the_record(dependencies)
+            )
+            await self._request_start(state, start)
+
+    async def _wait_for_dependencies(self, effect: effects.Restart) -> tuple[Dependency, ...]:
+        """Return the dependencies when nothing is left to wait for, or nothing if the start was cancelled."""
+        context = self._context
+        deadline = trio.current_time() + self._timeout_s
+        deadline_ns = context.clock.now_ns() + self._timeout_s * SECOND_NS
+        recorded: set[Dependency] = set()
+        while effect in effects.plan(state := context.container(effect.container_id)) and state.by_policy:
+            is_overdue = trio.current_time() >= deadline
+            dependencies = self._dependencies(state)
+            pending = for_the_record(awaited(dependencies, is_overdue=is_overdue))
+            if not pending:
+                return dependencies
+            if not recorded.issuperset(pending):
+                recorded.update(pending)
+                defer = c.DeferStart(
+                    container_id=state.container_id, run=state.run, dependencies=pending, deadline=deadline_ns
+                )
+                await context.application.execute(defer, cause=_cause(state))
+                continue
+            with trio.CancelScope() if is_overdue else trio.move_on_at(deadline):
+                await self._until_changed(state, context.container(pending[0].container_id))
+        return ()
+
+    async def _until_changed(self, state: ContainerState, dependency: ContainerState) -> None:
+        handled = self._upcoming.get(dependency.container_id)
+        dependency_changed = partial(until_changed, self._context, dependency) if handled is None else handled.wait
+        await until_first(partial(until_changed, self._context, state), dependency_changed)
+
+    def _graph(self) -> DependencyGraph:
+        return DependencyGraph(self._context.views.containers, self._upcoming)
+
+    def _dependencies(self, state: ContainerState) -> tuple[Dependency, ...]:
+        return self._graph().dependencies(state) if has_dependencies(state) else ()
+
+    async def _request_start(self, state: ContainerState, start: c.StartContainer) -> None:
+        context = self._context
+        try:
+            await request_start(context, state, _cause(state), start)
+        except Rejected as error:
+            newest = context.newest(state.container_id)
+            if newest.status is not state.status or newest.status not in STARTABLE:
+                return  # another request has started, stopped or removed it in the meantime
+            logger.warning("container %s could not be restarted: %s", state.container_id, error.message)
+            await record_refused_start(context, state.container_id, error, _cause(state), start)
+
+
+def is_due_at_boot(state: ContainerState) -> bool:
+    return state.status is Status.EXITED and restarts_at_boot(state)
+
+
+async def until_changed(context: EngineContext, state: ContainerState) -> None:
+    """Wait until a container has another state than this one."""
+    await context.pump.until(CONTAINER, state.container_id, lambda now: now != state)
+
+
+def _cause(state: ContainerState) -> Cause:
+    return Cause(actor="reactor:restart", correlation=f"restart:{state.container_id}:{state.run}")

@@ -1,0 +1,111 @@
+"""Restarts unhealthy containers that ask for it. planning/container/unhealthy.py decides when.
+
+The plan follows from the states alone, so the next engine continues a delay after a crash.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from functools import partial
+
+import trio
+
+from engine.aggregates.container import commands as c
+from engine.aggregates.container.events import ContainerHealthReported, ContainerUnpaused
+from engine.aggregates.container.state import ContainerState, stop_deadline
+from engine.aggregates.decider import Recorded
+from engine.aggregates.values.ids import ContainerID
+from engine.clock import SECOND_NS
+from engine.concurrency.bulkhead import Bulkhead
+from engine.concurrency.keyed_tasks import KeyedTasks
+from engine.concurrency.waiting import until_first
+from engine.config.daemon import DaemonConfig
+from engine.operations.container.start_stop import StopOptions, stop_signal, stop_timeout_s
+from engine.operations.context import EngineContext, follow_log
+from engine.planning.container.start_order import DependencyGraph, for_the_record, has_dependencies
+from engine.planning.container.unhealthy import RestartPlan, needs_restart, plan_restart
+from engine.reactors.container.policy_starts import until_changed
+
+logger = logging.getLogger("ishmael.containers")
+NAME = "unhealthy"
+
+
+class UnhealthyReactor:
+    """Follows each unhealthy container that is to be restarted, until it is, or until it recovers."""
+
+    def __init__(self, context: EngineContext) -> None:
+        self._context = context
+        self._config = context.config
+
+    def configure(self, config: DaemonConfig) -> None:
+        """Apply a reloaded configuration, from each container's next failed health check on."""
+        self._config = config
+
+    async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        async with trio.open_nursery() as nursery:
+            tasks = KeyedTasks(nursery)
+            for state in self._context.views.containers:
+                with Bulkhead(NAME).contain():
+                    self._watch(tasks, state.container_id)
+            task_status.started()
+
+            def handle(recorded: Recorded) -> None:
+                self._watch(tasks, ContainerID(recorded.key))
+
+            topics = (ContainerHealthReported.NAME, ContainerUnpaused.NAME)
+            await follow_log(self._context, NAME, after, *topics, handle=handle)
+
+    def _needs_restart(self, container_id: ContainerID) -> bool:
+        return needs_restart(self._context.container(container_id), self._config.on_unhealthy)
+
+    def _watch(self, tasks: KeyedTasks, container_id: ContainerID) -> None:
+        if self._needs_restart(container_id):
+            tasks.start(container_id, partial(self._follow, container_id), partial(self._needs_restart, container_id))
+
+    async def _follow(self, container_id: ContainerID) -> None:
+        context = self._context
+        recorded: RestartPlan | None = None
+        deadline = math.inf
+        while self._needs_restart(container_id):
+            state = context.container(container_id)
+            plan = plan_restart(state, DependencyGraph(context.views.containers if has_dependencies(state) else ()))
+            if plan != recorded:
+                # On trio's clock, and at most the delay, because the host's clock may be changed.
+                left_ns = min(plan.due_at - context.clock.now_ns(), plan.delay_ns)
+                deadline = math.inf if plan.blockers else trio.current_time() + left_ns / SECOND_NS
+            if trio.current_time() >= deadline:
+                await self._restart(state)
+                return
+            if plan != recorded:
+                recorded = plan
+                await self._record_deferral(state, plan)
+                continue
+            watched = (state, *(context.container(blocker.container_id) for blocker in plan.blockers[:1]))
+            with trio.move_on_at(deadline):
+                await until_first(*(partial(until_changed, context, container) for container in watched))
+
+    async def _record_deferral(self, state: ContainerState, plan: RestartPlan) -> None:
+        defer = c.DeferUnhealthyRestart(
+            container_id=state.container_id,
+            run=state.run,
+            dependencies=for_the_record(plan.blockers),
+            due_at=plan.due_at,
+        )
+        await self._context.report(NAME, _correlation(state), defer)
+
+    async def _restart(self, state: ContainerState) -> None:
+        now_ns = self._context.clock.now_ns()
+        restart = c.RestartUnhealthy(
+            container_id=state.container_id,
+            run=state.run,
+            at=now_ns,
+            signal=stop_signal(state, StopOptions()),
+            deadline=stop_deadline(now_ns, stop_timeout_s(state, self._config.default_stop_timeout_s)),
+        )
+        if (await self._context.report(NAME, _correlation(state), restart)).recorded:
+            logger.warning("container %s is restarted because it is unhealthy", state.name)
+
+
+def _correlation(state: ContainerState) -> str:
+    return f"unhealthy:{state.container_id}:{state.run}"

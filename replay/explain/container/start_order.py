@@ -1,0 +1,84 @@
+"""Explains what the start of a container waited for, and in which order the engine started its dependencies."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from engine.aggregates.container import events as c
+from engine.aggregates.container.lifecycle import Status
+from engine.aggregates.decider import Recorded
+from engine.aggregates.values.container.dependencies import Dependency, Need, Readiness
+from replay.explain.container.runs import ContainerHistory
+from replay.log.reader import Log
+from replay.output.dependency_sentences import needs, skipped
+from replay.output.local_time import LocalTime, duration
+from replay.output.people import is_person
+
+ORDER_LENGTH_MAX = 12
+"""So many containers are followed for the start order."""
+
+
+def order_facts(log: Log, history: ContainerHistory, times: LocalTime) -> Iterator[tuple[str, str]]:
+    """Yield the lines about the dependencies of the pending start, or else of the last one."""
+    if not history.runs:
+        return
+    run = history.runs[-1]
+    if history.state.status is Status.RESTARTING:
+        deferral = run.last(c.ContainerStartDeferred)
+        if deferral is not None and isinstance(deferral.event, c.ContainerStartDeferred):
+            yield "waits for", f"{needs(deferral.event.dependencies)} (since {times.since(deferral.time_ns)})"
+        return
+    dependencies = _dependencies(run.request)
+    if not dependencies:
+        return
+    deferrals = _deferrals(history.runs[-2].events) if len(history.runs) > 1 else []
+    awaited = [dependency for deferral in deferrals for dependency in _dependencies(deferral)]
+    if awaited:
+        yield "waited for", f"{needs(awaited)} ({duration(run.request.time_ns - deferrals[0].time_ns)})"
+    if unready := [dependency for dependency in dependencies if dependency.readiness is not Readiness.READY]:
+        yield "started anyway", skipped(unready)
+    if earlier := _started_before(log, run.request):
+        yield "start order", ", then ".join((*earlier, history.state.name))
+
+
+def _dependencies(recorded: Recorded) -> tuple[Dependency, ...]:
+    event = recorded.event
+    return event.dependencies if isinstance(event, c.ContainerStartRequested | c.ContainerStartDeferred) else ()
+
+
+def _deferrals(events: tuple[Recorded, ...]) -> list[Recorded]:
+    """Return the deferrals of the start that follows these events, without those of a start that was cancelled."""
+    deferrals: list[Recorded] = []
+    for recorded in events:
+        if isinstance(recorded.event, c.ContainerRestartScheduled):
+            deferrals = []
+        elif isinstance(recorded.event, c.ContainerStartDeferred):
+            deferrals.append(recorded)
+    return deferrals
+
+
+def _started_before(log: Log, request: Recorded) -> list[str]:
+    """Return the names of the direct and indirect dependencies that ran at a start, in the order of their starts."""
+    starts: dict[str, tuple[int, str]] = {}
+    seen = {request.key}
+    requests = [request]
+    while requests:
+        dependent = requests.pop()
+        for dependency in _dependencies(dependent):
+            is_new = dependency.container_id not in seen and len(seen) < ORDER_LENGTH_MAX
+            if is_new and dependency.readiness is Readiness.READY:
+                seen.add(dependency.container_id)
+                start = _running_since(log, dependency, dependent.position)
+                if start is not None:
+                    starts[dependency.container_id] = (start.position, dependency.name)
+                    requests.append(start)
+    return [name for _, name in sorted(starts.values())]
+
+
+def _running_since(log: Log, dependency: Dependency, position: int) -> Recorded | None:
+    """Return the request for the last start of a dependency before a position, unless it is a job that a user ran."""
+    events = log.history(f"container:{dependency.container_id}", upto=position)
+    requests = [recorded for recorded in events if isinstance(recorded.event, c.ContainerStartRequested)]
+    if not requests or (dependency.need is Need.COMPLETED and is_person(requests[-1].cause.actor)):
+        return None
+    return requests[-1]

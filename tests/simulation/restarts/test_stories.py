@@ -1,0 +1,303 @@
+"""The order of starts, retries and restarts of unhealthy containers, in virtual time."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from itertools import pairwise
+from pathlib import Path
+from typing import Any
+
+import pytest
+import trio
+
+from engine.aggregates.container import events as c
+from engine.aggregates.container.lifecycle import Status
+from engine.aggregates.decider import Event, Recorded
+from engine.clock import SECOND_NS
+from replay.explain.container.facts import why
+from replay.log.reader import LogReader
+from replay.output.local_time import LocalTime
+from tests.simulation.checkers import CODEC, history
+from tests.simulation.lives import IMAGE
+from tests.simulation.machine import Behaviour
+from tests.simulation.restarts.checkers import decisions
+from tests.simulation.test_regressions import World, play
+
+HEALTHY = "service_healthy"
+RESTART = {"ishmael.on-unhealthy": "restart"}
+
+
+class Site:
+    """A Compose project. The probes of the containers in `failing` fail."""
+
+    def __init__(self, world: World) -> None:
+        self.world = world
+        self.failing: set[str] = set()
+        self._names: dict[str, str] = {}
+        spawn = world.machine.spawn
+
+        def spawn_with_probes(key: Any, behaviour: Behaviour, namespace: Any) -> Any:
+            probe = Behaviour(after_s=0.01, code=int(self._names.get(key[0]) in self.failing))
+            return spawn(key, probe if key[2] else behaviour, namespace)
+
+        world.machine.spawn = spawn_with_probes  # type: ignore[method-assign]
+
+    async def run(
+        self,
+        name: str,
+        depends_on: str = "",
+        *,
+        policy: str = "always",
+        behaviour: Behaviour | None = None,
+        labels: dict[str, str] | None = None,
+        **host: Any,
+    ) -> None:
+        compose = {"project": "site", "service": name, "config-hash": "1", "depends_on": depends_on}
+        policy, _, attempts = policy.partition(":")
+        body = {
+            "Image": IMAGE,
+            "Cmd": (behaviour or Behaviour()).words,
+            "Labels": {f"com.docker.compose.{key}": value for key, value in compose.items()} | (labels or {}),
+            "Healthcheck": {"Test": ["CMD", "probe"], "Interval": 2 * SECOND_NS, "Timeout": SECOND_NS, "Retries": 1},
+            "HostConfig": {"RestartPolicy": {"Name": policy, "MaximumRetryCount": int(attempts or 0)}, **host},
+        }
+        created = await self.world.ask("POST", f"/containers/create?name={name}", body, status=201)
+        self._names[created.json["Id"]] = name
+        await self.world.ask("POST", f"/containers/{name}/start", status=204)
+
+    async def reboot(self, *, shutdown: bool = False, down_s: int = 0) -> None:
+        lives = self.world.lives
+        if shutdown:
+            await lives.engine.stop_containers()
+        lives.die()
+        self.world.machine.reboot()
+        type(self.world.clock).set_by_ns += down_s * SECOND_NS
+        await self.world.ask("GET", "/_ping")
+
+    def events(self, kind: type[Event], name: str = "") -> list[Recorded]:
+        events = history(self.world.lives.disk / "events.db")
+        return [one for one in events if isinstance(one.event, kind) and name in ("", self._names[one.key])]
+
+    def order(self, kind: type[Event], count: int) -> list[str]:
+        return [self._names[recorded.key] for recorded in self.events(kind)[-count:]]
+
+    def status(self, *names: str) -> set[Status]:
+        return {self.world.state(name).status for name in names}
+
+    def why(self, name: str) -> str:
+        stream = f"container:{self.world.state(name).container_id}"
+        with LogReader(self.world.lives.disk / "events.db", CODEC) as log:
+            explanation = why(log, stream, LocalTime(self.world.clock.now_ns()))
+        return "\n".join((explanation.verdict, *(f"{name}: {value}" for name, value in explanation.facts)))
+
+
+Story = Callable[[Site], Awaitable[None]]
+
+
+@pytest.fixture
+def tell(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[Story], None]:
+    """Play a story, and check its log and the state at its end."""
+    monkeypatch.setattr("tests.simulation.faults.SimulatedClock.set_by_ns", 0)
+
+    def tell(story: Story) -> None:
+        async def checked(world: World) -> None:
+            await story(Site(world))
+            await world.wait_until_settled()
+            assert decisions(history(world.lives.disk / "events.db")) == []
+
+        play(tmp_path, checked)
+
+    return tell
+
+
+@pytest.mark.parametrize("shutdown", [False, True])
+def test_a_boot_follows_the_dependencies_through_a_completed_job(tell: Any, shutdown: bool) -> None:
+    """WIN-32."""
+
+    async def story(site: Site) -> None:
+        await site.run("proxy", f"app:{HEALTHY}:false")
+        await site.run("app", "migrate:service_completed_successfully:false", behaviour=Behaviour(linger_s=1))
+        await site.run("migrate", f"db:{HEALTHY}:false", policy="no", behaviour=Behaviour(after_s=0.1))
+        await site.run("db", Binds=["data:/data"])
+        await site.run("alone")
+        await trio.sleep(5)
+        site.world.refuse("mount volume", times=7)
+        await site.reboot(shutdown=shutdown)
+        await trio.sleep(1)
+        assert site.status("alone") == {Status.RUNNING}
+        assert "waits for: db to be healthy" in site.why("app")
+        await trio.sleep(60)
+        assert site.order(c.ContainerStarted, 4) == ["alone", "db", "app", "proxy"]
+        assert "start order: db, then app, then proxy" in site.why("proxy")
+        assert "Its start had failed 7 times" in site.why("db")
+        if shutdown:
+            assert [name for name in site.order(c.ContainerExited, 4) if name != "alone"] == ["proxy", "app", "db"]
+            assert "It was stopped after proxy." in site.why("app")
+
+    tell(story)
+
+
+def test_the_time_limit_begins_anew_after_a_power_failure(tell: Any) -> None:
+    async def story(site: Site) -> None:
+        await site.run("db")
+        await site.run("app", f"db:{HEALTHY}")
+        site.failing.add("db")
+        await site.reboot()
+        await trio.sleep(200)
+        await site.reboot(down_s=3600)
+        await trio.sleep(290)
+        assert site.status("app") == {Status.RESTARTING}
+        await trio.sleep(20)
+        assert "started anyway: db did not become healthy within the time limit" in site.why("app")
+
+    tell(story)
+
+
+def test_circles_and_missing_or_stopped_dependencies_delay_nothing(tell: Any) -> None:
+    async def story(site: Site) -> None:
+        await site.run("hen", f"egg:{HEALTHY}")
+        await site.run("egg", f"hen:{HEALTHY}")
+        await site.run("db", policy="no")
+        await site.run("app", f"db:{HEALTHY},cache:service_started")
+        await site.reboot(shutdown=True)
+        await trio.sleep(1)
+        assert site.status("hen", "egg", "app") == {Status.RUNNING}
+        assert "started anyway: egg depends on it in turn" in site.why("hen")
+        assert "started anyway: db was stopped; cache did not exist" in site.why("app")
+
+    tell(story)
+
+
+def test_a_shared_namespace_is_awaited_without_a_limit_and_shared_volumes_with_one(tell: Any) -> None:
+    async def story(site: Site) -> None:
+        await site.run("vpn", PortBindings={"80/tcp": [{"HostPort": "8080"}]})
+        await site.run("client", NetworkMode="container:vpn")
+        await site.run("backup", VolumesFrom=["vpn:ro"], NetworkMode="host")
+        site.world.refuse("join", times=16)
+        await site.reboot()
+        await trio.sleep(290)
+        assert site.status("vpn", "client", "backup") == {Status.RESTARTING}
+        await trio.sleep(300)
+        assert site.order(c.ContainerStarted, 3) == ["backup", "vpn", "client"]
+        assert site.events(c.ContainerStartFailed, "client") == []
+
+    tell(story)
+
+
+def test_a_user_overrides_the_wait(tell: Any) -> None:
+    async def story(site: Site) -> None:
+        for name in ("db", "first", "second"):
+            await site.run(name, "" if name == "db" else f"db:{HEALTHY}")
+        site.failing.add("db")
+        await site.reboot()
+        await trio.sleep(5)
+        for verb in ("first/restart", "first/restart", "second/stop"):
+            with trio.fail_after(5):
+                await site.world.ask("POST", f"/containers/{verb}", status=204)
+        site.failing.clear()
+        await trio.sleep(400)
+        assert (site.status("first"), site.status("second")) == ({Status.RUNNING}, {Status.EXITED})
+
+    tell(story)
+
+
+def test_a_dependent_that_does_not_end_delays_a_shutdown_only_for_a_while(tell: Any) -> None:
+    async def story(site: Site) -> None:
+        names = [f"layer{number}" for number in range(6)]
+        for name, below in zip(names, ("", *names), strict=False):
+            await site.run(name, below and f"{below}:service_started", behaviour=Behaviour(on_term=None))
+        with trio.fail_after(41):
+            await site.world.lives.engine.stop_containers()
+        assert site.status(*names) == {Status.EXITED}
+
+    tell(story)
+
+
+def test_retries_end_with_the_policy_and_a_users_start_has_none(tell: Any) -> None:
+    async def story(site: Site) -> None:
+        await site.run("db", policy="on-failure:3", Binds=["data:/data"])
+        site.world.refuse("mount volume", times=4)
+        await site.reboot()
+        await trio.sleep(60)
+        assert (site.status("db"), len(site.events(c.ContainerStartFailed))) == ({Status.EXITED}, 3)
+        await site.world.ask("POST", "/containers/db/start", status=500)
+        await trio.sleep(60)
+        assert site.status("db") == {Status.EXITED}
+
+    tell(story)
+
+
+def test_a_port_that_another_container_has_taken_is_tried_again(tell: Any) -> None:
+    async def story(site: Site) -> None:
+        ports = {"80/tcp": [{"HostPort": "8080"}]}
+        await site.run("db")
+        await site.run("web", f"db:{HEALTHY}", PortBindings=ports)
+        await site.reboot()
+        await site.world.create("other", PortBindings=ports)
+        await site.world.ask("POST", "/containers/other/start", status=204)
+        await trio.sleep(10)
+        assert "is in use by container other" in site.why("web")
+        await site.world.ask("POST", "/containers/other/stop", status=204)
+        await trio.sleep(30)
+        assert site.status("web") == {Status.RUNNING}
+
+    tell(story)
+
+
+def test_the_delays_of_restarts_grow_across_crashes_and_begin_anew_after_a_healthy_run(tell: Any) -> None:
+    """WIN-33."""
+
+    async def story(site: Site) -> None:
+        site.failing |= {"app", "unlabelled"}
+        await site.run("app", labels=RESTART)
+        await site.run("unlabelled")
+        await trio.sleep(20)
+        assert "when it has been unhealthy for 20 seconds" in site.why("app")
+        site.world.lives.die()
+        await trio.sleep(60)
+        times = [recorded.event.at for recorded in site.events(c.ContainerStopRequested, "app")]
+        assert [round((later - earlier) / SECOND_NS) for earlier, later in pairwise(times)] == [12, 22, 42]
+        site.failing.discard("app")
+        await trio.sleep(700)
+        site.failing.add("app")
+        await trio.sleep(3)
+        assert [one.event.unhealthy_restart for one in site.events(c.ContainerStopRequested)] == [1, 2, 3, 4, 1]
+
+    tell(story)
+
+
+@pytest.mark.parametrize("recovers", [False, True])
+def test_no_restart_while_a_dependency_is_unhealthy(tell: Any, recovers: bool) -> None:
+    async def story(site: Site) -> None:
+        await site.run("db")
+        await site.run("app", f"db:{HEALTHY}", labels=RESTART)
+        site.failing.add("db")
+        await trio.sleep(5)
+        site.failing.add("app")
+        await trio.sleep(100)
+        assert "does not restart it while it lacks a healthy db" in site.why("app")
+        site.failing -= {"db", "app"} if recovers else {"db"}
+        await trio.sleep(8)
+        assert site.world.state("app").restart_count == (0 if recovers else 1)
+
+    tell(story)
+
+
+@pytest.mark.parametrize("interruption", ["crash", "power", "stop", "kill"])
+def test_a_restart_survives_a_crash_but_not_a_users_stop(tell: Any, interruption: str) -> None:
+    async def story(site: Site) -> None:
+        site.failing.add("app")
+        await site.run("app", policy="no", behaviour=Behaviour(on_term=None), labels=RESTART)
+        await trio.sleep(5)
+        site.failing.clear()
+        if interruption == "crash":
+            site.world.lives.die()
+        elif interruption == "power":
+            await site.reboot()
+        else:
+            await site.world.ask("POST", f"/containers/app/{interruption}", status=204)
+        await trio.sleep(60)
+        state = site.world.state("app")
+        assert (state.run, state.alive) == ((1, False) if interruption in ("stop", "kill") else (2, True))
+
+    tell(story)
