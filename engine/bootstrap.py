@@ -155,7 +155,8 @@ async def run(config: DaemonConfig, reread: Callable[[], DaemonConfig]) -> None:
                     await _serve(engine, sockets, restricted, metrics, tls, signals, reload)
                 finally:
                     close_listeners(sockets)
-                if not engine.config.live_restore and not engine.damage:
+                # Nothing outlives the host, and systemd would end all containers at once.
+                if not engine.damage and (not engine.config.live_restore or await systemd.is_host_stopping()):
                     async with trio.open_nursery() as nursery:
                         nursery.start_soon(process.exit_on_third_signal, signals)
                         await engine.stop_containers()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 import os
 import socket
+import subprocess
 from collections.abc import Mapping
 
 import trio
@@ -13,6 +14,7 @@ log = logging.getLogger(__name__)
 
 READY = "READY=1"
 STOPPING = "STOPPING=1"
+QUERY_S = 5.0
 
 
 def notify(state: str, environment: Mapping[str, str] | None = None) -> bool:
@@ -32,6 +34,25 @@ def notify(state: str, environment: Mapping[str, str] | None = None) -> bool:
         log.warning("could not notify the service manager: %s", error)
         return False
     return True
+
+
+async def is_host_stopping(environment: Mapping[str, str] = os.environ) -> bool:
+    """Return whether systemd runs the engine, and is shutting the host down. False if it does not answer."""
+    if not environment.get("NOTIFY_SOCKET"):
+        return False
+    try:
+        with trio.fail_after(QUERY_S):
+            done = await trio.run_process(
+                ["systemctl", "is-system-running"],
+                env={name: value for name, value in environment.items() if name != "NOTIFY_SOCKET"},
+                capture_stdout=True,
+                stderr=subprocess.DEVNULL,
+                check=False,
+            )
+    except (OSError, trio.TooSlowError) as error:
+        log.warning("could not ask systemd whether the host is shutting down: %r", error)
+        return False
+    return done.stdout.strip() == b"stopping"
 
 
 async def feed_watchdog(environment: Mapping[str, str] = os.environ) -> None:

@@ -1,9 +1,10 @@
-"""An engine that stops its containers at its end: `--live-restore=false`."""
+"""An engine that stops its containers at its end: with `--live-restore=false`, or with the host."""
 
 from __future__ import annotations
 
 import signal
 from collections.abc import Iterator
+from pathlib import Path
 
 import pytest
 
@@ -125,3 +126,22 @@ def log_of(engine: Engine) -> str:
     """Return the containers' output from their log files, because the engine may be closing."""
     files = engine.data_root.glob("containers/*/*.log")
     return "".join(file.read_text() for file in files)
+
+
+def test_containers_end_in_reverse_with_the_host_but_outlive_the_engine(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """WIN-32: with live-restore, the engine asks systemd why it is being stopped."""
+    systemctl = tmp_path / "systemctl"
+    systemctl.write_text(f'#!/bin/sh\n[ "$*" = is-system-running ] && cat {tmp_path}/state; exit 1\n')
+    systemctl.chmod(0o755)
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
+    monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "notify"))
+    with running_engine() as engine:
+        pids = [run(engine, "db", PATIENT), run(engine, "web", PATIENT, "--volumes-from", "db")]
+        for system_state, outlives in (("degraded", True), ("stopping", False)):
+            (tmp_path / "state").write_text(f"{system_state}\n")
+            assert engine.stop() == 0
+            assert [lives(pid) for pid in pids] == [outlives] * 2
+            engine.start()
+        assert "It was stopped after web." in engine.replay("why", "db").stdout
