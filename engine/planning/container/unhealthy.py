@@ -68,4 +68,5 @@ def _is_in_trouble(dependency: Dependency, target: ContainerState) -> bool:
     if dependency.readiness is Readiness.STOPPED:
         return dependency.need is not Need.STARTED  # One that only had to start may be a job, or hold volumes.
     is_ailing = target.health.status in (HealthStatus.STARTING, HealthStatus.UNHEALTHY)
-    return dependency.readiness is Readiness.PENDING or is_ailing
+    # A failed probe counts too: the container may need fewer of them to become unhealthy than its dependency does.
+    return dependency.readiness is Readiness.PENDING or is_ailing or target.health.failing_streak > 0

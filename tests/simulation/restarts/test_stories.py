@@ -50,6 +50,7 @@ class Site:
         policy: str = "always",
         behaviour: Behaviour | None = None,
         labels: dict[str, str] | None = None,
+        retries: int = 1,
         **host: Any,
     ) -> None:
         compose = {"project": "site", "service": name, "config-hash": "1", "depends_on": depends_on}
@@ -58,7 +59,12 @@ class Site:
             "Image": IMAGE,
             "Cmd": (behaviour or Behaviour()).words,
             "Labels": {f"com.docker.compose.{key}": value for key, value in compose.items()} | (labels or {}),
-            "Healthcheck": {"Test": ["CMD", "probe"], "Interval": 2 * SECOND_NS, "Timeout": SECOND_NS, "Retries": 1},
+            "Healthcheck": {
+                "Test": ["CMD", "probe"],
+                "Interval": 2 * SECOND_NS,
+                "Timeout": SECOND_NS,
+                "Retries": retries,
+            },
             "HostConfig": {"RestartPolicy": {"Name": policy, "MaximumRetryCount": int(attempts or 0)}, **host},
         }
         created = await self.world.ask("POST", f"/containers/create?name={name}", body, status=201)
@@ -279,6 +285,18 @@ def test_no_restart_while_a_dependency_is_unhealthy(tell: Any, recovers: bool) -
         site.failing -= {"db", "app"} if recovers else {"db"}
         await trio.sleep(8)
         assert site.world.state("app").restart_count == (0 if recovers else 1)
+
+    tell(story)
+
+
+def test_no_restart_while_a_dependency_is_becoming_unhealthy(tell: Any) -> None:
+    async def story(site: Site) -> None:
+        await site.run("db", retries=10, labels=RESTART)
+        await site.run("app", f"db:{HEALTHY}", retries=2, labels=RESTART)
+        await trio.sleep(5)
+        site.failing |= {"db", "app"}
+        await trio.sleep(15)
+        assert site.events(c.ContainerStopRequested) == []
 
     tell(story)
 
