@@ -23,7 +23,7 @@ def status_of(state: ContainerState) -> str:
     """Return Docker's status: created, running, paused, restarting, removing, exited."""
     if state.status is Status.REMOVING and state.alive:
         return "running"  # running takes precedence over removing (moby daemon/container/state.go)
-    if state.status is Status.STARTING_AGAIN and state.by_policy:
+    if state.status is Status.STARTING_AGAIN and (state.restart_count or state.by_policy):
         # A start by the restart policy counts as restarting, so that clients do not take the container for ended
         return "restarting"
     return _DOCKER_STATUS.get(state.status, "dead")
