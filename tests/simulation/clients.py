@@ -250,7 +250,7 @@ class Client:
     async def compose_up(self) -> None:
         """Run some services that depend on each other, perhaps in a circle. Some crash, and some are never healthy."""
         r = self._random
-        names = r.sample(NAMES, 3)
+        names = sorted(r.sample(NAMES, len(NAMES)), key=self._lives.names.__contains__)[:3]
         conditions = ("service_started", "service_healthy", "service_healthy", "service_completed_successfully")
         for index, name in enumerate(names):
             needed = names[:index] if r.random() < 0.8 else r.sample(NAMES, 2)
@@ -268,6 +268,8 @@ class Client:
             if (await self.ask("POST", f"/containers/create?name={name}", body)).status in (201, 409):
                 self._lives.names.add(name)
             await self.ask("POST", f"/containers/{name}/start")
+        if r.random() < 0.5:  # Otherwise, their restart policies would rarely start them together.
+            self._lives.end_all_containers()
 
     # -- rollbacks -----------------------------------------------------------------------------------------------------
 

@@ -216,6 +216,12 @@ class Lives:
         self._leave(ways)
         self._machine.reboot()
 
+    def end_all_containers(self) -> None:
+        """Lose the supervisor, unless the faults are over."""
+        if self._faults.on:
+            self.log.append(f"{trio.current_time():.3f} the supervisor is lost")
+            self._machine.lose_supervisor()
+
     def _leave(self, ways: Mapping[str, Callable[[Path, Path], object]]) -> None:
         """Mark the engine as dead. `ways` says how each file is copied for the next engine."""
         self._gate.shut = True
