@@ -19,8 +19,8 @@ import msgspec
 
 from engine.aggregates.container.log_options import DRIVERS, check_log_options
 from engine.aggregates.values.container.config import LogConfig, Ulimit
-from engine.aggregates.values.network.port_holds import HOLD_S_MAX
 from engine.aggregates.values.container.dependencies import ON_UNHEALTHY_CHOICES
+from engine.aggregates.values.network.port_holds import HOLD_S_MAX
 from engine.config.authorization import Rule
 from engine.config.builder import BuilderConfig
 from engine.config.disk import DiskConfig
