@@ -29,7 +29,8 @@ def add_user_namespace(spec: dict[str, Any], id_map: IdMap, shifted: Collection[
     for gid in (user["gid"], *user.get("additionalGids", ())):
         _on_host(id_map, user["uid"], gid)
     linux = spec["linux"]
-    linux["namespaces"].insert(0, {"type": "user"})
+    # An extension for the native runtime: no other container will join this one's PID or IPC namespace.
+    linux["namespaces"].insert(0, {"type": "user", "exclusive": True})
     linux["uidMappings"], linux["gidMappings"] = encode(id_map.uids), encode(id_map.gids)
     for mount in spec["mounts"]:
         if mount["destination"] in shifted:

@@ -7,12 +7,14 @@ calls. The supervisor must keep that lock when it clones, so it has its own bind
 from __future__ import annotations
 
 import array
+import contextlib
 import ctypes
 import errno
 import fcntl
 import os
 import signal
 import struct
+from collections.abc import Iterator
 
 from engine.drivers.linux.supervisor.kernel import UNPRIVILEGED, mount_overlay_by_descriptors
 
@@ -63,6 +65,7 @@ NO_DIRECTORY = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 """The errors of opening a directory with RESOLVE_NO_SYMLINKS where there is nothing, a file or a link."""
 _OPENAT2_TRIES = 64
 _SLEEPER_STACK_BYTES = 64 << 10
+_CLONE_VM, _CLONE_FILES = 0x100, 0x400
 _UNSPECIFIED_ADDRESS = struct.pack("H14x", 0)
 """A struct sockaddr of the family AF_UNSPEC."""
 
@@ -159,12 +162,22 @@ def _check_call(result: int, function: str) -> None:
         raise OSError(number, f"{function}: {os.strerror(number)}")
 
 
-def clone_sleeper(flags: int, seconds: int) -> int:
-    """Clone a child that runs only the C library's sleep, and return its pid. Safe in a process with threads."""
+@contextlib.contextmanager
+def sleeper(flags: int, seconds: int) -> Iterator[int]:
+    """Yield the pid of a child that runs only the C library's sleep, and kill it afterwards.
+
+    This is safe in a process with threads. The child shares the memory and the descriptors of this process, because
+    copying them would take milliseconds.
+    """
     stack = ctypes.create_string_buffer(_SLEEPER_STACK_BYTES)
     stack_top = (ctypes.addressof(stack) + _SLEEPER_STACK_BYTES) & ~15
     sleep = ctypes.cast(_libc.sleep, ctypes.c_void_p)
-    return _check(_libc.clone(sleep, stack_top, flags | signal.SIGCHLD, seconds), "clone")
+    pid = _check(_libc.clone(sleep, stack_top, flags | _CLONE_VM | _CLONE_FILES | signal.SIGCHLD, seconds), "clone")
+    try:
+        yield pid
+    finally:
+        os.kill(pid, signal.SIGKILL)
+        os.waitpid(pid, 0)  # Only now may the stack be freed.
 
 
 def disconnect(socket_fd: int) -> None:

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.e2e.security.test_user_namespaces import copy_of_etc
 from tests.support.engine import Engine, running_engine
 from tests.support.start_paths import runner_of, using_start_path
 
@@ -16,8 +17,8 @@ pytestmark = pytest.mark.root
 PORTRAIT = """
 grep -E '^(Umask|Uid|Gid|Groups|SigIgn|Cap|NoNewPrivs|Seccomp)' /proc/self/status
 cut -d' ' -f4- /proc/self/mountinfo; cat /proc/self/limits /proc/self/cgroup /proc/self/oom_score_adj
-cat /sys/class/net/lo/flags /proc/sys/kernel/msgmax; ls /proc/self/fd; pwd; hostname; env; tty
-stat -c '%N %A %u:%g %t:%T' /dev/* /tmp /root . /new /new/* 2>/dev/null; echo end
+cat /proc/self/?id_map /sys/class/net/lo/flags /proc/sys/kernel/msgmax; ls /proc/self/fd; pwd; hostname; env; tty
+stat -c '%N %A %u:%g %t:%T' /dev/* /etc/hosts /tmp /root . /new /new/* 2>/dev/null; echo end
 """
 CONTAINERS = {
     "plain": "",
@@ -26,17 +27,21 @@ CONTAINERS = {
     "confined": "--read-only --cap-drop ALL --network none --cgroupns private --ulimit nofile=99:199 --init",
     "mounts": "--tmpfs /tmp --tmpfs /root:size=1m --tmpfs /new/t -v /usr/share:/new/s:ro -v /etc/passwd:/new/p/q",
     "settings": "--device /dev/zero:/dev/a/b --sysctl kernel.msgmax=9999 --oom-score-adj 5 -e A=1 -e A=2 -e B=ü",
+    "own ids": "--security-opt userns=auto -v /new/v -v /usr/share:/new/s:ro --tmpfs /tmp --sysctl kernel.msgmax=9999",
+    "own ids at a terminal": "--security-opt userns=auto -t -u 1000:50 -w /new/place --read-only --cgroupns private",
     "shared": "--pid container:donor --ipc container:donor --security-opt seccomp=unconfined",
 }
 
 
 @pytest.fixture(scope="module")
-def engines() -> Iterator[tuple[Engine, Engine]]:
+def engines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Engine, Engine]]:
+    pool = "ishmael:1900000000:65536\n"
+    etc = copy_of_etc(tmp_path_factory.mktemp("etc") / "etc", subuid=pool, subgid=pool)
     with (
         using_start_path("fast_path"),
-        running_engine() as first,
+        running_engine(etc=etc) as first,
         using_start_path("fallback"),
-        running_engine() as second,
+        running_engine(etc=etc) as second,
     ):
         for engine in (first, second):
             engine.cli("run", "-d", "--name", "donor", "--ipc", "shareable", "busybox", "sleep", "9999")
@@ -61,6 +66,12 @@ def test_fast_path_and_fallback_make_the_same_container(engines: tuple[Engine, E
     assert log.read_text() == before, "the list did not reach its end"
     assert runner_of(first)
     assert not runner_of(second)
+
+
+def test_the_fast_path_starts_a_container_with_its_own_ids(engines: tuple[Engine, Engine]) -> None:
+    """The builder of the fallback takes a pid in the container."""
+    command = ("run", "--rm", "--security-opt", "userns=auto", "busybox", "sh", "-c", "readlink /proc/self; true")
+    assert [engine.out(*command) for engine in engines] == ["2", "3"]
 
 
 @pytest.mark.parametrize("options", ["--rm", "-t", "--pid=container:donor"])

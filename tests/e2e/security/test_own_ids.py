@@ -27,9 +27,20 @@ with_and_without_range = pytest.mark.parametrize("userns", [OWN, ()], ids=["own 
 
 
 @pytest.fixture(scope="module")
-def module_engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
-    etc = copy_of_etc(tmp_path_factory.mktemp("etc") / "etc")
-    with running_engine("--add-runtime", "other=/bin/false", config_flag(etc / "ishmael"), etc=etc) as engine:
+def etc(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return copy_of_etc(tmp_path_factory.mktemp("etc") / "etc")
+
+
+@pytest.fixture(scope="module")
+def module_engine(etc: Path) -> Iterator[Engine]:
+    with running_engine("--add-runtime", "other=/bin/false", etc=etc) as engine:
+        yield engine
+
+
+@pytest.fixture
+def restartable(etc: Path, tmp_path: Path) -> Iterator[Engine]:
+    """An engine for one test. After a restart it has another mount namespace than its supervisor, because of `etc`."""
+    with running_engine(config_flag(tmp_path / "config"), etc=etc) as engine:
         yield engine
 
 
@@ -95,21 +106,17 @@ def owners_in(engine: Engine, route: str) -> dict[str, tuple[int, int]]:
         return {member.name: (member.uid, member.gid) for member in tar}
 
 
-def test_the_guide(engine: Engine, tmp_path: Path) -> None:
+def test_the_guide(restartable: Engine, etc: Path, tmp_path: Path) -> None:
     """WIN-40: through the real CLI and a Compose file."""
+    engine = restartable
     install_plugin(engine)
     set_pool(engine, 0)
     assert "add a line such as ishmael:" in refusal(engine, "create", *OWN, "busybox")
-    etc = engine.covers["/etc"]
-    try:
-        with Guide("guides/ids.md", tmp_path, {"/etc/sub": f"{etc}/sub"}) as guide:
-            guide.run(engine)
-        assert "name=userns" in engine.json("/info")["SecurityOptions"]
-        assert "--userns=host exempts" in refusal(engine, "create", "--privileged", "busybox")
-        assert shell(engine, "cat /proc/self/uid_map", "--userns=host", "--privileged")[1] == "0"
-    finally:
-        config_flag(etc / "ishmael")
-        engine.restart()
+    with Guide("guides/ids.md", tmp_path, {"/etc/sub": f"{etc}/sub"}) as guide:
+        guide.run(engine)
+    assert "name=userns" in engine.json("/info")["SecurityOptions"]
+    assert "--userns=host exempts" in refusal(engine, "create", "--privileged", "busybox")
+    assert shell(engine, "cat /proc/self/uid_map", "--userns=host", "--privileged")[1] == "0"
 
 
 # -- a range of its own
@@ -158,8 +165,9 @@ def test_no_id_of_a_range_reaches_the_data_root_or_an_archive(engine: Engine) ->
     assert max(max(owner(path)) for path in engine.data_root.glob("[rvc]*/*/**/*")) < SIZE
 
 
-def test_a_range_lasts_until_the_removal(engine: Engine) -> None:
+def test_a_range_lasts_until_the_removal(restartable: Engine) -> None:
     """WIN-40: over restarts and a crash of the engine. Without a free range, nothing is created or started."""
+    engine = restartable
     set_pool(engine, 2)
     first_id = sleeper(engine, "first", *OWN)
     engine.cli("exec", "first", "sh", "-c", "umask 077; echo mine > /note")
@@ -209,6 +217,21 @@ def test_one_range_cannot_reach_the_files_of_another_or_of_the_host(engine: Engi
     """
     mounts = ("-v", f"{shared}:/shared", "-v", f"{engine.data_root}:/data", "-v", "/proc:/host")
     assert shell(engine, script, *OWN, *ALL_RIGHTS, *mounts) == ["end"]
+
+
+def test_mounts_are_locked_on_the_fast_path(engine: Engine, tmp_path: Path) -> None:
+    """WIN-40: even for a privileged exec. A container that may manage its namespaces gets them by the fallback."""
+    tmp_path.chmod(0o777)
+    log = engine.exec_root / "supervisor.log"
+    before = log.read_text()
+    sleeper(engine, "job", *OWN, "--security-opt", "seccomp=unconfined", "-v", f"{tmp_path}:/host:ro")
+    script = """
+        mount -o remount,rw,bind /host && echo writable; umount /host && echo off; umount /proc/sys && echo off
+        touch /host/x && echo written; mknod /tmp/disk b 254 0 && echo device; ls /proc/1/fd; id -G
+    """
+    assert engine.out("exec", "--privileged", "job", "sh", "-c", script).split() == ["0", "1", "2", "0"]
+    assert log.read_text() == before, "the list did not reach its end"
+    assert shell(engine, "hostname new; hostname", *OWN, *ALL_RIGHTS) == ["new"]
 
 
 def test_a_reused_range_inherits_nothing(engine: Engine) -> None:

@@ -4,8 +4,8 @@ Owns: reading /etc/passwd, /etc/group, /etc/subuid and /etc/subgid as dockerd do
 created for `default`; a network namespace owned by a new user namespace; and the check whether the host supports
 id-mapped mounts.
 
-A process with threads cannot enter a user namespace. Therefore a copy of this process is created in it, which runs only
-the C library's sleep, and is killed after its namespaces were opened. If the engine dies meanwhile, the copy wakes up
+A process with threads cannot enter a user namespace. Therefore a child is created in it, which runs only the C
+library's sleep, and is killed after its namespaces were opened. If the engine dies meanwhile, the child wakes up
 and exits.
 """
 
@@ -16,7 +16,6 @@ import grp
 import os
 import pwd
 import shutil
-import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -152,15 +151,11 @@ def new_user_namespace(id_map: IdMap) -> int:
 
 
 def _with_sleeper(flags: int, id_map: IdMap, kind: str) -> int:
-    pid = libc.clone_sleeper(flags, SLEEP_S)
-    try:
+    with libc.sleeper(flags, SLEEP_S) as pid:
         for name, ranges in (("uid_map", id_map.uids), ("gid_map", id_map.gids)):
             with open(f"/proc/{pid}/{name}", "w") as file:
                 file.write(table(ranges))
         return os.open(f"/proc/{pid}/ns/{kind}", os.O_RDONLY | os.O_CLOEXEC)
-    finally:
-        os.kill(pid, signal.SIGKILL)
-        os.waitpid(pid, 0)
 
 
 def check_host(data_root: str, id_map: IdMap, release: tuple[int, int]) -> None:

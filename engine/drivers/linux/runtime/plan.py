@@ -212,6 +212,7 @@ def user_namespace(linux: Mapping[str, Any], namespaces: Mapping[str, str], netn
         "uids": ranges["uid"],
         "gids": ranges["gid"],
         "root": (_host_id(ranges["uid"], 0), _host_id(ranges["gid"], 0)),
+        "exclusive": any(entry.get("exclusive") for entry in linux["namespaces"]),
     }
 
 

@@ -45,6 +45,7 @@ MOVE_MOUNT_F_EMPTY_PATH = 4
 MOVE_MOUNT_T_EMPTY_PATH = 0x40
 MOUNT_ATTR_RDONLY, MOUNT_ATTR_IDMAP = 1, 0x00100000
 NS_GET_USERNS = 0xB701
+PR_SET_SECUREBITS, SECBIT_NO_SETUID_FIXUP = 28, 4
 CLONE_PARENT, CLONE_PARENT_SETTID = 0x8000, 0x100000
 SIBLING_FLAGS = CLONE_PARENT | CLONE_PARENT_SETTID
 PROT_READ_WRITE, MAP_SHARED, MADV_DONTFORK = 3, 1, 10
@@ -77,7 +78,7 @@ NUMBERS_BY_MACHINE = {
     "setgroups": (116, 159), "sethostname": (170, 161), "setns": (308, 268), "setresgid": (119, 149),
     "setresuid": (117, 147), "setsid": (112, 157), "shutdown": (48, 210), "socket": (41, 198), "statx": (332, 291),
     "symlinkat": (266, 36), "umask": (95, 166), "umount2": (166, 39), "unlinkat": (263, 35), "unshare": (272, 97),
-    "write": (1, 64),
+    "setfsgid": (123, 152), "setfsuid": (122, 151), "write": (1, 64),
 }  # fmt: skip
 NUMBERS = {name: both[MACHINES.index(os.uname().machine)] for name, both in NUMBERS_BY_MACHINE.items()}
 """The numbers of system calls on this machine."""

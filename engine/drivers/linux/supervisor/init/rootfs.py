@@ -125,17 +125,22 @@ def shift_layers(layer: RootfsPlan, mountpoint: bytes, user_namespace: int) -> R
     The folder that contains all layers is mounted again on `mountpoint`, where the overlay will hide it. The owners on
     disk are unchanged.
     """
-    folders = [folder for folder in (*layer["lowers"], layer["upper"], layer["work"]) if folder]
-    common = os.path.commonpath(folders)
+    common, moved = layers_below(layer, os.fsdecode(mountpoint))
     tree = kernel.open_tree(os.fsencode(common), recursive=False)
     _shift_owners(tree, user_namespace, common)
     attach(tree, mountpoint)
     os.close(tree)
+    return moved
+
+
+def layers_below(layer: RootfsPlan, mountpoint: str) -> tuple[str, RootfsPlan]:
+    """Return the folder that contains all layers, and their paths if that folder is mounted on `mountpoint`."""
+    common = os.path.commonpath([folder for folder in (*layer["lowers"], layer["upper"], layer["work"]) if folder])
 
     def moved(path: str) -> str:
-        return f"{os.fsdecode(mountpoint)}/{os.path.relpath(path, common)}"
+        return f"{mountpoint}/{os.path.relpath(path, common)}"
 
-    return {
+    return common, {
         **layer,
         "lowers": [moved(path) for path in layer["lowers"]],
         "upper": moved(layer["upper"]),

@@ -102,12 +102,14 @@ class UserNamespace(TypedDict):
         uids: Ranges as (inside, outside, count).
         gids: The same for groups.
         root: The uid and gid of the namespace's root on the host.
+        exclusive: No other container's process will enter it.
     """
 
     path: str
     uids: list[tuple[int, int, int]]
     gids: list[tuple[int, int, int]]
     root: tuple[int, int]
+    exclusive: NotRequired[bool]
 
 
 class Confinement(TypedDict):

@@ -16,7 +16,7 @@ from .. import kernel
 from ..init import rootfs
 from ..protocol import wire
 from . import step_list as s
-from .step_list import FILE, NULL, ROOT, SAVED, TARGET, TREE, Register, UnsupportedError, branch, call
+from .step_list import FILE, NULL, ROOT, SAVED, TARGET, TREE, USERS, Register, UnsupportedError, branch, call
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -31,15 +31,27 @@ _ENTER_TARGET = call("fchdir", TARGET) + _CLOSE_TARGET
 _MOVE = call("move_mount", TREE, "", TARGET, "", kernel.MOVE_MOUNT_F_EMPTY_PATH | kernel.MOVE_MOUNT_T_EMPTY_PATH)
 ATTACH = _MOVE + s.close(TREE, TARGET)
 """Mounts TREE on TARGET."""
+_SHIFT_OWNERS = call("mount_setattr", TREE, "", kernel.AT_EMPTY_PATH, (kernel.MOUNT_ATTR_IDMAP, 0, 0, USERS), 32)
 
 
 def tree(plan: ContainerPlan, mountpoint: str) -> bytes:
-    """Return the steps from the host's root to the container's. `mountpoint` is an empty directory."""
+    """Return the steps from the host's root to the container's.
+
+    `mountpoint` is an empty directory. If the container has a user namespace, USERS must be that namespace.
+    """
     if plan["propagation"] & kernel.MS_SHARED:
         raise UnsupportedError("mounts that reach the host would stay there if a later step failed")
-    steps = [call("mount", 0, "/", 0, plan["propagation"]), _overlay(plan["rootfs"], mountpoint)]
-    steps.append(s.open_file(mountpoint, _DIRECTORY, ROOT))
-    steps += (s.shared(_mount, entry, plan["container_id"]) for entry in plan["mounts"])
+    steps = [call("mount", 0, "/", 0, plan["propagation"])]
+    layers = plan["rootfs"]
+    is_remapped = plan["user_namespace"] is not None
+    if is_remapped:
+        common, layers = rootfs.layers_below(layers, mountpoint)
+        steps += copy_mount(kernel.AT_FDCWD, common), _SHIFT_OWNERS, s.open_file(mountpoint, _DIRECTORY, TARGET), ATTACH
+    steps += _overlay(layers, mountpoint), s.open_file(mountpoint, _DIRECTORY, ROOT)
+    for entry in plan["mounts"]:
+        if entry["shifted"] and not is_remapped:
+            entry = {**entry, "shifted": False}
+        steps.append(s.shared(_mount, entry, plan["container_id"]))
     if plan["devices"] is not None:
         steps.append(_devices(tuple(plan["devices"])))
     steps.append(_enter(plan["process"]["cwd"]))
@@ -131,7 +143,8 @@ def _mount(encoded: bytes) -> bytes:
         raise UnsupportedError("an id-mapped bind")
     attributes = _attributes(TREE, entry["attributes"], recursive=entry["attributes_recursive"])
     if kind == "bind":
-        return _source(entry["source"], entry["recursive"]) + attributes + _bind(path, propagation)
+        shift = _SHIFT_OWNERS if entry["shifted"] else b""
+        return _source(entry["source"], entry["recursive"]) + shift + attributes + _bind(path, propagation)
     steps = _cgroup(entry, path) if kind == "cgroup" else _filesystem(entry, path)
     if attributes or propagation:
         steps += _open(path) + s.assign(TREE, TARGET) + attributes + _propagation(TREE, propagation) + _CLOSE_TARGET

@@ -47,7 +47,7 @@ if TYPE_CHECKING:
 
     Argument = int | str | bytes | tuple["Argument", ...]
 
-RESULT, FILE, ROOT, TARGET, TREE, NULL, LABEL, MASTER, SLAVE, SAVED = map(Register, range(64, 74))
+RESULT, FILE, ROOT, TARGET, TREE, NULL, LABEL, MASTER, SLAVE, SAVED, USERS = map(Register, range(64, 75))
 BUFFER, BUFFER_BYTES = Address(128), 4096
 """Where system calls write what they return."""
 _FIRST_WORD, _MODE_WORD, _INODE_WORD, _DEVICE_WORD = (Register(BUFFER + word) for word in (0, 3, 4, 16))

@@ -26,16 +26,32 @@ from ..init import report as reports
 from ..protocol import wire
 from . import rootfs_steps
 from . import step_list as s
-from .step_list import FILE, LABEL, MASTER, RESULT, SAVED, SLAVE, TARGET, Register, UnsupportedError, branch, call
+from .step_list import (
+    FILE,
+    LABEL,
+    MASTER,
+    RESULT,
+    SAVED,
+    SLAVE,
+    TARGET,
+    USERS,
+    Register,
+    UnsupportedError,
+    branch,
+    call,
+)
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
     from ..init.child import Settings
-    from ..protocol.plans import ContainerPlan, ExecPlan, ProcessPlan
+    from ..protocol.plans import ContainerPlan, ExecPlan, ProcessPlan, UserNamespace
 
 REPORT, _NOTE, PID, STDIN, STDOUT, STDERR, FIRST_NAMESPACE = map(Register, range(7))
 REPORT_FD = 3
 """The runner has only 0, 1 and 2 open when it receives the descriptors."""
+NAMESPACE_CAPABILITIES = 1 << 15 | 1 << 21 | 1 << 22 | 1 << 24 | 1 << 40
+"""IPC_OWNER, SYS_ADMIN, SYS_BOOT, SYS_RESOURCE and CHECKPOINT_RESTORE: they apply to PID, IPC, UTS or cgroup
+namespaces, if those belong to the process's user namespace."""
 PATH_ENTRIES_MAX = 64
 
 _DIE_WITH_SUPERVISOR = call("prctl", kernel.PR_SET_PDEATHSIG, signal.SIGKILL)
@@ -52,6 +68,10 @@ _FORK_INSIDE += branch(s.require(RESULT, 0), otherwise=s.close(REPORT) + call("e
 _FORK_INSIDE += _DIE_WITH_SUPERVISOR + _SETSID
 _READY = _IS_SUPERVISOR_WAITING + s.note(reports.note("ready")) + call("prctl", kernel.PR_SET_PDEATHSIG, 0)
 _JOIN_FILE = s.write(FILE, b"0") + s.close(FILE)
+_RENEW_GUARD = call("prctl", kernel.PR_SET_DUMPABLE, 0) + _DIE_WITH_SUPERVISOR + _IS_SUPERVISOR_WAITING
+_BECOME_ROOT = call("setgroups", 0) + call("setresgid", 0, 0, 0) + call("setresuid", 0, 0, 0) + _RENEW_GUARD
+# A mount namespace that is copied for another user namespace has locked mounts, which no capability can undo.
+_ENTER_USER_NAMESPACE = call("setns", USERS, kernel.CLONE_NEWUSER) + call("unshare", kernel.CLONE_NEWNS) + _BECOME_ROOT
 
 
 def container(plan: ContainerPlan, namespaces: list[int], settings: Settings) -> bytes:
@@ -62,8 +82,7 @@ def container(plan: ContainerPlan, namespaces: list[int], settings: Settings) ->
     Raises:
         UnsupportedError: The plan needs the fallback.
     """
-    if plan["user_namespace"] is not None:
-        raise UnsupportedError("a user namespace")
+    user = plan["user_namespace"]
     if plan["rootfs"]["label"]:
         raise UnsupportedError("SELinux labels")
     steps = [_BEGIN, *(call("setns", Register(index), flag) for index, flag in enumerate(namespaces, FIRST_NAMESPACE))]
@@ -71,7 +90,8 @@ def container(plan: ContainerPlan, namespaces: list[int], settings: Settings) ->
     steps.append(s.shared(_join_groups, plan["cgroup"]["join"], plan["container_id"]))
     if plan["cgroup_namespace"]:
         steps.append(call("unshare", kernel.CLONE_NEWCGROUP))
-    steps += _SETSID, _keyring(plan["keyring"]), _oom_score(plan["oom_score_adj"])
+    steps += _SETSID, _oom_score(plan["oom_score_adj"])
+    steps.append(_keyring(plan["keyring"]) if user is None else _act_as_root_of(user, plan, namespaces))
     if plan["loopback"]:
         steps.append(call("socket", socket.AF_INET, socket.SOCK_DGRAM, to=FILE))
         steps += call("ioctl", FILE, pre_exec.SIOCSIFFLAGS, pre_exec.LOOPBACK_UP), s.close(FILE)
@@ -81,12 +101,34 @@ def container(plan: ContainerPlan, namespaces: list[int], settings: Settings) ->
     if plan["hostname"]:
         steps.append(call("sethostname", plan["hostname"], len(os.fsencode(plan["hostname"]))))
     steps += (_write_proc(path, value) for path, value in plan["sysctls"])
-    if plan["stdio"]["tty"]:
-        steps += _terminal(plan), _console()
+    terminal = _terminal(plan) + _console() if plan["stdio"]["tty"] else b""
     paths = tuple(plan["readonly_paths"]), tuple(plan["masked_paths"])
-    steps += rootfs_steps.restrictions(plan["readonly"], *paths), _apparmor_profile(plan["process"])
+    restrictions = rootfs_steps.restrictions(plan["readonly"], *paths)
+    if user is None:
+        steps += terminal, restrictions
+    else:
+        steps += restrictions, _ENTER_USER_NAMESPACE, _keyring(plan["keyring"]), terminal
+    steps.append(_apparmor_profile(plan["process"]))
     joins_pid_namespace = bool(plan["pid_namespace"])
     return _join_steps(*steps, _run(plan, settings, in_pid_namespace=not joins_pid_namespace, waits=False))
+
+
+def _act_as_root_of(user: UserNamespace, plan: ContainerPlan, namespaces: list[int]) -> bytes:
+    """Return the steps that make USERS the container's user namespace, and its root the owner of new files.
+
+    The fallback needs a builder beside the container's process. Here one process builds the tree with the host's
+    privileges, and enters the user namespace last. Its PID, IPC, UTS and cgroup namespaces then belong to the host's
+    user namespace. That only matters to a process with certain capabilities, and to a container that joins them.
+    """
+    if not user.get("exclusive") or namespaces != [kernel.CLONE_NEWNET]:
+        raise UnsupportedError("a user namespace that can be shared")
+    if plan["process"]["bounding"] & NAMESPACE_CAPABILITIES:
+        raise UnsupportedError("capabilities over the namespaces of a user namespace")
+    uid, gid = map(s.unsigned, user["root"])
+    steps = call("ioctl", FIRST_NAMESPACE, kernel.NS_GET_USERNS, to=USERS)
+    # This keeps the capabilities. Entering the user namespace clears the bit.
+    steps += call("prctl", kernel.PR_SET_SECUREBITS, kernel.SECBIT_NO_SETUID_FIXUP)
+    return steps + call("setfsgid", gid) + call("setfsuid", uid) + _RENEW_GUARD
 
 
 def exec_process(plan: ExecPlan, settings: Settings, *, waits: bool) -> bytes:
@@ -97,12 +139,11 @@ def exec_process(plan: ExecPlan, settings: Settings, *, waits: bool) -> bytes:
     Raises:
         UnsupportedError: The plan needs the fallback.
     """
-    if plan["user_namespace"] is not None:
-        raise UnsupportedError("a user namespace")
     if plan["process"]["selinux"]:
         raise UnsupportedError("SELinux labels")
     steps = [_BEGIN, _open_label(plan["process"]), _apparmor_profile(plan["process"])]
-    steps.append(_enter(len(plan["cgroup"]["join"]), plan["oom_score_adj"], plan["namespaces"], plan["keyring"]))
+    namespaces = plan["namespaces"] | (0 if plan["user_namespace"] is None else kernel.CLONE_NEWUSER)
+    steps.append(_enter(len(plan["cgroup"]["join"]), plan["oom_score_adj"], namespaces, plan["keyring"]))
     if plan["stdio"]["tty"]:
         steps.append(_terminal(plan))
     return _join_steps(*steps, _run(plan, settings, in_pid_namespace=False, waits=waits))
@@ -118,7 +159,8 @@ def _join_steps(*steps: bytes) -> bytes:
 @lru_cache(maxsize=16)
 def _enter(groups: int, oom_score: int | None, namespaces: int, keyring: bytes) -> bytes:
     joins = b"".join(s.write(Register(FIRST_NAMESPACE + 1 + index), b"0") for index in range(groups))
-    return joins + _oom_score(oom_score) + call("setns", FIRST_NAMESPACE, namespaces) + _keyring(keyring)
+    become_root = _BECOME_ROOT if namespaces & kernel.CLONE_NEWUSER else b""
+    return joins + _oom_score(oom_score) + call("setns", FIRST_NAMESPACE, namespaces) + become_root + _keyring(keyring)
 
 
 @lru_cache(maxsize=16)
