@@ -23,6 +23,7 @@ pytestmark = pytest.mark.root
 BASE, SIZE = 1_900_000_000, 65536
 OWN = ("--security-opt", "userns=auto")
 ALL_RIGHTS = ("--cap-add", "ALL", "--security-opt", "seccomp=unconfined", "--security-opt", "apparmor=unconfined")
+HOST_PROGRAMS = [f"--volume={path}:{path}:ro" for path in ("/usr", "/lib", "/lib64") if os.path.exists(path)]
 with_and_without_range = pytest.mark.parametrize("userns", [OWN, ()], ids=["own range", "host's ids"])
 
 
@@ -193,6 +194,17 @@ def test_a_range_lasts_until_the_removal(restartable: Engine) -> None:
     assert "the ids from 3000000000 leased to container" in engine.replay("log", "--all").stdout
 
 
+def test_a_rollback_gives_a_container_a_range_again(engine: Engine) -> None:
+    """WIN-40: and it can read the private files of its volume."""
+    earlier_id = sleeper(engine, "app", *OWN, "-v", "data:/data", "--stop-timeout=0")
+    engine.cli("exec", "app", "sh", "-c", "umask 077; echo mine > /data/note")
+    engine.cli("rm", "-f", "app")
+    assert sleeper(engine, "app", "--stop-timeout=0") == 0
+    engine.post("/deployments/app/rollback")
+    assert BASE <= host_user(engine, "app") != earlier_id
+    assert engine.out("exec", "app", "cat", "/data/note") == "mine"
+
+
 def test_one_range_cannot_reach_the_files_of_another_or_of_the_host(engine: Engine, tmp_path: Path) -> None:
     """WIN-40: with every capability, and even if the data root and the host's /proc are mounted."""
     shared = tmp_path / "shared"
@@ -324,10 +336,7 @@ def test_file_capabilities_of_a_mapped_folder_do_not_hold_on_the_host(
     """WIN-40: the kernel ties them to the owner's user namespaces. The host's Python stands in for setcap."""
     cap_setuid = struct.pack("<5I", 0x02000001, 1 << 7, 0, 0, 0)
     program = f"import os; open('/src/tool', 'w'); os.setxattr('/src/tool', 'security.capability', {cap_setuid!r})"
-    host_programs = [
-        word for path in ("/usr", "/lib", "/lib64") if os.path.exists(path) for word in ("-v", f"{path}:{path}:ro")
-    ]
-    options = (*userns, *host_programs, "-v", f"{project}:/src:idmap")
+    options = (*userns, *HOST_PROGRAMS, "-v", f"{project}:/src:idmap")
     engine.cli("run", "--rm", *options, "busybox", "/usr/bin/python3", "-Sc", program)
     version, *_, root_id = struct.unpack("<6I", os.getxattr(project / "tool", "security.capability"))
     assert (version >> 24, root_id) == (3, 1000)
@@ -343,6 +352,16 @@ def test_a_folder_of_root_is_mapped_only_for_reading(engine: Engine, project: Pa
     script = "ls /src && stat -c %u /src; mount -o remount,rw,bind /src; touch /src/x"
     assert shell(engine, script, *OWN, *ALL_RIGHTS, "-v", f"{project}:/src:ro,idmap") == ["0"]
     assert os.listdir(project) == []
+
+
+def test_a_socket_of_root_is_usable_only_if_it_is_mapped(engine: Engine) -> None:
+    """WIN-40: read-only, so the container cannot open it to others."""
+    connect = "/usr/bin/python3 -Sc \"import _socket as s; s.socket(s.AF_UNIX).connect('$path')\""
+    script = f"for path in /plain /mapped; do {connect} && echo $path; chmod 666 $path; done"
+    mode = engine.socket.stat().st_mode
+    mounts = ("-v", f"{engine.socket}:/plain", "-v", f"{engine.socket}:/mapped:ro,idmap")
+    assert shell(engine, script, *OWN, *HOST_PROGRAMS, *mounts) == ["/mapped"]
+    assert engine.socket.stat().st_mode == mode
 
 
 def test_a_source_that_is_replaced_by_a_link_is_refused(engine: Engine, project: Path, tmp_path: Path) -> None:
