@@ -34,13 +34,18 @@ def test_first_steps(engine: Engine, tmp_path: Path) -> None:
         guide.run(engine)
 
 
+def test_networking(own_engine: Engine, tmp_path: Path) -> None:
+    install_cli_plugins(own_engine)
+    with Guide("guides/networking.md", tmp_path) as guide:
+        guide.run(own_engine)
+
+
 def test_install_and_other_pages_about_the_configuration(own_engine: Engine, tmp_path: Path) -> None:
     for guide in (
         Guide("getting-started/install.md", tmp_path),
         Guide("guides/registries.md", tmp_path),
         Guide("guides/troubleshoot.md", tmp_path, {"/run/docker.sock": own_engine.socket}),
         Guide("guides/upgrade.md", tmp_path),
-        Guide("guides/networking.md", tmp_path),
         Guide("guides/logs.md", tmp_path),
     ):
         with guide:
