@@ -43,6 +43,7 @@ nav:
   - Guides:
       - guides/building.md
       - guides/networking.md
+      - guides/egress.md
       - guides/registries.md
       - guides/logs.md
       - guides/plugins.md
@@ -118,6 +119,7 @@ nav:
           - internals/design/disk.md
           - internals/design/build.md
           - internals/design/network.md
+          - internals/design/egress.md
           - internals/design/plugins.md
       - Security:
           - internals/design/security.md

@@ -406,6 +406,7 @@ def _drivers(
         networks=networking.networks,
         sandboxes=networking.sandboxes,
         resolver=networking.resolver,
+        egress=networking.egress,
         logs=FileLogs(files, clock=SystemClock(), limiter=trio.CapacityLimiter(4)),
         inspectors=(networking.inspector, LinuxMountInspector(config.data_root, config.exec_root, volumes)),
         watching_inspector=networking.inspector,

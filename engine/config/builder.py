@@ -1,4 +1,4 @@
-"""The key `builder` of daemon.json: privileges that builds may request, and limits of the build cache.
+"""The key `builder` of daemon.json: privileges that builds may request, their egress list, and limits of the cache.
 
 Source: moby daemon/config/builder.go, daemon/internal/builder-next/controller.go (getEntitlements, getGCPolicy).
 """
@@ -10,9 +10,10 @@ from typing import Any
 
 import msgspec
 
+from engine.aggregates.values.network.egress import NONE, parse_policy
 from engine.gocompat.units import binary_bytes
 
-_KEYS = frozenset({"gc", "entitlements", "history"})
+_KEYS = frozenset({"gc", "entitlements", "history", "egress"})
 _SIZES = {"reserved": ("reservedspace", "keepstorage"), "max_used": ("maxusedspace",), "min_free": ("minfreespace",)}
 
 
@@ -43,6 +44,7 @@ class BuilderConfig(msgspec.Struct, frozen=True, kw_only=True):
         cleans_up: Whether the engine applies the cache policy.
         rules: The policy; None for the default.
         bounds: Sizes for the default policy, if configured.
+        egress: The entries of the steps' egress list, separated by commas; "" if they have none.
     """
 
     network_host: bool = True
@@ -50,6 +52,7 @@ class BuilderConfig(msgspec.Struct, frozen=True, kw_only=True):
     cleans_up: bool = True
     rules: tuple[CacheRule, ...] | None = None
     bounds: CacheRule = CacheRule()
+    egress: str = ""
 
 
 def read(source: object) -> BuilderConfig:
@@ -69,12 +72,24 @@ def read(source: object) -> BuilderConfig:
     return BuilderConfig(
         network_host=_boolean(entitlements.get("network-host"), default=True),
         security_insecure=_boolean(entitlements.get("security-insecure"), default=False),
+        egress=_egress(settings.get("egress")),
         cleans_up=_boolean(collection.get("enabled"), default=True),
         rules=None if policy is None else tuple(_rule(_object(rule)) for rule in policy),
         bounds=_rule(
             {name.removeprefix("default"): size for name, size in collection.items() if name.startswith("default")}
         ),
     )
+
+
+def _egress(source: object) -> str:
+    if source is None:
+        return ""
+    entries = [source] if isinstance(source, str) else source
+    if not isinstance(entries, list) or not all(isinstance(entry, str) for entry in entries):
+        raise TypeError("egress must be a list of strings")
+    text = ",".join(entries) if entries else NONE
+    parse_policy((text,))
+    return text
 
 
 def _rule(settings: Mapping[str, Any]) -> CacheRule:

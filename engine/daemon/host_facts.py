@@ -43,6 +43,7 @@ def read_host_profile(config: DaemonConfig, facts: HostFacts, id_map: IdMap | No
             cgroup_driver=config.cgroup_driver,
             remapped=id_map is not None,
             id_mapping_obstacle=_id_mapping_obstacle(traits),
+            egress_obstacle=_egress_obstacle(config),
         ),
         platform=Platform(os="linux", architecture=facts.machine).normalized,
         ephemeral=_ephemeral_range(),
@@ -100,6 +101,12 @@ def _read_file(path: str) -> str:
             return file.readall().decode(errors="replace")
     except OSError:
         return ""
+
+
+def _egress_obstacle(config: DaemonConfig) -> str:
+    if config.rootless:
+        return "a rootless engine does not manage the host's firewall"
+    return "" if config.iptables else "with --iptables=false the engine does not manage the host's firewall"
 
 
 def _ephemeral_range() -> EphemeralRange:

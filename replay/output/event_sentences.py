@@ -9,6 +9,7 @@ import signal
 from collections.abc import Callable, Iterable
 
 from engine.aggregates import deployment, kept, plugin, snapshot, volume
+from engine.aggregates.builder.build import BuildEgressCounted
 from engine.aggregates.container import events as c
 from engine.aggregates.container import exec as x
 from engine.aggregates.decider import Event, Recorded
@@ -17,6 +18,7 @@ from engine.aggregates.network import grants, network, ports
 from engine.aggregates.system import conditions, daemon, disk, drift, id_ranges, names, segment
 from engine.aggregates.system.refusal import RequestRefused
 from engine.aggregates.values.ids import short
+from engine.aggregates.values.network.egress import summary
 from engine.aggregates.values.network.endpoints import Endpoint, PublishedPort
 from engine.aggregates.values.network.port_holds import HoldReason
 from engine.gocompat.duration import human_duration
@@ -135,6 +137,8 @@ def _of_container(event: Event) -> str:
 
 def _of_connections(event: Event) -> str:
     match event:
+        case c.ContainerEgressCounted() | BuildEgressCounted():
+            return summary(event.attempts)
         case c.ContainerConnectRequested():
             return f"asked to connect to network {event.attachment.name}"
         case c.ContainerDisconnectRequested():

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.decider import Command, Decider, Event
 from engine.aggregates.values.ids import ImageID
+from engine.aggregates.values.network.egress import Attempt
 
 Tree = tuple[str, ...]
 """The snapshots of a file tree, lowest first: ChainIDs of layers, and ids of what steps wrote
@@ -122,6 +123,13 @@ class ReportStepFailed(BuildCommand, frozen=True, kw_only=True):
     error: str
 
 
+class ReportStepEgress(BuildCommand, frozen=True, kw_only=True):
+    """Report what the builder's egress list has refused or recorded for a process, by the id of its snapshot."""
+
+    part: str
+    attempts: tuple[Attempt, ...]
+
+
 class ReportBuildFinished(BuildCommand, frozen=True, kw_only=True):
     """Report success, with the images that the build made; none if the result went to the client."""
 
@@ -183,6 +191,15 @@ class BuildStepFailed(Event, frozen=True, kw_only=True):
     error: str
 
 
+class BuildEgressCounted(Event, frozen=True, kw_only=True):
+    """The builder's egress list has refused or recorded traffic of a step. `part` is the id of its snapshot."""
+
+    NAME: ClassVar[str] = "build.egress_counted"
+    at: int
+    part: str
+    attempts: tuple[Attempt, ...]
+
+
 class BuildFinished(Event, frozen=True, kw_only=True):
     """The build has succeeded. It has made `images`, and read the images in `sources`."""
 
@@ -233,6 +250,7 @@ BuildEvent = (
     | BuildStepStarted
     | BuildStepDone
     | BuildStepFailed
+    | BuildEgressCounted
     | BuildFinished
     | BuildFailed
     | BuildCancelled
@@ -243,6 +261,7 @@ BuildCommands = (
     | ReportStepDone
     | ReportStepsFound
     | ReportStepFailed
+    | ReportStepEgress
     | ReportBuildFinished
     | ReportBuildFailed
 )
@@ -254,6 +273,7 @@ TRANSITIONS: dict[tuple[BuildStatus, type[Event]], tuple[BuildStatus, str]] = {
     (_RUNNING, BuildStepStarted): (_RUNNING, "solver"),
     (_RUNNING, BuildStepDone): (_RUNNING, "solver"),
     (_RUNNING, BuildStepFailed): (_RUNNING, "solver"),
+    (_RUNNING, BuildEgressCounted): (_RUNNING, "solver"),
     (_RUNNING, BuildFinished): (BuildStatus.FINISHED, "solver"),
     (_RUNNING, BuildFailed): (BuildStatus.FAILED, "solver"),
     (_RUNNING, BuildCancelled): (BuildStatus.CANCELLED, "solver"),
@@ -266,7 +286,7 @@ def evolve(state: BuildState, event: BuildEvent) -> BuildState:
     match event:
         case BuildStarted():
             return replace(state, status=transition[0], started_at=event.at)
-        case BuildFilesChanged():
+        case BuildFilesChanged() | BuildEgressCounted():
             return state
         case BuildStepStarted():
             return replace(state, running=state.running | {event.part})
@@ -308,6 +328,8 @@ def decide(state: BuildState, command: BuildCommands) -> tuple[Event, ...]:
             return (*changed, *cache_hits)
         case ReportStepFailed():
             return (BuildStepFailed(at=command.at, part=command.part, error=command.error),)
+        case ReportStepEgress():
+            return (BuildEgressCounted(at=command.at, part=command.part, attempts=command.attempts),)
         case ReportBuildFinished():
             return (BuildFinished(at=command.at, images=command.images, sources=command.sources),)
         case ReportBuildFailed(cancelled=True):

@@ -21,6 +21,7 @@ from engine.aggregates.values.container.selinux import SecurityLabels
 from engine.aggregates.values.container.usage import Usage
 from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.ids import ChainID, ContainerID, ImageID
+from engine.aggregates.values.network.egress import Attempt
 from engine.aggregates.values.network.endpoints import Endpoint, NetworkAttachment, PublishedPort
 from engine.aggregates.values.network.port_holds import HoldReason
 
@@ -222,6 +223,14 @@ class ReportKillOverdue(ContainerCommand, frozen=True, kw_only=True):
     run: int
     at: int
     blocked: str
+
+
+class ReportEgress(ContainerCommand, frozen=True, kw_only=True):
+    """All that was refused or recorded in a run so far. Unless it is `final`, small changes are not worth an event."""
+
+    run: int
+    attempts: tuple[Attempt, ...]
+    final: bool
 
 
 class ReportExited(ContainerCommand, frozen=True, kw_only=True):

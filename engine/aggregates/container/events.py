@@ -21,6 +21,7 @@ from engine.aggregates.values.container.selinux import SecurityLabels
 from engine.aggregates.values.container.usage import Usage
 from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.ids import ChainID, ImageID
+from engine.aggregates.values.network.egress import Attempt
 from engine.aggregates.values.network.endpoints import Endpoint, NetworkAttachment, PublishedPort
 from engine.aggregates.values.network.port_holds import HoldReason
 
@@ -229,6 +230,14 @@ class ContainerKillOverdue(Event, frozen=True, kw_only=True):
     run: int
     at: int
     blocked: str
+
+
+class ContainerEgressCounted(Event, frozen=True, kw_only=True):
+    """The container's egress list has refused or recorded traffic. `attempts` has the run's totals that have grown."""
+
+    NAME: ClassVar[str] = "container.egress_counted"
+    run: int
+    attempts: tuple[Attempt, ...]
 
 
 class ContainerExited(Event, frozen=True, kw_only=True):
@@ -503,6 +512,7 @@ ContainerEvent = (
     | ContainerFreezeFailed
     | ContainerOutOfMemory
     | ContainerKillOverdue
+    | ContainerEgressCounted
     | ContainerExited
     | ContainerStopped
     | ContainerRestartScheduled

@@ -95,6 +95,7 @@ UNMOVED: dict[type[Event], frozenset[Status]] = {
     e.ContainerUnhealthyRestartDeferred: frozenset({S.RUNNING}),
     e.ContainerOutOfMemory: ALIVE | {S.REMOVING},
     e.ContainerKillOverdue: ALIVE | {S.REMOVING},
+    e.ContainerEgressCounted: ALIVE | {S.REMOVING},
     e.ContainerCommitRequested: _EXISTING - {S.STARTING, S.STARTING_AGAIN, S.REMOVING},
     e.ContainerCommitted: _EXISTING,
     e.ContainerCommitFailed: _EXISTING,

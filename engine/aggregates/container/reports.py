@@ -15,6 +15,7 @@ from engine.aggregates.container.restart import next_delay_ms, wants_restart
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Event
 from engine.aggregates.values.container.signals import SIGKILL
+from engine.aggregates.values.network.egress import increases, is_news
 
 Events = tuple[Event, ...]
 UNEXECUTABLE = 128
@@ -22,6 +23,7 @@ UNEXECUTABLE = 128
 
 NetworkReport = (
     c.ReportConnected
+    | c.ReportEgress
     | c.ReportGatewayNeeded
     | c.ReportConnectFailed
     | c.ReportDisconnected
@@ -134,6 +136,11 @@ def _network_report(state: ContainerState, command: NetworkReport) -> Events:
             if command.network_id not in state.disconnecting:
                 return ()
             return (e.ContainerDisconnected(network_id=command.network_id),)
+        case c.ReportEgress():
+            increased = increases(state.egress, command.attempts) if state.alive and command.run == state.run else ()
+            if not increased or not (command.final or is_news(state.egress, increased)):
+                return ()
+            return (e.ContainerEgressCounted(run=command.run, attempts=increased),)
         case c.ReportPortsMoved():
             is_unchanged = (command.port_endpoint, command.ports) == (state.port_endpoint, state.ports)
             if is_unchanged or not state.alive or command.run != state.run:

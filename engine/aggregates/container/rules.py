@@ -61,6 +61,8 @@ class RuleFacts(ResourceFacts, frozen=True, kw_only=True):
     """Whether the size of a volume can be limited."""
     cgroup_driver: str = "cgroupfs"
     ip_forwarding: bool = True
+    egress_obstacle: str = ""
+    """Why no egress list can be enforced; "" if one can."""
     volume_drivers: Mapping[str, VolumeDriver] = msgspec.field(default_factory=lambda: volume_drivers.DOCKERS)
     log_drivers: Mapping[str, LogDriver] = msgspec.field(default_factory=lambda: DRIVERS)
 
@@ -267,6 +269,8 @@ def _check_security(host: HostConfig) -> None:
             case "userns" if value == "auto":
                 continue
             case "idmap" if value.startswith("/"):
+                continue
+            case "egress" if separator:  # egress_rules.py checks it.
                 continue
             case "systempaths" if value == "unconfined":
                 continue

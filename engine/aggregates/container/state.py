@@ -18,6 +18,7 @@ from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.container.selinux import SecurityLabels
 from engine.aggregates.values.encrypted import Decrypt, EncryptedValue
 from engine.aggregates.values.ids import ChainID, ContainerID, ImageID, short
+from engine.aggregates.values.network.egress import Attempt, merged
 from engine.aggregates.values.network.endpoints import Endpoint, NetworkAttachment, PublishedPort
 from engine.aggregates.values.protection import is_protected
 from engine.aggregates.values.swarm.cluster import TASK_LABEL
@@ -133,6 +134,8 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     """The time of the start, or of the last change of the health status."""
     unhealthy_restarts: int = 0
     """The restarts in a row because the container was unhealthy."""
+    egress: tuple[Attempt, ...] = ()
+    """What its egress list has refused or recorded in the latest run."""
 
     stop: StopIntent | None = None
     manually_stopped: bool = False
@@ -291,6 +294,8 @@ def evolve(state: ContainerState, event: e.ContainerEvent) -> ContainerState:
             return replace(state, ooms=event.count, oom_killed=True)
         case e.ContainerKillOverdue():
             return replace(state, unkillable=event.blocked)
+        case e.ContainerEgressCounted():
+            return replace(state, egress=merged(state.egress, event.attempts))
         case e.ContainerExited():
             return _exited(state, event)
         case e.ContainerStopped():
@@ -449,6 +454,7 @@ def _start_requested(state: ContainerState, event: e.ContainerStartRequested, *,
         manually_stopped=False,
         networks=networks,
         restored_from=event.checkpoint,
+        egress=(),
     )
     if by_policy:
         return state

@@ -66,6 +66,7 @@ class Gateway:
         files = build.temporary_snapshot(self._context.entropy.hex_id())
         await trees.write(files, {"graph": to_definition(program.graph)})
         process = StepProcess(
+            build_id=build.build_id,
             step_id=snapshot,
             args=program.config.entrypoint or ("/run",),
             env=(*(program.config.env or ()), *_environment(self._worker.describe(), request)),

@@ -202,6 +202,7 @@ class StepExecutor:
             others = (mount for mount in operation.mounts if mount is not root)
             mounts = [await self._mount(mount, request, secrets, outputs, stack) for mount in others]
             step_process = StepProcess(
+                build_id=request.build.build_id,
                 step_id=snapshot,
                 args=process.args,
                 env=(*process.env, *_proxies(process.proxy_env), *await self._secret_variables(operation, request)),

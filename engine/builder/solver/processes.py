@@ -14,12 +14,14 @@ from typing import Any
 import msgspec
 import trio
 
+from engine.aggregates.builder.build import ReportStepEgress
 from engine.aggregates.decider import Cause
 from engine.aggregates.values.container import etc_files
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig
 from engine.aggregates.values.container.signals import SIGKILL
 from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.values.network.drivers import HOST
+from engine.aggregates.values.network.egress import egress_policy, increases
 from engine.aggregates.values.network.endpoints import Endpoint
 from engine.aggregates.values.network.subnet import DEFAULT_NETWORK
 from engine.builder.solver.step_networks import FindAttachments, StepNetworks
@@ -37,7 +39,7 @@ HOSTNAME = "buildkitsandbox"
 DEFAULT_VARIABLES = ("PATH=", "HOME=")
 """The default variables of a step; a container also has HOSTNAME."""
 _FRAME_HEAD_BYTES, _READ_BYTES = 8, 1 << 16
-_STDOUT = 1
+_STDOUT, _STDERR = 1, 2
 
 RetryLater = Callable[[str, Callable[[], Awaitable[object]]], None]
 """Takes a key and a clean-up, which it runs in the background until it succeeds."""
@@ -57,6 +59,7 @@ class StepProcess(msgspec.Struct, frozen=True, kw_only=True):
         converse: Gets its stdin and stdout; only stderr is its output then.
     """
 
+    build_id: str
     step_id: str
     args: tuple[str, ...]
     env: tuple[str, ...]
@@ -112,12 +115,15 @@ class StepProcesses:
 
         If this is cancelled, the process is killed and removed. Raises Rejected or DriverError if it did not start.
         """
+        if egress := self._config.builder.egress:
+            options = (*(process.host.security_opt or ()), f"egress={egress}")
+            process = msgspec.structs.replace(process, host=msgspec.structs.replace(process.host, security_opt=options))
         self._waiting[process.step_id] = trio.Event()
         try:
             remapped = oci.is_remapped(process.host, self._host_profile.traits)
             namespace_owners = self._namespace_owners(process.network)
             sandbox = self.networks.sandbox(
-                ContainerID(process.step_id), process.network, process.hostname, remapped=remapped
+                ContainerID(process.step_id), process.network, process.hostname, process.host, remapped=remapped
             )
             async with sandbox as (netns_fd, path, endpoints):
                 spec = await self._spec(process, endpoints, path)
@@ -132,7 +138,7 @@ class StepProcesses:
                     namespace_owners=namespace_owners,
                     sources_fd=process.sources_fd,
                 )
-                return await run_attached(
+                exited = await run_attached(
                     self._drivers.streams,
                     launch.container_id,
                     partial(self._run_to_exit, launch),
@@ -141,6 +147,8 @@ class StepProcesses:
                     multiplexed=True,
                     drain_s=DRAIN_S,
                 )
+                await self._report_egress(process, on_output)
+                return exited
         finally:
             del self._waiting[process.step_id]
             self._exits.pop(process.step_id, None)
@@ -164,6 +172,17 @@ class StepProcesses:
         bridge = self._context.views.networks.named(DEFAULT_NETWORK)
         pools = bridge.settings.pools[:1] if bridge is not None else ()
         return self._config.host_gateway_ips or tuple(pool.gateway for pool in pools)
+
+    async def _report_egress(self, process: StepProcess, on_output: OnOutput) -> None:
+        """Add what the egress list has refused or recorded to the step's output and to the log."""
+        policy = egress_policy(process.host)
+        if policy is None:
+            return
+        if attempts := increases((), await self._drivers.egress.attempts(ContainerID(process.step_id), policy)):
+            on_output(_STDERR, "".join(f"egress: {attempt.sentence}\n" for attempt in attempts).encode())
+            now = self._context.clock.now_ns()
+            report = ReportStepEgress(build_id=process.build_id, at=now, part=process.step_id, attempts=attempts)
+            await self._context.report("build", f"step:{process.step_id}", report)
 
     async def _read_output(self, process: StepProcess, on_output: OnOutput, sock: trio.socket.SocketType) -> None:
         pipes = _Pipes(trio.SocketStream(sock), on_output)
@@ -224,7 +243,7 @@ class StepProcesses:
         return spec
 
     def _etc_files(self, process: StepProcess, endpoints: tuple[Endpoint, ...]) -> dict[str, str]:
-        is_served = self.networks.has_resolver(endpoints)
+        is_served = self.networks.has_resolver(endpoints, process.host)
         conf = etc_files.override(
             self._host_profile.resolv_conf(reaches_loopback=is_served or process.network == HOST.name),
             dns=self._config.dns,

@@ -13,14 +13,17 @@ from functools import partial
 from typing import Protocol
 
 import trio
+from msgspec.structs import replace
 
 from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.container.lifecycle import Status
+from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Command
 from engine.aggregates.network.network import AllocateEndpoint, NetworkState, ReleaseEndpoint
-from engine.aggregates.values.container.config import EndpointConfig, EndpointIPAMConfig
+from engine.aggregates.values.container.config import EndpointConfig, EndpointIPAMConfig, HostConfig
 from engine.aggregates.values.ids import ContainerID, EndpointID, NetworkID
 from engine.aggregates.values.network.drivers import GATEWAY_NETWORK
+from engine.aggregates.values.network.egress import egress_policy
 from engine.aggregates.values.network.endpoints import Endpoint
 from engine.aggregates.values.network.subnet import DEFAULT_NETWORK
 from engine.drivers.interfaces.network import Join
@@ -73,27 +76,32 @@ class StepNetworks:
         network = self._local_network(mode)
         return (ReleaseEndpoint(network_id=network.network_id, container_id=ContainerID(step_id)),) if network else ()
 
-    def has_resolver(self, endpoints: Sequence[Endpoint]) -> bool:
-        """Whether one of the networks has DNS names, as every user-defined one."""
+    def has_resolver(self, endpoints: Sequence[Endpoint], host: HostConfig) -> bool:
+        """Whether the step has an egress list, or one of the networks has DNS names, as every user-defined one."""
+        if endpoints and egress_policy(host) is not None:
+            return True
         default = self._networks.named(DEFAULT_NETWORK)
         return any(default is None or endpoint.network_id != default.network_id for endpoint in endpoints)
 
     @asynccontextmanager
     async def sandbox(
-        self, step_id: ContainerID, mode: str, hostname: str, *, remapped: bool
+        self, step_id: ContainerID, mode: str, hostname: str, host: HostConfig, *, remapped: bool
     ) -> AsyncIterator[tuple[int, str, tuple[Endpoint, ...]]]:
         """Yield (fd of a network namespace or -1, path of one to join, endpoints). Raises Rejected and DriverError."""
+        owner = self._context.views.containers.find(mode.partition(":")[2]) if mode.startswith("container:") else None
+        egress = self._container_network.egress
+        egress.check(replace(host, network_mode=mode if owner is None else f"container:{owner.container_id}"))
         if mode == HOST:
             yield -1, "", ()
             return
-        if mode.startswith("container:"):
-            owner = self._context.views.containers.find(mode.partition(":")[2])
+        if owner is not None:
             if owner.status is not Status.RUNNING:
                 raise Rejected(Reason.CONFLICT, f"cannot join network of a non running container: {owner.container_id}")
             yield -1, f"/proc/{owner.pid}/ns/net", ()
             return
         undo = AsyncExitStack()
         sandboxes = self._context.drivers.sandboxes
+        container = replace(CONTAINER.initial(step_id), host=host)
         try:
             if self._is_swarm_network(mode) and (attachments := self._attachments()) is not None:
                 admitted = await undo.enter_async_context(attachments.attaching(step_id, mode, EndpointConfig()))
@@ -104,11 +112,12 @@ class StepNetworks:
             netns_fd = await sandboxes.create_netns(step_id, {}, pooled=joined, id_map=id_map)
             try:
                 if joined:
-                    await self._connect(step_id, netns_fd, hostname, undo)
+                    await self._connect(container, netns_fd, hostname, undo)
                 yield netns_fd, "", self._endpoints(step_id)
             finally:
                 os.close(netns_fd)
                 if joined:  # Registered last, so that it comes before the release of any address.
+                    undo.push_async_callback(self._run_or_retry, f"egress {step_id}", partial(egress.finish, container))
                     undo.push_async_callback(
                         self._container_network.disconnect, step_id, self._joins(step_id, hostname), sandbox_gone=True
                     )
@@ -116,10 +125,10 @@ class StepNetworks:
             with trio.CancelScope(shield=True):
                 await undo.aclose()
 
-    async def _connect(self, step_id: ContainerID, netns_fd: int, hostname: str, undo: AsyncExitStack) -> None:
+    async def _connect(self, container: ContainerState, netns_fd: int, hostname: str, undo: AsyncExitStack) -> None:
         context = self._context
         container_network = self._container_network
-        container = CONTAINER.initial(step_id)
+        step_id = container.container_id
         for endpoint in filter(container_network.has_plugins, self._endpoints(step_id)):
             await container_network.plugin_networks.attach(container, endpoint, netns_fd, f"step:{step_id}")
         if needs_gateway(self._joins(step_id, hostname)):
@@ -127,7 +136,7 @@ class StepNetworks:
         endpoints = self._endpoints(step_id)
         await container_network.join(container, netns_fd, self._joins(step_id, hostname))
         await container_network.balance(netns_fd, endpoints)
-        if self.has_resolver(endpoints):
+        if self.has_resolver(endpoints, container.host):
             upstreams = context.config.dns or context.host_profile.resolv_conf().nameservers
             network_ids = [NetworkID(endpoint.network_id) for endpoint in endpoints]
             await context.drivers.resolver.serve(step_id, netns_fd, network_ids, upstreams)

@@ -12,6 +12,7 @@ from engine.aggregates.values.network.drivers import DEFAULT_IPAM, NULL_IPAM, Av
 from engine.config.daemon import DaemonConfig
 from engine.drivers.interfaces.build_trees import BuildTrees
 from engine.drivers.interfaces.drift import Inspector, WatchingInspector
+from engine.drivers.interfaces.egress import EgressFilter
 from engine.drivers.interfaces.host import Clients, Explainer, FileWatcher, Host, ProcessTable
 from engine.drivers.interfaces.identities import HostDevices, Identities
 from engine.drivers.interfaces.kept import KeptFiles
@@ -69,6 +70,7 @@ class Drivers(msgspec.Struct, frozen=True, kw_only=True):
     networks: Networks
     sandboxes: Sandboxes
     resolver: Resolver
+    egress: EgressFilter
     logs: Logs
     inspectors: tuple[Inspector, ...]
     """Compare networks and mounts with the log."""

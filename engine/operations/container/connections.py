@@ -9,6 +9,7 @@ import trio
 
 from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.container.commands import ConnectContainer, DisconnectContainer
+from engine.aggregates.container.egress_rules import check_egress_network
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause
 from engine.aggregates.network.network import NetworkState, ReleaseEndpoint
@@ -53,6 +54,7 @@ class ContainerConnections:
         context = self._context
         network_id, name = network.network_id, network.settings.name
         ipam.check_connect(network, config)
+        check_egress_network(context.container(container_id).host, name, network.settings.driver)
         attachment = NetworkAttachment(name=name, network_id=network_id, config=config)
         attachment = await encrypt_attachment(context.vault, container_id, attachment)
         connect = ConnectContainer(container_id=container_id, at=context.clock.now_ns(), attachment=attachment)

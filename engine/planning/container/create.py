@@ -14,6 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from engine.aggregates.container.commands import CreateContainer
+from engine.aggregates.container.egress_rules import check_egress, check_egress_network
 from engine.aggregates.container.id_rules import check_ids
 from engine.aggregates.container.log_options import check_log_options, with_daemon_defaults
 from engine.aggregates.container.mount_rules import following_data_root, mount_points
@@ -157,7 +158,12 @@ class ContainerPlanner:
         """Return the host configuration with defaults, and warnings: all checks that need no image. Raises Rejected."""
         check_namespaces(request.config, request.host)
         host, warnings = check(config, self._with_defaults(request.host), self._facts)
+        check_egress(host, self._host_of, obstacle=self._facts.egress_obstacle, remapped=self._facts.remapped)
         return host, (*warnings, *check_hold_label(config.labels, self._daemon))
+
+    def _host_of(self, container_id: str) -> HostConfig:
+        state = self._views.containers.get(ContainerID(container_id))
+        return HostConfig() if state is None else state.host
 
     def _labels(self, host: HostConfig, container_id: ContainerID) -> SecurityLabels | None:
         if self._facts.selinux is None:
@@ -269,6 +275,8 @@ class ContainerPlanner:
         if host.links and name == host.network_mode and not config.links and host.on_user_network:
             # On a user's network, `--link` is a setting of the endpoint. The CLI sends it in both places.
             config = replace(config, links=host.links)
+        if network is not None:
+            check_egress_network(host, network.settings.name, network.settings.driver)
         try:
             check_endpoint(network, config)
         except Rejected as error:

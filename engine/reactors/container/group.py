@@ -6,6 +6,7 @@ from collections.abc import Callable
 
 import trio
 
+from engine.concurrency.bulkhead import run_forever
 from engine.config.daemon import DaemonConfig
 from engine.drivers.interfaces.runtime import Exit
 from engine.operations.container.networking.sandbox import ContainerNetwork
@@ -44,6 +45,7 @@ class ContainerReactorGroup:
         self.health = HealthReactor(context, processes)
         self.execs = ExecReactor(context, processes)
         self._names = network.names
+        self._egress = network.egress
         self._start_handler = StartHandler(context, network, processes)
         self.log_plugins = self._start_handler.log_plugins
         pause_handler = PauseHandler(context)
@@ -66,6 +68,7 @@ class ContainerReactorGroup:
         """Execute the effects that all containers require now, then follow the log from `after`."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._names.follow, after, name="names")
+            run_forever(nursery, "egress", self._egress.record_periodically)
             self.log_plugins.begin(nursery)
             for reactor in (self.execs, self._lifecycle, self.health, self._unhealthy, self._keys, self._name_servers):
                 await nursery.start(reactor.run, after)

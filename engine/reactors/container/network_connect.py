@@ -146,8 +146,12 @@ class NetworkConnections:
             prefix = join.interface.rstrip("0123456789")
             interface = await self._sandboxes.free_interface(state.container_id, state.pid, prefix)
             join = replace(join, interface=interface)
-        async with self._namespace(state) as netns_fd:
-            await self._network.join(state, netns_fd, (join,))
+        try:
+            async with self._namespace(state) as netns_fd:
+                await self._network.join(state, netns_fd, (join,))
+        except DriverError:
+            await self._network.egress.leave(state, (join,))
+            raise
         return join
 
     async def _remove_endpoints(
@@ -158,6 +162,7 @@ class NetworkConnections:
         The endpoint with the next priority takes the default route and the published ports.
         """
         await self._sandboxes.leave(state.container_id, leaving, sandbox_gone=False)
+        await self._network.egress.leave(state, leaving)
         await self._ports.abandon(state, leaving)
         run = state.run
         state = self._context.container(state.container_id)

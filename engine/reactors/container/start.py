@@ -197,6 +197,7 @@ class StartHandler:
         if runtime is None:  # It may have been a sandbox, such as gVisor, so no other takes its place.
             raise Rejected(Reason.INVALID, f"unknown or invalid runtime name: {state.runtime}")
         await ids.prepare_start(self._context, state, "" if runtime == "native" else state.runtime, correlation)
+        self._network.egress.check(state.host)
         endpoints, ports = self._allocation(state)
         joins = self._network.plan_joins(state, endpoints, ports)
         self._network.legacy_links.check(state, endpoints)
@@ -263,6 +264,7 @@ class StartHandler:
     async def _leave_networks(self, state: ContainerState) -> None:
         """Undo the joins of a failed start. The namespace itself disappears with its last descriptor."""
         await self._network.disconnect(state.container_id, self._joins(state), sandbox_gone=True)
+        await self._network.egress.finish(state)
 
     def _with_networks(self, state: ContainerState) -> ContainerState:
         """Return the state of the start's intent with the current networks, to which `_attach` may have added one."""

@@ -199,6 +199,7 @@ class StopHandler:
         joins = joins_of(state, self._context.views.networks)
         is_shared = any(self._shares_network(other, state.container_id) for other in self._context.views.containers)
         await self._network.disconnect(state.container_id, joins, sandbox_gone=not is_shared)
+        await self._network.egress.finish(state)
 
     def _shares_network(self, other: ContainerState, owner: ContainerID) -> bool:
         """Return whether another container keeps the owner's network namespace alive."""

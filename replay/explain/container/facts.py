@@ -14,6 +14,7 @@ from pathlib import Path
 from engine.aggregates.container import events as c
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.ids import short
+from engine.aggregates.values.network.egress import Action, learned_list, summary
 from engine.printable import printable
 from replay.explain.container.exit_sentences import Formatter
 from replay.explain.container.host_events import host_events_around
@@ -103,6 +104,15 @@ def _probe_output(history: ContainerHistory) -> Iterator[tuple[str, str]]:
             yield "health check", printable(line.strip()[:COMMAND_LENGTH_MAX])
 
 
+def _egress(state: ContainerState) -> Iterator[tuple[str, str]]:
+    """Yield what the container's egress list has refused or recorded in its latest run."""
+    for label, action in (("blocked", Action.REFUSED), ("look-ups", Action.LOOKUP), ("recorded", Action.REACHED)):
+        if attempts := [attempt for attempt in state.egress if attempt.action is action]:
+            yield label, summary(attempts)
+    if learned := learned_list(state.egress):
+        yield "its list", f"egress={learned}"
+
+
 def _facts(log: Log, history: ContainerHistory, result: Verdict, times: LocalTime) -> Iterator[tuple[str, str]]:
     state: ContainerState = history.state
     run = history.runs[-1] if history.runs else None
@@ -118,6 +128,7 @@ def _facts(log: Log, history: ContainerHistory, result: Verdict, times: LocalTim
             yield "error", error
     yield from usage_facts(history)
     yield from slow_start_facts(log, history)
+    yield from _egress(state)
     created = history.events[0].event
     image = created.config.image if isinstance(created, c.ContainerCreated) else ""
     names = [event.name for event in (recorded.event for recorded in history.events) if isinstance(event, NAMING)]

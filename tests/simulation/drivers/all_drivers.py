@@ -17,6 +17,7 @@ from engine.planning.transactions import EphemeralRange
 from tests.simulation.drivers.build_trees import SimulatedBuildTrees
 from tests.simulation.drivers.host import NoDevices, SimulatedFileWatcher, SimulatedHost, SimulatedIdentities
 from tests.simulation.drivers.network import (
+    SimulatedEgressFilter,
     SimulatedNetworkInspector,
     SimulatedNetworks,
     SimulatedResolver,
@@ -91,6 +92,7 @@ def simulated_drivers(machine: Machine, gate: Gate, faults: Faults) -> Drivers:
         networks=SimulatedNetworks(*common),
         sandboxes=SimulatedSandboxes(*common),
         resolver=SimulatedResolver(gate, faults),
+        egress=SimulatedEgressFilter(gate, faults),
         logs=absent,
         inspectors=(SimulatedNetworkInspector(*common),),
         process_table=cast(Any, SimulatedProcessTable()),

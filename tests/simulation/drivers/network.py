@@ -11,6 +11,7 @@ from engine.aggregates.values.container.id_map import IdMap
 from engine.aggregates.values.drift import Deviation, Difference
 from engine.aggregates.values.ids import ContainerID, NetworkID
 from engine.aggregates.values.network.drivers import BRIDGED, DOCKERS
+from engine.aggregates.values.network.egress import Attempt, EgressPolicy
 from engine.aggregates.values.network.endpoints import PublishedPort
 from engine.aggregates.values.network.interfaces import HostInterface
 from engine.drivers.interfaces.drift import Ledger
@@ -231,6 +232,26 @@ class SimulatedSandboxes:
                     self._machine.publish(port, join.endpoint.endpoint_id)
 
         await self._faults.perform(self._gate, "adopt", publish)
+
+
+class SimulatedEgressFilter:
+    """The simulated machine carries no packets, so nothing is ever refused."""
+
+    def __init__(self, gate: Gate, faults: Faults) -> None:
+        self._gate = gate
+        self._faults = faults
+
+    async def restrict(self, container_id: ContainerID, policy: EgressPolicy, joins: Sequence[Join]) -> None:
+        await self._faults.perform(self._gate, "restrict egress", lambda: None)
+
+    async def leave(self, container_id: ContainerID, joins: Sequence[Join]) -> None:
+        await self._faults.perform(self._gate, "leave egress", lambda: None)
+
+    async def attempts(self, container_id: ContainerID, policy: EgressPolicy) -> tuple[Attempt, ...]:
+        return await self._faults.perform(self._gate, "count egress", tuple)
+
+    async def release(self, container_id: ContainerID) -> None:
+        await self._faults.perform(self._gate, "release egress", lambda: None)
 
 
 class SimulatedResolver:

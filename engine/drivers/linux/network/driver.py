@@ -11,6 +11,7 @@ import trio
 from engine.drivers.interfaces.runtime import ConfirmPid
 from engine.drivers.linux.network.bridge import LinuxNetworks
 from engine.drivers.linux.network.dns.resolver import LinuxResolver
+from engine.drivers.linux.network.egress_filter import LinuxEgressFilter
 from engine.drivers.linux.network.inspector import LinuxNetworkInspector
 from engine.drivers.linux.network.kernel import Kernel, NetworkingOptions
 from engine.drivers.linux.network.link_driver import LinkDriver
@@ -45,9 +46,10 @@ class LinuxNetworking:
     ) -> None:
         self._kernel = Kernel(options, drivers, uplink)
         self.networks = LinuxNetworks(self._kernel)
-        self.resolver = LinuxResolver(self._kernel, exec_root)
+        self.egress = LinuxEgressFilter(self._kernel, exec_root)
+        self.resolver = LinuxResolver(self._kernel, exec_root, self.egress)
         self.sandboxes = LinuxSandboxes(self._kernel, confirm_pid)
-        self.inspector = LinuxNetworkInspector(self._kernel, self.networks, self.sandboxes)
+        self.inspector = LinuxNetworkInspector(self._kernel, self.networks, self.sandboxes, self.egress)
 
     def overlays(self) -> Overlays:
         """Load the driver that only a swarm node needs. Call it once."""

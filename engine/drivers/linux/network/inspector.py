@@ -21,6 +21,8 @@ from engine.drivers.interfaces.drift import Ledger, LiveEndpoint
 from engine.drivers.interfaces.network import NetworkSpec
 from engine.drivers.linux.network import marks
 from engine.drivers.linux.network.bridge import VETH, LinuxNetworks, bridge_name, host_addresses, rules_of
+from engine.drivers.linux.network.egress.rules import FAMILIES
+from engine.drivers.linux.network.egress_filter import EGRESS_RULES, LinuxEgressFilter
 from engine.drivers.linux.network.firewall import host_firewall
 from engine.drivers.linux.network.firewall.drift import TABLE_PART
 from engine.drivers.linux.network.firewall.libnftables import Nftables
@@ -42,7 +44,10 @@ POLL_S = 5.0
 class LinuxNetworkInspector:
     """Implements `WatchingInspector` for networks."""
 
-    def __init__(self, kernel: Kernel, driver: LinuxNetworks, sandboxes: LinuxSandboxes) -> None:
+    def __init__(
+        self, kernel: Kernel, driver: LinuxNetworks, sandboxes: LinuxSandboxes, egress: LinuxEgressFilter
+    ) -> None:
+        self._egress = egress
         self._kernel = kernel
         self._networks = driver
         self._sandboxes = sandboxes
@@ -64,13 +69,15 @@ class LinuxNetworkInspector:
             *self._veths(ledger, by_name),
             *self._kernel.firewall.inspect(_rules(ledger.networks), _rules(ledger.changing)),
             *(self._ports(ledger) if self._kernel.options.firewall else ()),
+            *self._egress.inspect(ledger),
             *self._swarm_tables(),
         ]
 
     def _swarm_tables(self) -> list[Difference]:
         """Their rules are not compared: the monitor knows whether another program has changed them."""
         changed = self._kernel.swarm_tables.keys() & self._kernel.monitor.changed_tables.copy()
-        self._kernel.monitor.changed_tables.intersection_update(changed)
+        egress_tables = {(family, self._kernel.egress.name) for family in FAMILIES if self._kernel.egress.containers}
+        self._kernel.monitor.changed_tables.intersection_update(changed | egress_tables)
         message = "another program has changed or deleted it"
         return [
             _difference(SWARM_TABLE, Deviation.WRONG, " ".join(table), message=message) for table in sorted(changed)
@@ -191,6 +198,8 @@ class LinuxNetworkInspector:
             for endpoint in ledger.endpoints:
                 if veth_name(endpoint.join.endpoint.endpoint_id) == difference.subject:
                     await self._sandboxes.open_between(endpoint.join)
+        elif difference.kind == EGRESS_RULES:
+            await self._kernel.links.call(lambda: self._egress.repair(difference))
         elif difference.kind in host_firewall.KINDS:
             await self._kernel.host.call(lambda: self._kernel.host_firewall.repair(difference))
         else:

@@ -24,6 +24,7 @@ from engine.aggregates.values.network.drivers import BRIDGED
 from engine.concurrency.bulkhead import run_forever
 from engine.drivers.interfaces.network import Join
 from engine.drivers.linux.network import marks, namespaces
+from engine.drivers.linux.network.egress.tables import EgressTables
 from engine.drivers.linux.network.firewall.firewall import DisabledFirewall, Firewall, NftablesFirewall
 from engine.drivers.linux.network.firewall.host_firewall import HostFirewall
 from engine.drivers.linux.network.firewall.ruleset import Policy
@@ -84,7 +85,7 @@ class NetworkingOptions(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Kernel:
-    """The driver's threads and sockets. Use `route`, `firewall` and `deletions` only on the link thread."""
+    """The driver's threads and sockets. Use `route`, `firewall`, `egress` and `deletions` only on the link thread."""
 
     def __init__(
         self, options: NetworkingOptions, drivers: Sequence[LinkDriver] = (), uplink: Uplink | None = None
@@ -104,6 +105,7 @@ class Kernel:
         self._monitor: Monitor | None = None
         self.swarm_tables: dict[tuple[str, str], str] = {}
         """The text that has written each table of a swarm's data path, by family and name."""
+        self.egress = EgressTables(options.engine_id)
         self.pool_sysctls: dict[str, str] = {}
         self._pool: SandboxPool | None = None
         self.nursery: trio.Nursery | None = None
@@ -213,6 +215,8 @@ class Kernel:
 
     def teardown(self) -> bool:
         """Delete the engine's tables, unless another engine on this host uses them. Return whether they are gone."""
+        if self.options.firewall:
+            self.egress.delete()
         if self.firewall.has_networks():
             return False
         # The policy made it safe to turn forwarding on, so that is undone first.
@@ -247,6 +251,7 @@ class Kernel:
         for sock in (self._route, self._announcement):
             if sock is not None:
                 sock.close()
+        self.egress.close()
         if self._monitor is not None:
             self._monitor.close()
         if self._firewall is not None:

@@ -12,6 +12,7 @@ from engine.aggregates.network.network import NetworkState
 from engine.aggregates.values.container.etc_files import RESOLVER_ADDRESS
 from engine.aggregates.values.container.links import parse_link
 from engine.aggregates.values.ids import ContainerID, NetworkID
+from engine.aggregates.values.network.egress import egress_policy
 from engine.aggregates.values.network.endpoints import Endpoint
 from engine.concurrency.bulkhead import Bulkhead
 from engine.drivers.interfaces.network import LinkAliases, NameRecord
@@ -68,6 +69,11 @@ class DnsNames:
             if network is not None and network.user_defined and network.settings.driver_record.has_interfaces
         )
 
+    def is_served(self, state: ContainerState, endpoints: Sequence[Endpoint]) -> bool:
+        """Whether a container uses the engine's resolver: on a user-defined network, or with an egress list on any."""
+        has_address = any(endpoint.ipv4_address or endpoint.ipv6_address for endpoint in endpoints)
+        return bool(self.resolver_networks(endpoints)) or (has_address and egress_policy(state.host) is not None)
+
     def configured_upstreams(self, state: ContainerState) -> tuple[str, ...]:
         """Return the name servers that a user configured, for the container or for all.
 
@@ -99,7 +105,7 @@ class DnsNames:
 
         `earlier` are its endpoints before a change. If it was served then, its programs may still ask.
         """
-        if not state.pid or not self.resolver_networks((*state.endpoints, *earlier)):
+        if not state.pid or not self.is_served(state, (*state.endpoints, *earlier)):
             return
         netns_fd = await self._sandboxes.enter(state.container_id, state.pid)
         try:
@@ -113,8 +119,8 @@ class DnsNames:
         self._resolver.watch(container_id, pid)
 
     async def serve(self, state: ContainerState, netns_fd: int, endpoints: Sequence[Endpoint]) -> None:
-        """Serve a namespace with these endpoints. Without a user-defined network there is nothing to serve."""
-        if self.resolver_networks(endpoints):
+        """Serve a namespace with these endpoints, if it uses the engine's resolver."""
+        if self.is_served(state, endpoints):
             await self._serve(state, netns_fd, endpoints)
 
     async def _serve(self, state: ContainerState, netns_fd: int, endpoints: Sequence[Endpoint]) -> None:

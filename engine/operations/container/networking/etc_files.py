@@ -111,7 +111,7 @@ class EtcFiles:
 
     def host_resolv_conf(self, state: ContainerState, endpoints: Sequence[Endpoint]) -> render.ResolvConf:
         """Return the host's file from which the container's is derived."""
-        reaches_loopback = state.host.network_mode == "host" or bool(self._names.resolver_networks(endpoints))
+        reaches_loopback = state.host.network_mode == "host" or self._names.is_served(state, endpoints)
         return self._host_profile.resolv_conf(reaches_loopback=reaches_loopback)
 
     def _hosts(self, state: ContainerState, endpoints: Sequence[Endpoint]) -> str:
@@ -139,7 +139,7 @@ class EtcFiles:
 
     def _resolv_conf(self, state: ContainerState, endpoints: Sequence[Endpoint]) -> str:
         on_host = state.host.network_mode == "host"
-        is_served = bool(self._names.resolver_networks(endpoints))
+        is_served = self._names.is_served(state, endpoints)
         conf = render.override(
             self.host_resolv_conf(state, endpoints),
             dns=tuple(filter(None, state.host.dns or ())) or self._config.dns,

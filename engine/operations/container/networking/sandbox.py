@@ -21,6 +21,7 @@ from engine.drivers.interfaces.network import Join
 from engine.drivers.interfaces.swarm import VipUpdate
 from engine.errors import DriverError
 from engine.operations.container.networking.dns_names import DnsNames
+from engine.operations.container.networking.egress import Egress
 from engine.operations.container.networking.etc_files import EtcFiles
 from engine.operations.container.networking.legacy_links import LegacyLinks
 from engine.operations.context import EngineContext
@@ -45,6 +46,7 @@ class ContainerNetwork:
         """By the id of an overlay network: its virtual addresses with their backends. The cluster's router sets it."""
         self._locks: WeakValueDictionary[ContainerID, trio.Lock] = WeakValueDictionary()
         self.names = DnsNames(context)
+        self.egress = Egress(context)
         self.legacy_links = LegacyLinks(context)
         self.etc = EtcFiles(context, self.names, self.legacy_links)
 
@@ -61,7 +63,8 @@ class ContainerNetwork:
         return network is not None and network.settings.has_plugins
 
     async def join(self, state: ContainerState, netns_fd: int, planned: Sequence[Join]) -> None:
-        """Give a namespace these endpoints, with their ports. Raises DriverError."""
+        """Give a namespace these endpoints, with their ports. Raises DriverError or Rejected."""
+        await self.egress.restrict(state, planned)
         await self.sandboxes.join(state.container_id, netns_fd, planned)
         for join in planned:
             if join.network.of_plugin and join.default_route:
@@ -149,5 +152,6 @@ class ContainerNetwork:
     async def adopt(self, state: ContainerState, pid: int) -> None:
         """Take over the namespace of a container that an earlier engine started. Raises DriverError or OSError."""
         planned = self.legacy_links.with_open_ports(state, joins_of(state, self._networks))
+        await self.egress.restrict(state, planned)
         await self.sandboxes.adopt(state.container_id, pid, planned)
         await self.names.serve_running(state)

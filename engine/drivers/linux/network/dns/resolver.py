@@ -29,6 +29,7 @@ from engine.drivers.linux.network.dns import resolver_process
 from engine.drivers.linux.network.dns import resolver_protocol as protocol
 from engine.drivers.linux.network.dns.redirect import redirect
 from engine.drivers.linux.network.dns.resolver_process import CONNECTION_ERRORS, ResolverProcess, SandboxSockets
+from engine.drivers.linux.network.egress_filter import LinuxEgressFilter
 from engine.drivers.linux.network.kernel import Kernel
 from engine.drivers.linux.network.netlink import transport
 from engine.errors import DriverError
@@ -77,8 +78,9 @@ class _Ports(NamedTuple):
 class LinuxResolver:
     """Implements `Resolver`."""
 
-    def __init__(self, kernel: Kernel, exec_root: Path) -> None:
+    def __init__(self, kernel: Kernel, exec_root: Path, egress: LinuxEgressFilter) -> None:
         self._kernel = kernel
+        self._egress = egress
         self._exec_root = exec_root
         self._records: dict[tuple[NetworkID, bool], protocol.SetRecords] = {}
         self._sandboxes: dict[ContainerID, _Sandbox] = {}
@@ -100,6 +102,8 @@ class LinuxResolver:
         *,
         inside: bool = False,
     ) -> None:
+        policy = self._egress.policy_of(container_id)
+        inside = inside and policy is None  # The container itself must not reach a name server.
         try:
             request = protocol.Serve(
                 container_id=container_id,
@@ -108,6 +112,7 @@ class LinuxResolver:
                 links=links,
                 upstreams=tuple(map(_with_numeric_zone, upstreams[:_UPSTREAMS_MAX])),
                 inside=inside,
+                egress=policy,
             )
             sandbox = self._sandboxes.get(container_id)
             if sandbox is None:
@@ -302,6 +307,8 @@ class LinuxResolver:
                 stack.callback(os.close, netns_fd)
                 open_all = partial(_open_upstream_sockets, request.upstreams, stack)
                 upstream_fds = await self._kernel.names.call(open_all, netns_fd=netns_fd)
+            elif request.egress is not None:
+                upstream_fds = self._egress.open_for_resolver(request.container_id, stack)
             if self._sandboxes.get(request.container_id) is sandbox and sandbox.request is request:
                 fds = (sandbox.sockets.udp_fd, sandbox.sockets.tcp_fd, *upstream_fds)
                 self._send((protocol.Serve, request.container_id), request, fds)

@@ -22,6 +22,7 @@ import msgspec
 import trio
 
 from engine.drivers.linux.network.dns import resolver_protocol as protocol
+from engine.drivers.linux.network.dns.lookup_filter import LookupFilter
 from engine.drivers.linux.network.dns.server import DnsServer
 from engine.drivers.linux.sandbox.cgroups import Cgroup
 from engine.drivers.linux.sandbox.confine import confine
@@ -98,6 +99,9 @@ class Resolver:
         match request:
             case protocol.SetRecords():
                 self._server.set_records(request)
+            case protocol.Serve(egress=policy) if policy is not None:
+                sockets = [socket.socket(fileno=fd) for fd in fds[:2]]
+                self._server.serve(request, sockets, LookupFilter(policy, fds[2:]))
             case protocol.Serve():
                 self._server.serve(request, [socket.socket(fileno=fd) for fd in fds])
             case protocol.Watch():

@@ -18,6 +18,7 @@ import msgspec
 import trio
 
 from engine.aggregates.values.ids import ContainerID, NetworkID
+from engine.aggregates.values.network.egress import EgressPolicy
 from engine.drivers.interfaces.network import LinkAliases, NameRecord
 from engine.drivers.linux.sandbox.cgroups import Hierarchies
 from engine.drivers.linux.sandbox.protocol import Confinement
@@ -64,7 +65,8 @@ class Serve(Message, frozen=True, kw_only=True):
     """Answer queries in a sandbox, or change how they are answered.
 
     The descriptors are the sandbox's UDP socket and TCP listener. With `inside`, they are followed by an equal number
-    of unconnected sockets of the sandbox's namespace for each upstream.
+    of unconnected sockets of the sandbox's namespace for each upstream. With `egress`, they are followed by those of a
+    `LookupFilter`. The first of these is no socket, so a resolver that does not know the field ends and is replaced.
 
     Attributes:
         netns_inode: Identifies the namespace, of which a container gets a new one at each start.
@@ -77,6 +79,7 @@ class Serve(Message, frozen=True, kw_only=True):
     links: LinkAliases
     upstreams: tuple[str, ...]
     inside: bool
+    egress: EgressPolicy | None = None
 
 
 class Watch(Message, frozen=True, kw_only=True):

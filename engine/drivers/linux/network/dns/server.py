@@ -28,6 +28,7 @@ from engine.concurrency.bulkhead import Bulkhead
 from engine.drivers.interfaces.network import NameRecord
 from engine.drivers.linux.network.connections import ConnectionLimiter, Slot, serve_connections
 from engine.drivers.linux.network.dns.forwarding import Forwarder, receive_message, send_message
+from engine.drivers.linux.network.dns.lookup_filter import LookupFilter
 from engine.drivers.linux.network.dns.questions import (
     QUERY_BYTES_MAX,
     MalformedQueryError,
@@ -68,6 +69,7 @@ class Sandbox:
         self.tcp = trio.SocketListener(trio.socket.from_stdlib_socket(tcp))
         self.request = request
         self.forwarder = forwarder
+        self.lookups: LookupFilter | None = None
         self.scope = trio.CancelScope()
         """Around all work for the sandbox."""
         self.udp_intake = trio.CancelScope()
@@ -78,6 +80,11 @@ class Sandbox:
         self.reply_cache: dict[tuple[bool, bytes], bytes] = {}
         """Replies by (is TCP, query), both without their ids. Valid for the zones of `cache_version`."""
         self.cache_version = -1
+
+    async def forward(self, packet: bytes, *, stream: bool) -> bytes:
+        if self.lookups is not None:
+            return await self.lookups.forward(self.forwarder, packet, stream=stream)
+        return await self.forwarder.forward(packet, stream=stream)
 
 
 class DnsServer:
@@ -110,7 +117,7 @@ class DnsServer:
         else:
             self._records.pop((request.network_id, request.remote), None)
 
-    def serve(self, request: Serve, sockets: Sequence[socket.socket]) -> None:
+    def serve(self, request: Serve, sockets: Sequence[socket.socket], lookups: LookupFilter | None = None) -> None:
         """Begin to serve a sandbox, or update one without disturbing its queries. Takes ownership of the sockets."""
         udp, tcp, *upstream_sockets = sockets
         forwarder = Forwarder(request.upstreams, upstream_sockets if request.inside else None)
@@ -118,8 +125,11 @@ class DnsServer:
         if sandbox is None or not os.path.sameopenfile(sandbox.udp.fileno(), udp.fileno()):
             self.stop_serving(request.container_id)
             sandbox = self.sandboxes[request.container_id] = Sandbox(request, udp, tcp, forwarder)
+            sandbox.lookups = lookups
             self._nursery.start_soon(self._run, sandbox)
             return
+        if lookups is not None:
+            lookups.close()  # A list never changes.
         udp.close()
         tcp.close()
         if (request.upstreams, request.inside) == (sandbox.request.upstreams, sandbox.request.inside):
@@ -192,6 +202,8 @@ class DnsServer:
         finally:
             sandbox.udp.close()
             sandbox.tcp.socket.close()
+            if sandbox.lookups is not None:
+                sandbox.lookups.close()
             sandbox.forwarder.close()
 
     async def _serve_udp(self, sandbox: Sandbox, nursery: trio.Nursery) -> None:
@@ -215,7 +227,7 @@ class DnsServer:
     ) -> None:
         with self._bulkhead.contain(), self._forwards.take(sandbox):
             task_status.started()
-            reply = await sandbox.forwarder.forward(packet, stream=False)
+            reply = await sandbox.forward(packet, stream=False)
             await _send_datagram(sandbox.udp, reply, client)
 
     async def _serve_tcp(self, sandbox: Sandbox) -> None:
@@ -238,7 +250,7 @@ class DnsServer:
             slot.used()
             reply = self._reply_without_upstream(sandbox, packet, stream=True)
             if reply is None:
-                reply = await sandbox.forwarder.forward(packet, stream=True)
+                reply = await sandbox.forward(packet, stream=True)
             if reply:
                 with trio.fail_after(_TCP_IDLE_S):
                     await send_message(client, reply)

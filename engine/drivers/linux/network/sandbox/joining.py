@@ -17,7 +17,7 @@ from engine.drivers.linux.network.firewall.ruleset import Policy
 from engine.drivers.linux.network.netlink import links
 
 
-def veth_request(join: Join, netns_fd: int, bridge: int) -> bytes:
+def veth_request(join: Join, netns_fd: int, bridge: int, *, up: bool = True) -> bytes:
     """Return the request for an endpoint's veth pair, on the bridge with the index `bridge`.
 
     The settings inside the namespace (`address_requests`) and on the bridge's port (`bridge_port_requests`) are
@@ -30,7 +30,7 @@ def veth_request(join: Join, netns_fd: int, bridge: int) -> bytes:
         mtu=mtu_of(join.network),
         master=bridge,
         mac_address=join.endpoint.mac_address,
-        up=True,
+        up=up,
     )
 
 

@@ -356,9 +356,12 @@ class LinuxSandboxes:
             message = f"network {join.network.network_id} has no bridge"
             raise DriverError("join", message, kind=ErrorKind.NOT_FOUND) from error
         name = veth_name(join.endpoint.endpoint_id)
+        is_restricted = self._kernel.egress.restricts(name)
         try:
-            self._make_pair(name, veth_request(join, netns_fd, bridge))
+            self._make_pair(name, veth_request(join, netns_fd, bridge, up=not is_restricted))
             created.append(links.index_of(route, name))
+            if is_restricted:
+                self._kernel.egress.seal(route, created[-1])
             index = links.index_of(inside, join.interface)
             transport.transact(route, bridge_port_requests(join))
         except OSError as error:

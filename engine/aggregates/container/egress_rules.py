@@ -1,0 +1,94 @@
+"""Refuses containers whose allow-list for outgoing traffic could not be enforced (docs/guides/egress.md)."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+
+from engine.aggregates.values.container import capabilities
+from engine.aggregates.values.container.config import HostConfig
+from engine.aggregates.values.container.security import has_own_range
+from engine.aggregates.values.network.drivers import BRIDGE, NULL
+from engine.aggregates.values.network.egress import egress_policy
+from engine.errors import Reason, Rejected
+
+_ESCAPING_CAPABILITIES = ("ALL", "CAP_SYS_ADMIN", "CAP_SYS_MODULE", "CAP_SYS_RAWIO")
+
+HostOf = Callable[[str], HostConfig]
+"""Returns the host configuration of the container with an id; the default one if it does not exist."""
+
+
+def check_egress(host: HostConfig, host_of: HostOf, *, obstacle: str, remapped: bool) -> None:
+    """Check a container that has a list, or shares a namespace with one that has.
+
+    Args:
+        host: Its configuration, in which other containers are named by their ids.
+        host_of: Finds those.
+        obstacle: Why this engine can enforce no list; "" if it can.
+        remapped: Whether the engine gives containers a user namespace by default.
+
+    Raises:
+        Rejected: INVALID, with the reason.
+    """
+    if egress_policy(host) is not None:
+        if obstacle:
+            raise _unenforceable(obstacle)
+        if _is_shared(host.network_mode):
+            raise _unenforceable(
+                f"with network mode {_kind(host.network_mode)} the container has no interface of its own"
+            )
+        if _is_shared(host.pid_mode):
+            raise _unenforceable(f"with PID mode {_kind(host.pid_mode)} the container can act through other processes")
+        _check_privileges(host, remapped=remapped)
+        return
+    network_owner = _restricted_owner(host, lambda other: other.network_mode, host_of)
+    pid_owner = _restricted_owner(host, lambda other: other.pid_mode, host_of)
+    if pid_owner and pid_owner != network_owner:
+        raise _unenforceable(f"a container that shares the processes of {pid_owner[:12]} must share its network too")
+    if network_owner:
+        if _is_shared(host.pid_mode) and not pid_owner:
+            raise _unenforceable(f"a container in the network of {network_owner[:12]} can share only its processes")
+        _check_privileges(host, remapped=remapped)
+
+
+def check_egress_network(host: HostConfig, name: str, driver: str) -> None:
+    """Raise Rejected(INVALID) if a container has a list, and its packets on a network would bypass the firewall."""
+    if driver not in (BRIDGE.name, NULL.name) and egress_policy(host) is not None:
+        raise _unenforceable(f"network {name} has the driver {driver}, and only bridge networks are filtered")
+
+
+def _check_privileges(host: HostConfig, *, remapped: bool) -> None:
+    if host.privileged:
+        raise _unenforceable("a privileged container can leave its network namespace")
+    added = capabilities.normalize(host.cap_add or (), "CapAdd")
+    for capability in _ESCAPING_CAPABILITIES:
+        if capability in added:
+            raise _unenforceable(f"with the capability {capability} a container can leave its network namespace")
+    # Netlink lets it name the namespace of its veth's other end (IFLA_LINK_NETNSID), and create a macvlan link there.
+    has_user_namespace = host.userns_mode != "host" and (remapped or has_own_range(host))
+    if "CAP_NET_ADMIN" in added and not has_user_namespace:
+        raise _unenforceable("with CAP_NET_ADMIN and no user namespace a container can change the host's interfaces")
+
+
+def _restricted_owner(host: HostConfig, mode_of: Callable[[HostConfig], str], host_of: HostOf) -> str:
+    """Return the container with a list whose namespace is shared, directly or through others; "" if there is none."""
+    return next((owner for owner in _owners(host, mode_of, host_of) if egress_policy(host_of(owner))), "")
+
+
+def _owners(host: HostConfig, mode_of: Callable[[HostConfig], str], host_of: HostOf) -> Iterator[str]:
+    # There is no cycle, because a container can only name older ones.
+    while (mode := mode_of(host)).startswith("container:"):
+        owner = mode.removeprefix("container:")
+        yield owner
+        host = host_of(owner)
+
+
+def _is_shared(mode: str) -> bool:
+    return _kind(mode) == "host" or mode.startswith("container:")
+
+
+def _kind(mode: str) -> str:
+    return mode.partition(":")[0]
+
+
+def _unenforceable(reason: str) -> Rejected:
+    return Rejected(Reason.INVALID, f"the egress list cannot be enforced: {reason}")

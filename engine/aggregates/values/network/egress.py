@@ -1,0 +1,176 @@
+"""Allow-lists for outgoing traffic (`--security-opt egress=...`), and the counts of what was tried. Pure.
+
+docs/guides/egress.md describes the syntax.
+"""
+
+from __future__ import annotations
+
+import enum
+import functools
+import ipaddress
+from collections.abc import Iterable, Sequence
+
+import msgspec
+
+from engine.aggregates.values.container.config import HostConfig
+from engine.errors import Reason, Rejected
+from engine.gocompat import regexp
+
+RECORD, NONE = "record", "none"
+ENTRIES_MAX = 128
+TARGETS_MAX = 100
+"""Of each action, in one run."""
+_SUMMARY_MAX = 5
+_PORT_MAX = 65535
+_NAME_LENGTH_MAX = 253
+_ENTRY = regexp.compile(r"(?:\[([0-9a-f.]*:[0-9a-f:./]*)\]|([^:\[\]]+)):(?:\*|([0-9]{1,5})(?:-([0-9]{1,5}))?)")
+_NAME = regexp.compile(r"(\*\.)?([a-z0-9_-]{1,63}\.)*[a-z][a-z0-9_-]{0,62}")
+
+
+class Destination(msgspec.Struct, frozen=True, kw_only=True):
+    """One entry of a list.
+
+    Attributes:
+        host: A name in lower case, which may begin with `*.`; or addresses in CIDR notation.
+        ports: The first and the last.
+    """
+
+    host: str
+    ports: tuple[int, int]
+
+    @property
+    def is_name(self) -> bool:
+        return "/" not in self.host
+
+    def matches(self, name: str) -> bool:
+        """Whether the entry allows a name, which is in lower case and has no final dot."""
+        return self.is_name and (name.endswith(self.host[1:]) if self.host.startswith("*.") else name == self.host)
+
+
+class EgressPolicy(msgspec.Struct, frozen=True, kw_only=True):
+    """Where a container may connect to. With `records`, that is everywhere."""
+
+    allowed: tuple[Destination, ...] = ()
+    records: bool = False
+
+    @property
+    def ports_of_names(self) -> list[tuple[int, int]]:
+        """The different port ranges of the entries for names, in ascending order."""
+        return sorted({destination.ports for destination in self.allowed if destination.is_name})
+
+
+class Action(enum.Enum):
+    """What a container has done.
+
+    Attributes:
+        REFUSED: It tried to reach a destination that is not in its list.
+        LOOKUP: It tried to look up a name that is not in its list.
+        REACHED: It sent to a destination while its traffic was recorded.
+    """
+
+    REFUSED = "refused"
+    LOOKUP = "lookup"
+    REACHED = "reached"
+
+
+class Attempt(msgspec.Struct, frozen=True, kw_only=True):
+    """How often a container has done the same thing in one run.
+
+    Attributes:
+        target: `HOST:PORT`, followed by `/udp` for UDP; or the name of a look-up. "" stands for all other targets.
+    """
+
+    action: Action
+    target: str
+    count: int
+
+    @property
+    def sentence(self) -> str:
+        """For example `tried to reach example.org:443 14 times`."""
+        verb = {Action.REFUSED: "tried to reach", Action.LOOKUP: "tried to look up", Action.REACHED: "reached"}
+        others = "other names" if self.action is Action.LOOKUP else "other destinations"
+        return f"{verb[self.action]} {self.target or others} {'once' if self.count == 1 else f'{self.count} times'}"
+
+
+def egress_policy(host: HostConfig) -> EgressPolicy | None:
+    """Return a container's policy, or None if it has none. Raises Rejected(INVALID)."""
+    lists = tuple(option[7:] for option in host.security_opt or () if option.startswith(("egress=", "egress:")))
+    try:
+        return parse_policy(lists) if lists else None
+    except ValueError as error:
+        raise Rejected(Reason.INVALID, f"invalid --security-opt egress: {error}") from error
+
+
+@functools.lru_cache(maxsize=64)
+def parse_policy(lists: tuple[str, ...]) -> EgressPolicy:
+    """Parse lists of entries that are separated by commas. Raises ValueError."""
+    entries = list(dict.fromkeys(entry.strip().lower() for text in lists for entry in text.split(",")))
+    if entries in ([RECORD], [NONE]):
+        return EgressPolicy(records=entries == [RECORD])
+    if RECORD in entries or NONE in entries:
+        raise ValueError(f"{RECORD} and {NONE} cannot be combined with other entries")
+    if len(entries) > ENTRIES_MAX:
+        raise ValueError(f"a list can have at most {ENTRIES_MAX} entries")
+    return EgressPolicy(allowed=tuple(map(_parse_destination, entries)))
+
+
+def _parse_destination(entry: str) -> Destination:
+    match = _ENTRY.fullmatch(entry)
+    if match is None:
+        raise ValueError(f'"{entry}" is not HOST:PORT, as in example.com:443, 10.0.0.0/8:5432 or [2001:db8::1]:*')
+    ipv6, host, first, last = match.groups()
+    ports = (int(first), int(last or first)) if first else (1, _PORT_MAX)
+    if not 1 <= ports[0] <= ports[1] <= _PORT_MAX:
+        raise ValueError(f'"{entry}" has an invalid port')
+    name = (host or "").removesuffix(".")
+    if len(name) <= _NAME_LENGTH_MAX and _NAME.fullmatch(name):
+        return Destination(host=name, ports=ports)
+    try:
+        return Destination(host=str(ipaddress.ip_network(ipv6 or host)), ports=ports)
+    except ValueError:
+        raise ValueError(f'"{entry}" has neither a name, nor an address, nor the beginning of a range') from None
+
+
+def increases(known: Sequence[Attempt], counted: Iterable[Attempt]) -> tuple[Attempt, ...]:
+    """Return the counts that are higher than the known ones. Targets beyond TARGETS_MAX are added to the others."""
+    before = {(attempt.action, attempt.target): attempt.count for attempt in known}
+    room = {action: TARGETS_MAX - sum(key[0] is action and bool(key[1]) for key in before) for action in Action}
+    counts: dict[tuple[Action, str], int] = {}
+    for attempt in sorted(counted, key=lambda attempt: -attempt.count):
+        key = (attempt.action, attempt.target)
+        if attempt.target and key not in before and key not in counts:
+            room[attempt.action] -= 1
+            if room[attempt.action] < 0:
+                key = (attempt.action, "")
+        counts[key] = counts.get(key, 0) + attempt.count
+    return tuple(
+        Attempt(action=action, target=target, count=count)
+        for (action, target), count in counts.items()
+        if count > before.get((action, target), 0)
+    )
+
+
+def merged(known: Sequence[Attempt], increased: Sequence[Attempt]) -> tuple[Attempt, ...]:
+    """Return the known counts, updated with the result of `increases`."""
+    return tuple({(attempt.action, attempt.target): attempt for attempt in (*known, *increased)}.values())
+
+
+def is_news(known: Sequence[Attempt], increased: Sequence[Attempt]) -> bool:
+    """Whether there is a new target or the total has doubled, which happens a bounded number of times in a run."""
+    after = merged(known, increased)
+    total_before, total_after = (sum(attempt.count for attempt in attempts) for attempts in (known, after))
+    return len(after) > len(known) or total_after >= 2 * total_before > 0
+
+
+def learned_list(attempts: Iterable[Attempt]) -> str:
+    """Return the list that allows what was reached; "" if nothing was."""
+    reached = (attempt.target for attempt in attempts if attempt.action is Action.REACHED and attempt.target)
+    return ",".join(sorted({target.removesuffix("/udp") for target in reached}))
+
+
+def summary(attempts: Sequence[Attempt]) -> str:
+    """Return the most frequent attempts in one line."""
+    rest = len(attempts) - _SUMMARY_MAX
+    ordered = sorted(attempts, key=lambda attempt: (not attempt.target, -attempt.count, attempt.target))
+    sentences = [attempt.sentence for attempt in ordered[:_SUMMARY_MAX]]
+    return ", ".join(sentences) + (f", and {rest} more" if rest > 0 else "")

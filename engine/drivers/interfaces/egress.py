@@ -1,0 +1,37 @@
+"""The interface to allow-lists for outgoing traffic."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Protocol
+
+from engine.aggregates.values.ids import ContainerID
+from engine.aggregates.values.network.egress import Attempt, EgressPolicy
+from engine.drivers.interfaces.network import Join
+
+
+class EgressFilter(Protocol):
+    """Limits where containers and build steps can connect to, and which names the resolver answers for them."""
+
+    async def restrict(self, container_id: ContainerID, policy: EgressPolicy, joins: Sequence[Join]) -> None:
+        """Apply a policy to further endpoints on bridge networks. Idempotent.
+
+        Call it before `Sandboxes.join` and `Resolver.serve`, and again after a restart of the engine. The policy holds
+        without an engine.
+
+        Raises:
+            DriverError: The kernel cannot enforce it.
+        """
+        ...
+
+    async def leave(self, container_id: ContainerID, joins: Sequence[Join]) -> None:
+        """Forget endpoints that were removed from a running container. Idempotent."""
+        ...
+
+    async def attempts(self, container_id: ContainerID, policy: EgressPolicy) -> tuple[Attempt, ...]:
+        """Return what was refused or recorded since the first `restrict`, also under an earlier engine."""
+        ...
+
+    async def release(self, container_id: ContainerID) -> None:
+        """Remove the rules and counts of a container that has ended. Idempotent."""
+        ...

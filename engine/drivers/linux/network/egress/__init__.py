@@ -1,0 +1,1 @@
+"""Allow-lists for outgoing traffic. docs/internals/design/egress.md explains how the parts work together."""

@@ -1,0 +1,285 @@
+"""The nftables rules of allow-lists, as text. Pure.
+
+An engine has two tables of the same name. The one of the family `bridge` sees the veth on which a frame arrives, and
+lets only the endpoint's own addresses pass as its source. The one of the family `inet` can therefore tell containers
+apart by their addresses, and judges the destination.
+
+The objects of a container are named `<kind>_<key>`, some with a further suffix. The key is its short id.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import ipaddress
+from collections.abc import Iterable, Iterator, Mapping
+
+import msgspec
+
+from engine.aggregates.values.network.egress import Destination, EgressPolicy
+from engine.drivers.linux.network.egress.seal import SEALS
+from engine.drivers.linux.network.firewall.ruleset import TABLE
+
+FAMILIES = ("bridge", "inet")
+GRANT_S = 3600
+"""How long an address of a name stays allowed after its last look-up or use."""
+_GRANTS_MAX = 4096
+_TRIED_MAX = 256
+_ADDRESS_TYPES = {"ip": "ipv4_addr", "ip6": "ipv6_addr"}
+
+_BASE = """
+add table bridge {table}
+add map bridge {table} sources {{ type ifname : verdict; }}
+add map bridge {table} neighbours {{ type ifname : verdict; }}
+add chain bridge {table} prerouting {{ type filter hook prerouting priority -300; policy accept; }}
+add chain bridge {table} forward {{ type filter hook forward priority -300; policy accept; }}
+flush chain bridge {table} prerouting
+flush chain bridge {table} forward
+add rule bridge {table} prerouting iifname vmap @sources
+add rule bridge {table} forward iifname vmap @neighbours
+
+add table inet {table}
+add map inet {table} sources_ip {{ type ipv4_addr : verdict; }}
+add map inet {table} sources_ip6 {{ type ipv6_addr : verdict; }}
+add map inet {table} resolvers {{ type classid : verdict; }}
+add set inet {table} transports {{ type inet_proto; elements = {{ tcp, udp }}; }}
+add chain inet {table} prerouting {{ type filter hook prerouting priority -150; policy accept; }}
+add chain inet {table} output {{ type filter hook output priority -300; policy accept; }}
+add chain inet {table} refuse
+flush chain inet {table} prerouting
+flush chain inet {table} output
+flush chain inet {table} refuse
+add rule inet {table} prerouting meta l4proto tcp ct state established accept
+add rule inet {table} prerouting ct direction reply accept
+add rule inet {table} prerouting ct state related accept
+add rule inet {table} prerouting ip saddr vmap @sources_ip
+add rule inet {table} prerouting ip6 saddr vmap @sources_ip6
+add rule inet {table} output meta l4proto udp meta priority vmap @resolvers
+add rule inet {table} refuse meta l4proto tcp reject with tcp reset
+add rule inet {table} refuse reject
+"""
+_MAPS = {"bridge": ("sources", "neighbours"), "inet": ("sources_ip", "sources_ip6", "resolvers")}
+_METADATA = {
+    "ip": ("169.254.0.0/16", "100.100.100.200", "168.63.129.16"),
+    "ip6": ("fe80::/10", "fd00:ec2::/32", "fd20:ce::254"),
+}
+_LINK_LOCAL = ("ff02::1:ff00:0/104", "fe80::/10")
+_DISCOVERY = "icmpv6 type 135-136"
+"""Neighbour solicitations and advertisements."""
+
+
+class Port(msgspec.Struct, frozen=True, kw_only=True):
+    """An endpoint as a port of its bridge, with the subnets of its network in CIDR notation."""
+
+    veth: str
+    mac_address: str
+    addresses: tuple[str, ...]
+    subnets: tuple[str, ...]
+
+
+class Restricted(msgspec.Struct, frozen=True, kw_only=True):
+    """A container with a policy, and its ports by the names of their veths."""
+
+    key: str
+    policy: EgressPolicy
+    ports: Mapping[str, Port] = {}
+
+    @property
+    def families(self) -> list[str]:
+        """The families, `ip` and `ip6`, in which it has an address."""
+        return sorted({_family(address) for port in self.ports.values() for address in port.addresses})
+
+
+class NftObject(msgspec.Struct, frozen=True, order=True):
+    """A `chain`, `counter` or `set` of one of the two tables."""
+
+    kind: str
+    family: str
+    name: str
+
+    @property
+    def key(self) -> str:
+        """The key of its container; "" for an object that all share."""
+        kind, key, *_ = (*self.name.split("_"), "")
+        return key if kind in ("from", "to", "judge", "count", "grant", "granted", "tried", "total") else ""
+
+
+def table_name(engine_id: str) -> str:
+    """Engines on one host do not share these tables, so each can rewrite its own."""
+    return f"{TABLE}_egress_{hashlib.sha256(engine_id.encode()).hexdigest()[:8]}"
+
+
+def priority_of(key: str) -> int:
+    """Return the SO_PRIORITY of the sockets with which the resolver allows addresses for a container.
+
+    A priority above 6 can be set only with CAP_NET_ADMIN or CAP_NET_RAW, and has no influence on routing.
+    """
+    return 1 << 30 | int.from_bytes(hashlib.sha256(key.encode()).digest()[:4]) >> 2
+
+
+def base(table: str) -> str:
+    """Return the commands for what all containers share. Their elements in the maps are kept."""
+    return _BASE.format(table=table)
+
+
+def flush_maps(table: str) -> str:
+    """Return the commands that delete the elements of all containers."""
+    return "".join(f"flush map {family} {table} {name}\n" for family, names in _MAPS.items() for name in names)
+
+
+def install(table: str, container: Restricted) -> str:
+    """Return the commands that write a container's rules, or replace them. Its sets and counts are kept."""
+    lines = [f"add {item.kind} {item.family} {table} {item.name} {body}" for item, body in _data(container).items()]
+    chains = _chains(container)
+    for chain in chains:
+        lines += [f"{verb} chain {chain.family} {table} {chain.name}" for verb in ("add", "flush")]
+    lines += [f"add rule {chain.family} {table} {chain.name} {rule}" for chain in chains for rule in chains[chain]]
+    for family, name, key, chain_name in _elements(container):
+        lines.append(f"add element {family} {table} {name} {{ {key} : goto {chain_name} }}")
+    return "\n".join(lines) + "\n"
+
+
+def detach(table: str, container: Restricted) -> str:
+    """Return the commands that delete the elements which lead to a container's chains."""
+    return "".join(
+        f"delete element {family} {table} {name} {{ {key} }}\n" for family, name, key, _ in _elements(container)
+    )
+
+
+def objects_of(container: Restricted) -> set[NftObject]:
+    return {*_data(container), *_chains(container)}
+
+
+def delete(table: str, objects: Iterable[NftObject]) -> str:
+    """Return the commands that delete objects to which only their own rules refer."""
+    ordered = sorted(objects)
+    lines = [f"flush chain {item.family} {table} {item.name}\n" for item in ordered if item.kind == "chain"]
+    return "".join(lines + [f"delete {item.kind} {item.family} {table} {item.name}\n" for item in ordered])
+
+
+def _data(container: Restricted) -> dict[NftObject, str]:
+    """Return a container's counter and sets, with their definitions."""
+    key = container.key
+    data = {NftObject("counter", "inet", f"total_{key}"): ""}
+    for family in container.families:
+        address = _ADDRESS_TYPES[family]
+        tried = f"{{ type {address} . inet_proto . inet_service; flags dynamic; size {_TRIED_MAX}; }}"
+        data[NftObject("set", "inet", f"tried_{key}_{family}")] = tried
+        for number, _ in enumerate(container.policy.ports_of_names, 1):
+            granted = f"{{ type {address}; flags dynamic, timeout; timeout {GRANT_S}s; size {_GRANTS_MAX}; }}"
+            data[NftObject("set", "inet", f"granted_{key}_{family}_{number}")] = granted
+    return data
+
+
+def _chains(container: Restricted) -> dict[NftObject, list[str]]:
+    key = container.key
+    chains = {
+        NftObject("chain", "inet", f"count_{key}"): list(_count_rules(container)),
+        NftObject("chain", "inet", f"judge_{key}"): list(_judge_rules(container)),
+        NftObject("chain", "inet", f"grant_{key}"): list(_grant_rules(container)),
+    }
+    for port in container.ports.values():
+        chains[NftObject("chain", "bridge", f"from_{key}_{port.veth}")] = list(_source_rules(port))
+        chains[NftObject("chain", "bridge", f"to_{key}_{port.veth}")] = list(_neighbour_rules(port))
+    return chains
+
+
+def _elements(container: Restricted) -> Iterator[tuple[str, str, str, str]]:
+    """Yield (family, map, key of the element, chain)."""
+    key = container.key
+    yield "inet", "resolvers", f"{priority_of(key):#x}", f"grant_{key}"
+    for port in container.ports.values():
+        yield "bridge", "sources", f'"{port.veth}"', f"from_{key}_{port.veth}"
+        yield "bridge", "neighbours", f'"{port.veth}"', f"to_{key}_{port.veth}"
+        for address in port.addresses:
+            yield "inet", f"sources_{_family(address)}", address, f"judge_{key}"
+
+
+def _source_rules(port: Port) -> Iterator[str]:
+    """Unseal and pass the frames that have the endpoint's own addresses as their source."""
+    yield f"ether saddr != {port.mac_address} drop"
+    for address in port.addresses:
+        if _family(address) == "ip":
+            yield f"ip hdrlength 5 {_unseal(address)} accept"  # without options, such as a source route
+            yield f"arp saddr ip {address} arp saddr ether {port.mac_address} accept"
+            continue
+        yield f"icmpv6 type nd-neighbor-advert @th,64,128 != {int(ipaddress.ip_address(address)):#x} drop"  # its target
+        yield f"{_unseal(address)} accept"
+        # The kernel also uses its link-local address for neighbour discovery. The `inet` table does not know that one.
+        for target in (*_LINK_LOCAL, *(subnet for subnet in port.subnets if _family(subnet) == "ip6")):
+            yield f"ip6 daddr {target} {_DISCOVERY} {_unseal('fe80::/64')} accept"
+    yield "drop"
+
+
+def _unseal(source: str) -> str:
+    """Return a match for sealed packets from an address or a subnet, and the statement that undoes seal.py."""
+    network = ipaddress.ip_network(source)
+    packed = network.network_address.packed
+    offset, first_byte = SEALS[network.version]
+    sealed = ipaddress.ip_address(bytes([first_byte]) + packed[1:])
+    return f"{_family(source)} saddr {sealed}/{network.prefixlen} @nh,{8 * offset},8 set {packed[0]}"
+
+
+def _neighbour_rules(port: Port) -> Iterator[str]:
+    """Pass frames to other ports only if they stay in the network: a neighbour could otherwise be used as a router."""
+    for subnet in port.subnets:
+        yield f"{_family(subnet)} daddr {subnet} accept"
+    yield "meta protocol arp accept"
+    if any(_family(address) == "ip6" for address in port.addresses):
+        yield from (f"ip6 daddr {target} {_DISCOVERY} accept" for target in _LINK_LOCAL)
+    yield "drop"
+
+
+def _judge_rules(container: Restricted) -> Iterator[str]:
+    """Judge the first packet of a TCP connection, and every packet of other protocols, before DNAT."""
+    policy = container.policy
+    count = f"goto count_{container.key}"
+    subnets = [subnet for port in container.ports.values() for subnet in port.subnets]
+    for subnet in subnets:
+        yield f"{_family(subnet)} daddr {subnet} fib daddr type unicast accept"
+    if "ip6" in container.families:
+        for target in (*_LINK_LOCAL, *(subnet for subnet in subnets if _family(subnet) == "ip6")):
+            yield f"ip6 daddr {target} {_DISCOVERY} accept"
+    if policy.records:
+        yield f"ct status & confirmed == 0 {count}"
+        return
+    yield f"meta l4proto != @transports {count}"
+    ranges = [destination for destination in policy.allowed if not destination.is_name]
+    single = [destination for destination in ranges if ipaddress.ip_network(destination.host).num_addresses == 1]
+    yield from map(_accept, single)
+    yield f"fib daddr type != unicast {count}"  # the host itself, broadcast and multicast
+    yield from (f"{family} daddr {service} {count}" for family in container.families for service in _METADATA[family])
+    yield from (_accept(destination) for destination in ranges if destination not in single)
+    for family in container.families:
+        for number, ports in enumerate(policy.ports_of_names, 1):
+            granted = f"@granted_{container.key}_{family}_{number}"
+            yield f"th dport {_range(ports)} {family} daddr {granted} update {granted} {{ {family} daddr }} accept"
+    yield count
+
+
+def _count_rules(container: Restricted) -> Iterator[str]:
+    yield f'counter name "total_{container.key}"'
+    for family in container.families:
+        element = f"{family} daddr . meta l4proto . th dport counter"
+        yield f"meta l4proto @transports update @tried_{container.key}_{family} {{ {element} }}"
+    yield "accept" if container.policy.records else "goto refuse"
+
+
+def _grant_rules(container: Restricted) -> Iterator[str]:
+    """Allow the destination of a datagram from the resolver. Its port is the number of the port range."""
+    for family in container.families:
+        for number, _ in enumerate(container.policy.ports_of_names, 1):
+            yield f"udp dport {number} update @granted_{container.key}_{family}_{number} {{ {family} daddr }}"
+    yield "drop"
+
+
+def _accept(destination: Destination) -> str:
+    return f"{_family(destination.host)} daddr {destination.host} th dport {_range(destination.ports)} accept"
+
+
+def _range(ports: tuple[int, int]) -> str:
+    first, last = ports
+    return str(first) if first == last else f"{first}-{last}"
+
+
+def _family(address: str) -> str:
+    return "ip6" if ":" in address else "ip"

@@ -1,0 +1,145 @@
+"""Keeps an engine's two tables of allow-lists equal to the containers that it restricts. Runs on the link thread."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import socket
+from collections.abc import Iterator, Sequence
+from typing import Any, NamedTuple
+
+from msgspec.structs import replace
+
+from engine.aggregates.values.network.egress import EgressPolicy
+from engine.drivers.linux.network.egress import rules, seal
+from engine.drivers.linux.network.egress.rules import NftObject, Port, Restricted
+from engine.drivers.linux.network.firewall.libnftables import Nftables
+from engine.drivers.linux.network.netlink import links, transport
+from engine.errors import DriverError
+
+
+class Tried(NamedTuple):
+    """A destination that a container's rules have counted. `protocol` is `tcp` or `udp`."""
+
+    address: str
+    protocol: str
+    port: int
+    packets: int
+
+
+class EgressTables:
+    """Opens nothing until it is used. Methods raise DriverError."""
+
+    def __init__(self, engine_id: str) -> None:
+        self.name = rules.table_name(engine_id)
+        self.containers: dict[str, Restricted] = {}
+        """By key. An entry is made even if the kernel refuses it, so that the container's veths are always sealed."""
+        self._context: Nftables | None = None
+        self._has_base = False
+        self._program_fd = -1
+
+    @property
+    def _nft(self) -> Nftables:
+        if self._context is None:
+            self._context = Nftables()
+        return self._context
+
+    def close(self) -> None:
+        if self._context is not None:
+            self._context.close()
+        if self._program_fd >= 0:
+            os.close(self._program_fd)
+        self._context, self._program_fd = None, -1
+
+    def add(self, key: str, policy: EgressPolicy, ports: Sequence[Port]) -> None:
+        earlier = self.containers[key].ports if key in self.containers else {}
+        container = Restricted(key=key, policy=policy, ports={**earlier, **{port.veth: port for port in ports}})
+        self.containers[key] = container
+        self._apply(("" if self._has_base else rules.base(self.name)) + rules.install(self.name, container))
+        self._has_base = True
+
+    def remove_ports(self, key: str, veths: Sequence[str]) -> None:
+        before = self.containers[key]
+        after = replace(before, ports={veth: port for veth, port in before.ports.items() if veth not in veths})
+        self.containers[key] = after
+        unused = rules.objects_of(before) - rules.objects_of(after)
+        self._apply(rules.detach(self.name, before) + rules.install(self.name, after) + rules.delete(self.name, unused))
+
+    def remove(self, key: str) -> None:
+        """Remove a container's objects, also those that an earlier engine has written."""
+        container = self.containers.pop(key, None)
+        if container is not None:
+            with contextlib.suppress(DriverError):
+                self._nft.apply(
+                    rules.detach(self.name, container) + rules.delete(self.name, rules.objects_of(container))
+                )
+                return
+        if objects := [item for item in self.objects() if item.key == key]:
+            self._nft.apply(self._everything() + rules.delete(self.name, objects))
+
+    def delete(self) -> None:
+        """Delete both tables."""
+        for family, name in self._nft.tables():
+            if name == self.name:
+                self._nft.apply(f"delete table {family} {name}")
+        self._has_base = False
+
+    def rewrite(self) -> None:
+        """Write all rules again. Grants and counts that still exist are kept."""
+        self._nft.apply(self._everything())
+
+    def _everything(self) -> str:
+        containers = (rules.install(self.name, container) for container in self.containers.values())
+        return rules.base(self.name) + rules.flush_maps(self.name) + "".join(containers)
+
+    def _apply(self, commands: str) -> None:
+        """Make a change, even if another program has changed or deleted the tables."""
+        try:
+            self._nft.apply(commands)
+        except DriverError:
+            self.rewrite()
+
+    def objects(self) -> set[NftObject]:
+        """Return the containers' objects that exist in the kernel."""
+        if not any(name == self.name for _, name in self._nft.tables()):
+            return set()
+        objects = {
+            NftObject(kind, listed["family"], listed["name"])
+            for kind in ("chain", "set", "counter")
+            for listed in self._list(kind, f"list {kind}s")
+            if listed["table"] == self.name
+        }
+        return {item for item in objects if item.key}
+
+    def counts(self, key: str) -> tuple[int, list[Tried]]:
+        """Return how many packets of a container were refused or recorded, and those that have a known destination."""
+        total = 0
+        tried = []
+        with contextlib.suppress(DriverError):  # Another program has deleted the table.
+            for counter in self._list("counter", f"list counter inet {self.name} total_{key}"):
+                total = counter["packets"]
+        for family in ("ip", "ip6") if total else ():
+            with contextlib.suppress(DriverError):  # The container has no address of this family.
+                for listed in self._list("set", f"list set inet {self.name} tried_{key}_{family}"):
+                    for element in (wrapped["elem"] for wrapped in listed.get("elem", ())):
+                        address, protocol, port = element["val"]["concat"]
+                        protocol = "udp" if protocol in ("udp", socket.IPPROTO_UDP) else "tcp"
+                        tried.append(Tried(address, protocol, port, element["counter"]["packets"]))
+        return total, tried
+
+    def _list(self, kind: str, command: str) -> Iterator[dict[str, Any]]:
+        return (item[kind] for item in self._nft.listing(command) if kind in item)
+
+    def restricts(self, veth: str) -> bool:
+        return any(veth in container.ports for container in self.containers.values())
+
+    def seal(self, route: socket.socket, index: int) -> None:
+        """Seal a new veth that is still down, and then set it up."""
+        try:
+            if self._program_fd < 0:
+                self._program_fd = seal.load_program()
+            seal.attach(route, index, self._program_fd)
+        except OSError as error:
+            reason = f"the kernel refused a tc filter (modules sch_ingress and cls_bpf): {error.strerror}"
+            raise DriverError("join", f"the egress list cannot be enforced: {reason}") from error
+        transport.transact(route, [links.set_link(index, up=True)])

@@ -1,0 +1,149 @@
+"""Implements `EgressFilter` on Linux, and compares its rules with the log."""
+
+from __future__ import annotations
+
+import contextlib
+import ipaddress
+import os
+import socket
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+
+from engine.aggregates.values.drift import Deviation, Difference
+from engine.aggregates.values.ids import ContainerID, short
+from engine.aggregates.values.network.egress import Action, Attempt, EgressPolicy
+from engine.drivers.interfaces.drift import Ledger
+from engine.drivers.interfaces.network import Join
+from engine.drivers.linux.network.egress import journal, rules
+from engine.drivers.linux.network.kernel import Kernel
+from engine.drivers.linux.network.sandbox.joining import veth_name
+from engine.errors import DriverError
+
+EGRESS_RULES = "egress rules"
+
+
+class LinuxEgressFilter:
+    """Implements `EgressFilter`. The journal of a container's look-ups is `<exec-root>/egress/<short id>`."""
+
+    def __init__(self, kernel: Kernel, exec_root: Path) -> None:
+        self._kernel = kernel
+        self._tables = kernel.egress
+        self._folder = exec_root / "egress"
+        self._policies: dict[ContainerID, EgressPolicy] = {}
+
+    async def restrict(self, container_id: ContainerID, policy: EgressPolicy, joins: Sequence[Join]) -> None:
+        key = short(container_id)
+        self._policies[container_id] = policy
+        try:
+            await self._kernel.links.call(partial(self._restrict, key, policy, joins))
+        except (DriverError, OSError) as error:
+            raise DriverError("join", f"the egress list cannot be enforced: {error}") from error
+
+    async def leave(self, container_id: ContainerID, joins: Sequence[Join]) -> None:
+        def remove() -> None:
+            if short(container_id) in self._tables.containers:
+                self._tables.remove_ports(short(container_id), [veth_name(join.endpoint.endpoint_id) for join in joins])
+
+        if container_id in self._policies:
+            await self._kernel.links.call(remove)
+
+    async def attempts(self, container_id: ContainerID, policy: EgressPolicy) -> tuple[Attempt, ...]:
+        return await self._kernel.links.call(partial(self._attempts, short(container_id), policy))
+
+    async def release(self, container_id: ContainerID) -> None:
+        await self._kernel.links.call(partial(self._release, short(container_id)))
+        self._policies.pop(container_id, None)
+
+    def policy_of(self, container_id: ContainerID) -> EgressPolicy | None:
+        return self._policies.get(container_id)
+
+    def open_for_resolver(self, container_id: ContainerID, stack: contextlib.ExitStack) -> list[int]:
+        """Return the descriptors for a `LookupFilter`, which `stack` closes. Raises OSError."""
+        key = short(container_id)
+        fds = [os.open(self._folder / key, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)]
+        stack.callback(os.close, fds[0])
+        for family in (socket.AF_INET, socket.AF_INET6) if self._kernel.ipv6 else (socket.AF_INET,):
+            sock = stack.enter_context(socket.socket(family, socket.SOCK_DGRAM))
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, rules.priority_of(key))
+            if family == socket.AF_INET6:
+                sock.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+            fds.append(sock.fileno())
+        return fds
+
+    def inspect(self, ledger: Ledger) -> list[Difference]:
+        """On the link thread: return rules that are missing, changed, or left by a container that has ended."""
+        tables = self._tables
+        if not tables.containers and not (ledger.recovering and self._folder.exists()):
+            return []
+        existing = tables.objects()
+        differences = []
+        is_changed = any(name == tables.name for _, name in self._kernel.monitor.changed_tables.copy())
+        is_complete = all(rules.objects_of(container) <= existing for container in tables.containers.values())
+        if tables.containers and (is_changed or not is_complete):
+            details = "another program has changed or deleted them"
+            differences.append(
+                Difference(kind=EGRESS_RULES, deviation=Deviation.WRONG, subject=tables.name, details=details)
+            )
+        journals = {path.name for path in self._folder.glob("*")}
+        alive = {short(container_id) for container_id, expected in ledger.containers.items() if expected.alive}
+        strays = ({item.key for item in existing} | journals) - alive - tables.containers.keys()
+        return differences + [
+            Difference(kind=EGRESS_RULES, deviation=Deviation.STRAY, subject=key) for key in sorted(strays)
+        ]
+
+    def repair(self, difference: Difference) -> None:
+        """On the link thread: repair a difference that `inspect` has found."""
+        if difference.deviation is not Deviation.STRAY:
+            self._kernel.monitor.changed_tables -= {(family, self._tables.name) for family in rules.FAMILIES}
+            self._tables.rewrite()
+        elif difference.subject not in self._tables.containers:
+            self._release(difference.subject)
+
+    def _restrict(self, key: str, policy: EgressPolicy, joins: Sequence[Join]) -> None:
+        try:
+            self._folder.mkdir(mode=0o700, exist_ok=True)  # It also tells the next engine to look for leftovers.
+        finally:
+            self._tables.add(key, policy, [_port(join) for join in joins])
+
+    def _release(self, key: str) -> None:
+        self._tables.remove(key)
+        (self._folder / key).unlink(missing_ok=True)
+
+    def _attempts(self, key: str, policy: EgressPolicy) -> tuple[Attempt, ...]:
+        try:
+            with (self._folder / key).open("rb") as file:
+                entries = list(journal.read_entries(file.fileno()).values())
+        except FileNotFoundError:
+            entries = []
+        attempts = [
+            Attempt(action=Action.LOOKUP, target=entry.name, count=entry.refusals)
+            for entry in entries
+            if not entry.address
+        ]
+        names: dict[str, list[str]] = {}
+        for entry in entries:
+            names.setdefault(entry.address, []).append(entry.name)
+        action = Action.REACHED if policy.records else Action.REFUSED
+        total, counted = self._tables.counts(key)
+        for tried in counted:
+            address = str(ipaddress.ip_address(tried.address))
+            hosts = names.get(address) or [f"[{address}]" if ":" in address else address]
+            suffix = "/udp" if tried.protocol == "udp" else ""
+            # A learned list needs every name of an address, because each of them is looked up.
+            for host in hosts if policy.records else hosts[:1]:
+                attempts.append(Attempt(action=action, target=f"{host}:{tried.port}{suffix}", count=tried.packets))
+        others = total - sum(tried.packets for tried in counted)
+        if others > 0:
+            attempts.append(Attempt(action=action, target="", count=others))
+        return tuple(attempts)
+
+
+def _port(join: Join) -> rules.Port:
+    endpoint = join.endpoint
+    return rules.Port(
+        veth=veth_name(endpoint.endpoint_id),
+        mac_address=endpoint.mac_address,
+        addresses=tuple(filter(None, (endpoint.ipv4_address, endpoint.ipv6_address))),
+        subnets=tuple(str(ipaddress.ip_network(subnet, strict=False)) for subnet in join.network.subnets),
+    )
