@@ -171,13 +171,14 @@ def test_a_container_leaves_a_network_only_when_its_start_is_over(tmp_path: Path
     async def story(world: World) -> None:
         await world.ask("POST", "/networks/create", {"Name": "front"}, status=201)
         await world.create("web", NetworkMode="front")
-        faults = world.lives._faults
-        faults.on, faults.slow, faults.refuse, faults.lie = True, 1.0, 0.0, 0.0
+        go_on = world.hold("join")
         async with trio.open_nursery() as nursery:
             nursery.start_soon(world.ask, "POST", "/containers/web/start")
-            await trio.testing.wait_all_tasks_blocked()
+            await trio.sleep(1)
+            assert world.state("web").starting
             nursery.start_soon(world.ask, "POST", "/networks/front/disconnect", {"Container": "web"})
-        faults.on = False
+            await trio.sleep(1)
+            go_on.set()
         assert world.state("web").endpoints == ()
         await world.ask("DELETE", "/networks/front", status=204)
         await world.wait_until_settled()
