@@ -16,6 +16,7 @@ from engine.aggregates.image.transfer import TransferBegun, TransferDone
 from engine.aggregates.values.container.health import HealthStatus
 from engine.clock import SECOND_NS
 from replay.explain.container.runs import ContainerHistory, Run
+from replay.explain.container.start_order import deferrals_after
 from replay.log.reader import Log
 from replay.output.local_time import exact_duration
 
@@ -44,6 +45,8 @@ def slow_start_facts(log: Log, history: ContainerHistory) -> Iterator[tuple[str,
     phases = _phases_of_run(history.runs[-1])
     if phases and len(history.runs) == 1:
         phases += _phases_before_first_run(log, history)
+    elif phases:
+        phases["dependency"] = _deferred_ns(history.runs[-2], history.runs[-1].request)
     total_ns = phases.total()
     if total_ns >= SLOW_NS:
         parts = (
@@ -66,6 +69,14 @@ def _phases_of_run(run: Run) -> Counter[str]:
             phases["health"] = max(0, recorded.time_ns - started.time_ns)
             break
     return phases
+
+
+def _deferred_ns(before: Run, request: Recorded) -> int:
+    """Return how long a start by the restart policy has waited for other containers."""
+    deferrals = deferrals_after(before.events)
+    if not (deferrals and isinstance(request.event, c.ContainerStartRequested) and request.event.dependencies):
+        return 0
+    return max(0, request.time_ns - deferrals[0].time_ns)
 
 
 def _phases_before_first_run(log: Log, history: ContainerHistory) -> Counter[str]:

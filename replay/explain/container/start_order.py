@@ -31,7 +31,7 @@ def order_facts(log: Log, history: ContainerHistory, times: LocalTime) -> Iterat
     dependencies = _dependencies(run.request)
     if not dependencies:
         return
-    deferrals = _deferrals(history.runs[-2].events) if len(history.runs) > 1 else []
+    deferrals = deferrals_after(history.runs[-2].events) if len(history.runs) > 1 else []
     awaited = [dependency for deferral in deferrals for dependency in _dependencies(deferral)]
     if awaited:
         yield "waited for", f"{needs(awaited)} ({duration(run.request.time_ns - deferrals[0].time_ns)})"
@@ -46,7 +46,7 @@ def _dependencies(recorded: Recorded) -> tuple[Dependency, ...]:
     return event.dependencies if isinstance(event, c.ContainerStartRequested | c.ContainerStartDeferred) else ()
 
 
-def _deferrals(events: tuple[Recorded, ...]) -> list[Recorded]:
+def deferrals_after(events: tuple[Recorded, ...]) -> list[Recorded]:
     """Return the deferrals of the start that follows these events, without those of a start that was cancelled."""
     deferrals: list[Recorded] = []
     for recorded in events:

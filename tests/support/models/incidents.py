@@ -14,6 +14,7 @@ from engine.aggregates.network import network
 from engine.aggregates.system import daemon, names
 from engine.aggregates.system.names import NameKind
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig, Resources, RestartPolicy
+from engine.aggregates.values.container.dependencies import Dependency, Need, Readiness
 from engine.aggregates.values.container.health import HealthResult, HealthStatus
 from engine.aggregates.values.container.usage import Usage
 from engine.aggregates.values.encrypted import EncryptedValue
@@ -230,6 +231,18 @@ class Incident:
     def restarted_by_policy(self, name: str = "web", *, delay_s: float = 0.1) -> None:
         self.wait(delay_s)
         self._tell("reactor:restart", c.StartContainer(container_id=self.ids[name], at=self.now))
+        self.started(name)
+
+    def restarted_after(self, dependency: str, name: str = "web", *, seconds: float) -> None:
+        """The restart policy starts a container once it has waited for another one to become healthy."""
+        key = self.ids[name]
+        pending = Dependency(name=dependency, need=Need.HEALTHY, readiness=Readiness.PENDING)
+        deadline = self.now + 300 * SECOND
+        deferral = c.DeferStart(container_id=key, run=self._state(name).run, dependencies=(pending,), deadline=deadline)
+        self._tell("reactor:restart", deferral)
+        self.wait(seconds)
+        ready = Dependency(name=dependency, need=Need.HEALTHY, readiness=Readiness.READY)
+        self._tell("reactor:restart", c.StartContainer(container_id=key, at=self.now, dependencies=(ready,)))
         self.started(name)
 
     def health(self, name: str = "web", *, fails: int = 0, said: str = "", code: int = 1) -> None:

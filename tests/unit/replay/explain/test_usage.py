@@ -102,3 +102,11 @@ def test_the_time_between_two_commands_is_not_part_of_a_start() -> None:
     night.start(by=CAROL)
     assert "slow start" not in facts(night)
     assert "slow start" not in dict(night.why("db").facts)
+
+
+def test_the_wait_of_a_restart_policy_for_a_dependency_is_a_phase() -> None:
+    night = Incident()
+    night.run(policy="always")
+    night.exit(1)
+    night.restarted_after("db", seconds=20)
+    assert facts(night)["slow start"] == "took 20 s: 20 s waiting for its dependencies"
