@@ -81,6 +81,14 @@ def _is_in_container(pid: int) -> bool:
     return bool(other - own)
 
 
+def age_seconds(pid: int) -> float:
+    """Return the time since a process was created; 0 if it has ended."""
+    with contextlib.suppress(OSError):
+        created = int(content(pid, "stat").rpartition(b")")[2].split()[19]) / TICKS_PER_SECOND
+        return time.clock_gettime(time.CLOCK_BOOTTIME) - created
+    return 0
+
+
 def status(pid: int, *fields: str) -> int:
     """Return the sum of some fields of /proc/PID/status; 0 if the process has ended."""
     with contextlib.suppress(OSError):
