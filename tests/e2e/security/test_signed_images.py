@@ -12,12 +12,14 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from tests.e2e.image.test_registry import registry_beside, remove_all
 from tests.e2e.plugin.test_plugins import refusal
 from tests.support.clients.cli_plugins import install_cli_plugins
 from tests.support.clients.compose import Project, install_plugin
-from tests.support.clients.cosign import COSIGN_ENVIRONMENT, Cosign, cosign_in_guides, set_policy
+from tests.support.clients.cosign import COSIGN_ENVIRONMENT, Cosign, cosign_in_guides, major_version, set_policy
 from tests.support.engine import Engine, running_engine
 from tests.support.guides import Guide, config_flag
 from tests.support.images import TestImage, busybox_layer, digest, image_of, layer_of
@@ -201,6 +203,18 @@ def test_signatures_among_referrers(shop: Shop, engine: Engine) -> None:
 
     shop.trust()
     engine.cli("pull", shop.publish("oci", small("oci"), "shop", "--registry-referrers-mode=oci-1-1"))
+
+
+def test_other_kinds_of_keys(shop: Shop, engine: Engine, tmp_path: Path) -> None:
+    if major_version() < 3:
+        pytest.skip("Debian's cosign 2.5 cannot import keys: set ISHMAEL_COSIGN to a cosign 3")
+    keys = {"p384": ec.generate_private_key(ec.SECP384R1()), "rsa": rsa.generate_private_key(65537, 2048)}
+    for kind, key in keys.items():
+        (tmp_path / kind).write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
+        shop.cosign.run("import-key-pair", f"--key={tmp_path / kind}", f"--output-key-prefix={kind}")
+    shop.trust(*({"key": shop.cosign.public_key(kind)} for kind in keys))
+    for kind in keys:
+        engine.cli("pull", shop.publish(kind, small(kind), kind, bundle=True))
 
 
 def test_signatures_of_other_things_do_not_count(shop: Shop, engine: Engine) -> None:

@@ -10,14 +10,15 @@ from functools import partial
 
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes
-from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa
+from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
 from cryptography.hazmat.primitives.serialization import load_der_public_key
 
 from engine.drivers.linux.sandbox.protocol import TaskError
 from engine.drivers.linux.signatures import formats
 from engine.drivers.linux.signatures.formats import Fields, InvalidSignatureError
 
-PublicKey = ec.EllipticCurvePublicKey | rsa.RSAPublicKey | ed25519.Ed25519PublicKey
+PublicKey = ec.EllipticCurvePublicKey | rsa.RSAPublicKey
+"""Not Ed25519: cosign 3 signs with its prehashed variant, which cryptography does not have."""
 _CURVE_HASHES = {384: hashes.SHA384(), 521: hashes.SHA512()}
 """cosign 3 uses these for the larger curves. cosign 2 always uses SHA-256."""
 
@@ -33,7 +34,7 @@ def _load(key: Fields) -> PublicKey:
         loaded = load_der_public_key(b64decode(key["der"]))
         if isinstance(loaded, PublicKey):
             return loaded
-    raise TaskError("system", f"{key['path']} is not an ECDSA, RSA or Ed25519 public key")
+    raise TaskError("system", f"{key['path']} is not an ECDSA or RSA public key")
 
 
 def _verify(keys: Mapping[str, PublicKey], signature: Fields) -> Fields:
@@ -59,9 +60,7 @@ def _signer(keys: Mapping[str, PublicKey], signature: bytes, message: bytes) -> 
 
 
 def _is_valid(key: PublicKey, signature: bytes, message: bytes) -> bool:
-    if isinstance(key, ed25519.Ed25519PublicKey):
-        checks = [partial(key.verify, signature, message)]
-    elif isinstance(key, rsa.RSAPublicKey):
+    if isinstance(key, rsa.RSAPublicKey):
         checks = [partial(key.verify, signature, message, padding.PKCS1v15(), hashes.SHA256())]
     else:
         algorithms = filter(None, (hashes.SHA256(), _CURVE_HASHES.get(key.key_size)))
