@@ -66,6 +66,7 @@ class Client:
                 line += f" {answer.body.decode().strip()[:200]}"
             self.log.append(line)
             bug = answer.status in (200, 500) and b"internal error" in answer.body
+            bug |= b"ids of its own" in answer.body  # the machine has a pool, without which no lease would be simulated
             if answer.status not in EXPECTED or bug:
                 self.violations.append(line)
             self.waiting_for = ""

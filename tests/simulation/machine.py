@@ -155,6 +155,8 @@ class Machine:
         """Address and port of the host -> the end of its hold, on trio's clock."""
         self.files = {"/etc/resolv.conf": "nameserver 192.0.2.53\n"}
         """The host's configuration files."""
+        # So few ranges of ids that they are reused, and run out.
+        self.files |= dict.fromkeys(("/etc/subuid", "/etc/subgid"), f"ishmael:1000000:{2 * 65536}\n")
         self.file_changed = trio.Event()
         self.rootfs: set[str] = set()
         self.folders: dict[str, dict[str, str]] = {}

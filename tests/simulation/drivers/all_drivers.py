@@ -40,15 +40,12 @@ from tests.simulation.drivers.storage import (
 from tests.simulation.faults import Faults, Gate, SimulatedClock
 from tests.simulation.machine import Machine
 
-SUBORDINATE_IDS = f"ishmael:1000000:{3 * 65536}\n"
-"""So few that ranges are reused, and run out."""
-FILES = {"/etc/resolv.conf": "nameserver 192.0.2.53\n", "/etc/subuid": SUBORDINATE_IDS, "/etc/subgid": SUBORDINATE_IDS}
 HOST_PROFILE = HostProfile(
     traits=HostTraits(machine="x86_64", kernel=(6, 6), cgroup_v2=True, profile=None),
     rules=RuleFacts(cpus=frozenset({0, 1}), cgroup_v2=True),
     platform=Platform(os="linux", architecture="amd64"),
     ephemeral=EphemeralRange(first=40000, last=40007),
-    read_file=lambda path: FILES.get(path, ""),
+    read_file=lambda path: "nameserver 192.0.2.53\n" if path == "/etc/resolv.conf" else "",
 )
 
 
