@@ -129,7 +129,7 @@ class LinuxEgressFilter:
         for tried in counted:
             address = str(ipaddress.ip_address(tried.address))
             hosts = names.get(address) or [f"[{address}]" if ":" in address else address]
-            suffix = "/udp" if tried.protocol == "udp" else ""
+            suffix = "/udp" if tried.protocol == socket.IPPROTO_UDP else ""
             # A learned list needs every name of an address, because each of them is looked up.
             for host in hosts if policy.records else hosts[:1]:
                 attempts.append(Attempt(action=action, target=f"{host}:{tried.port}{suffix}", count=tried.packets))

@@ -11,7 +11,9 @@ from __future__ import annotations
 
 import hashlib
 import ipaddress
+import sys
 from collections.abc import Iterable, Iterator, Mapping
+from typing import NamedTuple
 
 import msgspec
 
@@ -24,6 +26,7 @@ GRANT_S = 3600
 """How long an address of a name stays allowed after its last look-up or use."""
 _GRANTS_MAX = 4096
 _TRIED_MAX = 256
+_INTERFACE_NAME_BYTES = 16
 _ADDRESS_TYPES = {"ip": "ipv4_addr", "ip6": "ipv6_addr"}
 
 _BASE = """
@@ -103,6 +106,16 @@ class NftObject(msgspec.Struct, frozen=True, order=True):
         return key if kind in ("from", "to", "judge", "count", "grant", "granted", "tried", "total") else ""
 
 
+class Element(NamedTuple):
+    """An element of a shared map, which leads to a chain of a container. Its key is given as text and in binary."""
+
+    family: str
+    map: str
+    key: str
+    packed_key: bytes
+    chain: str
+
+
 def table_name(engine_id: str) -> str:
     """Engines on one host do not share these tables, so each can rewrite its own."""
     return f"{TABLE}_egress_{hashlib.sha256(engine_id.encode()).hexdigest()[:8]}"
@@ -133,7 +146,7 @@ def install(table: str, container: Restricted) -> str:
     for chain in chains:
         lines += [f"{verb} chain {chain.family} {table} {chain.name}" for verb in ("add", "flush")]
     lines += [f"add rule {chain.family} {table} {chain.name} {rule}" for chain in chains for rule in chains[chain]]
-    for family, name, key, chain_name in _elements(container):
+    for family, name, key, _, chain_name in elements_of(container):
         lines.append(f"add element {family} {table} {name} {{ {key} : goto {chain_name} }}")
     return "\n".join(lines) + "\n"
 
@@ -141,7 +154,7 @@ def install(table: str, container: Restricted) -> str:
 def detach(table: str, container: Restricted) -> str:
     """Return the commands that delete the elements which lead to a container's chains."""
     return "".join(
-        f"delete element {family} {table} {name} {{ {key} }}\n" for family, name, key, _ in _elements(container)
+        f"delete element {family} {table} {name} {{ {key} }}\n" for family, name, key, *_ in elements_of(container)
     )
 
 
@@ -183,15 +196,16 @@ def _chains(container: Restricted) -> dict[NftObject, list[str]]:
     return chains
 
 
-def _elements(container: Restricted) -> Iterator[tuple[str, str, str, str]]:
-    """Yield (family, map, key of the element, chain)."""
-    key = container.key
-    yield "inet", "resolvers", f"{priority_of(key):#x}", f"grant_{key}"
+def elements_of(container: Restricted) -> Iterator[Element]:
+    key, priority = container.key, priority_of(container.key)
+    yield Element("inet", "resolvers", f"{priority:#x}", priority.to_bytes(4, sys.byteorder), f"grant_{key}")
     for port in container.ports.values():
-        yield "bridge", "sources", f'"{port.veth}"', f"from_{key}_{port.veth}"
-        yield "bridge", "neighbours", f'"{port.veth}"', f"to_{key}_{port.veth}"
+        name = port.veth.encode().ljust(_INTERFACE_NAME_BYTES, b"\0")
+        yield Element("bridge", "sources", f'"{port.veth}"', name, f"from_{key}_{port.veth}")
+        yield Element("bridge", "neighbours", f'"{port.veth}"', name, f"to_{key}_{port.veth}")
         for address in port.addresses:
-            yield "inet", f"sources_{_family(address)}", address, f"judge_{key}"
+            packed = ipaddress.ip_address(address).packed
+            yield Element("inet", f"sources_{_family(address)}", address, packed, f"judge_{key}")
 
 
 def _source_rules(port: Port) -> Iterator[str]:

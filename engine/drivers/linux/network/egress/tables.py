@@ -6,25 +6,17 @@ import contextlib
 import os
 import socket
 from collections.abc import Iterator, Sequence
-from typing import Any, NamedTuple
+from typing import Any
 
 from msgspec.structs import replace
 
 from engine.aggregates.values.network.egress import EgressPolicy
-from engine.drivers.linux.network.egress import rules, seal
+from engine.drivers.linux.network.egress import messages, rules, seal
+from engine.drivers.linux.network.egress.messages import Tried
 from engine.drivers.linux.network.egress.rules import NftObject, Port, Restricted
 from engine.drivers.linux.network.firewall.libnftables import Nftables
 from engine.drivers.linux.network.netlink import links, transport
 from engine.errors import DriverError
-
-
-class Tried(NamedTuple):
-    """A destination that a container's rules have counted. `protocol` is `tcp` or `udp`."""
-
-    address: str
-    protocol: str
-    port: int
-    packets: int
 
 
 class EgressTables:
@@ -35,6 +27,9 @@ class EgressTables:
         self.containers: dict[str, Restricted] = {}
         """By key. An entry is made even if the kernel refuses it, so that the container's veths are always sealed."""
         self._context: Nftables | None = None
+        self._socket: socket.socket | None = None
+        self._counts: dict[str, tuple[int, list[Tried]]] = {}
+        """The last result of `counts`. The sets are read only if the total has changed."""
         self._has_base = False
         self._program_fd = -1
 
@@ -44,12 +39,20 @@ class EgressTables:
             self._context = Nftables()
         return self._context
 
+    @property
+    def _netfilter(self) -> socket.socket:
+        if self._socket is None:
+            self._socket = transport.open_socket(transport.NETFILTER)
+        return self._socket
+
     def close(self) -> None:
+        if self._socket is not None:
+            self._socket.close()
         if self._context is not None:
             self._context.close()
         if self._program_fd >= 0:
             os.close(self._program_fd)
-        self._context, self._program_fd = None, -1
+        self._context, self._socket, self._program_fd = None, None, -1
 
     def add(self, key: str, policy: EgressPolicy, ports: Sequence[Port]) -> None:
         earlier = self.containers[key].ports if key in self.containers else {}
@@ -67,12 +70,11 @@ class EgressTables:
 
     def remove(self, key: str) -> None:
         """Remove a container's objects, also those that an earlier engine has written."""
+        self._counts.pop(key, None)
         container = self.containers.pop(key, None)
         if container is not None:
-            with contextlib.suppress(DriverError):
-                self._nft.apply(
-                    rules.detach(self.name, container) + rules.delete(self.name, rules.objects_of(container))
-                )
+            with contextlib.suppress(transport.NetlinkError):
+                messages.delete(self._netfilter, self.name, container)
                 return
         if objects := [item for item in self.objects() if item.key == key]:
             self._nft.apply(self._everything() + rules.delete(self.name, objects))
@@ -113,19 +115,13 @@ class EgressTables:
 
     def counts(self, key: str) -> tuple[int, list[Tried]]:
         """Return how many packets of a container were refused or recorded, and those that have a known destination."""
-        total = 0
-        tried = []
-        with contextlib.suppress(DriverError):  # Another program has deleted the table.
-            for counter in self._list("counter", f"list counter inet {self.name} total_{key}"):
-                total = counter["packets"]
-        for family in ("ip", "ip6") if total else ():
-            with contextlib.suppress(DriverError):  # The container has no address of this family.
-                for listed in self._list("set", f"list set inet {self.name} tried_{key}_{family}"):
-                    for element in (wrapped["elem"] for wrapped in listed.get("elem", ())):
-                        address, protocol, port = element["val"]["concat"]
-                        protocol = "udp" if protocol in ("udp", socket.IPPROTO_UDP) else "tcp"
-                        tried.append(Tried(address, protocol, port, element["counter"]["packets"]))
-        return total, tried
+        try:
+            total = messages.total(self._netfilter, self.name, key)
+            if total != self._counts.setdefault(key, (0, []))[0]:
+                self._counts[key] = (total, list(messages.tried(self._netfilter, self.name, key)))
+        except OSError as error:
+            raise DriverError("egress", f"cannot read the counts of {key}: {error.strerror}") from error
+        return self._counts[key]
 
     def _list(self, kind: str, command: str) -> Iterator[dict[str, Any]]:
         return (item[kind] for item in self._nft.listing(command) if kind in item)
