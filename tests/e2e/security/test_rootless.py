@@ -190,3 +190,9 @@ def test_a_user_without_subordinate_ids_gets_instructions(own: RootlessEngine) -
     done = own.run(own.python, "-m", "engine", "--rootless", "--exec-root", str(own.runtime / "other"))
     file.write_text(before)
     assert "usermod --add-subgids" in done.stderr
+
+
+def test_an_egress_list_is_refused(own: RootlessEngine) -> None:
+    """WIN-39: the engine has no firewall of the host in which to enforce it."""
+    refused = own.cli("create", "--security-opt", "egress=none", "busybox", "true", check=False)
+    assert "the egress list cannot be enforced: a rootless engine" in refused.stderr

@@ -117,7 +117,10 @@ class EgressTables:
         """Return how many packets of a container were refused or recorded, and those that have a known destination."""
         try:
             total = messages.total(self._netfilter, self.name, key)
-            if total != self._counts.setdefault(key, (0, []))[0]:
+            if not total:
+                self._counts.pop(key, None)
+                return 0, []
+            if key not in self._counts or total != self._counts[key][0]:
                 self._counts[key] = (total, list(messages.tried(self._netfilter, self.name, key)))
         except OSError as error:
             raise DriverError("egress", f"cannot read the counts of {key}: {error.strerror}") from error
