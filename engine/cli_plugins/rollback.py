@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from argparse import Namespace
 from contextlib import suppress
 from datetime import datetime
@@ -52,6 +53,8 @@ def _roll_back(client: Client, path: str, arguments: Namespace) -> None:
     for action in result["Actions"]:
         verb = action["Verb"] if arguments.dry_run else action["Verb"].removesuffix("e") + "ed"
         print(f"  {verb} {printable(action['Object'])}")
+    for warning in result.get("Warnings", ()):
+        print(f"WARNING: {printable(warning)}", file=sys.stderr)
 
 
 def _with_time_zone(moment: str) -> str:

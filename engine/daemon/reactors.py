@@ -19,6 +19,7 @@ from engine.config.daemon import DaemonConfig
 from engine.drivers.interfaces.drift import Inspector
 from engine.drivers.interfaces.runtime import Exit
 from engine.operations.container.create import ContainerAdjuster, ContainerCreator
+from engine.operations.container.files import ContainerFiles
 from engine.operations.container.lifecycle import ContainerOperations
 from engine.operations.container.networking.sandbox import ContainerNetwork
 from engine.operations.container.volume_mounts import VolumeMounts
@@ -127,6 +128,7 @@ class Reactors:
             context,
             self.deployments,
             self.container_operations,
+            ContainerFiles(context, self.mounts, self.sizes),
             networks,
             self.snapshot_operations,
             self.containers.booted,

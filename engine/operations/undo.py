@@ -346,7 +346,8 @@ def _has_secrets(record: KeptState) -> bool:
     if created is None:
         return bool(record.removed.key_owner)
     attachments = (attachment.secrets for attachment in created.networks)
-    return any((created.env, created.log_secrets, created.mount_secrets, *attachments))
+    copies = created.earlier.copies if created.earlier is not None else ()
+    return any((created.env, created.log_secrets, created.mount_secrets, *attachments, *copies))
 
 
 def _is_fixed(record: KeptState, number: int) -> bool:

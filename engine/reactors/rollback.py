@@ -7,6 +7,7 @@ cannot start them on it.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 
@@ -27,6 +28,7 @@ from engine.concurrency.keyed_tasks import RETRY_S_MAX, KeyedLocks, KeyedTasks, 
 from engine.drivers.interfaces.snapshots import Progress
 from engine.errors import DriverError, Reason, Rejected, ungrouped
 from engine.operations.container.create import CreateOptions
+from engine.operations.container.files import ContainerFiles
 from engine.operations.container.lifecycle import ContainerOperations
 from engine.operations.container.start_stop import StopOptions, wait_until_settled
 from engine.operations.context import EngineContext, follow_log
@@ -34,7 +36,7 @@ from engine.operations.network.lifecycle import NetworkOperations
 from engine.operations.rollback.history import DeploymentHistory
 from engine.operations.volume.snapshots import SnapshotOperations
 from engine.planning.container.compose import SERVICE_LABEL, depends_on
-from engine.planning.rollback.recipes import request_for, scope_of
+from engine.planning.rollback.recipes import Recipe, request_for, scope_of
 from engine.planning.rollback.steps import network_request
 
 NAME = "rollback"
@@ -56,6 +58,7 @@ class RollbackReactor:
         context: EngineContext,
         history: DeploymentHistory,
         containers: ContainerOperations,
+        files: ContainerFiles,
         networks: NetworkOperations,
         snapshots: SnapshotOperations,
         booted: trio.Event,
@@ -63,6 +66,7 @@ class RollbackReactor:
         self._context = context
         self._history = history
         self._containers = containers
+        self._files = files
         self._networks = networks
         self._snapshots = snapshots
         self._booted = booted
@@ -129,14 +133,21 @@ class RollbackReactor:
             await context.pump.until(NETWORK, network.network_id, lambda now: now.status is not NetworkStatus.REMOVING)
         names: dict[str, str] = {m.container_id: m.name for each in history.deployments for m in each.members}
         for member in rollback.create:
-            existing = context.views.containers.named(member.name)
-            if existing is not None and scope_of(existing) == history.scope and existing.image_id == member.image_id:
-                continue
-            recipe = self._history.open(member)
+            await self._create(self._history.open(member), history.scope, names, cause)
+
+    async def _create(self, recipe: Recipe, scope: str, names: Mapping[str, str], cause: Cause) -> None:
+        """Create a container and copy its files into it, as far as an earlier attempt has not."""
+        views = self._context.views
+        state = views.containers.named(recipe.name)
+        if state is None or scope_of(state) != scope or state.image_id != recipe.image_id:
             for settings in recipe.networks:
                 await self._ensure_network(settings, cause)
-            request = request_for(recipe, names, lambda name: context.views.volumes.get(name) is not None)
-            await self._containers.create(member.name, request, CreateOptions(image_id=member.image_id), cause)
+            request = request_for(recipe, names, lambda name: views.volumes.get(name) is not None)
+            await self._containers.create(recipe.name, request, CreateOptions(image_id=recipe.image_id), cause)
+            state = views.containers.find(recipe.name)
+        if state.status is Status.CREATED:
+            for copy in filter(None, recipe.copies[len(state.copies) :]):
+                await self._files.repeat(state.container_id, copy, cause)
 
     async def _restore(self, rollback: Rollback, cause: Cause) -> None:
         """Restore the volumes, and take the containers down just before. A copy that fails is not tried again."""

@@ -122,6 +122,8 @@ def _of_container(event: Event) -> str:
         case c.ContainerNoted():
             attributes = ", ".join(f"{key} {value}" for key, value in event.attributes.items())
             return f"{event.action}{f' ({attributes})' if attributes else ''}, by a client"
+        case c.ContainerCopyRecorded():
+            return "given files " + ("that a rollback copies again" if event.copy else "too large for a rollback")
         case c.ContainerRenamed():
             return f"renamed from {event.old_name!r} to {event.name!r}"
         case c.ContainerUnlinked():

@@ -313,6 +313,12 @@ class NoteContainer(ContainerCommand, frozen=True, kw_only=True):
     attributes: Mapping[str, str] = {}
 
 
+class RecordCopy(ContainerCommand, frozen=True, kw_only=True):
+    """Remember an encrypted `Copy` (values/container/copies.py), or with None that one was too large."""
+
+    copy: EncryptedValue | None
+
+
 class RequireRunning(ContainerCommand, frozen=True, kw_only=True):
     """Refuse the transaction unless the container runs. Appends no event.
 

@@ -19,6 +19,7 @@ from engine.aggregates.container.resource_rules import update_conflict
 from engine.aggregates.container.state import ContainerState, evolve, initial, terminal
 from engine.aggregates.decider import Decider
 from engine.aggregates.values.container.config import RestartPolicy
+from engine.aggregates.values.container.copies import RECORDED_BYTES_MAX
 from engine.aggregates.values.container.signals import SIGKILL, SIGTERM, parse_signal
 from engine.aggregates.values.network.endpoints import NetworkAttachment
 from engine.aggregates.values.protection import protection_error
@@ -41,6 +42,7 @@ UserCommand = (
     | c.UnpauseContainer
     | c.CommitContainer
     | c.NoteContainer
+    | c.RecordCopy
     | c.RequireRunning
     | c.RenameContainer
     | c.UnlinkContainer
@@ -87,6 +89,8 @@ def decide(state: ContainerState, command: ContainerCommand) -> Events:
             if command.action == "resize" and command.attributes == state.terminal:
                 return ()
             return (e.ContainerNoted(action=command.action, attributes=command.attributes),)
+        case c.RecordCopy():
+            return _record_copy(state, command)
         case c.RequireRunning():
             return _require_running(state, command)
         case c.RenameContainer():
@@ -253,6 +257,13 @@ def _require_running(state: ContainerState, command: c.RequireRunning) -> Events
             _conflict(f"Container {state.container_id} is restarting, wait until the container is running")
         case _:
             _conflict(f"container {state.container_id} is not running")
+
+
+def _record_copy(state: ContainerState, command: c.RecordCopy) -> Events:
+    if state.status is not Status.CREATED or None in state.copies:
+        return ()
+    size = sum(len(copy.box) for copy in (*state.copies, command.copy) if copy is not None)
+    return (e.ContainerCopyRecorded(copy=command.copy if size <= RECORDED_BYTES_MAX else None),)
 
 
 def _rename(state: ContainerState, command: c.RenameContainer) -> Events:

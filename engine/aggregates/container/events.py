@@ -40,6 +40,7 @@ class EarlierRuns(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     manually_stopped: bool = False
     addresses: tuple[tuple[str, str], ...] = ()
     checkpoints: tuple[Checkpoint, ...] = ()
+    copies: tuple[EncryptedValue | None, ...] = ()
 
 
 class ContainerCreated(Event, frozen=True, kw_only=True):
@@ -364,6 +365,13 @@ class ContainerNoted(Event, frozen=True, kw_only=True):
     attributes: Mapping[str, str] = {}
 
 
+class ContainerCopyRecorded(Event, frozen=True, kw_only=True):
+    """Files were copied into a Compose service before its first start. `copy` is None if they were too large."""
+
+    NAME: ClassVar[str] = "container.copy_recorded"
+    copy: EncryptedValue | None = None
+
+
 class ContainerRenamed(Event, frozen=True, kw_only=True):
     NAME: ClassVar[str] = "container.renamed"
     name: str
@@ -526,6 +534,7 @@ ContainerEvent = (
     | ContainerCheckpointFailed
     | ContainerCheckpointRemoved
     | ContainerNoted
+    | ContainerCopyRecorded
     | ContainerRenamed
     | ContainerUnlinked
     | ContainerUpdated

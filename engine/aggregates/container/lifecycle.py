@@ -106,6 +106,7 @@ UNMOVED: dict[type[Event], frozenset[Status]] = {
     e.ContainerNoted: _EXISTING,
     e.ContainerVolumesFilled: frozenset({S.CREATED}),
     e.ContainerFillFailed: frozenset({S.CREATED}),
+    e.ContainerCopyRecorded: frozenset({S.CREATED}),
     e.ContainerRenamed: _EXISTING,
     e.ContainerUnlinked: _EXISTING,
     e.ContainerUpdated: _EXISTING,

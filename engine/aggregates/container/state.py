@@ -101,6 +101,8 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     platform: str = "linux"
     runtime: str = "native"
     selinux: SecurityLabels | None = None
+    copies: tuple[EncryptedValue | None, ...] = ()
+    """What was copied into it before its first start; see ContainerCopyRecorded."""
     links: tuple[Link, ...] = ()
     """Legacy links to other containers."""
     needs_copy_up: bool = msgspec.field(default=False, name="fills")
@@ -325,6 +327,8 @@ def evolve(state: ContainerState, event: e.ContainerEvent) -> ContainerState:
             )
         case e.ContainerNoted():
             return replace(state, terminal=event.attributes) if event.action == "resize" else state
+        case e.ContainerCopyRecorded():
+            return replace(state, copies=(*state.copies, event.copy))
         case e.ContainerRenamed():
             return replace(state, name=event.name)
         case e.ContainerUnlinked():
@@ -393,6 +397,7 @@ def _with_earlier_runs(state: ContainerState, earlier: e.EarlierRuns) -> Contain
         manually_stopped=earlier.manually_stopped,
         last_addresses=earlier.addresses,
         checkpoints=earlier.checkpoints,
+        copies=earlier.copies,
     )
 
 

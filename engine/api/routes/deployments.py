@@ -29,7 +29,7 @@ def blueprint(rollbacks: RollbackOperations) -> Blueprint:
             name, query.text("to"), cause_of(request), with_data=query.flag("with-data"), dry_run=query.flag("dry-run")
         )
         actions = [{"Verb": verb, "Object": text} for verb, text in plan.actions]
-        return json_response({"Deployment": target.number, "Actions": actions})
+        return json_response({"Deployment": target.number, "Actions": actions, "Warnings": plan.warnings})
 
     @routes.delete("/deployments/<name>")
     async def forget(name: str) -> Response:

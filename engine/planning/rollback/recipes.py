@@ -14,6 +14,7 @@ from engine.aggregates.container.shared_namespaces import namespace_owners
 from engine.aggregates.container.state import ContainerState, with_log_secrets, with_mount_secrets
 from engine.aggregates.network.network import NetworkSettings
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig, Mount, NetworkingConfig
+from engine.aggregates.values.container.copies import Copy
 from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.ids import ContainerID, ImageID, VolumeName, short
 from engine.planning.container.compose import COMPOSE, CONFIG_HASH_LABEL, SERVICE_LABEL, depends_on, project_of
@@ -28,6 +29,7 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         networks: Those of its networks that a user has created on this host.
         volumes: The named ones.
         anonymous_volumes: By their destination.
+        copies: What was copied into it before its first start. None stands for files that were too large.
     """
 
     container_id: ContainerID
@@ -37,6 +39,7 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     networks: tuple[NetworkSettings, ...] = ()
     volumes: tuple[VolumeName, ...] = ()
     anonymous_volumes: Mapping[str, VolumeName] = {}
+    copies: tuple[Copy | None, ...] = ()
 
     @property
     def labels(self) -> Mapping[str, str]:
@@ -94,6 +97,7 @@ def recipe_of(
         networks=tuple(networks),
         volumes=tuple(VolumeName(point.name) for point in volumes if not point.anonymous),
         anonymous_volumes={point.destination: VolumeName(point.name) for point in volumes if point.anonymous},
+        copies=tuple(msgspec.msgpack.decode(decrypt(copy), type=Copy) if copy else None for copy in state.copies),
     )
 
 

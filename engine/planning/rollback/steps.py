@@ -36,6 +36,14 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     start: list[str]
     actions: list[tuple[str, str]]
 
+    @property
+    def warnings(self) -> list[str]:
+        return [
+            f"files that were copied into {recipe.name} before its start do not come back: they were too large"
+            for recipe in self.create
+            if None in recipe.copies
+        ]
+
 
 def deployment_at(history: HistoryState, moment: str, now_ns: int) -> Deployment:
     """Return the deployment with a number, or the one that ran at a time. Raises Rejected."""

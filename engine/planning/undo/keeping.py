@@ -87,6 +87,7 @@ def _creation(state: ContainerState, removed_at: int) -> ContainerCreated:
         manually_stopped=state.manually_stopped or state.alive,
         addresses=state.addresses if state.alive else state.last_addresses,
         checkpoints=state.checkpoints,
+        copies=state.copies,
     )
     return ContainerCreated(
         at=state.created_at,

@@ -47,6 +47,17 @@ services:
 networks:
   default: {{internal: {internal}}}
 """
+INJECTED = """
+services:
+  app:
+    image: busybox
+    stop_signal: SIGKILL
+    command: sleep 1000
+    environment: [VERSION={version}]
+    configs: [{{source: settings, target: /etc/app/settings, uid: "7", gid: "7", mode: 0400}}]
+configs:
+  settings: {{content: injected-number-{version}}}
+"""
 CACHE = "  cache: {image: busybox, stop_signal: SIGKILL, command: sleep 1000}"
 
 
@@ -131,6 +142,24 @@ def test_a_network_whose_settings_were_changed_is_replaced(engine: Engine, tmp_p
     network, app = engine.json("/networks/shop_default"), inspect(engine, "shop-app-1")
     assert network["Internal"] and list(network["Containers"]) == [app["Id"]]
     assert "VERSION=1" in app["Config"]["Env"]
+
+
+def test_files_that_compose_copies_into_a_container_come_back(engine: Engine, tmp_path: Path) -> None:
+    project = compose.Project(engine, tmp_path)
+    project.write(compose=INJECTED.format(version=1))("up", "-d")
+    project("down")
+    project.write(compose=INJECTED.format(version=2))("create")
+    (tmp_path / "large").write_bytes(bytes(1 << 20))
+    engine.cli("cp", str(tmp_path / "large"), "shop-app-1:/")
+    project("start")
+    engine.forget()
+    look = ("exec", "shop-app-1", "sh", "-c", "stat -c '%u %a' /etc/app/settings; cat /etc/app/settings")
+    assert engine.post("/deployments/shop/rollback")["Warnings"] == []
+    assert engine.out(*look) == "7 400\ninjected-number-1"
+    assert "WARNING: files that were copied into shop-app-1" in engine.cli("rollback", "shop").stderr
+    engine.post("/deployments/shop/rollback")
+    assert engine.out(*look) == "7 400\ninjected-number-1"
+    assert not any(b"injected-number" in file.read_bytes() for file in engine.data_root.glob("*.db*"))
 
 
 def test_a_rollback_of_a_container_can_be_rolled_back(engine: Engine) -> None:
