@@ -225,6 +225,11 @@ class HistoryState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     def next_number(self) -> int:
         return self.deployments[-1].number + 1 if self.deployments else 1
 
+    @property
+    def member_names(self) -> dict[str, str]:
+        """The names of the containers of all deployments, by the ids that they had."""
+        return {member.container_id: member.name for each in self.deployments for member in each.members}
+
     def numbered(self, number: int) -> Deployment | None:
         return next((deployment for deployment in self.deployments if deployment.number == number), None)
 

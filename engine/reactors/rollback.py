@@ -26,7 +26,7 @@ from engine.aggregates.values.ids import ContainerID
 from engine.concurrency.bulkhead import run_forever
 from engine.concurrency.keyed_tasks import RETRY_S_MAX, KeyedLocks, KeyedTasks, log_failure, retry_until_done
 from engine.drivers.interfaces.snapshots import Progress
-from engine.errors import DriverError, Reason, Rejected, ungrouped
+from engine.errors import DriverError, ErrorKind, Reason, Rejected, ungrouped
 from engine.operations.container.create import CreateOptions
 from engine.operations.container.files import ContainerFiles
 from engine.operations.container.lifecycle import ContainerOperations
@@ -112,7 +112,7 @@ class RollbackReactor:
             try:
                 await self._replace(history, rollback, cause)
             except (Rejected, DriverError) as error:
-                if isinstance(error, DriverError) and error.retriable:
+                if isinstance(error, DriverError) and error.retriable and error.kind is not ErrorKind.INVALID:
                     raise
                 errors.append(error.message)
             is_untouched = bool(errors) and self._is_untouched(scope)
@@ -131,9 +131,8 @@ class RollbackReactor:
             if network.status is not NetworkStatus.REMOVING:
                 await self._networks.remove(network, cause)
             await context.pump.until(NETWORK, network.network_id, lambda now: now.status is not NetworkStatus.REMOVING)
-        names: dict[str, str] = {m.container_id: m.name for each in history.deployments for m in each.members}
         for member in rollback.create:
-            await self._create(self._history.open(member), history.scope, names, cause)
+            await self._create(self._history.open(member), history.scope, history.member_names, cause)
 
     async def _create(self, recipe: Recipe, scope: str, names: Mapping[str, str], cause: Cause) -> None:
         """Create a container and copy its files into it, as far as an earlier attempt has not."""

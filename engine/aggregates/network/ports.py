@@ -113,7 +113,7 @@ def _reserve(state: PortState, command: ReservePorts) -> tuple[PublishedPort, ..
             continue
         for number in _candidates(first, command, cursor):
             holders = addresses_by_port.get((first.protocol, number), frozenset())
-            if all(_is_free(holders, request.host_ip) for request in group):
+            if all(is_free(holders, request.host_ip) for request in group):
                 break
         else:
             raise ResourceUnavailableError(Reason.SYSTEM, _conflict_message(first))
@@ -159,8 +159,8 @@ def _candidates(request: PortRequest, command: ReservePorts, cursor: int) -> Ite
     return (number for number in chain(range(start, last + 1), range(first, start)) if number not in command.avoid)
 
 
-def _is_free(holders: frozenset[str], host_ip: str) -> bool:
-    # A wildcard address collides with every address of its family.
+def is_free(holders: frozenset[str], host_ip: str) -> bool:
+    """Return whether an address collides with none of the holders. A wildcard collides with all of its family."""
     family = ipaddress.ip_address(host_ip).version
     for holder in holders:
         if ipaddress.ip_address(holder).version != family:

@@ -16,13 +16,13 @@ from engine.aggregates.deployment import (
     check_idle,
 )
 from engine.aggregates.values.ids import VolumeName
-from engine.errors import Reason, Rejected
+from engine.errors import DriverError, Reason, Rejected
 from engine.operations.context import EngineContext
 from engine.operations.image.policy import PolicyEnforcer
 from engine.operations.rollback.history import ON_REPLACE, SNAPSHOT_LABEL, DeploymentHistory
 from engine.operations.undo import UndoOperations
 from engine.planning.rollback.recipes import Recipe, changes, differences, role_of, scope_of
-from engine.planning.rollback.steps import Plan, deployment_at, plan_rollback
+from engine.planning.rollback.steps import Plan, deployment_at, missing_containers, plan_rollback, refuse_if
 
 
 class Listed(NamedTuple):
@@ -92,6 +92,7 @@ class RollbackOperations:
         subject = self._find(name)
         async with self._history.locks.hold(subject.scope):
             target, plan = self._plan(subject, moment, with_data=with_data)
+            await self._check_binds(plan)
             if dry_run:
                 return target, plan
             for image_id in dict.fromkeys(recipe.image_id for recipe in plan.create):
@@ -152,12 +153,26 @@ class RollbackOperations:
         plan = plan_rollback(present, wanted, restore, context.views, is_whole=not subject.role)
         if not plan.actions:
             raise Rejected(Reason.CONFLICT, f"the containers are already those of deployment {target.number}")
+        names = history.member_names | {recipe.container_id: recipe.name for recipe in present}
+        refuse_if(missing_containers(plan, names, context.views))
         kept_images = {record.removed.key for record in context.views.kept.listed() if record.is_restorable}
         for recipe in plan.create:
             if context.views.images.get(recipe.image_id) is None and recipe.image_id not in kept_images:
                 image = f"{recipe.request.config.image} ({recipe.image_id})"
                 raise Rejected(Reason.CONFLICT, f"cannot roll back: the image {image} was removed, and is not kept")
         return target, plan
+
+    async def _check_binds(self, plan: Plan) -> None:
+        """Check that the sources of binds exist, such as the files of secrets. Those of `--volume` are created."""
+        obstacles = []
+        for recipe in plan.create:
+            for mount in recipe.request.host.mounts or ():
+                if mount.type == "bind" and not (mount.bind_options and mount.bind_options.create_mountpoint):
+                    try:
+                        await self._context.drivers.host_paths.ensure(mount.source, create=False)
+                    except DriverError as error:
+                        obstacles.append(f"{recipe.name}: {error.message}")
+        refuse_if(obstacles)
 
     def _previous(self, history: HistoryState, present: Sequence[Recipe], role: str) -> Deployment:
         """Return the last deployment; for one container, the last in which it was different."""

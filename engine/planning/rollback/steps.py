@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 import msgspec
 
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.deployment import Deployment, HistoryState
 from engine.aggregates.network.network import NetworkSettings, NetworkState
+from engine.aggregates.network.ports import is_free
+from engine.aggregates.values.network.endpoints import PublishedPort
+from engine.aggregates.values.network.ports import port_requests
 from engine.errors import Reason, Rejected
 from engine.gocompat import regexp
 from engine.gocompat.timestamps import timestamp_ns
@@ -109,8 +112,7 @@ def plan_rollback(
             *(("restart", by_role[role].name) for role in sorted(interrupted)),
         ],
     )
-    if obstacles := [*_missing(plan, volumes, views), *_in_the_way(plan, volumes, views)]:
-        raise Rejected(Reason.CONFLICT, f"cannot roll back: {'; '.join(dict.fromkeys(obstacles))}")
+    refuse_if((*_missing(plan, volumes, views), *_in_the_way(plan, volumes, views), *_taken(plan, views)))
     return plan
 
 
@@ -177,6 +179,61 @@ def _in_the_way(plan: Plan, restored: Collection[str], views: Views) -> Iterator
         if state.alive and state.container_id not in stopped:
             yield from (f"container {state.name} uses volume {m.name}" for m in state.mounts if m.name in restored)
         yield from (f"container {state.name} is on network {a.name}" for a in state.networks if a.name in networks)
+
+
+def _taken(plan: Plan, views: Views) -> Iterator[str]:
+    """Yield the ports and static addresses of new containers that containers which stay have now."""
+    removed = {recipe.container_id for recipe in plan.remove}
+    for state in views.containers:
+        if state.container_id in removed or not state.alive:
+            continue
+        for recipe in plan.create:
+            for number, protocol in sorted(_shared_ports(recipe, state.ports)):
+                yield f"container {state.name} has port {number}/{protocol}"
+            for name, endpoint in (recipe.request.networking.endpoints_config or {}).items():
+                network, static = views.networks.named(name), endpoint and endpoint.ipam_config
+                for address in (static.ipv4_address, static.ipv6_address) if static else ():
+                    if network is not None and (network.network_id, address) in state.addresses:
+                        yield f"container {state.name} has the address {address}"
+
+
+def _shared_ports(recipe: Recipe, published: Sequence[PublishedPort]) -> set[tuple[int, str]]:
+    """Return the published ports, as (number, protocol), without which a container cannot start."""
+    if not published:
+        return set()
+    needed: dict[tuple[int, str], set[str]] = {}
+    for request in port_requests((), recipe.request.host.port_bindings or {}):
+        if request.first_port and request.first_port == request.last_port:
+            needed.setdefault((request.first_port, request.protocol), set()).add(request.host_ip)
+    return {
+        (port.host_port, port.protocol)
+        for port in published
+        if not is_free(frozenset(needed.get((port.host_port, port.protocol), ())), port.host_ip)
+    }
+
+
+def missing_containers(plan: Plan, names: Mapping[str, str], views: Views) -> Iterator[str]:
+    """Yield a sentence for each container whose namespaces or volumes a new one uses, and which will not exist.
+
+    Args:
+        plan: The rollback.
+        names: The names of the members of all deployments, by their ids.
+        views: The existing objects.
+    """
+    created = {recipe.name for recipe in plan.create}
+    for recipe in plan.create:
+        for reference in sorted(names.get(each, each) for each in recipe.referenced):
+            try:
+                if reference not in created:
+                    views.containers.find(reference)
+            except Rejected:
+                yield f"{recipe.name} needs the container {reference}, which was removed"
+
+
+def refuse_if(obstacles: Iterable[str]) -> None:
+    """Raise Rejected(CONFLICT) with all obstacles to a rollback, if there are any."""
+    if sentences := dict.fromkeys(obstacles):
+        raise Rejected(Reason.CONFLICT, f"cannot roll back: {'; '.join(sentences)}")
 
 
 def network_request(settings: NetworkSettings, *, with_subnets: bool) -> CreateNetworkBody:

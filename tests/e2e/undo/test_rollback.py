@@ -206,6 +206,33 @@ def test_nothing_changes_if_something_is_in_the_way(engine: Engine) -> None:
     assert inspect(engine, "web") == web
 
 
+def test_containers_stay_if_their_predecessors_could_not_run(engine: Engine, tmp_path: Path) -> None:
+    (tmp_path / "secret").touch()
+    engine.cli("network", "create", "--subnet", "10.79.0.0/24", "static")
+    engine.cli("create", "--name", "library", "busybox", "true")
+    exclusive = ("-p", "8080:80", "--network", "static", "--ip", "10.79.0.9", "busybox", "sleep", "1000")
+    bind = f"type=bind,source={tmp_path}/secret,target=/secret"
+    engine.cli("run", "-d", "--name", "web", "--mount", bind, "--volumes-from", "library", *exclusive)
+    run_web(engine, "two")
+    web = inspect(engine, "web")
+    engine.cli("run", "-d", "--name", "other", *exclusive)
+    engine.request("DELETE", "/containers/library")
+    (tmp_path / "secret").unlink()
+
+    def refusal() -> str:
+        status, answer = engine.request("POST", "/deployments/web/rollback")
+        assert (status, inspect(engine, "web")) == (409, web)
+        return str(json.loads(answer)["message"])
+
+    assert refusal().endswith("container other has port 8080/tcp; container other has the address 10.79.0.9")
+    engine.request("DELETE", "/containers/other?force=1")
+    assert "web needs the container library" in refusal()
+    engine.cli("create", "--name", "library", "busybox", "true")
+    assert refusal().endswith(f"does not exist: {tmp_path}/secret")
+    (tmp_path / "secret").touch()
+    engine.post("/deployments/web/rollback")
+
+
 @pytest.fixture
 def small_engine() -> Iterator[Engine]:
     """An engine on a disk that has room for one copy of 40 MiB, but not for a second."""
