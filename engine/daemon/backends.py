@@ -45,7 +45,7 @@ def create_backends(
     run_forever(nursery, "sampling", stats.run)
     swarm = SwarmAccess(context, None if read_only else reactors.swarm, mark_response_stale)
     networks = NetworkOperations(context, swarm, lambda: reactors.networks.host_routes, reactors.subnet_lock)
-    undo = UndoOperations(context, reactors.images, networks.subnet_lock, reactors.undo.files_lock)
+    undo = UndoOperations(context, reactors.images, networks, reactors.undo.files_lock)
     return Backends(
         context=context,
         settings=settings,

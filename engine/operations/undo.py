@@ -27,6 +27,7 @@ from engine.operations.container.start_stop import wait_until_settled
 from engine.operations.context import EngineContext
 from engine.operations.image.content.holds import Hold
 from engine.operations.image.manager import ImageManager
+from engine.operations.network.lifecycle import NetworkOperations
 from engine.planning.image import removal as image_removal
 from engine.planning.image.requests import PullRequest
 from engine.planning.undo import limits
@@ -39,6 +40,7 @@ from engine.planning.undo.restore import (
     rehearse_starts,
     selection_of,
 )
+from engine.planning.undo.subnets import with_free_subnets
 
 PORTS_CHECKED_MAX = 64
 """Of larger ranges, only the first ports are looked up among the host's programs."""
@@ -66,16 +68,15 @@ class UndoOperations:
     """`docker undo`. Methods raise Rejected, and DriverError if the disk or a registry fails.
 
     Args:
-        subnet_lock: Held from the choice of a subnet until its network is in the log.
         files_lock: Held while kept files are deleted before that is in the log.
     """
 
     def __init__(
-        self, context: EngineContext, images: ImageManager, subnet_lock: trio.Lock, files_lock: trio.Lock
+        self, context: EngineContext, images: ImageManager, networks: NetworkOperations, files_lock: trio.Lock
     ) -> None:
         self._context = context
         self._images = images
-        self._subnet_lock = subnet_lock
+        self._networks = networks
         self._files_lock = files_lock
 
     def removals(self) -> list[Removal]:
@@ -94,6 +95,8 @@ class UndoOperations:
         removal = select(removals, choice, cause.actor)
         sizes = self.sizes()
         selection = selection_of(removal.records, self._context.views, new_name)
+        if any(record.removed.network for record in selection.records):
+            selection = with_free_subnets(selection, (await self._networks.planner()).address_space())
         warnings = [*selection.notes, *self._limit_warnings(removal), *await self._missing_binds(selection.records)]
         pulls = await self._restore(selection, cause, dry_run=dry_run)
         if dry_run:
@@ -161,7 +164,7 @@ class UndoOperations:
         forgotten = [DiscardKept(kept_id=record.kept_id, reason=record.lost, forget=True) for record in selection.lost]
         async with self._files_lock:
             await self._check_files(selection.records, ())
-            async with self._subnet_lock, self._images.registrar.names_lock:
+            async with self._networks.subnet_lock, self._images.registrar.names_lock:
                 self._rehearse(selection.records, cause)
                 commands = commands_for(selection.records, context.views, _requester(cause), context.clock.now_ns())
                 with trio.CancelScope(shield=True):  # The next holder of the locks must see this commit.

@@ -44,6 +44,7 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
 
     Attributes:
         driver: `bridge`, `macvlan`, `ipvlan`, `host`, `null`, `overlay`, or a plugin's name.
+        has_automatic_subnets: The engine has chosen all pools, because the user named none.
         config_only: The network only holds settings for others. Its pools stay as requested.
         config_from: The name of the network that these settings were copied from, or "".
         driver_facts: The properties of a driver that is not built in.
@@ -69,6 +70,7 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
     of_swarm: bool = False
     ingress: bool = False
     secrets: EncryptedValue | None = None
+    has_automatic_subnets: bool = False
 
     def split_secrets(self) -> tuple[NetworkSettings, bytes]:
         """Return the settings with masked options, and the value to encrypt as `secrets`; b"" if nothing is secret."""

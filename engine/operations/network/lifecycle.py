@@ -79,15 +79,20 @@ class NetworkOperations:
             return await (await self._swarm.networks()).create(body, cause)
         return await self._create_local(body, cause)
 
-    async def _create_local(self, body: CreateNetworkBody, cause: Cause) -> NetworkID:
+    async def planner(self) -> NetworkPlanner:
+        """Return a planner that knows the host's present routes."""
         context = self._context
-        planner = NetworkPlanner(
+        return NetworkPlanner(
             context.views.networks,
             context.config,
             host_routes=(*self._routes_at_start(), *await context.drivers.networks.host_subnets()),
             host_id=context.engine_id,
             decrypt=context.vault.decrypt,
         )
+
+    async def _create_local(self, body: CreateNetworkBody, cause: Cause) -> NetworkID:
+        context = self._context
+        planner = await self.planner()
         planner.check(body)
         merged = planner.configured(body)
         available = await network_drivers(context.drivers, merged.driver, merged.ipam_driver, merged.options or {})

@@ -115,9 +115,18 @@ class NetworkPlanner:
             config_only=body.config_only,
             config_from=source,
             driver_facts=facts,
+            has_automatic_subnets=body.ipam_driver == DEFAULT_IPAM and not (ipam.config or body.config_only),
         )
         subnets.check_bridge(settings, [(state.network_id, state.settings) for state in self._networks])
         return settings
+
+    def address_space(self) -> subnets.AddressSpace:
+        return subnets.AddressSpace(
+            networks=taken_subnets(self._networks),
+            host_routes=self._host_routes,
+            pools=tuple(AddressPool(base=pool.base, size=pool.size) for pool in self._daemon.default_address_pools),
+            host_id=self._host_id,
+        )
 
     def _config_network(self, name: str) -> NetworkState:
         network = self._networks.named(name)
@@ -135,13 +144,7 @@ class NetworkPlanner:
         if body.ipam_driver != DEFAULT_IPAM:  # A plugin is asked later, by the reactor.
             pools = _NULL_POOLS if body.ipam_driver == NULL_IPAM else requested
             return tuple(pool for pool in pools if (enable_ipv6 if ":" in pool.subnet else enable_ipv4))
-        configured = self._daemon.default_address_pools
-        space = subnets.AddressSpace(
-            networks=taken_subnets(self._networks),
-            host_routes=self._host_routes,
-            pools=tuple(AddressPool(base=pool.base, size=pool.size) for pool in configured),
-            host_id=self._host_id,
-        )
+        space = self.address_space()
         requested_gateways = {pool.gateway for pool in requested}
 
         def has_gateway(six: bool) -> bool:
