@@ -114,7 +114,11 @@ PLUGIN = Command(
     _undo,
     (
         Argument(
-            "name", "an object's name or id, or a removal's id; by default your last removal", "NAME", "?", _names
+            "name",
+            "an object's name or id, a Compose project, or a removal's id; by default your last removal",
+            "NAME",
+            "?",
+            _names,
         ),
         Argument("--list", "list what was removed, by whom, and until when it is kept"),
         Argument("--dry-run", "check and print what would happen, and change nothing"),

@@ -10,6 +10,7 @@ from engine.aggregates.decider import Cause
 from engine.aggregates.kept import KeptState, ObjectKind
 from engine.aggregates.values.image.reference import parse
 from engine.errors import Reason, Rejected
+from engine.planning.container.compose import PROJECT_LABEL, project_of
 from engine.planning.undo.actors import client_of, program_of, user_of
 
 SINGLE_COMMAND_PROGRAMS = frozenset({"docker", "docker-compose"})
@@ -40,7 +41,7 @@ class Removal(NamedTuple):
 
 
 class Choice(NamedTuple):
-    """What a user names: an object, a removal's id, or with "" the user's last removal."""
+    """What a user names: an object, a Compose project, a removal's id, or with "" the user's last removal."""
 
     name: str = ""
     kind: ObjectKind | None = None
@@ -97,11 +98,29 @@ def select(removals: Sequence[Removal], choice: Choice, actor: str) -> Removal:
                 by_id[removal.id] = removal
             for key in {record.removed.key for record in candidates if _has_id(record, choice.name)}:
                 by_id.setdefault(key, Removal([record for record in candidates if record.removed.key == key]))
+    if choice.kind is None and (of_project := _of_project(removals, choice.name)) is not None:
+        return of_project
     if len(by_id) > 1:
         raise Rejected(Reason.INVALID, f"multiple IDs found with provided prefix: {choice.name}")
     if not by_id:
         raise Rejected(Reason.NOT_FOUND, f"nothing named {choice.name} is kept")
     return next(iter(by_id.values()))
+
+
+def _of_project(removals: Sequence[Removal], project: str) -> Removal | None:
+    """Return the last removal of a Compose project: all that Compose removed with it, or its part of a prune."""
+    for removal in removals:
+        if records := [record for record in removal.records if _project_of(record) == project]:
+            return removal if program_of(removal.by.actor) == "docker-compose" else Removal(records)
+    return None
+
+
+def _project_of(record: KeptState) -> str:
+    removed = record.removed
+    if removed.container is not None:
+        return project_of(removed.container.config.labels)
+    labelled = removed.volume or (removed.network.settings if removed.network else None)
+    return (labelled.labels or {}).get(PROJECT_LABEL, "") if labelled else ""
 
 
 def _has_name(record: KeptState, name: str) -> bool:

@@ -30,6 +30,7 @@ from engine.planning.image.references import tag_reference
 from engine.planning.network import ipam
 from engine.planning.network.create import PREDEFINED_NAMES, taken_subnets
 from engine.planning.network.requests import CreateNetworkBody
+from engine.planning.rollback.recipes import scope_of
 from engine.planning.volume import check_name
 from engine.projections.views import Views
 
@@ -196,6 +197,7 @@ def commands_for(records: Sequence[KeptState], views: Views, by: Cause, at: int)
     network_ids = {network_id for network_id, _ in networks}
     for record in sorted(records, key=lambda record: record.removed.container.at if record.removed.container else 0):
         if (created := record.removed.container) is not None:
+            _check_not_replaced(record, created, views)
             check_name_is_free(record, views.containers.named(created.name))
             created = _following_names(created, network_ids)
             commands += transactions.restore(ContainerID(record.removed.key), created)
@@ -209,6 +211,14 @@ def check_name_is_free(record: KeptState, owner: object | None) -> None:
     if owner is not None:
         hint = OTHER_NAME.format(name=record.removed.name)
         raise Rejected(Reason.CONFLICT, f"the name of {record.removed} is in use; {hint}")
+
+
+def _check_not_replaced(record: KeptState, created: ContainerCreated, views: Views) -> None:
+    """Point a user who wants to undo an update to the command that does."""
+    history, owner = views.deployments.get(scope_of(created)), views.containers.named(created.name)
+    if history and owner and scope_of(owner) == history.scope and record.removed.key in history.member_names:
+        hint = f"`docker rollback {history.name}` takes an update back, and {OTHER_NAME.format(name=created.name)}"
+        raise Rejected(Reason.CONFLICT, f"the name of {record.removed} is in use by its replacement; {hint}")
 
 
 def _check_network(settings: NetworkSettings, others: Sequence[tuple[NetworkID, NetworkSettings]]) -> None:

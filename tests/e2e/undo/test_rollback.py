@@ -162,6 +162,18 @@ def test_files_that_compose_copies_into_a_container_come_back(engine: Engine, tm
     assert not any(b"injected-number" in file.read_bytes() for file in engine.data_root.glob("*.db*"))
 
 
+def test_undo_finds_a_project_by_its_name_and_leaves_updates_to_rollback(engine: Engine, tmp_path: Path) -> None:
+    project = compose.Project(engine, tmp_path)
+    for version in (1, 2):
+        project.write(compose=ISOLATED.format(version=version, internal="false"))("up", "-d")
+    assert b"`docker rollback shop` takes an update back" in engine.request("POST", "/undo/restore")[1]
+    project("stop")
+    engine.cli("create", "--name", "stranger", "busybox", "true")
+    engine.cli("system", "prune", "-f")
+    restored = engine.post("/undo/restore?name=shop")["Objects"]
+    assert sorted(item["Name"] for item in restored) == ["shop-app-1", "shop_default"]
+
+
 def test_a_rollback_of_a_container_can_be_rolled_back(engine: Engine) -> None:
     run_web(engine, "first-secret")
     cache = inspect(engine, "web")["Mounts"][0]["Name"]
