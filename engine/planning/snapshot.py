@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from itertools import count
 
@@ -15,6 +15,17 @@ from engine.errors import Reason, Rejected
 
 FROM_OPTION = "from"
 """The option of the driver `local` that makes a clone."""
+SNAPSHOT_LABEL = "ishmael.snapshot"
+ON_REPLACE = "on-replace"
+"""On a volume: take a snapshot before each update."""
+SKIP = "skip"
+"""On a container: start without that snapshot."""
+
+
+def check_snapshot_label(labels: Mapping[str, str]) -> None:
+    """Raise Rejected(INVALID) if a volume's label would ask for snapshots in vain."""
+    if (value := labels.get(SNAPSHOT_LABEL, ON_REPLACE)) not in (ON_REPLACE, ""):
+        raise Rejected(Reason.INVALID, f'invalid label {SNAPSHOT_LABEL}="{value}": for a volume, use "{ON_REPLACE}"')
 
 
 def check_snapshot_name(name: str) -> None:

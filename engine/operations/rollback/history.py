@@ -37,12 +37,8 @@ from engine.operations.context import EngineContext
 from engine.operations.volume.snapshots import SnapshotOperations
 from engine.planning import transactions
 from engine.planning.rollback.recipes import Recipe, differences, recipe_of, role_of, scope_of
-from engine.planning.snapshot import has_own_files, timestamp_of
+from engine.planning.snapshot import ON_REPLACE, SKIP, SNAPSHOT_LABEL, has_own_files, timestamp_of
 from engine.planning.undo.removals import is_same_command
-
-SNAPSHOT_LABEL = "ishmael.snapshot"
-ON_REPLACE = "on-replace"
-SKIP = "skip"
 
 
 class DeploymentHistory:

@@ -32,7 +32,7 @@ from engine.operations.settings import LiveSettings
 from engine.operations.volume import plugin_volumes
 from engine.operations.volume.secrets import with_encrypted_options
 from engine.operations.volume.snapshots import SnapshotOperations
-from engine.planning.snapshot import FROM_OPTION
+from engine.planning.snapshot import FROM_OPTION, check_snapshot_label
 from engine.planning.undo import keeping
 from engine.planning.volume import check_driver, check_name, mount_options
 
@@ -106,6 +106,7 @@ class VolumeOperations:
             name = context.entropy.hex_id()
             labels = {**labels, ANONYMOUS_LABEL: ""}
         check_name(name)
+        check_snapshot_label(labels)
         driver = driver or LOCAL.name
         facts = await plugin_volumes.with_volume_plugins(context, self._settings.facts, [driver])
         is_clone = driver == LOCAL.name and FROM_OPTION in options
