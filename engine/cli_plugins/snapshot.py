@@ -124,7 +124,9 @@ PLUGIN = Command(
             "List snapshots",
             _list,
             (
-                Argument("volumes", "list only the snapshots of these volumes", "VOLUME", "*", volume_names),
+                Argument(
+                    "volumes", "list only those of these volumes or containers", "OBJECT", "*", _volumes_and_containers
+                ),
                 Argument("-q --quiet", "print only the names"),
             ),
         ),

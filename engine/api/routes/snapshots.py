@@ -26,8 +26,7 @@ def blueprint(operations: SnapshotOperations, snapshots: Snapshots) -> Blueprint
 
     @routes.get("/snapshots")
     async def list_snapshots() -> Response:
-        volumes = Query.of(request).all("volume")
-        return json_response([_row(state) for state in snapshots.all_ready() if not volumes or state.volume in volumes])
+        return json_response([_row(state) for state in operations.listed(Query.of(request).all("volume"))])
 
     @routes.post("/snapshots/create")
     async def create() -> Response:

@@ -74,6 +74,16 @@ class SnapshotOperations:
             raise Rejected(Reason.INVALID, "; ".join(warnings) or "name a volume, or a container that has one")
         return [volumes[name] for name in sorted(volumes) if has_own_files(volumes[name])], warnings
 
+    def listed(self, names: Collection[str]) -> list[SnapshotState]:
+        """Return the snapshots of these volumes and of these containers' volumes; without names, all."""
+        views = self._context.views
+        volumes = set(names)
+        for name in names:
+            if views.volumes.get(name) is None:
+                with suppress(Rejected):  # It may be a removed volume.
+                    volumes.update(transactions.volume_names(views.containers.find(name).mounts))
+        return [state for state in views.snapshots.all_ready() if not names or state.volume in volumes]
+
     async def create(self, volumes: Sequence[VolumeState], name: str, progress: Progress, cause: Cause) -> list[str]:
         """Take snapshots of volumes at one moment, and return their references. Without a name, it is the time."""
         name = name or self._new_name("", [volume.name for volume in volumes])

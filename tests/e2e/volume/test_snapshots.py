@@ -51,6 +51,7 @@ def test_the_volumes_of_a_running_container_are_copied_at_one_moment(engine: Eng
     for number in range(3000):  # Copying these takes longer than a count.
         (data_of(engine, "aa") / f"padding-{number}").touch()
     assert engine.out("snapshot", "create", "--name", "now", "counter").split() == ["aa@now", "bb@now"]
+    assert [row["Volume"] for row in engine.json("/snapshots?volume=counter")] == ["aa", "bb"]
     assert engine.json("/containers/counter/json")["State"]["Status"] == "running"
     for volume in ("aa", "bb"):
         engine.post("/volumes/create", {"Name": f"{volume}2", "DriverOpts": {"from": f"{volume}@now"}})
