@@ -20,6 +20,8 @@ RECORD, NONE = "record", "none"
 ENTRIES_MAX = 128
 TARGETS_MAX = 100
 """Of each action, in one run."""
+GRANT_S = 3600
+"""How long an address of a name stays allowed after its last look-up or use."""
 _SUMMARY_MAX = 5
 _PORT_MAX = 65535
 _NAME_LENGTH_MAX = 253

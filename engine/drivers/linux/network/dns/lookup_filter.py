@@ -18,11 +18,10 @@ from collections.abc import Iterator, Sequence
 
 import dnslib
 
-from engine.aggregates.values.network.egress import EgressPolicy
+from engine.aggregates.values.network.egress import GRANT_S, EgressPolicy
 from engine.drivers.linux.network.dns.forwarding import Forwarder
 from engine.drivers.linux.network.dns.questions import UDP_BYTES_MIN, Question, failure, read_question
 from engine.drivers.linux.network.egress.journal import Journal
-from engine.drivers.linux.network.egress.rules import GRANT_S
 
 _HEADER = struct.Struct(">2sHHHHH")
 _RECORD = struct.Struct(">HHIH")

@@ -17,13 +17,11 @@ from typing import NamedTuple
 
 import msgspec
 
-from engine.aggregates.values.network.egress import Destination, EgressPolicy
+from engine.aggregates.values.network.egress import GRANT_S, Destination, EgressPolicy
 from engine.drivers.linux.network.egress.seal import SEALS
 from engine.drivers.linux.network.firewall.ruleset import TABLE
 
 FAMILIES = ("bridge", "inet")
-GRANT_S = 3600
-"""How long an address of a name stays allowed after its last look-up or use."""
 _GRANTS_MAX = 4096
 _TRIED_MAX = 256
 _INTERFACE_NAME_BYTES = 16
