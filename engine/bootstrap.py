@@ -28,9 +28,6 @@ from engine.aggregates.values.container.selinux import SecurityLabels
 from engine.aggregates.values.drift import Outcome
 from engine.api.http.listener import READER_LIMITS, serve_api
 from engine.api.http.tls import TlsTerminator
-from engine.api.restricted.grants import check_sockets
-from engine.api.restricted.guard import LIMITS as RESTRICTED_LIMITS
-from engine.api.restricted.guard import Guard
 from engine.clock import SystemClock
 from engine.concurrency.bulkhead import Bulkhead, run_forever
 from engine.config import proxies, rootless
@@ -127,7 +124,7 @@ async def run(config: DaemonConfig, reread: Callable[[], DaemonConfig]) -> None:
     """
     proxies.export(config, os.environ)
     initial_config = config
-    check_sockets(config.sockets)
+    _check_restricted_sockets(config)
     tls = _load_tls(config)
     config, id_map = _prepare(config)
     if not config.rootless:
@@ -165,6 +162,14 @@ async def run(config: DaemonConfig, reread: Callable[[], DaemonConfig]) -> None:
             close_listeners(sockets)
 
 
+def _check_restricted_sockets(config: DaemonConfig) -> None:
+    """Raise ConfigError if an entry of `config.sockets` has invalid actions."""
+    if config.sockets:
+        from engine.api.restricted.grants import check_sockets
+
+        check_sockets(config.sockets)
+
+
 @asynccontextmanager
 async def _restricted_sockets(
     config: DaemonConfig, unrestricted: Sequence[socket.socket]
@@ -177,9 +182,13 @@ async def _restricted_sockets(
 
 async def _serve_restricted(engine: Engine, sockets: Sequence[socket.socket], nursery: trio.Nursery) -> None:
     """Start to serve `config.sockets`. Together, their connections get at most an eighth of the descriptors."""
+    if not sockets:
+        return
+    from engine.api.restricted.guard import LIMITS, Guard
+
+    share = resource.getrlimit(resource.RLIMIT_NOFILE)[0] // (8 * len(sockets))
+    limits = replace(LIMITS, connections=min(LIMITS.connections, share))
     for entry, sock in zip(engine.config.sockets, sockets, strict=True):
-        share = resource.getrlimit(resource.RLIMIT_NOFILE)[0] // (8 * len(sockets))
-        limits = replace(RESTRICTED_LIMITS, connections=min(RESTRICTED_LIMITS.connections, share))
         guard = Guard(entry, Refusals(engine.reactor_context))
         await nursery.start(partial(serve_api, grace_s=GRACE_S, limits=limits, restriction=guard), engine.app, [sock])
 

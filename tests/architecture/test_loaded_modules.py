@@ -16,3 +16,13 @@ def loaded_by(module: str) -> list[str]:
 def test_the_resolver_does_not_import_netlink() -> None:
     loaded = loaded_by("engine.drivers.linux.network.dns.resolver_main")
     assert [name for name in loaded if within(name, "pyroute2")] == []
+
+
+def test_the_engine_imports_neither_restricted_sockets_nor_the_verification_of_signatures() -> None:
+    optional = (
+        "engine.api.restricted.grants",
+        "engine.api.restricted.guard",
+        "engine.drivers.linux.signatures.keys",
+        "sigstore",
+    )
+    assert [name for name in loaded_by("engine.bootstrap") if within(name, *optional)] == []
