@@ -67,7 +67,7 @@ from engine.drivers.linux.network.table import NETWORK_DRIVERS
 from engine.drivers.linux.network.uplink import Uplink
 from engine.drivers.linux.peers import TlsNetwork
 from engine.drivers.linux.runtime.checkpoints import LinuxCheckpoints
-from engine.drivers.linux.runtime.clients import LinuxClients
+from engine.drivers.linux.runtime.clients import LinuxClientIdentifier
 from engine.drivers.linux.runtime.driver import LinuxRuntime
 from engine.drivers.linux.runtime.kept_listeners import take_kept_listeners
 from engine.drivers.linux.runtime.meter import LinuxMeter
@@ -421,7 +421,7 @@ def _drivers(
         watching_inspector=networking.inspector,
         process_table=ProcessTable(),
         explainer=ReplayExplainer(config.data_root),
-        clients=LinuxClients(config.exec_root),
+        client_identifier=LinuxClientIdentifier(config.exec_root),
         registry=registry,
         signatures=SandboxedVerifier(storage.workers.launcher),
         plugins=plugins,

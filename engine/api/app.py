@@ -12,7 +12,7 @@ from quart import Blueprint
 from engine.api.authorization.gate import Gate
 from engine.api.backends import Backends
 from engine.api.http.app import EngineApp, Middleware
-from engine.api.http.peer import Containers
+from engine.api.http.peer import ContainerLookup
 from engine.api.past import Past
 from engine.api.routes import deployments, networks, plugins, snapshots, undo, volumes
 from engine.api.routes.builder import build, grpc
@@ -46,8 +46,8 @@ def create_app(backends: Backends) -> EngineApp:
     app = EngineApp()
     app.oldest = parse_min_api_version(config.min_api_version)
     app.any_host_name = config.tls is not None
-    if (clients := backends.context.drivers.clients) is not None:
-        app.containers = Containers(clients, partial(_container_name, backends.context))
+    if (identifier := backends.context.drivers.client_identifier) is not None:
+        app.container_lookup = ContainerLookup(identifier, partial(_container_name, backends.context))
     for blueprint in blueprints(backends):
         app.register_blueprint(blueprint)
     app.past = Past(backends.context, partial(_app_for_the_past, backends)).answer
@@ -101,7 +101,7 @@ async def authorization(context: EngineContext, config: DaemonConfig) -> tuple[M
     """
     if config.authorization_rules is None and not config.authorization_plugins:
         return ()
-    gate = Gate(config, context.drivers.plugins, Refusals(context), context.drivers.clients)
+    gate = Gate(config, context.drivers.plugins, Refusals(context), context.drivers.client_identifier)
     await gate.validate()
     return (gate,)
 

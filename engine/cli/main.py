@@ -38,7 +38,7 @@ def _run_engine(arguments: argparse.Namespace) -> int:
     try:
         config = options.load(arguments)
         if arguments.validate:
-            _check_rules(config)
+            _check_access(config)
         else:
             reexec_if_rootless(config)
     except ConfigError as error:
@@ -74,7 +74,7 @@ def _run_subcommand(arguments: argparse.Namespace) -> int:
         from engine.cli import maintenance
 
         if arguments.command == "dry-run":
-            _check_rules(config)
+            _check_access(config)
         maintenance.run(arguments, config)
     except (ConfigError, OSError) as error:
         print(printable(str(error)), file=sys.stderr)
@@ -82,7 +82,7 @@ def _run_subcommand(arguments: argparse.Namespace) -> int:
     return 0
 
 
-def _check_rules(config: DaemonConfig) -> None:
+def _check_access(config: DaemonConfig) -> None:
     """Raise ConfigError for invalid authorization rules or sockets. An engine's start checks them itself."""
     if config.authorization_rules:
         from engine.api.authorization.gate import check_rules

@@ -24,7 +24,7 @@ from engine.api.params import cause_of
 from engine.api.risks import RISKS, warnings_of
 from engine.config.authorization import Client, Rule, denial, unmatched_patterns
 from engine.config.daemon import ConfigError, DaemonConfig
-from engine.drivers.interfaces.host import Clients
+from engine.drivers.interfaces.host import ClientIdentifier
 from engine.drivers.interfaces.plugins import AUTHORIZATION, Plugins
 from engine.errors import DriverError, Reason, Rejected
 from engine.operations.refusals import Refusals
@@ -41,11 +41,13 @@ def check_rules(rules: Sequence[Rule]) -> None:
 class Gate:
     """A middleware for one configuration. A reload makes a new one."""
 
-    def __init__(self, config: DaemonConfig, driver: Plugins, refusals: Refusals, clients: Clients | None) -> None:
+    def __init__(
+        self, config: DaemonConfig, driver: Plugins, refusals: Refusals, identifier: ClientIdentifier | None
+    ) -> None:
         self._driver = driver
-        self._clients = clients
+        self._identifier = identifier
         self._rules = config.authorization_rules
-        self._names_containers = any(rule.containers for rule in self._rules or ())
+        self._has_container_rules = any(rule.containers for rule in self._rules or ())
         self._plugins = tuple(dict.fromkeys(config.authorization_plugins))
         self._refusals = refusals
 
@@ -56,8 +58,10 @@ class Gate:
             ConfigError: A rule names no action or cannot be enforced, or a plugin does not answer.
         """
         check_rules(self._rules or ())
-        if self._names_containers and (obstacle := self._clients.obstacle if self._clients else "it has no driver"):
-            raise ConfigError(f"invalid authorization-rules: the engine cannot identify containers: {obstacle}")
+        if self._has_container_rules:
+            obstacle = self._identifier.obstacle if self._identifier else "it has no driver"
+            if obstacle:
+                raise ConfigError(f"invalid authorization-rules: the engine cannot identify containers: {obstacle}")
         for warning in warnings_of(self._rules or ()):
             logger.warning("%s", warning)
         for name in self._plugins:
@@ -93,14 +97,14 @@ class Gate:
     def _check_rules(self, request: EngineRequest) -> None:
         """Apply the rules, except to root, who can edit them anyway, and to the ping with which every client begins.
 
-        If any rule names containers, a container's root is not the host's.
+        If any rule names containers, the root of a container is not exempt.
         """
         peer = request.peer
         if self._rules is None or request.action == PING:
             return
-        container_id, doubt = peer.origin if self._names_containers else Origin()
-        if doubt:
-            raise Rejected(Reason.FORBIDDEN, f"authorization denied: the client cannot be identified: {doubt}")
+        container_id, error = peer.origin if self._has_container_rules else Origin()
+        if error:
+            raise Rejected(Reason.FORBIDDEN, f"authorization denied: the client cannot be identified: {error}")
         if peer.uid == 0 and not container_id:
             return
         client = Client(container=peer.container_name) if container_id else _client(peer)

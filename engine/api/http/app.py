@@ -23,7 +23,7 @@ from werkzeug.exceptions import NotFound
 from werkzeug.routing import MapAdapter
 
 from engine.api.http import browsers, errors, targets, versions
-from engine.api.http.peer import Containers, correlation_of
+from engine.api.http.peer import ContainerLookup, correlation_of
 from engine.api.http.request import EngineRequest, current_request
 from engine.api.http.responses import empty
 from engine.errors import Reason, Rejected
@@ -35,11 +35,15 @@ Middleware = Callable[[EngineRequest, Route], Awaitable[Response]]
 
 
 class Restriction(Protocol):
-    """The two middlewares of a socket with few rights. The application's own come between them."""
+    """The two middlewares of a restricted socket (api/restricted/). The application's own come between them."""
 
-    async def admit(self, request: EngineRequest, route: Route) -> Response: ...
+    async def admit(self, request: EngineRequest, route: Route) -> Response:
+        """Call the route if the socket allows the request."""
+        ...
 
-    async def redact(self, request: EngineRequest, route: Route) -> Response: ...
+    async def redact(self, request: EngineRequest, route: Route) -> Response:
+        """Call the route, and remove from its response what the socket must not show."""
+        ...
 
 
 class RequestTasks(TrioASGIHTTPConnection):
@@ -89,8 +93,7 @@ class EngineApp(QuartTrio):
     """The oldest supported API version."""
     middleware: tuple[Middleware, ...] = ()
     """The outermost comes first."""
-    containers: Containers | None = None
-    """Names the containers of clients."""
+    container_lookup: ContainerLookup | None = None
     any_host_name = False
     """See browsers.py."""
 

@@ -76,7 +76,7 @@ class Connection:
     async def run(self) -> None:
         self._open_connections.add(self)
         try:
-            peer = self._tls_peer or Peer.of(self._stream.socket, self._server.containers)
+            peer = self._tls_peer or Peer.of(self._stream.socket, self._server.container_lookup)
             state = {"connection": self, "slot": self._slot, "peer": peer, "restriction": self._server.restriction}
             async with trio.open_nursery() as nursery:
                 self._protocols = HttpProtocols(self._server, self, self._stream.socket, nursery, state)

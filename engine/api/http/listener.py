@@ -123,8 +123,8 @@ def _client_of(server: Server, stream: trio.SocketStream) -> Hashable:
     """Return who is charged for a connection. On a restricted socket it is the container, whatever its users are."""
     if server.restriction is None:
         return client_of(stream)
-    container_id, doubt = Peer.of(stream.socket, server.containers).origin
-    return "unidentified" if doubt else container_id or client_of(stream)
+    container_id, error = Peer.of(stream.socket, server.container_lookup).origin
+    return "unidentified" if error else container_id or client_of(stream)
 
 
 async def _serve(

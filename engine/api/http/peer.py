@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from engine.aggregates.values.ids import short
 from engine.aggregates.values.traceparent import traceparent
 from engine.config import rootless
-from engine.drivers.interfaces.host import Clients
+from engine.drivers.interfaces.host import ClientIdentifier
 from engine.errors import DriverError
 from engine.gocompat import regexp
 from engine.printable import printable
@@ -30,25 +30,25 @@ _SCRIPT_DESCRIPTORS = {"bash": (255,), "dash": (10,), "sh": (10, 255)}
 
 
 class Origin(NamedTuple):
-    """Where a local client runs. Without any value, it is a process of the host.
+    """Where a local client runs. If both fields are empty, it is a process of the host.
 
     Attributes:
         container_id: That of its container.
-        doubt: Why it is not known whether it runs in a container.
+        error: Why the engine cannot tell whether it runs in a container.
     """
 
     container_id: str = ""
-    doubt: str = ""
+    error: str = ""
 
 
-class Containers(NamedTuple):
-    """What is needed to name a client's container.
+class ContainerLookup(NamedTuple):
+    """Finds the id and the name of a client's container.
 
     Attributes:
         name_of: Returns the current name for an id; "" for what has none, such as a plugin.
     """
 
-    clients: Clients
+    identifier: ClientIdentifier
     name_of: Callable[[str], str]
 
 
@@ -67,7 +67,7 @@ class Peer:
         pid: int = 0,
         address: str = "",
         sock: Any = None,
-        containers: Containers | None = None,
+        lookup: ContainerLookup | None = None,
     ) -> None:
         self.uid = uid
         self.gid = gid
@@ -76,15 +76,15 @@ class Peer:
         self.certificate = self.common_name = ""
         """Of a client that TLS has verified; the certificate in PEM."""
         self._socket = sock
-        self._containers = containers
+        self._lookup = lookup
         self._actor = ""
 
     @classmethod
-    def of(cls, sock: Any, containers: Containers | None = None) -> Peer:
+    def of(cls, sock: Any, lookup: ContainerLookup | None = None) -> Peer:
         """Create from a connected socket. A unix socket has the credentials of the process that connected."""
         if sock.family == socket.AF_UNIX:
             pid, uid, gid = struct.unpack("3i", sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
-            return cls(uid=uid, gid=gid, pid=pid, sock=sock, containers=containers)
+            return cls(uid=uid, gid=gid, pid=pid, sock=sock, lookup=lookup)
         host, port = sock.getpeername()[:2]
         return cls(address=f"{host}:{port}")
 
@@ -99,17 +99,17 @@ class Peer:
     @functools.cached_property
     def origin(self) -> Origin:
         """Where the process that connected runs, as of the first use."""
-        if self._containers is None:
+        if self._lookup is None:
             return Origin()
         try:
-            return Origin(container_id=self._containers.clients.container_of(self._socket, self.pid))
+            return Origin(container_id=self._lookup.identifier.container_of(self._socket, self.pid))
         except DriverError as error:
-            return Origin(doubt=error.message)
+            return Origin(error=error.message)
 
     @property
     def container_name(self) -> str:
         """The current name of its container; "" if there is none."""
-        return self._containers.name_of(self.origin.container_id) if self._containers is not None else ""
+        return self._lookup.name_of(self.origin.container_id) if self._lookup is not None else ""
 
     @property
     def actor(self) -> str:
@@ -140,15 +140,15 @@ class Peer:
     def _describe(self) -> str:
         uid, gid = (self.uid == 0 and rootless.owner()) or (self.uid, self.gid)
         fields = [f"uid={uid}", f"gid={gid}", f"pid={self.pid}"]
-        container_id, doubt = self.origin
+        container_id, error = self.origin
         if container_id:  # The host's users and logins say nothing about it.
             fields.append(f"container={self.container_name}:{short(container_id)}")
             return " ".join(fields + _program_of(self.pid))
-        if doubt:
+        if error:
             fields.append("container=?")
         if name := user_name(uid):
             fields.append(f"user={name}")
-        if doubt:  # The pid may be another process's by now.
+        if error:  # The pid may be another process's by now.
             return " ".join(fields)
         with contextlib.suppress(OSError, ValueError):
             login = int(_read(f"/proc/{self.pid}/loginuid"))

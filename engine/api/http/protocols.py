@@ -97,7 +97,7 @@ class Server:
     def __init__(self, app: EngineApp, restriction: Restriction | None = None) -> None:
         self.restriction = restriction
         self.app = ASGIWrapper(app)
-        self.containers = app.containers
+        self.container_lookup = app.container_lookup
         self.config = hypercorn_config()
         self.context = WorkerContext(None)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from http import HTTPStatus
+from typing import NoReturn
 
 import msgspec
 import trio
@@ -34,7 +35,7 @@ LIMITS = Limits(
     first_request_s=30.0,
     head_s=30.0,
 )
-"""Dashboards open a stream for each container that they show."""
+"""A client gets many connections, because dashboards open a stream for each container that they show."""
 QUERY_BYTES_MAX = 8192
 BODY_BYTES_MAX = 64
 """No allowed action reads a body, but some clients send `{}` or `null`."""
@@ -42,7 +43,7 @@ REQUEST_COST_S = 0.002
 HISTORY_COST_S = 0.05
 """Of a request that reads old events or output."""
 CPU_COST_FACTOR = 4
-"""With it, the documents of one client take at most a quarter of the engine's time."""
+"""A JSON response costs this multiple of its CPU time, so a client gets at most a quarter of the engine's time."""
 INLINE_BYTES_MAX = 1 << 16
 """A larger response is filtered in a thread."""
 HIDDEN_REASON = "this socket does not show the reason"
@@ -62,7 +63,7 @@ class Guard:
         """Call the route when it is the client's turn, if the socket allows the request.
 
         Raises:
-            Rejected: It does not.
+            Rejected: The socket does not allow the request.
         """
         budget = self._budgets.of(request.state["slot"].client)
         if _has_body(request):  # It is not kept waiting, because its body would fill the memory meanwhile.
@@ -101,7 +102,7 @@ class Guard:
             return f"the filter {min(filters)}"
         return ""
 
-    async def _deny(self, request: EngineRequest, objection: str) -> None:
+    async def _deny(self, request: EngineRequest, objection: str) -> NoReturn:
         message = f"authorization denied: the socket {self._path} does not allow {objection}"
         subject = _subject(request) or request.args.get("name", "")
         refusal = Refusal(action=request.action, subject=subject, message=message, denied=True)
@@ -112,7 +113,7 @@ class Guard:
         """Call the route, and return what its response may show.
 
         Raises:
-            TooManyRequests: The client has not read too many earlier responses.
+            TooManyRequests: The client's unread responses exceed its quota of memory.
         """
         response = await route()
         shape = GRANTS[request.action].shape

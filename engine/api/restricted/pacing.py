@@ -13,7 +13,7 @@ CLIENTS_KEPT = 1024
 
 
 class Budget:
-    """The time of one client. Each request spends some, and it grows back with the clock.
+    """A token bucket of seconds for one client. Each request spends some, and it refills at one second per second.
 
     Attributes:
         turn: Held while a request waits, so that concurrent requests cannot spend the same time.
@@ -29,7 +29,7 @@ class Budget:
         return not self.turn.locked() and self._spent_until <= trio.current_time() - BURST_S
 
     async def wait(self) -> None:
-        """Wait until all that was spent has grown back. The caller holds `turn`."""
+        """Wait until the budget is no longer overdrawn. The caller holds `turn`."""
         if self._spent_until > trio.current_time():
             await trio.sleep_until(self._spent_until)
 

@@ -13,7 +13,7 @@ from engine.config.daemon import DaemonConfig
 from engine.drivers.interfaces.build_trees import BuildTrees
 from engine.drivers.interfaces.drift import Inspector, WatchingInspector
 from engine.drivers.interfaces.egress import EgressFilter
-from engine.drivers.interfaces.host import Clients, Explainer, FileWatcher, Host, ProcessTable
+from engine.drivers.interfaces.host import ClientIdentifier, Explainer, FileWatcher, Host, ProcessTable
 from engine.drivers.interfaces.identities import HostDevices, Identities
 from engine.drivers.interfaces.kept import KeptFiles
 from engine.drivers.interfaces.logs import Logs
@@ -94,7 +94,7 @@ class Drivers(msgspec.Struct, frozen=True, kw_only=True):
     nri: Callable[[], NriPlugins] | None = None
     """Loads the driver."""
     explainer: Explainer | None = None
-    clients: Clients | None = None
+    client_identifier: ClientIdentifier | None = None
     checkpoints: Checkpoints | None = None
     """Only in experimental mode."""
     end_processes: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint

@@ -135,7 +135,7 @@ class ConnectedSocket(Protocol):
     def getsockopt(self, level: int, option: int, /) -> int: ...
 
 
-class Clients(Protocol):
+class ClientIdentifier(Protocol):
     """Tells which container a client of a unix socket runs in."""
 
     @property

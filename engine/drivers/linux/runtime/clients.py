@@ -3,8 +3,9 @@
 The kernel gives a pidfd of the process that connected (SO_PEERPIDFD, Linux 6.5). What is read from /proc/PID counts
 only if that pidfd shows afterwards that the process still runs, so the pid cannot have been reused.
 
-A process belongs to a container if its cgroup is the one that the supervisor has claimed for it, or lies below. The
-whole path must match: a container, or a user with a delegated cgroup, can give any name to cgroups of their own.
+The supervisor writes the path of each container's cgroup to `<exec-root>/groups/<id>`, which is called its claim. A
+process belongs to the container if it is in that cgroup, or below it. The whole path must match: a container, or a user
+with a delegated cgroup, can give any name to cgroups of their own.
 """
 
 from __future__ import annotations
@@ -28,8 +29,8 @@ _V1_CONTROLLERS = ("pids", "memory", "devices", "freezer")
 _CONTAINER_CGROUP = regexp.compile(r"(?:docker-)?([0-9a-f]{64})(?:\.scope)?")
 
 
-class LinuxClients:
-    """Implements `Clients`. It reads the supervisor's claims below `exec_root`, and so needs no running supervisor."""
+class LinuxClientIdentifier:
+    """Implements `ClientIdentifier`. It reads the supervisor's claims from files, so no supervisor has to run."""
 
     def __init__(self, exec_root: str) -> None:
         self._claims = f"{exec_root}/groups"
