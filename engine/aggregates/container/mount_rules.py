@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.values.container.config import BindOptions, ContainerConfig, HostConfig, Mount
 from engine.aggregates.values.container.mounts import MountPoint
-from engine.aggregates.values.container.security import idmap_destinations
+from engine.aggregates.values.container.security import security_options
 from engine.aggregates.values.ids import RESTRICTED_NAME
 from engine.errors import Reason, Rejected
 
@@ -61,7 +61,7 @@ def mount_points(
         path = _destination(destination)
         if path not in points:
             points[path] = _anonymous(path, new_name(), host.volume_driver)
-    for destination in idmap_destinations(host):
+    for destination in security_options(host, "idmap"):
         path = _destination(destination)
         if path not in points or points[path].type != "bind":
             raise Rejected(Reason.INVALID, f"invalid --security-opt idmap={destination}: no bind mount has this target")

@@ -41,9 +41,11 @@ def has_own_range(host: HostConfig) -> bool:
     return security_option(host, "userns") == "auto"
 
 
-def idmap_destinations(host: HostConfig) -> list[str]:
-    """Return the paths in the `idmap` options."""
-    return [option[len("idmap=") :] for option in host.security_opt or () if option.startswith(("idmap=", "idmap:"))]
+def security_options(host: HostConfig, name: str) -> list[str]:
+    """Return all values of an option that can be given several times, as `name=value` or `name:value`."""
+    return [
+        option[len(name) + 1 :] for option in host.security_opt or () if option.startswith((f"{name}=", f"{name}:"))
+    ]
 
 
 def has_writable_cgroups(host: HostConfig) -> bool:

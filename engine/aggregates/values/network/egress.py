@@ -13,13 +13,14 @@ from collections.abc import Iterable, Sequence
 import msgspec
 
 from engine.aggregates.values.container.config import HostConfig
+from engine.aggregates.values.container.security import security_options
 from engine.errors import Reason, Rejected
 from engine.gocompat import regexp
 
 RECORD, NONE = "record", "none"
 ENTRIES_MAX = 128
 TARGETS_MAX = 100
-"""Of each action, in one run."""
+"""The most targets that a run records for each action."""
 GRANT_S = 3600
 """How long an address of a name stays allowed after its last look-up or use."""
 _SUMMARY_MAX = 5
@@ -96,7 +97,7 @@ class Attempt(msgspec.Struct, frozen=True, kw_only=True):
 
 def egress_policy(host: HostConfig) -> EgressPolicy | None:
     """Return a container's policy, or None if it has none. Raises Rejected(INVALID)."""
-    lists = tuple(option[7:] for option in host.security_opt or () if option.startswith(("egress=", "egress:")))
+    lists = tuple(security_options(host, "egress"))
     try:
         return parse_policy(lists) if lists else None
     except ValueError as error:

@@ -1,4 +1,7 @@
-"""Implements `EgressFilter` on Linux, and compares its rules with the log."""
+"""Implements `EgressFilter` on Linux, and compares its rules with the log.
+
+This module is outside the package `egress` because it imports `Kernel`, which imports that package.
+"""
 
 from __future__ import annotations
 
@@ -126,14 +129,16 @@ class LinuxEgressFilter:
             names.setdefault(entry.address, []).append(entry.name)
         action = Action.REACHED if policy.records else Action.REFUSED
         total, counted = self._tables.counts(key)
-        for tried in counted:
-            address = str(ipaddress.ip_address(tried.address))
+        for destination in counted:
+            address = str(ipaddress.ip_address(destination.address))
             hosts = names.get(address) or [f"[{address}]" if ":" in address else address]
-            suffix = "/udp" if tried.protocol == socket.IPPROTO_UDP else ""
+            suffix = "/udp" if destination.protocol == socket.IPPROTO_UDP else ""
             # A learned list needs every name of an address, because each of them is looked up.
             for host in hosts if policy.records else hosts[:1]:
-                attempts.append(Attempt(action=action, target=f"{host}:{tried.port}{suffix}", count=tried.packets))
-        others = total - sum(tried.packets for tried in counted)
+                attempts.append(
+                    Attempt(action=action, target=f"{host}:{destination.port}{suffix}", count=destination.packets)
+                )
+        others = total - sum(destination.packets for destination in counted)
         if others > 0:
             attempts.append(Attempt(action=action, target="", count=others))
         return tuple(attempts)

@@ -20,7 +20,7 @@ COUNT_INTERVAL_S = 5.0
 
 
 class Egress:
-    """Does nothing for a container without a list."""
+    """Calls the `EgressFilter` for containers that have a list, and does nothing for the others."""
 
     def __init__(self, context: EngineContext) -> None:
         self._context = context

@@ -301,16 +301,16 @@ class LinuxResolver:
         if self._process is None:
             return
         with contextlib.ExitStack() as stack:
-            upstream_fds: list[int] = []
+            extra_fds: list[int] = []
             if request.inside and sandbox.netns_fd is not None:
                 netns_fd = os.dup(sandbox.netns_fd)  # The sandbox may be closed while the job waits for its thread.
                 stack.callback(os.close, netns_fd)
                 open_all = partial(_open_upstream_sockets, request.upstreams, stack)
-                upstream_fds = await self._kernel.names.call(open_all, netns_fd=netns_fd)
+                extra_fds = await self._kernel.names.call(open_all, netns_fd=netns_fd)
             elif request.egress is not None:
-                upstream_fds = self._egress.open_for_resolver(request.container_id, stack)
+                extra_fds = self._egress.open_for_resolver(request.container_id, stack)
             if self._sandboxes.get(request.container_id) is sandbox and sandbox.request is request:
-                fds = (sandbox.sockets.udp_fd, sandbox.sockets.tcp_fd, *upstream_fds)
+                fds = (sandbox.sockets.udp_fd, sandbox.sockets.tcp_fd, *extra_fds)
                 self._send((protocol.Serve, request.container_id), request, fds)
                 self._send_watch(sandbox)
 

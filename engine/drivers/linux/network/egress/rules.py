@@ -4,7 +4,15 @@ An engine has two tables of the same name. The one of the family `bridge` sees t
 lets only the endpoint's own addresses pass as its source. The one of the family `inet` can therefore tell containers
 apart by their addresses, and judges the destination.
 
-The objects of a container are named `<kind>_<key>`, some with a further suffix. The key is its short id.
+The objects of a container are named `<kind>_<key>`, some with a further suffix. The key is its short id. The kinds are:
+
+    from, to  bridge chains of one veth: they check the source of a frame, and its destination among the neighbours
+    judge     the chain that accepts a packet, or passes it to `count`
+    count     the chain that counts a packet in `total` and `tried`, and then refuses it, unless the policy only records
+    grant     the chain that adds the destination of the resolver's datagram to `granted`
+    granted   the sets of addresses that allowed names have resolved to, one for each family and port range
+    tried     the sets of counted destinations, one for each family
+    total     the counter of all counted packets
 """
 
 from __future__ import annotations
@@ -59,7 +67,7 @@ add rule inet {table} refuse meta l4proto tcp reject with tcp reset
 add rule inet {table} refuse reject
 """
 _MAPS = {"bridge": ("sources", "neighbours"), "inet": ("sources_ip", "sources_ip6", "resolvers")}
-_METADATA = {
+_METADATA_SERVICES = {
     "ip": ("169.254.0.0/16", "100.100.100.200", "168.63.129.16"),
     "ip6": ("fe80::/10", "fd00:ec2::/32", "fd20:ce::254"),
 }
@@ -77,7 +85,7 @@ class Port(msgspec.Struct, frozen=True, kw_only=True):
     subnets: tuple[str, ...]
 
 
-class Restricted(msgspec.Struct, frozen=True, kw_only=True):
+class RestrictedContainer(msgspec.Struct, frozen=True, kw_only=True):
     """A container with a policy, and its ports by the names of their veths."""
 
     key: str
@@ -115,7 +123,7 @@ class Element(NamedTuple):
 
 
 def table_name(engine_id: str) -> str:
-    """Engines on one host do not share these tables, so each can rewrite its own."""
+    """Return the name of an engine's tables. Engines on one host do not share them, so each can rewrite its own."""
     return f"{TABLE}_egress_{hashlib.sha256(engine_id.encode()).hexdigest()[:8]}"
 
 
@@ -137,9 +145,12 @@ def flush_maps(table: str) -> str:
     return "".join(f"flush map {family} {table} {name}\n" for family, names in _MAPS.items() for name in names)
 
 
-def install(table: str, container: Restricted) -> str:
+def install(table: str, container: RestrictedContainer) -> str:
     """Return the commands that write a container's rules, or replace them. Its sets and counts are kept."""
-    lines = [f"add {item.kind} {item.family} {table} {item.name} {body}" for item, body in _data(container).items()]
+    lines = [
+        f"add {item.kind} {item.family} {table} {item.name} {body}"
+        for item, body in _sets_and_counter(container).items()
+    ]
     chains = _chains(container)
     for chain in chains:
         lines += [f"{verb} chain {chain.family} {table} {chain.name}" for verb in ("add", "flush")]
@@ -149,15 +160,15 @@ def install(table: str, container: Restricted) -> str:
     return "\n".join(lines) + "\n"
 
 
-def detach(table: str, container: Restricted) -> str:
+def detach(table: str, container: RestrictedContainer) -> str:
     """Return the commands that delete the elements which lead to a container's chains."""
     return "".join(
         f"delete element {family} {table} {name} {{ {key} }}\n" for family, name, key, *_ in elements_of(container)
     )
 
 
-def objects_of(container: Restricted) -> set[NftObject]:
-    return {*_data(container), *_chains(container)}
+def objects_of(container: RestrictedContainer) -> set[NftObject]:
+    return {*_sets_and_counter(container), *_chains(container)}
 
 
 def delete(table: str, objects: Iterable[NftObject]) -> str:
@@ -167,7 +178,7 @@ def delete(table: str, objects: Iterable[NftObject]) -> str:
     return "".join(lines + [f"delete {item.kind} {item.family} {table} {item.name}\n" for item in ordered])
 
 
-def _data(container: Restricted) -> dict[NftObject, str]:
+def _sets_and_counter(container: RestrictedContainer) -> dict[NftObject, str]:
     """Return a container's counter and sets, with their definitions."""
     key = container.key
     data = {NftObject("counter", "inet", f"total_{key}"): ""}
@@ -181,7 +192,7 @@ def _data(container: Restricted) -> dict[NftObject, str]:
     return data
 
 
-def _chains(container: Restricted) -> dict[NftObject, list[str]]:
+def _chains(container: RestrictedContainer) -> dict[NftObject, list[str]]:
     key = container.key
     chains = {
         NftObject("chain", "inet", f"count_{key}"): list(_count_rules(container)),
@@ -194,7 +205,7 @@ def _chains(container: Restricted) -> dict[NftObject, list[str]]:
     return chains
 
 
-def elements_of(container: Restricted) -> Iterator[Element]:
+def elements_of(container: RestrictedContainer) -> Iterator[Element]:
     key, priority = container.key, priority_of(container.key)
     yield Element("inet", "resolvers", f"{priority:#x}", priority.to_bytes(4, sys.byteorder), f"grant_{key}")
     for port in container.ports.values():
@@ -241,7 +252,7 @@ def _neighbour_rules(port: Port) -> Iterator[str]:
     yield "drop"
 
 
-def _judge_rules(container: Restricted) -> Iterator[str]:
+def _judge_rules(container: RestrictedContainer) -> Iterator[str]:
     """Judge the first packet of a TCP connection, and every packet of other protocols, before DNAT."""
     policy = container.policy
     count = f"goto count_{container.key}"
@@ -259,7 +270,9 @@ def _judge_rules(container: Restricted) -> Iterator[str]:
     single = [destination for destination in ranges if ipaddress.ip_network(destination.host).num_addresses == 1]
     yield from map(_accept, single)
     yield f"fib daddr type != unicast {count}"  # the host itself, broadcast and multicast
-    yield from (f"{family} daddr {service} {count}" for family in container.families for service in _METADATA[family])
+    yield from (
+        f"{family} daddr {service} {count}" for family in container.families for service in _METADATA_SERVICES[family]
+    )
     yield from (_accept(destination) for destination in ranges if destination not in single)
     for family in container.families:
         for number, ports in enumerate(policy.ports_of_names, 1):
@@ -268,7 +281,7 @@ def _judge_rules(container: Restricted) -> Iterator[str]:
     yield count
 
 
-def _count_rules(container: Restricted) -> Iterator[str]:
+def _count_rules(container: RestrictedContainer) -> Iterator[str]:
     yield f'counter name "total_{container.key}"'
     for family in container.families:
         element = f"{family} daddr . meta l4proto . th dport counter"
@@ -276,7 +289,7 @@ def _count_rules(container: Restricted) -> Iterator[str]:
     yield "accept" if container.policy.records else "goto refuse"
 
 
-def _grant_rules(container: Restricted) -> Iterator[str]:
+def _grant_rules(container: RestrictedContainer) -> Iterator[str]:
     """Allow the destination of a datagram from the resolver. Its port is the number of the port range."""
     for family in container.families:
         for number, _ in enumerate(container.policy.ports_of_names, 1):

@@ -11,9 +11,9 @@ from typing import Any
 from msgspec.structs import replace
 
 from engine.aggregates.values.network.egress import EgressPolicy
-from engine.drivers.linux.network.egress import messages, rules, seal
-from engine.drivers.linux.network.egress.messages import Tried
-from engine.drivers.linux.network.egress.rules import NftObject, Port, Restricted
+from engine.drivers.linux.network.egress import nfnetlink, rules, seal
+from engine.drivers.linux.network.egress.nfnetlink import DestinationCount
+from engine.drivers.linux.network.egress.rules import NftObject, Port, RestrictedContainer
 from engine.drivers.linux.network.firewall.libnftables import Nftables
 from engine.drivers.linux.network.netlink import links, transport
 from engine.errors import DriverError
@@ -24,11 +24,11 @@ class EgressTables:
 
     def __init__(self, engine_id: str) -> None:
         self.name = rules.table_name(engine_id)
-        self.containers: dict[str, Restricted] = {}
+        self.containers: dict[str, RestrictedContainer] = {}
         """By key. An entry is made even if the kernel refuses it, so that the container's veths are always sealed."""
         self._context: Nftables | None = None
         self._socket: socket.socket | None = None
-        self._counts: dict[str, tuple[int, list[Tried]]] = {}
+        self._counts: dict[str, tuple[int, list[DestinationCount]]] = {}
         """The last result of `counts`. The sets are read only if the total has changed."""
         self._has_base = False
         self._program_fd = -1
@@ -56,7 +56,9 @@ class EgressTables:
 
     def add(self, key: str, policy: EgressPolicy, ports: Sequence[Port]) -> None:
         earlier = self.containers[key].ports if key in self.containers else {}
-        container = Restricted(key=key, policy=policy, ports={**earlier, **{port.veth: port for port in ports}})
+        container = RestrictedContainer(
+            key=key, policy=policy, ports={**earlier, **{port.veth: port for port in ports}}
+        )
         self.containers[key] = container
         self._apply(("" if self._has_base else rules.base(self.name)) + rules.install(self.name, container))
         self._has_base = True
@@ -74,7 +76,7 @@ class EgressTables:
         container = self.containers.pop(key, None)
         if container is not None:
             with contextlib.suppress(transport.NetlinkError):
-                messages.delete(self._netfilter, self.name, container)
+                nfnetlink.delete(self._netfilter, self.name, container)
                 return
         if objects := [item for item in self.objects() if item.key == key]:
             self._nft.apply(self._everything() + rules.delete(self.name, objects))
@@ -113,15 +115,15 @@ class EgressTables:
         }
         return {item for item in objects if item.key}
 
-    def counts(self, key: str) -> tuple[int, list[Tried]]:
+    def counts(self, key: str) -> tuple[int, list[DestinationCount]]:
         """Return how many packets of a container were refused or recorded, and those that have a known destination."""
         try:
-            total = messages.total(self._netfilter, self.name, key)
+            total = nfnetlink.read_total(self._netfilter, self.name, key)
             if not total:
                 self._counts.pop(key, None)
                 return 0, []
             if key not in self._counts or total != self._counts[key][0]:
-                self._counts[key] = (total, list(messages.tried(self._netfilter, self.name, key)))
+                self._counts[key] = (total, list(nfnetlink.read_destinations(self._netfilter, self.name, key)))
         except OSError as error:
             raise DriverError("egress", f"cannot read the counts of {key}: {error.strerror}") from error
         return self._counts[key]

@@ -23,7 +23,7 @@ _COUNTER = 1
 _SERVICE = struct.Struct(">B3xH2x")
 
 
-class Tried(NamedTuple):
+class DestinationCount(NamedTuple):
     """A destination that a container's rules have counted. `protocol` is IPPROTO_TCP or IPPROTO_UDP."""
 
     address: str
@@ -70,14 +70,14 @@ _DELETIONS: dict[str, tuple[type[nlmsg], int, list[tuple[str, int]]]] = {
 }
 
 
-def total(netfilter: socket.socket, table: str, key: str) -> int:
+def read_total(netfilter: socket.socket, table: str, key: str) -> int:
     """Return the number of a container's packets that were refused or recorded."""
     request = _message(_Counter, "inet", table, f"total_{key}", ("TYPE", _COUNTER))
     answers = _query(netfilter, request, nftsocket.NFT_MSG_GETOBJ, dump=False)
     return sum(answer.get_attr("DATA").get_attr("PACKETS") for answer in answers)
 
 
-def tried(netfilter: socket.socket, table: str, key: str) -> Iterator[Tried]:
+def read_destinations(netfilter: socket.socket, table: str, key: str) -> Iterator[DestinationCount]:
     """Yield the destinations of those packets, as far as the container's sets had room for them."""
     for name, family in (("ip", socket.AF_INET), ("ip6", socket.AF_INET6)):
         request = _message(_Elements, "inet", table, f"tried_{key}_{name}")
@@ -86,10 +86,10 @@ def tried(netfilter: socket.socket, table: str, key: str) -> Iterator[Tried]:
                 value = element.get_attr("KEY").get_attr("VALUE")
                 protocol, port = _SERVICE.unpack(value[-_SERVICE.size :])
                 packets = element.get_attr("EXPRESSION").get_attr("DATA").get_attr("PACKETS")
-                yield Tried(socket.inet_ntop(family, value[: -_SERVICE.size]), protocol, port, packets)
+                yield DestinationCount(socket.inet_ntop(family, value[: -_SERVICE.size]), protocol, port, packets)
 
 
-def delete(netfilter: socket.socket, table: str, container: rules.Restricted) -> None:
+def delete(netfilter: socket.socket, table: str, container: rules.RestrictedContainer) -> None:
     """Delete a container's elements and objects, all or none. Raises NetlinkError."""
     requests = []
     for element in rules.elements_of(container):
