@@ -28,12 +28,8 @@ READONLY_PATHS = ("/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysr
 
 
 def security_option(host: HostConfig, name: str) -> str:
-    """Return the value of a security option, or ""."""
-    for option in host.security_opt or ():
-        for separator in ("=", ":"):
-            if option.startswith(name + separator):
-                return option[len(name) + 1 :]
-    return ""
+    """Return the first value of a security option, or ""."""
+    return next(iter(security_options(host, name)), "")
 
 
 def has_own_range(host: HostConfig) -> bool:
@@ -42,7 +38,7 @@ def has_own_range(host: HostConfig) -> bool:
 
 
 def security_options(host: HostConfig, name: str) -> list[str]:
-    """Return all values of an option that can be given several times, as `name=value` or `name:value`."""
+    """Return all values of a security option, which are written as `name=value` or `name:value`."""
     return [
         option[len(name) + 1 :] for option in host.security_opt or () if option.startswith((f"{name}=", f"{name}:"))
     ]
