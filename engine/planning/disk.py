@@ -15,7 +15,7 @@ from engine.planning.undo.limits import HEADROOM
 from engine.projections.views import Views
 
 SHRUNK_SHARE = 0.9
-"""If only this share of the free space is left, a wait ends early."""
+"""If the free space falls below this share of its earlier value, the engine stops waiting and frees more at once."""
 IMAGES_MAX = 64
 """The most images that one transaction removes."""
 

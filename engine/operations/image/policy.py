@@ -124,16 +124,16 @@ class PolicyEnforcer:
     ) -> AsyncGenerator[Statement | str, None]:
         """Yield the verifier's results. Keys come first, because they need no optional library."""
         verifier = self._context.drivers.signatures
-        keyless_error: DriverError | None = None
+        can_verify_keyless = required.has_identities
         async with aclosing(source.batches(digest)) as batches:
             async for batch in batches:
                 for result in await verifier.verify_with_keys(batch, required.key_paths) if required.key_paths else ():
                     yield result
-                if required.has_identities and keyless_error is None:
+                if can_verify_keyless:
                     try:
                         results = await verifier.verify_keyless(batch, trusted_root)
                     except DriverError as error:
-                        keyless_error = error
+                        can_verify_keyless = False
                         results = [f"cannot be verified: {error.message}"]
                     for result in results:
                         yield result

@@ -21,7 +21,7 @@ from engine.drivers.interfaces.signatures import UnverifiedSignature
 from engine.errors import DriverError, ErrorKind
 
 SIGNATURES_MAX = 32
-"""Under the tag, and again among the referrers. The newest are read."""
+"""The most signatures that are read under the tag, and again among the referrers. The newest are chosen."""
 SIGNATURE_BYTES_MAX = 256 << 10
 _BUNDLE_TYPE = "application/vnd.dev.sigstore.bundle.v0.3+json"
 _FORMATS = {"application/vnd.dev.cosign.simplesigning.v1+json": SIMPLE_SIGNING, _BUNDLE_TYPE: BUNDLE}

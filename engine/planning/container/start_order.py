@@ -19,7 +19,7 @@ from engine.aggregates.values.ids import ContainerID, short
 from engine.planning.container.compose import PROJECT_LABEL, SERVICE_LABEL, depends_on, project_of
 
 RECORDED_MAX = 32
-"""So many dependencies are recorded in an event."""
+"""The most dependencies that an event records."""
 NAME_LENGTH_MAX = 128
 _NEEDS = {"service_healthy": Need.HEALTHY, "service_completed_successfully": Need.COMPLETED}
 
@@ -54,7 +54,7 @@ class DependencyGraph:
     def dependencies(self, state: ContainerState) -> tuple[Dependency, ...]:
         """Return the dependencies of a container, each with its readiness.
 
-        Those of a dependency that does not run and is not going to, such as a completed job, are included.
+        If a dependency does not run and is not going to, such as a completed job, its own dependencies are included.
         """
         in_circle = self._circle_of(state)
         found: dict[Dependency, None] = {}

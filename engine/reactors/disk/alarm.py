@@ -31,7 +31,7 @@ LOW_BYTES_MAX = 1 << 30
 SIZES_VALID_S = 3600.0
 PAUSE_S_MIN = 10.0
 PAUSE_FACTOR = 20
-"""Measuring walks trees, so a shortage that comes and goes is measured again only after this multiple of that time."""
+"""Measuring walks whole trees, so the pause before the next measurement is this multiple of the last one's duration."""
 
 
 def low_space_bytes(disk: Disk) -> float:
@@ -40,7 +40,7 @@ def low_space_bytes(disk: Disk) -> float:
 
 
 class DiskAlarm:
-    """Knows the condition `disk` of the data root."""
+    """Provides the condition `disk`, and records `DiskFilled` when the data root's disk is nearly full."""
 
     def __init__(self, context: EngineContext, watch: DiskWatch, reclaimer: SpaceReclaimer, sizes: Sizes) -> None:
         self._context = context
@@ -82,7 +82,10 @@ class DiskAlarm:
         yield Condition(kind="disk", subject=root, severity=severity, cause=cause, remedy=remedy)
 
     async def run(self) -> None:
-        """Follow the readings until cancelled. After an event, the next needs twice the threshold free in between."""
+        """Follow the readings until cancelled.
+
+        A full disk is recorded once, and again only after twice the threshold has been free in between.
+        """
         data_root = Path(self._context.config.data_root)
         is_recorded = False
         measured_at = pause_s = 0.0

@@ -15,6 +15,7 @@ from engine.aggregates.decider import Recorded
 from engine.aggregates.image.transfer import TransferBegun, TransferDone
 from engine.aggregates.values.container.health import HealthStatus
 from engine.clock import SECOND_NS
+from engine.planning.container.compose import depends_on
 from replay.explain.container.runs import ContainerHistory, Run
 from replay.explain.container.start_order import deferrals_after
 from replay.log.reader import Log
@@ -27,7 +28,6 @@ PULL_WINDOW_NS = 600 * SECOND_NS
 """A pull belongs to a container that is created within this time after it."""
 EVENTS_MAX = 5_000
 """The number of events before the creation in which the pull is looked for."""
-DEPENDS_ON = "com.docker.compose.depends_on"
 PHASES = {
     "pull": "to pull its image",
     "volume": "to prepare its volumes",
@@ -86,7 +86,7 @@ def _phases_before_first_run(log: Log, history: ContainerHistory) -> Counter[str
         return Counter()
     ready = next((r for r in history.events if isinstance(r.event, c.ContainerVolumesFilled)), created)
     phases = Counter(pull=_pull_ns(log, created, created.event.image_id), volume=ready.time_ns - created.time_ns)
-    if (created.event.config.labels or {}).get(DEPENDS_ON):
+    if depends_on(created.event.config.labels):
         # Compose creates all containers first, and starts each when its dependencies are ready.
         phases["dependency"] = request.time_ns - ready.time_ns
     return +phases  # without negative times, from a clock that was set back

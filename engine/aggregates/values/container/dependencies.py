@@ -16,8 +16,8 @@ class Need(enum.Enum):
     """What a container needs from a dependency.
 
     Attributes:
-        STARTED: That it runs.
-        RUNNING: The same, but a start fails without it, because of a shared namespace or a link.
+        STARTED: That it runs. This only orders the starts, as `service_started` and `--volumes-from` do.
+        RUNNING: That it runs, or else the start fails: for a shared namespace or a link.
         HEALTHY: That it is healthy, or that it runs if it has no health check.
         COMPLETED: That it has ended with exit code 0.
     """

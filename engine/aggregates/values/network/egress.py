@@ -67,7 +67,7 @@ class Action(enum.Enum):
 
     Attributes:
         REFUSED: It tried to reach a destination that is not in its list.
-        LOOKUP: It tried to look up a name that is not in its list.
+        LOOKUP: It tried to look up a name that is not in its list. Allowed look-ups are not counted.
         REACHED: It sent to a destination while its traffic was recorded.
     """
 
