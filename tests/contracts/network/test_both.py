@@ -19,12 +19,14 @@ import trio
 
 from engine.aggregates.values.drift import Deviation
 from engine.aggregates.values.ids import ContainerID
+from engine.aggregates.values.network.egress import parse_policy
 from engine.aggregates.values.network.endpoints import PublishedPort
 from engine.drivers.interfaces.drift import Ledger
 from engine.drivers.interfaces.network import NameRecord, NetworkInventory
 from engine.errors import DriverError
 from tests.contracts.network.test_resolver import exchange_udp
 from tests.simulation.drivers.network import (
+    SimulatedEgressFilter,
     SimulatedNetworkInspector,
     SimulatedNetworks,
     SimulatedResolver,
@@ -52,6 +54,7 @@ async def world(request: pytest.FixtureRequest) -> AsyncIterator[World]:
             networks=SimulatedNetworks(*common),
             sandboxes=SimulatedSandboxes(*common),
             resolver=SimulatedResolver(*common[1:]),
+            egress=SimulatedEgressFilter(*common[1:]),
             inspector=SimulatedNetworkInspector(*common),
         )
         world = World(cast(Any, networking), cast(Any, None), -1, nursery)
@@ -269,3 +272,20 @@ async def names(world: World, container: Container, *queried: str) -> list[str]:
             answer = dnslib.DNSRecord.parse(await exchange_udp(world, container.netns_fd, "127.0.0.11", packet))
             addresses += [str(row.rdata) for row in answer.rr]
     return addresses
+
+
+async def test_every_step_of_an_egress_list_can_be_repeated(world: World) -> None:
+    """The engine repeats them after a crash or an error. tests/e2e/security/test_egress.py tests the traffic."""
+    egress, policy = world.networking.egress, parse_policy(("example.com:443,10.0.0.0/8:5432",))
+    container_id = ContainerID(secrets.token_hex(32))
+    first = world.plan_join(await world.network(18), container_id, 2)
+    second = world.plan_join(await world.network(19, ipv6=True), container_id, 2, interface="eth1")
+    await egress.release(container_id)
+    for joins in ([first], [second], [first, second]):
+        await egress.restrict(container_id, policy, joins)
+    for joins in ([second], [second], [first]):
+        await egress.leave(container_id, joins)
+        assert await egress.attempts(container_id, policy) == ()
+    for _ in range(2):
+        await egress.release(container_id)
+    assert await egress.attempts(container_id, policy) == ()
