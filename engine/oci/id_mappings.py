@@ -51,7 +51,8 @@ def map_owner(spec: dict[str, Any], point: MountPoint, owner: tuple[int, int], i
     """
     id_map = id_map or ALL_IDS
     user = _on_host(id_map, spec["process"]["user"]["uid"], spec["process"]["user"]["gid"])
-    if point.rw and any(owner_id == 0 != user_id for owner_id, user_id in zip(owner, user, strict=True)):
+    is_writable = point.rw or point.read_only_non_recursive  # The mapping applies to the mounts below it too.
+    if is_writable and any(owner_id == 0 != user_id for owner_id, user_id in zip(owner, user, strict=True)):
         raise Rejected(
             Reason.INVALID,
             f"idmap: {point.source} belongs to root or its group ({owner[0]}:{owner[1]}), so the container could "

@@ -68,6 +68,8 @@ def check_volume(name: str, local_options: Mapping[str, str]) -> None:
         kind = "belongs to a plugin"
     elif {"bind", "rbind"} & set(local_options.get("o", "").split(",")):
         kind = "is a folder of the host; mount the folder with idmap instead"
+    elif local_options.get("device") and local_options.get("type") != "tmpfs":
+        kind = "is on a device or a share that may be mounted elsewhere too"
     else:
         return
     raise Rejected(Reason.INVALID, f"conflicting options: {OWN_RANGE} and the volume {name}, which {kind}")

@@ -125,6 +125,7 @@ class ContainerCreator:
         request = replace(request, host=host)
         plan = planner.plan(request, image, config, container_id, name=name, at=context.clock.now_ns())
         await self._check_mounted_images(plan.command)
+        ids.check_volumes(context, plan.command, facts.volume_drivers)
         command = await self._with_checked_mounts(plan.command, options, facts)
         command = await self._with_encrypted_secrets(command, plan.env)
         await self._append(command, facts, cause)
@@ -267,4 +268,5 @@ class ContainerCreator:
 
 
 def _with_writable_submounts(point: MountPoint) -> MountPoint:
-    return replace(point, read_only_non_recursive=True) if point.type == "bind" and not point.rw else point
+    is_affected = point.type == "bind" and not point.rw and not point.idmap  # No old client relies on it with idmap.
+    return replace(point, read_only_non_recursive=True) if is_affected else point

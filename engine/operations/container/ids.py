@@ -5,7 +5,7 @@ For a container with neither, these functions read no file and no state.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import Any
 
 from engine.aggregates.catalog import ID_RANGES
@@ -16,11 +16,13 @@ from engine.aggregates.system.id_ranges import STREAM_KEY, LeaseIdRange
 from engine.aggregates.values.container.id_map import ALL_IDS, NO_RANGE, IdMap, IdPool, own_range, pool_of, with_owner
 from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.container.security import has_own_range
+from engine.aggregates.values.volume.drivers import VolumeDriver
 from engine.drivers.interfaces.runtime import RootFilesystem
 from engine.oci import id_mappings
 from engine.oci.spec import is_remapped
 from engine.operations.context import EngineContext
 from engine.planning import transactions
+from engine.planning.container.create import volumes_of
 
 
 def first_lease(context: EngineContext, command: CreateContainer) -> tuple[LeaseIdRange, ...]:
@@ -28,6 +30,19 @@ def first_lease(context: EngineContext, command: CreateContainer) -> tuple[Lease
     if not has_own_range(command.host):
         return ()
     return (LeaseIdRange(container_id=command.container_id, pool=_pool(context)),)
+
+
+def check_volumes(context: EngineContext, command: CreateContainer, drivers: Mapping[str, VolumeDriver]) -> None:
+    """Check the volumes of a new container, before they are filled with the files of its image.
+
+    Raises:
+        Rejected: It has a range of its own, and cannot use one of them.
+    """
+    for new in volumes_of(command, drivers) if has_own_range(command.host) else ():
+        if (volume := context.views.volumes.get(new.name)) is not None:
+            check_volume(new.name, volume.opened(context.vault.decrypt).local_options)
+        else:
+            check_volume(new.name, new.options if new.mount_options is None else new.mount_options)
 
 
 async def prepare_start(context: EngineContext, state: ContainerState, external_runtime: str, correlation: str) -> None:

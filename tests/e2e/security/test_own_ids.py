@@ -10,6 +10,7 @@ import struct
 import subprocess
 import tarfile
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
@@ -18,6 +19,7 @@ from tests.e2e.security.test_user_namespaces import copy_of_etc
 from tests.support.clients.compose import install_plugin
 from tests.support.engine import Engine, running_engine
 from tests.support.guides import Guide, config_flag
+from tests.support.images import busybox_layer, image_of
 
 pytestmark = pytest.mark.root
 BASE, SIZE = 1_900_000_000, 65536
@@ -105,6 +107,32 @@ def owners_in(engine: Engine, route: str) -> dict[str, tuple[int, int]]:
     assert status == 200, body
     with tarfile.open(fileobj=io.BytesIO(body)) as tar:
         return {member.name: (member.uid, member.gid) for member in tar}
+
+
+def load_hostile(engine: Engine, *entries: tuple[str, bytes, str]) -> str:
+    """Load busybox with more entries of root, each as (path, type, target of a link). Files are setuid."""
+    layer = io.BytesIO()
+    with tarfile.open(fileobj=layer, mode="w") as tar:
+        for path, kind, target in entries:
+            member = tarfile.TarInfo(path)
+            member.type, member.linkname, member.mode = kind, target, 0o4755
+            tar.addfile(member)
+    image = image_of(busybox_layer(), layer.getvalue(), Cmd=["true"], Env=["PATH=/bin"])
+    assert engine.request("POST", "/images/load", image.docker_archive("hostile:latest"))[0] == 200
+    return "hostile"
+
+
+@contextmanager
+def mounted(engine: Engine, kind: str, folder: Path) -> Iterator[Path]:
+    """Mount a new file system in the engine's mount namespace, and yield its path as this process reaches it."""
+    assert engine.process is not None
+    enter = ("nsenter", "--mount", f"--target={engine.process.pid}")
+    folder.mkdir()
+    subprocess.run([*enter, "mount", "-t", kind, "-o", "mode=755", kind, folder], check=True)
+    try:
+        yield Path(f"/proc/{engine.process.pid}/root{folder}")
+    finally:
+        subprocess.run([*enter, "umount", "--lazy", folder], check=True)
 
 
 def test_the_guide(restartable: Engine, etc: Path, tmp_path: Path) -> None:
@@ -269,6 +297,18 @@ def test_a_link_does_not_let_docker_cp_do_more_than_the_container(engine: Engine
     assert os.listdir(tmp_path / "private") == ["key"]
 
 
+def test_an_image_cannot_fill_a_folder_of_the_host_through_a_volume(engine: Engine, tmp_path: Path) -> None:
+    """WIN-40: an empty volume gets the image's files, with their owners, when the container is created."""
+    image = load_hostile(engine, ("data", tarfile.DIRTYPE, ""), ("data/sh", tarfile.REGTYPE, ""))
+    options = ("type=none", "o=bind", f"device={tmp_path}")
+    engine.cli("volume", "create", *(f"--opt={option}" for option in options), "folder")
+    new_volume = ",".join(("--mount=dst=/data", *(f"volume-opt={option}" for option in options)))
+    for mount in ("--volume=folder:/data", new_volume):
+        error = refusal(engine, "run", *OWN, mount, image)
+        assert os.listdir(tmp_path) == []
+        assert "is a folder of the host" in error
+
+
 def test_no_user_of_the_host_can_run_a_setuid_program_of_a_volume(engine: Engine) -> None:
     """WIN-40: it belongs to root on disk, behind the data root's mode."""
     shell(engine, "cp /bin/busybox /data/sh; chmod 4755 /data/sh; chmod 777 /data", *OWN, "-v", "data:/data")
@@ -354,6 +394,20 @@ def test_a_folder_of_root_is_mapped_only_for_reading(engine: Engine, project: Pa
     assert os.listdir(project) == []
 
 
+def test_no_mount_below_a_mapped_folder_of_root_is_writable(engine: Engine, tmp_path: Path) -> None:
+    """WIN-40: before API 1.44, and on request, a read-only bind leaves the mounts below it writable."""
+    with mounted(engine, "tmpfs", tmp_path / "below") as below:
+        host = {"SecurityOpt": ["userns=auto"], "Binds": [f"{tmp_path}:/src:ro,idmap"]}
+        body = {"Image": "busybox", "Cmd": ["touch", "/src/below/planted"], "HostConfig": host}
+        assert engine.request("POST", "/v1.43/containers/create?name=old", body)[0] == 201
+        old = engine.cli("start", "--attach", "old", check=False)
+        mount = f"--mount=type=bind,src={tmp_path},dst=/src,ro,bind-recursive=writable"
+        new = engine.cli("run", *OWN, "--security-opt=idmap=/src", mount, "busybox", *body["Cmd"], check=False)
+        assert os.listdir(below) == []
+        assert "Read-only file system" in old.stderr
+        assert "setuid programs of root" in new.stderr
+
+
 def test_a_socket_of_root_is_usable_only_if_it_is_mapped(engine: Engine) -> None:
     """WIN-40: read-only, so the container cannot open it to others."""
     connect = "/usr/bin/python3 -Sc \"import _socket as s; s.socket(s.AF_UNIX).connect('$path')\""
@@ -411,13 +465,15 @@ def test_what_cannot_be_enforced_is_not_started(engine: Engine, tmp_path: Path) 
     """WIN-40: shared namespaces, volumes outside the data root, ids outside the range, other file systems."""
     sleeper(engine, "own", *OWN, "--ipc", "shareable")
     engine.cli("volume", "create", "-o", "type=none", "-o", "o=bind", "-o", f"device={tmp_path}", "folder")
-    engine.cli("volume", "create", "-o", "type=sysfs", "-o", "device=sysfs", "kernel")
+    engine.cli("volume", "create", "-o", "type=btrfs", "-o", "o=subvol=home", "-o", "device=/dev/sda1", "disk")
+    engine.cli("volume", "create", "-o", "type=tmpfs", "-o", "device=tmpfs", "memory")
+    engine.cli("run", *OWN, "-v", "memory:/data", "busybox", "touch", "/data/file")
     for options, message in (
         ((*OWN, "--network", "container:own"), "the network namespace of another container"),
         (("--pid", "container:own"), "its PID namespace cannot be shared"),
         (("--ipc", "container:own"), "its IPC namespace cannot be shared"),
         ((*OWN, "-v", "folder:/data"), "the volume folder, which is a folder of the host"),
-        ((*OWN, "-v", "kernel:/data:nocopy"), "has no id-mapped mounts"),
+        ((*OWN, "-v", "disk:/data:nocopy"), "the volume disk, which is on a device or a share"),
         ((*OWN, "-u", "70000"), "only the ids up to 65535"),
         (("-v", "/sys/kernel:/src:ro,idmap"), "has no id-mapped mounts"),
     ):
