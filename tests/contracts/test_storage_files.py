@@ -266,6 +266,17 @@ async def rootfs_of_second(storage: LinuxStorage, *layers: bytes) -> RootFilesys
     return await rootfs_of(storage, *layers)
 
 
+async def test_the_source_of_an_idmap_bind_is_not_reached_through_a_link(storage: LinuxStorage, tmp_path: Path) -> None:
+    """The engine refuses links too, but a running container can create one after that check."""
+    (tmp_path / "private").mkdir()
+    (tmp_path / "private/key").touch()
+    (tmp_path / "cache").symlink_to("private")
+    mount = FilesMount(source=str(tmp_path / "cache"), destination="/cache", rw=False, maps_owner=True)
+    root = root_of(await rootfs_of(storage, layer_of({"a": None})), mounts=(mount,))
+    with pytest.raises(DriverError, match="symbolic links"):
+        await storage.files.stat(root, "/cache/key")
+
+
 @pytest.mark.parametrize("destination", ["/host/proc", "/with space"])
 async def test_a_bind_of_proc_leads_to_no_file_of_the_host(
     storage: LinuxStorage, tmp_path: Path, destination: str

@@ -297,6 +297,22 @@ def test_a_link_does_not_let_docker_cp_do_more_than_the_container(engine: Engine
     assert os.listdir(tmp_path / "private") == ["key"]
 
 
+def test_docker_cp_does_not_act_as_root_where_owners_cannot_be_mapped(engine: Engine, tmp_path: Path) -> None:
+    """WIN-40: ramfs stands in for NFS. The other files of the stopped container can still be copied."""
+    with mounted(engine, "ramfs", tmp_path / "share") as share:
+        (share / "private").mkdir(0o700)
+        (share / "private" / "key").touch()
+        options = (*OWN, "-v", f"{tmp_path}/share:/host", "-v", f"{tmp_path}/share/private/key:/key")
+        engine.cli("run", "--name", "job", *options, "busybox", "ln", "-s", "/host/private", "/out")
+        assert engine.request("GET", "/containers/job/archive?path=/out/key")[0] != 200
+        assert copy_in(engine, "job", "/out") != 200
+        assert copy_in(engine, "job", "/", "host/private/planted") != 200
+        assert os.listdir(share / "private") == ["key"]
+        for path in ("/host", "/key"):
+            assert "only while the container runs" in refusal(engine, "cp", f"job:{path}", str(tmp_path / "copy"))
+        assert copy_in(engine, "job", "/tmp") == 200
+
+
 def test_an_image_cannot_fill_a_folder_of_the_host_through_a_volume(engine: Engine, tmp_path: Path) -> None:
     """WIN-40: an empty volume gets the image's files, with their owners, when the container is created."""
     image = load_hostile(engine, ("data", tarfile.DIRTYPE, ""), ("data/sh", tarfile.REGTYPE, ""))

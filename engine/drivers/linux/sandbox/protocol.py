@@ -55,6 +55,8 @@ class Mount(TypedDict, total=False):
     is_device: bool
     shared_parent: str
     id_map: IdMaps | None
+    needs_id_map: bool
+    exact_source: bool
     lowers: list[str]
     upper: str
     work: str

@@ -11,7 +11,7 @@ import os
 import stat
 from collections.abc import Iterator, Sequence
 
-from engine.drivers.linux.libc import mount_overlay
+from engine.drivers.linux.libc import RESOLVE_NO_SYMLINKS, mount_overlay, openat2
 from engine.drivers.linux.sandbox.protocol import IdMaps, Mount
 from engine.drivers.linux.supervisor import id_maps, kernel
 
@@ -75,7 +75,7 @@ def reopen_read_only(fd: int) -> None:
 
 def _add_bind(mount: Mount) -> None:
     try:
-        with _closing(os.open(mount["source"], os.O_PATH | os.O_CLOEXEC)) as source:
+        with _closing(_open_source(mount)) as source:
             clone = _clone(source, mount.get("subpath", ""))
     except (FileNotFoundError, NotADirectoryError):
         if mount.get("optional"):
@@ -83,11 +83,26 @@ def _add_bind(mount: Mount) -> None:
         raise
     with _closing(clone) as tree:
         kernel.set_mount_attributes(tree, b"", _attributes(mount), recursive=True)
-        if id_map := mount.get("id_map"):
-            # If the file system cannot shift owners, the host's are visible.
-            with contextlib.suppress(OSError), _closing(_user_namespace(id_map)) as namespace:
-                kernel.shift_owners(tree, namespace, recursive=True)
-        _attach(tree, _NEW_ROOT + mount["target"])
+        id_map = mount.get("id_map")
+        if id_map and not _try_shift_owners(tree, id_map) and mount.get("needs_id_map"):
+            _make_mount_point(tree, _NEW_ROOT + mount["target"])
+        else:
+            _attach(tree, _NEW_ROOT + mount["target"])
+
+
+def _open_source(mount: Mount) -> int:
+    if not mount.get("exact_source"):
+        return os.open(mount["source"], os.O_PATH | os.O_CLOEXEC)
+    return openat2(kernel.AT_FDCWD, os.fsencode(mount["source"]), os.O_PATH, resolve=RESOLVE_NO_SYMLINKS)
+
+
+def _try_shift_owners(tree: int, id_map: IdMaps) -> bool:
+    try:
+        with _closing(_user_namespace(id_map)) as namespace:
+            kernel.shift_owners(tree, namespace, recursive=True)
+    except OSError:
+        return False
+    return True
 
 
 def _add_overlay(mount: Mount) -> None:
@@ -152,12 +167,16 @@ def _attributes(mount: Mount) -> int:
     return attributes
 
 
-def _attach(tree: int, target: str) -> None:
+def _make_mount_point(tree: int, target: str) -> None:
     os.makedirs(os.path.dirname(target), exist_ok=True)
     if stat.S_ISDIR(os.fstat(tree).st_mode):
         os.mkdir(target)
     else:
         os.mknod(target)
+
+
+def _attach(tree: int, target: str) -> None:
+    _make_mount_point(tree, target)
     with _closing(os.open(target, os.O_PATH | os.O_CLOEXEC)) as mount_point:
         kernel.move_mount(tree, mount_point)
 

@@ -23,7 +23,9 @@ class Bind(msgspec.Struct, frozen=True):
         is_device: The source is a device, which can be opened.
         shared_parent: A directory above the source. Binds with the same one are on one mount, so that hard links
             between them work. They are writable, and nothing else of the parent is visible.
-        id_map: Show the owners that a container with this map sees.
+        id_map: Show the owners that a container with this map sees. If the file system cannot, the host's are visible.
+        needs_id_map: In that case the task gets an empty directory or file on which nothing is mounted.
+        exact_source: The source itself must not contain a symbolic link.
         target: The path in the worker's root. By default it gets a number.
     """
 
@@ -36,6 +38,8 @@ class Bind(msgspec.Struct, frozen=True):
     is_device: bool = False
     shared_parent: str = ""
     id_map: IdMaps | None = None
+    needs_id_map: bool = False
+    exact_source: bool = False
     target: str = ""
 
 

@@ -112,7 +112,15 @@ class LinuxFiles:
         if mount.lowers:
             return Overlay(mount.lowers, subpath=mount.subpath)
         id_map = encode_id_map(mount.id_map or (self._id_map if root.remapped else None))
-        return Bind(mount.source, writable=mount.rw, subpath=mount.subpath, optional=mount.optional, id_map=id_map)
+        return Bind(
+            mount.source,
+            writable=mount.rw,
+            subpath=mount.subpath,
+            optional=mount.optional,
+            id_map=id_map,
+            needs_id_map=mount.id_map is not None,
+            exact_source=mount.maps_owner,
+        )
 
 
 def _overlay(root: FilesRoot, *, writable: bool) -> Overlay:

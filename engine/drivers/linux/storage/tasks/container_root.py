@@ -29,7 +29,7 @@ def enter(fields: RootFields, mounts: Sequence[Mount]) -> list[Mount]:
     """Change the root, and return it as the only tree of the task. No descriptor of the host stays open.
 
     Raises:
-        TaskError: The container has just ended.
+        TaskError: The container has just ended, or the path is in a bind whose owners cannot be mapped.
     """
     own_process = os.open("/proc/self", _DIRECTORY)
     process = fields["process"]
@@ -103,8 +103,10 @@ def _enter_stopped(fields: RootFields, mounts: Sequence[Mount]) -> None:
     # The mount points are resolved in the empty root, so even a mistake here could not reach the host.
     enter_empty_root(mounts)
     root = os.open(fields["root"], _DIRECTORY)
+    unmapped = _cover_unmapped(fields, mounts)
     for source, destination, _ in sorted(fields["mounts"], key=lambda mount: mount[1].count("/")):
-        if os.path.exists(source):  # It may be optional.
+        is_left_out = any(destination.startswith(f"{parent}/") for parent in unmapped)
+        if os.path.exists(source) and _is_mounted(source) and not is_left_out:  # It may be optional.
             tree = kernel.open_tree(os.fsencode(source), recursive=True)
             target = _mount_point(root, source, destination)
             kernel.move_mount(tree, target)
@@ -116,6 +118,25 @@ def _enter_stopped(fields: RootFields, mounts: Sequence[Mount]) -> None:
         kernel.set_mount_attributes(root, b"", kernel.MOUNT_ATTR_RDONLY, recursive=False)
     os.fchdir(root)
     os.chroot(".")
+    for destination in unmapped if "\0" not in fields["path"] else ():
+        if f"{os.path.realpath('/' + fields['path'])}/".startswith(f"{os.path.realpath(destination)}/"):
+            reason = "its file system has no id-mapped mounts"
+            raise TaskError("conflict", f"{destination} can be reached only while the container runs: {reason}")
+
+
+def _cover_unmapped(fields: RootFields, mounts: Sequence[Mount]) -> list[str]:
+    """Replace the binds whose owners could not be mapped by empty, read-only ones, and return their destinations.
+
+    In the real ones this process would be the host's root, wherever the container's links lead it.
+    """
+    sources = {mount["target"] for mount in mounts if mount.get("needs_id_map") and not _is_mounted(mount["target"])}
+    for source in filter(os.path.isdir, sources):
+        cover(os.fsencode(source))
+    return [destination for source, destination, _ in fields["mounts"] if source in sources]
+
+
+def _is_mounted(tree: str) -> bool:
+    return os.stat(tree).st_dev != os.stat("/").st_dev
 
 
 def _restrict_tree(own_process: int, attributes: int) -> None:
