@@ -313,6 +313,35 @@ def test_docker_cp_does_not_act_as_root_where_owners_cannot_be_mapped(engine: En
         assert copy_in(engine, "job", "/tmp") == 200
 
 
+@pytest.mark.parametrize("mode", ["rw", "idmap"])
+def test_an_image_cannot_make_the_start_create_files_of_the_host(engine: Engine, project: Path, mode: str) -> None:
+    """WIN-40: a working directory or a mount point, also behind a link, in a folder that is closed to the container."""
+    project.chmod(0o755)
+    closed, public = project / "closed", project / "public"
+    for folder, permissions in ((closed, 0o755), (public, 0o777)):
+        folder.mkdir()
+        folder.chmod(permissions)
+        os.chown(folder, 2000, 2000)
+    run = ("run", "--rm", *OWN, "-v", f"{project}:/host:{mode}")
+    for arguments in (
+        ("-w", "/host/closed/work", "busybox", "true"),
+        ("-u", "999", "-v", "/host/closed/volume", "busybox", "true"),
+        (load_hostile(engine, ("etc/hosts", tarfile.SYMTYPE, "/host/closed/.profile")),),
+    ):
+        error = engine.cli(*run, *arguments, check=False).stderr
+        assert os.listdir(closed) == []
+        assert "permission denied" in error
+    engine.cli(*run, "-w", "/host/public/work", "busybox", "true")
+
+
+def test_an_image_cannot_move_its_devices_to_the_host(engine: Engine, project: Path) -> None:
+    """WIN-40: the container itself may create no device."""
+    image = load_hostile(engine, ("dev", tarfile.SYMTYPE, "/src"))
+    error = engine.cli("run", *OWN, "-v", f"{project}:/src:idmap", image, check=False).stderr
+    assert os.listdir(project) == []
+    assert "symbolic link" in error
+
+
 def test_an_image_cannot_fill_a_folder_of_the_host_through_a_volume(engine: Engine, tmp_path: Path) -> None:
     """WIN-40: an empty volume gets the image's files, with their owners, when the container is created."""
     image = load_hostile(engine, ("data", tarfile.DIRTYPE, ""), ("data/sh", tarfile.REGTYPE, ""))

@@ -357,15 +357,16 @@ def _build_tree(plan: ContainerPlan, settings: Settings, user_namespace_fd: int 
     )
     rootfs.mount_overlay(layers, mountpoint)
     root_fd = os.open(mountpoint, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
+    uids = () if plan["user_namespace"] is None else plan["user_namespace"]["uids"]
     for entry in plan["mounts"]:
         is_shared_mqueue = entry["type"] == "mqueue" and not plan["clone_flags"] & kernel.CLONE_NEWIPC
-        rootfs.mount_one(root_fd, entry, user_namespace_fd, "" if is_shared_mqueue else layers["label"], sources)
+        rootfs.mount_one(root_fd, entry, uids, user_namespace_fd, "" if is_shared_mqueue else layers["label"], sources)
     if sources >= 0:
         os.close(sources)
     if plan["devices"] is not None:
-        rootfs.make_devices(root_fd, plan["devices"])
+        rootfs.make_devices(root_fd, plan["devices"], uids)
     # Created before the root becomes read-only
-    rootfs.make_working_directory(root_fd, os.fsencode(plan["process"]["cwd"]))
+    rootfs.make_working_directory(root_fd, os.fsencode(plan["process"]["cwd"]), uids)
     os.close(root_fd)
     _renew_guard(settings)  # after `id_maps.create_in`
     rootfs.enter(mountpoint, shared=shared)

@@ -19,7 +19,12 @@ from .. import id_maps, kernel
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
+    from collections.abc import Sequence
+
     from ..protocol.plans import MountPlan, RootfsPlan
+
+    Uids = Sequence[tuple[int, int, int]]
+    """The ranges of a container's user namespace, as (inside, outside, count); empty if it has the host's."""
 
 OPTIONS_MAX = 4000
 LINKS_MAX = 40
@@ -152,7 +157,7 @@ def _escaped(path: bytes) -> bytes:
     return path.replace(b"\\", b"\\\\").replace(b":", b"\\:").replace(b",", b"\\,")
 
 
-def open_destination(root_fd: int, path: bytes, *, directory: bool) -> int:
+def open_destination(root_fd: int, path: bytes, uids: Uids, *, directory: bool) -> int:
     """Return an O_PATH descriptor of `path` inside the root. What is missing is created with mode 0755."""
     try:
         return kernel.open_in_root(root_fd, path, os.O_PATH)
@@ -174,14 +179,14 @@ def open_destination(root_fd: int, path: bytes, *, directory: bool) -> int:
             resolved = [] if target.startswith(b"/") else resolved
             remaining = _parts(target) + remaining
         else:
-            _make_missing(parent, part, directory=directory or bool(remaining))
+            _make_missing(parent, part, uids, directory=directory or bool(remaining))
             resolved = [*resolved, part]
         os.close(parent)
         parent = kernel.open_in_root(root_fd, b"/" + b"/".join(resolved), os.O_PATH)
     return parent
 
 
-def make_working_directory(root_fd: int, path: bytes) -> None:
+def make_working_directory(root_fd: int, path: bytes, uids: Uids) -> None:
     """Create the working directory, because an image's WorkingDir need not exist.
 
     Other errors are reported when the process enters it.
@@ -189,7 +194,10 @@ def make_working_directory(root_fd: int, path: bytes) -> None:
     try:
         os.close(kernel.open_in_root(root_fd, path, os.O_PATH | os.O_DIRECTORY))
     except FileNotFoundError:
-        os.close(open_destination(root_fd, path, directory=True))
+        try:
+            os.close(open_destination(root_fd, path, uids, directory=True))
+        except PermissionError as error:
+            raise MountError(error.errno, f"mkdir {os.fsdecode(path)}: permission denied") from error
     except OSError:
         return
 
@@ -205,11 +213,24 @@ def _read_link(parent: int, name: bytes) -> bytes:
         return b""
 
 
-def _make_missing(parent: int, name: bytes, *, directory: bool) -> None:
+def _make_missing(parent: int, name: bytes, uids: Uids, *, directory: bool) -> None:
     try:
         os.stat(name, dir_fd=parent, follow_symlinks=False)
     except FileNotFoundError:
+        if uids:
+            _check_may_create(parent, uids)
         id_maps.create_in(parent, lambda: _make(parent, name, directory=directory))
+
+
+def _check_may_create(directory: int, uids: Uids) -> None:
+    """Raise PermissionError for a directory of the host in which the container could not create a file itself.
+
+    This process has the host's privileges, but the image chooses the path, and the container would own the new file.
+    """
+    status = os.fstat(directory)
+    is_own = any(first <= status.st_uid < first + count for _, first, count in uids)
+    if not is_own and not status.st_mode & stat.S_IWOTH:
+        raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
 
 
 def _make(parent: int, name: bytes, *, directory: bool) -> None:
@@ -219,12 +240,13 @@ def _make(parent: int, name: bytes, *, directory: bool) -> None:
         os.close(os.open(name, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC, 0o755, dir_fd=parent))
 
 
-def mount_one(root_fd: int, entry: MountPlan, user_namespace: int = -1, label: str = "", sources: int = -1) -> None:
+def mount_one(root_fd: int, entry: MountPlan, uids: Uids, user_namespace: int, label: str, sources: int) -> None:
     """Make one mount inside the root.
 
     Args:
         root_fd: The container's root.
         entry: The mount.
+        uids: Limit where the mount point may be created.
         user_namespace: Maps the owners of an entry that is `shifted`, like those of the root.
         label: The SELinux label of new file systems.
         sources: The mount in which an entry with `from_sources` has its subpath.
@@ -243,11 +265,11 @@ def mount_one(root_fd: int, entry: MountPlan, user_namespace: int = -1, label: s
                 tree = (
                     _shifted_bind_source(root_fd, entry, user_namespace) if is_shifted else _bind_source(root_fd, entry)
                 )
-            _mount_bind(root_fd, entry, destination, tree)
+            _mount_bind(root_fd, entry, destination, tree, uids)
         elif entry["type"] == "cgroup":
-            _mount_cgroups(root_fd, entry, destination)
+            _mount_cgroups(root_fd, entry, destination, uids)
         else:
-            _mount_filesystem(root_fd, entry, destination, label.encode())
+            _mount_filesystem(root_fd, entry, destination, label.encode(), uids)
     except OSError as error:
         message = f'error mounting "{entry["source"]}" to rootfs at "{entry["destination"]}": '
         if not isinstance(error, MountError):
@@ -255,7 +277,7 @@ def mount_one(root_fd: int, entry: MountPlan, user_namespace: int = -1, label: s
         raise MountError(error.errno, message + (error.strerror or "").lower()) from error
 
 
-def _mount_filesystem(root_fd: int, entry: MountPlan, destination: bytes, label: bytes) -> None:
+def _mount_filesystem(root_fd: int, entry: MountPlan, destination: bytes, label: bytes, uids: Uids) -> None:
     if entry["type"] in ("proc", "sysfs"):
         _refuse_links(root_fd, destination, entry["type"])
     flags = entry["flags"]
@@ -264,7 +286,7 @@ def _mount_filesystem(root_fd: int, entry: MountPlan, destination: bytes, label:
         data = b",".join(filter(None, (_mode_of(root_fd, destination), data)))
     if label and entry["type"] in ("tmpfs", "devpts"):
         data = b",".join(filter(None, (data, _option(b"context", label))))
-    target = open_destination(root_fd, destination, directory=True)
+    target = open_destination(root_fd, destination, uids, directory=True)
     _refuse_proc(root_fd, target, -1 if entry["type"] == "proc" else None)
     kernel.mount(os.fsencode(entry["source"]), fd_path(target), entry["type"].encode(), flags, data)
     os.close(target)
@@ -317,11 +339,11 @@ def _is_procfs(tree: int) -> bool:
     return kernel.filesystem_type(tree) == kernel.PROC_MAGIC and os.fstat(tree).st_ino == PROC_ROOT_INODE
 
 
-def _mount_bind(root_fd: int, entry: MountPlan, destination: bytes, tree: int) -> None:
+def _mount_bind(root_fd: int, entry: MountPlan, destination: bytes, tree: int, uids: Uids) -> None:
     if entry["attributes"]:
         kernel.set_mount_attributes(tree, b"", entry["attributes"], recursive=entry["attributes_recursive"])
     directory = stat.S_ISDIR(os.fstat(tree).st_mode)
-    target = open_destination(root_fd, destination, directory=directory)
+    target = open_destination(root_fd, destination, uids, directory=directory)
     _refuse_proc(root_fd, target, tree)
     if stat.S_ISDIR(os.fstat(target).st_mode) != directory:
         raise OSError(errno.ENOTDIR, os.strerror(errno.ENOTDIR))  # the error of mount(2); move_mount(2) returns EINVAL
@@ -471,14 +493,14 @@ def _set_attributes(root_fd: int, entry: MountPlan, destination: bytes) -> None:
     os.close(top)
 
 
-def _mount_cgroups(root_fd: int, entry: MountPlan, destination: bytes) -> None:
+def _mount_cgroups(root_fd: int, entry: MountPlan, destination: bytes, uids: Uids) -> None:
     """Mount the cgroup file systems.
 
     v2 is one mount. v1 is a tmpfs with one mount for each hierarchy; without a cgroup namespace, the container's own
     cgroups are bound there instead, as in runc.
     """
     flags = entry["flags"] & ~kernel.MS_RDONLY
-    target = open_destination(root_fd, destination, directory=True)
+    target = open_destination(root_fd, destination, uids, directory=True)
     if entry["unified"]:
         kernel.mount(b"cgroup", fd_path(target), b"cgroup2", flags)
         os.close(target)
@@ -503,7 +525,7 @@ def _mount_cgroups(root_fd: int, entry: MountPlan, destination: bytes) -> None:
     _set_attributes(root_fd, entry, destination)
 
 
-def make_devices(root_fd: int, devices: list[tuple[str, int, int, int, int, int]]) -> None:
+def make_devices(root_fd: int, devices: list[tuple[str, int, int, int, int, int]], uids: Uids) -> None:
     """Create device nodes and the usual links in /dev.
 
     A device is (path, mode with type, major, minor, uid, gid). The uid -1 stands for the container's root.
@@ -511,7 +533,7 @@ def make_devices(root_fd: int, devices: list[tuple[str, int, int, int, int, int]
     previous_umask = os.umask(0)
     for path, mode, major, minor, uid, gid in devices:
         directory, _, name = path.rpartition("/")
-        parent = open_destination(root_fd, os.fsencode(directory), directory=True)
+        parent = _open_device_directory(root_fd, os.fsencode(directory or "/"), uids)
         try:
             os.mknod(name, mode, os.makedev(major, minor), dir_fd=parent)
         except FileExistsError:
@@ -520,7 +542,7 @@ def make_devices(root_fd: int, devices: list[tuple[str, int, int, int, int, int]
         if uid >= 0:
             os.chown(name, uid, gid, dir_fd=parent, follow_symlinks=False)
         os.close(parent)
-    parent = open_destination(root_fd, b"/dev", directory=True)
+    parent = _open_device_directory(root_fd, b"/dev", uids)
     for target, link in DEVICE_LINKS:
         if link == b"core" and not os.path.exists(target):
             continue  # a kernel without CONFIG_PROC_KCORE; source: runc libcontainer/rootfs_linux.go
@@ -530,6 +552,18 @@ def make_devices(root_fd: int, devices: list[tuple[str, int, int, int, int, int]
             continue
     os.close(parent)
     os.umask(previous_umask)
+
+
+def _open_device_directory(root_fd: int, path: bytes, uids: Uids) -> int:
+    """Like `open_destination`. A container in a user namespace must not get devices into a bind through a link."""
+    directory = open_destination(root_fd, path, uids, directory=True)
+    if not uids:
+        return directory
+    os.close(directory)
+    try:
+        return kernel.open_in_root(root_fd, path, os.O_PATH, resolve=kernel.RESOLVE_NO_SYMLINKS)
+    except OSError as error:
+        raise MountError(error.errno, f"cannot create devices in {os.fsdecode(path)}: it is a symbolic link") from error
 
 
 def enter(root: bytes, *, shared: bool) -> None:

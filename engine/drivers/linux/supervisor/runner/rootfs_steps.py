@@ -45,6 +45,7 @@ def tree(plan: ContainerPlan, mountpoint: str) -> bytes:
     layers = plan["rootfs"]
     is_remapped = plan["user_namespace"] is not None
     if is_remapped:
+        _refuse_paths_in_binds(plan)
         common, layers = rootfs.layers_below(layers, mountpoint)
         steps += copy_mount(kernel.AT_FDCWD, common), _SHIFT_OWNERS, s.open_file(mountpoint, _DIRECTORY, TARGET), ATTACH
     steps += _overlay(layers, mountpoint), s.open_file(mountpoint, _DIRECTORY, ROOT)
@@ -58,6 +59,20 @@ def tree(plan: ContainerPlan, mountpoint: str) -> bytes:
     if plan["root_propagation"]:
         steps.append(call("mount", 0, "/", 0, plan["root_propagation"]))
     return b"".join(steps)
+
+
+def _refuse_paths_in_binds(plan: ContainerPlan) -> None:
+    """Raise UnsupportedError if a step could create a file of the host. Only the fallback checks whether it may.
+
+    Comparing the paths is enough, because these steps follow no links.
+    """
+    mounts = plan["mounts"]
+    binds = tuple(
+        _normalized(entry["destination"]) + "/" for entry in mounts if entry["type"] == "bind" and not entry["shifted"]
+    )
+    for path in (plan["process"]["cwd"], *(entry["destination"] for entry in mounts)) if binds else ():
+        if _normalized(path).startswith(binds):
+            raise UnsupportedError("a path inside a bind, with a user namespace")
 
 
 @lru_cache(maxsize=8)
