@@ -169,7 +169,8 @@ def _normalized_domain(domain: str) -> str:
         address = ipaddress.IPv6Address(host.strip("[]"))
         host = str(address.ipv4_mapped or f"[{address}]")
     host = DEFAULT_DOMAIN if host in _HUB_ALIASES else host
-    return host if int(port) in _DEFAULT_PORTS else f"{host}:{int(port)}"
+    number = int(port) % (1 << 16)  # as getaddrinfo(3) reads it
+    return host if number in _DEFAULT_PORTS else f"{host}:{number}"
 
 
 def _check_absolute(path: str) -> None:

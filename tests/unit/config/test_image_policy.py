@@ -32,6 +32,7 @@ KEY = {"signed-by": [{"key": "/key.pub"}]}
         ("example.com/shop", "example.com/shop"),
         (f"EXAMPLE.com:0443/shop/a/b:1@sha256:{'0' * 64}", "example.com/shop"),
         ("example.com:80/shop/web", "example.com/shop"),
+        (f"example.com:{65536 + 443}/shop/web", "example.com/shop"),
         ("example.com/shopping", "example.com"),
         ("example.com:5000/shop", ""),
         ("example.com.evil.org/shop", ""),
