@@ -8,6 +8,7 @@ from __future__ import annotations
 import ast
 import inspect
 import sys
+import textwrap
 import tomllib
 from functools import cache
 from importlib import metadata
@@ -122,6 +123,13 @@ def test_what_the_adapter_needs_of_sigstore() -> None:
     common_checks = inspect.getsource(Verifier._verify_common_signing_cert)
     assert "entry = bundle.log_entry" in common_checks
     assert "entry._verify(" in common_checks
+    # The adapter replaces this method, so it would skip any check that is added to it.
+    replaced = ast.walk(ast.parse(textwrap.dedent(inspect.getsource(TransparencyLogEntry._verify))))
+    calls = {ast.unparse(node.func) for node in replaced if isinstance(node, ast.Call)}
+    assert calls == {"verify_merkle_inclusion", "verify_checkpoint", "self._verify_set", "_logger.debug"}
+    major, minor, *_ = map(int, metadata.version("sigstore").split("."))
+    (requirement,) = map(Requirement, PROJECT["optional-dependencies"]["sigstore"])
+    assert f"{major}.{minor + 1}" not in requirement.specifier, "private names can change in a minor release"
 
 
 def test_every_imported_library_is_declared_with_a_lower_bound_that_the_lock_meets() -> None:
