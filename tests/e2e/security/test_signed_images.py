@@ -459,6 +459,15 @@ def test_keyless(shop: Shop, engine: Engine, tmp_path: Path, bundle: bool) -> No
     assert engine.process is not None
     assert "pydantic" not in Path(f"/proc/{engine.process.pid}/maps").read_text()
 
+    for services in ("certificateAuthorities", "tlogs"):
+        retired = json.loads(sigstore.trusted_root.read_text())
+        (service,) = retired[services]
+        service.get("publicKey", service)["validFor"]["end"] = "2021-01-01T00:00:00Z"
+        (tmp_path / "retired.json").write_text(json.dumps(retired))
+        shop.trust({"identity": WORKFLOW, "issuer": GITHUB}, **{"trusted-root": str(tmp_path / "retired.json")})
+        assert "was retired" in refusal(engine, "pull", name)
+    shop.trust({"identity": WORKFLOW, "issuer": GITHUB}, **root)
+
     if not bundle:
         signature = shop.signature("keyless", image)
         _, late, valid = signature["layers"]

@@ -9,6 +9,7 @@ import hashlib
 import json
 from base64 import b64decode, b64encode
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 from cryptography import x509
@@ -18,7 +19,7 @@ from sigstore.models import Bundle, TransparencyLogEntry, TrustedRoot
 from sigstore.verify import Verifier
 
 from engine.drivers.linux.sandbox.protocol import TaskError
-from engine.drivers.linux.signatures import formats
+from engine.drivers.linux.signatures import formats, retirement
 from engine.drivers.linux.signatures.formats import Fields, InvalidSignatureError, one_line
 
 _CERTIFICATE_ANNOTATION = "dev.sigstore.cosign/certificate"
@@ -54,13 +55,14 @@ def verify_keyless(fields: Fields) -> list[Fields | str]:
     """See `SignatureVerifier.verify_keyless`."""
     try:
         verifier = Verifier(trusted_root=TrustedRoot.from_file(fields["trusted_root"]))
+        trusted_root = json.loads(Path(fields["trusted_root"]).read_bytes())
     except (OSError, ValueError, IndexError, SigstoreError) as error:
         reason = (error.strerror or "").lower() if isinstance(error, OSError) else one_line(error)
         raise TaskError("system", f"cannot use the trusted root {fields['trusted_root_path']}: {reason}") from error
-    return formats.verify_each(fields["signatures"], partial(_verify, verifier))
+    return formats.verify_each(fields["signatures"], partial(_verify, verifier, trusted_root))
 
 
-def _verify(verifier: Verifier, signature: Fields) -> Fields:
+def _verify(verifier: Verifier, trusted_root: Fields, signature: Fields) -> Fields:
     content = b64decode(signature["content"])
     try:
         if signature["format"] == formats.SIMPLE_SIGNING:
@@ -74,6 +76,7 @@ def _verify(verifier: Verifier, signature: Fields) -> Fields:
             subject = formats.read_statement(*verifier.verify_dsse(bundle, _AnyIdentity()))
     except SigstoreError as error:
         raise InvalidSignatureError(f"is invalid ({one_line(error)})") from error
+    retirement.check(bundle, trusted_root)
     return {"signer": _signer(bundle.signing_certificate), **subject}
 
 
