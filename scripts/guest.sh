@@ -13,6 +13,7 @@ pack=$(mktemp -d)
 trap 'rm -rf "$pack"' EXIT
 cp "$(PATH=.tools/cli/usr/bin:$PATH command -v docker)" "$pack/docker"
 cp "$(command -v tini-static)" "$pack/docker-init"
+cp .tools/usr/libexec/docker/cli-plugins/docker-compose "$pack"
 # Compiled here, including pytest's own form of the tests, because an emulated machine takes half a minute for it.
 env -u PYTHONDONTWRITEBYTECODE .venv/bin/python -m pytest --collect-only -qq "${@%% *}" >/dev/null
 # Without the programs that check the code, and those for other tests.
@@ -34,7 +35,7 @@ for test in "$@"; do
     cp docker-init /usr/local/bin
     [ -e $python ] || tar -xPf python.tar
     tar -xf project.tar -C $project
-    export PATH=\$PWD:\$PATH ISHMAEL_PATIENCE=5 ISHMAEL_WATCHED=${ISHMAEL_WATCHED:-40}
+    export PATH=\$PWD:\$PATH ISHMAEL_CLIENTS_ON_PATH=1 ISHMAEL_PATIENCE=5 ISHMAEL_WATCHED=${ISHMAEL_WATCHED:-40}
     cd $project
     for name in .venv/bin/python*; do ln -sf $python \$name; done
     .venv/bin/python -m pytest --timeout ${GUEST_TIMEOUT_S:-3600} -p no:cacheprovider $test") || status=1
