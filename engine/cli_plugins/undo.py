@@ -25,19 +25,20 @@ Document = Mapping[str, Any]
 
 def _undo(client: Client, arguments: Namespace) -> None:
     new_name = getattr(arguments, "as")
-    if arguments.list and any((arguments.name, arguments.type, new_name, arguments.forget, arguments.dry_run)):
+    changes = {"as": new_name, "new-subnets": arguments.new_subnets}
+    if arguments.list and any((arguments.name, arguments.type, *changes.values(), arguments.forget, arguments.dry_run)):
         raise CommandError("--list can be combined only with --json")
     if arguments.all and not arguments.forget:
         raise CommandError("--all needs --forget")
-    if new_name and arguments.forget:
-        raise CommandError("--as cannot be combined with --forget")
+    if any(changes.values()) and arguments.forget:
+        raise CommandError("--as and --new-subnets cannot be combined with --forget")
     query = {"name": arguments.name, "type": arguments.type, "dry-run": arguments.dry_run}
     if arguments.list:
         answer = client.json("GET", "/undo")
     elif arguments.forget:
         answer = client.json("POST", "/undo/forget", {**query, "all": arguments.all})
     else:
-        answer = client.json("POST", "/undo/restore", {**query, "as": new_name})
+        answer = client.json("POST", "/undo/restore", {**query, **changes})
     if arguments.json:
         print(json.dumps(answer))
     elif arguments.list:
@@ -123,6 +124,7 @@ PLUGIN = Command(
         Argument("--list", "list what was removed, by whom, and until when it is kept"),
         Argument("--dry-run", "check and print what would happen, and change nothing"),
         Argument("--as", "restore one object under another name", "NEW_NAME"),
+        Argument("--new-subnets", "give a network another subnet if its automatic one was taken"),
         Argument("--type", "the type of the object, if several have its name", "TYPE", complete=lambda _: TYPES[:4]),
         Argument("--forget", "erase the files and secrets now, instead of restoring them"),
         Argument("--all", "with --forget: everything that is kept, of all users"),

@@ -87,15 +87,20 @@ class UndoOperations:
         views = self._context.views
         return limits.sizes_of(views.kept.listed(), views.images)
 
-    async def restore(self, choice: Choice, cause: Cause, *, new_name: str = "", dry_run: bool = False) -> Outcome:
-        """Restore a removal or an object, and wait until the containers that ran are started."""
+    async def restore(
+        self, choice: Choice, cause: Cause, *, new_name: str = "", new_subnets: bool = False, dry_run: bool = False
+    ) -> Outcome:
+        """Restore a removal or an object, and wait until the containers that ran are started.
+
+        `new_name` is for a single object. With `new_subnets`, a network whose automatic subnet was taken gets another.
+        """
         if not self._context.config.undo.enabled:
             raise Rejected(Reason.NOT_IMPLEMENTED, 'undo is turned off by "undo" in daemon.json')
         removals = self.removals()
         removal = select(removals, choice, cause.actor)
         sizes = self.sizes()
         selection = selection_of(removal.records, self._context.views, new_name)
-        if any(record.removed.network for record in selection.records):
+        if new_subnets:
             selection = with_free_subnets(selection, (await self._networks.planner()).address_space())
         warnings = [*selection.notes, *self._limit_warnings(removal), *await self._missing_binds(selection.records)]
         pulls = await self._restore(selection, cause, dry_run=dry_run)

@@ -29,7 +29,11 @@ def blueprint(undo: UndoOperations) -> Blueprint:
     async def restore() -> Response:
         query = Query.of(request)
         outcome = await undo.restore(
-            _choice(query), cause_of(request), new_name=query.text("as"), dry_run=query.flag("dry-run")
+            _choice(query),
+            cause_of(request),
+            new_name=query.text("as"),
+            new_subnets=query.flag("new-subnets"),
+            dry_run=query.flag("dry-run"),
         )
         return json_response(serializers.restored(outcome))
 

@@ -227,6 +227,8 @@ def _check_network(settings: NetworkSettings, others: Sequence[tuple[NetworkID, 
             taken = taken_subnets([NetworkState(network_id=network_id, settings=other)])
             if any(overlap(subnet, other_subnet) for other_subnet in taken):
                 message = f"the subnet {subnet} of network {settings.name} is in use by network {other.name}"
+                if settings.has_automatic_subnets:
+                    message += "; `docker undo --new-subnets` gives it another, unless a container has a static address"
                 raise Rejected(Reason.CONFLICT, message)
     ipam.check_bridge(settings, others)
     if not settings.config_only:

@@ -104,13 +104,16 @@ def test_a_container_returns_as_it_was(engine: Engine) -> None:
     assert web in engine.replay("sql", "SELECT id FROM containers WHERE removed_at IS NULL", "--json").stdout
 
 
-def test_a_network_gets_another_subnet_if_its_automatic_one_was_taken(engine: Engine) -> None:
+def test_on_request_a_network_gets_another_subnet_if_its_automatic_one_was_taken(engine: Engine) -> None:
     engine.post("/networks/create", {"Name": "front"})
     create(engine, "web", NetworkMode="front")
     engine.post("/containers/web/start")
     remove(engine, "1.1", "/containers/web?force=1", "/networks/front")
     engine.post("/networks/create", {"Name": "other"})
-    answer = engine.post("/undo/restore")
+    assert "--new-subnets" in refusal(engine)
+    answer = json.loads(engine.out("undo", "front", "--new-subnets", "--dry-run", "--json"))
+    assert answer["Warnings"]
+    answer = engine.post("/undo/restore?new-subnets=1")
     taken, pool = (engine.json(f"/networks/{name}")["IPAM"]["Config"][0] for name in ("other", "front"))
     assert answer["Warnings"] == [f"network front gets {pool['Subnet']}, because {taken['Subnet']} is in use"]
     assert f"default via {pool['Gateway']}" in engine.out("exec", "web", "ip", "route")
