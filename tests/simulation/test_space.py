@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import SupportsIndex
 
 import trio
 from msgspec.structs import replace
 
 from engine.aggregates.system.disk import FreeingStep, SpaceFreed
+from engine.drivers.interfaces.storage import RotatedFile
 from tests.simulation.checkers import history
 from tests.simulation.drivers.storage import FREE_BYTES, REGISTRY
 from tests.simulation.lives import IMAGE
@@ -127,6 +129,42 @@ def test_a_step_that_fails_does_not_stop_the_later_ones(tmp_path: Path) -> None:
         world.refuse("list log files", times=100)
         leave_free(world.machine, 1000)
         await trio.sleep(10)
+        assert await pulled(world) == set()
+
+    play(tmp_path, story, CONFIG)
+
+
+def test_a_removed_volume_stays_if_a_step_that_took_too_long_has_freed_enough(tmp_path: Path) -> None:
+    async def story(world: World) -> None:
+        await world.create("web")
+        add_rotated_file(world.machine, world.state("web").container_id, KEEP_FREE_BYTES)
+        await world.ask("POST", "/volumes/create", {"Name": "old"}, status=201)
+        await world.ask("DELETE", "/volumes/old", status=204)
+        await trio.sleep(10)
+        world.hold("delete log file", after=True)
+        leave_free(world.machine, KEEP_FREE_BYTES // 2)
+        await trio.sleep(200)
+        assert world.machine.kept_volumes
+
+    play(tmp_path, story, CONFIG)
+
+
+class Refilled(list[RotatedFile]):
+    """The rotated files of a container that writes them as fast as they are deleted."""
+
+    def pop(self, index: SupportsIndex = -1) -> RotatedFile:
+        return self[index]
+
+
+def test_output_that_is_rotated_all_the_time_does_not_hold_up_the_later_steps(tmp_path: Path) -> None:
+    async def story(world: World) -> None:
+        await pull(world, "unused")
+        await world.create("talker")
+        add_rotated_file(world.machine, world.state("talker").container_id, 1000)
+        world.machine.rotated = {path: Refilled(files) for path, files in world.machine.rotated.items()}
+        await trio.sleep(10)
+        leave_free(world.machine, KEEP_FREE_BYTES // 2)
+        await trio.sleep(200)
         assert await pulled(world) == set()
 
     play(tmp_path, story, CONFIG)

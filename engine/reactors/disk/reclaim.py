@@ -37,6 +37,8 @@ STEP_S_MAX = 60.0
 SETTLE_S_MAX = 35.0
 """btrfs shows the space of deleted files after its next commit, which comes every 30 s."""
 RETRY_S = 10.0
+REFILLED_STEPS = frozenset((FreeingStep.BUILD_CACHE, FreeingStep.ROTATED_OUTPUT))
+"""These may find a little every time. So after one has freed less than was missing, the later steps get their turn."""
 
 
 class Freed(NamedTuple):
@@ -98,26 +100,41 @@ class SpaceReclaimer:
         """Take the first step that frees something, until enough is free or no step does. Return the disk then."""
         cause = Cause(actor=f"reactor:{REACTOR}", correlation=f"disk-{self._context.entropy.hex_id()[:12]}")
         disk = await self._after_emptying_trash()
-        while plans.missing_bytes(self._config.keep_free, disk):
-            for step in FreeingStep:
-                # What undo cannot get back is not given up for the headroom alone.
-                is_allowed = step is not FreeingStep.KEPT_FILES or plans.is_short(self._config.keep_free, disk)
-                if is_allowed and (freed := await self._take(step, disk, cause)).objects:
-                    break
-            else:
-                break
+        steps = list(FreeingStep)
+        drained: set[FreeingStep] = set()
+        while steps and (needed_bytes := plans.missing_bytes(self._config.keep_free, disk)):
+            step = steps.pop(0)
+            if step is FreeingStep.KEPT_FILES and not plans.is_short(self._config.keep_free, disk):
+                break  # What undo cannot get back is not given up for the headroom alone.
+            freed = await self._take(step, needed_bytes, cause)
+            if freed is not None and not freed.objects:
+                continue
+            # A step that has failed or taken too long may have deleted much, too.
             before, disk = disk, await self._after_emptying_trash()
-            report = ReportFreed(
-                step=step,
-                count=freed.objects,
-                freed_bytes=freed.size or max(0, disk.free - before.free),
-                free_bytes=before.free,
-                keep_free_bytes=bytes_of(self._config.keep_free, disk.total),
-            )
-            await self._record(report, cause)
-            with trio.move_on_after(SETTLE_S_MAX):
-                while plans.is_space_pending(before, disk, freed.size):
-                    disk = await self._watch.next_reading()
+            if freed is not None:
+                disk = await self._report_and_settle(step, freed, before, disk, cause)
+            elif disk.free <= before.free:
+                continue
+            if step not in REFILLED_STEPS:
+                drained.clear()
+            elif freed is not None and freed.size < needed_bytes:
+                drained.add(step)
+            steps = [other for other in FreeingStep if other not in drained]
+        return disk
+
+    async def _report_and_settle(self, step: FreeingStep, freed: Freed, before: Disk, disk: Disk, cause: Cause) -> Disk:
+        """Record what a step has freed, and return the disk once the file system shows that space."""
+        report = ReportFreed(
+            step=step,
+            count=freed.objects,
+            freed_bytes=freed.size or max(0, disk.free - before.free),
+            free_bytes=before.free,
+            keep_free_bytes=bytes_of(self._config.keep_free, disk.total),
+        )
+        await self._record(report, cause)
+        with trio.move_on_after(SETTLE_S_MAX):
+            while plans.is_space_pending(before, disk, freed.size):
+                disk = await self._watch.next_reading()
         return disk
 
     async def _after_emptying_trash(self) -> Disk:
@@ -125,16 +142,16 @@ class SpaceReclaimer:
         await log_failure(files.empty_trash, "cannot empty the trash")
         return await files.disk()
 
-    async def _take(self, step: FreeingStep, disk: Disk, cause: Cause) -> Freed:
-        """Take one step. If it fails, the later ones must still get their turn."""
+    async def _take(self, step: FreeingStep, needed_bytes: int, cause: Cause) -> Freed | None:
+        """Take one step. Return None if it fails, because the later ones must still get their turn."""
         try:
             with trio.fail_after(STEP_S_MAX):
-                return await self._steps[step](plans.missing_bytes(self._config.keep_free, disk), cause)
+                return await self._steps[step](needed_bytes, cause)
         except (DriverError, Rejected) as error:
             logger.warning("cannot free space (%s): %s", step.value, error.message)
         except trio.TooSlowError:
             logger.warning("cannot free space (%s): it takes more than %g s", step.value, STEP_S_MAX)
-        return Freed()
+        return None
 
     async def _record(self, command: Command, cause: Cause) -> None:
         """Append an event if the log has room. Space is freed either way."""
