@@ -19,7 +19,7 @@ from engine.aggregates.image.image import (
     ImageTagged,
     ImageUntagged,
 )
-from engine.aggregates.image.transfer import TransferDone
+from engine.aggregates.image.transfer import TransferBegun, TransferDone, TransferFailed
 
 _TRANSFERS_ACTOR = "reactor:images"
 
@@ -29,7 +29,7 @@ class ImageUse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     Attributes:
         used_at: The last time, in ns.
-        is_pulled: A pull has added it, and no build has had it as its result.
+        is_pulled: A pull has added it, and it was neither built nor loaded since.
         own_tags: The tags that a user has given it, sorted.
     """
 
@@ -38,7 +38,7 @@ class ImageUse(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     own_tags: tuple[str, ...] = ()
 
 
-_Dumped = tuple[dict[str, ImageUse], dict[str, tuple[str, ...]]]
+_Dumped = tuple[dict[str, ImageUse], dict[str, tuple[str, ...]], dict[str, str]]
 
 
 class ImageUses:
@@ -57,12 +57,16 @@ class ImageUses:
         ImageRemoved,
         ImageTagged,
         ImageUntagged,
+        TransferBegun,
         TransferDone,
+        TransferFailed,
     )
 
     def __init__(self) -> None:
         self._uses: dict[str, ImageUse] = {}
         self._of_container: dict[str, tuple[str, ...]] = {}
+        self._loads: dict[str, str] = {}
+        """The loads in progress by transfer id, each with the causation of its events."""
 
     def get(self, image_id: str) -> ImageUse:
         return self._uses.get(image_id) or ImageUse()
@@ -70,12 +74,20 @@ class ImageUses:
     def apply(self, recorded: Recorded) -> None:
         key = recorded.key
         used: Iterable[str] = (key,)
+        is_loaded = recorded.cause.causation in self._loads.values()
         match recorded.event:
             case ContainerCreated(image_id=image_id, mounts=mounts):
                 used = self._of_container[key] = (image_id, *(point.image_id for point in mounts if point.image_id))
             case ContainerRemoved():
                 used = self._of_container.pop(key, ())
-            case TransferDone(images=images) | BuildFinished(sources=images):
+            case TransferBegun(kind="load"):
+                self._loads[key] = f"@{recorded.position}"
+            case TransferFailed():
+                self._loads.pop(key, None)
+            case TransferDone(images=images):
+                self._loads.pop(key, None)
+                used = images
+            case BuildFinished(sources=images):
                 used = images
             case ImageAdded(origin=origin):
                 self._uses[key] = ImageUse(is_pulled=origin == "pull")
@@ -94,17 +106,19 @@ class ImageUses:
                 return
         for used_id in used:
             if (use := self._uses.get(used_id)) is not None:
-                self._uses[used_id] = replace(use, used_at=max(use.used_at, recorded.time_ns))
+                used_at = max(use.used_at, recorded.time_ns)
+                self._uses[used_id] = replace(use, used_at=used_at, is_pulled=use.is_pulled and not is_loaded)
 
     def _set_own_tags(self, image_id: str, tags: Iterable[str]) -> None:
         self._uses[image_id] = replace(self.get(image_id), own_tags=tuple(sorted(tags)))
 
     def dump(self) -> object:
-        return (dict(self._uses), dict(self._of_container))
+        return (dict(self._uses), dict(self._of_container), dict(self._loads))
 
     def restore(self, dumped: bytes) -> None:
-        self._uses, self._of_container = msgspec.msgpack.decode(dumped, type=_Dumped)
+        self._uses, self._of_container, self._loads = msgspec.msgpack.decode(dumped, type=_Dumped)
 
     def reset(self) -> None:
         self._uses.clear()
         self._of_container.clear()
+        self._loads.clear()

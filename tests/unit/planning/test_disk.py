@@ -40,9 +40,9 @@ def add_image(views: Views, name: str, *chain: str, use: ImageUse | None = None,
     )
     state = ImageState(image_id=ImageID(name), status=ImageStatus.READY, layers=layers, **fields)
     views.images.settle(IMAGE.stream(name), state)
-    uses, containers = msgspec.to_builtins(views.image_uses.dump())
+    uses, *rest = msgspec.to_builtins(views.image_uses.dump())
     uses[name] = use or ImageUse(used_at=len(uses), is_pulled=True)
-    views.image_uses.restore(msgspec.msgpack.encode((uses, containers)))
+    views.image_uses.restore(msgspec.msgpack.encode((uses, *rest)))
 
 
 def collectable(views: Views, *held: str) -> list[str]:

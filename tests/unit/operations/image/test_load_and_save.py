@@ -21,11 +21,12 @@ from engine.aggregates.image.transfer import BeginTransfer, LeaseContent, Transf
 from engine.aggregates.values.ids import DiffID
 from engine.aggregates.values.image.layers import chain_ids
 from engine.drivers.linux.storage.image.blobs import LAYER_TAR
+from engine.planning.disk import collectable_images
 from tests.support.images import digest, image_of, layer_of
 from tests.support.served_engine import MemoryRegistry, TestEngine, running_engine
 from tests.unit.api.harness import connected, in_thread
 from tests.unit.api.test_server import read_all
-from tests.unit.operations.image.test_pull import once
+from tests.unit.operations.image.test_pull import once, pull
 
 pytestmark = pytest.mark.root
 
@@ -52,6 +53,19 @@ async def test_a_docker_archive_is_loaded_with_its_names(tmp_path: Path, wrap: o
         assert (tree / "etc/motd").read_bytes() == b"hello\n"
         assert engine.reactor_context.application.live(TRANSFER) == ()
         assert await engine.images.prune() == 0, "nothing is left that is not the image's"
+
+
+@pytest.mark.parametrize("name", ["alpine:latest", "mine:v1"])
+async def test_a_loaded_image_is_not_deleted_for_space_although_it_was_pulled_before(tmp_path: Path, name: str) -> None:
+    image = image_of(BASE)
+    registry = MemoryRegistry()
+    registry.push("docker.io/library/alpine", "latest", image)
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        context = engine.reactor_context
+        await engine.lines("POST", pull("alpine"))
+        assert collectable_images(context.views, (), context.clock.now_ns())
+        await engine.lines("POST", "/images/load", image.docker_archive(name), headers=TAR)
+        assert not collectable_images(context.views, (), context.clock.now_ns())
 
 
 async def test_an_oci_layout_without_names_is_reported_by_its_id(tmp_path: Path) -> None:
