@@ -1,4 +1,4 @@
-"""The label that protects a container or a volume from removal."""
+"""The labels that protect a container or a volume from removal, or exempt it from undo."""
 
 from __future__ import annotations
 
@@ -7,6 +7,8 @@ from collections.abc import Mapping
 from engine.errors import Reason, Rejected
 
 KEEP_LABEL = "ishmael.keep"
+ORCHESTRATOR_LABELS = ("io.kubernetes.pod.uid", "com.hashicorp.nomad.alloc_id")
+"""Undo does not keep containers with one of these."""
 _OFF = frozenset({"false", "0", "no"})
 
 

@@ -10,6 +10,7 @@ COMPOSE = "com.docker.compose."
 PROJECT_LABEL = COMPOSE + "project"
 SERVICE_LABEL = COMPOSE + "service"
 CONFIG_HASH_LABEL = COMPOSE + "config-hash"
+DEPENDS_ON_MAX = 256
 _PROJECT_NAME = regexp.compile(r"[a-zA-Z0-9][\w.-]{0,254}")
 
 
@@ -28,6 +29,7 @@ def project_of(labels: Mapping[str, str] | None) -> str:
 
 
 def depends_on(labels: Mapping[str, str] | None) -> dict[str, str]:
-    """Return the services that a container of Compose waits for, each with the condition."""
-    entries = (entry.split(":") for entry in (labels or {}).get(COMPOSE + "depends_on", "").split(",") if entry)
+    """Return the services that a container of Compose waits for, each with the condition; the first DEPENDS_ON_MAX."""
+    listed = (labels or {}).get(COMPOSE + "depends_on", "").split(",", DEPENDS_ON_MAX)[:DEPENDS_ON_MAX]
+    entries = (entry.split(":", 2) for entry in listed if entry)
     return {service: rest[0] if rest else "" for service, *rest in entries}

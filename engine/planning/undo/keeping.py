@@ -19,6 +19,7 @@ from engine.aggregates.network.network import NetworkCreateRequested, NetworkSta
 from engine.aggregates.values.container.signals import SIGKILL
 from engine.aggregates.values.ids import Digest, KeptID, short
 from engine.aggregates.values.image.reference import parse
+from engine.aggregates.values.protection import ORCHESTRATOR_LABELS
 from engine.aggregates.values.swarm.cluster import TASK_LABEL
 from engine.aggregates.values.volume.drivers import PLUGIN
 from engine.aggregates.volume import VolumeCreated, VolumeState
@@ -26,7 +27,6 @@ from engine.projections.networks import Networks
 
 ORCHESTRATORS = frozenset({"cri-dockerd", "k3s", "kubelet", "nomad"})
 """Programs that remove things to free space. The kubelet evicts pods if a removal frees nothing."""
-ORCHESTRATOR_LABELS = ("io.kubernetes.pod.uid", "com.hashicorp.nomad.alloc_id")
 OF_SWARM = "objects of a swarm are not kept"
 
 Commands = tuple[KeepObject, ...]
