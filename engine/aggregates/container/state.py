@@ -149,7 +149,9 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     restart_delay_ms: int = 0
     restart_due_at: int = 0
     by_policy: bool = False
-    """The scheduled or last start is the engine's own decision, so no client waits for its outcome."""
+    """The scheduled or last start is the engine's own decision, even if `docker start` has brought it forward."""
+    start_deferred: bool = False
+    """The scheduled or last start has had to wait for other containers."""
     freeze_failures: int = 0
     freeze_error: str = ""
     updates: int = 0
@@ -281,7 +283,9 @@ def evolve(state: ContainerState, event: e.ContainerEvent) -> ContainerState:
             return _stop_requested(state, event)
         case e.ContainerKillRequested():
             return _kill_requested(state, event)
-        case e.ContainerStartDeferred() | e.ContainerUnhealthyRestartDeferred():
+        case e.ContainerStartDeferred():
+            return replace(state, start_deferred=True)
+        case e.ContainerUnhealthyRestartDeferred():
             return state
         case e.ContainerFreezeFailed():
             failures = state.freeze_failures + 1
@@ -432,6 +436,7 @@ def _restart_scheduled(state: ContainerState, event: e.ContainerRestartScheduled
         state,
         restart_due_at=event.due_at,
         restart_delay_ms=event.delay_ms,
+        start_deferred=False,
         restart_count=event.restart_count,
         by_policy=event.restart_count > 0 or event.at_boot,  # The count of `docker restart` is 0.
         unhealthy_restarts=state.unhealthy_restarts if event.restart_count else 0,

@@ -153,9 +153,8 @@ class ContainerOperations:
         command = c.StartContainer(container_id=container_id, at=context.clock.now_ns(), checkpoint=checkpoint)
         state = context.newest(container_id)
         if state.status is Status.RESTARTING:
-            # As in moby, a container that waits for its restart counts as running. The policy continues with its delay
-            # and count.
-            raise Rejected(Reason.NOT_MODIFIED, "")
+            await self._bring_start_forward(state, command, cause)
+            return
         try:
             if state.status in STARTABLE:
                 await self._request_start(state, command, cause)
@@ -165,6 +164,14 @@ class ContainerOperations:
         except Rejected:
             await self._wait_for_auto_removal(container_id)
             raise
+
+    async def _bring_start_forward(self, state: ContainerState, command: c.StartContainer, cause: Cause) -> None:
+        """Make a start now that the restart policy has scheduled. The policy continues with its delay and count."""
+        if not state.start_deferred and state.failed_run != state.run:
+            raise Rejected(Reason.NOT_MODIFIED, "")  # As in moby, it counts as running in the delay after an exit.
+        self._check_namespace_owners(state)
+        await request_start(self._context, state, cause, command)
+        await self._wait_for_start(state.container_id)
 
     async def _request_start(
         self, state: ContainerState, command: c.StartContainer | c.RestartContainer, cause: Cause

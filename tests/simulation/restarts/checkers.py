@@ -106,7 +106,9 @@ def _retries(events: Iterable[Recorded]) -> Iterator[str]:
         if isinstance(event, c.ContainerStopRequested):
             restarted_by_user[key] = event.restart and not event.unhealthy_restart
         elif isinstance(event, c.ContainerStartRequested):
-            by_engine[key] = not restarted_by_user.pop(key, False) and recorded.cause.actor == "reactor:restart"
+            is_brought_forward = before.status is Status.RESTARTING and not event.restart  # by `docker start`
+            is_scheduled_start = recorded.cause.actor == "reactor:restart" or is_brought_forward
+            by_engine[key] = not restarted_by_user.pop(key, False) and is_scheduled_start
         elif isinstance(event, c.ContainerStartFailed):
             policy = before.host.restart_policy
             has_attempts = policy.name not in ("", "no") and not 0 < policy.maximum_retry_count <= before.restart_count

@@ -207,6 +207,34 @@ def test_a_user_overrides_the_wait(tell: Any) -> None:
     tell(story)
 
 
+def test_docker_start_does_not_wait_for_dependencies(tell: Any) -> None:
+    async def story(site: Site) -> None:
+        await site.run("db")
+        await site.run("app", f"db:{HEALTHY}")
+        site.failing.add("db")
+        await site.reboot()
+        await trio.sleep(5)
+        await site.world.ask("POST", "/containers/app/start", status=204)
+        assert site.status("app") == {Status.RUNNING}
+
+    tell(story)
+
+
+def test_docker_start_between_retries_reports_the_error_and_does_not_end_them(tell: Any) -> None:
+    async def story(site: Site) -> None:
+        await site.run("vpn", Binds=["data:/data"])
+        await site.run("client", NetworkMode="container:vpn")
+        site.world.refuse("mount volume", times=10)
+        await site.reboot()
+        await trio.sleep(20)
+        await site.world.ask("POST", "/containers/vpn/start", status=500)
+        await site.world.ask("POST", "/containers/client/start", status=409)
+        await trio.sleep(200)
+        assert site.status("vpn", "client") == {Status.RUNNING}
+
+    tell(story)
+
+
 def test_a_dependent_that_does_not_end_delays_a_shutdown_only_for_a_while(tell: Any) -> None:
     async def story(site: Site) -> None:
         names = [f"layer{number}" for number in range(6)]
