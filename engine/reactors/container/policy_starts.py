@@ -113,18 +113,22 @@ class PolicyStarts:
         while effect in effects.plan(state := context.container(effect.container_id)) and state.by_policy:
             is_overdue = trio.current_time() >= deadline
             dependencies = self._dependencies(state)
-            pending = for_the_record(awaited(dependencies, is_overdue=is_overdue))
+            pending = awaited(dependencies, is_overdue=is_overdue)
             if not pending:
                 return dependencies
             if not recorded.issuperset(pending):
                 recorded.update(pending)
                 defer = c.DeferStart(
-                    container_id=state.container_id, run=state.run, dependencies=pending, deadline=deadline_ns
+                    container_id=state.container_id,
+                    run=state.run,
+                    dependencies=for_the_record(pending),
+                    deadline=deadline_ns,
                 )
                 await context.application.execute(defer, cause=_cause(state))
                 continue
             with trio.CancelScope() if is_overdue else trio.move_on_at(deadline):
-                await self._until_changed(state, context.container(pending[0].container_id))
+                # All have to be ready. Replicas tend to be in their order, so the last one causes the fewest wake-ups.
+                await self._until_changed(state, context.container(pending[-1].container_id))
         return ()
 
     async def _until_changed(self, state: ContainerState, dependency: ContainerState) -> None:

@@ -14,6 +14,7 @@ from engine.aggregates.container import events as c
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.decider import Event, Recorded
 from engine.clock import SECOND_NS
+from engine.planning.container.start_order import RECORDED_MAX
 from replay.explain.container.facts import why
 from replay.log.reader import LogReader
 from replay.output.local_time import LocalTime
@@ -51,6 +52,7 @@ class Site:
         behaviour: Behaviour | None = None,
         labels: dict[str, str] | None = None,
         retries: int = 1,
+        interval_s: int = 2,
         **host: Any,
     ) -> None:
         compose = {"project": "site", "service": name, "config-hash": "1", "depends_on": depends_on}
@@ -61,7 +63,7 @@ class Site:
             "Labels": {f"com.docker.compose.{key}": value for key, value in compose.items()} | (labels or {}),
             "Healthcheck": {
                 "Test": ["CMD", "probe"],
-                "Interval": 2 * SECOND_NS,
+                "Interval": interval_s * SECOND_NS,
                 "Timeout": SECOND_NS,
                 "Retries": retries,
             },
@@ -231,6 +233,19 @@ def test_docker_start_between_retries_reports_the_error_and_does_not_end_them(te
         await site.world.ask("POST", "/containers/client/start", status=409)
         await trio.sleep(200)
         assert site.status("vpn", "client") == {Status.RUNNING}
+
+    tell(story)
+
+
+def test_a_wait_for_many_dependencies_is_recorded_once(tell: Any) -> None:
+    async def story(site: Site) -> None:
+        jobs = {f"job{number}": Behaviour(after_s=100 + number) for number in range(RECORDED_MAX + 3)}
+        for name, behaviour in jobs.items():
+            await site.run(name, policy="on-failure", behaviour=behaviour, NetworkMode="none", interval_s=1000)
+        await site.run("app", ",".join(f"{name}:service_completed_successfully" for name in jobs))
+        await site.reboot()
+        await trio.sleep(150)
+        assert (site.status("app"), len(site.events(c.ContainerStartDeferred))) == ({Status.RUNNING}, 1)
 
     tell(story)
 
