@@ -134,6 +134,8 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     health: Health = Health()
     health_since: int = 0
     """The time of the start, or of the last change of the health status."""
+    recovered_at: int = 0
+    """When it was last unpaused, or passed a probe after failed ones."""
     unhealthy_restarts: int = 0
     """The restarts in a row because the container was unhealthy."""
     egress: tuple[Attempt, ...] = ()
@@ -292,7 +294,9 @@ def evolve(state: ContainerState, event: e.ContainerEvent) -> ContainerState:
             return replace(state, freeze_failures=failures, freeze_error=event.error, frozen_by_commit=False)
         case e.ContainerUnpauseRequested():
             return replace(state, frozen_by_commit=False)
-        case e.ContainerPauseRequested() | e.ContainerPaused() | e.ContainerUnpaused() | e.ContainerExitRestored():
+        case e.ContainerUnpaused():
+            return replace(state, recovered_at=event.at)
+        case e.ContainerPauseRequested() | e.ContainerPaused() | e.ContainerExitRestored():
             return state
         case e.ContainerRemoved():
             return replace(state, checkpointing=None)
@@ -449,6 +453,7 @@ def _health_reported(state: ContainerState, event: e.ContainerHealthReported) ->
         state,
         health=Health(status=event.status, failing_streak=event.failing_streak, log=log),
         health_since=state.health_since if event.status is state.health.status else event.at,
+        recovered_at=event.at if state.health.failing_streak and not event.failing_streak else state.recovered_at,
     )
 
 

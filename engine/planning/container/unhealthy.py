@@ -5,6 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from engine.aggregates.container.automatic import earlier_unhealthy_restarts, is_left_unhealthy
+from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.restart import unhealthy_delay_ns
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.container.config import HealthConfig
@@ -54,7 +55,8 @@ def plan_restart(state: ContainerState, graph: DependencyGraph) -> RestartPlan:
         return RestartPlan(blockers=blockers)
     delay_ns = unhealthy_delay_ns(earlier_unhealthy_restarts(state))
     due_at = state.health_since + delay_ns
-    recovered_at = max((target.health_since for _, target in dependencies if target.alive), default=0)
+    recoveries = (max(target.health_since, target.recovered_at) for _, target in dependencies if target.alive)
+    recovered_at = max(recoveries, default=0)
     if recovered_at > state.health_since:
         # The container may have been unhealthy only because of its dependency, so one more probe decides.
         check = state.config.healthcheck or HealthConfig()
@@ -67,6 +69,7 @@ def plan_restart(state: ContainerState, graph: DependencyGraph) -> RestartPlan:
 def _is_in_trouble(dependency: Dependency, target: ContainerState) -> bool:
     if dependency.readiness is Readiness.STOPPED:
         return dependency.need is not Need.STARTED  # One that only had to start may be a job, or hold volumes.
-    is_ailing = target.health.status in (HealthStatus.STARTING, HealthStatus.UNHEALTHY)
+    is_paused = target.status in (Status.PAUSING, Status.PAUSED, Status.UNPAUSING)  # Then it is not probed.
+    is_ailing = is_paused or target.health.status in (HealthStatus.STARTING, HealthStatus.UNHEALTHY)
     # A failed probe counts too: the container may need fewer of them to become unhealthy than its dependency does.
     return dependency.readiness is Readiness.PENDING or is_ailing or target.health.failing_streak > 0

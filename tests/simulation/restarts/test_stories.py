@@ -344,6 +344,29 @@ def test_no_restart_while_a_dependency_is_becoming_unhealthy(tell: Any) -> None:
     tell(story)
 
 
+@pytest.mark.parametrize("trouble", ["failed probes", "pause"])
+@pytest.mark.parametrize("recovers", [False, True])
+def test_one_more_probe_decides_after_a_dependency_was_in_trouble_but_not_unhealthy(
+    tell: Any, trouble: str, recovers: bool
+) -> None:
+    async def story(site: Site) -> None:
+        await site.run("db", retries=100, interval_s=1)
+        await site.run("app", f"db:{HEALTHY}", labels=RESTART, interval_s=10)
+        await trio.sleep(15)
+        site.failing |= {"db", "app"} if trouble == "failed probes" else {"app"}
+        if trouble == "pause":
+            await site.world.ask("POST", "/containers/db/pause", status=204)
+        await trio.sleep(7)
+        site.failing -= {"db", "app"} if recovers else {"db"}
+        if trouble == "pause":
+            await site.world.ask("POST", "/containers/db/unpause", status=204)
+        await trio.sleep(15)
+        assert site.world.state("app").restart_count == (0 if recovers else 1)
+        site.failing.clear()
+
+    tell(story)
+
+
 @pytest.mark.parametrize("interruption", ["crash", "power", "stop", "kill"])
 def test_a_restart_survives_a_crash_but_not_a_users_stop(tell: Any, interruption: str) -> None:
     async def story(site: Site) -> None:
