@@ -21,8 +21,8 @@ class DiskConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab", forb
     images_unused_for: str = ""
 
     def __post_init__(self) -> None:
-        if self.keep_free:
-            bytes_of(self.keep_free, 0)
+        if self.keep_free and bytes_of(self.keep_free, 0) <= 100 and self.keep_free[-1].isdigit():
+            raise ValueError(f"keep-free needs a unit, as in 10% or 20GB: {self.keep_free}")
         if self.images_unused_for and not self.keep_free:
             raise ValueError("images-unused-for needs keep-free, because images are deleted only when space is short")
         if self.images_unused_for and self.images_unused_for_ns < SECOND_NS:

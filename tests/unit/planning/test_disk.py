@@ -127,6 +127,8 @@ def test_days_are_a_unit() -> None:
     [
         {"keep-free": "110%"},
         {"keep-free": "much"},
+        {"keep-free": "10"},
+        {"keep-free": "0.1"},
         {"keep_free": "10%"},
         {"images-unused-for": "30d"},
         {"keep-free": "10%", "images-unused-for": "0"},
