@@ -8,6 +8,7 @@ from itertools import count
 
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.ids import RESTRICTED_NAME
+from engine.aggregates.values.labels import ON_REPLACE, SNAPSHOT_LABEL
 from engine.aggregates.values.volume.drivers import LOCAL
 from engine.aggregates.volume import NAME_BYTES_MAX, VolumeState
 from engine.clock import SECOND_NS
@@ -15,11 +16,6 @@ from engine.errors import Reason, Rejected
 
 FROM_OPTION = "from"
 """The option of the driver `local` that makes a clone."""
-SNAPSHOT_LABEL = "ishmael.snapshot"
-ON_REPLACE = "on-replace"
-"""On a volume: take a snapshot before each update."""
-SKIP = "skip"
-"""On a container: start without that snapshot."""
 
 
 def check_snapshot_label(labels: Mapping[str, str]) -> None:

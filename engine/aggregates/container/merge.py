@@ -7,24 +7,25 @@ import posixpath
 from msgspec.structs import replace
 
 from engine.aggregates.values.container.config import ContainerConfig, HealthConfig
-from engine.aggregates.values.container.dependencies import ON_UNHEALTHY_LABEL
-from engine.aggregates.values.network.port_holds import HOLD_LABEL
+from engine.aggregates.values.labels import PREFIX
 from engine.aggregates.values.network.ports import check_image_ranges
-from engine.aggregates.values.protection import KEEP_LABEL, ORCHESTRATOR_LABELS
+from engine.aggregates.values.protection import ORCHESTRATOR_LABELS
 from engine.aggregates.values.swarm.cluster import TASK_LABEL
 from engine.errors import Reason, Rejected
 
 _COMPOSE_LABELS = tuple(f"com.docker.compose.{name}" for name in ("config-hash", "depends_on", "oneoff"))
-_NOT_INHERITED = frozenset(
-    (KEEP_LABEL, HOLD_LABEL, ON_UNHEALTHY_LABEL, TASK_LABEL, *ORCHESTRATOR_LABELS, *_COMPOSE_LABELS)
-)
-"""The engine acts on these labels, so only the creator of a container can set them."""
+_NOT_INHERITED = frozenset((TASK_LABEL, *ORCHESTRATOR_LABELS, *_COMPOSE_LABELS))
+"""The engine acts on these labels and on its own, so only the creator of a container can set them."""
 
 
 def merge(user: ContainerConfig, image: ContainerConfig) -> ContainerConfig:
     """Return the effective configuration. Both must have `env` set. Raises Rejected(INVALID) if there is no command."""
     check_image_ranges(image.exposed_ports or ())
-    image_labels = {name: value for name, value in (image.labels or {}).items() if name not in _NOT_INHERITED}
+    image_labels = {
+        name: value
+        for name, value in (image.labels or {}).items()
+        if name not in _NOT_INHERITED and not name.startswith(PREFIX)
+    }
     merged = inherit(user, replace(image, labels=image_labels))
     if not merged.entrypoint and not merged.cmd:
         raise Rejected(Reason.INVALID, "no command specified")

@@ -13,6 +13,7 @@ from quart import Blueprint, Response
 from engine.aggregates.kept import ObjectKind
 from engine.aggregates.values.container.config import Value
 from engine.aggregates.values.container.mounts import volume_mountpoint
+from engine.aggregates.values.labels import check_volume_labels
 from engine.aggregates.values.swarm.cluster_volume import ClusterVolumeSpec, VolumeSettings
 from engine.aggregates.volume import VolumeState
 from engine.api.http.json_bodies import decode_body, decode_json
@@ -73,6 +74,7 @@ def blueprint(volumes: VolumeOperations, swarm: SwarmAccess, data_root: str) -> 
             cluster = await swarm.volumes()
             created = await cluster.create(decode_json(msgspec.json.encode(body), VolumeSettings), cause)
             return json_response(serializers.cluster_volume(created), status=201)
+        check_volume_labels(body.labels or {})
         state = await volumes.create(body.name, body.driver, body.driver_opts or {}, body.labels or {}, cause)
         return json_response(document(state), status=201)
 

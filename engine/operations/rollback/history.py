@@ -30,6 +30,7 @@ from engine.aggregates.kept import KeptState
 from engine.aggregates.network.network import NetworkSettings
 from engine.aggregates.snapshot import RemoveSnapshot, SnapshotStatus
 from engine.aggregates.values.ids import VolumeName
+from engine.aggregates.values.labels import ON_REPLACE, SKIP, SNAPSHOT_LABEL
 from engine.concurrency.keyed_tasks import KeyedLocks, log_failure
 from engine.drivers.interfaces.snapshots import Progress
 from engine.errors import DriverError, Reason, Rejected
@@ -37,7 +38,7 @@ from engine.operations.context import EngineContext
 from engine.operations.volume.snapshots import SnapshotOperations
 from engine.planning import transactions
 from engine.planning.rollback.recipes import Recipe, differences, recipe_of, role_of, scope_of
-from engine.planning.snapshot import ON_REPLACE, SKIP, SNAPSHOT_LABEL, has_own_files, timestamp_of
+from engine.planning.snapshot import has_own_files, timestamp_of
 from engine.planning.undo.removals import is_same_command
 
 

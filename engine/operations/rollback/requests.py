@@ -16,6 +16,7 @@ from engine.aggregates.deployment import (
     check_idle,
 )
 from engine.aggregates.values.ids import VolumeName
+from engine.aggregates.values.labels import ON_REPLACE, SNAPSHOT_LABEL
 from engine.errors import DriverError, Reason, Rejected
 from engine.operations.context import EngineContext
 from engine.operations.image.policy import PolicyEnforcer
@@ -23,7 +24,6 @@ from engine.operations.rollback.history import DeploymentHistory
 from engine.operations.undo import UndoOperations
 from engine.planning.rollback.recipes import Recipe, changes, differences, role_of, scope_of
 from engine.planning.rollback.steps import Plan, deployment_at, missing_containers, plan_rollback, refuse_if
-from engine.planning.snapshot import ON_REPLACE, SNAPSHOT_LABEL
 
 
 class Listed(NamedTuple):

@@ -41,6 +41,7 @@ from engine.aggregates.values.volume.drivers import DOCKERS, LOCAL, VolumeDriver
 from engine.aggregates.volume import CreateVolume
 from engine.config.daemon import DaemonConfig
 from engine.errors import Reason, Rejected
+from engine.planning.container.labels import label_warnings
 from engine.planning.container.port_holds import check_hold_label
 from engine.planning.network.ipam import check_endpoint
 from engine.planning.volume import check_driver, mount_options
@@ -152,7 +153,7 @@ class ContainerPlanner:
             platform=image.platform.os if image.platform is not None else "linux",
             runtime=runtime,
         )
-        return Plan(command=command, env=config.env or (), warnings=warnings)
+        return Plan(command=command, env=config.env or (), warnings=(*warnings, *label_warnings(config, host)))
 
     def checked(self, request: Request, config: ContainerConfig) -> tuple[HostConfig, tuple[str, ...]]:
         """Return the host configuration with defaults, and warnings: all checks that need no image. Raises Rejected."""

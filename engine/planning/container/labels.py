@@ -1,0 +1,27 @@
+"""Finds the labels of a new container that would have no effect. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from engine.aggregates.values.container.config import ContainerConfig, HostConfig
+from engine.aggregates.values.container.dependencies import ON_UNHEALTHY_LABEL
+from engine.aggregates.values.labels import unknown_label_warnings
+from engine.aggregates.values.network.port_holds import HOLD_LABEL
+from engine.aggregates.values.network.ports import port_requests
+from engine.planning.container.compose import is_one_off
+
+
+def label_warnings(config: ContainerConfig, host: HostConfig) -> Iterator[str]:
+    """Yield the warnings for the client. `config` is merged with the image's, which may have the health check."""
+    labels = config.labels or {}
+    yield from unknown_label_warnings(labels)
+    if is_one_off(labels):  # It has the labels of its service, but not the ports.
+        return
+    test = config.healthcheck.test if config.healthcheck else None
+    if labels.get(ON_UNHEALTHY_LABEL) == "restart" and (not test or test[0] == "NONE"):
+        yield f"The label {ON_UNHEALTHY_LABEL} has no effect, because the container has no health check."
+    if labels.get(HOLD_LABEL, "false").lower() != "false":
+        requests = port_requests((), host.port_bindings or {})
+        if not any(request.first_port and request.protocol == "tcp" for request in requests):
+            yield f"The label {HOLD_LABEL} has no effect, because no TCP port is published with a fixed number."
