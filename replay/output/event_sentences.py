@@ -32,7 +32,7 @@ from replay.output.swarm_event_sentences import of_swarm
 from replay.output.to_plain import clock_time, payload, plain
 
 VALUE_LENGTH_MAX = 60
-_FREED = {
+FREED = {
     disk.FreeingStep.KEPT_LAYERS: "layers kept for undo",
     disk.FreeingStep.BUILD_CACHE: "build cache",
     disk.FreeingStep.ROTATED_OUTPUT: "rotated output",
@@ -336,7 +336,7 @@ def _of_engine(event: Event) -> str:
             return f"is deleting rotated output of {', '.join(map(short, event.containers))}"
         case disk.SpaceFreed():
             shortage = f"{human_size(event.free_bytes)} were free, and keep-free is {human_size(event.keep_free_bytes)}"
-            return f"freed {human_size(event.freed_bytes)} of {_FREED[event.step]}: {shortage}"
+            return f"freed {human_size(event.freed_bytes)} of {FREED[event.step]}: {shortage}"
         case daemon.SupervisorLost():
             return "lost the process that holds all containers"
         case conditions.ConditionRaised():
@@ -386,7 +386,7 @@ def _brief(value: object) -> str:
 
 
 def describe_hold(event: c.ContainerPortsHeld) -> str:
-    """Return `port 8080 was held for 30 seconds after its stop, as its label asks`."""
+    """Return `port 8080 was held for up to 30 seconds after its stop, as its label asks`."""
     numbers = sorted({port.host_port for port in event.ports})
     subject = f"port {numbers[0]} was" if len(numbers) == 1 else f"ports {_brief(', '.join(map(str, numbers)))} were"
     when = {
@@ -395,7 +395,7 @@ def describe_hold(event: c.ContainerPortsHeld) -> str:
         HoldReason.RESTARTING: "for its restart",
     }[event.reason]
     source = "its label" if event.by_label else "daemon.json"
-    return f"{subject} held for {round((event.until - event.at) / 1e9)} seconds {when}, as {source} asks"
+    return f"{subject} held for up to {round((event.until - event.at) / 1e9)} seconds {when}, as {source} asks"
 
 
 def signal_name(number: int) -> str:

@@ -12,6 +12,7 @@ from engine.aggregates.system.disk import FreeingStep, SpaceFreed
 from engine.drivers.interfaces.storage import RotatedFile
 from tests.simulation.checkers import history
 from tests.simulation.drivers.storage import FREE_BYTES, REGISTRY
+from tests.simulation.explanations import explained, listed_failures
 from tests.simulation.lives import IMAGE
 from tests.simulation.space import CONFIG, KEEP_FREE_BYTES, add_rotated_file, leave_free
 from tests.simulation.test_regressions import World, play
@@ -63,6 +64,9 @@ def test_the_steps_come_in_order_and_leave_what_exists(tmp_path: Path) -> None:
             set(),
         )
         await world.ask("POST", "/containers/web/start", status=204)
+        assert "older output: deleted at" in explained(world, "web")
+        (summary,) = (text for text in listed_failures(world) if "the engine has deleted" in text)
+        assert "1kB of rotated output" in summary
 
     play(tmp_path, story, replace(CONFIG, keep_free="40%"))
 

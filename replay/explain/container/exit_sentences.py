@@ -14,7 +14,7 @@ from engine.aggregates.system.daemon import TEARDOWN_ACTOR
 from engine.clock import SECOND_NS
 from replay.explain.container.host_events import HostEvents
 from replay.explain.container.runs import Run, deciding_health_check, end_request
-from replay.explain.container.start_error_sentences import start_reason
+from replay.explain.container.start_error_sentences import start_reason, without_preamble
 from replay.output.event_sentences import describe_exit_code, signal_name
 from replay.output.local_time import LocalTime, duration
 from replay.output.people import is_person, person
@@ -284,15 +284,21 @@ def _failed_start(run: Run, host_events: HostEvents, formatter: Formatter) -> En
     return Ending(text=text, at=run.ended_at, failure=True)
 
 
+def quoted_last_line(output: str) -> str:
+    """Quote the end of a health check's output; "" if there is none."""
+    lines = output.strip().splitlines()
+    line = without_preamble(lines[-1].strip()) if lines else ""
+    return line and repr(line if len(line) <= OUTPUT_LENGTH_MAX else f"{line[: OUTPUT_LENGTH_MAX - 1]}…")
+
+
 def last_health_check(run: Run) -> str:
     """Describe the latest health check, or the last one before the engine restarted the container for it."""
     newest = deciding_health_check(run)
     assert newest is not None, "it was reported unhealthy"
     assert isinstance(newest.event, c.ContainerHealthReported)
     result = newest.event.last
-    lines = result.output.strip().splitlines()
     last = "the last took too long" if result.exit_code == -1 else f"the last ended with exit code {result.exit_code}"
-    if lines and result.exit_code != -1:
-        last = f"the last said {lines[-1].strip()[:OUTPUT_LENGTH_MAX]!r}"
+    if (said := quoted_last_line(result.output)) and result.exit_code != -1:
+        last = f"the last said {said}"
     count = newest.event.failing_streak
     return f"{count} health checks in a row failed, {last}" if count > 1 else f"its health check failed, {last}"

@@ -32,6 +32,7 @@ from replay.explain.container.start_error_sentences import without_preamble
 from replay.explain.container.start_order import order_facts
 from replay.explain.container.state_sentences import Verdict, verdict
 from replay.explain.container.usage_sentences import usage_facts
+from replay.explain.disk import deleted_output
 from replay.explain.explanation import Explanation
 from replay.log.last_output import last_output
 from replay.log.names import network_name
@@ -126,6 +127,7 @@ def _facts(log: Log, history: ContainerHistory, result: Verdict, times: LocalTim
         error = without_preamble(state.error)
         if error not in result.text:
             yield "error", error
+    yield from deleted_output(log, state.container_id, times)
     yield from usage_facts(history)
     yield from slow_start_facts(log, history)
     yield from _egress(state)

@@ -24,7 +24,7 @@ def held_ports(log: Log, history: ContainerHistory) -> Iterator[Change]:
         return
     run = history.runs[-1]
     if (own := run.last(c.ContainerPortsHeld)) and isinstance(own.event, c.ContainerPortsHeld):
-        yield Change(own.time_ns, describe_hold(own.event), 2)
+        yield Change(own.time_ns, describe_hold(own.event), 1)
         return
     started = run.last(c.ContainerStarted)
     if started is None or not isinstance(started.event, c.ContainerStarted) or not started.event.ports:
@@ -37,5 +37,5 @@ def held_ports(log: Log, history: ContainerHistory) -> Iterator[Change]:
         if isinstance(event, c.ContainerPortsHeld) and any(port.host_port in numbers for port in event.ports):
             if event.until > started.time_ns:
                 owner = "" if recorded.key == started.key else f"it followed container {short(recorded.key)}, whose "
-                yield Change(recorded.time_ns, owner + describe_hold(event), 2)
+                yield Change(recorded.time_ns, owner + describe_hold(event), 1)
             return

@@ -19,7 +19,7 @@ from engine.aggregates.system import daemon
 from engine.aggregates.system.names import IMPORT_PREFIX, NameKind, NameReserved, name_key
 from engine.aggregates.values.container.config import Resources
 from engine.clock import SECOND_NS
-from replay.explain.container.exit_sentences import size
+from replay.explain.container.exit_sentences import quoted_last_line, size
 from replay.explain.container.held_ports import held_ports
 from replay.explain.container.runs import RECORDED_WITHIN_NS, ContainerHistory, end_request, history_of
 from replay.explain.container.state_sentences import Verdict
@@ -134,9 +134,8 @@ def _container_changes(history: ContainerHistory, recorded: Recorded, network_na
         case c.ContainerConnectFailed():
             yield Change(recorded.time_ns, f"it could not join network {network_name(event.network_id)}", 0)
         case c.ContainerHealthReported() if event.status.value == "unhealthy":
-            lines = event.last.output.strip().splitlines()
-            output = f": {lines[-1].strip()[:80]!r}" if lines else ""
-            yield Change(recorded.time_ns, f"its health check failed{output}", 1)
+            said = quoted_last_line(event.last.output)
+            yield Change(recorded.time_ns, f"its health check failed{said and f': {said}'}", 1)
         case c.ContainerDnsUpdated():
             yield Change(recorded.time_ns, sentence(recorded), 1)
         case c.ContainerOutOfMemory():

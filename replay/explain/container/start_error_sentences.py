@@ -15,7 +15,7 @@ PortHolder = Callable[[int], str]
 
 _PREAMBLE = regexp.compile(
     r"^(?:(?:failed to create task for container|failed to create shim task|OCI runtime create failed|"
-    r"runc create failed|unable to start container process|error during container init|"
+    r"(?:OCI runtime )?exec failed|runc create failed|unable to start container process|error during container init|"
     r"failed to set up container networking|"
     r"driver failed programming external connectivity on endpoint [^:]*): )+"
 )

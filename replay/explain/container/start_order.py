@@ -37,8 +37,14 @@ def order_facts(log: Log, history: ContainerHistory, times: LocalTime) -> Iterat
         yield "waited for", f"{needs(awaited)} ({duration(run.request.time_ns - deferrals[0].time_ns)})"
     if unready := [dependency for dependency in dependencies if dependency.readiness is not Readiness.READY]:
         yield "started anyway", skipped(unready)
-    if earlier := _started_before(log, run.request):
+    if (awaited or not _is_restarted_alone(history)) and (earlier := _started_before(log, run.request)):
         yield "start order", ", then ".join((*earlier, history.state.name))
+
+
+def _is_restarted_alone(history: ContainerHistory) -> bool:
+    """Return whether the last start followed a crash or bad health, and not a boot."""
+    before = history.runs[-2] if len(history.runs) > 1 else None
+    return before is not None and before.restart is not None and before.exited is not None and not before.exited.lost
 
 
 def _dependencies(recorded: Recorded) -> tuple[Dependency, ...]:

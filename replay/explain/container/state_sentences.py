@@ -10,6 +10,7 @@ from collections.abc import Callable
 import msgspec
 
 from engine.aggregates.container import events as c
+from engine.aggregates.container.automatic import earlier_unhealthy_restarts
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.decider import Event, Recorded
 from replay.explain.container.exit_sentences import Ending, Formatter, ending, last_health_check, size
@@ -217,8 +218,10 @@ def _deferred_restart(run: Run, unhealthy: Recorded) -> str:
     assert isinstance(deferral.event, c.ContainerUnhealthyRestartDeferred)
     if deferral.event.dependencies:
         return f" The engine does not restart it while it lacks a healthy {names(deferral.event.dependencies)}."
-    delay = duration(max(0, deferral.event.due_at - unhealthy.time_ns))
-    return f" The engine restarts it when it has been unhealthy for {delay}."
+    delay = duration(max(0, deferral.event.due_at - run.state.health_since))
+    count = earlier_unhealthy_restarts(run.state)
+    earlier = f" It has been restarted for that {'once' if count == 1 else f'{count} times in a row'}." if count else ""
+    return f"{earlier} The engine restarts it when it has been unhealthy for {delay}."
 
 
 def _how_started(history: ContainerHistory, run: Run, events_around: HostEventsAround, formatter: Formatter) -> Verdict:

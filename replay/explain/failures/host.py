@@ -19,8 +19,9 @@ from engine.gocompat.units import human_size
 from replay.explain.container.exit_sentences import Formatter
 from replay.explain.container.host_events import host_events_among
 from replay.explain.container.orchestrated import name_in_sentences, orchestrated_group
-from replay.explain.container.runs import LONG_RUN_NS, ContainerHistory, Run, end_request, history_of
+from replay.explain.container.runs import LONG_RUN_NS, ContainerHistory, Run, end_request, history_of, unhealthy_restart
 from replay.explain.container.state_sentences import Verdict, earlier_restarts, verdict
+from replay.explain.disk import shortage
 from replay.explain.explanation import FAILURES_MAX, Failure
 from replay.explain.refusals import KINDS, refused
 from replay.log.reader import Log, LogReader
@@ -38,11 +39,11 @@ def suspects(reader: LogReader, first: int) -> Iterator[Recorded]:
     """Yield the events from a position on that `failures` needs, which are few even on a busy host."""
     has_refusals = False
     latest = 0
-    for recorded in reader.events(after=first - 1, kinds=("daemon", "conditions", *KINDS)):
+    for recorded in reader.events(after=first - 1, kinds=("daemon", "conditions", "disk", *KINDS)):
         has_refusals = has_refusals or recorded.kind == "refusal"
         may_clear_refusal = has_refusals and isinstance(recorded.event, c.ContainerCreated)
         is_bad = isinstance(recorded.event, _TROUBLES) and _is_bad(recorded)
-        if not latest or may_clear_refusal or is_bad or recorded.kind in ("daemon", "refusal", "transfer"):
+        if not latest or may_clear_refusal or is_bad or recorded.kind in ("daemon", "disk", "refusal", "transfer"):
             latest = recorded.position
             yield recorded
     if latest:
@@ -106,7 +107,7 @@ def failures(
         by_position[position] = replace(failure, text=f"{failure.text}.{_casualties_sentence(names)}")
     by_position.update(
         (failure.position, failure)
-        for failure in (*_refusal_failures(events), *_disk_failures(events), *_pull_failures(events))
+        for failure in (*_refusal_failures(events), *_disk_failures(events), *shortage(events), *_pull_failures(events))
     )
     return tuple(sorted(by_position.values(), key=attrgetter("time_ms"), reverse=True)[:FAILURES_MAX])
 
@@ -206,6 +207,8 @@ def _episodes(events: Sequence[Recorded], first: int) -> Iterator[ContainerHisto
 
 def _is_loop(run: Run, following: Run) -> bool:
     """Return whether the restart policy started a run that soon failed as well."""
+    if (restart := unhealthy_restart(following)) and isinstance(restart.event, c.ContainerStopRequested):
+        return restart.event.unhealthy_restart > 1 and following.end is not None
     failed = following.end is not None and end_request(following) is None
     return run.restart is not None and failed and following.length_ns < LONG_RUN_NS
 

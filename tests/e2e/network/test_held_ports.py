@@ -91,7 +91,7 @@ def test_no_connection_is_refused_or_left_waiting_while_compose_recreates(engine
     # A connection that is in the server's backlog when it stops listening is open already, and is not saved.
     assert outcomes["cut"] <= REPLACEMENTS
     why = " ".join(engine.replay("why", "shop-web-1").stdout.split())
-    assert "whose port 8080 was held for 120 seconds after its stop, as its label asks" in why
+    assert "whose port 8080 was held for up to 120 seconds after its stop, as its label asks" in why
 
 
 def test_a_stopped_port_refuses_again_when_the_time_is_over_even_without_an_engine(tmp_path: Path) -> None:
@@ -110,4 +110,4 @@ def test_a_stopped_port_refuses_again_when_the_time_is_over_even_without_an_engi
         assert request(outside)[0] == "refused"
         assert time.monotonic() - began >= 3
         why = " ".join(engine.replay("why", "web").stdout.split())
-        assert "port 8080 was held for 3 seconds after its stop, as daemon.json asks" in why
+        assert "port 8080 was held for up to 3 seconds after its stop, as daemon.json asks" in why

@@ -15,10 +15,8 @@ from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.decider import Event, Recorded
 from engine.clock import SECOND_NS
 from engine.planning.container.start_order import RECORDED_MAX
-from replay.explain.container.facts import why
-from replay.log.reader import LogReader
-from replay.output.local_time import LocalTime
-from tests.simulation.checkers import CODEC, history
+from tests.simulation.checkers import history
+from tests.simulation.explanations import explained, listed_failures
 from tests.simulation.lives import IMAGE
 from tests.simulation.machine import Behaviour
 from tests.simulation.restarts.checkers import decisions
@@ -93,10 +91,7 @@ class Site:
         return {self.world.state(name).status for name in names}
 
     def why(self, name: str) -> str:
-        stream = f"container:{self.world.state(name).container_id}"
-        with LogReader(self.world.lives.disk / "events.db", CODEC) as log:
-            explanation = why(log, stream, LocalTime(self.world.clock.now_ns()))
-        return "\n".join((explanation.verdict, *(f"{name}: {value}" for name, value in explanation.facts)))
+        return explained(self.world, name)
 
 
 Story = Callable[[Site], Awaitable[None]]
@@ -301,7 +296,8 @@ def test_the_delays_of_restarts_grow_across_crashes_and_begin_anew_after_a_healt
         await site.run("app", labels=RESTART)
         await site.run("unlabelled")
         await trio.sleep(20)
-        assert "when it has been unhealthy for 20 seconds" in site.why("app")
+        delay = "restarted for that 2 times in a row. The engine restarts it when it has been unhealthy for 20 seconds"
+        assert delay in site.why("app")
         site.world.lives.die()
         await trio.sleep(60)
         times = [recorded.event.at for recorded in site.events(c.ContainerStopRequested, "app")]
@@ -311,6 +307,8 @@ def test_the_delays_of_restarts_grow_across_crashes_and_begin_anew_after_a_healt
         site.failing.add("app")
         await trio.sleep(3)
         assert [one.event.unhealthy_restart for one in site.events(c.ContainerStopRequested)] == [1, 2, 3, 4, 1]
+        newer, older = (text for text in listed_failures(site.world) if "The engine restarted app" in text)
+        assert ("times in a row" in newer, "That has happened 4 times in a row" in older) == (False, True)
 
     tell(story)
 
@@ -328,6 +326,7 @@ def test_no_restart_while_a_dependency_is_unhealthy(tell: Any, recovers: bool) -
         site.failing -= {"db", "app"} if recovers else {"db"}
         await trio.sleep(8)
         assert site.world.state("app").restart_count == (0 if recovers else 1)
+        assert "start order" not in site.why("app")
 
     tell(story)
 

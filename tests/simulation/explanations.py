@@ -1,0 +1,23 @@
+"""The answers of `replay why` about a simulated engine."""
+
+from __future__ import annotations
+
+from replay.explain.container.facts import why
+from replay.explain.failures.host import failures, suspects
+from replay.log.reader import LogReader
+from replay.output.local_time import LocalTime
+from tests.simulation.checkers import CODEC
+from tests.simulation.test_regressions import World
+
+
+def explained(world: World, name: str) -> str:
+    """Return the verdict on a container, and a line for each fact."""
+    with LogReader(world.lives.disk / "events.db", CODEC) as log:
+        explanation = why(log, f"container:{world.state(name).container_id}", LocalTime(world.clock.now_ns()))
+    return "\n".join((explanation.verdict, *(f"{name}: {value}" for name, value in explanation.facts)))
+
+
+def listed_failures(world: World) -> list[str]:
+    """Return the entries of the list of failures, newest first."""
+    with LogReader(world.lives.disk / "events.db", CODEC) as log:
+        return [failure.text for failure in failures(log, list(suspects(log, 1)), str)]
