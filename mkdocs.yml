@@ -51,6 +51,7 @@ nav:
       - guides/sockets.md
       - guides/signed-images.md
       - guides/rootless.md
+      - guides/unattended.md
       - guides/startup.md
       - guides/undo.md
       - guides/disk.md

@@ -9,7 +9,7 @@ from tests.crash.unattended import APP, DB, Shop
 from tests.support.clients.cli_plugins import install_cli_plugins
 from tests.support.clients.compose import install_plugin
 from tests.support.engine import PATIENCE, running_engine
-from tests.support.guides import Guide
+from tests.support.guides import Guide, config_flag
 
 COMPOSE = """
 x-common: &common {image: busybox, restart: unless-stopped, stop_signal: SIGKILL}
@@ -58,6 +58,16 @@ def test_the_guide(tmp_path: Path) -> None:
         guide.run(engine)
         refused = engine.cli("create", "--label", "ishmael.on-unhealthy=reboot", "busybox", check=False)
         assert "invalid value for the label ishmael.on-unhealthy" in refused.stderr
+
+
+def test_the_guide_to_an_unattended_host(tmp_path: Path) -> None:
+    with running_engine(config_flag(tmp_path)) as engine, Guide("guides/unattended.md", tmp_path) as guide:
+        install_plugin(engine)
+        install_cli_plugins(engine)
+        guide.run(engine)
+        mistyped = engine.post("/containers/create", {"Image": "busybox", "Labels": {"ishmael.hold-port": "true"}})
+        assert "The label ishmael.hold-port has no effect" in mistyped["Warnings"][0]
+        assert engine.request("POST", "/volumes/create", {"Labels": {"ishmael.kep": "true"}})[0] == 400
 
 
 def test_only_a_start_whose_cause_can_pass_is_tried_again(tmp_path: Path) -> None:
