@@ -10,12 +10,13 @@ from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.deployment import Deployment, HistoryState
 from engine.aggregates.network.network import NetworkSettings, NetworkState
 from engine.aggregates.network.ports import is_free
+from engine.aggregates.values.container.health import HealthStatus
 from engine.aggregates.values.network.endpoints import PublishedPort
 from engine.aggregates.values.network.ports import port_requests
 from engine.errors import Reason, Rejected
 from engine.gocompat import regexp
 from engine.gocompat.timestamps import timestamp_ns
-from engine.planning.container.compose import PROJECT_LABEL
+from engine.planning.container.compose import PROJECT_LABEL, SERVICE_LABEL, depends_on
 from engine.planning.network.requests import ConfigReference, CreateNetworkBody, IPAMBody, IPAMConfigBody
 from engine.planning.rollback.recipes import Recipe, differences, in_dependency_order
 from engine.projections.views import Views
@@ -112,7 +113,8 @@ def plan_rollback(
             *(("restart", by_role[role].name) for role in sorted(interrupted)),
         ],
     )
-    refuse_if((*_missing(plan, volumes, views), *_in_the_way(plan, volumes, views), *_taken(plan, views)))
+    unmet = _unmet_dependencies([*create, *(by_role[role] for role in sorted(interrupted))], present, stopping, views)
+    refuse_if((*_missing(plan, volumes, views), *_in_the_way(plan, volumes, views), *_taken(plan, views), *unmet))
     return plan
 
 
@@ -179,6 +181,26 @@ def _in_the_way(plan: Plan, restored: Collection[str], views: Views) -> Iterator
         if state.alive and state.container_id not in stopped:
             yield from (f"container {state.name} uses volume {m.name}" for m in state.mounts if m.name in restored)
         yield from (f"container {state.name} is on network {a.name}" for a in state.networks if a.name in networks)
+
+
+def _unmet_dependencies(
+    starting: Sequence[Recipe], present: Sequence[Recipe], stopping: Sequence[Recipe], views: Views
+) -> Iterator[str]:
+    """Yield the conditions of `depends_on` that fail because of a container which the rollback leaves as it is."""
+    touched = {recipe.container_id for recipe in stopping}
+    conditions = [(recipe.name, depends_on(recipe.labels)) for recipe in starting]
+    for other in present:
+        if other.container_id in touched or (state := views.containers.get(other.container_id)) is None:
+            continue
+        runs = state.alive or state.starting
+        for name, by_service in conditions:
+            match by_service.get(other.labels.get(SERVICE_LABEL, "")):
+                case "service_healthy" if not runs:
+                    yield f"{name} needs {other.name}, which is not running"
+                case "service_healthy" if state.alive and state.health.status is HealthStatus.UNHEALTHY:
+                    yield f"{name} needs {other.name}, which is unhealthy"
+                case "service_completed_successfully" if not runs and (state.exit_code or not state.has_been_started):
+                    yield f"{name} needs {other.name}, which has not completed successfully"
 
 
 def _taken(plan: Plan, views: Views) -> Iterator[str]:

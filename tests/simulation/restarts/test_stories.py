@@ -331,6 +331,35 @@ def test_no_restart_while_a_dependency_is_unhealthy(tell: Any, recovers: bool) -
     tell(story)
 
 
+@pytest.mark.parametrize("trouble", ["stopped", "unhealthy", "waits after a boot"])
+def test_a_rollback_leaves_a_container_whose_replacement_could_not_start(tell: Any, trouble: str) -> None:
+    async def story(site: Site) -> None:
+        await site.run("store")
+        await site.run("db", f"store:{HEALTHY}")
+        await site.run("app", f"db:{HEALTHY}")
+        await site.world.ask("DELETE", "/containers/app?force=1", status=204)
+        await site.run("app", f"db:{HEALTHY}", labels={"com.docker.compose.config-hash": "2"})
+        await trio.sleep(5)
+        newer = site.world.state("app").container_id
+        if trouble == "stopped":
+            await site.world.ask("POST", "/containers/db/stop", status=204)
+        elif trouble == "unhealthy":
+            site.failing.add("db")
+        else:
+            site.failing.add("store")
+            await site.reboot()
+        await trio.sleep(5)
+        refused = await site.world.ask("POST", "/deployments/site/rollback", status=409)
+        assert "app needs db, which is" in refused.json["message"]
+        assert site.world.state("app").container_id == newer
+        site.failing.clear()
+        await site.world.ask("POST", "/containers/db/restart", status=204)
+        await site.world.ask("POST", "/deployments/site/rollback", status=200)
+        assert site.status("app") == {Status.RUNNING}
+
+    tell(story)
+
+
 def test_no_restart_while_a_dependency_is_becoming_unhealthy(tell: Any) -> None:
     async def story(site: Site) -> None:
         await site.run("db", retries=10, labels=RESTART)
