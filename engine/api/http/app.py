@@ -108,11 +108,12 @@ class EngineApp(QuartTrio):
 
     async def full_dispatch_request(self, request_context: RequestContext | None = None) -> ResponseTypes:
         state = current_request().state
-        if excess := state.get("excess"):
+        restriction = cast("Restriction | None", state.get("restriction"))
+        if restriction is None and (excess := state.get("excess")):  # A restriction paces the client before it refuses.
             return await _with_common_headers(await errors.render(Rejected(Reason.INVALID, excess)))
         route = cast(Route, partial(super().full_dispatch_request, request_context))
         middlewares = self.middleware
-        if (restriction := cast("Restriction | None", state.get("restriction"))) is not None:
+        if restriction is not None:
             middlewares = (restriction.admit, *middlewares, restriction.redact)
         for middleware in reversed(middlewares):
             route = partial(_call_middleware, middleware, route)

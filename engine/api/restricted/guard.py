@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import time
 from http import HTTPStatus
-from typing import NoReturn
+from typing import Any, NoReturn, cast
 
 import msgspec
 import trio
@@ -15,6 +14,7 @@ from engine.aggregates.system.refusal import Refusal
 from engine.api.actions import UNKNOWN
 from engine.api.http.app import Route
 from engine.api.http.errors import PAGE_NOT_FOUND, TOO_MUCH_MEMORY
+from engine.api.http.protocols import memory_of
 from engine.api.http.request import EngineRequest
 from engine.api.http.responses import json_body
 from engine.api.params import Query, cause_of
@@ -40,10 +40,9 @@ QUERY_BYTES_MAX = 8192
 BODY_BYTES_MAX = 64
 """No allowed action reads a body, but some clients send `{}` or `null`."""
 REQUEST_COST_S = 0.002
-HISTORY_COST_S = 0.05
-"""Of a request that reads old events or output."""
-CPU_COST_FACTOR = 4
-"""A JSON response costs this multiple of its CPU time, so a client gets at most a quarter of the engine's time."""
+HIGH_COST_S = 0.05
+"""Of a request that is large, or reads old events or output."""
+CHEAP_HEAD_BYTES_MAX = 1 << 14
 INLINE_BYTES_MAX = 1 << 16
 """A larger response is filtered in a thread."""
 HIDDEN_REASON = "this socket does not show the reason"
@@ -66,31 +65,29 @@ class Guard:
             Rejected: The socket does not allow the request.
         """
         budget = self._budgets.of(request.state["slot"].client)
-        if _has_body(request):  # It is not kept waiting, because its body would fill the memory meanwhile.
-            budget.spend(REQUEST_COST_S)
-            await self._deny(request, self._objection(request) or "a request with a body")
+        cast(dict[str, Any], request.state)["budget"] = budget  # for the route of events
         async with budget.turn:
             await budget.wait()
-            reads_history = request.action == LOGS or (request.action == EVENTS and _asks_for_the_past(request))
-            budget.spend(HISTORY_COST_S if reads_history else REQUEST_COST_S)
+            budget.spend(HIGH_COST_S if _is_large(request) or _reads_history(request) else REQUEST_COST_S)
             if objection := self._objection(request):
                 await self._deny(request, objection)
             if GRANTS[request.action].shape is not None:
-                began = time.process_time()
-                try:
+                with budget.charging():
                     return await route()
-                finally:
-                    budget.spend(CPU_COST_FACTOR * (time.process_time() - began))
         return await route()  # Streams and stops take long, and must not hold up the client's other requests.
 
     def _objection(self, request: EngineRequest) -> str:
         """Return the part of a request that is not allowed, or "". Raises Rejected if it cannot be understood."""
+        if excess := request.state["excess"]:
+            raise Rejected(Reason.INVALID, excess)
         if request.action == UNKNOWN:
             raise Rejected(Reason.NOT_FOUND, PAGE_NOT_FOUND)
         if request.action not in self._actions:
             return request.action
         if request.method not in ("GET", "HEAD", "POST"):
             return f"the method {request.method}"
+        if _has_body(request):
+            return "a request with a body"
         if len(request.query_string) > QUERY_BYTES_MAX:
             return f"a query of more than {QUERY_BYTES_MAX} bytes"
         if "Last-Event-ID" in request.headers:
@@ -135,8 +132,13 @@ def _has_body(request: EngineRequest) -> bool:
     return "Transfer-Encoding" in request.headers or (request.content_length or 0) > BODY_BYTES_MAX
 
 
-def _asks_for_the_past(request: EngineRequest) -> bool:
-    return "since" in request.args or "until" in request.args
+def _is_large(request: EngineRequest) -> bool:
+    has_large_head = bool(request.state["excess"]) or memory_of(request.scope["headers"]) > CHEAP_HEAD_BYTES_MAX
+    return has_large_head or _has_body(request)
+
+
+def _reads_history(request: EngineRequest) -> bool:
+    return request.action == LOGS or (request.action == EVENTS and ("since" in request.args or "until" in request.args))
 
 
 def _subject(request: EngineRequest) -> str:

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
-from collections.abc import Hashable
+import time
+from collections.abc import AsyncGenerator, Hashable, Iterator
 
 import trio
 
 BURST_S = 2.0
 """What a client that was quiet may spend without waiting."""
+CPU_COST_FACTOR = 4
+"""A JSON response or an event costs this multiple of its CPU time, so a client gets a quarter of the engine's time."""
+CHUNK_COST_S = 0.0001
 CLIENTS_KEPT = 1024
 
 
@@ -35,6 +40,26 @@ class Budget:
 
     def spend(self, seconds: float) -> None:
         self._spent_until = max(self._spent_until, trio.current_time() - BURST_S) + seconds
+
+    @contextlib.contextmanager
+    def charging(self) -> Iterator[None]:
+        """Spend a multiple of the CPU time that the block takes."""
+        began = time.process_time()
+        try:
+            yield
+        finally:
+            self.spend(CPU_COST_FACTOR * (time.process_time() - began))
+
+    async def paced(self, chunks: AsyncGenerator[bytes, None]) -> AsyncGenerator[bytes, None]:
+        """Yield the chunks of a stream as fast as the budget allows. An empty one stands for work without output."""
+        async with contextlib.aclosing(chunks):
+            async for chunk in chunks:
+                if chunk:
+                    yield chunk
+                self.spend(CHUNK_COST_S)
+                if self._spent_until > trio.current_time():
+                    async with self.turn:
+                        await self.wait()
 
 
 class Budgets:

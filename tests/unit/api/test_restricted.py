@@ -4,20 +4,30 @@ from __future__ import annotations
 
 import json
 import socket
+from functools import partial
 from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
 
+import msgspec
 import pytest
 import trio
 import trio.testing
 
+from engine.aggregates.container.events import ContainerPaused
+from engine.api.http.listener import serve_api
 from engine.api.restricted import fields
 from engine.api.restricted.grants import GRANTS, allowed_actions
+from engine.api.restricted.guard import LIMITS, Guard
 from engine.api.restricted.pacing import BURST_S, CLIENTS_KEPT, Budgets
 from engine.api.risks import RISKS, Risk
 from engine.cli import main
 from engine.config.daemon import ConfigError, DaemonConfig
 from engine.config.sockets import SocketConfig
 from engine.daemon.listeners import restricted_listeners
+from engine.projections.events.feed import EventsFeed
+from tests.unit.api.harness import context, small_app
+from tests.unit.projections.test_events_feed import CID, Story, created
 
 
 @pytest.mark.parametrize(
@@ -75,3 +85,41 @@ def test_a_client_waits_for_what_it_has_spent_and_others_do_not() -> None:
         assert trio.current_time() == 10
 
     trio.run(scenario, clock=trio.testing.MockClock(autojump_threshold=0))
+
+
+@pytest.mark.parametrize(
+    ("head", "body", "count", "status"),
+    [
+        ("GET /_ping HTTP/1.1\r\nContent-Length: 100", "x" * 100, 60, 403),
+        (f"GET /{'x' * 20_000} HTTP/1.1", "", 60, 400),
+        (f"GET /_ping HTTP/1.1\r\nPadding: {'x' * 50_000}", "", 60, 200),
+        (f"GET /events?until=9999&filters={json.dumps({'type': ['none']}).replace(' ', '')} HTTP/1.1", "", 20, 200),
+    ],
+    ids=["a body", "a long path", "a large head", "a search of old events"],
+)
+def test_costly_requests_are_slowed_down(tmp_path: Path, head: str, body: str, count: int, status: int) -> None:
+    feed = EventsFeed()
+    Story(feed).happen(f"container:{CID}", created(), *(ContainerPaused(at=1),) * 1000)
+    app = small_app(context(views=msgspec.structs.replace(context().views, events=feed)))
+
+    async def record(*_: object) -> None:
+        pass
+
+    refusals: Any = SimpleNamespace(record=record)
+    guard = Guard(SocketConfig(path=str(tmp_path / "s")), refusals)
+
+    async def scenario(listener: socket.socket) -> float:
+        async with trio.open_nursery() as nursery:
+            await nursery.start(partial(serve_api, app, [listener], limits=LIMITS, restriction=guard))
+            for _ in range(count):
+                async with await trio.open_unix_socket(tmp_path / "s") as client:
+                    await client.send_all(f"{head}\r\nHost: a\r\nConnection: close\r\n\r\n{body}".encode())
+                    assert b"".join([data async for data in client]).startswith(b"HTTP/1.1 %d" % status)
+            waited_s = trio.current_time()
+            nursery.cancel_scope.cancel()
+        return waited_s
+
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(str(tmp_path / "s"))
+        listener.listen()
+        assert trio.run(scenario, listener, clock=trio.testing.MockClock(autojump_threshold=0)) > 0.5

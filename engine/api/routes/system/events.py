@@ -23,6 +23,7 @@ from engine.api.http.responses import JSON, empty, json_response
 from engine.api.http.streaming import EVENT_STREAM, JSON_LINES, JSON_SEQUENCE, NDJSON, RECORD_SEPARATOR
 from engine.api.params import Query, cause_of
 from engine.api.restricted.events import shown
+from engine.api.restricted.pacing import Budget
 from engine.api.serializers import events as serializers
 from engine.errors import Reason, Rejected
 from engine.gocompat import regexp
@@ -81,8 +82,11 @@ def blueprint(context: EngineContext) -> Blueprint:
         cursor = _checked_cursor(feed, events_query.after)
         kind = EVENT_STREAM if EVENT_STREAM in request.headers.get("Accept", "") else content_type(request)
         render = RENDERERS.get(kind, line)
-        encode = encoder if request.state.get("restriction") is None else _encode_restricted
-        return Response(stream_messages(feed, events_query, now_ns, cursor, partial(encode, render)), content_type=kind)
+        stream = partial(stream_messages, feed, events_query, now_ns, cursor)
+        if request.state.get("restriction") is None:
+            return Response(stream(partial(encoder, render)), content_type=kind)
+        budget: Budget = request.state["budget"]
+        return Response(budget.paced(stream(partial(_encode_restricted, budget, render))), content_type=kind)
 
     @routes.route("/cursors/<name>", methods=["GET", "PUT", "DELETE"])
     async def named_cursor(name: str) -> Response:
@@ -206,11 +210,19 @@ class MessageEncoder:
         return document
 
 
-def _encode_restricted(render: Render, messages: Sequence[FeedMessage], query: EventsQuery) -> Iterator[bytes]:
-    """Encode messages for a restricted socket. Filters see what the client sees, so they cannot reveal the rest."""
+def _encode_restricted(
+    budget: Budget, render: Render, messages: Sequence[FeedMessage], query: EventsQuery
+) -> Iterator[bytes]:
+    """Encode messages for a restricted socket, at the client's expense; b"" for each that is left out.
+
+    Filters see what the client sees, so they cannot reveal the rest.
+    """
     for message in map(shown, messages):
-        if message is not None and query.includes(message):
-            yield render(message.cursor, msgspec.json.encode(_message_document(message, query)))
+        document = b""
+        with budget.charging():
+            if message is not None and query.includes(message):
+                document = render(message.cursor, msgspec.json.encode(_message_document(message, query)))
+        yield document
 
 
 def _add_to_cache(cache: dict[object, T], size_max: int, key: object, value: T) -> T:
