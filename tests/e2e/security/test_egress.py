@@ -48,6 +48,8 @@ LIST = "example.com:80,*.example.net:443"
 SERVE = "mkdir /www; echo page > /www/index.html; exec httpd -f -p [::]:80 -h /www"
 SOURCE_PORTS = itertools.count(1024)
 IPV4, IPV6 = 0x0800, 0x86DD
+ACK = 0x10
+TCP_REPAIR, TCP_REPAIR_QUEUE, TCP_QUEUE_SEQ = 19, 20, 21
 
 
 @pytest.fixture(scope="module")
@@ -125,6 +127,17 @@ class Box:
             raw.bind(("eth0", 0))
             raw.send(frame)
 
+    def send_raw(self, protocol: int, payload: bytes, address: str) -> None:
+        with socket_of(self.pid, socket.AF_INET, socket.SOCK_RAW, protocol) as raw:
+            raw.sendto(payload, (address, 0))
+
+    def send_segment(self, source_port: int, target: tuple[str, int], numbers: tuple[int, int], data: bytes) -> None:
+        """Send a TCP segment with a sequence and an acknowledgement number."""
+        address, port = target
+        segment = struct.pack(">HHIIBBHHH", source_port, port, *numbers, 5 << 4, ACK, 65535, 0, 0) + data
+        pseudo_header = socket.inet_aton(self.address) + socket.inet_aton(address) + struct.pack(">HH", 6, len(segment))
+        self.send_raw(socket.IPPROTO_TCP, segment[:16] + checksum(pseudo_header + segment) + segment[18:], address)
+
     def gateway_mac(self) -> bytes:
         self.reaches(self.gateway, 1)
         return bytes.fromhex(self.run(f"ip neighbour show {self.gateway}").split()[4].replace(":", ""))
@@ -144,6 +157,19 @@ def frame(to_mac: bytes, from_mac: bytes, source: str, target: str, data: bytes,
 
 def checksum(data: bytes) -> bytes:
     return (0xFFFF - int.from_bytes(data + b"\0" * (len(data) % 2)) % 0xFFFF).to_bytes(2)
+
+
+def next_numbers(connection: socket.socket) -> tuple[int, int]:
+    """Return the sequence numbers that a connection sends and expects next. An attacker gets them from its peer."""
+
+    def number_of(queue: int) -> int:
+        connection.setsockopt(socket.IPPROTO_TCP, TCP_REPAIR_QUEUE, queue)
+        return connection.getsockopt(socket.IPPROTO_TCP, TCP_QUEUE_SEQ) % (1 << 32)
+
+    connection.setsockopt(socket.IPPROTO_TCP, TCP_REPAIR, 1)
+    numbers = number_of(2), number_of(1)
+    connection.setsockopt(socket.IPPROTO_TCP, TCP_REPAIR, -1)  # off, without a probe
+    return numbers
 
 
 def why(engine: Engine, name: str) -> str:
@@ -278,6 +304,89 @@ def test_forged_packets_get_nowhere(engine: Engine, internet: Internet) -> None:
         assert not box.reaches(EVIL, 80)
         assert not box.reaches(EVIL6, 80)
     assert [name for name, leaks in attack(free, peer, internet).items() if not leaks] == []
+
+
+def test_a_forged_mac_address_is_not_learned(engine: Engine) -> None:
+    """A bridge learns from frames for link-local addresses before any of its rules sees them."""
+    peer, box = Box(engine, "peer", ""), Box(engine, "box", LIST)
+    assert box.reaches(peer.address, 80)
+
+    def port_of_peer() -> list[str]:
+        entries = engine.in_namespace("bridge", "fdb", "show", "br", "docker0").stdout.splitlines()
+        return [entry for entry in entries if entry.startswith(peer.mac.hex(":"))]
+
+    before = port_of_peer()
+    for last_byte in range(16):
+        box.inject(frame(bytes.fromhex("0180c20000") + bytes([last_byte]), peer.mac, box.address, EVIL, b""))
+        assert port_of_peer() == before != []
+
+
+def test_the_connections_of_an_earlier_container_are_not_inherited(engine: Engine, internet: Internet) -> None:
+    """The kernel tracks them for days, by an address that the next container gets."""
+    engine.cli("network", "create", "--subnet", "10.9.0.0/24", "fixed")
+    earlier = Box(engine, "earlier", f"{EVIL}:80", "fixed", "--ip", "10.9.0.9", "-p", "8092:81")
+    with standing_in(internet.namespace):
+        visitor = socket.socket()
+    with visitor, earlier.socket(EVIL, socket.SOCK_STREAM) as client, earlier.socket("", socket.SOCK_STREAM) as server:
+        client.connect((EVIL, 80))
+        server.bind(("", 81))
+        server.listen()
+        visitor.connect((HOST_ADDRESS, 8092))
+        engine.cli("network", "disconnect", "fixed", "earlier")
+        box = Box(engine, "box", "none", "fixed", "--ip", earlier.address)
+        box.gateway_mac()
+        with internet.tap() as frames:
+            box.send_segment(client.getsockname()[1], (EVIL, 80), next_numbers(client), b"<outgoing>")
+            box.send_segment(81, visitor.getsockname(), next_numbers(visitor)[::-1], b"<incoming>")
+    assert [name for name in (b"<outgoing>", b"<incoming>") if name in frames] == []
+
+
+def test_icmp_errors_pass_only_for_its_own_flows(engine: Engine, internet: Internet) -> None:
+    """An error can quote any flow of the host, and carry data after the quote."""
+    box = Box(engine, "box", f"{GOOD}:9")
+    box.gateway_mac()
+    with standing_in(engine.name):
+        of_host = socket.socket(type=socket.SOCK_DGRAM)
+    with of_host, box.socket(GOOD) as own, internet.tap() as frames:
+        for sock, address, data in ((of_host, EVIL, b"<foreign>"), (own, GOOD, b"<own>")):
+            sock.connect((address, 9))
+            sock.send(b"")
+            local_address, local_port = sock.getsockname()
+            header = frame(b"", b"", address, local_address, b"")[2:22]
+            error = bytes([3, 3, 0, 0, 0, 0, 0, 0]) + header + struct.pack(">HHHH", 9, local_port, 8, 0) + data
+            box.send_raw(socket.IPPROTO_ICMP, error[:2] + checksum(error) + error[4:], address)
+    assert (b"<own>" in frames, b"<foreign>" in frames) == (True, False)
+
+
+def test_it_answers_the_host_also_on_a_flow_that_is_older(engine: Engine) -> None:
+    """A client that keeps its UDP socket, or repeats its SYN, must reach the next container with the address."""
+    engine.cli("network", "create", "--subnet", "10.9.0.0/24", "-o", "com.docker.network.bridge.name=fixed", "fixed")
+    earlier, bridge = Box(engine, "earlier", LIST, "fixed", "--ip", "10.9.0.9"), ("dev", "fixed")
+    with standing_in(engine.name):
+        udp, tcp = socket.socket(type=socket.SOCK_DGRAM), socket.socket()
+
+    def echo(box: Box) -> bytes:
+        with box.socket("") as server:
+            server.bind((earlier.address, 7))
+            udp.sendto(b"hello", (earlier.address, 7))
+            server.sendto(*server.recvfrom(100))
+            return udp.recv(100)
+
+    with udp, tcp:
+        udp.settimeout(20)
+        assert echo(earlier) == b"hello"
+        box = Box(engine, "box", LIST)
+        with box.socket("", socket.SOCK_STREAM) as server:
+            server.bind(("", 81))
+            server.listen()
+            engine.cli("rm", "-f", "earlier")
+            engine.in_namespace("ip", "neighbour", "replace", earlier.address, "lladdr", "02:00:00:00:00:66", *bridge)
+            tcp.setblocking(False)
+            tcp.connect_ex((earlier.address, 81))
+            engine.cli("network", "connect", "--ip", earlier.address, "fixed", "box")
+            engine.in_namespace("ip", "neighbour", "delete", earlier.address, *bridge)
+            server.accept()[0].close()
+        assert echo(box) == b"hello"
 
 
 def test_net_admin_in_a_user_namespace_does_not_help(internet: Internet) -> None:

@@ -96,7 +96,7 @@ def delete(netfilter: socket.socket, table: str, container: rules.RestrictedCont
         keys = [{"attrs": [("KEY", {"attrs": [("VALUE", element.packed_key)]})]}]
         message = _message(_Elements, element.family, table, element.map, ("ELEMENTS", keys))
         requests.append(transport.encoded(message, NFNL_SUBSYS_NFTABLES << 8 | nftsocket.NFT_MSG_DELSETELEM))
-    # Chains come first, and among them `judge_...` before `count_...`, to which it refers.
+    # Chains come first, and among them `judge_...` before `count_...` and `claim_...`, to which it refers.
     for item in sorted(sorted(rules.objects_of(container), reverse=True), key=lambda item: item.kind):
         message_class, kind, attributes = _DELETIONS[item.kind]
         message = _message(message_class, item.family, table, item.name, *attributes)

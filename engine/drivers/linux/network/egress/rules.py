@@ -4,10 +4,14 @@ An engine has two tables of the same name. The one of the family `bridge` sees t
 lets only the endpoint's own addresses pass as its source. The one of the family `inet` can therefore tell containers
 apart by their addresses, and judges the destination.
 
+A tracked flow outlives its container, and the next one may get the same address. So a flow counts as a container's own
+only if it has the container's conntrack labels.
+
 The objects of a container are named `<kind>_<key>`, some with a further suffix. The key is its short id. The kinds are:
 
     from, to  bridge chains of one veth: they check the source of a frame, and its destination among the neighbours
     judge     the chain that accepts a packet, or passes it to `count`
+    claim     the chain that gives a flow the container's labels
     count     the chain that counts a packet in `total` and `tried`, and then refuses it, unless the policy only records
     grant     the chain that adds the destination of the resolver's datagram to `granted`
     granted   the sets of addresses that allowed names have resolved to, one for each family and port range
@@ -49,24 +53,31 @@ add rule bridge {table} forward iifname vmap @neighbours
 add table inet {table}
 add map inet {table} sources_ip {{ type ipv4_addr : verdict; }}
 add map inet {table} sources_ip6 {{ type ipv6_addr : verdict; }}
+add map inet {table} targets_ip {{ type ipv4_addr : verdict; }}
+add map inet {table} targets_ip6 {{ type ipv6_addr : verdict; }}
 add map inet {table} resolvers {{ type classid : verdict; }}
 add set inet {table} transports {{ type inet_proto; elements = {{ tcp, udp }}; }}
 add chain inet {table} prerouting {{ type filter hook prerouting priority -150; policy accept; }}
 add chain inet {table} output {{ type filter hook output priority -300; policy accept; }}
+add chain inet {table} postrouting {{ type filter hook postrouting priority 0; policy accept; }}
 add chain inet {table} refuse
 flush chain inet {table} prerouting
 flush chain inet {table} output
+flush chain inet {table} postrouting
 flush chain inet {table} refuse
-add rule inet {table} prerouting meta l4proto tcp ct state established accept
-add rule inet {table} prerouting ct direction reply accept
-add rule inet {table} prerouting ct state related accept
 add rule inet {table} prerouting ip saddr vmap @sources_ip
 add rule inet {table} prerouting ip6 saddr vmap @sources_ip6
 add rule inet {table} output meta l4proto udp meta priority vmap @resolvers
+add rule inet {table} postrouting ct state new ip daddr vmap @targets_ip
+add rule inet {table} postrouting ct state new ip6 daddr vmap @targets_ip6
 add rule inet {table} refuse meta l4proto tcp reject with tcp reset
 add rule inet {table} refuse reject
 """
-_MAPS = {"bridge": ("sources", "neighbours"), "inet": ("sources_ip", "sources_ip6", "resolvers")}
+_MAPS = {
+    "bridge": ("sources", "neighbours"),
+    "inet": ("sources_ip", "sources_ip6", "targets_ip", "targets_ip6", "resolvers"),
+}
+_KINDS = ("from", "to", "judge", "claim", "count", "grant", "granted", "tried", "total")
 _METADATA_SERVICES = {
     "ip": ("169.254.0.0/16", "100.100.100.200", "168.63.129.16"),
     "ip6": ("fe80::/10", "fd00:ec2::/32", "fd20:ce::254"),
@@ -109,7 +120,7 @@ class NftObject(msgspec.Struct, frozen=True, order=True):
     def key(self) -> str:
         """The key of its container; "" for an object that all share."""
         kind, key, *_ = (*self.name.split("_"), "")
-        return key if kind in ("from", "to", "judge", "count", "grant", "granted", "tried", "total") else ""
+        return key if kind in _KINDS else ""
 
 
 class Element(NamedTuple):
@@ -133,6 +144,14 @@ def priority_of(key: str) -> int:
     A priority above 6 can be set only with CAP_NET_ADMIN or CAP_NET_RAW, and has no influence on routing.
     """
     return 1 << 30 | int.from_bytes(hashlib.sha256(key.encode()).digest()[:4]) >> 2
+
+
+def _labels_of(key: str) -> list[int]:
+    """Return the bits of the conntrack label of a container's flows, in its upper half.
+
+    Bits can only be added. With one of every eight, no container's bits are a subset of another's.
+    """
+    return [64 + 8 * group + byte % 8 for group, byte in enumerate(hashlib.sha256(key.encode()).digest()[:8])]
 
 
 def base(table: str) -> str:
@@ -196,6 +215,7 @@ def _chains(container: RestrictedContainer) -> dict[NftObject, list[str]]:
     key = container.key
     chains = {
         NftObject("chain", "inet", f"count_{key}"): list(_count_rules(container)),
+        NftObject("chain", "inet", f"claim_{key}"): [" ".join(f"ct label set {bit}" for bit in _labels_of(key))],
         NftObject("chain", "inet", f"judge_{key}"): list(_judge_rules(container)),
         NftObject("chain", "inet", f"grant_{key}"): list(_grant_rules(container)),
     }
@@ -215,6 +235,7 @@ def elements_of(container: RestrictedContainer) -> Iterator[Element]:
         for address in port.addresses:
             packed = ipaddress.ip_address(address).packed
             yield Element("inet", f"sources_{_family(address)}", address, packed, f"judge_{key}")
+            yield Element("inet", f"targets_{_family(address)}", address, packed, f"claim_{key}")
 
 
 def _source_rules(port: Port) -> Iterator[str]:
@@ -252,8 +273,20 @@ def _neighbour_rules(port: Port) -> Iterator[str]:
     yield "drop"
 
 
+def _own_flow_rules(key: str) -> Iterator[str]:
+    """Pass what continues one of the container's flows, and label a new one. A refused flow is never stored."""
+    is_own = " ".join(f"ct label {bit}" for bit in _labels_of(key))
+    yield f"meta l4proto tcp ct state established {is_own} accept"
+    yield f"ct direction reply {is_own} accept"
+    yield f"ct state related {is_own} accept"  # An ICMP error can quote any flow of the host.
+    # A client that keeps its socket never begins a new flow. Those to published ports are deleted with their container.
+    yield "meta l4proto udp ct direction reply ct status & dnat == 0 accept"
+    yield f"ct state new ct status & confirmed == 0 jump claim_{key}"
+
+
 def _judge_rules(container: RestrictedContainer) -> Iterator[str]:
     """Judge the first packet of a TCP connection, and every packet of other protocols, before DNAT."""
+    yield from _own_flow_rules(container.key)
     policy = container.policy
     count = f"goto count_{container.key}"
     subnets = [subnet for port in container.ports.values() for subnet in port.subnets]

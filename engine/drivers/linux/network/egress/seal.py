@@ -4,6 +4,9 @@ A tc filter on the host's end of the veth overwrites the first byte of every pac
 multicast address. No network stack accepts such a source. The rule that checks the source writes the byte back
 (rules.py), so the checksums are right again. The filter is not part of nftables, and disappears with the veth.
 
+It also drops frames for the link-local MAC addresses of IEEE 802.1D, from which a bridge learns the source before any
+rule can check it.
+
 Source: bpf(2), tc-bpf(8), linux/bpf.h (struct __sk_buff), linux/pkt_cls.h.
 """
 
@@ -23,18 +26,25 @@ SEALS = {4: (12, 0xEF), 6: (8, 0xFF)}
 
 _PROG_LOAD, _TYPE_SCHED_CLS = 5, 3
 _LOAD_WORD, _STORE_BYTE, _MOVE, _MOVE_REGISTER, _ADD = 0x61, 0x72, 0xB7, 0xBF, 0x07
+_LOAD_FROM_FRAME = 0x20
+"""Reads a word of the packet that register 6 points to into register 0, and overwrites registers 1 to 5."""
 _JUMP_IF_EQUAL, _JUMP_UNLESS_EQUAL, _CALL, _EXIT = 0x15, 0x55, 0x85, 0x95
 _FRAME_POINTER = 10
 _SKB_PROTOCOL, _SKB_VLAN_PRESENT = 16, 20
 _SKB_STORE_BYTES = 9
 _PASS, _DROP = 0, 2
 _ETHERNET_HEADER_BYTES = 14
+_LINK_LOCAL_MAC_PREFIX = 0x0180C200
 _ALL, _IPV4, _ARP, _IPV6 = map(socket.htons, (0x0003, 0x0800, 0x0806, 0x86DD))
 _CLSACT, _CLSACT_HANDLE, _INGRESS = 0xFFFFFFF1, 0xFFFF0000, 0xFFFFFFF2
 _DIRECT_ACTION = 1
 
 _PROGRAM = (
     # (opcode, destination register, source register, offset, constant). A jump skips `offset` instructions.
+    (_MOVE_REGISTER, 6, 1, 0, 0),
+    (_LOAD_FROM_FRAME, 0, 0, 0, 0),
+    (_JUMP_IF_EQUAL, 0, 0, 19, _LINK_LOCAL_MAC_PREFIX),  # to drop
+    (_MOVE_REGISTER, 1, 6, 0, 0),
     (_LOAD_WORD, 2, 1, _SKB_VLAN_PRESENT, 0),
     (_JUMP_UNLESS_EQUAL, 2, 0, 16, 0),  # to drop
     (_LOAD_WORD, 3, 1, _SKB_PROTOCOL, 0),
