@@ -165,8 +165,13 @@ def _open_unix(path: str, group: str, mode: int = SOCKET_MODE) -> socket.socket:
         if _is_served(path):
             raise OSError(errno.EADDRINUSE, "another process is listening there")
         with contextlib.suppress(FileNotFoundError):
-            if stat.S_ISSOCK(os.stat(path).st_mode):
+            file_mode = os.stat(path).st_mode
+            if stat.S_ISSOCK(file_mode):
                 os.unlink(path)  # left by a process that died
+            elif stat.S_ISDIR(file_mode):
+                # `docker run -v` creates a folder for a path that does not exist yet. Only an empty one is removed.
+                os.rmdir(path)
+                log.warning("removed the empty folder %s: restart the containers that mount this socket", path)
         return _bind_unix(path, group, mode)
 
 

@@ -208,6 +208,17 @@ def test_a_socket_left_over_by_a_dead_engine_is_replaced(tmp_path: Path) -> None
     close_listeners(open_listeners([f"unix://{path}"], group=""))
 
 
+def test_the_empty_folder_of_an_early_bind_mount_gives_way_to_the_socket(tmp_path: Path) -> None:
+    path = tmp_path / "engine.sock"
+    (path / "data").mkdir(parents=True)
+    with pytest.raises(ConfigError, match="Directory not empty"):
+        open_listeners([f"unix://{path}"], group="")
+    (path / "data").rmdir()
+    sockets = open_listeners([f"unix://{path}"], group="")
+    assert path.is_socket()
+    close_listeners(sockets)
+
+
 def test_several_hosts_are_opened_or_none(tmp_path: Path) -> None:
     """SYS-01."""
     unix = f"unix://{tmp_path}/engine.sock"
