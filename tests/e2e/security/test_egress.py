@@ -288,6 +288,17 @@ def attack(box: Box, peer: Box, internet: Internet) -> dict[str, bool]:
     return {name: f"<{name}>".encode() in frames for name in (*attacks, "vlan", "fragments", "fragments6")}
 
 
+def test_a_list_opens_no_way_out_of_an_internal_network(engine: Engine, internet: Internet) -> None:
+    engine.cli("network", "create", "--internal", "closed")
+    engine.cli("network", "create", "open")
+    box = Box(engine, "box", LIST, "closed")
+    assert box.resolve("box") == [box.address]
+    assert box.resolve("secret.example.net") == []
+    assert internet.queries == []
+    engine.cli("network", "connect", "open", "box")
+    assert box.resolve("www.example.net") == [CDN]
+
+
 def test_forged_packets_get_nowhere(engine: Engine, internet: Internet) -> None:
     """WIN-39: forged IP and MAC addresses, a neighbour as a router, fragments, VLAN tags, IPv6."""
     engine.cli("network", "create", "--ipv6", "dual")

@@ -85,10 +85,11 @@ class DnsNames:
 
     def upstreams(self, endpoints: Sequence[Endpoint]) -> tuple[str, ...]:
         """Return the host's name servers; none for a container that is only on internal networks."""
+        return () if self._are_internal(endpoints) else tuple(self._context.host_profile.resolv_conf().nameservers)
+
+    def _are_internal(self, endpoints: Sequence[Endpoint]) -> bool:
         networks = [self._context.views.networks.get(endpoint.network_id) for endpoint in endpoints]
-        if all(network is not None and network.settings.internal for network in networks):
-            return ()
-        return tuple(self._context.host_profile.resolv_conf().nameservers)
+        return all(network is not None and network.settings.internal for network in networks)
 
     def private_names(self, state: ContainerState, networks: Sequence[NetworkID]) -> LinkAliases:
         """Return the names that only this container has for others on these networks."""
@@ -126,6 +127,8 @@ class DnsNames:
     async def _serve(self, state: ContainerState, netns_fd: int, endpoints: Sequence[Endpoint]) -> None:
         networks = self.resolver_networks(endpoints)
         configured = self.configured_upstreams(state)
+        if egress_policy(state.host) is not None and self._are_internal(endpoints):
+            configured = ()  # They would be queried from the host, which is a way out of an internal network.
         names = self.private_names(state, networks)
         upstreams = configured or self.upstreams(endpoints)
         await self._resolver.serve(state.container_id, netns_fd, networks, upstreams, names, inside=bool(configured))
