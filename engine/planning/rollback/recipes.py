@@ -159,6 +159,8 @@ def _aspects(recipe: Recipe) -> Iterator[tuple[str, object]]:
     yield "command", (config.entrypoint, config.cmd)
     yield "ports", host.port_bindings or {}
     yield "networks", set(recipe.request.networking.endpoints_config or ())
+    options = (host.security_opt, host.cap_add, host.cap_drop)
+    yield "security options", (host.privileged, host.userns_mode, *(set(values or ()) for values in options))
     yield "labels", {key: value for key, value in recipe.labels.items() if not key.startswith(COMPOSE)}
 
 

@@ -190,6 +190,12 @@ def test_a_rollback_of_a_container_can_be_rolled_back(engine: Engine) -> None:
     assert "TOKEN=second-secret" in inspect(engine, "web")["Config"]["Env"]
 
 
+def test_a_rollback_says_that_it_takes_a_protection_away(engine: Engine) -> None:
+    run_web(engine, "secret")
+    run_web(engine, "secret", SecurityOpt=["no-new-privileges"])
+    assert "replace web: security options" in engine.out("rollback", "--dry-run", "web")
+
+
 def test_old_secrets_are_encrypted_survive_a_restart_and_go_with_their_deployment(engine: Engine) -> None:
     for number in range(5):
         run_web(engine, f"secret-number-{number}")
