@@ -492,6 +492,7 @@ def test_a_source_that_is_replaced_by_a_link_is_refused(engine: Engine, project:
         ({"SecurityOpt": ["userns=auto", "writable-cgroups=true"]}, "writable cgroups"),
         ({"SecurityOpt": ["userns=keep-id"]}, "invalid --security-opt"),
         ({"SecurityOpt": ["idmap=/src"]}, "no bind mount has this target"),
+        ({"Binds": ["notes:/notes:idmap"]}, "a volume needs none"),
         ({"SecurityOpt": [], "Runtime": "other", "Binds": ["/mnt:/src:idmap"]}, "idmap and the runtime other"),
         ({"Binds": ["volume:/src:idmap"]}, "must not be specified"),
         ({"Binds": ["/no/such/folder:/src:idmap"]}, "bind source path does not exist"),
