@@ -43,8 +43,12 @@ async def test_an_extension_that_the_supervisor_would_ignore_is_refused(port: Ru
         await port.runtime._require_extension("teleport")
 
 
+@pytest.mark.parametrize(
+    ("name", "newer"),
+    [("PROTOCOL_VERSION", wire.PROTOCOL_VERSION + 1), ("EXTENSIONS", (*wire.EXTENSIONS, "teleport"))],
+)
 async def test_a_spare_supervisor_of_another_version_is_replaced(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, newer: object
 ) -> None:
     class ReplacedError(Exception):
         pass
@@ -54,7 +58,7 @@ async def test_a_spare_supervisor_of_another_version_is_replaced(
 
     connection = Connection(str(tmp_path / "exec"), str(tmp_path / "data"))
     await connection._start()
-    monkeypatch.setattr(wire, "PROTOCOL_VERSION", wire.PROTOCOL_VERSION + 1)
+    monkeypatch.setattr(wire, name, newer)
     monkeypatch.setattr(connection, "_start", start)
     assert not await connection.is_there()
     assert os.path.exists(connection.path), "an engine that only reads leaves it alone"

@@ -105,8 +105,14 @@ def _protocol_version(hello: HelloReply) -> int:
     return hello.get("protocol", 0)
 
 
+def _should_be_replaced(hello: HelloReply) -> bool:
+    """Whether a supervisor holds nothing, and has another protocol version or lacks an extension."""
+    has_extensions = set(wire.EXTENSIONS) <= set(hello.get("extensions", ()))
+    return not (_protocol_version(hello) == wire.PROTOCOL_VERSION and has_extensions) and hello["spare"]
+
+
 async def _check_protocol(sock: trio.socket.SocketType) -> bool:
-    """Return whether a new connection can be used. A spare supervisor of another protocol version is dismissed.
+    """Return whether a new connection can be used. A spare supervisor of another version is dismissed.
 
     Raises:
         DriverError: The supervisor has another version and holds containers. It is left alone.
@@ -114,18 +120,18 @@ async def _check_protocol(sock: trio.socket.SocketType) -> bool:
     hello = await _greet(sock)
     if hello is None:
         return False
+    if _should_be_replaced(hello):
+        await _send_last(sock, LEAVE)
+        return False
     version = _protocol_version(hello)
-    if version == wire.PROTOCOL_VERSION:
-        return True
-    if not hello["spare"]:
+    if version != wire.PROTOCOL_VERSION:
         raise DriverError(
             "start supervisor",
             f"the supervisor (pid {hello['pid']}) has protocol version {version}, and this engine needs version "
             f"{wire.PROTOCOL_VERSION}: its containers keep running; stop them with the engine that started them",
             kind=ErrorKind.CONFLICT,
         )
-    await _send_last(sock, LEAVE)
-    return False
+    return True
 
 
 async def _send_last(sock: trio.socket.SocketType, verb: Verb[NoArguments, None]) -> None:
@@ -235,14 +241,14 @@ class Connection:
         raise _unreachable_error("connect")
 
     async def is_there(self) -> bool:
-        """Whether a supervisor of this data root is running. A spare one of another protocol version does not count."""
+        """Whether a supervisor of this data root is running. A spare one of another version does not count."""
         with trio.socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as sock:
             try:
                 await sock.connect(self.path)
             except OSError:
                 return False
             hello = await _greet(sock) if self._is_own(sock) else None
-        return hello is not None and (_protocol_version(hello) == wire.PROTOCOL_VERSION or not hello["spare"])
+        return hello is not None and not _should_be_replaced(hello)
 
     def _is_own(self, sock: trio.socket.SocketType) -> bool:
         """Whether the supervisor at the other end writes its exits to this data root.
