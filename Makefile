@@ -100,6 +100,13 @@ test-sockets: setup tools
 kubernetes nomad: setup tools
 	ISHMAEL_ORCHESTRATOR=$@ ISHMAEL_FORMER=$(FORMER) $(BIN)/python -m pytest -xsvv tests/programs/test_$@.py
 
+# An upgrade under running containers, which keep the former supervisor. Needs root. FORMER is the source tree of a
+# release, in which `make setup` need not have run.
+.PHONY: upgrade
+upgrade: setup tools
+	@test -d "$(FORMER)/engine" || { echo "usage: make upgrade FORMER=SOURCE-TREE" >&2; exit 2; }
+	ISHMAEL_FORMER=$(FORMER) $(BIN)/python -m pytest -xv tests/e2e/daemon/test_live_upgrade.py
+
 # Recreates a Compose service 20 times under 20 requests a second from another host. The suite does it twice.
 .PHONY: replacements
 replacements: setup tools

@@ -64,6 +64,8 @@ class Engine:
         self.exec_root = self.root / "exec" / owner
         self.covers: dict[str, Path] = {"/etc": etc} if etc is not None else {}
         """Replacements for folders or files of the host, which the engine sees from its next start on."""
+        self.source = ROOT
+        """The source tree that it runs from its next start on."""
         self.hostname = ""
         """The name of its host from its next start on; by default the machine's."""
         self.socket = self.root / "engine.sock"
@@ -126,7 +128,7 @@ class Engine:
             command = ["unshare", "--uts", "sh", "-c", rename, self.hostname, *command]
         with self.log.open("ab") as log:
             return subprocess.Popen(
-                command, env=self.process_environment, cwd=ROOT, stdin=subprocess.DEVNULL, stdout=log, stderr=log
+                command, env=self.process_environment, cwd=self.source, stdin=subprocess.DEVNULL, stdout=log, stderr=log
             )
 
     @property

@@ -123,7 +123,13 @@ class Internet:
 
 @contextlib.contextmanager
 def engine_with_internet(*flags: str, etc: Path | None = None) -> Iterator[Internet]:
-    with running_engine("--dns", NAME_SERVER, *flags, etc=etc) as engine, neighbour(engine) as outside:
+    with running_engine("--dns", NAME_SERVER, *flags, etc=etc) as engine, internet_around(engine) as internet:
+        yield internet
+
+
+@contextlib.contextmanager
+def internet_around(engine: Engine) -> Iterator[Internet]:
+    with neighbour(engine) as outside:
         commands = {
             engine.name: [
                 f"address add {HOST_ADDRESS6}/64 dev cable0 nodad",

@@ -1,0 +1,206 @@
+"""An upgrade from a release while its containers run, and so its supervisor and its resolver.
+
+`make upgrade FORMER=...` names the release's source tree in ISHMAEL_FORMER. Without it, the tests are skipped. They
+share one host, and run in this order: the last one ends the former supervisor.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import socket
+import subprocess
+import sys
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import pytest
+
+from tests.e2e.security.test_own_ids import BASE, OWN
+from tests.e2e.security.test_user_namespaces import copy_of_etc
+from tests.support.clients.cli_plugins import install_cli_plugins
+from tests.support.clients.in_container import run_client
+from tests.support.engine import COMMAND_S, ROOT, Engine
+from tests.support.guides import config_flag
+from tests.support.network.internet import EVIL, NAME_SERVER, Internet, internet_around
+from tests.support.network.neighbour_host import HOST_ADDRESS, Neighbour, standing_in
+from tests.support.processes import content, resolvers
+
+FORMER = os.environ.get("ISHMAEL_FORMER", "")
+pytestmark = [pytest.mark.root, pytest.mark.skipif(not FORMER, reason="needs `make upgrade`")]
+
+SERVE = "echo started; echo page > /www/index.html; exec httpd -f -h /www"
+HEALTH = ("--health-cmd", "test ! -e /sick", "--health-interval", "500ms", "--health-retries", "1")
+NEEDS_SUPERVISOR = "needs a newer supervisor"
+
+
+@dataclass
+class Host:
+    """An upgraded engine.
+
+    Attributes:
+        pids: Those of its containers before the upgrade, by name.
+        helpers: The pids of the former supervisor and of its own children.
+    """
+
+    engine: Engine
+    internet: Internet
+    pids: dict[str, int]
+    helpers: set[int]
+
+    @property
+    def read_only_socket(self) -> Path:
+        return self.engine.root / "read-only.sock"
+
+    def fetch(self, port: int) -> str:
+        return Neighbour(self.internet.namespace).fetch(f"http://{HOST_ADDRESS}:{port}/")
+
+    def has_former_supervisor(self) -> bool:
+        return bool(self.helpers & set(self.engine.supervisors()))
+
+    def why(self, name: str) -> str:
+        return " ".join(self.engine.out("why", name).split())
+
+
+def state(engine: Engine, name: str, field: str) -> str:
+    return engine.out("inspect", "-f", f"{{{{.State.{field}}}}}", name)
+
+
+def start_containers(engine: Engine) -> dict[str, int]:
+    """Start the containers that live through the upgrade, and return their pids."""
+    engine.cli("network", "create", "site")
+    run = ("run", "-d", "--init", "--network", "site", "--name")
+    engine.cli(*run, "web", "-p", "8090:80", "-v", "pages:/www", *HEALTH, "busybox", "sh", "-c", SERVE)
+    engine.cli(*run, "client", "--restart", "always", "busybox", "sleep", "10000")
+    engine.cli("run", "-d", "--init", "--name", "plain", "busybox", "sleep", "10000")
+    engine.wait_for(lambda: state(engine, "web", "Health.Status") == "healthy")
+    assert engine.out("exec", "client", "wget", "-qO-", "web") == "page"
+    return {name: int(state(engine, name, "Pid")) for name in ("web", "client", "plain")}
+
+
+@pytest.fixture(scope="module")
+def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Host]:
+    folder, former = tmp_path_factory.mktemp("upgrade"), Path(FORMER).resolve()
+    ids = f"ishmael:{BASE}:{1 << 20}\n"
+    etc = copy_of_etc(folder / "etc", subuid=ids, subgid=ids)
+    (etc / "resolv.conf").unlink(missing_ok=True)  # It may be a link to a file of the machine.
+    (etc / "resolv.conf").write_text(f"nameserver {NAME_SERVER}\n")
+    with contextlib.closing(Engine(config_flag(folder), "--live-restore", etc=etc)) as engine:
+        engine.source = former
+        engine.start()
+        engine.load_busybox()
+        with internet_around(engine) as internet:
+            host = Host(engine, internet, start_containers(engine), set(engine.supervisors()))
+            (resolver,) = resolvers(engine.exec_root)
+            assert f"PYTHONPATH={former}:".encode() in content(resolver, "environ")
+            assert all(bytes(former) in content(pid, "cmdline") for pid in host.helpers)
+
+            subprocess.run([sys.executable, "-m", "engine", "dry-run", *engine.arguments], cwd=ROOT, check=True)
+            engine.stop()
+            assert host.fetch(8090) == "page\n"
+            (folder / "daemon.json").write_text(json.dumps({"sockets": [{"path": str(host.read_only_socket)}]}))
+            engine.source = ROOT
+            engine.start()
+            install_cli_plugins(engine)
+            yield host
+        assert "Traceback" not in engine.log.read_text()
+
+
+def test_containers_keep_running(host: Host) -> None:
+    """WIN-21."""
+    engine = host.engine
+    assert engine.out("exec", "client", "wget", "-qO-", "web") == "page"
+    assert {name: int(state(engine, name, "Pid")) for name in host.pids} == host.pids
+    assert host.has_former_supervisor()
+    assert host.fetch(8090) == "page\n"
+    assert engine.out("logs", "web") == "started"
+
+
+def test_an_egress_list_holds_from_its_first_look_up(host: Host) -> None:
+    """This comes early, because the engine soon replaces a resolver of another version."""
+    script = f"wget -qO- stolen.example.org; wget -qO- {EVIL}; wget -qO- example.com; wget -qO- web"
+    options = ("--name", "job", "--network", "site", "--security-opt", "egress=example.com:80")
+    assert host.engine.out("run", *options, "busybox", "sh", "-c", script).split() == ["hello", "page"]
+    assert not any(b"stolen" in query for query in host.internet.queries)
+    assert f"tried to reach {EVIL}:80 once" in host.why("job")
+    assert "tried to look up stolen.example.org" in host.why("job")
+    assert host.engine.out("exec", "client", "wget", "-qO-", "example.org") == "hello"
+
+
+def test_health_checks_continue(host: Host) -> None:
+    engine = host.engine
+    for command, status in (("touch", "unhealthy"), ("rm", "healthy")):
+        engine.cli("exec", "web", command, "/sick")
+        engine.wait_for(lambda status=status: state(engine, "web", "Health.Status") == status)
+
+
+def test_old_containers_follow_the_hosts_name_servers(host: Host) -> None:
+    """Version 0.1 kept no digest of a container's resolv.conf, so the file may have been edited, and stays."""
+    engine = host.engine
+    with standing_in(engine.name), socket.socket(type=socket.SOCK_DGRAM) as name_server:
+        name_server.bind((HOST_ADDRESS, 53))
+        name_server.settimeout(COMMAND_S)
+        (engine.covers["/etc"] / "resolv.conf").write_text(f"nameserver {HOST_ADDRESS}\n")
+        for name in ("plain", "client"):
+            engine.wait_for(lambda name=name: "the host's DNS settings changed" in host.why(name))
+        engine.cli("exec", "-d", "client", "nslookup", "intranet.example")
+        assert b"intranet" in name_server.recv(512)
+    has_followed = HOST_ADDRESS in engine.out("exec", "plain", "cat", "/etc/resolv.conf")
+    assert has_followed != ("resolv.conf was left alone" in host.why("plain"))
+
+
+def test_a_container_gets_ids_of_its_own(host: Host) -> None:
+    script = "cat /proc/self/uid_map /www/index.html; touch /www/new /new; stat -c %u /www/new /bin/busybox"
+    output = host.engine.out("run", "--rm", *OWN, "-v", "pages:/www", "busybox", "sh", "-ec", script)
+    assert output.split() == ["0", str(BASE), "65536", "page", "0", "0"]
+    assert host.engine.out("exec", "web", "stat", "-c", "%u", "/www/new") == "0"
+
+
+def test_idmap_works_or_is_refused(host: Host, tmp_path: Path) -> None:
+    os.chown(tmp_path, 1000, 1000)
+    done = host.engine.cli("run", "--rm", "-v", f"{tmp_path}:/src:idmap", "busybox", "touch", "/src/new", check=False)
+    owners = [path.stat().st_uid for path in tmp_path.iterdir()]
+    assert owners == ([] if NEEDS_SUPERVISOR in done.stderr else [1000]), done.stderr
+
+
+def test_a_read_only_socket_denies_and_names_the_container(host: Host) -> None:
+    answer = run_client(host.engine, host.read_only_socket, "plain POST /containers/web/stop", "--name", "intruder")
+    assert "does not allow container.stop" in answer
+    assert "The container intruder was denied container.stop" in host.why("web")
+
+
+def test_a_port_is_held(host: Host) -> None:
+    options = ("--name", "slow", "--label", "ishmael.hold-ports=true", "-p", "8091:80", "--tmpfs", "/www")
+    host.engine.cli("run", "-d", "--init", *options, "busybox", "sh", "-c", f"sleep 1; {SERVE}")
+    host.engine.cli("restart", "slow")
+    assert host.engine.in_namespace("curl", "-sS", "--noproxy", "*", "127.0.0.1:8091").stdout == "page\n"
+
+
+def test_an_old_container_is_stopped_measured_and_restored(host: Host) -> None:
+    engine = host.engine
+    engine.cli("stop", "web")
+    assert state(engine, "web", "ExitCode") == "143"
+    assert "memory used" in host.why("web")
+    engine.cli("rm", "web")
+    engine.cli("volume", "rm", "pages")
+    engine.cli("undo")
+    engine.cli("undo")
+    engine.cli("start", "web")
+    engine.wait_for(lambda: host.fetch(8090) == "page\n")
+    assert engine.out("logs", "web").split() == ["started", "started"]
+    assert engine.out("exec", "web", "ls", "/www").split() == ["index.html", "new"]
+    assert host.has_former_supervisor()
+
+
+def test_the_remedy_of_a_refusal_works(host: Host, tmp_path: Path) -> None:
+    """The policy of `client` starts it as soon as the engine is back, which must not keep the former supervisor."""
+    engine = host.engine
+    engine.cli("stop", *engine.out("ps", "-q").split())
+    engine.restart()
+    engine.wait_for(lambda: state(engine, "client", "Status") == "running")
+    os.chown(tmp_path, 1000, 1000)
+    engine.cli("run", "--rm", *OWN, "-v", f"{tmp_path}:/src:idmap", "busybox", "touch", "/src/new")
+    assert (tmp_path / "new").stat().st_uid == 1000
+    assert engine.replay("verify").returncode == 0
