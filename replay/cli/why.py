@@ -42,10 +42,12 @@ from replay.log.lookup import find_stream
 from replay.log.reader import LogReader
 from replay.log.state import NotFoundError, StateAt, UnknownNameError
 from replay.output.local_time import LocalTime
+from replay.output.people import is_container
 from replay.output.to_plain import plain, record, rfc3339
 
 _TASK_NAME = regexp.compile(r"[^.]+\.\w+\.[0-9a-z]{25}")
 RECENT_NS = 24 * 3600 * SECOND_NS
+OWN_REFUSALS_MAX = 3
 RECENT_EVENTS_MAX = 20_000
 
 
@@ -105,6 +107,9 @@ def _explain(invocation: Invocation, reference: str, times: LocalTime) -> tuple[
             raise
     else:
         latest = _latest_refusal(invocation.reader, reference)
+        denials = [group for group in _own_refusals(invocation.reader, explanation.stream) if group != latest]
+        facts = [("its requests", group.sentence(times)) for group in denials[-OWN_REFUSALS_MAX:]]
+        explanation = replace(explanation, facts=(*facts, *explanation.facts))
         if latest is None:
             return invocation, explanation
         if latest.refusal.denied or not explanation.stream.startswith(("network:", "volume:", "image:")):
@@ -152,6 +157,15 @@ def _latest_refusal(reader: LogReader, reference: str) -> refusals.RefusalGroup 
     first = next(matching, None)
     later_events = reader.events(after=first.position - 1, kinds=refusals.KINDS) if first else ()
     return next((group for group in reversed(refusals.refused(later_events)) if group.refusal.subject in names), None)
+
+
+def _own_refusals(reader: LogReader, stream: str) -> list[refusals.RefusalGroup]:
+    """Return the refused requests that a container has made through a socket; none for another object."""
+    kind, _, container_id = stream.partition(":")
+    if kind != "container":
+        return []
+    recent = reader.events(after=max(0, reader.head - RECENT_EVENTS_MAX), kinds=("refusal",))
+    return refusals.refused(recorded for recorded in recent if is_container(recorded.cause.actor, container_id))
 
 
 def _with_hint(facts: tuple[tuple[str, str], ...], arguments: Namespace) -> tuple[tuple[str, str], ...]:

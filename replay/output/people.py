@@ -20,6 +20,12 @@ def is_person(actor: str) -> bool:
     return not actor.startswith(("reactor:", "node:"))
 
 
+def is_container(actor: str, container_id: str) -> bool:
+    """Return whether the actor is a process in the container with this full id."""
+    peer = PEER.fullmatch(actor)
+    return bool(peer and peer["container_id"] and container_id.startswith(peer["container_id"]))
+
+
 def person(actor: str) -> str:
     """Return a short name for an actor."""
     peer = PEER.fullmatch(actor)
