@@ -43,11 +43,13 @@ nav:
   - Guides:
       - guides/building.md
       - guides/networking.md
-      - guides/egress.md
       - guides/registries.md
       - guides/logs.md
       - guides/plugins.md
       - guides/access.md
+      - guides/untrusted-code.md
+      - guides/egress.md
+      - guides/ids.md
       - guides/sockets.md
       - guides/signed-images.md
       - guides/rootless.md
@@ -57,7 +59,6 @@ nav:
       - guides/disk.md
       - guides/monitor.md
       - guides/snapshots.md
-      - guides/ids.md
       - guides/rollback.md
       - guides/backup.md
       - guides/upgrade.md

@@ -11,9 +11,14 @@ HOST_PROGRAMS = ("-v", "/usr:/usr:ro", "-v", "/lib:/lib:ro", "-v", "/lib64:/lib6
 SCRIPT = Path(__file__).with_name("socket_client.py")
 
 
+def docker_cli_mounts() -> list[str]:
+    """Return the bind mounts that give busybox the command `docker`."""
+    return [*HOST_PROGRAMS[1::2], f"{tool('docker')}:/bin/docker:ro"]
+
+
 def docker_cli_image() -> str:
     """Return options of `docker run` and an image that stand for `docker:cli`."""
-    return f"{' '.join(HOST_PROGRAMS)} -v {tool('docker')}:/bin/docker:ro busybox"
+    return f"-v {' -v '.join(docker_cli_mounts())} busybox"
 
 
 def run_client(engine: Engine, socket: Path, request: str, *options: str) -> str:
