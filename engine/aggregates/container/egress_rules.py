@@ -56,6 +56,12 @@ def check_egress_network(host: HostConfig, name: str, driver: str) -> None:
         raise _unenforceable(f"network {name} has the driver {driver}, and only bridge networks are filtered")
 
 
+def check_privileged_exec(host: HostConfig, host_of: HostOf) -> None:
+    """Raise Rejected(INVALID) if a container has a list, or is in the network of one that has."""
+    if egress_policy(host) is not None or _restricted_owner(host, lambda other: other.network_mode, host_of):
+        raise _unenforceable("a privileged exec can leave its network namespace")
+
+
 def _check_privileges(host: HostConfig, *, remapped: bool) -> None:
     if host.privileged:
         raise _unenforceable("a privileged container can leave its network namespace")

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.catalog import EXEC
 from engine.aggregates.container.commands import RequireRunning
+from engine.aggregates.container.egress_rules import check_privileged_exec
 from engine.aggregates.container.exec import CreateExec, ExecSpec, ExecState, ExecStatus, StartExec
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.rules import check_environment
@@ -74,6 +75,8 @@ class ExecOperations:
         if not cmd:
             raise Rejected(Reason.INVALID, "No exec command specified")
         check_environment(env)
+        if spec.privileged:
+            check_privileged_exec(state.host, lambda other: context.container(other).host)
         require_running = RequireRunning(container_id=state.container_id, requested_name=container)
         # Checked before encrypting, which would create a new key for a removed container, and again with the exec.
         await context.application.execute(require_running, cause=cause)

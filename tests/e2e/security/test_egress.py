@@ -533,6 +533,7 @@ def test_other_networks_and_shared_namespaces(engine: Engine) -> None:
         ("create", "--network", "container:box", *restricted, "busybox", "true"),
         ("create", "--network", "container:box", "--privileged", "busybox", "true"),
         ("create", "--pid", "container:box", "busybox", "true"),
+        ("exec", "--privileged", "box", "true"),
     ):
         assert "the egress list cannot be enforced" in engine.cli(*command, check=False).stderr, command
     script = f"wget -qO- http://example.com/; wget -qO- http://{EVIL}/"
