@@ -13,7 +13,7 @@ pack=$(mktemp -d)
 trap 'rm -rf "$pack"' EXIT
 cp "$(PATH=.tools/cli/usr/bin:$PATH command -v docker)" "$pack/docker"
 cp "$(command -v tini-static)" "$pack/docker-init"
-cp .tools/usr/libexec/docker/cli-plugins/docker-compose "$pack"
+cp .tools/usr/libexec/docker/cli-plugins/docker-compose .tools/usr/sbin/runc "$pack"
 # Compiled here, including pytest's own form of the tests, because an emulated machine takes half a minute for it.
 env -u PYTHONDONTWRITEBYTECODE .venv/bin/python -m pytest --collect-only -qq "${@%% *}" >/dev/null
 # Without the programs that check the code, and those for other tests.
