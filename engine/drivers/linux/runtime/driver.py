@@ -175,9 +175,8 @@ class LinuxRuntime:
             (process["container_id"], process["run"], process["exec_id"]): process["pid"]
             for process in listing["running"]
         }
-        for record in listing["exits"]:
-            used = listing.get("usages", {}).get((record["container_id"], record["exec_id"], record["run"]))
-            self._add_exit(Exit(**record, usage=_usage(used)))
+        for exit_ in _exits_of(listing):
+            self._add_exit(exit_)
         for container_id, run, exec_id in set(self._running) - set(live) - set(self._exits):
             self._add_exit(
                 Exit(
@@ -474,7 +473,7 @@ class LinuxRuntime:
         claims = await self._groups.claimed()
         return Inventory(
             running=running,
-            exits=tuple(Exit(**record) for record in listing["exits"]),
+            exits=_exits_of(listing),
             orphans=tuple(sorted(set(claims) - with_process_or_exit)),
         )
 
@@ -585,6 +584,14 @@ class LinuxRuntime:
 
     async def drained(self, container_id: str, run: int, *, exec_id: str = "") -> None:
         await self._request(messages.WAIT_DRAINED, messages.RunRef(container_id=container_id, run=run, exec_id=exec_id))
+
+
+def _exits_of(listing: messages.ListReply) -> tuple[Exit, ...]:
+    usages = listing.get("usages", {})
+    return tuple(
+        Exit(**record, usage=_usage(usages.get((record["container_id"], record["exec_id"], record["run"]))))
+        for record in listing["exits"]
+    )
 
 
 def _usage(counters: Mapping[str, int] | None) -> Usage | None:
