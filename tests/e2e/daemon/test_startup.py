@@ -13,7 +13,7 @@ from tests.support.guides import Guide, config_flag
 
 COMPOSE = """
 x-common: &common {image: busybox, restart: unless-stopped, stop_signal: SIGKILL}
-x-probe: &probe {interval: 200ms, timeout: TIMEOUT, retries: 1000, test: "wget -qO- 127.0.0.1"}
+x-probe: &probe {interval: INTERVAL, timeout: TIMEOUT, retries: 1000, test: "wget -qO- 127.0.0.1"}
 services:
   db:
     <<: *common
@@ -30,7 +30,7 @@ services:
     <<: *common
     command: [sh, -ec, "wget -qO /tmp/index.html db; exec httpd -f -h /tmp"]
     labels: {ishmael.on-unhealthy: restart}
-    healthcheck: {<<: *probe, retries: 1, start_period: 5m, start_interval: 200ms}
+    healthcheck: {<<: *probe, retries: 1, start_period: 5m, start_interval: INTERVAL}
     depends_on: {migrate: {condition: service_completed_successfully}}
   proxy:
     <<: *common
@@ -39,7 +39,7 @@ services:
     depends_on: {app: {condition: service_healthy}}
 volumes:
   data: {driver_opts: {type: none, o: bind, device: SHARE}}
-""".replace("TIMEOUT", f"{2 * PATIENCE}s")
+""".replace("TIMEOUT", f"{2 * PATIENCE}s").replace("INTERVAL", f"{200 * PATIENCE**2:.0f}ms")
 
 
 def test_a_project_comes_up_after_a_power_cut_and_its_hung_process_is_replaced() -> None:

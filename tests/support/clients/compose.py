@@ -12,10 +12,9 @@ from typing import Any
 
 import pytest
 
-from tests.support.engine import Engine
+from tests.support.engine import COMMAND_S, Engine
 from tests.support.servers.registry import find_plugins, tool
 
-TIMEOUT_S = 120.0
 CLEAR_LINE = "\x1b[2K"
 """Compose writes it before log lines, with any value of `--ansi`."""
 
@@ -54,7 +53,7 @@ class Project:
 
     def run(self, *arguments: str, data: str | None = None) -> subprocess.CompletedProcess[str]:
         """Run a command, and return its streams and exit code."""
-        done = self.engine.cli(*self._words(arguments), check=False, data=data, timeout_s=TIMEOUT_S)
+        done = self.engine.cli(*self._words(arguments), check=False, data=data, timeout_s=COMMAND_S)
         done.stdout = done.stdout.replace(CLEAR_LINE, "")
         return done
 
@@ -70,7 +69,7 @@ class Project:
         finally:
             if process.poll() is None:
                 process.send_signal(signal.SIGINT)
-            process.communicate(timeout=TIMEOUT_S)
+            process.communicate(timeout=COMMAND_S)
 
     def _words(self, arguments: tuple[str, ...]) -> list[str]:
         return ["compose", "--project-directory", str(self.folder), "-p", self.name, "--ansi", "never", *arguments]
