@@ -29,6 +29,7 @@ NOT_ASKED_FOR = {
     "plugin_files": "no simulated client installs plugins",
     "registry": "nobody reaches it",
     "repositories": "no simulated client builds from git",
+    "signatures": "no simulated engine has an image policy",
 }
 
 

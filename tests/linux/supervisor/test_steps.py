@@ -108,7 +108,7 @@ def test_doubtful_mount_points_need_the_fallback(path: str) -> None:
     mounts = [mount_entry({"type": "tmpfs", "destination": path})]
     planned: Any = {"propagation": kernel.MS_SLAVE, "rootfs": {"lowers": [], "upper": "/u"}, "mounts": mounts}
     with pytest.raises(s.UnsupportedError):
-        rootfs_steps.tree(planned | {"container_id": "c"}, "/run/rootfs")
+        rootfs_steps.tree(planned | {"container_id": "c", "user_namespace": None}, "/run/rootfs")
 
 
 @pytest.mark.parametrize("source", ["/c/{}/hosts", "/{0}{0}/<i", "/plain", "/{}/" + s.ANY_ID.decode()])
