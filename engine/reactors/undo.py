@@ -211,28 +211,40 @@ class UndoReactor:
                 await requested.wait()
 
     async def _complete_discards(self) -> None:
-        """Delete files and keys, except those of objects whose removal is still in progress."""
+        """Delete files and keys, except those of objects whose removal is still in progress.
+
+        Raises:
+            DriverError: The first failure, after the records that did not fail are complete.
+        """
         context = self._context
         async with self.files_lock:
             due = [r for r in self._kept if r.status is KeptStatus.DISCARDING and not is_being_removed(context, r)]
-            if due:
-                await self._delete(due)
-                owners = {record.removed.key_owner for record in due} - keys_in_use(context.views) - {""}
+            errors = await self._delete(due) if due else {}
+            if done := [record for record in due if record.kept_id not in errors]:
+                owners = {record.removed.key_owner for record in done} - keys_in_use(context.views) - {""}
                 await context.vault.erase(*sorted(owners))
-                await context.report(NAME, NAME, *(ReportKeptDiscarded(kept_id=record.kept_id) for record in due))
+                await context.report(NAME, NAME, *(ReportKeptDiscarded(kept_id=record.kept_id) for record in done))
+        if errors:
+            raise next(iter(errors.values()))
 
-    async def _delete(self, records: Sequence[KeptState]) -> None:
+    async def _delete(self, records: Sequence[KeptState]) -> dict[str, DriverError]:
+        """Delete the files of records, and return the errors of single ones by their ids. Raises DriverError."""
         drivers = self._context.drivers
+        errors: dict[str, DriverError] = {}
         for record in records:
             removed = record.removed
-            if removed.container is not None and self._context.views.containers.get(removed.key) is None:
-                await drivers.rootfs.discard_rootfs(ContainerID(removed.key))
-                await drivers.folders.discard(ContainerID(removed.key))
-            elif removed.volume is not None:
-                await drivers.kept_files.discard_volume(record.kept_id)
+            try:
+                if removed.container is not None and self._context.views.containers.get(removed.key) is None:
+                    await drivers.rootfs.discard_rootfs(ContainerID(removed.key))
+                    await drivers.folders.discard(ContainerID(removed.key))
+                elif removed.volume is not None:
+                    await drivers.kept_files.discard_volume(record.kept_id)
+            except DriverError as error:
+                errors[record.kept_id] = error
         if images := {record.kept_id for record in records if record.removed.image is not None}:
             await self._images.collect_kept(images)
         await drivers.kept_files.empty_trash()
+        return errors
 
     # -- sizes ---------------------------------------------------------------------------------------------------------
 

@@ -13,6 +13,7 @@ from pathlib import Path
 import pytest
 
 FOUND = {
+    196: "a failure to delete one kept object, which made all others start over",
     21004521: "a repair that fails three times, and is left to the doctor",
     19000226: "a restart that rounding makes a nanosecond early",
     17000718: "a repair that fails once during the recovery",
