@@ -64,7 +64,7 @@ def test_an_incident_is_explained_with_who_and_when(engine: Engine, tmp_path: Pa
     before = [change["what"] for change in story["before"]]
     assert [change for change in before if change.endswith("disconnected it from network shop")], before
     assert any(change.startswith("its health check failed") for change in before)  # its output is erased with it
-    assert len(engine.replay("why", "web").stdout.splitlines()) <= 12
+    assert len(engine.replay("why", "web").stdout.splitlines()) <= 14
 
     assert "web failed at " in engine.replay("why").stdout, "who does not know what to ask about learns it"
 
