@@ -55,7 +55,7 @@ def comparable(world: StateAt) -> dict[str, Any]:
     names |= {state.network_id: f"<network {state.settings.name}>" for state in world.living("network")}
 
     def result(value: Any, key: str = "") -> Any:
-        if key in ITS_OWN or key.endswith("_at"):
+        if key in ITS_OWN or key.endswith(("_at", "_since")):
             return None
         if isinstance(value, dict):
             return {named(name): result(item, name) for name, item in value.items()}
