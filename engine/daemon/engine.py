@@ -162,6 +162,7 @@ class Engine:
             yield self
             await self._reactors.swarm.stop()
             await self._reactors.plugins.stop_if_unneeded()
+            await self._reactors.containers.health.record_streaks()
             await recorder.end()
 
     async def until_booted(self) -> None:

@@ -54,7 +54,7 @@ class ContainerReactorGroup:
         self._lifecycle = ContainerReactor(context, network, mounts, self._start_handler, pause_handler, stop_handler)
         self.removal_delay = self._lifecycle.removal_delay
         self.booted = self._lifecycle.booted
-        self._unhealthy = UnhealthyReactor(context)
+        self._unhealthy = UnhealthyReactor(context, self.health)
         self._keys = KeyReactor(context)
         self._name_servers = NameServerReactor(context, network)
 

@@ -4,7 +4,8 @@ A probe that changes nothing is not an event: it is kept in memory among the las
 status or of the failing streak is reported to the log, so that the health survives a restart of the engine.
 
 The interval may be a millisecond, so both kinds of reports have a rate limit. Beyond it, the streak is counted in
-memory and reported later, and a change of the status waits, and with it the next probe.
+memory and reported later, and a change of the status waits, and with it the next probe. A container may stay unhealthy
+for a year, so its streak is then reported only when it has doubled.
 
 Source: moby daemon/health.go.
 """
@@ -31,6 +32,7 @@ from engine.aggregates.values.container.config import HealthConfig
 from engine.aggregates.values.container.health import (
     DEFAULT_INTERVAL_NS,
     DEFAULT_TIMEOUT_NS,
+    EXACT_STREAK_MAX,
     Health,
     HealthResult,
     HealthStatus,
@@ -39,7 +41,7 @@ from engine.aggregates.values.container.signals import SIGKILL
 from engine.aggregates.values.ids import ContainerID
 from engine.clock import SECOND_NS
 from engine.concurrency.bulkhead import Bulkhead
-from engine.concurrency.keyed_tasks import KeyedTasks
+from engine.concurrency.keyed_tasks import KeyedTasks, log_failure
 from engine.drivers.interfaces.runtime import ExecLaunch, Exit, Stdio
 from engine.errors import DriverError
 from engine.gocompat.duration import format_duration
@@ -120,6 +122,13 @@ def schedule(config: HealthConfig) -> Schedule:
     )
 
 
+def _is_news(recorded: Health, failing_streak: int) -> bool:
+    """Return whether a streak is worth an event although the status stays the same."""
+    if recorded.status is HealthStatus.UNHEALTHY and recorded.failing_streak >= EXACT_STREAK_MAX:
+        return failing_streak >= 2 * recorded.failing_streak
+    return failing_streak != recorded.failing_streak
+
+
 def _in_start_period(started_at: float, timing: Schedule) -> bool:
     """Return whether a run is in its start period. `started_at` is on trio's clock."""
     return trio.current_time() - started_at < timing.start_period_s
@@ -176,6 +185,21 @@ class HealthReactor:
         """Return the health of the current run, with the results and the streak that are not in the log."""
         history = self._histories.get(state.container_id)
         return state.health if history is None else history.current(state.health)
+
+    async def record_streaks(self) -> None:
+        """Record the streaks that are only in memory, before the engine stops."""
+        for container_id in list(self._histories):
+            await log_failure(partial(self.record_streak, container_id), f"cannot record the health of {container_id}")
+
+    async def record_streak(self, container_id: ContainerID) -> None:
+        """Record a container's streak with its latest probe, unless the log has it. Raises DriverError."""
+        state = self._context.container(container_id)
+        health = self.recent(state)
+        if health.failing_streak == state.health.failing_streak:
+            return
+        report = await self._report(state, health.status, health.failing_streak, health.log[-1])
+        if self._context.newest(container_id).health == state.health:  # Otherwise a later probe has been reported.
+            await self._context.report(NAME, _correlation(state), report)
 
     def ended(self, exited: Exit) -> None:
         """Handle the exit of a probe's process."""
@@ -253,18 +277,23 @@ class HealthReactor:
         history.results.append(result)
         if status is not state.health.status:
             await history.status_reports.take()
-        elif streak == state.health.failing_streak or not history.streak_reports.try_take():
+        elif not _is_news(state.health, streak) or not history.streak_reports.try_take():
             history.defer(state.health, streak)
             return
-        report = ReportHealth(
+        report = await self._report(state, status, streak, result)
+        await self._context.report_with_retry(NAME, _correlation(state), report)
+
+    async def _report(
+        self, state: ContainerState, status: HealthStatus, streak: int, last: HealthResult
+    ) -> ReportHealth:
+        return ReportHealth(
             container_id=state.container_id,
             run=state.run,
-            at=result.finished_at,
+            at=last.finished_at,
             status=status,
             failing_streak=streak,
-            last=await self._encrypted(state.container_id, result),
+            last=await self._encrypted(state.container_id, last),
         )
-        await self._context.report_with_retry(NAME, f"health:{state.container_id}:{state.run}", report)
 
     async def _encrypted(self, container_id: ContainerID, result: HealthResult) -> HealthResult:
         """Return a result that may enter the log. Probes print connection strings and whole pages."""
@@ -326,3 +355,7 @@ class HealthReactor:
         with trio.CancelScope(shield=True), trio.move_on_after(KILL_WAIT_S):
             await self._runtime.signal(container_id, SIGKILL, exec_id=exec_id)
             await self._exits[exec_id].wait()
+
+
+def _correlation(state: ContainerState) -> str:
+    return f"health:{state.container_id}:{state.run}"

@@ -25,6 +25,7 @@ from engine.operations.container.start_stop import StopOptions, stop_signal, sto
 from engine.operations.context import EngineContext, follow_log
 from engine.planning.container.start_order import DependencyGraph, for_the_record, has_dependencies
 from engine.planning.container.unhealthy import RestartPlan, needs_restart, plan_restart
+from engine.reactors.container.health import HealthReactor
 from engine.reactors.container.policy_starts import until_changed
 
 logger = logging.getLogger("ishmael.containers")
@@ -34,20 +35,22 @@ NAME = "unhealthy"
 class UnhealthyReactor:
     """Follows each unhealthy container that is to be restarted, until it is, or until it recovers."""
 
-    def __init__(self, context: EngineContext) -> None:
+    def __init__(self, context: EngineContext, health: HealthReactor) -> None:
         self._context = context
+        self._health = health
         self._config = context.config
+        self._tasks: KeyedTasks | None = None
 
     def configure(self, config: DaemonConfig) -> None:
-        """Apply a reloaded configuration, from each container's next failed health check on."""
+        """Apply a reloaded configuration, also to containers that are unhealthy already."""
         self._config = config
+        if self._tasks is not None:
+            self._watch_all(self._tasks)
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         async with trio.open_nursery() as nursery:
-            tasks = KeyedTasks(nursery)
-            for state in self._context.views.containers:
-                with Bulkhead(NAME).contain():
-                    self._watch(tasks, state.container_id)
+            tasks = self._tasks = KeyedTasks(nursery)
+            self._watch_all(tasks)
             task_status.started()
 
             def handle(recorded: Recorded) -> None:
@@ -58,6 +61,11 @@ class UnhealthyReactor:
 
     def _needs_restart(self, container_id: ContainerID) -> bool:
         return needs_restart(self._context.container(container_id), self._config.on_unhealthy)
+
+    def _watch_all(self, tasks: KeyedTasks) -> None:
+        for state in self._context.views.containers:
+            with Bulkhead(NAME).contain():
+                self._watch(tasks, state.container_id)
 
     def _watch(self, tasks: KeyedTasks, container_id: ContainerID) -> None:
         if self._needs_restart(container_id):
@@ -95,6 +103,7 @@ class UnhealthyReactor:
         await self._context.report(NAME, _correlation(state), defer)
 
     async def _restart(self, state: ContainerState) -> None:
+        await self._health.record_streak(state.container_id)  # `docker why` shows the probe that led to the restart.
         now_ns = self._context.clock.now_ns()
         restart = c.RestartUnhealthy(
             container_id=state.container_id,

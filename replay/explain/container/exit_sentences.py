@@ -11,9 +11,10 @@ import msgspec
 from engine.aggregates.container import events as c
 from engine.aggregates.decider import Event, Recorded
 from engine.aggregates.system.daemon import TEARDOWN_ACTOR
+from engine.aggregates.values.container.health import EXACT_STREAK_MAX
 from engine.clock import SECOND_NS
 from replay.explain.container.host_events import HostEvents
-from replay.explain.container.runs import Run, deciding_health_check, end_request
+from replay.explain.container.runs import Run, deciding_health_check, end_request, unhealthy_restart
 from replay.explain.container.start_error_sentences import start_reason, without_preamble
 from replay.output.event_sentences import describe_exit_code, signal_name
 from replay.output.local_time import LocalTime, duration
@@ -301,4 +302,6 @@ def last_health_check(run: Run) -> str:
     if (said := quoted_last_line(result.output)) and result.exit_code != -1:
         last = f"the last said {said}"
     count = newest.event.failing_streak
+    if count >= EXACT_STREAK_MAX and unhealthy_restart(run) is None:
+        return f"at least {count} health checks in a row failed, and of those that were recorded, {last}"
     return f"{count} health checks in a row failed, {last}" if count > 1 else f"its health check failed, {last}"

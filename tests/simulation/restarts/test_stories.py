@@ -313,6 +313,27 @@ def test_the_delays_of_restarts_grow_across_crashes_and_begin_anew_after_a_healt
     tell(story)
 
 
+def test_a_container_that_stays_unhealthy_adds_few_events_and_its_restart_has_the_last_probe(tell: Any) -> None:
+    async def story(site: Site) -> None:
+        await site.run("db", interval_s=20)
+        site.failing.add("db")
+        await trio.sleep(25)
+        site.failing.add("app")
+        await site.run("app", f"db:{HEALTHY}", labels=RESTART, interval_s=20)
+        await trio.sleep(1010)
+        streaks = [recorded.event.failing_streak for recorded in site.events(c.ContainerHealthReported, "app")]
+        assert streaks == [*range(1, 11), 20, 40]
+        health = (await site.world.ask("GET", "/containers/app/json")).json["State"]["Health"]
+        assert (health["FailingStreak"], len(health["Log"])) == (50, 5)
+        assert "at least 40 health checks in a row failed" in site.why("app")
+        site.failing.discard("db")
+        await trio.sleep(30)
+        assert "because it was unhealthy: 52 health checks in a row failed" in site.why("app")
+        site.failing.clear()
+
+    tell(story)
+
+
 @pytest.mark.parametrize("recovers", [False, True])
 def test_no_restart_while_a_dependency_is_unhealthy(tell: Any, recovers: bool) -> None:
     async def story(site: Site) -> None:

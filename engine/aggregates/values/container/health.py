@@ -9,6 +9,8 @@ import msgspec
 from engine.aggregates.values.encrypted import Decrypt, EncryptedValue
 
 DEFAULT_INTERVAL_NS = DEFAULT_TIMEOUT_NS = 30_000_000_000
+EXACT_STREAK_MAX = 10
+"""From this failing streak on, that of an unhealthy container is recorded only when it has doubled."""
 
 
 class HealthStatus(enum.Enum):
