@@ -50,7 +50,7 @@ def sentence(recorded: Recorded) -> str:
             return "asked to restart, because it is unhealthy"
         case c.ContainerStopRequested(restart=restart):
             return "asked to restart" if restart else "asked to stop"
-        case c.ContainerRestartScheduled(restart_count=0):
+        case c.ContainerRestartScheduled(restart_count=0, retry=False):
             return "to be started again"
         case _:
             return with_short_ids(event_sentences.sentence(recorded))

@@ -116,7 +116,8 @@ def _of_container(event: Event) -> str:
             return "stopped, as asked" + (", to start again" if event.restart else "")
         case c.ContainerRestartScheduled():
             delay = human_duration(event.delay_ms * 1_000_000).lower()
-            return f"to be started again by its policy in {delay} (restart {event.restart_count})"
+            which = "retry" if event.retry else f"restart {event.restart_count}"
+            return f"to be started again by its policy in {delay} ({which})"
         case c.ContainerHealthReported():
             return f"found {event.status.value} (probe exit {event.last.exit_code}, streak {event.failing_streak})"
         case c.ContainerNoted():

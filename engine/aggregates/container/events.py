@@ -276,6 +276,7 @@ class ContainerRestartScheduled(Event, frozen=True, kw_only=True):
         due_at: The time of that start, in ns.
         restart_count: The starts by the policy so far, including this one.
         at_boot: The engine has started, and the container has dependencies. The count begins at 0 again.
+        retry: The last start has failed. The program did not run, so the count stays the same.
     """
 
     NAME: ClassVar[str] = "container.restart_scheduled"
@@ -283,6 +284,7 @@ class ContainerRestartScheduled(Event, frozen=True, kw_only=True):
     delay_ms: int
     restart_count: int
     at_boot: bool = False
+    retry: bool = False
 
 
 class ContainerUnhealthyRestartDeferred(Event, frozen=True, kw_only=True):

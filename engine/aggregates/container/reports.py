@@ -11,7 +11,7 @@ from typing import assert_never
 from engine.aggregates.container import commands as c
 from engine.aggregates.container import events as e
 from engine.aggregates.container.lifecycle import ALIVE, Status
-from engine.aggregates.container.restart import next_delay_ms, wants_restart
+from engine.aggregates.container.restart import has_policy, next_delay_ms, retry_delay_ms, wants_restart
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Event
 from engine.aggregates.values.container.signals import SIGKILL
@@ -215,9 +215,12 @@ def _start_failed(state: ContainerState, command: c.ReportStartFailed) -> Events
     )
     if state.host.auto_remove:
         return (failed, e.ContainerRemoveRequested(at=command.at, volumes=True, auto=True))
-    is_retried = command.transient and state.by_policy
-    if is_retried and wants_restart(state.host.restart_policy, failed.exit_code, state.restart_count, False):
-        return (failed, _next_restart(state, command.at, ran_for_ns=0))
+    if command.transient and state.by_policy and has_policy(state.host.restart_policy):
+        delay_ms = retry_delay_ms(state.restart_delay_ms)
+        retry = e.ContainerRestartScheduled(
+            due_at=command.at + delay_ms * 1_000_000, delay_ms=delay_ms, restart_count=state.restart_count, retry=True
+        )
+        return (failed, retry)
     return (failed,)
 
 
@@ -258,14 +261,11 @@ def _exited(state: ContainerState, command: c.ReportExited) -> Events:
     if not wants_restart(state.host.restart_policy, command.exit_code, state.restart_count, state.stays_stopped):
         return (exited, *_auto_remove(state, at))
     ran_for_ns = at - state.started_at if command.ran_for_ns is None else command.ran_for_ns
-    return (exited, _next_restart(state, at, ran_for_ns))
-
-
-def _next_restart(state: ContainerState, at: int, ran_for_ns: int) -> e.ContainerRestartScheduled:
     delay_ms = next_delay_ms(state.restart_delay_ms, ran_for_ns)
-    return e.ContainerRestartScheduled(
+    scheduled = e.ContainerRestartScheduled(
         due_at=at + delay_ms * 1_000_000, delay_ms=delay_ms, restart_count=state.restart_count + 1
     )
+    return (exited, scheduled)
 
 
 def _auto_remove(state: ContainerState, at: int) -> Events:

@@ -10,11 +10,17 @@ from engine.aggregates.values.container.config import RestartPolicy
 
 DELAY_MS_MIN = 100
 DELAY_MS_MAX = 60_000
+RETRY_STEP_MS = 1000
+RETRY_DELAY_MS_MAX = 600_000
 STEADY_RUN_NS = 10_000_000_000
 UNHEALTHY_DELAY_NS_MIN = 10_000_000_000
 UNHEALTHY_DELAY_NS_MAX = 300_000_000_000
 STEADY_HEALTH_NS = 600_000_000_000
 """A container that becomes unhealthy after such a run is restarted without a delay."""
+
+
+def has_policy(policy: RestartPolicy) -> bool:
+    return policy.name not in ("", "no")
 
 
 def wants_restart(policy: RestartPolicy, exit_code: int, restart_count: int, manually_stopped: bool) -> bool:
@@ -41,6 +47,16 @@ def next_delay_ms(previous_delay_ms: int, ran_for_ns: int) -> int:
     if previous_delay_ms == 0 or ran_for_ns >= STEADY_RUN_NS:
         return DELAY_MS_MIN
     return min(previous_delay_ms * 2, DELAY_MS_MAX)
+
+
+def retry_delay_ms(previous_delay_ms: int) -> int:
+    """Return the delay after a failed start.
+
+    Attempts never end, and each adds events to the log. So beyond a minute, the delay keeps growing slowly.
+    """
+    if previous_delay_ms < DELAY_MS_MAX:
+        return next_delay_ms(previous_delay_ms, ran_for_ns=0)
+    return min(previous_delay_ms + RETRY_STEP_MS, RETRY_DELAY_MS_MAX)
 
 
 def unhealthy_delay_ns(earlier_restarts: int) -> int:

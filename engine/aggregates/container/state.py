@@ -80,7 +80,7 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
         run: Counts the starts, including failed ones.
         settled_runs: Counts the starts that have an outcome.
         exits: Counts the ends of the process, so that a waiter can name the one that it waits for.
-        restart_count: Counts the starts by the restart policy since the last start by a user.
+        restart_count: Counts the restarts by the policy since the last start by a user, without retries.
     """
 
     container_id: ContainerID
@@ -442,7 +442,7 @@ def _restart_scheduled(state: ContainerState, event: e.ContainerRestartScheduled
         restart_delay_ms=event.delay_ms,
         start_deferred=False,
         restart_count=event.restart_count,
-        by_policy=event.restart_count > 0 or event.at_boot,  # The count of `docker restart` is 0.
+        by_policy=event.restart_count > 0 or event.at_boot or event.retry,  # The count of `docker restart` is 0.
         unhealthy_restarts=state.unhealthy_restarts if event.restart_count else 0,
     )
 

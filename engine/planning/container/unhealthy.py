@@ -6,7 +6,7 @@ import msgspec
 
 from engine.aggregates.container.automatic import earlier_unhealthy_restarts, is_left_unhealthy
 from engine.aggregates.container.lifecycle import Status
-from engine.aggregates.container.restart import unhealthy_delay_ns
+from engine.aggregates.container.restart import has_policy, unhealthy_delay_ns
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.container.config import HealthConfig
 from engine.aggregates.values.container.dependencies import ON_UNHEALTHY_LABEL, Dependency, Need, Readiness
@@ -40,8 +40,7 @@ def needs_restart(state: ContainerState, default: str) -> bool:
     labels = state.config.labels or {}
     if not is_left_unhealthy(state) or TASK_LABEL in labels or is_one_off(labels):
         return False
-    has_policy = state.host.restart_policy.name not in ("", "no")
-    return labels.get(ON_UNHEALTHY_LABEL, default if has_policy else "none") == "restart"
+    return labels.get(ON_UNHEALTHY_LABEL, default if has_policy(state.host.restart_policy) else "none") == "restart"
 
 
 def plan_restart(state: ContainerState, graph: DependencyGraph) -> RestartPlan:

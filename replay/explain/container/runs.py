@@ -102,7 +102,7 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
         scheduled = self.last(c.ContainerRestartScheduled)
         if scheduled is None or not isinstance(scheduled.event, c.ContainerRestartScheduled):
             return None
-        return scheduled if scheduled.event.restart_count else None
+        return scheduled if scheduled.event.restart_count or scheduled.event.retry else None
 
 
 class ContainerHistory(msgspec.Struct, frozen=True, kw_only=True):

@@ -73,7 +73,7 @@ def _order(events: Iterable[Recorded]) -> Iterator[str]:
     deadlines: dict[str, int] = {}
     for recorded, before, states in _fold(events):
         key, event = recorded.key, recorded.event
-        if isinstance(event, c.ContainerRestartScheduled) and (event.restart_count or event.at_boot):
+        if isinstance(event, c.ContainerRestartScheduled) and (event.restart_count or event.at_boot or event.retry):
             pending[key] = _dependencies(before, states)
             deadlines.pop(key, None)
         elif isinstance(event, c.ContainerStartDeferred):
@@ -93,7 +93,7 @@ def _order(events: Iterable[Recorded]) -> Iterator[str]:
 
 
 def _retries(events: Iterable[Recorded]) -> Iterator[str]:
-    """A failed start is tried again if the engine made it, the cause can pass and the policy allows it; else never."""
+    """A failed start is tried again if the engine made it, the cause can pass and there is a policy; else never."""
     by_engine: dict[str, bool] = {}
     restarted_by_user: dict[str, bool] = defaultdict(bool)
     is_retried: dict[str, bool] = {}
@@ -110,9 +110,8 @@ def _retries(events: Iterable[Recorded]) -> Iterator[str]:
             is_scheduled_start = recorded.cause.actor == "reactor:restart" or is_brought_forward
             by_engine[key] = not restarted_by_user.pop(key, False) and is_scheduled_start
         elif isinstance(event, c.ContainerStartFailed):
-            policy = before.host.restart_policy
-            has_attempts = policy.name not in ("", "no") and not 0 < policy.maximum_retry_count <= before.restart_count
-            is_retried[key] = event.transient and by_engine[key] and has_attempts
+            has_policy = before.host.restart_policy.name not in ("", "no")
+            is_retried[key] = event.transient and by_engine[key] and has_policy
     yield from (f"the start of {key[:12]} is not tried again" for key, expected in is_retried.items() if expected)
 
 

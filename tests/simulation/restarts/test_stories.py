@@ -257,16 +257,33 @@ def test_a_dependent_that_does_not_end_delays_a_shutdown_only_for_a_while(tell: 
     tell(story)
 
 
-def test_retries_end_with_the_policy_and_a_users_start_has_none(tell: Any) -> None:
+@pytest.mark.parametrize("shutdown", [False, True])
+def test_retries_do_not_use_up_the_policy_and_a_users_start_has_none(tell: Any, shutdown: bool) -> None:
     async def story(site: Site) -> None:
-        await site.run("db", policy="on-failure:3", Binds=["data:/data"])
-        site.world.refuse("mount volume", times=4)
-        await site.reboot()
+        await site.run("db", policy="on-failure:1", Binds=["data:/data"])
+        site.world.refuse("mount volume", times=6)
+        await site.reboot(shutdown=shutdown)
         await trio.sleep(60)
-        assert (site.status("db"), len(site.events(c.ContainerStartFailed))) == ({Status.EXITED}, 3)
+        assert (site.status("db"), site.world.state("db").restart_count) == ({Status.RUNNING}, 0 if shutdown else 1)
+        assert "Its start had failed 6 times" in site.why("db")
+        await site.world.ask("POST", "/containers/db/stop", status=204)
+        await trio.sleep(60)
+        site.world.refuse("mount volume")
         await site.world.ask("POST", "/containers/db/start", status=500)
         await trio.sleep(60)
         assert site.status("db") == {Status.EXITED}
+
+    tell(story)
+
+
+def test_retries_become_rarer_after_their_delay_has_reached_a_minute(tell: Any) -> None:
+    async def story(site: Site) -> None:
+        await site.run("db", Binds=["data:/data"])
+        site.world.refuse("mount volume", times=13)
+        await site.reboot()
+        await trio.sleep(400)
+        delays_ms = [recorded.event.delay_ms for recorded in site.events(c.ContainerRestartScheduled)]
+        assert delays_ms[-5:] == [51_200, 60_000, 61_000, 62_000, 63_000]
 
     tell(story)
 
