@@ -18,6 +18,7 @@ from engine.aggregates.catalog import PORTS
 from engine.aggregates.container import commands as c
 from engine.aggregates.container.exec import ExecState, ExecStatus, RemoveExec, ReportExecExited, ReportExecStarted
 from engine.aggregates.container.reports import UNEXECUTABLE
+from engine.aggregates.container.restart import has_policy
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.network.network import NetworkStatus
 from engine.aggregates.system.daemon import ReportRecovered
@@ -30,6 +31,7 @@ from engine.operations.container.networking.sandbox import ContainerNetwork
 from engine.operations.context import EngineContext
 from engine.operations.network.joins import spec_of, started
 from engine.planning import transactions
+from engine.planning.container.start_order import has_dependencies
 from engine.reactors.recovery.drift import Drift
 
 logger = logging.getLogger("ishmael.reconcile")
@@ -114,20 +116,21 @@ class Reconcile:
         for finding in findings:
             await self._settle(finding)
         await self._context.drivers.resolver.release_unclaimed()
-        await self._fail_starts_of_tasks()
+        await self._fail_interrupted_starts()
         await self._report_recovered(findings)
         await self._settle_execs(inventory)
         return await self._drift.recovered(before)
 
-    async def _fail_starts_of_tasks(self) -> None:
-        """Report the interrupted starts of swarm tasks as failed. Other interrupted starts are repeated.
+    async def _fail_interrupted_starts(self) -> None:
+        """Report the interrupted starts as failed that must not simply be repeated, as all others are.
 
-        The process may have run until the host lost power, and a task runs at most once: its restart policy decides
-        what follows.
+        The process of a swarm's task may have run until the host lost power, and a task runs at most once. A start by a
+        restart policy is tried again, and then waits for its dependencies, which may have ended with the host.
         """
         context = self._context
-        for state in context.views.containers:
-            if state.starting and TASK_LABEL in (state.config.labels or {}):
+        for state in [state for state in context.views.containers if state.starting]:
+            is_ordered = state.by_policy and has_policy(state.host.restart_policy) and has_dependencies(state)
+            if is_ordered or TASK_LABEL in (state.config.labels or {}):
                 container_id = state.container_id
                 error = "interrupted by a restart of the engine"
                 await self._runtime.forget(container_id, state.run)
@@ -137,6 +140,7 @@ class Reconcile:
                     at=context.clock.now_ns(),
                     error=error,
                     exit_code=UNEXECUTABLE,
+                    transient=is_ordered,
                 )
                 await context.report(
                     NAME,

@@ -156,6 +156,31 @@ def test_the_time_limit_begins_anew_after_a_power_failure(tell: Any) -> None:
     tell(story)
 
 
+@pytest.mark.parametrize("power_fails", [False, True])
+def test_a_start_that_was_interrupted_waits_for_its_dependencies_again(tell: Any, power_fails: bool) -> None:
+    async def story(site: Site) -> None:
+        await site.run("db")
+        await site.run("app", f"db:{HEALTHY}", PortBindings={"80/tcp": [{"HostPort": "8080"}]})
+        await site.reboot()
+        await trio.sleep(1)
+        site.world.hold("join", after=True)
+        await trio.sleep(5)
+        assert site.world.state("app").starting
+        site.failing.add("db")
+        await trio.sleep(5)
+        if power_fails:
+            await site.reboot()
+        else:
+            site.world.lives.die()
+        await trio.sleep(60)
+        assert "waits for: db to be healthy" in site.why("app")
+        site.failing.clear()
+        await trio.sleep(5)
+        assert site.status("app") == {Status.RUNNING}
+
+    tell(story)
+
+
 def test_circles_and_missing_or_stopped_dependencies_delay_nothing(tell: Any) -> None:
     async def story(site: Site) -> None:
         await site.run("hen", f"egg:{HEALTHY}")
