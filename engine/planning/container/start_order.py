@@ -29,7 +29,7 @@ class _Edge(NamedTuple):
 
     name: str
     need: Need
-    target: ContainerState | None
+    target: ContainerID | None
 
 
 def has_dependencies(state: ContainerState) -> bool:
@@ -38,7 +38,7 @@ def has_dependencies(state: ContainerState) -> bool:
 
 
 class DependencyGraph:
-    """The dependencies among containers at one moment.
+    """The dependencies among containers at one moment. Each edge is visited once to find the circles.
 
     Args:
         states: All containers of the host.
@@ -46,39 +46,50 @@ class DependencyGraph:
     """
 
     def __init__(self, states: Iterable[ContainerState], upcoming: Container[str] = ()) -> None:
-        self.states = {state.container_id: state for state in states}
+        self.states: dict[ContainerID, ContainerState] = {}
         self._upcoming = upcoming
-        self._services: dict[str, dict[str, list[ContainerState]]] = {}
+        self._services: dict[str, dict[str, list[ContainerID]]] = {}
         self._edges: dict[ContainerID, tuple[_Edge, ...]] = {}
+        self._components: dict[ContainerID, int] = {}
+        """Containers in a circle have the same number. Otherwise a dependency has a lower one than its dependents."""
+        self.update(states)
+
+    def update(self, states: Iterable[ContainerState]) -> None:
+        """Move on to a later moment. Edges and circles are computed again only if they can have changed."""
+        before, self.states = self.states, {state.container_id: state for state in states}
+        if list(map(_identity, before.values())) != list(map(_identity, self.states.values())):
+            self._services, self._edges, self._components = {}, {}, {}
 
     def dependencies(self, state: ContainerState) -> tuple[Dependency, ...]:
         """Return the dependencies of a container, each with its readiness.
 
         If a dependency does not run and is not going to, such as a completed job, its own dependencies are included.
         """
-        in_circle = self._circle_of(state)
+        component = self._component_of(state)
         found: dict[Dependency, None] = {}
         seen = {state.container_id}
         dependents = [state]
         while dependents:
             dependent = dependents.pop()
-            for name, declared, target in self._edges_of(dependent):
+            for name, declared, target_id in self._edges_of(dependent):
                 need = Need.STARTED if declared is Need.RUNNING and dependent is not state else declared
-                if target is None:
+                if target_id is None:
                     found[Dependency(name=name[:NAME_LENGTH_MAX], need=need, readiness=Readiness.MISSING)] = None
                     continue
-                is_ignored = target.container_id in in_circle and need is not Need.RUNNING
+                target = self.states[target_id]
+                is_in_circle = self._components[target_id] == component
+                is_ignored = is_in_circle and need is not Need.RUNNING
                 readiness = Readiness.CIRCULAR if is_ignored else self._readiness(target, need)
-                found[Dependency(name=name, container_id=target.container_id, need=need, readiness=readiness)] = None
+                found[Dependency(name=name, container_id=target_id, need=need, readiness=readiness)] = None
                 is_idle = not target.alive and not self._is_coming(target)
-                if is_idle and target.container_id not in in_circle and target.container_id not in seen:
-                    seen.add(target.container_id)
+                if is_idle and not is_in_circle and target_id not in seen:
+                    seen.add(target_id)
                     dependents.append(target)
         return tuple(found)
 
     def in_start_order(self, states: Iterable[ContainerState]) -> list[ContainerState]:
         """Sort containers so that each comes after its dependencies, except within a circle."""
-        return sorted(states, key=lambda state: len(self._reachable(state)))
+        return sorted(states, key=self._component_of)
 
     def _is_coming(self, state: ContainerState) -> bool:
         """Return whether a new run of the container is on its way."""
@@ -104,26 +115,26 @@ class DependencyGraph:
     def _declared(self, state: ContainerState) -> Iterator[_Edge]:
         for container_id in shared_namespaces.dependencies(state):
             target = self.states.get(container_id)
-            yield _Edge(target.name if target else short(container_id), Need.RUNNING, target)
+            yield _Edge(target.name if target else short(container_id), Need.RUNNING, container_id if target else None)
         for source in state.host.volumes_from or ():
             reference = source.partition(":")[0]
             target = self._find(reference)
-            yield _Edge(target.name if target else reference, Need.STARTED, target)
+            yield _Edge(target.name if target else reference, Need.STARTED, target.container_id if target else None)
         project = project_of(state.config.labels)
         for service, condition in depends_on(state.config.labels).items() if project else ():
             need = _NEEDS.get(condition, Need.STARTED)
             targets = self._services_of(project).get(service)
-            yield from (_Edge(target.name, need, target) for target in targets or ())
+            yield from (_Edge(self.states[target_id].name, need, target_id) for target_id in targets or ())
             if not targets:
                 yield _Edge(service, need, None)
 
-    def _services_of(self, project: str) -> dict[str, list[ContainerState]]:
+    def _services_of(self, project: str) -> dict[str, list[ContainerID]]:
         if project not in self._services:
             services = self._services[project] = defaultdict(list)
             for state in self.states.values():
                 labels = state.config.labels
                 if labels and labels.get(PROJECT_LABEL) == project and project_of(labels):
-                    services[labels.get(SERVICE_LABEL, "")].append(state)
+                    services[labels.get(SERVICE_LABEL, "")].append(state.container_id)
         return self._services[project]
 
     def _find(self, reference: str) -> ContainerState | None:
@@ -133,28 +144,39 @@ class DependencyGraph:
         exact = self.states.get(ContainerID(reference)) or next(named, None)
         return exact or next((state for key, state in self.states.items() if key.startswith(reference)), None)
 
-    def _reachable(self, state: ContainerState) -> dict[ContainerID, list[ContainerID]]:
-        """Return the container and all that it depends on, each with its direct dependents among them."""
-        dependents: dict[ContainerID, list[ContainerID]] = {state.container_id: []}
-        unvisited = [state]
-        while unvisited:
-            dependent = unvisited.pop()
-            for target in (edge.target for edge in self._edges_of(dependent) if edge.target is not None):
-                if target.container_id not in dependents:
-                    unvisited.append(target)
-                dependents.setdefault(target.container_id, []).append(dependent.container_id)
-        return dependents
+    def _component_of(self, root: ContainerState) -> int:
+        """Return the number of a container's strongly connected component, by Tarjan's algorithm without recursion."""
+        components = self._components
+        if root.container_id in components:
+            return components[root.container_id]
+        unassigned = [root.container_id]
+        lowlinks = {root.container_id: 0}  # The lowest index in `unassigned` that each is known to reach.
+        path = [(root.container_id, 0, iter(self._edges_of(root)))]
+        while path:
+            container_id, index, edges = path[-1]
+            for _, _, target_id in edges:
+                if target_id is None or target_id in components:
+                    continue
+                if target_id not in lowlinks:
+                    lowlinks[target_id] = len(unassigned)
+                    path.append((target_id, len(unassigned), iter(self._edges_of(self.states[target_id]))))
+                    unassigned.append(target_id)
+                    break
+                lowlinks[container_id] = min(lowlinks[container_id], lowlinks[target_id])
+            else:
+                path.pop()
+                if lowlinks[container_id] == index:
+                    components.update(dict.fromkeys(unassigned[index:], len(components)))
+                    del unassigned[index:]
+                else:
+                    dependent_id = path[-1][0]
+                    lowlinks[dependent_id] = min(lowlinks[dependent_id], lowlinks[container_id])
+        return components[root.container_id]
 
-    def _circle_of(self, state: ContainerState) -> set[ContainerID]:
-        """Return the container, and those of its dependencies that depend on it in turn."""
-        dependents = self._reachable(state)
-        circle = {state.container_id}
-        unvisited = [state.container_id]
-        while unvisited:
-            further = set(dependents[unvisited.pop()]) - circle
-            circle |= further
-            unvisited += further
-        return circle
+
+def _identity(state: ContainerState) -> tuple[object, ...]:
+    """Return all that edges depend on and that can change. A container's labels and namespaces cannot."""
+    return state.container_id, state.name, state.links
 
 
 def awaited(dependencies: Iterable[Dependency], *, is_overdue: bool = False) -> tuple[Dependency, ...]:

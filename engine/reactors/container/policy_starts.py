@@ -43,6 +43,7 @@ class PolicyStarts:
         self._context = context
         self._upcoming: dict[ContainerID, trio.Event] = {}
         """The containers for which `start_at_boot` is yet to be called, each with an event that is set afterwards."""
+        self._dependency_graph = DependencyGraph((), self._upcoming)
         self.configure(context.config)
 
     def configure(self, config: DaemonConfig) -> None:
@@ -51,7 +52,8 @@ class PolicyStarts:
 
     def expect(self, states: Iterable[ContainerState]) -> None:
         """Announce calls of `start_at_boot`, so that dependents do not take these containers for stopped or ready."""
-        self._upcoming = {state.container_id: trio.Event() for state in states}
+        self._upcoming.clear()
+        self._upcoming.update((state.container_id, trio.Event()) for state in states)
 
     @property
     def expected(self) -> list[ContainerState]:
@@ -137,7 +139,8 @@ class PolicyStarts:
         await until_first(partial(until_changed, self._context, state), dependency_changed)
 
     def _graph(self) -> DependencyGraph:
-        return DependencyGraph(self._context.views.containers, self._upcoming)
+        self._dependency_graph.update(self._context.views.containers)
+        return self._dependency_graph
 
     def _dependencies(self, state: ContainerState) -> tuple[Dependency, ...]:
         return self._graph().dependencies(state) if has_dependencies(state) else ()

@@ -17,9 +17,9 @@ from engine.aggregates.container.state import ContainerState, stop_deadline
 from engine.aggregates.decider import Recorded
 from engine.aggregates.values.ids import ContainerID
 from engine.clock import SECOND_NS
-from engine.concurrency.bulkhead import Bulkhead
+from engine.concurrency.bulkhead import Bulkhead, run_forever
 from engine.concurrency.keyed_tasks import KeyedTasks
-from engine.concurrency.waiting import until_first
+from engine.concurrency.waiting import Notifier, until_first
 from engine.config.daemon import DaemonConfig
 from engine.operations.container.start_stop import StopOptions, stop_signal, stop_timeout_s
 from engine.operations.context import EngineContext, follow_log
@@ -38,19 +38,19 @@ class UnhealthyReactor:
     def __init__(self, context: EngineContext, health: HealthReactor) -> None:
         self._context = context
         self._health = health
+        self._graph = DependencyGraph(())
         self._config = context.config
-        self._tasks: KeyedTasks | None = None
+        self._reloads = Notifier()
 
     def configure(self, config: DaemonConfig) -> None:
         """Apply a reloaded configuration, also to containers that are unhealthy already."""
         self._config = config
-        if self._tasks is not None:
-            self._watch_all(self._tasks)
+        self._reloads.notify()
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         async with trio.open_nursery() as nursery:
-            tasks = self._tasks = KeyedTasks(nursery)
-            self._watch_all(tasks)
+            tasks = KeyedTasks(nursery)
+            run_forever(nursery, "unhealthy containers", partial(self._watch_all, tasks))
             task_status.started()
 
             def handle(recorded: Recorded) -> None:
@@ -62,10 +62,13 @@ class UnhealthyReactor:
     def _needs_restart(self, container_id: ContainerID) -> bool:
         return needs_restart(self._context.container(container_id), self._config.on_unhealthy)
 
-    def _watch_all(self, tasks: KeyedTasks) -> None:
-        for state in self._context.views.containers:
-            with Bulkhead(NAME).contain():
-                self._watch(tasks, state.container_id)
+    async def _watch_all(self, tasks: KeyedTasks) -> None:
+        """Look at all containers now, and after each reload."""
+        while True:
+            for state in self._context.views.containers:
+                with Bulkhead(NAME).contain():
+                    self._watch(tasks, state.container_id)
+            await self._reloads.next.wait()
 
     def _watch(self, tasks: KeyedTasks, container_id: ContainerID) -> None:
         if self._needs_restart(container_id):
@@ -77,7 +80,9 @@ class UnhealthyReactor:
         deadline = math.inf
         while self._needs_restart(container_id):
             state = context.container(container_id)
-            plan = plan_restart(state, DependencyGraph(context.views.containers if has_dependencies(state) else ()))
+            if has_dependencies(state):
+                self._graph.update(context.views.containers)
+            plan = plan_restart(state, self._graph)
             if plan != recorded:
                 # On trio's clock, and at most the delay, because the host's clock may be changed.
                 left_ns = min(plan.due_at - context.clock.now_ns(), plan.delay_ns)
