@@ -223,9 +223,8 @@ def _of_others(event: Event) -> str:
 def _of_deployment(event: Event) -> str:
     match event:
         case deployment.DeploymentRecorded(deployment=recorded):
-            return (
-                f"deployment {recorded.number} is being replaced: {', '.join(each.name for each in recorded.members)}"
-            )
+            members = ", ".join(member.name for member in recorded.members)
+            return f"deployment {recorded.number} saved for a rollback, with {members}"
         case deployment.DeploymentSnapshotsSettled():
             return f"deployment {event.number} has " + (
                 f"no snapshots: {event.skipped}" if event.skipped else "snapshots"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from replay.explain.container.facts import why
+from replay.explain.deployment import why_deployment
 from replay.explain.failures.host import failures, suspects
 from replay.log.reader import LogReader
 from replay.output.local_time import LocalTime
@@ -21,3 +22,10 @@ def listed_failures(world: World) -> list[str]:
     """Return the entries of the list of failures, newest first."""
     with LogReader(world.lives.disk / "events.db", CODEC) as log:
         return [failure.text for failure in failures(log, list(suspects(log, 1)), str)]
+
+
+def project_changes(world: World, project: str) -> list[str]:
+    """Return the changes that the explanation of a Compose project lists."""
+    with LogReader(world.lives.disk / "events.db", CODEC) as log:
+        explanation = why_deployment(log, f"deployment:project/{project}", LocalTime(world.clock.now_ns()))
+    return [change.text for change in explanation.before]

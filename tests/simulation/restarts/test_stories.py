@@ -16,7 +16,7 @@ from engine.aggregates.decider import Event, Recorded
 from engine.clock import SECOND_NS
 from engine.planning.container.start_order import RECORDED_MAX
 from tests.simulation.checkers import history
-from tests.simulation.explanations import explained, listed_failures
+from tests.simulation.explanations import explained, listed_failures, project_changes
 from tests.simulation.lives import IMAGE
 from tests.simulation.machine import Behaviour
 from tests.simulation.restarts.checkers import decisions
@@ -419,6 +419,19 @@ def test_a_rollback_leaves_a_container_whose_replacement_could_not_start(tell: A
         await site.world.ask("POST", "/containers/db/restart", status=204)
         await site.world.ask("POST", "/deployments/site/rollback", status=200)
         assert site.status("app") == {Status.RUNNING}
+
+    tell(story)
+
+
+def test_why_does_not_say_that_an_update_of_one_service_replaces_the_others(tell: Any) -> None:
+    async def story(site: Site) -> None:
+        await site.run("db")
+        await site.run("app", f"db:{HEALTHY}")
+        await site.world.ask("DELETE", "/containers/app?force=1", status=204)
+        await site.run("app", f"db:{HEALTHY}", labels={"com.docker.compose.config-hash": "2"})
+        await site.reboot()
+        await trio.sleep(5)
+        assert project_changes(site.world, "site") == ["deployment 1 saved for a rollback, with app, db (root)"]
 
     tell(story)
 
