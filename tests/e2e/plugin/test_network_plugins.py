@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import socket
 import sqlite3
 import tempfile
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
@@ -17,6 +18,8 @@ from tests.e2e.swarm.test_services import error_of
 from tests.support.engine import Engine, running_engine
 from tests.support.images import layer_of
 from tests.support.plugins.network import Wire
+from tests.support.plugins.servers import Stub
+from tests.support.servers.log_servers import socket_in
 from tests.support.services import container, create, running
 
 pytestmark = pytest.mark.root
@@ -320,3 +323,46 @@ def test_the_leader_gets_the_addresses_of_an_overlay_from_a_plugin(engine: Engin
         engine.wait_for(lambda: not wire.kept)
     finally:
         engine.cli("swarm", "leave", "--force")
+
+
+def test_a_restart_policy_waits_for_plugins_and_log_servers_that_are_late(tmp_path: Path) -> None:
+    """WIN-32: they come later than the 15 seconds that a start waits for a plugin."""
+    late = {
+        "volume": ("--volume-driver=nas", "-v", "data:/data"),
+        "network": ("--network=net",),
+        "log-plugin": ("--log-driver=diary",),
+        "syslog": ("--log-driver=syslog", "--log-opt=syslog-address=tcp://127.0.0.1:5140"),
+        "fluentd": ("--log-driver=fluentd", "--log-opt=fluentd-address=127.0.0.1:5140"),
+    }
+    flags = ("--live-restore=false", "--default-stop-timeout=0")
+    with tempfile.TemporaryDirectory() as folder, running_engine(f"--plugin-dir={folder}", *flags) as engine:
+        wire = Wire(engine)
+        accept = dict.fromkeys(("Create", "Get", "Remove", "Unmount", "StartLogging", "StopLogging"), lambda _: {})
+        stub = Stub("VolumeDriver", "LogDriver", Mount=lambda _: {"Mountpoint": str(tmp_path)}, **accept)
+
+        @contextmanager
+        def serving() -> Iterator[None]:
+            with (
+                wire.serving(Path(folder, "wire.sock")),
+                stub.serving(Path(folder, "nas.sock")),
+                stub.serving(Path(folder, "diary.sock")),
+                socket_in(engine.name, socket.SOCK_STREAM, 5140) as log_server,
+            ):
+                log_server.listen()
+                yield
+
+        def states() -> list[dict]:
+            return [engine.json(f"/containers/{name}/json")["State"] for name in late]
+
+        with serving():
+            engine.cli(*CREATE)
+            for name, options in late.items():
+                engine.cli("run", "-d", "--name", name, "--restart=on-failure:1", *options, "busybox", "sleep", "1000")
+            engine.stop()
+        engine.start()
+        engine.wait_for(lambda: all(state["Error"] for state in states()), 60)
+        assert [state["Status"] for state in states()] == ["restarting"] * len(late)
+        with serving():
+            engine.wait_for(lambda: all(state["Status"] == "running" for state in states()), 120)
+            clear(engine)
+            engine.wait_for(lambda: not wire.kept, 60)
