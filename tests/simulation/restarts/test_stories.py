@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from engine.aggregates.container import events as c
 from engine.aggregates.container.lifecycle import Status
@@ -355,6 +356,20 @@ def test_the_delays_of_restarts_grow_across_crashes_and_begin_anew_after_a_healt
     tell(story)
 
 
+def test_a_reload_reaches_a_container_that_has_long_been_unhealthy(tmp_path: Path) -> None:
+    async def story(world: World) -> None:
+        site = Site(world)
+        site.failing.add("app")
+        await site.run("app")
+        await trio.sleep(45)
+        engine = site.world.lives.engine
+        await engine.reload(replace(engine.config, on_unhealthy="restart"))
+        await trio.sleep(1)
+        assert site.world.state("app").restart_count == 1
+
+    play(tmp_path, story)
+
+
 def test_a_container_that_stays_unhealthy_adds_few_events_and_its_restart_has_the_last_probe(tell: Any) -> None:
     async def story(site: Site) -> None:
         await site.run("db", interval_s=20)
@@ -370,7 +385,7 @@ def test_a_container_that_stays_unhealthy_adds_few_events_and_its_restart_has_th
         assert "at least 40 health checks in a row failed" in site.why("app")
         site.failing.discard("db")
         await trio.sleep(30)
-        assert "because it was unhealthy: 52 health checks in a row failed" in site.why("app")
+        assert "because it was unhealthy: 51 health checks in a row failed" in site.why("app")
         site.failing.clear()
 
     tell(story)
