@@ -7,15 +7,32 @@ containers that exist. See docs/guides/rollback.md.
 from __future__ import annotations
 
 import enum
+from collections.abc import Mapping
 from typing import ClassVar, assert_never
 
 import msgspec
 from msgspec.structs import replace
 
+from engine.aggregates.container.events import ContainerCreated
+from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause, Command, Decider, Event
+from engine.aggregates.values.container.compose import COMPOSE, CONFIG_HASH_LABEL, SERVICE_LABEL, project_of
 from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.ids import ContainerID, ImageID, NetworkID, VolumeName
 from engine.errors import Reason, Rejected
+
+
+def scope_of(state: ContainerState | ContainerCreated) -> str:
+    """Return `project/NAME` for a container of a Compose service, otherwise `container/NAME`."""
+    project = project_of(state.config.labels)
+    return f"project/{project}" if project else f"container/{state.name}"
+
+
+def role_of(name: str, labels: Mapping[str, str] | None) -> str:
+    """Return what a container has in common with its replacement, which Compose creates under a temporary name."""
+    if labels is None or CONFIG_HASH_LABEL not in labels:
+        return name
+    return f"{labels.get(SERVICE_LABEL, '')}/{labels.get(COMPOSE + 'container-number', '')}"
 
 
 class Member(msgspec.Struct, frozen=True, kw_only=True):

@@ -18,9 +18,10 @@ from engine.aggregates.container.events import ContainerRemoved
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause, Recorded
-from engine.aggregates.deployment import HistoryState, ReportDataRolledBack, ReportRolledBack, Rollback
+from engine.aggregates.deployment import HistoryState, ReportDataRolledBack, ReportRolledBack, Rollback, scope_of
 from engine.aggregates.network.network import NetworkSettings, NetworkStatus
 from engine.aggregates.snapshot import SnapshotStatus
+from engine.aggregates.values.container.compose import SERVICE_LABEL, depends_on
 from engine.aggregates.values.container.health import HealthStatus
 from engine.aggregates.values.ids import ContainerID
 from engine.concurrency.bulkhead import run_forever
@@ -35,8 +36,7 @@ from engine.operations.context import EngineContext, follow_log
 from engine.operations.network.lifecycle import NetworkOperations
 from engine.operations.rollback.history import DeploymentHistory
 from engine.operations.volume.snapshots import SnapshotOperations
-from engine.planning.container.compose import SERVICE_LABEL, depends_on
-from engine.planning.rollback.recipes import Recipe, request_for, scope_of
+from engine.planning.rollback.recipes import Recipe, request_for
 from engine.planning.rollback.steps import network_request
 
 NAME = "rollback"
@@ -290,7 +290,7 @@ class RollbackReactor:
                 history = self._history.state(scope)
                 if history.rollback is not None:
                     continue
-                if not (self._history.containers(scope) or any(self._history.removed_containers(scope))):
+                if not (self._history.containers(scope) or self._context.views.kept.of_scope(scope)):
                     await self._history.drop(scope, history.deployments, "all its containers are gone", cause)
                 elif oldest := history.deployments[:-DEPLOYMENTS_KEPT]:
                     await self._history.drop(scope, oldest, f"only the last {DEPLOYMENTS_KEPT} are kept", cause)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
 import trio
 
+from engine.aggregates.kept import KeptState
 from tests.simulation.test_regressions import World, play
 
 HOUR_NS = 3600 * 10**9
@@ -56,5 +58,32 @@ def test_a_volume_whose_removal_fails_keeps_its_folder(tmp_path: Path) -> None:
         await world.wait_until_settled()
         assert (list(world.machine.volumes), world.machine.kept_volumes) == (["data"], set())
         assert (await world.ask("GET", "/undo")).json == []
+
+    play(tmp_path, story)
+
+
+def test_a_create_does_not_look_at_everything_that_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A CI machine has a thousand kept containers, and many of them had the same name."""
+    seen: set[int] = set()
+
+    def counted(record: KeptState, name: str) -> object:
+        seen.add(id(record))
+        return object.__getattribute__(record, name)
+
+    async def story(world: World) -> None:
+        await world.ask("POST", "/networks/create", {"Name": "front"}, status=201)
+        for name in ("job", "other") * 5:
+            await world.create(name, NetworkMode="front")
+            await world.ask("POST", f"/containers/{name}/start", status=204)
+            await world.ask("DELETE", f"/containers/{name}?force=1", status=204)
+        await world.create("job", NetworkMode="front", PidsLimit=7)
+        assert len((await world.ask("GET", "/deployments/job", status=200)).json) == 2
+        await trio.sleep(10)
+        assert world.lives.engine is not None
+        history = world.lives.engine._reactors.deployments
+        with monkeypatch.context() as patch:
+            patch.setattr(KeptState, "__getattribute__", counted)
+            history.recipe(*history._replaced_by(world.state("job"), "container/job"))
+        assert len(seen) == 1
 
     play(tmp_path, story)

@@ -14,6 +14,7 @@ from engine.aggregates.container.commands import RecordCopy
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause
+from engine.aggregates.values.container.compose import project_of
 from engine.aggregates.values.container.copies import RECORDED_BYTES_MAX, Copy
 from engine.aggregates.values.ids import ContainerID
 from engine.drivers.interfaces.storage import Change, FilesMount, FilesRoot, PathStat
@@ -23,7 +24,6 @@ from engine.operations.container.notes import note
 from engine.operations.container.volume_mounts import VolumeMounts, wait_for_restored_volumes
 from engine.operations.context import EngineContext
 from engine.operations.disk_usage import Sizes
-from engine.planning.container.compose import project_of
 
 _GENERATED_FILES = ("hostname", "hosts", "resolv.conf")
 

@@ -6,15 +6,15 @@ under a key that is erased when the deployment is dropped.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
+from itertools import takewhile
 
 import msgspec
 import trio
 
 from engine.aggregates.catalog import CONTAINER, DEPLOYMENT, SNAPSHOT
-from engine.aggregates.container.events import ContainerCreated
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause, Command
@@ -25,6 +25,8 @@ from engine.aggregates.deployment import (
     Member,
     RecordDeployment,
     ReportDeploymentSnapshots,
+    role_of,
+    scope_of,
 )
 from engine.aggregates.kept import KeptState
 from engine.aggregates.network.network import NetworkSettings
@@ -37,7 +39,7 @@ from engine.errors import DriverError, Reason, Rejected
 from engine.operations.context import EngineContext
 from engine.operations.volume.snapshots import SnapshotOperations
 from engine.planning import transactions
-from engine.planning.rollback.recipes import Recipe, differences, recipe_of, role_of, scope_of
+from engine.planning.rollback.recipes import Recipe, differences, recipe_of
 from engine.planning.snapshot import has_own_files, timestamp_of
 from engine.planning.undo.removals import is_same_command
 
@@ -62,14 +64,6 @@ class DeploymentHistory:
         candidates = views.containers if kind == "project" else filter(None, [views.containers.named(name)])
         return [state for state in candidates if scope_of(state) == scope and state.status is not Status.REMOVING]
 
-    def removed_containers(self, scope: str) -> Iterator[tuple[KeptState, ContainerCreated]]:
-        """Yield the scope's containers that have run and that undo keeps, the last removed first."""
-        for record in reversed(list(self._context.views.kept)):
-            created = record.removed.container
-            has_run = created is not None and created.earlier is not None and created.earlier.started_at
-            if created is not None and has_run and record.is_intact and scope_of(created) == scope:
-                yield record, created
-
     def recipe(self, state: ContainerState) -> Recipe:
         return recipe_of(state, partial(self._network_settings, state), self._context.vault.decrypt)
 
@@ -80,9 +74,9 @@ class DeploymentHistory:
         """Return the user's network on which a container last ran, even if another one has its name now."""
         views = self._context.views
         used_at = max(container.created_at, container.started_at)
-        for record in views.kept.listed():
-            if record.removed.network and record.removed.name == name and record.is_intact and record.at >= used_at:
-                return record.removed.network.settings
+        since = list(takewhile(lambda record: record.at >= used_at, views.kept.networks_named(name)))
+        if since and since[-1].removed.network is not None:
+            return since[-1].removed.network.settings
         network = views.networks.named(name)
         return network.settings if network and network.user_defined and not network.settings.of_swarm else None
 
@@ -112,13 +106,13 @@ class DeploymentHistory:
         present = [state for state in self.containers(scope) if state.container_id != new.container_id]
         members = {_role(state): state for state in present if state.has_been_started}
         if role not in members:
-            last = next((record for record, created in self.removed_containers(scope) if _role(created) == role), None)
-            if last is None:
+            removed = self._context.views.kept.of_scope(scope)
+            if role not in removed:
                 return []
-            for record, created in self.removed_containers(scope):
-                is_new_role = _role(created) not in members
-                if is_new_role and is_same_command(record.by, last.by, abs(last.at - record.at)):
-                    members[_role(created)] = CONTAINER.evolve(CONTAINER.initial(record.removed.key), created)
+            last = next(reversed(removed[role].values()))
+            for other_role, records in removed.items():
+                if other_role not in members and (state := _removed_with(last, reversed(records.values()))):
+                    members[other_role] = state
         # A container that has not started yet is new, unless an earlier update has created it and its start has failed.
         deployments = self.state(scope).deployments
         known_names = {member.name for member in deployments[-1].members} if deployments else set()
@@ -237,6 +231,16 @@ class DeploymentHistory:
             self._unused_keys.difference_update(owners)
 
 
+def _removed_with(other: KeptState, newest_first: Iterable[KeptState]) -> ContainerState | None:
+    """Return the last of these containers that was removed by the same command as `other`."""
+    for record in newest_first:
+        if record.removed.container and is_same_command(record.by, other.by, abs(other.at - record.at)):
+            return CONTAINER.evolve(CONTAINER.initial(record.removed.key), record.removed.container)
+        if record.at < other.at:
+            break
+    return None
+
+
 def _is_recorded(history: HistoryState, replaced: Sequence[ContainerState], new: ContainerState, cause: Cause) -> bool:
     """Return whether the last deployment has these containers: from the same command, or from one that has failed."""
     if not history.deployments:
@@ -250,5 +254,5 @@ def _is_recorded(history: HistoryState, replaced: Sequence[ContainerState], new:
     return is_repeated or is_same_command(last.replaced_by, cause, new.created_at - last.replaced_at)
 
 
-def _role(state: ContainerState | ContainerCreated) -> str:
+def _role(state: ContainerState) -> str:
     return role_of(state.name, state.config.labels)

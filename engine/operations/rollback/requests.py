@@ -14,6 +14,8 @@ from engine.aggregates.deployment import (
     RequestRollback,
     Rollback,
     check_idle,
+    role_of,
+    scope_of,
 )
 from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.values.labels import ON_REPLACE, SNAPSHOT_LABEL
@@ -22,7 +24,7 @@ from engine.operations.context import EngineContext
 from engine.operations.image.policy import PolicyEnforcer
 from engine.operations.rollback.history import DeploymentHistory
 from engine.operations.undo import UndoOperations
-from engine.planning.rollback.recipes import Recipe, changes, differences, role_of, scope_of
+from engine.planning.rollback.recipes import Recipe, changes, differences
 from engine.planning.rollback.steps import Plan, deployment_at, missing_containers, plan_rollback, refuse_if
 
 

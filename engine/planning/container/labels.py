@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from engine.aggregates.values.container.compose import is_one_off
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig
 from engine.aggregates.values.container.dependencies import ON_UNHEALTHY_LABEL
 from engine.aggregates.values.labels import unknown_label_warnings
 from engine.aggregates.values.network.port_holds import HOLD_LABEL
 from engine.aggregates.values.network.ports import port_requests
-from engine.planning.container.compose import is_one_off
 
 
 def label_warnings(config: ContainerConfig, host: HostConfig) -> Iterator[str]:

@@ -13,10 +13,10 @@ from typing import NamedTuple
 from engine.aggregates.container import shared_namespaces
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
+from engine.aggregates.values.container.compose import PROJECT_LABEL, SERVICE_LABEL, depends_on, project_of
 from engine.aggregates.values.container.dependencies import Dependency, Need, Readiness
 from engine.aggregates.values.container.health import HealthStatus
 from engine.aggregates.values.ids import ContainerID, short
-from engine.planning.container.compose import PROJECT_LABEL, SERVICE_LABEL, depends_on, project_of
 
 RECORDED_MAX = 32
 """The most dependencies that an event records."""

@@ -8,11 +8,11 @@ from engine.aggregates.container.automatic import earlier_unhealthy_restarts, is
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.restart import has_policy, unhealthy_delay_ns
 from engine.aggregates.container.state import ContainerState
+from engine.aggregates.values.container.compose import is_one_off
 from engine.aggregates.values.container.config import HealthConfig
 from engine.aggregates.values.container.dependencies import ON_UNHEALTHY_LABEL, Dependency, Need, Readiness
 from engine.aggregates.values.container.health import DEFAULT_INTERVAL_NS, DEFAULT_TIMEOUT_NS, HealthStatus
 from engine.aggregates.values.swarm.cluster import TASK_LABEL
-from engine.planning.container.compose import is_one_off
 from engine.planning.container.start_order import DependencyGraph
 
 

@@ -9,15 +9,15 @@ from graphlib import CycleError, TopologicalSorter
 import msgspec
 from msgspec.structs import replace
 
-from engine.aggregates.container.events import ContainerCreated
 from engine.aggregates.container.shared_namespaces import namespace_owners
 from engine.aggregates.container.state import ContainerState, with_log_secrets, with_mount_secrets
+from engine.aggregates.deployment import role_of
 from engine.aggregates.network.network import NetworkSettings
+from engine.aggregates.values.container.compose import COMPOSE, CONFIG_HASH_LABEL, SERVICE_LABEL, depends_on
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig, Mount, NetworkingConfig
 from engine.aggregates.values.container.copies import Copy
 from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.ids import ContainerID, ImageID, VolumeName, short
-from engine.planning.container.compose import COMPOSE, CONFIG_HASH_LABEL, SERVICE_LABEL, depends_on, project_of
 from engine.planning.container.create import Request
 
 
@@ -54,19 +54,6 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         """The containers whose namespaces or volumes it uses, by id or name."""
         host = self.request.host
         return {*namespace_owners(host).values(), *(source.partition(":")[0] for source in host.volumes_from or ())}
-
-
-def scope_of(state: ContainerState | ContainerCreated) -> str:
-    """Return `project/NAME` for a container of a Compose service, otherwise `container/NAME`."""
-    project = project_of(state.config.labels)
-    return f"project/{project}" if project else f"container/{state.name}"
-
-
-def role_of(name: str, labels: Mapping[str, str] | None) -> str:
-    """Return what a container has in common with its replacement, which Compose creates under a temporary name."""
-    if labels is None or CONFIG_HASH_LABEL not in labels:
-        return name
-    return f"{labels.get(SERVICE_LABEL, '')}/{labels.get(COMPOSE + 'container-number', '')}"
 
 
 def recipe_of(

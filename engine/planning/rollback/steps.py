@@ -10,13 +10,13 @@ from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.deployment import Deployment, HistoryState
 from engine.aggregates.network.network import NetworkSettings, NetworkState
 from engine.aggregates.network.ports import is_free
+from engine.aggregates.values.container.compose import PROJECT_LABEL, SERVICE_LABEL, depends_on
 from engine.aggregates.values.container.health import HealthStatus
 from engine.aggregates.values.network.endpoints import PublishedPort
 from engine.aggregates.values.network.ports import port_requests
 from engine.errors import Reason, Rejected
 from engine.gocompat import regexp
 from engine.gocompat.timestamps import timestamp_ns
-from engine.planning.container.compose import PROJECT_LABEL, SERVICE_LABEL, depends_on
 from engine.planning.network.requests import ConfigReference, CreateNetworkBody, IPAMBody, IPAMConfigBody
 from engine.planning.rollback.recipes import Recipe, differences, in_dependency_order
 from engine.projections.views import Views

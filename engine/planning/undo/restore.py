@@ -14,6 +14,7 @@ from engine.aggregates.container.events import ContainerCreated
 from engine.aggregates.container.shared_namespaces import namespace_owners
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause, Command, Decider
+from engine.aggregates.deployment import scope_of
 from engine.aggregates.image import image as images
 from engine.aggregates.kept import KeptState, ObjectKind, RemovedImage, RestoreKept
 from engine.aggregates.network.network import CreateNetwork, NetworkSettings, NetworkState, ReportNetworkReady
@@ -30,7 +31,6 @@ from engine.planning.image.references import tag_reference
 from engine.planning.network import ipam
 from engine.planning.network.create import PREDEFINED_NAMES, taken_subnets
 from engine.planning.network.requests import CreateNetworkBody
-from engine.planning.rollback.recipes import scope_of
 from engine.planning.volume import check_name
 from engine.projections.views import Views
 

@@ -13,9 +13,9 @@ from itertools import islice
 from engine.aggregates.container import events as c
 from engine.aggregates.decider import Recorded
 from engine.aggregates.image.transfer import TransferBegun, TransferDone
+from engine.aggregates.values.container.compose import depends_on
 from engine.aggregates.values.container.health import HealthStatus
 from engine.clock import SECOND_NS
-from engine.planning.container.compose import depends_on
 from replay.explain.container.runs import ContainerHistory, Run
 from replay.explain.container.start_order import deferrals_after
 from replay.log.reader import Log

@@ -5,10 +5,10 @@ from __future__ import annotations
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.merge import merge
 from engine.aggregates.container.state import ContainerState
+from engine.aggregates.values.container.compose import COMPOSE, DEPENDS_ON_MAX, depends_on, project_of
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig, RestartPolicy
 from engine.aggregates.values.container.health import Health, HealthStatus
 from engine.aggregates.values.ids import ContainerID
-from engine.planning.container.compose import COMPOSE, DEPENDS_ON_MAX, depends_on, project_of
 from engine.planning.container.start_order import has_dependencies
 from engine.planning.container.unhealthy import needs_restart
 
