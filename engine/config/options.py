@@ -185,7 +185,7 @@ OPTIONS: tuple[Option, ...] = (
     _option(
         "dependency-timeout",
         Kind.NUMBER,
-        "seconds that a start by a restart policy waits for its dependencies",
+        "seconds that a restart policy, an undo or a rollback waits for a dependency",
         field="dependency_timeout_s",
     ),
     _option("on-unhealthy", Kind.TEXT, "what happens to unhealthy containers with a restart policy: none or restart"),

@@ -101,7 +101,7 @@ class Reactors:
         )
         self.swarm: SwarmReactor = SwarmReactor(context, support, load_swarm)
         disk_watch = DiskWatch(context)
-        self.undo = UndoReactor(context, self.images, disk_watch.next_reading, context.views.deployments.image_ids)
+        self.undo = self._undo_reactor(disk_watch)
         reclaimer = SpaceReclaimer(context, disk_watch, self.undo, self.builds, self.images)
         self.disk_alarm = DiskAlarm(context, disk_watch, reclaimer, self.sizes)
         self.subnet_lock = trio.Lock()
@@ -118,6 +118,16 @@ class Reactors:
             disk_watch,
             self._rollback_reactor(),
             self.swarm,
+        )
+
+    def _undo_reactor(self, disk_watch: DiskWatch) -> UndoReactor:
+        return UndoReactor(
+            self._context,
+            self.images,
+            disk_watch.next_reading,
+            self.container_operations.dependency_wait,
+            self.containers.booted,
+            self._context.views.deployments.image_ids,
         )
 
     def _rollback_reactor(self) -> RollbackReactor:

@@ -13,7 +13,7 @@ from functools import partial
 
 import trio
 
-from engine.aggregates.catalog import CONTAINER, DEPLOYMENT, KEPT, NETWORK, SNAPSHOT
+from engine.aggregates.catalog import DEPLOYMENT, KEPT, NETWORK, SNAPSHOT
 from engine.aggregates.container.events import ContainerRemoved
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
@@ -21,8 +21,6 @@ from engine.aggregates.decider import Cause, Recorded
 from engine.aggregates.deployment import HistoryState, ReportDataRolledBack, ReportRolledBack, Rollback, scope_of
 from engine.aggregates.network.network import NetworkSettings, NetworkStatus
 from engine.aggregates.snapshot import SnapshotStatus
-from engine.aggregates.values.container.compose import SERVICE_LABEL, depends_on
-from engine.aggregates.values.container.health import HealthStatus
 from engine.aggregates.values.ids import ContainerID
 from engine.concurrency.bulkhead import run_forever
 from engine.concurrency.keyed_tasks import RETRY_S_MAX, KeyedLocks, KeyedTasks, log_failure, retry_until_done
@@ -208,6 +206,7 @@ class RollbackReactor:
     async def _start(self, rollback: Rollback, began_at: int, cause: Cause) -> list[str]:
         """Start the containers that were created or stopped, each after its dependencies. Return the errors."""
         errors = []
+        dependencies = self._containers.dependency_wait()
         created = {member.name for member in rollback.create}
         for name in rollback.start:
             if (state := self._context.views.containers.named(name)) is None:
@@ -218,7 +217,7 @@ class RollbackReactor:
             if state.alive or not is_due:
                 continue
             try:
-                await self._wait_for_dependencies(state)
+                await dependencies.until_ready(state)
                 await self._start_patiently(state, cause)
             except Rejected as error:
                 if error.reason is not Reason.NOT_MODIFIED:
@@ -237,21 +236,6 @@ class RollbackReactor:
                 return
             await trio.sleep(delay_s)
         await self._containers.start(state, cause)
-
-    async def _wait_for_dependencies(self, state: ContainerState) -> None:
-        """Wait for the conditions of Compose's `depends_on`. Raises Rejected if one is not met."""
-        conditions = depends_on(state.config.labels)
-        until = partial(self._context.pump.until, CONTAINER)
-        for other in self._history.containers(scope_of(state)):
-            match conditions.get((other.config.labels or {}).get(SERVICE_LABEL, "")):
-                case "service_healthy":
-                    other = await until(other.container_id, _has_verdict_on_health)
-                    if not other.alive or other.health.status is HealthStatus.UNHEALTHY:
-                        raise Rejected(Reason.CONFLICT, f"{other.name} is not healthy")
-                case "service_completed_successfully":
-                    other = await until(other.container_id, lambda now: not (now.alive or now.starting))
-                    if other.exit_code or not other.has_been_started:
-                        raise Rejected(Reason.CONFLICT, f"{other.name} has not completed successfully")
 
     def _is_untouched(self, scope: str) -> bool:
         """Return whether the containers and the data are still those from before the rollback."""
@@ -294,7 +278,3 @@ class RollbackReactor:
                     await self._history.drop(scope, history.deployments, "all its containers are gone", cause)
                 elif oldest := history.deployments[:-DEPLOYMENTS_KEPT]:
                     await self._history.drop(scope, oldest, f"only the last {DEPLOYMENTS_KEPT} are kept", cause)
-
-
-def _has_verdict_on_health(state: ContainerState) -> bool:
-    return not state.starting and not (state.alive and state.health.status is HealthStatus.STARTING)

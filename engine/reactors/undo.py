@@ -11,7 +11,6 @@ from msgspec.structs import replace
 from engine.aggregates.catalog import KEPT, NETWORK, VOLUME
 from engine.aggregates.container import commands as c
 from engine.aggregates.container.lifecycle import Status
-from engine.aggregates.container.shared_namespaces import by_dependency
 from engine.aggregates.decider import Cause, Recorded
 from engine.aggregates.kept import (
     DiscardKept,
@@ -31,10 +30,12 @@ from engine.concurrency.keyed_tasks import KeyedTasks, log_failure
 from engine.concurrency.waiting import Notifier
 from engine.drivers.interfaces.build_trees import Disk
 from engine.errors import DriverError, ErrorKind, Rejected
+from engine.operations.container.dependencies import DependencyWait
 from engine.operations.container.start_stop import record_refused_start, start_commands, wait_until_settled
 from engine.operations.context import EngineContext, follow_log
 from engine.operations.image.manager import ImageManager
 from engine.operations.undo import is_being_removed
+from engine.planning.container.start_order import DependencyGraph
 from engine.planning.undo import limits
 from engine.reactors.container.key_erasure import keys_in_use
 
@@ -56,6 +57,8 @@ class UndoReactor:
         context: The engine's shared components.
         images: Discards layers.
         next_reading: Waits for the next reading of the free space.
+        dependency_wait: Returns the waits for the starts of one undo.
+        booted: Set when restart policies have started their containers, on which restored ones may depend.
         pinned_images: Returns the ids of images whose records are limited only by space, not by time or number.
     """
 
@@ -64,6 +67,8 @@ class UndoReactor:
         context: EngineContext,
         images: ImageManager,
         next_reading: Callable[[], Awaitable[Disk]],
+        dependency_wait: Callable[[], DependencyWait],
+        booted: trio.Event,
         pinned_images: Callable[[], Collection[str]] = tuple,
     ) -> None:
         self._context = context
@@ -71,6 +76,8 @@ class UndoReactor:
         if context.config.disk.keep_free and not self._config.min_free:
             self._config = replace(self._config, min_free="0%")  # The disk reactor deletes other things first.
         self._next_reading = next_reading
+        self._dependency_wait = dependency_wait
+        self._booted = booted
         self._kept = context.views.kept
         self._images = images
         self._pinned_images = pinned_images
@@ -108,7 +115,7 @@ class UndoReactor:
         tasks.start(requester, lambda: self._complete_restore(pending(), requester), lambda: bool(pending()))
 
     async def _complete_restore(self, records: Sequence[KeptState], requester: Cause) -> None:
-        """Wait for the volumes and networks of one undo, and then start its containers in their original order."""
+        """Wait for the volumes and networks of one undo, and then start its containers, each after its dependencies."""
         context = self._context
         to_start = {record.removed.key: record for record in records if record.removed.was_running}
         reports = [
@@ -117,8 +124,11 @@ class UndoReactor:
             if not record.removed.was_running
         ]
         await context.report(NAME, requester.correlation, *reports)
-        for state in by_dependency(sorted(map(context.container, to_start), key=lambda state: state.started_at)):
-            await self._start(to_start[state.container_id], requester)
+        await self._booted.wait()
+        dependencies = self._dependency_wait()
+        states = sorted(map(context.container, to_start), key=lambda state: state.started_at)
+        for state in DependencyGraph(context.views.containers).in_start_order(states):
+            await self._start(to_start[state.container_id], dependencies, requester)
 
     async def _wait_for(self, record: KeptState) -> str:
         """Wait until a volume or network can be used. Return the error of a network that the kernel has refused."""
@@ -133,20 +143,26 @@ class UndoReactor:
             return network.error if network.status is NetworkStatus.FAILED else ""
         return ""
 
-    async def _start(self, record: KeptState, requester: Cause) -> None:
+    async def _start(self, record: KeptState, dependencies: DependencyWait, requester: Cause) -> None:
         """Request the start together with the end of the record, so that a crash cannot repeat it."""
         context = self._context
         container_id = ContainerID(record.removed.key)
         restored = ReportKeptRestored(kept_id=record.kept_id)
-        state = context.newest(container_id)
-        created = record.removed.container
-        is_untouched = created is not None and created.earlier is not None and state.run == created.earlier.run
-        if state.status is Status.EXITED and is_untouched:
-            intent = c.StartContainer(container_id=container_id, at=context.clock.now_ns())
-            try:
-                await context.application.execute(*start_commands(context, state, intent), restored, cause=requester)
-            except Rejected as error:
-                await record_refused_start(context, container_id, error, requester)
+        earlier = record.removed.container.earlier if record.removed.container else None
+
+        def is_untouched() -> bool:
+            state = context.newest(container_id)
+            return state.status is Status.EXITED and earlier is not None and state.run == earlier.run
+
+        try:
+            if is_untouched():
+                await dependencies.until_ready(context.newest(container_id))
+            if is_untouched():
+                intent = c.StartContainer(container_id=container_id, at=context.clock.now_ns())
+                start = start_commands(context, context.newest(container_id), intent)
+                await context.application.execute(*start, restored, cause=requester)
+        except Rejected as error:
+            await record_refused_start(context, container_id, error, requester)
         await context.report(NAME, requester.correlation, restored)
         await wait_until_settled(context, container_id)
 

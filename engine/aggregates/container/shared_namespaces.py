@@ -1,4 +1,4 @@
-"""The containers whose namespaces a container shares (`container:<id>`), and the order of starts that follows.
+"""The containers whose namespaces a container shares (`container:<id>`).
 
 Sharing is checked twice: by the API, which returns the error to the client, and again by the start. The messages are
 those of moby's daemon/container_operations.go.
@@ -6,7 +6,6 @@ those of moby's daemon/container_operations.go.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from enum import Enum
 
 from engine.aggregates.container.lifecycle import Status
@@ -36,25 +35,6 @@ def dependencies(state: ContainerState) -> tuple[ContainerID, ...]:
     shared = (ContainerID(reference) for reference in namespace_owners(state.host).values())
     container_ids = dict.fromkeys((*shared, *(link.container_id for link in state.links)))
     return tuple(other for other in container_ids if other != state.container_id)
-
-
-def by_dependency(states: Iterable[ContainerState]) -> tuple[ContainerState, ...]:
-    """Sort containers so that each comes after the containers that it depends on."""
-    waiting = {state.container_id: state for state in states}
-    ordered: dict[ContainerID, ContainerState] = {}
-    seen: set[ContainerID] = set()
-    for first in waiting:
-        path = [first]  # An explicit stack, because a chain of links can be longer than the recursion limit.
-        while path:
-            container_id = path[-1]
-            needed = () if container_id in seen else dependencies(waiting[container_id])
-            seen.add(container_id)
-            further = [other for other in reversed(needed) if other in waiting and other not in seen]
-            if further:
-                path += further
-            else:
-                ordered.setdefault(container_id, waiting[path.pop()])
-    return tuple(ordered.values())
 
 
 def check_namespace_owner(state: ContainerState, owner: ContainerState, kind: Kind) -> None:

@@ -25,6 +25,7 @@ from engine.aggregates.values.container.signals import SIGKILL
 from engine.aggregates.values.ids import ContainerID
 from engine.errors import DriverError, Reason, Rejected, UpdateInProgressError
 from engine.operations.container.create import ContainerCreator, CreatedContainer, CreateOptions
+from engine.operations.container.dependencies import DependencyWait
 from engine.operations.container.removal_delay import RemovalDelay
 from engine.operations.container.start_stop import (
     StopOptions,
@@ -103,6 +104,10 @@ class ContainerOperations:
     def find(self, reference: str) -> ContainerState:
         """Find a container by its id, its name, or a unique prefix of its id."""
         return self._context.views.containers.find(reference)
+
+    def dependency_wait(self) -> DependencyWait:
+        """Return the waits for one command that starts several containers."""
+        return DependencyWait(self._context, self._settings.config.dependency_timeout_s)
 
     # -- create --------------------------------------------------------------------------------------------------------
 

@@ -27,6 +27,7 @@ from engine.concurrency.keyed_tasks import retry_until_done
 from engine.concurrency.waiting import until_first
 from engine.config.daemon import DaemonConfig
 from engine.errors import Rejected
+from engine.operations.container.dependencies import until_changed
 from engine.operations.container.start_stop import record_refused_start, request_start
 from engine.operations.context import EngineContext
 from engine.planning.container.start_order import DependencyGraph, awaited, for_the_record, has_dependencies
@@ -159,11 +160,6 @@ class PolicyStarts:
 
 def is_due_at_boot(state: ContainerState) -> bool:
     return state.status is Status.EXITED and restarts_at_boot(state)
-
-
-async def until_changed(context: EngineContext, state: ContainerState) -> None:
-    """Wait until a container has another state than this one."""
-    await context.pump.until(CONTAINER, state.container_id, lambda now: now != state)
 
 
 def _cause(state: ContainerState) -> Cause:

@@ -21,12 +21,12 @@ from engine.concurrency.bulkhead import Bulkhead, run_forever
 from engine.concurrency.keyed_tasks import KeyedTasks
 from engine.concurrency.waiting import Notifier, until_first
 from engine.config.daemon import DaemonConfig
+from engine.operations.container.dependencies import until_changed
 from engine.operations.container.start_stop import StopOptions, stop_signal, stop_timeout_s
 from engine.operations.context import EngineContext, follow_log
 from engine.planning.container.start_order import DependencyGraph, for_the_record, has_dependencies
 from engine.planning.container.unhealthy import RestartPlan, needs_restart, plan_restart
 from engine.reactors.container.health import HealthReactor
-from engine.reactors.container.policy_starts import until_changed
 
 logger = logging.getLogger("ishmael.containers")
 NAME = "unhealthy"

@@ -1,0 +1,71 @@
+"""The starts of an undo and of a rollback follow `depends_on`, in virtual time."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import trio
+
+from engine.aggregates.container import events as c
+from engine.aggregates.container.lifecycle import Status
+from engine.aggregates.values.container.health import HealthStatus
+from tests.simulation.machine import Behaviour
+from tests.simulation.restarts.test_stories import HEALTHY, Site, tell
+
+__all__ = ["tell"]
+CHANGED = {"com.docker.compose.config-hash": "2"}
+
+
+async def remove(site: Site, *names: str) -> None:
+    for name in names:
+        await site.world.ask("DELETE", f"/containers/{name}?force=1", status=204)
+
+
+def test_an_undo_starts_containers_when_their_dependencies_are_ready(tell: Any) -> None:
+    """CTR-44, SYS-10, WIN-28: also through a completed job, and although they were last started in another order."""
+
+    async def story(site: Site) -> None:
+        await site.run("app", "migrate:service_completed_successfully:false", policy="no")
+        await site.run("sidecar", policy="no", NetworkMode="container:app")
+        await site.run("migrate", f"db:{HEALTHY}:false", policy="no", behaviour=Behaviour(after_s=0.1))
+        await site.run("db", policy="no")
+        await trio.sleep(5)
+        await remove(site, "sidecar", "app", "migrate", "db")
+        assert (await site.world.ask("POST", "/undo/restore", status=200)).json["Errors"] == []
+        assert site.order(c.ContainerStartRequested, 3) == ["db", "app", "sidecar"]
+        assert site.world.state("db").health.status is HealthStatus.HEALTHY
+        assert site.status("db", "app", "sidecar") == {Status.RUNNING}
+
+    tell(story)
+
+
+@pytest.mark.parametrize(("retries", "problem"), [(1, "is unhealthy"), (1000, "is not healthy after 300 seconds")])
+def test_an_undo_says_why_it_has_not_started_a_container(tell: Any, retries: int, problem: str) -> None:
+    async def story(site: Site) -> None:
+        await site.run("db", retries=retries, interval_s=20)
+        for name in ("app", "worker"):
+            await site.run(name, f"db:{HEALTHY}")
+        await remove(site, "worker", "app", "db")
+        site.failing.add("db")
+        began = trio.current_time()
+        app, worker = sorted((await site.world.ask("POST", "/undo/restore", status=200)).json["Errors"])
+        assert trio.current_time() - began < 310
+        assert f"app is restored, but could not be started: it needs db, which {problem}" in app
+        assert problem in worker
+        assert site.status("app", "worker") == {Status.EXITED}
+
+    tell(story)
+
+
+def test_a_rollback_does_not_wait_for_ever(tell: Any) -> None:
+    async def story(site: Site) -> None:
+        await site.run("job", policy="no")
+        await site.run("app", "job:service_completed_successfully")
+        await remove(site, "app")
+        await site.run("app", labels=CHANGED)
+        with trio.fail_after(310):
+            answer = await site.world.ask("POST", "/deployments/site/rollback", status=500)
+        assert "cannot start app: it needs job, which has not completed after 300 seconds" in answer.json["message"]
+
+    tell(story)
