@@ -52,10 +52,14 @@ def rollback_facts(log: LogReader, stream: str, name: str, times: LocalTime) -> 
         for scope in log.streams("deployment:")
         for recorded in log.history(scope, upto=positions[-1])
         if isinstance(recorded.event, deployment.RollbackRequested)
-        and (name in recorded.event.rollback.start or container_id in recorded.event.rollback.remove)
+        and _touches(recorded.event.rollback, name, container_id)
     ]
     if requests:
         yield "rollback", _request(max(requests, key=lambda recorded: recorded.position), times)
+
+
+def _touches(rollback: deployment.Rollback, name: str, container_id: str) -> bool:
+    return name in (*rollback.start, *(member.name for member in rollback.create)) or container_id in rollback.remove
 
 
 def _request(recorded: Recorded, times: LocalTime) -> str:

@@ -169,18 +169,22 @@ def changes(old: Iterable[Recipe], new: Iterable[Recipe]) -> list[str]:
     return sorted(lines)
 
 
+def needed_by(recipe: Recipe, others: Iterable[Recipe]) -> list[Recipe]:
+    """Return those of the others on which a container depends directly."""
+    services, referenced = depends_on(recipe.labels), recipe.referenced
+    return [
+        other
+        for other in others
+        if other.labels.get(SERVICE_LABEL) in services or {other.container_id, other.name} & referenced
+    ]
+
+
 def in_dependency_order(recipes: Sequence[Recipe]) -> list[list[Recipe]]:
     """Return groups of containers, each after the groups that it depends on. With a cycle there is one group."""
     by_name = {recipe.name: recipe for recipe in recipes}
     sorter: TopologicalSorter[str] = TopologicalSorter()
     for recipe in recipes:
-        services, referenced = depends_on(recipe.labels), recipe.referenced
-        needed = (
-            other.name
-            for other in recipes
-            if other.labels.get(SERVICE_LABEL) in services or {other.container_id, other.name} & referenced
-        )
-        sorter.add(recipe.name, *needed)
+        sorter.add(recipe.name, *(other.name for other in needed_by(recipe, recipes)))
     try:
         sorter.prepare()
     except CycleError:

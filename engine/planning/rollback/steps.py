@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 import msgspec
 
 from engine.aggregates.container.lifecycle import Status
+from engine.aggregates.container.shared_namespaces import namespace_owners
 from engine.aggregates.deployment import Deployment, HistoryState
 from engine.aggregates.network.network import NetworkSettings, NetworkState
 from engine.aggregates.network.ports import is_free
@@ -18,7 +19,7 @@ from engine.errors import Reason, Rejected
 from engine.gocompat import regexp
 from engine.gocompat.timestamps import timestamp_ns
 from engine.planning.network.requests import ConfigReference, CreateNetworkBody, IPAMBody, IPAMConfigBody
-from engine.planning.rollback.recipes import Recipe, differences, in_dependency_order
+from engine.planning.rollback.recipes import Recipe, differences, in_dependency_order, needed_by
 from engine.projections.views import Views
 
 _NUMBER = regexp.compile(r"[0-9]{1,8}")
@@ -29,6 +30,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     """A rollback with the recipes in the clear. The fields are those of `Rollback`.
 
     Attributes:
+        left_stopped: The names of the new containers that are not started.
         actions: For users, as (verb, object).
     """
 
@@ -38,15 +40,23 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     remove_networks: list[NetworkState]
     create: list[Recipe]
     start: list[str]
+    left_stopped: list[str]
     actions: list[tuple[str, str]]
 
     @property
     def warnings(self) -> list[str]:
         return [
-            f"files that were copied into {recipe.name} before its start do not come back: they were too large"
-            for recipe in self.create
-            if None in recipe.copies
+            *(
+                f"files that were copied into {recipe.name} before its start do not come back: they were too large"
+                for recipe in self.create
+                if None in recipe.copies
+            ),
+            *(f"{name} is not started, because it or a dependency was stopped" for name in self.left_stopped),
         ]
+
+    @property
+    def new_and_started(self) -> list[Recipe]:
+        return [recipe for recipe in self.create if recipe.name not in self.left_stopped]
 
 
 def deployment_at(history: HistoryState, moment: str, now_ns: int) -> Deployment:
@@ -93,6 +103,7 @@ def plan_rollback(
         and ((is_whole and volumes) or volumes.intersection((*recipe.volumes, *recipe.anonymous_volumes.values())))
     }
     stopping = [recipe for recipe in present if recipe.role not in staying or recipe.role in interrupted]
+    stopped = _stopped(ordered, by_role, views)
     plan = Plan(
         stop=in_dependency_order(stopping)[::-1],
         remove=remove,
@@ -102,8 +113,9 @@ def plan_rollback(
         start=[
             (recipe if recipe.role in reasons else by_role[recipe.role]).name
             for recipe in ordered
-            if recipe.role in reasons or recipe.role in interrupted
+            if (recipe.role in reasons or recipe.role in interrupted) and recipe.role not in stopped
         ],
+        left_stopped=[recipe.name for recipe in create if recipe.role in stopped],
         actions=[
             *(("remove", recipe.name) for recipe in remove if recipe.role not in reasons),
             *(("replace", f"network {network.settings.name}") for network in networks),
@@ -113,7 +125,8 @@ def plan_rollback(
             *(("restart", by_role[role].name) for role in sorted(interrupted)),
         ],
     )
-    unmet = _unmet_dependencies([*create, *(by_role[role] for role in sorted(interrupted))], present, stopping, views)
+    starting = [*plan.new_and_started, *(by_role[role] for role in sorted(interrupted))]
+    unmet = (*_unmet_dependencies(starting, present, stopping, views), *_needed_but_stopped(starting, plan))
     refuse_if((*_missing(plan, volumes, views), *_in_the_way(plan, volumes, views), *_taken(plan, views), *unmet))
     return plan
 
@@ -121,6 +134,19 @@ def plan_rollback(
 def _is_active(recipe: Recipe, views: Views) -> bool:
     state = views.containers.get(recipe.container_id)
     return state is not None and (state.alive or state.starting or state.status is Status.RESTARTING)
+
+
+def _stopped(ordered: Sequence[Recipe], present: Mapping[str, Recipe], views: Views) -> set[str]:
+    """Return the roles that a user has stopped, and those that do not run and depend on them, such as jobs."""
+    stopped: list[Recipe] = []
+    for recipe in ordered:
+        current = present.get(recipe.role)
+        if current is not None and _is_active(current, views):
+            continue
+        state = views.containers.get(current.container_id) if current else None
+        if (state is not None and state.manually_stopped) or needed_by(recipe, stopped):
+            stopped.append(recipe)
+    return {recipe.role for recipe in stopped}
 
 
 def _changed_networks(wanted: Sequence[Recipe], views: Views) -> Iterator[NetworkState]:
@@ -203,13 +229,25 @@ def _unmet_dependencies(
                     yield f"{name} needs {other.name}, which has not completed successfully"
 
 
+def _needed_but_stopped(starting: Sequence[Recipe], plan: Plan) -> Iterator[str]:
+    """Yield the starts that fail because of a new container which is not started."""
+    stopped = [recipe for recipe in plan.create if recipe.name in plan.left_stopped]
+    for recipe in starting:
+        conditions, owners = depends_on(recipe.labels), namespace_owners(recipe.request.host).values()
+        for other in stopped:
+            condition = conditions.get(other.labels.get(SERVICE_LABEL, ""))
+            if condition in ("service_healthy", "service_completed_successfully") or other.container_id in owners:
+                yield f"{recipe.name} needs {other.name}, which is not running"
+
+
 def _taken(plan: Plan, views: Views) -> Iterator[str]:
     """Yield the ports and static addresses of new containers that containers which stay have now."""
     removed = {recipe.container_id for recipe in plan.remove}
+    starting = plan.new_and_started
     for state in views.containers:
         if state.container_id in removed or not state.alive:
             continue
-        for recipe in plan.create:
+        for recipe in starting:
             for number, protocol in sorted(_shared_ports(recipe, state.ports)):
                 yield f"container {state.name} has port {number}/{protocol}"
             for name, endpoint in (recipe.request.networking.endpoints_config or {}).items():

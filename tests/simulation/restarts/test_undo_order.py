@@ -69,3 +69,26 @@ def test_a_rollback_does_not_wait_for_ever(tell: Any) -> None:
         assert "cannot start app: it needs job, which has not completed after 300 seconds" in answer.json["message"]
 
     tell(story)
+
+
+def test_a_rollback_does_not_start_what_the_user_has_stopped(tell: Any) -> None:
+    """Nor a job that needs it. It refuses to replace a running container whose replacement could not start."""
+
+    async def story(site: Site) -> None:
+        for labels in (None, CHANGED):
+            if labels:
+                await remove(site, "app", "job", "db", "alone")
+            await site.run("db", labels=labels)
+            await site.run("job", f"db:{HEALTHY}", policy="no", behaviour=Behaviour(after_s=0.1), labels=labels)
+            await site.run("app", f"db:{HEALTHY}", labels=labels)
+            await site.run("alone", labels=labels)
+            await trio.sleep(10)
+        await site.world.ask("POST", "/containers/db/stop", status=204)
+        refused = await site.world.ask("POST", "/deployments/site/rollback", status=409)
+        assert refused.json["message"] == "cannot roll back: app needs db, which is not running"
+        await site.world.ask("POST", "/containers/app/stop", status=204)
+        answer = await site.world.ask("POST", "/deployments/site/rollback", status=200)
+        assert "db is not started, because it or a dependency was stopped" in answer.json["Warnings"]
+        assert (site.status("db", "job", "app"), site.status("alone")) == ({Status.CREATED}, {Status.RUNNING})
+
+    tell(story)
