@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
-from itertools import islice
 
 import msgspec
 import trio
@@ -23,6 +22,7 @@ from engine.aggregates.values.ids import ChainID, ImageID
 from engine.aggregates.values.image.reference import parse
 from engine.aggregates.volume import VolumeStatus
 from engine.errors import DriverError, Reason, Rejected
+from engine.operations.container.host_ports import ports_in_use
 from engine.operations.container.start_stop import wait_until_settled
 from engine.operations.context import EngineContext
 from engine.operations.image.content.holds import Hold
@@ -41,9 +41,6 @@ from engine.planning.undo.restore import (
     selection_of,
 )
 from engine.planning.undo.subnets import with_free_subnets
-
-PORTS_CHECKED_MAX = 64
-"""Of larger ranges, only the first ports are looked up among the host's programs."""
 
 
 class Outcome(msgspec.Struct, frozen=True, kw_only=True):
@@ -242,16 +239,14 @@ class UndoOperations:
         """Check that no program of the host listens on a port that a container publishes on all addresses."""
         held = rehearsal.state(PORTS, "host").held
         ports = {
-            (port.host_port, port.protocol): record
+            (port.host_port, port.protocol): str(record.removed)
             for record in records
             if record.removed.container is not None
             for port in held.get(record.removed.key, ())
             if port.host_ip in ("0.0.0.0", "::") and _is_fixed(record, port.host_port)  # noqa: S104 - compared
         }
-        for (number, protocol), record in islice(ports.items(), PORTS_CHECKED_MAX):
-            if program := await self._context.drivers.process_table.port_program(number, protocol):
-                message = f"{record.removed} could not run: port {number}/{protocol} is in use by {program}"
-                raise Rejected(Reason.CONFLICT, message)
+        if obstacles := await ports_in_use(self._context, ports):
+            raise Rejected(Reason.CONFLICT, "; ".join(obstacles))
 
     async def _missing_binds(self, records: Sequence[KeptState]) -> list[str]:
         warnings = []

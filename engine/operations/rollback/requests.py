@@ -20,12 +20,20 @@ from engine.aggregates.deployment import (
 from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.values.labels import ON_REPLACE, SNAPSHOT_LABEL
 from engine.errors import DriverError, Reason, Rejected
+from engine.operations.container.host_ports import ports_in_use
 from engine.operations.context import EngineContext
 from engine.operations.image.policy import PolicyEnforcer
 from engine.operations.rollback.history import DeploymentHistory
 from engine.operations.undo import UndoOperations
 from engine.planning.rollback.recipes import Recipe, changes, differences
-from engine.planning.rollback.steps import Plan, deployment_at, missing_containers, plan_rollback, refuse_if
+from engine.planning.rollback.steps import (
+    Plan,
+    deployment_at,
+    missing_containers,
+    plan_rollback,
+    ports_to_acquire,
+    refuse_if,
+)
 
 
 class Listed(NamedTuple):
@@ -96,6 +104,7 @@ class RollbackOperations:
         async with self._history.locks.hold(subject.scope):
             target, plan = self._plan(subject, moment, with_data=with_data)
             await self._check_binds(plan)
+            refuse_if(await ports_in_use(self._context, ports_to_acquire(plan, self._context.views)))
             if dry_run:
                 return target, plan
             for image_id in dict.fromkeys(recipe.image_id for recipe in plan.create):

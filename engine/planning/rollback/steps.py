@@ -13,8 +13,9 @@ from engine.aggregates.network.network import NetworkSettings, NetworkState
 from engine.aggregates.network.ports import is_free
 from engine.aggregates.values.container.compose import PROJECT_LABEL, SERVICE_LABEL, depends_on
 from engine.aggregates.values.container.health import HealthStatus
+from engine.aggregates.values.network.bridge_options import host_addresses
 from engine.aggregates.values.network.endpoints import PublishedPort
-from engine.aggregates.values.network.ports import port_requests
+from engine.aggregates.values.network.ports import ANY_ADDRESSES, port_requests
 from engine.errors import Reason, Rejected
 from engine.gocompat import regexp
 from engine.gocompat.timestamps import timestamp_ns
@@ -270,6 +271,22 @@ def _shared_ports(recipe: Recipe, published: Sequence[PublishedPort]) -> set[tup
         for port in published
         if not is_free(frozenset(needed.get((port.host_port, port.protocol), ())), port.host_ip)
     }
+
+
+def ports_to_acquire(plan: Plan, views: Views) -> dict[tuple[int, str], str]:
+    """Return the ports that new containers need on all addresses and that no container has, each with such a name."""
+    published = {(port.host_port, port.protocol) for state in views.containers if state.alive for port in state.ports}
+    needed = {}
+    for recipe in plan.new_and_started:
+        existing = filter(None, map(views.networks.named, recipe.request.networking.endpoints_config or ()))
+        networks = (*recipe.networks, *(network.settings for network in existing))
+        addresses = [host_addresses(each.options) for each in networks if each.driver == "bridge" and not each.internal]
+        default = next((each for each in addresses if each != ANY_ADDRESSES), ANY_ADDRESSES)
+        bindings = (recipe.request.host.port_bindings or {}) if addresses else {}
+        for request in port_requests((), bindings, default_addresses=default):
+            if request.first_port and request.first_port == request.last_port and request.host_ip in ANY_ADDRESSES:
+                needed[request.first_port, request.protocol] = recipe.name
+    return {port: name for port, name in needed.items() if port not in published}
 
 
 def missing_containers(plan: Plan, names: Mapping[str, str], views: Views) -> Iterator[str]:

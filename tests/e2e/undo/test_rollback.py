@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import socket
 import sqlite3
 import subprocess
 from collections.abc import Iterator
@@ -17,6 +18,7 @@ from tests.support.clients import compose
 from tests.support.engine import Engine
 from tests.support.guides import Guide
 from tests.support.images import busybox_layer, image_of
+from tests.support.network.neighbour_host import standing_in
 
 SHOP = """
 services:
@@ -248,6 +250,17 @@ def test_containers_stay_if_their_predecessors_could_not_run(engine: Engine, tmp
     engine.cli("create", "--name", "library", "busybox", "true")
     assert refusal().endswith(f"does not exist: {tmp_path}/secret")
     (tmp_path / "secret").touch()
+    with standing_in(engine.name), socket.create_server(("", 8080)):
+        assert "web could not run: port 8080/tcp is in use by " in refusal()
+    engine.post("/deployments/web/rollback")
+
+
+def test_a_port_of_the_replaced_container_is_not_in_the_way(engine: Engine) -> None:
+    for secret, ports in (("one", ("8080", "8081")), ("two", ("8080",))):
+        run_web(engine, secret, PortBindings={"80/tcp": [{"HostPort": port} for port in ports]})
+    with standing_in(engine.name), socket.create_server(("", 8081)):
+        message = engine.cli("rollback", "--dry-run", "web", check=False).stderr
+    assert "port 8081/tcp" in message and "8080" not in message
     engine.post("/deployments/web/rollback")
 
 

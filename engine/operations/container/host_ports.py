@@ -1,0 +1,25 @@
+"""Finds programs of the host that would keep a container from publishing its ports."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from itertools import islice
+
+from engine.operations.context import EngineContext
+
+PORTS_CHECKED_MAX = 64
+"""Of larger ranges, only the first ports are looked up."""
+
+
+async def ports_in_use(context: EngineContext, needed: Mapping[tuple[int, str], str]) -> list[str]:
+    """Return a sentence for each port on which a program listens.
+
+    Args:
+        context: The engine's shared components.
+        needed: Who needs a port on all addresses, by its number and protocol.
+    """
+    return [
+        f"{who} could not run: port {number}/{protocol} is in use by {program}"
+        for (number, protocol), who in islice(needed.items(), PORTS_CHECKED_MAX)
+        if (program := await context.drivers.process_table.port_program(number, protocol))
+    ]
