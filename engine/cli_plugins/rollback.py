@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import sys
+import time
 from argparse import Namespace
-from contextlib import suppress
 from datetime import datetime
 from urllib.parse import quote
 
@@ -12,6 +12,7 @@ from engine.cli_plugins.client import Client, CommandError
 from engine.cli_plugins.output import ago, print_table
 from engine.cli_plugins.plugin import Argument, Command, run_plugin
 from engine.printable import printable
+from engine.times import parse_time
 
 
 def _run(client: Client, arguments: Namespace) -> None:
@@ -44,7 +45,7 @@ def _list(client: Client, path: str) -> None:
 
 
 def _roll_back(client: Client, path: str, arguments: Namespace) -> None:
-    query = {"to": _with_time_zone(arguments.to), "with-data": arguments.with_data, "dry-run": arguments.dry_run}
+    query = {"to": _moment(arguments.to), "with-data": arguments.with_data, "dry-run": arguments.dry_run}
     result = client.json("POST", f"{path}/rollback", query)
     if arguments.dry_run:
         print(f"A rollback of {arguments.name} to deployment {result['Deployment']} would:")
@@ -57,12 +58,17 @@ def _roll_back(client: Client, path: str, arguments: Namespace) -> None:
         print(f"WARNING: {printable(warning)}", file=sys.stderr)
 
 
-def _with_time_zone(moment: str) -> str:
-    """Return a calendar time as a Unix time, because the engine's time zone may be another than the user's."""
-    if "-" in moment:
-        with suppress(ValueError):
-            return str(int(datetime.fromisoformat(moment).timestamp()))
-    return moment
+def _moment(text: str) -> str:
+    """Return a time in RFC 3339, because the engine's time zone may be another. Numbers and positions stay."""
+    text = text.strip()
+    if not text or text.removeprefix("@").isdecimal():
+        return text
+    now_ns = time.time_ns()
+    try:
+        time_ns = now_ns if text == "now" else parse_time(text, now_ns)
+        return datetime.fromtimestamp(time_ns / 1e9).astimezone().isoformat()
+    except (ValueError, OverflowError) as error:
+        raise CommandError(f"--to: {error}") from error
 
 
 def _names(client: Client) -> list[str]:
@@ -75,7 +81,7 @@ PLUGIN = Command(
     _run,
     (
         Argument("name", "a Compose project, or a container", "NAME", "?", _names),
-        Argument("--to", "a number from --list, a time ('2026-12-24 18:00'), or a time back from now (3h)", "MOMENT"),
+        Argument("--to", "a number from --list, or a moment such as 18:00, 'yesterday 14:30' or '3h ago'", "MOMENT"),
         Argument("--with-data", "also restore the volumes that have the label ishmael.snapshot=on-replace"),
         Argument("--dry-run", "only print what would change"),
         Argument("--list", "list the deployments, and what changed between them"),

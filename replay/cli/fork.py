@@ -15,6 +15,7 @@ import msgspec
 from engine.aggregates.catalog import ALL_DECIDERS
 from engine.aggregates.decider import Recorded
 from engine.aggregates.swarm_catalog import SWARM_DECIDERS
+from engine.times import MomentError
 from replay.cli import render
 from replay.cli.arguments import Commands
 from replay.cli.invocation import Invocation, UsageError
@@ -23,7 +24,6 @@ from replay.fork.command_context import DataRoot
 from replay.fork.command_line import parse_what_if
 from replay.fork.fork import ForkResult, RefusedRequest, fork
 from replay.history.diff import Change, compare, living_states
-from replay.log.moments import MomentError
 from replay.log.state import NAMED_KINDS, StateAt, living_at
 from replay.output import event_sentences
 from replay.output.tables import Table

@@ -18,11 +18,12 @@ from msgspec.structs import replace
 from engine.aggregates.swarm_catalog import EVERY_DECIDER
 from engine.clock import SECOND_NS, Clock
 from engine.printable import printable_json
+from engine.times import MomentError
 from replay.cli import render
 from replay.log.log_end import end_of
 from replay.log.log_set import Source
 from replay.log.lookup import find_stream
-from replay.log.moments import Moment, MomentError, parse_moment
+from replay.log.moments import Moment, parse_moment
 from replay.log.state import NotFoundError, StateAt, UnknownNameError, state_at
 from replay.output.local_time import LocalTime
 

@@ -15,6 +15,7 @@ from pathlib import Path
 from engine.clock import SystemClock
 from engine.eventlog.codec import LogError
 from engine.printable import printable
+from engine.times import MomentError
 from engine.version import ENGINE_VERSION
 from replay.cli import at, blame, completion, diff, export, fork, integrity, log, report, show, sql, stats, why
 from replay.cli.arguments import Commands
@@ -23,7 +24,6 @@ from replay.fork.options import WhatIfError
 from replay.history.blame import PredicateError
 from replay.log import log_set
 from replay.log.find_log import find_log
-from replay.log.moments import MomentError
 from replay.log.state import NotFoundError
 from replay.sql.database import SqlError
 from replay.verify.signed_heads import HeadError

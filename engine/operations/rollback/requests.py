@@ -20,6 +20,8 @@ from engine.aggregates.deployment import (
 from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.values.labels import ON_REPLACE, SNAPSHOT_LABEL
 from engine.errors import DriverError, Reason, Rejected
+from engine.gocompat import regexp
+from engine.gocompat.timestamps import timestamp_ns
 from engine.operations.container.host_ports import ports_in_use
 from engine.operations.context import EngineContext
 from engine.operations.image.policy import PolicyEnforcer
@@ -149,7 +151,7 @@ class RollbackOperations:
         check_idle(history)
         present = list(map(self._history.recipe, self._history.containers(subject.scope)))
         if moment:
-            target = deployment_at(history, moment, context.clock.now_ns())
+            target = deployment_at(history, moment, self._time_of)
         else:
             target = self._previous(history, present, subject.role)
         wanted = list(map(self._history.open, target.members))
@@ -173,6 +175,16 @@ class RollbackOperations:
                 image = f"{recipe.request.config.image} ({recipe.image_id})"
                 raise Rejected(Reason.CONFLICT, f"cannot roll back: the image {image} was removed, and is not kept")
         return target, plan
+
+    def _time_of(self, moment: str) -> int:
+        """Return a time in ns. `@412` stands for that of the event at this position of the log."""
+        application = self._context.application
+        if not regexp.fullmatch(r"@[0-9]{1,19}", moment):
+            return timestamp_ns(moment, now_ns=self._context.clock.now_ns())
+        position = int(moment[1:])
+        if not 0 < position <= application.position:
+            raise Rejected(Reason.INVALID, f"there is no event {moment}: the log ends at @{application.position}")
+        return application.read(position - 1, 1)[0].time_ns
 
     async def _check_binds(self, plan: Plan) -> None:
         """Check that the sources of binds exist, such as the files of secrets. Those of `--volume` are created."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 
 import msgspec
 
@@ -18,7 +18,6 @@ from engine.aggregates.values.network.endpoints import PublishedPort
 from engine.aggregates.values.network.ports import ANY_ADDRESSES, port_requests
 from engine.errors import Reason, Rejected
 from engine.gocompat import regexp
-from engine.gocompat.timestamps import timestamp_ns
 from engine.planning.network.requests import ConfigReference, CreateNetworkBody, IPAMBody, IPAMConfigBody
 from engine.planning.rollback.recipes import Recipe, differences, in_dependency_order, needed_by
 from engine.projections.views import Views
@@ -60,12 +59,12 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
         return [recipe for recipe in self.create if recipe.name not in self.left_stopped]
 
 
-def deployment_at(history: HistoryState, moment: str, now_ns: int) -> Deployment:
-    """Return the deployment with a number, or the one that ran at a time. Raises Rejected."""
+def deployment_at(history: HistoryState, moment: str, time_of: Callable[[str], int]) -> Deployment:
+    """Return the deployment with a number, or the one that ran at `time_of(moment)`, in ns. Raises Rejected."""
     if _NUMBER.fullmatch(moment):
         found = history.numbered(int(moment))
     else:
-        time_ns = timestamp_ns(moment, now_ns=now_ns)
+        time_ns = time_of(moment)
         found = next((each for each in history.deployments if each.deployed_at <= time_ns < each.replaced_at), None)
     if found is None:
         raise Rejected(Reason.NOT_FOUND, f"no earlier deployment of {history.name} matches {moment}")

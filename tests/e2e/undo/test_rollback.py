@@ -9,6 +9,7 @@ import sqlite3
 import subprocess
 from collections.abc import Iterator
 from contextlib import closing
+from datetime import datetime, timedelta, timezone
 from pathlib import Path
 from typing import Any
 
@@ -190,6 +191,21 @@ def test_a_rollback_of_a_container_can_be_rolled_back(engine: Engine) -> None:
     assert [mount["Name"] for mount in web["Mounts"]] == [cache]
     engine.post("/deployments/web/rollback")
     assert "TOKEN=second-secret" in inspect(engine, "web")["Config"]["Env"]
+
+
+def test_a_rollback_takes_the_moments_of_replay(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A time of day is in the user's zone, which is not the engine's."""
+    run_web(engine, "one")
+    clock = datetime.now(timezone(timedelta(hours=9))).strftime("%H:%M:%S.%f")
+    with closing(sqlite3.connect(f"file:{engine.data_root}/events.db?mode=ro", uri=True)) as log:
+        (position,) = log.execute("SELECT max(rowid) FROM stored_events").fetchone()
+    for secret in ("two", "three"):
+        run_web(engine, secret)
+    monkeypatch.setenv("TZ", "JST-9")
+    for moment in (clock, f"@{position}"):
+        assert "to deployment 1 would" in engine.out("rollback", "--dry-run", "--to", moment, "web")
+    for moment, error in (("2 days ago", "no earlier deployment of web"), ("25:00", "no time of a day")):
+        assert error in engine.cli("rollback", "--to", moment, "web", check=False).stderr
 
 
 def test_a_rollback_says_that_it_takes_a_protection_away(engine: Engine) -> None:

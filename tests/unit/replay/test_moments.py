@@ -8,7 +8,7 @@ import pytest
 
 from engine.gocompat.duration import human_duration
 from engine.gocompat.units import human_size
-from replay.log.moments import MomentError, parse_time
+from engine.times import MomentError, parse_time
 
 NOW = 1_700_000_000_000_000_000
 SECOND = 1_000_000_000
