@@ -79,6 +79,7 @@ class Rollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         restore: Snapshots, as `VOLUME@NAME`.
         keep_as: The name of the snapshots that get the replaced data.
         start: Names of containers.
+        by: The request for it.
     """
 
     to: int
@@ -89,6 +90,7 @@ class Rollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     remove_networks: tuple[NetworkID, ...] = ()
     create: tuple[Member, ...] = ()
     start: tuple[str, ...] = ()
+    by: Cause | None = None
 
 
 class DeploymentCommand(Command, frozen=True, kw_only=True):

@@ -127,7 +127,7 @@ class RollbackReactor:
             await self._take_down(rollback, cause)
         for network in filter(None, map(context.views.networks.get, rollback.remove_networks)):
             if network.status is not NetworkStatus.REMOVING:
-                await self._networks.remove(network, cause)
+                await self._networks.remove(network, cause, requester=rollback.by)
             await context.pump.until(NETWORK, network.network_id, lambda now: now.status is not NetworkStatus.REMOVING)
         for member in rollback.create:
             await self._create(self._history.open(member), history.scope, history.member_names, cause)
@@ -176,7 +176,7 @@ class RollbackReactor:
             if state.status is Status.REMOVING:
                 await self._containers.wait(state, "removed")
             elif state.status is not Status.REMOVED:
-                await self._containers.remove(state, cause, force=True, volumes=False)
+                await self._containers.remove(state, cause, force=True, volumes=False, requester=rollback.by)
 
     async def _stop(self, container_id: ContainerID, cause: Cause) -> None:
         with suppress(Rejected):  # It does not run. If it cannot be killed, the next step says so.

@@ -387,16 +387,24 @@ class ContainerOperations:
     # -- remove --------------------------------------------------------------------------------------------------------
 
     async def remove(
-        self, state: ContainerState, cause: Cause, *, force: bool, volumes: bool, overrides_protection: bool = False
+        self,
+        state: ContainerState,
+        cause: Cause,
+        *,
+        force: bool,
+        volumes: bool,
+        overrides_protection: bool = False,
+        requester: Cause | None = None,
     ) -> None:
         """Remove a container, and wait until that is done.
 
         With `force` a running container is killed, and with `volumes` its anonymous volumes are removed too.
+        `requester` is the user for whom a reactor removes it, and whom undo names.
         """
         context = self._context
         container_id = state.container_id
 
-        terms = await terms_for(context, cause)
+        terms = await terms_for(context, requester or cause)
 
         async def request(settled: ContainerState) -> None:
             command = c.RemoveContainer(

@@ -190,14 +190,14 @@ class NetworkOperations:
 
     # -- remove --------------------------------------------------------------------------------------------------------
 
-    async def remove(self, state: NetworkState, cause: Cause) -> None:
-        """Remove a network, and wait until its bridge is deleted."""
+    async def remove(self, state: NetworkState, cause: Cause, *, requester: Cause | None = None) -> None:
+        """Remove a network, and wait until its bridge is deleted. `requester` is the user for whom a reactor acts."""
         if state.settings.of_swarm:
             await (await self._swarm.networks()).remove(state.network_id, cause)
             await self._swarm.note_removal(ObjectKind.NETWORK, state.settings.name, cause)
             return
         name = state.settings.name
-        kept = keeping.network(await terms_for(self._context, cause), state)
+        kept = keeping.network(await terms_for(self._context, requester or cause), state)
         async with self.subnet_lock if state.settings.config_only else nullcontext():
             networks = self._context.views.networks
             if state.settings.config_only and any(other.settings.config_from == name for other in networks):

@@ -224,6 +224,7 @@ class RollbackOperations:
                 remove_networks=tuple(network.network_id for network in plan.remove_networks),
                 create=tuple(members[recipe.container_id] for recipe in plan.create),
                 start=tuple(plan.start),
+                by=present.replaced_by,
             )
             records = [RecordDeployment(scope=history.scope, deployment=present)] if containers else []
             request = RequestRollback(scope=history.scope, rollback=rollback)

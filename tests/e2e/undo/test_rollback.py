@@ -142,6 +142,8 @@ def test_a_network_whose_settings_were_changed_is_replaced(engine: Engine, tmp_p
             project("down")
         project.write(compose=ISOLATED.format(version=version, internal=internal))("up", "-d")
     assert "replaced network shop_default" in engine.out("rollback", "shop")
+    removal = engine.json("/undo")[0]
+    assert (removal["User"], [item["Type"] for item in removal["Objects"]]) == ("root", ["container", "network"])
     network, app = engine.json("/networks/shop_default"), inspect(engine, "shop-app-1")
     assert network["Internal"] and list(network["Containers"]) == [app["Id"]]
     assert "VERSION=1" in app["Config"]["Env"]
