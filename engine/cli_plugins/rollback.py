@@ -54,6 +54,7 @@ def _roll_back(client: Client, path: str, arguments: Namespace) -> None:
     for action in result["Actions"]:
         verb = action["Verb"] if arguments.dry_run else action["Verb"].removesuffix("e") + "ed"
         print(f"  {verb} {printable(action['Object'])}")
+    sys.stdout.flush()
     for warning in result.get("Warnings", ()):
         print(f"WARNING: {printable(warning)}", file=sys.stderr)
 

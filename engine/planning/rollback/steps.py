@@ -11,8 +11,9 @@ from engine.aggregates.container.shared_namespaces import namespace_owners
 from engine.aggregates.deployment import Deployment, HistoryState
 from engine.aggregates.network.network import NetworkSettings, NetworkState
 from engine.aggregates.network.ports import is_free
-from engine.aggregates.values.container.compose import PROJECT_LABEL, SERVICE_LABEL, depends_on
+from engine.aggregates.values.container.compose import CONFIG_HASH_LABEL, PROJECT_LABEL, SERVICE_LABEL, depends_on
 from engine.aggregates.values.container.health import HealthStatus
+from engine.aggregates.values.ids import short
 from engine.aggregates.values.network.bridge_options import host_addresses
 from engine.aggregates.values.network.endpoints import PublishedPort
 from engine.aggregates.values.network.ports import ANY_ADDRESSES, port_requests
@@ -31,6 +32,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         left_stopped: The names of the new containers that are not started.
+        notes: What would deploy the update again.
         actions: For users, as (verb, object).
     """
 
@@ -41,6 +43,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     create: list[Recipe]
     start: list[str]
     left_stopped: list[str]
+    notes: list[str]
     actions: list[tuple[str, str]]
 
     @property
@@ -52,6 +55,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
                 if None in recipe.copies
             ),
             *(f"{name} is not started, because it or a dependency was stopped" for name in self.left_stopped),
+            *self.notes,
         ]
 
     @property
@@ -116,6 +120,7 @@ def plan_rollback(
             if (recipe.role in reasons or recipe.role in interrupted) and recipe.role not in stopped
         ],
         left_stopped=[recipe.name for recipe in create if recipe.role in stopped],
+        notes=list(dict.fromkeys(_ways_forward(present, wanted, create, views))),
         actions=[
             *(("remove", recipe.name) for recipe in remove if recipe.role not in reasons),
             *(("replace", f"network {network.settings.name}") for network in networks),
@@ -147,6 +152,25 @@ def _stopped(ordered: Sequence[Recipe], present: Mapping[str, Recipe], views: Vi
         if (state is not None and state.manually_stopped) or needed_by(recipe, stopped):
             stopped.append(recipe)
     return {recipe.role for recipe in stopped}
+
+
+def _ways_forward(
+    present: Sequence[Recipe], wanted: Sequence[Recipe], create: Sequence[Recipe], views: Views
+) -> Iterator[str]:
+    """Yield a sentence for each thing that a rollback leaves as it is, and that would deploy the update again."""
+    for recipe in create:
+        name = recipe.request.config.image
+        try:
+            tagged = views.images.lookup(name)
+        except Rejected:  # The name was the beginning of an id.
+            continue
+        if tagged is not None and tagged.image_id != recipe.image_id:
+            command = "docker compose up" if CONFIG_HASH_LABEL in recipe.labels else "docker run"
+            remedy = f"`docker tag {short(recipe.image_id.removeprefix('sha256:'))} {name}` moves it back"
+            yield f"the tag {name} stays on another image, which the next `{command}` would deploy; {remedy}"
+    before, after = ({recipe.labels.get(CONFIG_HASH_LABEL) for recipe in each} - {None} for each in (present, wanted))
+    if before != after:
+        yield "the Compose file is not changed: while it has the update, `docker compose up` deploys that again"
 
 
 def _changed_networks(wanted: Sequence[Recipe], views: Views) -> Iterator[NetworkState]:

@@ -118,7 +118,10 @@ def test_a_project_gets_its_pruned_image_and_its_network_back_in_order(engine: E
     assert engine.request("GET", f"/images/{before['Image']}/json")[0] == 404
     assert [row["Number"] for row in engine.json("/deployments/shop")] == [1, None]
 
-    assert "removed shop-cache-1" in engine.out("rollback", "shop")
+    result = engine.cli("rollback", "shop")
+    assert "removed shop-cache-1" in result.stdout
+    assert f"`docker compose up` would deploy; `docker tag {before['Image'][7:19]} app` moves it back" in result.stderr
+    assert "the Compose file is not changed" in result.stderr
     db, app, sidecar = (inspect(engine, f"shop-{service}-1") for service in ("db", "app", "sidecar"))
     assert (app["Image"], app["Config"]["Image"], app["Config"]["Env"]) == (
         before["Image"],
@@ -159,7 +162,7 @@ def test_files_that_compose_copies_into_a_container_come_back(engine: Engine, tm
     project("start")
     engine.forget()
     look = ("exec", "shop-app-1", "sh", "-c", "stat -c '%u %a' /etc/app/settings; cat /etc/app/settings")
-    assert engine.post("/deployments/shop/rollback")["Warnings"] == []
+    assert "were copied" not in engine.cli("rollback", "shop").stderr
     assert engine.out(*look) == "7 400\ninjected-number-1"
     assert "WARNING: files that were copied into shop-app-1" in engine.cli("rollback", "shop").stderr
     engine.post("/deployments/shop/rollback")
