@@ -169,6 +169,17 @@ def decode_credentials(encoded: str) -> Credentials | None:
     return None if auth == _AuthConfig(serveraddress=auth.serveraddress) else credentials
 
 
+def credentials_by_registry(request: EngineRequest) -> Mapping[str, Credentials]:
+    """Decode X-Registry-Config: credentials by registry. An invalid header counts as none, as in moby."""
+    encoded = request.headers.get("X-Registry-Config", "").replace("+", "-").replace("/", "_").rstrip("=")
+    if not encoded:
+        return {}
+    try:
+        return credentials_from(base64.b64decode(encoded + "=" * (-len(encoded) % 4), altchars=b"-_"))
+    except (binascii.Error, msgspec.MsgspecError, ValueError, RecursionError):
+        return {}
+
+
 def credentials_from(document: bytes) -> Mapping[str, Credentials]:
     """Decode Docker's AuthConfigs, by registry. Raises msgspec.MsgspecError or ValueError."""
     configs = msgspec.json.decode(document, type=Mapping[str, _AuthConfig])

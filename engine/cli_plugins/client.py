@@ -16,6 +16,8 @@ from http import HTTPStatus
 from typing import Any
 from urllib.parse import urlencode
 
+from engine.cli_plugins.credentials import registry_headers
+
 DIALER_EXIT_S = 5.0
 
 Query = Mapping[str, str | bool | Sequence[str]]
@@ -35,12 +37,22 @@ class Client:
     """
 
     def __init__(self, cli: str, global_options: Sequence[str] = ()) -> None:
+        self._global_options = global_options
         self._dialer = (cli, *global_options, "system", "dial-stdio")
 
     def json(self, method: str, path: str, query: Query | None = None, body: Iterable[bytes] | None = None) -> Any:
         """Return the JSON document of a response, or None if it has no body."""
         with self.request(method, path, query, body) as response:
             return json.loads(response.read() or "null")
+
+    def post_with_credentials(self, path: str, query: Query) -> Any:
+        """Like `json`, for a request that may pull images. A dry run tells which registries need credentials."""
+        rehearsed = self.json("POST", path, {**query, "dry-run": True})
+        if query.get("dry-run"):
+            return rehearsed
+        headers = registry_headers(rehearsed.get("Registries", ()), self._global_options)
+        with self.request("POST", path, query, headers=headers) as response:
+            return json.loads(response.read())
 
     def messages(self, method: str, path: str, query: Query | None = None) -> Iterator[dict[str, Any]]:
         """Yield the messages of a progress stream. One with an error raises it."""
@@ -56,14 +68,19 @@ class Client:
 
     @contextmanager
     def request(
-        self, method: str, path: str, query: Query | None = None, body: Iterable[bytes] | None = None
+        self,
+        method: str,
+        path: str,
+        query: Query | None = None,
+        body: Iterable[bytes] | None = None,
+        headers: Mapping[str, str] | None = None,
     ) -> Iterator[http.client.HTTPResponse]:
         """Send a request, and yield its response if that is a success."""
         parameters = {key: "1" if value is True else value for key, value in (query or {}).items() if value}
         target = f"{path}?{urlencode(parameters, doseq=True)}" if parameters else path
         with self._connection() as connection:
             with suppress(BrokenPipeError, ConnectionResetError):  # An error's response can precede the body's end.
-                connection.request(method, target, body)
+                connection.request(method, target, body, headers or {})
             response = connection.getresponse()
             if response.status >= HTTPStatus.BAD_REQUEST:
                 raise CommandError(self._error_of(response, path))

@@ -46,7 +46,7 @@ def _list(client: Client, path: str) -> None:
 
 def _roll_back(client: Client, path: str, arguments: Namespace) -> None:
     query = {"to": _moment(arguments.to), "with-data": arguments.with_data, "dry-run": arguments.dry_run}
-    result = client.json("POST", f"{path}/rollback", query)
+    result = client.post_with_credentials(f"{path}/rollback", query)
     if arguments.dry_run:
         print(f"A rollback of {arguments.name} to deployment {result['Deployment']} would:")
     else:

@@ -38,7 +38,7 @@ def _undo(client: Client, arguments: Namespace) -> None:
     elif arguments.forget:
         answer = client.json("POST", "/undo/forget", {**query, "all": arguments.all})
     else:
-        answer = client.json("POST", "/undo/restore", {**query, **changes})
+        answer = client.post_with_credentials("/undo/restore", {**query, **changes})
     if arguments.json:
         print(json.dumps(answer))
     elif arguments.list:

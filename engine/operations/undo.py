@@ -5,7 +5,7 @@ A restore checks everything first, and then appends one transaction. Reactors co
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 import msgspec
@@ -21,6 +21,7 @@ from engine.aggregates.network.network import NetworkStatus
 from engine.aggregates.values.ids import ChainID, ImageID
 from engine.aggregates.values.image.reference import parse
 from engine.aggregates.volume import VolumeStatus
+from engine.drivers.interfaces.registry import Credentials, credentials_for
 from engine.errors import DriverError, Reason, Rejected
 from engine.operations.container.host_ports import ports_in_use
 from engine.operations.container.start_stop import wait_until_settled
@@ -52,6 +53,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
         sizes: The bytes that they kept.
         warnings: What was left out, or has changed outside the engine.
         errors: What exists again, but could not be started or created by the kernel.
+        registries: Those from which images may have to be pulled.
     """
 
     removal: Removal
@@ -59,6 +61,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     sizes: limits.Sizes
     warnings: Sequence[str] = ()
     errors: Sequence[str] = ()
+    registries: Sequence[str] = ()
 
 
 class UndoOperations:
@@ -85,11 +88,19 @@ class UndoOperations:
         return limits.sizes_of(views.kept.listed(), views.images)
 
     async def restore(
-        self, choice: Choice, cause: Cause, *, new_name: str = "", new_subnets: bool = False, dry_run: bool = False
+        self,
+        choice: Choice,
+        cause: Cause,
+        credentials: Mapping[str, Credentials],
+        *,
+        new_name: str = "",
+        new_subnets: bool = False,
+        dry_run: bool = False,
     ) -> Outcome:
         """Restore a removal or an object, and wait until the containers that ran are started.
 
         `new_name` is for a single object. With `new_subnets`, a network whose automatic subnet was taken gets another.
+        `credentials` are for pulls, by registry.
         """
         if not self._context.config.undo.enabled:
             raise Rejected(Reason.NOT_IMPLEMENTED, 'undo is turned off by "undo" in daemon.json')
@@ -100,22 +111,36 @@ class UndoOperations:
         if new_subnets:
             selection = with_free_subnets(selection, (await self._networks.planner()).address_space())
         warnings = [*selection.notes, *self._limit_warnings(removal), *await self._missing_binds(selection.records)]
-        pulls = await self._restore(selection, cause, dry_run=dry_run)
+        pulls = await self._restore(selection, cause, credentials, dry_run=dry_run)
         if dry_run:
             warnings += [f"{record.removed} would be pulled from its registry" for record in pulls]
         errors = [] if dry_run else await self._wait_for(selection.records)
-        return Outcome(removal=removal, records=selection.records, sizes=sizes, warnings=warnings, errors=errors)
+        return Outcome(
+            removal=removal,
+            records=selection.records,
+            sizes=sizes,
+            warnings=warnings,
+            errors=errors,
+            registries=_registries(pulls),
+        )
 
-    async def restore_image(self, image_id: ImageID, cause: Cause) -> None:
-        """Restore an image without its names, unless it exists."""
+    async def restore_image(
+        self,
+        image_id: ImageID,
+        cause: Cause,
+        credentials: Mapping[str, Credentials],
+        *,
+        dry_run: bool,
+    ) -> list[str]:
+        """Restore an image without its names, unless it exists. Return its registries if that takes a pull."""
         if self._context.views.images.get(image_id) is not None:
-            return
+            return []
         for record in reversed(self._context.views.kept.listed()):
             image = record.removed.image
             if image is not None and image.deleted and record.removed.key == image_id:
                 unnamed = replace(record, removed=replace(record.removed, image=replace(image, tags={})))
-                await self._restore(selection_of([unnamed], self._context.views), cause, dry_run=False)
-                return
+                selection = selection_of([unnamed], self._context.views)
+                return _registries(await self._restore(selection, cause, credentials, dry_run=dry_run))
         raise Rejected(Reason.NOT_FOUND, f"No such image: {image_id}")
 
     async def forget(self, choice: Choice | None, cause: Cause, *, dry_run: bool = False) -> Outcome:
@@ -140,7 +165,14 @@ class UndoOperations:
 
     # -- the transaction -----------------------------------------------------------------------------------------------
 
-    async def _restore(self, selection: Selection, cause: Cause, *, dry_run: bool) -> list[KeptState]:
+    async def _restore(
+        self,
+        selection: Selection,
+        cause: Cause,
+        credentials: Mapping[str, Credentials],
+        *,
+        dry_run: bool,
+    ) -> list[KeptState]:
         """Check, pull and append. Return the images whose content was missing."""
         records = selection.records
         self._check_removals_are_complete(records)
@@ -153,7 +185,7 @@ class UndoOperations:
             pulled: list[ImageID] = []
             try:
                 for record in pulls:
-                    pulled.append(await self._pull(record, cause))
+                    pulled.append(await self._pull(record, cause, credentials))
                 await self._append(selection, cause)
             except BaseException:
                 with trio.CancelScope(shield=True):
@@ -269,12 +301,17 @@ class UndoOperations:
 
     # -- images --------------------------------------------------------------------------------------------------------
 
-    async def _pull(self, record: KeptState, cause: Cause) -> ImageID:
+    async def _pull(self, record: KeptState, cause: Cause, credentials: Mapping[str, Credentials]) -> ImageID:
         image = record.removed.image
         assert image is not None, "only images are pulled"
         failures = []
         for source in _sources(image):
-            request = PullRequest(reference=parse(source), platform=image.added.platform)
+            reference = parse(source)
+            request = PullRequest(
+                reference=reference,
+                platform=image.added.platform,
+                credentials=credentials_for(reference, credentials),
+            )
             try:
                 image_id = await self._images.pull(request, _ignore_progress, cause)
             except (DriverError, Rejected) as error:
@@ -284,7 +321,7 @@ class UndoOperations:
                 return image_id
             failures.append(f"{source} is another image")
         message = f"the layers of {record.removed} were not kept, and its pull failed: {'; '.join(failures)}"
-        raise Rejected(Reason.CONFLICT, f"{message}; if the registry needs a login, pull it yourself, and try again")
+        raise Rejected(Reason.CONFLICT, message)
 
     async def _remove_pulled(self, pulled: Sequence[ImageID], records: Sequence[KeptState], cause: Cause) -> None:
         """Remove the images that were pulled for a restore which has failed."""
@@ -362,6 +399,11 @@ def _is_fixed(record: KeptState, number: int) -> bool:
 def _sources(image: RemovedImage) -> list[str]:
     """Return the digests by which to pull an image: those that it had at its removal first."""
     return list(dict.fromkeys((*image.digests, *image.sources)))
+
+
+def _registries(pulls: Sequence[KeptState]) -> list[str]:
+    images = filter(None, (record.removed.image for record in pulls))
+    return sorted({parse(source).domain for image in images for source in _sources(image)})
 
 
 async def _ignore_progress(_message: object) -> None:

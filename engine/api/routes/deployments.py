@@ -6,7 +6,7 @@ from quart import Blueprint, Response
 
 from engine.api.http.request import request
 from engine.api.http.responses import json_response
-from engine.api.params import Query, cause_of
+from engine.api.params import Query, cause_of, credentials_by_registry
 from engine.api.serializers.times import rfc3339_nano
 from engine.operations.rollback.requests import Listed, RollbackOperations
 
@@ -25,11 +25,18 @@ def blueprint(rollbacks: RollbackOperations) -> Blueprint:
     @routes.post("/deployments/<name>/rollback")
     async def roll_back(name: str) -> Response:
         query = Query.of(request)
-        target, plan = await rollbacks.roll_back(
-            name, query.text("to"), cause_of(request), with_data=query.flag("with-data"), dry_run=query.flag("dry-run")
+        target, plan, registries = await rollbacks.roll_back(
+            name,
+            query.text("to"),
+            cause_of(request),
+            credentials_by_registry(request),
+            with_data=query.flag("with-data"),
+            dry_run=query.flag("dry-run"),
         )
         actions = [{"Verb": verb, "Object": text} for verb, text in plan.actions]
-        return json_response({"Deployment": target.number, "Actions": actions, "Warnings": plan.warnings})
+        return json_response(
+            {"Deployment": target.number, "Actions": actions, "Warnings": plan.warnings, "Registries": registries}
+        )
 
     @routes.delete("/deployments/<name>")
     async def forget(name: str) -> Response:

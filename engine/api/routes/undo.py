@@ -10,7 +10,7 @@ from quart import Blueprint, Response
 from engine.aggregates.kept import ObjectKind
 from engine.api.http.request import request
 from engine.api.http.responses import json_response
-from engine.api.params import Query, cause_of
+from engine.api.params import Query, cause_of, credentials_by_registry
 from engine.api.serializers import undo as serializers
 from engine.errors import Reason, Rejected
 from engine.operations.undo import UndoOperations
@@ -31,6 +31,7 @@ def blueprint(undo: UndoOperations) -> Blueprint:
         outcome = await undo.restore(
             _choice(query),
             cause_of(request),
+            credentials_by_registry(request),
             new_name=query.text("as"),
             new_subnets=query.flag("new-subnets"),
             dry_run=query.flag("dry-run"),

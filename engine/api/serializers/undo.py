@@ -30,6 +30,7 @@ def restored(outcome: Outcome) -> dict[str, object]:
         "Objects": objects(outcome.records, outcome.sizes),
         "Warnings": list(outcome.warnings),
         "Errors": list(outcome.errors),
+        "Registries": list(outcome.registries),
     }
 
 

@@ -25,7 +25,7 @@ from engine.builder.session.source_cache import CachedSource, SourceCache
 from engine.clock import Clock
 from engine.concurrency.waiting import Notifier
 from engine.drivers.interfaces.build_trees import BuildTrees, Tree
-from engine.drivers.interfaces.registry import Credentials
+from engine.drivers.interfaces.registry import Credentials, credentials_for
 from engine.entropy import Entropy
 from engine.errors import DriverError, ErrorKind, Reason, Rejected
 from engine.llb.graph import Vertex
@@ -188,7 +188,7 @@ class Sessions:
 
     async def credentials(self, build: Build, reference: Reference) -> Credentials | None:
         """Return the client's credentials for a registry, from its request or else from its session."""
-        if credentials := _credentials_in_request(build, reference):
+        if credentials := credentials_for(reference, build.settings.credentials):
             return credentials
         host = _HUB_HOST if reference.domain == DEFAULT_DOMAIN else reference.domain
         try:
@@ -430,12 +430,3 @@ def list_attribute(source: Source, name: str) -> tuple[str, ...]:
         return () if text in ("", "null") else bounded_json.decode_as(text.encode(), tuple[str, ...])
     except msgspec.MsgspecError as error:
         raise Rejected(Reason.INVALID, f"invalid {name}: {error}") from error
-
-
-def _credentials_in_request(build: Build, reference: Reference) -> Credentials | None:
-    """Return the credentials for the registry, by its host name; Docker Hub has three."""
-    by_registry = build.settings.credentials
-    names = [reference.domain]
-    if reference.domain == "docker.io":
-        names += ["https://index.docker.io/v1/", "index.docker.io"]
-    return next((by_registry[name] for name in names if name in by_registry), None)

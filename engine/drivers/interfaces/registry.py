@@ -32,6 +32,14 @@ class Credentials(msgspec.Struct, frozen=True, kw_only=True):
         return "Credentials(***)"
 
 
+def credentials_for(reference: Reference, by_registry: Mapping[str, Credentials]) -> Credentials | None:
+    """Return the credentials for an image's registry, by its host name; Docker Hub has three."""
+    names = [reference.domain]
+    if reference.domain == "docker.io":
+        names += ["https://index.docker.io/v1/", "index.docker.io"]
+    return next((by_registry[name] for name in names if name in by_registry), None)
+
+
 class RemoteManifest(msgspec.Struct, frozen=True, kw_only=True):
     descriptor: Descriptor
     body: bytes

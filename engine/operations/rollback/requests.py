@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from engine.aggregates.catalog import DEPLOYMENT
@@ -19,6 +19,7 @@ from engine.aggregates.deployment import (
 )
 from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.values.labels import ON_REPLACE, SNAPSHOT_LABEL
+from engine.drivers.interfaces.registry import Credentials
 from engine.errors import DriverError, Reason, Rejected
 from engine.gocompat import regexp
 from engine.gocompat.timestamps import timestamp_ns
@@ -95,9 +96,19 @@ class RollbackOperations:
         return rows
 
     async def roll_back(
-        self, name: str, moment: str, cause: Cause, *, with_data: bool, dry_run: bool
-    ) -> tuple[Deployment, Plan]:
+        self,
+        name: str,
+        moment: str,
+        cause: Cause,
+        credentials: Mapping[str, Credentials],
+        *,
+        with_data: bool,
+        dry_run: bool,
+    ) -> tuple[Deployment, Plan, list[str]]:
         """Put a project or container back to the deployment at a moment, by default the last, and wait for that.
+
+        Returns:
+            The deployment, the steps, and the registries from which images are pulled, with `credentials`.
 
         Raises:
             Rejected: SYSTEM if the rollback has begun and failed. Otherwise nothing has changed.
@@ -107,10 +118,11 @@ class RollbackOperations:
             target, plan = self._plan(subject, moment, with_data=with_data)
             await self._check_binds(plan)
             refuse_if(await ports_in_use(self._context, ports_to_acquire(plan, self._context.views)))
-            if dry_run:
-                return target, plan
+            registries: set[str] = set()
             for image_id in dict.fromkeys(recipe.image_id for recipe in plan.create):
-                await self._undo.restore_image(image_id, cause)
+                registries.update(await self._undo.restore_image(image_id, cause, credentials, dry_run=dry_run))
+            if dry_run:
+                return target, plan, sorted(registries)
             target, plan = self._plan(subject, str(target.number), with_data=with_data)  # A pull can take long.
             for recipe in plan.create:  # before the present containers are removed
                 image = self._context.views.images.find(recipe.image_id)
@@ -119,7 +131,7 @@ class RollbackOperations:
         after = await self._context.pump.until(DEPLOYMENT, subject.scope, lambda history: history.rollback is None)
         if after.error:
             raise Rejected(Reason.SYSTEM, f"the rollback of {name} has failed: {after.error}")
-        return target, plan
+        return target, plan, sorted(registries)
 
     async def forget(self, name: str, cause: Cause) -> int:
         """Drop all deployments of a project or container. Return their number when their keys are erased."""

@@ -5,9 +5,6 @@ Source: moby daemon/server/router/build/build_routes.go.
 
 from __future__ import annotations
 
-import base64
-import binascii
-from collections.abc import Mapping
 from typing import TYPE_CHECKING, TypeVar
 
 import msgspec
@@ -20,9 +17,8 @@ from engine.aggregates.values.image.reference import Reference, parse
 from engine.api.http.request import EngineRequest, current_request
 from engine.api.http.responses import empty, json_response
 from engine.api.http.streaming import Emit, progress_stream
-from engine.api.params import Query, cause_of, credentials_from
+from engine.api.params import Query, cause_of, credentials_by_registry
 from engine.builder.loader import BuilderLoader
-from engine.drivers.interfaces.registry import Credentials
 from engine.errors import Reason, Rejected
 from engine.gocompat import timestamps
 from engine.operations.context import EngineContext
@@ -166,7 +162,7 @@ def _parse_build(query: Query, request: EngineRequest, host_platform: Platform) 
         pull=query.flag("pull"),
         quiet=query.flag("q"),
         cache_from=_json(query, "cachefrom", tuple[str, ...], "cache-from"),
-        credentials=_credentials(request),
+        credentials=credentials_by_registry(request),
         build_id=query.text("buildid"),
         remote=remote,
         is_buildkit=is_buildkit,
@@ -215,14 +211,3 @@ def _json(query: Query, name: str, kind: type[T], description: str) -> T:
     except (msgspec.MsgspecError, RecursionError) as error:
         raise Rejected(Reason.INVALID, f"error reading {description}: {error}") from error
     return value or kind()
-
-
-def _credentials(request: EngineRequest) -> Mapping[str, Credentials]:
-    """Decode X-Registry-Config: credentials by registry. An invalid header counts as none, as in moby."""
-    encoded = request.headers.get("X-Registry-Config", "").replace("+", "-").replace("/", "_").rstrip("=")
-    if not encoded:
-        return {}
-    try:
-        return credentials_from(base64.b64decode(encoded + "=" * (-len(encoded) % 4), altchars=b"-_"))
-    except (binascii.Error, msgspec.MsgspecError, ValueError, RecursionError):
-        return {}
