@@ -23,7 +23,7 @@ async def remove(site: Site, *names: str) -> None:
 
 
 def test_an_undo_starts_containers_when_their_dependencies_are_ready(tell: Any) -> None:
-    """CTR-44, SYS-10, WIN-28: also through a completed job, and although they were last started in another order."""
+    """WIN-28: also through a completed job, and although they were last started in another order."""
 
     async def story(site: Site) -> None:
         await site.run("app", "migrate:service_completed_successfully:false", policy="no")
@@ -54,6 +54,24 @@ def test_an_undo_says_why_it_has_not_started_a_container(tell: Any, retries: int
         assert f"app is restored, but could not be started: it needs db, which {problem}" in app
         assert problem in worker
         assert site.status("app", "worker") == {Status.EXITED}
+
+    tell(story)
+
+
+def test_the_next_engine_continues_the_wait_of_an_undo(tell: Any) -> None:
+    async def story(site: Site) -> None:
+        await site.run("db", retries=1000)
+        await site.run("app", f"db:{HEALTHY}", policy="no")
+        await remove(site, "app", "db")
+        site.failing.add("db")
+        with trio.move_on_after(20):
+            await site.world.ask("POST", "/undo/restore")
+        await site.reboot()
+        await trio.sleep(20)
+        assert (site.status("db"), site.status("app")) == ({Status.RUNNING}, {Status.EXITED})
+        site.failing.clear()
+        await trio.sleep(5)
+        assert site.status("app") == {Status.RUNNING}
 
     tell(story)
 
