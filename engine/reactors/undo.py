@@ -35,7 +35,7 @@ from engine.operations.container.start_stop import record_refused_start, start_c
 from engine.operations.context import EngineContext, follow_log
 from engine.operations.image.manager import ImageManager
 from engine.operations.undo import is_being_removed
-from engine.planning.container.start_order import DependencyGraph
+from engine.planning.container.start_order import DependencyGraph, has_dependencies
 from engine.planning.undo import limits
 from engine.reactors.container.key_erasure import keys_in_use
 
@@ -127,7 +127,8 @@ class UndoReactor:
         await self._booted.wait()
         dependencies = self._dependency_wait()
         states = sorted(map(context.container, to_start), key=lambda state: state.started_at)
-        for state in DependencyGraph(context.views.containers).in_start_order(states):
+        ordered = DependencyGraph(context.views.containers).in_start_order(states)
+        for state in sorted(ordered, key=has_dependencies):  # Those that need nothing do not wait behind others.
             await self._start(to_start[state.container_id], dependencies, requester)
 
     async def _wait_for(self, record: KeptState) -> str:

@@ -28,6 +28,7 @@ class DependencyWait:
     def __init__(self, context: EngineContext, timeout_s: int) -> None:
         self._context = context
         self._timeout_s = timeout_s
+        self._graph = DependencyGraph(())
         self._deadlines: dict[tuple[ContainerID, Need], float] = {}
 
     async def until_ready(self, state: ContainerState) -> None:
@@ -54,7 +55,8 @@ class DependencyWait:
 
     def _pending(self, state: ContainerState) -> Dependency | None:
         """Return a condition that may still be met. Those of a completed job count only while they may."""
-        graph = DependencyGraph(self._context.views.containers)
+        graph = self._graph
+        graph.update(self._context.views.containers)
         services = depends_on(state.config.labels)
         pending = None
         for dependency in graph.dependencies(state):

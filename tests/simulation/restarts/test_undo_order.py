@@ -62,13 +62,14 @@ def test_the_next_engine_continues_the_wait_of_an_undo(tell: Any) -> None:
     async def story(site: Site) -> None:
         await site.run("db", retries=1000)
         await site.run("app", f"db:{HEALTHY}", policy="no")
-        await remove(site, "app", "db")
+        await site.run("alone")
+        await remove(site, "alone", "app", "db")
         site.failing.add("db")
         with trio.move_on_after(20):
             await site.world.ask("POST", "/undo/restore")
         await site.reboot()
         await trio.sleep(20)
-        assert (site.status("db"), site.status("app")) == ({Status.RUNNING}, {Status.EXITED})
+        assert (site.status("db", "alone"), site.status("app")) == ({Status.RUNNING}, {Status.EXITED})
         site.failing.clear()
         await trio.sleep(5)
         assert site.status("app") == {Status.RUNNING}

@@ -6,6 +6,7 @@ from collections.abc import Iterable
 from random import Random
 
 import pytest
+from engine.planning.container.compose import COMPOSE
 from msgspec.structs import replace
 
 from engine.aggregates.container.lifecycle import Status
@@ -13,7 +14,6 @@ from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.container.config import ContainerConfig
 from engine.aggregates.values.container.dependencies import Readiness
 from engine.aggregates.values.ids import ContainerID
-from engine.planning.container.compose import COMPOSE
 from engine.planning.container.start_order import DependencyGraph
 
 
