@@ -6,11 +6,11 @@ from collections.abc import Iterable
 from random import Random
 
 import pytest
-from engine.planning.container.compose import COMPOSE
 from msgspec.structs import replace
 
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
+from engine.aggregates.values.container.compose import COMPOSE
 from engine.aggregates.values.container.config import ContainerConfig
 from engine.aggregates.values.container.dependencies import Readiness
 from engine.aggregates.values.ids import ContainerID
