@@ -103,6 +103,29 @@ def test_a_scope_goes_with_its_container_and_comes_again(engine: Engine) -> None
     assert not (GROUPS / "system.slice" / unit).exists()
 
 
+def test_the_holder_of_a_scope_is_not_a_process_of_the_container(engine: Engine) -> None:
+    """It is not listed or counted, and leaves when the number of processes is limited."""
+    container_id = engine.out("run", "-d", "--name", "held", "busybox", "sleep", "1000")
+    holders = GROUPS / "system.slice" / scope_of(container_id) / "ishmael-holder/cgroup.procs"
+    assert holders.read_text()
+    assert len(engine.json("/containers/held/top")["Processes"]) == 1
+    assert engine.json("/containers/held/stats?stream=0&one-shot=1")["pids_stats"]["current"] == 1
+    engine.cli("update", "--pids-limit", "5", "held")
+    engine.wait_for(lambda: not holders.read_text())
+    assert "holder" not in engine.out("run", "--rm", "--pids-limit", "5", "busybox", "ls", "/sys/fs/cgroup")
+
+
+def test_a_container_can_manage_the_cgroups_of_its_scope(engine: Engine) -> None:
+    """These are the steps of Docker in Docker. A process that moves in with the holder is still listed."""
+    script = (
+        "cd /sys/fs/cgroup; echo $$ > ishmael-holder/cgroup.procs; echo +memory +pids > cgroup.subtree_control; "
+        "echo ready; exec sleep 1000"
+    )
+    engine.cli("run", "-d", "--name", "nested", "--privileged", "busybox", "sh", "-ec", script)
+    engine.wait_for(lambda: "ready" in engine.out("logs", "nested"))
+    assert len(engine.json("/containers/nested/top")["Processes"]) == 1
+
+
 def test_a_start_that_fails_leaves_no_scope(engine: Engine) -> None:
     failed = engine.cli("run", "--name", "no", "busybox", "/nosuch", check=False)
     assert failed.returncode == 127
@@ -141,6 +164,7 @@ def test_containers_are_adopted_with_their_scopes(engine: Engine) -> None:
     engine.cli("unpause", "kept")
     engine.cli("update", "--pids-limit", "9", "kept")
     assert shown(scope_of(container_id), "TasksMax") == ["9"]
-    assert engine.json("/containers/kept/stats?stream=0&one-shot=1")["pids_stats"] == {"current": 1, "limit": 9}
+    stats = "/containers/kept/stats?stream=0&one-shot=1"
+    engine.wait_for(lambda: engine.json(stats)["pids_stats"] == {"current": 1, "limit": 9})
     engine.cli("rm", "-f", "kept")
     engine.wait_for(lambda: shown(scope_of(container_id), "LoadState") == ["not-found"])

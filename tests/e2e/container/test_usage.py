@@ -121,12 +121,13 @@ def test_the_wait_for_a_slow_share_is_recorded(engine: Engine, tmp_path: Path) -
 
 @pytest.mark.guest
 @pytest.mark.skipif(not HAS_SYSTEMD, reason="needs a host of cgroup v2 that systemd runs")
-def test_a_scope_is_measured_unless_systemd_removes_it_first() -> None:
+@pytest.mark.both_start_paths
+def test_every_run_in_a_scope_is_measured() -> None:
+    """systemd removes a scope as soon as it is empty."""
     with running_engine() as engine:
         engine.cli("create", "--name", "job", "busybox", "sh", "-c", ALLOCATE)
-        for _ in range(5):
+        for _ in range(10):
             engine.cli("start", "-a", "job")
-        peaks = [usage["memory_peak_bytes"] for usage in usages(engine, "job") if "memory_peak_bytes" in usage]
-    print(f"{len(peaks)} of 5 runs were measured")
-    assert peaks
-    assert min(peaks) >= 20 * MIB
+        runs = usages(engine, "job")
+    assert len(runs) == 10
+    assert all(run["memory_peak_bytes"] >= 20 * MIB and "throttled_ns" in run for run in runs)

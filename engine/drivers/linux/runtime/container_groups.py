@@ -15,6 +15,7 @@ import trio
 
 from engine.drivers.linux.host.cgroups import HostFacts
 from engine.drivers.linux.runtime import cgroup_plan, limits, scope_plan, systemd
+from engine.drivers.linux.supervisor import cgroups
 from engine.errors import DriverError, ErrorKind
 
 FREEZE_DEADLINE_S = 10.0
@@ -101,6 +102,8 @@ class ContainerGroups:
             undo = await trio.to_thread.run_sync(limits.apply, writes, limiter=_FILES)
             if scope is not None:
                 await self._update_scope(scope, resources, undo)
+                if not scope_plan.allows_holder(resources):
+                    cgroups.kill(cgroup_plan.group_plan(self.facts, f"{path}/{cgroups.HOLDER}", {}))
         except OSError as error:
             if _is_gone(error):
                 raise _not_running("update", container_id) from error

@@ -127,7 +127,7 @@ class LinuxMeter:
 
 
 def members(directory: str) -> tuple[int, ...]:
-    """Return the pids in a cgroup and those below it, sorted."""
+    """Return the pids in a cgroup and those below it, sorted, without the holder of a scope."""
     pids: set[int] = set()
     for cgroup in cgroups.walk(directory):
         try:
@@ -135,7 +135,19 @@ def members(directory: str) -> tuple[int, ...]:
                 pids.update(int(line) for line in file)
         except OSError:
             continue
-    return tuple(sorted(pids))
+    return tuple(sorted(pids - _holders(directory)))
+
+
+def _holders(directory: str) -> set[int]:
+    """Return the pid of a scope's holder, if it has one.
+
+    A container with writable cgroups could move its own processes there, so the pid namespace is checked too.
+    """
+    try:
+        with open(f"{directory}/{cgroups.HOLDER}/cgroup.procs") as file:
+            return {pid for pid in map(int, file) if os.path.samefile(f"/proc/{pid}/ns/pid", "/proc/self/ns/pid")}
+    except OSError:
+        return set()
 
 
 def _pids_in_mount_namespace(first: int) -> tuple[int, ...]:
@@ -287,7 +299,7 @@ def _sample_v2(facts: HostFacts, path: str, pid: int, gauge: Gauge) -> Sample:
         memory_limit=min(limit, _memory_of_host()),
         memory_failcnt=gauge.pairs(base + "/memory.events").get(b"oom", 0),
         memory_stats=_memory_v2(gauge.pairs(base + "/memory.stat")),
-        pids_current=gauge.number(base + "/pids.current"),
+        pids_current=max(gauge.number(base + "/pids.current") - len(_holders(base)), 0),
         pids_limit=gauge.number(base + "/pids.max", UNLIMITED),
         blkio_bytes=_block_v2(gauge.lines(base + "/io.stat")),
         networks=networks(pid),

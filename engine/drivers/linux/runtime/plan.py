@@ -23,7 +23,7 @@ from engine.drivers.linux.logging.log_driver import LinuxLogDriver
 from engine.drivers.linux.logging.table import log_plan
 from engine.drivers.linux.runtime import cgroup_plan
 from engine.drivers.linux.runtime.mount_options import ATTRIBUTES, PROPAGATION, id_ranges, mount_entry
-from engine.drivers.linux.runtime.scope_plan import rounded, scope_of
+from engine.drivers.linux.runtime.scope_plan import allows_holder, rounded, scope_of
 from engine.drivers.linux.seccomp.compiler import Filter
 from engine.errors import DriverError, ErrorKind
 
@@ -115,6 +115,7 @@ def container_plan(launch: Launch, facts: HostFacts, filter_: Filter, logs: LogD
         "loopback": bool(clone_flags & NAMESPACES["network"]),
         "cgroup": cgroup_plan.group_plan(facts, path, resources, exists=scope is not None),
         "placeholder": 0,
+        "needs_holder": scope is not None and allows_holder(resources),
         "rootfs": rootfs_plan(launch.rootfs, linux.get("mountLabel") or ""),
         "propagation": PROPAGATION[propagation or "rslave"],
         "root_propagation": PROPAGATION[propagation] if propagation else 0,

@@ -97,6 +97,11 @@ def complete(resources: Mapping[str, Any]) -> Mapping[str, Any]:
     return {**resources, "pids": resources.get("pids") or {"limit": -1}}
 
 
+def allows_holder(resources: Mapping[str, Any]) -> bool:
+    """Whether a scope with these limits may have a holder, which would count against a limit on processes."""
+    return ((resources.get("pids") or {}).get("limit") or 0) <= 0
+
+
 def properties(resources: Mapping[str, Any], block_weight: str) -> list[Property]:
     """Return the limits as properties. `resources` must be `rounded`."""
     result: list[Property] = []

@@ -21,6 +21,8 @@ if TYPE_CHECKING:
     from .protocol.plans import GroupPlan
 
 LEFTOVER_ATTEMPTS, LEFTOVER_PAUSE_S = 50, 0.01
+HOLDER = "ishmael-holder"
+"""The name of the process that keeps a systemd scope, and of its cgroup in the scope (server/scope_holder.py)."""
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 
 

@@ -1,8 +1,8 @@
 """Reads what a container has used, from its cgroup (v1 or v2) and its network namespace.
 
-The supervisor does this when it reaps the container, because no engine may be running, and systemd removes an empty
-scope at once. The results have the keys of `Usage` (aggregates/values/container/usage.py), and lack those that the
-host cannot give. No error of a file is raised: an exit must be reported in any case.
+The supervisor does this when it reaps the container, because no engine may be running. The results have the keys of
+`Usage` (aggregates/values/container/usage.py), and lack those that the host cannot give. No error of a file is raised:
+an exit must be reported in any case.
 """
 
 from __future__ import annotations

@@ -191,6 +191,8 @@ class ContainerPlan(TypedDict):
     loopback: bool
     cgroup: GroupPlan
     placeholder: int
+    needs_holder: NotRequired[bool]
+    """Whether the cgroup is a systemd scope that gets a holder (server/scope_holder.py)."""
     rootfs: RootfsPlan
     propagation: int
     root_propagation: int

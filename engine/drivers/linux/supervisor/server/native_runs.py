@@ -16,7 +16,7 @@ from ..init import rootfs
 from ..protocol import wire
 from ..runner import steps
 from ..runner.client import Runner
-from . import launch
+from . import launch, scope_holder
 from .prefork import Prefork
 from .tracked_process import Process
 
@@ -68,7 +68,7 @@ class NativeRuns:
         self._groups.create(container_id, plan["cgroup"])
         process = Process(container_id, "", plan["run"], plan["stdio"])
         process.group = plan["cgroup"]
-        process.kills_group = not plan["own_pid_namespace"]
+        process.kills_group = plan.get("needs_holder", False) or not plan["own_pid_namespace"]
         process.filter = {
             "seccomp": plan["process"]["seccomp"],
             "seccomp_flags": plan["process"]["seccomp_flags"],
@@ -103,6 +103,8 @@ class NativeRuns:
             # Joining a pid namespace affects only children of the process; see child.py.
             paths = (*plan["joins"], (plan["pid_namespace"], kernel.CLONE_NEWPID))
             joins = [(process.hold(os.open(path, os.O_RDONLY | os.O_CLOEXEC)), flag) for path, flag in paths if path]
+            if plan.get("needs_holder"):
+                scope_holder.start(plan["cgroup"]["into"], self._runner, self._settings)
             self._fork(process, plan, fork_fast_path, fork_fallback)
         except BaseException:
             process.close()

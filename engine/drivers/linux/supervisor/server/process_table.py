@@ -315,13 +315,13 @@ class ProcessTable:
         self._remove(process)
         self._ooms.final_check(process)
         oom_killed = not process.exec_id and cgroups.oom_kills(process.group["oom"]) > 0
-        # Early, because systemd is about to remove the cgroup
+        # Early, because systemd is about to remove a scope that has no holder
         used = self.usages[process.run_key] = {} if process.exec_id else process.take_usage()
         self._ooms.forget(process)
         if not process.exec_id:
             self.on_container_end(process.id)
         if process.kills_group and not process.exec_id:
-            cgroups.kill(process.group)  # without its own pid namespace, nothing else ends the other processes
+            cgroups.kill(process.group)
         exit_: ExitRecord = {
             "container_id": process.id,
             "run": process.run,

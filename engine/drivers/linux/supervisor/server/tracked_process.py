@@ -45,7 +45,7 @@ class Process:
         log_fd: The log's file or the connection to its server, until a copier has it.
         spool_fd: Entries that its log server has not taken yet (logs/spool.py).
         interfaces_fd: The counters of its own network namespace, or -1. It keeps the namespace alive.
-        kills_group: Its cgroup is killed when it exits, because it has no pid namespace of its own.
+        kills_group: Its cgroup is killed when it exits, because that has processes outside its pid namespace.
     """
 
     __slots__ = (

@@ -1,0 +1,57 @@
+"""The holder of a scope, in real cgroups. tests/e2e/container/test_systemd_scopes.py has the tests with systemd."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from engine.drivers.linux.host.cgroups import discover
+from engine.drivers.linux.runtime import driver
+from engine.drivers.linux.runtime.cgroup_plan import group_plan
+from engine.drivers.linux.runtime.meter import members
+from engine.drivers.linux.runtime.scope_plan import Scope
+from engine.drivers.linux.supervisor import cgroups
+from tests.linux.supervisor.test_prefork import until
+from tests.support.containers import RuntimeFixture
+
+FACTS = discover()
+SLICE = "holdertests.slice"
+pytestmark = [
+    pytest.mark.root,
+    pytest.mark.both_start_paths,
+    pytest.mark.skipif(not FACTS.unified, reason="needs a mount of cgroup v2"),
+]
+
+
+@pytest.fixture(autouse=True)
+def scopes_without_systemd(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    async def start_scope(scope: Scope, *arguments: object, **options: object) -> None:
+        cgroups.create(group_plan(FACTS, scope.path, {}))
+
+    async def stop_scope(scope: Scope) -> None:
+        pass
+
+    monkeypatch.setattr(driver.systemd, "start_scope", start_scope)
+    monkeypatch.setattr(driver.systemd, "stop_scope", stop_scope)
+    yield
+    cgroups.remove(group_plan(FACTS, f"/{SLICE}", {}))
+
+
+async def test_a_scope_has_a_holder_until_the_exit_is_reported(port: RuntimeFixture) -> None:
+    launch = port.launch("sleep", "1000")
+    launch.spec["linux"]["cgroupsPath"] = f"{SLICE}:docker:{launch.container_id}"
+    pid = await port.runtime.start(launch)
+    scope = Path(FACTS.unified + port.runtime.cgroup_of(launch.container_id))
+    (holder,) = (scope / cgroups.HOLDER / "cgroup.procs").read_text().split()
+    await until(lambda: Path(f"/proc/{holder}/comm").read_text().strip() in (cgroups.HOLDER, "sleep"))
+    await until(lambda: not any(Path(f"/proc/{holder}/fd").iterdir()))
+    assert members(str(scope)) == (pid,)
+
+    await port.runtime.signal(launch.container_id, signal.SIGKILL)
+    await port.exit_of(launch)
+    await until(lambda: "populated 0" in (scope / "cgroup.events").read_text())
+    await port.runtime.forget(launch.container_id, launch.run)
+    await until(lambda: not scope.exists())
