@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from itertools import count
@@ -156,3 +157,22 @@ async def test_without_systemd_there_is_a_sentence(tmp_path: Path, monkeypatch: 
     monkeypatch.setattr(systemd, "PRIVATE", str(tmp_path / "nobody"))
     with pytest.raises(DriverError, match="cannot talk to systemd"):
         await systemd.stop_scope(SCOPE)
+
+
+async def test_a_bus_that_was_stopped_is_not_needed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with socket.socket(socket.AF_UNIX) as bus:
+        bus.bind(str(tmp_path / "no-bus"))
+    async with managed(tmp_path, monkeypatch) as manager:
+        await systemd.stop_scope(SCOPE)
+    assert manager.asked == ["StopUnit"]
+
+
+async def test_a_bus_that_does_not_answer_fails_the_call(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """During a shutdown, systemd still accepts connections to the bus, but no longer starts it."""
+    monkeypatch.setattr(systemd, "SYSTEM_BUS", str(tmp_path / "bus"))
+    monkeypatch.setattr(systemd, "DEADLINE_S", 0.05)
+    with socket.socket(socket.AF_UNIX) as bus:
+        bus.bind(systemd.SYSTEM_BUS)
+        bus.listen()
+        with pytest.raises(DriverError, match="StopUnit: systemd does not answer"):
+            await systemd.stop_scope(SCOPE)

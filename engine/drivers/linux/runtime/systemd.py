@@ -2,7 +2,7 @@
 
 Owns the calls, and waiting for the jobs that they start. scope_plan.py converts limits to properties. Each call opens a
 new connection, because calls are rare and an old connection could have broken. Uses the system bus, or systemd's own
-socket if the host has no bus. A rootless engine uses its user's bus.
+socket if no bus runs. A rootless engine uses its user's bus.
 
 Source: org.freedesktop.systemd1(5).
 """
@@ -29,7 +29,7 @@ PRIVATE = "/run/systemd/private"
 TRANSIENT = "/run/systemd/transient"
 """A transient unit has its file here as long as systemd knows it."""
 DEADLINE_S = 30.0
-"""The deadline of a systemd job, as in runc."""
+"""The deadline of a call or a job, as in runc."""
 RETRY_S = 0.02
 MANAGER = DBusAddress("/org/freedesktop/systemd1", "org.freedesktop.systemd1", "org.freedesktop.systemd1.Manager")
 
@@ -91,12 +91,15 @@ async def set_properties(scope: Scope, properties: list[Property]) -> None:
 
 
 async def _call(method: str, signature: str, body: tuple[Any, ...], *, missing_ok: bool = False) -> None:
-    async with _open_session() as session:
-        try:
-            await session.call(method, signature, body)
-        except SystemdError as failure:
-            if not (missing_ok and failure.name.endswith(".NoSuchUnit")):
-                raise
+    try:
+        with trio.fail_after(DEADLINE_S):
+            async with _open_session() as session:
+                await session.call(method, signature, body)
+    except SystemdError as failure:
+        if not (missing_ok and failure.name.endswith(".NoSuchUnit")):
+            raise
+    except trio.TooSlowError as error:
+        raise DriverError("systemd", f"{method}: systemd does not answer") from error
 
 
 async def _job(method: str, signature: str, body: tuple[Any, ...]) -> None:
@@ -179,7 +182,7 @@ async def _open() -> DBusConnection:
         connection = await _authenticated(f"{rootless.runtime_folder()}/bus")
         await BusSession(connection).greet()
         return connection
-    with suppress(FileNotFoundError):
+    with suppress(FileNotFoundError, ConnectionRefusedError):  # A stopped bus leaves its socket file.
         return await open_dbus_connection(f"unix:path={SYSTEM_BUS}")
     return await _authenticated(PRIVATE)
 
