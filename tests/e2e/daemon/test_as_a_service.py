@@ -20,7 +20,7 @@ import trio
 
 from engine.bootstrap import GRACE_S
 from scripts import package
-from tests.support.engine import COMMAND_S, ROOT, Engine
+from tests.support.engine import COMMAND_S, ROOT, Engine, running_engine
 from tests.support.models.counter import CAUSE, Add, counters
 from tests.support.plugins.servers import exchange
 
@@ -261,3 +261,18 @@ def test_a_restore_keeps_the_files_of_newer_containers(engine: Activated, tmp_pa
     assert "KEY=1" in engine.out("start", "-a", "early")
     assert list(engine.data_root.glob("before-restore-*/rootfs/*/upper/precious"))
     assert "crashed" not in engine.replay("why").stdout
+
+
+def test_the_supervisor_does_not_hold_up_a_shutdown_and_loses_nothing() -> None:
+    """The last step of a shutdown sends SIGTERM to all processes, and waits 90 seconds for them."""
+    script = "trap 'echo bye; exit 3' TERM; echo ready; while :; do sleep 1000 & wait; done"
+    with running_engine() as engine:
+        engine.cli("run", "-d", "--name", "web", "busybox", "sh", "-c", script)
+        engine.wait_for(lambda: "ready" in engine.out("logs", "web"))
+        container_pid = engine.json("/containers/web/json")["State"]["Pid"]
+        engine.stop()
+        for pid in (*engine.supervisors(), container_pid):
+            os.kill(pid, signal.SIGTERM)
+        engine.wait_for(lambda: not engine.supervisors())
+        engine.start()
+        assert (engine.out("wait", "web"), engine.out("logs", "web")) == ("3", "ready\nbye")

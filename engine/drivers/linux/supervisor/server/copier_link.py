@@ -283,6 +283,7 @@ def _become_copier(control: socket.socket) -> NoReturn:
     try:
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)  # It ends with the supervisor, after the last output.
         kernel.close_all_but({0, 1, 2, control.fileno()})
         gc.freeze()  # a collected socket of the supervisor would close a descriptor of the copier
         gc.enable()

@@ -66,6 +66,7 @@ class Supervisor:
         self._kept_listeners: tuple[int, ...] = ()
         self._idle_since = time.monotonic()
         self._stopping = False
+        self._was_terminated = False
 
     # ---- start and end
 
@@ -87,11 +88,15 @@ class Supervisor:
         readable, writable = os.pipe2(os.O_CLOEXEC | os.O_NONBLOCK)
         signal.signal(signal.SIGCHLD, lambda number, frame: None)
         signal.set_wakeup_fd(writable, warn_on_full_buffer=False)
-        for ignored in (signal.SIGHUP, signal.SIGINT, signal.SIGTERM):
-            # Only `shutdown` or SIGKILL end the supervisor, not a signal from a terminal
-            signal.signal(ignored, signal.SIG_IGN)
+        signal.signal(signal.SIGTERM, self._on_sigterm)
+        for from_terminal in (signal.SIGHUP, signal.SIGINT):
+            signal.signal(from_terminal, signal.SIG_IGN)
         self._settings.ignored_signals = pre_exec.ignored_signals()
         self._loop.watch(readable, lambda events: self._on_child(readable))
+
+    def _on_sigterm(self, number: int, frame: object) -> None:
+        """End as soon as no engine and no container is left. A host that shuts down waits for that."""
+        self._was_terminated = True
 
     def _on_child(self, wakeup: int) -> None:
         os.read(wakeup, 4096)
@@ -124,7 +129,9 @@ class Supervisor:
         return not (self._has_processes() or helpers or self._copier.is_needed or self._groups)
 
     def _is_abandoned(self) -> bool:
-        # The supervisor ends after a time without engines and processes.
+        """Whether it has had no engines and processes for some time, or has none after a SIGTERM."""
+        if self._was_terminated:  # The next supervisor finds the exits in the journal.
+            return not (self._engines or self._table.starting or self._table.by_pid or self._copier.has_output)
         if self._engines or self._has_processes():
             self._idle_since = time.monotonic()
             return False
