@@ -1,6 +1,6 @@
 """The daemon's configuration: dockerd's flags and daemon.json, merged into one frozen DaemonConfig.
 
-Owns the values, their validation and the merge rules. engine/config/options.py has the table of flags. Error messages
+Owns the values, their validation and the merge rules. option_table.py has the table of flags. Error messages
 are moby's (daemon/config/config.go), because installers and users search for them.
 
 An option of dockerd that this engine does not implement is refused at start-up, unless its value asks for what the

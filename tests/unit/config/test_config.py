@@ -14,7 +14,7 @@ import trio
 from engine.api.http.listener import serve_api
 from engine.config import options
 from engine.config.daemon import AddressPool, ConfigError, DaemonConfig, RuntimeConfig
-from engine.config.options import OPTIONS
+from engine.config.option_table import OPTIONS
 from engine.daemon.listeners import close_listeners, open_listeners
 from engine.daemon.pidfile import pidfile
 from engine.daemon.systemd import READY, notify

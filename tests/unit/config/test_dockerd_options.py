@@ -12,7 +12,7 @@ import pytest
 from engine.cli.main import main
 from engine.config import options
 from engine.config.daemon import ConfigError, RuntimeConfig
-from engine.config.options import LEGACY_KEYS, OPTIONS
+from engine.config.option_table import LEGACY_KEYS, OPTIONS
 from scripts.reference.config import config_page
 from tests.support.engine import Engine, running_engine
 from tests.unit.config.test_config import load
