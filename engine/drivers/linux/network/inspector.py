@@ -55,6 +55,7 @@ class LinuxNetworkInspector:
     async def inspect(self, ledger: Ledger) -> Sequence[Difference]:
         kernel = self._kernel
         differences = await kernel.links.call(lambda: self._inspect(ledger))
+        await trio.lowlevel.checkpoint_if_cancelled()  # Calls ignore a cancellation, and the driver may be closing.
         return differences + await kernel.host.call(lambda: kernel.host_firewall.inspect(_rules(ledger.networks)))
 
     async def wait_for_change(self) -> None:

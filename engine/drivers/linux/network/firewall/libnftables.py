@@ -35,13 +35,11 @@ class Nftables:
 
     def apply(self, commands: str) -> None:
         """Execute nft commands as one transaction. Raises DriverError with nft's message."""
-        self._library.nft_ctx_output_set_flags(self._context, 0)
         self._run(commands)
 
     def listing(self, command: str) -> list[dict[str, Any]]:
         """Return the objects of a `list` command."""
-        self._library.nft_ctx_output_set_flags(self._context, _OUTPUT_JSON)
-        objects: list[dict[str, Any]] = json.loads(self._run(command) or '{"nftables": []}')["nftables"]
+        objects: list[dict[str, Any]] = json.loads(self._run(command, _OUTPUT_JSON) or '{"nftables": []}')["nftables"]
         return objects
 
     def tables(self) -> list[tuple[str, str]]:
@@ -51,13 +49,15 @@ class Nftables:
 
     def rules(self, family: str, table: str) -> dict[str, list[str]]:
         """Return the rules of a table by chain, in nft's notation and in order."""
-        self._library.nft_ctx_output_set_flags(self._context, 0)
         return {
             chain: [rule for rule in map(str.strip, body.splitlines()) if not rule.startswith("type ")]
             for chain, body in (chain.groups() for chain in _CHAIN.finditer(self._run(f"list table {family} {table}")))
         }
 
-    def _run(self, commands: str) -> str:
+    def _run(self, commands: str, output_flags: int = 0) -> str:
+        if not self._context:  # The library would end the process with a segmentation fault.
+            raise DriverError("nft", "the connection to nftables is closed", kind=ErrorKind.UNAVAILABLE)
+        self._library.nft_ctx_output_set_flags(self._context, output_flags)
         failed = self._library.nft_run_cmd_from_buffer(self._context, commands.encode())
         output = self._library.nft_ctx_get_output_buffer(self._context) or b""
         errors = self._library.nft_ctx_get_error_buffer(self._context) or b""
