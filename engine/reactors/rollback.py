@@ -216,8 +216,10 @@ class RollbackReactor:
             is_due = not state.has_been_started if is_new else state.finished_at >= began_at
             if state.alive or not is_due:
                 continue
+            if failure := await dependencies.wait(state):
+                errors.append(f"cannot start {name}: {failure}")
+                continue
             try:
-                await dependencies.until_ready(state)
                 await self._start_patiently(state, cause)
             except Rejected as error:
                 if error.reason is not Reason.NOT_MODIFIED:

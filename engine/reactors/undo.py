@@ -155,15 +155,15 @@ class UndoReactor:
             state = context.newest(container_id)
             return state.status is Status.EXITED and earlier is not None and state.run == earlier.run
 
-        try:
-            if is_untouched():
-                await dependencies.until_ready(context.newest(container_id))
-            if is_untouched():
-                intent = c.StartContainer(container_id=container_id, at=context.clock.now_ns())
+        if is_untouched():  # It ran before its removal, so it starts also if a condition is not met.
+            await dependencies.wait(context.newest(container_id))
+        if is_untouched():
+            intent = c.StartContainer(container_id=container_id, at=context.clock.now_ns())
+            try:
                 start = start_commands(context, context.newest(container_id), intent)
                 await context.application.execute(*start, restored, cause=requester)
-        except Rejected as error:
-            await record_refused_start(context, container_id, error, requester)
+            except Rejected as error:
+                await record_refused_start(context, container_id, error, requester)
         await context.report(NAME, requester.correlation, restored)
         await wait_until_settled(context, container_id)
 

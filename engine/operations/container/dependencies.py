@@ -13,13 +13,12 @@ from engine.aggregates.values.container.dependencies import Dependency, Need, Re
 from engine.aggregates.values.container.health import HealthStatus
 from engine.aggregates.values.ids import ContainerID
 from engine.concurrency.waiting import until_first
-from engine.errors import Reason, Rejected
 from engine.operations.context import EngineContext
 from engine.planning.container.start_order import DependencyGraph
 
 
 class DependencyWait:
-    """The waits of one command. Unlike a restart policy it can report a failure, so it does not start anyway.
+    """The waits of one command.
 
     Args:
         timeout_s: The time that each dependency gets, however many containers need it. With 0, nothing is checked.
@@ -31,34 +30,36 @@ class DependencyWait:
         self._graph = DependencyGraph(())
         self._deadlines: dict[tuple[ContainerID, Need], float] = {}
 
-    async def until_ready(self, state: ContainerState) -> None:
-        """Return when a container's conditions are met, or when somebody else has started or removed it.
+    async def wait(self, state: ContainerState) -> str:
+        """Wait while a container's conditions may still be met, unless somebody else starts or removes it.
 
-        Raises:
-            Rejected: CONFLICT if a dependency has failed, or has used up its time.
+        Returns:
+            Why a condition is not met, such as "it needs db, which is unhealthy"; "" if all are.
         """
         context = self._context
         if not self._timeout_s or not depends_on(state.config.labels):
-            return
+            return ""
         while (now := context.container(state.container_id)).run == state.run and now.status is state.status:
-            if (pending := self._pending(now)) is None:
-                return
+            pending, failure = self._check(now)
+            if pending is None:
+                return failure
             deadline = self._deadlines.setdefault(
                 (pending.container_id, pending.need), trio.current_time() + self._timeout_s
             )
             if trio.current_time() >= deadline:
                 problem = "is not healthy" if pending.need is Need.HEALTHY else "has not completed"
-                raise _unmet(pending, f"{problem} after {self._timeout_s} seconds (dependency-timeout)")
+                return _unmet(pending, f"{problem} after {self._timeout_s} seconds (dependency-timeout)")
             with trio.move_on_at(deadline):
                 watched = (now, context.container(pending.container_id))
                 await until_first(*(partial(until_changed, context, each) for each in watched))
+        return ""
 
-    def _pending(self, state: ContainerState) -> Dependency | None:
-        """Return a condition that may still be met. Those of a completed job count only while they may."""
+    def _check(self, state: ContainerState) -> tuple[Dependency | None, str]:
+        """Return a condition that may still be met, and why another has failed. A completed job's own cannot fail."""
         graph = self._graph
         graph.update(self._context.views.containers)
         services = depends_on(state.config.labels)
-        pending = None
+        pending, failure = None, ""
         for dependency in graph.dependencies(state):
             is_unmet = dependency.readiness in (Readiness.PENDING, Readiness.STOPPED)
             if not is_unmet or dependency.need not in (Need.HEALTHY, Need.COMPLETED):
@@ -72,8 +73,8 @@ class DependencyWait:
                 pending = dependency
                 continue
             if (other.config.labels or {}).get(SERVICE_LABEL) in services:
-                raise _unmet(dependency, problem)
-        return pending
+                failure = _unmet(dependency, problem)
+        return pending, failure
 
 
 async def until_changed(context: EngineContext, state: ContainerState) -> None:
@@ -81,5 +82,5 @@ async def until_changed(context: EngineContext, state: ContainerState) -> None:
     await context.pump.until(CONTAINER, state.container_id, lambda now: now != state)
 
 
-def _unmet(dependency: Dependency, problem: str) -> Rejected:
-    return Rejected(Reason.CONFLICT, f"it needs {dependency.name}, which {problem}")
+def _unmet(dependency: Dependency, problem: str) -> str:
+    return f"it needs {dependency.name}, which {problem}"

@@ -40,8 +40,8 @@ def test_an_undo_starts_containers_when_their_dependencies_are_ready(tell: Any) 
     tell(story)
 
 
-@pytest.mark.parametrize(("retries", "problem"), [(1, "is unhealthy"), (1000, "is not healthy after 300 seconds")])
-def test_an_undo_says_why_it_has_not_started_a_container(tell: Any, retries: int, problem: str) -> None:
+@pytest.mark.parametrize("retries", [1, 1000], ids=["unhealthy", "late"])
+def test_an_undo_starts_what_ran_although_a_dependency_fails(tell: Any, retries: int) -> None:
     async def story(site: Site) -> None:
         await site.run("db", retries=retries, interval_s=20)
         for name in ("app", "worker"):
@@ -49,11 +49,21 @@ def test_an_undo_says_why_it_has_not_started_a_container(tell: Any, retries: int
         await remove(site, "worker", "app", "db")
         site.failing.add("db")
         began = trio.current_time()
-        app, worker = sorted((await site.world.ask("POST", "/undo/restore", status=200)).json["Errors"])
-        assert trio.current_time() - began < 310
-        assert f"app is restored, but could not be started: it needs db, which {problem}" in app
-        assert problem in worker
-        assert site.status("app", "worker") == {Status.EXITED}
+        assert (await site.world.ask("POST", "/undo/restore", status=200)).json["Errors"] == []
+        assert 20 <= trio.current_time() - began < 310
+        assert site.status("app", "worker") == {Status.RUNNING}
+
+    tell(story)
+
+
+def test_an_undo_starts_what_ran_beside_a_stopped_dependency(tell: Any) -> None:
+    async def story(site: Site) -> None:
+        await site.run("db")
+        await site.run("app", f"db:{HEALTHY}")
+        await site.world.ask("POST", "/containers/db/stop", status=204)
+        await remove(site, "app")
+        assert (await site.world.ask("POST", "/undo/restore", status=200)).json["Errors"] == []
+        assert (site.status("db"), site.status("app")) == ({Status.EXITED}, {Status.RUNNING})
 
     tell(story)
 
