@@ -125,7 +125,7 @@ def _first_error(body: bytes) -> tuple[str, str]:
     """Return code and message of the first error in a distribution error body, or a token server's `details`."""
     try:
         document = msgspec.json.decode(body)
-        first = document["errors"][0]
+        first = {key.lower(): value for key, value in document["errors"][0].items()}  # Go ignores the case of keys.
         return str(first.get("code") or ""), str(first.get("message") or "")
     except (*UNREADABLE, KeyError, IndexError, TypeError, AttributeError):
         pass

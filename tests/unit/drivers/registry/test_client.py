@@ -499,6 +499,14 @@ async def test_who_does_not_pull_hears_the_registrys_own_refusal(status: int, co
     assert refused.value.message == f"{code.lower().replace('_', ' ')}: not for you"
 
 
+async def test_an_error_is_read_whatever_the_case_of_its_keys() -> None:
+    body = json.dumps({"errors": [{"Code": "UNAUTHORIZED", "Message": "the account is locked"}]}).encode()
+    with serving(lambda request: answer(request, 401, body)) as server:
+        async with impatient() as client:
+            with pytest.raises(DriverError, match="unauthorized: the account is locked"):
+                await client.manifest(image_on(server), None)
+
+
 async def test_a_token_that_is_not_enough_is_reported_as_docker_hub_means_it() -> None:
     """IMG-01, IMG-07: a 401 with `insufficient_scope` does not ask for a password."""
     body = json.dumps({"errors": [{"code": "UNAUTHORIZED", "message": "authentication required"}]}).encode()
