@@ -287,8 +287,8 @@ def _create(state: VolumeState, command: CreateVolume) -> tuple[Event, ...]:
         if state.driver != command.driver:
             raise Rejected(
                 Reason.CONFLICT,
-                f"A volume named {state.name} already exists with the {state.driver} driver. "
-                "Choose a different volume name.",
+                f"create {state.name}: driver '{state.driver}' already has volume '{state.name}': "
+                "volume name must be unique",
             )
         return ()
     if len(state.name.encode()) > NAME_BYTES_MAX:

@@ -81,7 +81,7 @@ def test_making_it_again_keeps_the_old_one_as_it_is() -> None:
 def test_another_driver_for_the_same_name_is_refused() -> None:
     Story(DECIDER, "data").when(CREATE, OF_NFS).rejected(
         Reason.CONFLICT,
-        "A volume named data already exists with the local driver. Choose a different volume name.",
+        "create data: driver 'local' already has volume 'data': volume name must be unique",
     )
 
 
