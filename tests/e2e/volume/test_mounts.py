@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import subprocess
 from pathlib import Path
@@ -183,3 +184,20 @@ def test_propagation_needs_a_mount_that_propagates(engine: Engine, tmp_path: Pat
         assert run("rshared") == run("rslave") == ""
     finally:
         subprocess.run(["umount", "--lazy", tmp_path], check=True)
+
+
+def test_a_shared_bind_passes_mounts_to_the_host_and_nothing_else(tmp_path: Path) -> None:
+    """As with systemd, the exec root is behind a link (/var/run) on a shared mount (/run). So is the bind's source."""
+    with contextlib.ExitStack() as stack:
+        subprocess.run(["mount", "-t", "tmpfs", "--make-shared", "none", tmp_path], check=True)
+        stack.callback(subprocess.run, ["umount", "--lazy", tmp_path], check=True)
+        for folder in ("exec", "source/inner"):
+            (tmp_path / folder).mkdir(parents=True)
+        engine = stack.enter_context(contextlib.closing(Engine()))
+        (engine.root / "exec").symlink_to(tmp_path / "exec")
+        engine.start()
+        engine.load_busybox()
+        bind = f"{tmp_path}/source:/m:rshared"
+        engine.cli("run", "--rm", "--privileged", "-v", bind, "busybox", "mount", "-t", "tmpfs", "none", "/m/inner")
+        points = [line.split()[4] for line in Path("/proc/self/mountinfo").read_text().splitlines()]
+        assert [point for point in points if point.startswith(f"{tmp_path}/")] == [f"{tmp_path}/source/inner"]

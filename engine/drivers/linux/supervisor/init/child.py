@@ -346,8 +346,10 @@ def _build_tree(plan: ContainerPlan, settings: Settings, user_namespace_fd: int 
     propagation = plan["propagation"]
     shared = bool(propagation & kernel.MS_SHARED)
     kernel.mount(None, b"/", None, propagation)
+    shared_trees: dict[int, int] = {}
     if shared:
-        rootfs.make_parent_private(mountpoint)
+        shared_trees = rootfs.clone_shared_binds(plan["mounts"])
+        rootfs.stop_propagation(mountpoint)
     sources = plan.get("sources", -1)
     if sources >= 0:
         # Only attached mounts can be copied. The overlay hides this one, and it goes with the host's tree.
@@ -358,9 +360,10 @@ def _build_tree(plan: ContainerPlan, settings: Settings, user_namespace_fd: int 
     rootfs.mount_overlay(layers, mountpoint)
     root_fd = os.open(mountpoint, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     uids = () if plan["user_namespace"] is None else plan["user_namespace"]["uids"]
-    for entry in plan["mounts"]:
+    for index, entry in enumerate(plan["mounts"]):
         is_shared_mqueue = entry["type"] == "mqueue" and not plan["clone_flags"] & kernel.CLONE_NEWIPC
-        rootfs.mount_one(root_fd, entry, uids, user_namespace_fd, "" if is_shared_mqueue else layers["label"], sources)
+        label = "" if is_shared_mqueue else layers["label"]
+        rootfs.mount_one(root_fd, entry, uids, user_namespace_fd, label, sources, tree=shared_trees.get(index, -1))
     if sources >= 0:
         os.close(sources)
     if plan["devices"] is not None:

@@ -240,7 +240,9 @@ def _make(parent: int, name: bytes, *, directory: bool) -> None:
         os.close(os.open(name, os.O_CREAT | os.O_EXCL | os.O_WRONLY | os.O_CLOEXEC, 0o755, dir_fd=parent))
 
 
-def mount_one(root_fd: int, entry: MountPlan, uids: Uids, user_namespace: int, label: str, sources: int) -> None:
+def mount_one(
+    root_fd: int, entry: MountPlan, uids: Uids, user_namespace: int, label: str, sources: int, *, tree: int = -1
+) -> None:
     """Make one mount inside the root.
 
     Args:
@@ -250,10 +252,13 @@ def mount_one(root_fd: int, entry: MountPlan, uids: Uids, user_namespace: int, l
         user_namespace: Maps the owners of an entry that is `shifted`, like those of the root.
         label: The SELinux label of new file systems.
         sources: The mount in which an entry with `from_sources` has its subpath.
+        tree: The source of a bind, if it has been copied already.
     """
     destination = os.fsencode(entry["destination"])
     try:
-        if entry["type"] == "bind":
+        if tree >= 0:
+            _mount_bind(root_fd, entry, destination, tree, uids)
+        elif entry["type"] == "bind":
             is_shifted = user_namespace >= 0 and entry["shifted"]
             if "id_map" in entry:
                 tree = _id_mapped_source(entry)
@@ -271,10 +276,14 @@ def mount_one(root_fd: int, entry: MountPlan, uids: Uids, user_namespace: int, l
         else:
             _mount_filesystem(root_fd, entry, destination, label.encode(), uids)
     except OSError as error:
-        message = f'error mounting "{entry["source"]}" to rootfs at "{entry["destination"]}": '
-        if not isinstance(error, MountError):
-            message += f"mount {entry['source']}:{entry['destination']}: "
-        raise MountError(error.errno, message + (error.strerror or "").lower()) from error
+        raise _mount_failed(entry, error) from error
+
+
+def _mount_failed(entry: MountPlan, error: OSError) -> MountError:
+    message = f'error mounting "{entry["source"]}" to rootfs at "{entry["destination"]}": '
+    if not isinstance(error, MountError):
+        message += f"mount {entry['source']}:{entry['destination']}: "
+    return MountError(error.errno, message + (error.strerror or "").lower())
 
 
 def _mount_filesystem(root_fd: int, entry: MountPlan, destination: bytes, label: bytes, uids: Uids) -> None:
@@ -627,12 +636,31 @@ def make_readonly(paths: list[str]) -> None:
     os.close(root)
 
 
-def make_parent_private(path: bytes) -> None:
-    """For a root that shares its mounts with the host: prevent the overlay from appearing on the host."""
-    parent_mount = b"/"
-    with open("/proc/self/mountinfo", "rb") as table:
-        for line in table:
-            point = line.split(b" ", 5)[4]
-            if path == point or path.startswith(point.rstrip(b"/") + b"/"):
-                parent_mount = max(parent_mount, point, key=len)
-    kernel.mount(None, parent_mount, None, kernel.MS_PRIVATE)
+def clone_shared_binds(mounts: list[MountPlan]) -> dict[int, int]:
+    """Return detached copies of the sources of binds that propagate to the host, by their index in `mounts`.
+
+    They must be copied before `stop_propagation`, because a source may be on the mount that it changes.
+    """
+    trees = {}
+    for index, entry in enumerate(mounts):
+        is_plain = entry["type"] == "bind" and not (entry["subpath"] or entry["shifted"] or "id_map" in entry)
+        if is_plain and any(flag & kernel.MS_SHARED for flag in entry["propagation"]):
+            try:
+                trees[index] = _clone_tree(os.fsencode(entry["source"]), recursive=entry["recursive"])
+            except OSError as error:
+                raise _mount_failed(entry, error) from error
+    return trees
+
+
+def stop_propagation(path: bytes) -> None:
+    """Make the mount that contains `path` a slave, so that what is mounted at `path` does not appear on the host."""
+    path = os.path.realpath(path)  # /var/run is usually a link.
+    while True:
+        try:
+            kernel.mount(None, path, None, kernel.MS_SLAVE)
+        except OSError as error:
+            if error.errno != errno.EINVAL or path == b"/":
+                raise
+            path = os.path.dirname(path)  # It is not a mount point.
+        else:
+            return
