@@ -27,7 +27,6 @@ from engine.aggregates.values.container.id_map import IdMap
 from engine.aggregates.values.container.selinux import SecurityLabels
 from engine.aggregates.values.drift import Outcome
 from engine.api.http.listener import READER_LIMITS, serve_api
-from engine.api.http.tls import TlsTerminator
 from engine.clock import SystemClock
 from engine.concurrency.bulkhead import Bulkhead, run_forever
 from engine.config import proxies, rootless
@@ -85,7 +84,6 @@ from engine.drivers.linux.volume.snapshots import LinuxSnapshotFiles
 from engine.drivers.linux.volume.table import VOLUME_DRIVERS
 from engine.drivers.plugins.catalog import HostPlugins
 from engine.drivers.plugins.networks import RemoteNetworks
-from engine.drivers.plugins.nri import HostNriPlugins
 from engine.drivers.registry.client import RegistryClient
 from engine.drivers.registry.policy import RegistryPolicy
 from engine.entropy import SystemEntropy
@@ -95,7 +93,9 @@ from engine.operations.refusals import Refusals
 from engine.version import ENGINE_VERSION
 
 if TYPE_CHECKING:
+    from engine.api.http.tls import TlsTerminator
     from engine.builder.facade import Builder
+    from engine.drivers.interfaces.nri import NriPlugins
     from engine.drivers.interfaces.swarm import SwarmDrivers
     from engine.monitoring.metrics import Metrics
     from engine.monitoring.traces import Tracer
@@ -261,6 +261,8 @@ def _prepare(config: DaemonConfig) -> tuple[DaemonConfig, IdMap | None]:
 def _load_tls(config: DaemonConfig) -> TlsTerminator | None:
     if not config.tls:
         return None
+    from engine.api.http.tls import TlsTerminator
+
     tls = TlsTerminator(config)
     tls.load()
     return tls
@@ -431,7 +433,7 @@ def _drivers(
         peers=TlsNetwork(),
         swarm=functools.cache(partial(_swarm_drivers, config, networking, plugins, id_map)),
         checkpoints=LinuxCheckpoints(runtime, folders, config.checkpoint_timeout_s) if config.experimental else None,
-        nri=partial(HostNriPlugins, ENGINE_VERSION),
+        nri=_nri_plugins,
         begin=partial(_begin, runtime, networking, storage, read_only=read_only),
         end_processes=runtime.shutdown,
         leave_clients_attached=runtime.leave_clients_attached,
@@ -457,6 +459,12 @@ def _swarm_drivers(
     from engine.drivers.linux.volume.memory_files import LinuxMemoryFiles
 
     return SwarmDrivers(networking.overlays(), LinuxMemoryFiles(config.exec_root, id_map), CsiStorage(plugins))
+
+
+def _nri_plugins() -> NriPlugins:
+    from engine.drivers.plugins.nri import HostNriPlugins
+
+    return HostNriPlugins(ENGINE_VERSION)
 
 
 def _load_builder() -> type[Builder]:

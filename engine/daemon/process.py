@@ -7,8 +7,8 @@ import os
 import signal
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
+from typing import TYPE_CHECKING
 
-from engine.api.http.tls import TlsTerminator
 from engine.clock import SystemClock
 from engine.concurrency import stack_dump
 from engine.config.daemon import ConfigError, DaemonConfig
@@ -16,6 +16,9 @@ from engine.config.reload import log_level, needing_restart
 from engine.daemon import memory
 from engine.daemon.engine import Engine
 from engine.errors import DriverError
+
+if TYPE_CHECKING:
+    from engine.api.http.tls import TlsTerminator
 
 logger = logging.getLogger("ishmael")
 SIGNALS_TO_FORCE_EXIT = 3

@@ -18,11 +18,13 @@ def test_the_resolver_does_not_import_netlink() -> None:
     assert [name for name in loaded if within(name, "pyroute2")] == []
 
 
-def test_the_engine_imports_neither_restricted_sockets_nor_the_verification_of_signatures() -> None:
+def test_the_engine_imports_nothing_for_options_that_are_off() -> None:
     optional = (
+        "cryptography.x509",
         "engine.api.restricted.grants",
         "engine.api.restricted.guard",
         "engine.drivers.linux.signatures.keys",
+        "engine.drivers.plugins.nri",
         "sigstore",
     )
     assert [name for name in loaded_by("engine.bootstrap") if within(name, *optional)] == []
