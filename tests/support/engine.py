@@ -19,6 +19,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
 from typing import Any, ClassVar
 
@@ -36,6 +37,8 @@ PATIENCE = float(os.environ.get("ISHMAEL_PATIENCE", "1"))
 """Multiplies every time limit of the tests' engines: an emulated machine is several times slower."""
 START_S = 120.0 * PATIENCE
 COMMAND_S = 120.0 * PATIENCE
+POLL_MIN_S = 0.02
+POLL_MAX_S = 0.3
 
 ROOT = Path(__file__).parents[2]
 
@@ -238,7 +241,7 @@ class Engine:
     def load_busybox(self) -> None:
         """Load the image `busybox:latest` with `docker load`."""
         archive = self.root / "busybox.tar"
-        archive.write_bytes(busybox_image().docker_archive("busybox:latest"))
+        archive.write_bytes(_busybox_archive())
         self.cli("load", "-q", "-i", str(archive))
 
     def in_namespace(self, *command: str, check: bool = True) -> subprocess.CompletedProcess[str]:
@@ -246,12 +249,19 @@ class Engine:
         return _run("nsenter", f"--net=/run/netns/{self.name}", *command, check=check)
 
     def wait_for(self, fact: Any, timeout_s: float = 20.0) -> Any:
-        """Repeat a check until its result is truthy."""
-        deadline = time.monotonic() + timeout_s * PATIENCE
-        while not (value := fact()):
-            assert time.monotonic() < deadline, "it did not come true"
-            time.sleep(0.02)
-        return value
+        """Repeat a check until its result is truthy.
+
+        A costly check, such as one that starts a process, is repeated less often as the wait goes on. Otherwise it
+        would take a whole processor from the engines that it waits for.
+        """
+        started_at = time.monotonic()
+        while True:
+            checked_at = time.monotonic()
+            if value := fact():
+                return value
+            now = time.monotonic()
+            assert now - started_at < timeout_s * PATIENCE, "it did not come true"
+            time.sleep(max(POLL_MIN_S, min(5 * (now - checked_at), (now - started_at) / 4, POLL_MAX_S)))
 
     # -- the end -------------------------------------------------------------------------------------------------------
 
@@ -333,6 +343,11 @@ class _UnixConnection(http.client.HTTPConnection):
         self.sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
         self.sock.settimeout(self.timeout)
         self.sock.connect(self._path)
+
+
+@cache
+def _busybox_archive() -> bytes:
+    return busybox_image().docker_archive("busybox:latest")
 
 
 def _run(*command: str, check: bool = True) -> subprocess.CompletedProcess[str]:

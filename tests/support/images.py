@@ -11,6 +11,7 @@ import os
 import subprocess
 import tarfile
 from dataclasses import dataclass, field
+from functools import cache, lru_cache
 
 BUSYBOX = "/bin/busybox"
 
@@ -109,6 +110,7 @@ class TestImage:
         return out.getvalue()
 
 
+@lru_cache(maxsize=8)  # Many tests compress the layer of busybox.
 def compressed(layer: bytes, how: str, *, oci: bool = False) -> tuple[bytes, str]:
     base = "application/vnd.oci.image.layer.v1.tar" if oci else "application/vnd.docker.image.rootfs.diff.tar"
     joint = "+" if oci else "."
@@ -141,6 +143,7 @@ def layer_of(files: dict[str, bytes | None], **extra: object) -> bytes:
     return out.getvalue()
 
 
+@cache
 def busybox_layer() -> bytes:
     """Return busybox and links for all its applets, with the directories that a container expects."""
     out = io.BytesIO()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import collections.abc
 import enum
 import types
+from functools import cache
 from typing import Annotated, Any, NewType, Union, get_args, get_origin
 
 import msgspec
@@ -36,6 +37,7 @@ def values(type_: Any) -> st.SearchStrategy[Any]:
     return _composed(type_, get_origin(type_), get_args(type_))
 
 
+@cache
 def structs(type_: type[msgspec.Struct]) -> st.SearchStrategy[Any]:
     """Instances in which any of the optional fields may have their defaults."""
     required, optional = {}, {}
