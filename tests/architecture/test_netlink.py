@@ -14,7 +14,10 @@ HEADERS = ("IHHII", "HH")
 def test_one_module_opens_netlink_sockets_and_packs_nothing() -> None:
     sockets, packed = [], []
     for file in (ROOT / "engine").rglob("*.py"):
-        name, tree = str(file.relative_to(ROOT)), ast.parse(file.read_text())
+        source = file.read_text()
+        if not any(word in source for word in ("AF_NETLINK", *HEADERS)):
+            continue
+        name, tree = str(file.relative_to(ROOT)), ast.parse(source)
         if any(isinstance(node, ast.Attribute) and node.attr == "AF_NETLINK" for node in ast.walk(tree)):
             sockets.append(name)
         texts = [node.value for node in ast.walk(tree) if isinstance(node, ast.Constant)]

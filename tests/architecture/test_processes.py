@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import re
 from collections.abc import Iterator
 
 from tests.architecture.imports import modules, within
@@ -50,6 +51,9 @@ def starts_process(tree: ast.AST) -> Iterator[bool]:
 
 
 def test_every_process_is_sandboxed_or_has_a_reason() -> None:
-    starting = {name for name, path in modules().items() if any(starts_process(ast.parse(path.read_text())))}
+    words = STARTING | {name.rpartition(".")[0] for name in AMBIGUOUS}
+    sources = {name: path.read_text() for name, path in modules().items()}
+    candidates = (name for name, source in sources.items() if not words.isdisjoint(re.findall(r"\w+", source)))
+    starting = {name for name in candidates if any(starts_process(ast.parse(sources[name])))}
     assert {name for name in starting if not within(name, *SANDBOX, *EXCEPTIONS)} == set()
     assert [name for name in EXCEPTIONS if not any(within(module, name) for module in starting)] == []

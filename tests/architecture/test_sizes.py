@@ -23,18 +23,19 @@ TABLES = frozenset(
 """These may be longer, because each is one `match` or one document with a line or two for each case."""
 
 
-def nodes() -> Iterator[tuple[str, ast.AST]]:
-    """(module, node) for every node of every module."""
+def nodes(word: str) -> Iterator[tuple[str, ast.AST]]:
+    """(module, node) for every node of every module whose source has the word."""
     for name, path in modules().items():
-        for node in ast.walk(ast.parse(path.read_text())):
-            yield name, node
+        if word in (source := path.read_text()):
+            for node in ast.walk(ast.parse(source)):
+                yield name, node
 
 
 def test_no_constructor_takes_more_than_seven_parameters() -> None:
     """Records (`msgspec.Struct`, dataclasses) are exempt: they have no constructor of their own, and their fields are
     passed by name."""
     violations = []
-    for name, node in nodes():
+    for name, node in nodes("__init__"):
         if isinstance(node, ast.FunctionDef) and node.name == "__init__":
             arguments = node.args
             count = len([*arguments.posonlyargs, *arguments.args, *arguments.kwonlyargs]) - 1
@@ -45,7 +46,7 @@ def test_no_constructor_takes_more_than_seven_parameters() -> None:
 
 def test_no_function_is_longer_than_sixty_lines() -> None:
     violations = []
-    for name, node in nodes():
+    for name, node in nodes("def"):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             lines = (node.end_lineno or node.lineno) - node.lineno + 1
             if lines > LINES_MAX and f"{name}.{node.name}" not in TABLES:
@@ -67,5 +68,6 @@ def test_the_engine_is_typed() -> None:
     """`Any` switches the type checker off. The remaining uses are JSON of other programs and arguments that decorators
     pass on."""
     lines = sum(path.read_text().count("\n") for name, path in modules().items() if within(name, "engine"))
-    count = sum(isinstance(node, ast.Name) and node.id == "Any" for name, node in nodes() if within(name, "engine"))
+    candidates = (node for name, node in nodes("Any") if within(name, "engine"))
+    count = sum(isinstance(node, ast.Name) and node.id == "Any" for node in candidates)
     assert 1000 * count / lines < ANY_PER_THOUSAND_LINES
