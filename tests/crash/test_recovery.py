@@ -19,6 +19,7 @@ import pytest
 
 from replay.verify.hash_chain import verify
 from tests.crash.workload import ENDLESS, Workload, check_log, runs_of
+from tests.e2e.conftest import clear
 from tests.support.audit import events_of, settled_without_leaks
 from tests.support.engine import Engine, running_engine
 from tests.support.servers.registry import tool
@@ -26,8 +27,25 @@ from tests.support.servers.registry import tool
 pytestmark = pytest.mark.root
 
 
+@pytest.fixture(scope="module")
+def module_engine() -> Iterator[Engine]:
+    with running_engine() as engine:
+        yield engine
+
+
 @pytest.fixture
-def engine() -> Iterator[Engine]:
+def engine(module_engine: Engine) -> Iterator[Engine]:
+    """The module's engine, which has only busybox when the test begins."""
+    yield module_engine
+    print(module_engine.log_tails())
+    if module_engine.process is None:
+        module_engine.start()
+    clear(module_engine)
+
+
+@pytest.fixture
+def new_engine() -> Iterator[Engine]:
+    """An engine without a history."""
     with running_engine() as engine:
         yield engine
 
@@ -64,10 +82,11 @@ def kill_process(pid: int) -> None:
 def test_containers_run_on_while_the_engine_is_away(engine: Engine, end: str) -> None:
     run(engine, "worker", Workload(lines=ENDLESS), "-p", "80")
     pid = state_of(engine, "worker")["Pid"]
+    log = log_of(engine, "worker")
     status = getattr(engine, end)()
     assert end == "kill" or status == 0
-    before = runs_of_file(engine, pid)
-    engine.wait_for(lambda: runs_of_file(engine, pid) > before)  # the container's output is still written to its log
+    before = runs_of_file(log, pid)
+    engine.wait_for(lambda: runs_of_file(log, pid) > before)  # the container's output is still written to its log
     engine.start()
     assert state_of(engine, "worker")["Pid"] == pid
     assert state_of(engine, "worker")["Running"] is True
@@ -75,8 +94,7 @@ def test_containers_run_on_while_the_engine_is_away(engine: Engine, end: str) ->
     settled_without_leaks(engine)
 
 
-def runs_of_file(engine: Engine, pid: int) -> int:
-    (log,) = (engine.data_root / "containers").glob("*/*-json.log")
+def runs_of_file(log: Path, pid: int) -> int:
     assert Path(f"/proc/{pid}").exists()
     return sum(runs_of(log)["stdout"])
 
@@ -211,47 +229,49 @@ def test_policies_start_stopped_containers_at_boot_as_docker_does(engine: Engine
 
 
 @pytest.mark.parametrize("engine_dies", [False, True])
-def test_with_the_supervisor_gone_its_containers_are_ended_and_reported_lost(engine: Engine, engine_dies: bool) -> None:
+def test_with_the_supervisor_gone_its_containers_are_ended_and_reported_lost(
+    new_engine: Engine, engine_dies: bool
+) -> None:
     """They could no longer be stopped or attached to, and their exit code would be lost, so they are not left
     running."""
-    run(engine, "worker", Workload(lines=ENDLESS), "-p", "80")
-    run(engine, "steady", Workload(lines=ENDLESS), "--restart", "always")
-    run(engine, "frozen", Workload(lines=ENDLESS))
-    engine.out("pause", "frozen")  # on cgroup version 1 a frozen process cannot be killed
-    frozen = state_of(engine, "frozen")["Pid"]
-    engine.out("create", "--name", "idle", "busybox", "true")
-    pid = state_of(engine, "worker")["Pid"]
-    engine.out("exec", "-d", "worker", "sleep", "1000")
+    run(new_engine, "worker", Workload(lines=ENDLESS), "-p", "80")
+    run(new_engine, "steady", Workload(lines=ENDLESS), "--restart", "always")
+    run(new_engine, "frozen", Workload(lines=ENDLESS))
+    new_engine.out("pause", "frozen")  # on cgroup version 1 a frozen process cannot be killed
+    frozen = state_of(new_engine, "frozen")["Pid"]
+    new_engine.out("create", "--name", "idle", "busybox", "true")
+    pid = state_of(new_engine, "worker")["Pid"]
+    new_engine.out("exec", "-d", "worker", "sleep", "1000")
     if engine_dies:
-        engine.kill()
-    engine.end_supervisor()
+        new_engine.kill()
+    new_engine.end_supervisor()
     if engine_dies:
-        engine.start()
-    engine.wait_for(lambda: not is_alive(pid) and not is_alive(frozen))
-    engine.wait_for(lambda: not state_of(engine, "worker")["Running"])
-    settled_without_leaks(engine)
-    assert state_of(engine, "worker")["ExitCode"] == 255
-    engine.wait_for(lambda: state_of(engine, "steady")["Running"])
-    assert state_of(engine, "idle")["Status"] == "created"
-    assert [event.event.lost for event in events_of(engine) if event.event.NAME == "container.exited"][:2] == [
+        new_engine.start()
+    new_engine.wait_for(lambda: not is_alive(pid) and not is_alive(frozen))
+    new_engine.wait_for(lambda: not state_of(new_engine, "worker")["Running"])
+    settled_without_leaks(new_engine)
+    assert state_of(new_engine, "worker")["ExitCode"] == 255
+    new_engine.wait_for(lambda: state_of(new_engine, "steady")["Running"])
+    assert state_of(new_engine, "idle")["Status"] == "created"
+    assert [event.event.lost for event in events_of(new_engine) if event.event.NAME == "container.exited"][:2] == [
         True,
         True,
     ]
-    assert engine.out("run", "--rm", "busybox", "echo", "next") == "next"
+    assert new_engine.out("run", "--rm", "busybox", "echo", "next") == "next"
 
 
-def test_the_engine_outlives_that_starting_supervisors_are_killed_too(engine: Engine) -> None:
+def test_the_engine_outlives_that_starting_supervisors_are_killed_too(new_engine: Engine) -> None:
     """The kernel may do this when memory is short: one supervisor after the other is killed."""
-    engine.out("run", "--rm", "busybox", "true")  # an idle engine has no supervisor
+    new_engine.out("run", "--rm", "busybox", "true")  # an idle engine has no supervisor
     killed, deadline = set[int](), time.monotonic() + 1.5
     while time.monotonic() < deadline:
-        killed |= set(engine.supervisors())
-        engine.end_supervisor()
+        killed |= set(new_engine.supervisors())
+        new_engine.end_supervisor()
     assert len(killed) > 3
-    assert engine.process is not None
-    assert engine.process.poll() is None
-    assert engine.out("run", "--rm", "busybox", "echo", "next") == "next"
-    settled_without_leaks(engine)
+    assert new_engine.process is not None
+    assert new_engine.process.poll() is None
+    assert new_engine.out("run", "--rm", "busybox", "echo", "next") == "next"
+    settled_without_leaks(new_engine)
 
 
 # -- projections and caches --------------------------------------------------------------------------------------------
@@ -290,36 +310,36 @@ def answers(engine: Engine, until: str) -> dict[str, bytes]:
     return bodies
 
 
-def test_without_any_view_or_cache_the_answers_are_the_same_bytes(engine: Engine) -> None:
+def test_without_any_view_or_cache_the_answers_are_the_same_bytes(new_engine: Engine) -> None:
     """SYS-06, VOL-11."""
-    populate(engine)
-    settled_without_leaks(engine)
+    populate(new_engine)
+    settled_without_leaks(new_engine)
     until = f"{time.time():.9f}"
-    before = answers(engine, until)
+    before = answers(new_engine, until)
     assert before[f"/events?since=0&until={until}"].count(b"\n") > 20
-    assert engine.stop() == 0
-    for file in [*engine.data_root.glob("views*.db*"), engine.data_root / "engine-id"]:
+    assert new_engine.stop() == 0
+    for file in [*new_engine.data_root.glob("views*.db*"), new_engine.data_root / "engine-id"]:
         if file.name.startswith("views"):
             file.unlink()
-    engine.start()
-    assert answers(engine, until) == before
-    engine.kill()
-    for file in engine.data_root.glob("views*.db*"):
+    new_engine.start()
+    assert answers(new_engine, until) == before
+    new_engine.kill()
+    for file in new_engine.data_root.glob("views*.db*"):
         file.write_bytes(b"no database at all")
-    engine.start()
-    assert answers(engine, until) == before
+    new_engine.start()
+    assert answers(new_engine, until) == before
 
 
 # -- verification of the log -------------------------------------------------------------------------------------------
 
 
 def test_a_byte_flipped_anywhere_in_the_stored_events_is_found_with_its_position(
-    engine: Engine, tmp_path: Path
+    new_engine: Engine, tmp_path: Path
 ) -> None:
-    populate(engine)
-    engine.stop()
-    original = (engine.data_root / "events.db").read_bytes()
-    head = len(events_of(engine))
+    populate(new_engine)
+    new_engine.stop()
+    original = (new_engine.data_root / "events.db").read_bytes()
+    head = len(events_of(new_engine))
     copy = tmp_path / "events.db"
     for position in range(1, head + 1, max(1, head // 25)):
         for column in ("originator_id", "topic", "state"):
