@@ -20,6 +20,11 @@ demo: setup
 test: setup tools check
 	$(PYTEST) -n 3 --dist loadfile
 
+# The suite with larger samples of seeds and kills, and with the tests that have the mark `long` (tests/README.md).
+.PHONY: test-long
+test-long: setup tools
+	ISHMAEL_LONG=1 $(PYTEST) -n 3 --dist loadfile $(TESTS)
+
 # The suite with the oldest libraries that pyproject.toml allows. To run a part: make test-lowest TESTS=tests/unit/api.
 LOWEST := .venv-lowest
 .PHONY: test-lowest
@@ -43,8 +48,9 @@ quick: setup
 	$(PYTEST) -n auto --dist loadfile -m "not root and not slow" tests/unit
 
 # Long crash tests: 50 kills at random moments, 100 kills during transfers of images, 200 networks with 500 endpoints,
-# 6 deaths of each operation, and pulls over 200 faulty networks. The suite uses 6, 6, 16, 2 and 12. Then the kills again
+# 6 deaths of each operation, and pulls over 200 faulty networks. The suite uses 3, 2, 6, 1 and 4. Then the kills again
 # without the runner.
+crash: export ISHMAEL_LONG = 1
 crash: setup tools
 	ISHMAEL_CRASHES=50 ISHMAEL_IMAGE_CRASHES=100 ISHMAEL_NETWORKS=200 ISHMAEL_CRASH_SAMPLE=6 \
 	  $(BIN)/python -m pytest tests/crash -s
@@ -112,7 +118,7 @@ upgrade: setup tools
 replacements: setup tools
 	ISHMAEL_REPLACEMENTS=20 $(BIN)/python -m pytest -s --timeout 900 tests/e2e/network/test_held_ports.py -k compose
 
-# Races that fast clients could win, with a thousand attempts each. The suite makes eight.
+# Races that fast clients could win, with a thousand attempts each. The suite makes four.
 .PHONY: races
 races: setup tools
 	ISHMAEL_TRIES=1000 $(BIN)/python -m pytest --timeout 7200 tests/e2e/api/test_response_consistency.py
@@ -144,13 +150,13 @@ full-disk: setup tools
 	ISHMAEL_DISK_TRIAL=full $(BIN)/python -m pytest -s tests/e2e/disk/test_keep_free.py \
 	  tests/e2e/undo/test_limits.py -k 'flood or container_gets'
 
-# Clusters of consensus cores in one process, by seed. One takes 30 ms of CPU time; `make test` runs 1,000. Failed seeds
+# Clusters of consensus cores in one process, by seed. One takes 30 ms of CPU time; `make test` runs 200. Failed seeds
 # are printed, and `python -m tests.unit.raft.simulation SEED` repeats one.
 simulate-raft: SEEDS = 100000
 simulate-raft: setup
 	$(BIN)/python -m tests.unit.raft.simulation --first $(FIRST) --count $(SEEDS) --jobs $(JOBS)
 
-# Swarms of whole engines in one process, by seed. One takes half a second; `make test` runs 50.
+# Swarms of whole engines in one process, by seed. One takes half a second; `make test` runs 10.
 simulate-swarm: SEEDS = 5000
 simulate-swarm: setup
 	$(BIN)/python -m tests.simulation --swarm --first $(FIRST) --count $(SEEDS) --jobs $(JOBS)
@@ -187,9 +193,10 @@ stack-update: setup tools
 
 # Three and five real managers under load: 50 leaders killed, 10 partitions and a full disk for each. Then the faults
 # that take too long for the suite. Needs root.
+crash-swarm: export ISHMAEL_LONG = 1
 crash-swarm: setup
 	ISHMAEL_SWARM_KILLS=50 $(BIN)/python -m pytest -s --timeout 0 tests/crash/test_swarm_under_load.py
-	ISHMAEL_SWARM_FAULTS=all $(BIN)/python -m pytest tests/e2e/swarm/test_swarm_recovery.py
+	$(BIN)/python -m pytest tests/e2e/swarm/test_swarm_recovery.py
 
 # Every operation, every point, each process that can die: about 5,000 deaths, 50 minutes on two processors. Updates
 # docs/reliability.md.

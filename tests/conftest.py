@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import os
 import time
 from collections.abc import AsyncIterator, Iterator
@@ -10,6 +11,7 @@ from pathlib import Path
 import pytest
 from hypothesis import settings
 
+from tests.sampling import IS_LONG_RUN
 from tests.support.containers import RuntimeFixture, make_busybox, runtime_fixture
 from tests.support.engine import Engine
 from tests.support.start_paths import START_PATHS, using_start_path
@@ -17,6 +19,9 @@ from tests.support.start_paths import START_PATHS, using_start_path
 # Machines are shared and busy: a slow example is not a failure.
 settings.register_profile("ishmael", deadline=None)
 settings.load_profile("ishmael")
+
+# Tests create many objects and few cycles. With the default, a quarter of the time of some is spent on collections.
+gc.set_threshold(10_000)
 
 SETTLE_S = 10.0
 """The time limit for killed processes and namespaces to disappear from the kernel."""
@@ -37,6 +42,18 @@ def pytest_configure() -> None:
     for name in list(os.environ):
         if name.startswith(("DOCKER_", "BUILDX_", "BUILDKIT_", "COMPOSE_")):
             del os.environ[name]
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    for item in items:
+        if item.get_closest_marker("long") and not IS_LONG_RUN:
+            item.add_marker(pytest.mark.skip(reason="`make test-long` runs it, or ISHMAEL_LONG=1"))
+
+
+def pytest_collection_finish() -> None:
+    """Exclude modules and tests from garbage collection, because they live as long as the session."""
+    gc.collect()
+    gc.freeze()
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:

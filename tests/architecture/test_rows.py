@@ -1,4 +1,4 @@
-"""Every row of Docker's behaviour is named in a test, or has a reason for having none.
+"""Every row of Docker's behaviour is named in a test of `make test`, or has a reason for having none.
 
 The table in docs/reference is not compared literally, because it changes with every test. It must contain every row.
 """
@@ -9,7 +9,7 @@ from tests.support import rows
 
 
 def test_every_row_has_a_test_or_says_why_not() -> None:
-    tests = rows.tests_by_row()
+    tests = rows.tests_by_row(with_long=False)
     bare = [row.id for row in rows.rows() if not row.missing and row.id not in tests]
     assert bare == []
 

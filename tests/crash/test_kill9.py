@@ -23,6 +23,7 @@ from engine.aggregates.container.state import ContainerState
 from replay.log.state import StateAt
 from tests.crash.clients import STEADY_IMAGE, Client, agree, at_work, keep, one_life, push_images
 from tests.crash.workload import ENDLESS, Workload, check_log
+from tests.sampling import sample_size
 from tests.support.audit import containers_of, events_of, settled_without_leaks, world_of
 from tests.support.engine import Engine, running_engine
 from tests.support.network.neighbour_host import standing_in
@@ -30,7 +31,7 @@ from tests.support.servers.registry import running_registry
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(3600)]
 
-CRASHES = int(os.environ.get("ISHMAEL_CRASHES", "6"))
+CRASHES = sample_size(3, long=6, variable="ISHMAEL_CRASHES")
 STEADY = 20
 CLIENTS = 4
 STOPPED_CODES = frozenset({137, 143})

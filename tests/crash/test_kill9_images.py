@@ -20,6 +20,7 @@ import pytest
 
 from replay.log.state import StateAt
 from tests.crash.clients import Client, Thing, agree, at_work, one_life
+from tests.sampling import sample_size
 from tests.support.audit import settled_without_leaks
 from tests.support.engine import Engine, running_engine
 from tests.support.images import TestImage, image_of, layer_of
@@ -29,7 +30,7 @@ from tests.unit.drivers.registry.test_client import answer, serving
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(3600)]
 
-CRASHES = int(os.environ.get("ISHMAEL_IMAGE_CRASHES", "6"))
+CRASHES = sample_size(2, long=6, variable="ISHMAEL_IMAGE_CRASHES")
 CLIENTS = 3
 KINDS = 4
 """The number of images of each client: each shares a layer with those of all others, and has its own layer."""

@@ -20,12 +20,13 @@ import pytest
 
 from replay.log.state import StateAt
 from tests.e2e.daemon.test_doctor import found
+from tests.sampling import sample_size
 from tests.support.audit import containers_of, settled_without_leaks
 from tests.support.engine import Engine, running_engine
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(3600)]
 
-NETWORKS = int(os.environ.get("ISHMAEL_NETWORKS", "16"))
+NETWORKS = sample_size(6, long=16, variable="ISHMAEL_NETWORKS")
 ENDPOINTS = NETWORKS * 5 // 2
 CLIENTS = 3
 KILLS = max(2, NETWORKS // 20)

@@ -13,12 +13,13 @@ import pytest
 
 from tests.crash.test_recovery import state_of
 from tests.crash.workload import ENDLESS, Workload
+from tests.sampling import sample_size
 from tests.support.audit import settled_without_leaks
 from tests.support.engine import Engine, running_engine
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1800)]
 
-STEPS = 6 if "ISHMAEL_CRASHES" not in os.environ else 30
+STEPS = sample_size(3, long=6) if "ISHMAEL_CRASHES" not in os.environ else 30
 STEP_S = 0.036 / STEPS
 """A start takes 10 to 20 ms, a forced removal a little less."""
 

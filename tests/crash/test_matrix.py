@@ -34,6 +34,7 @@ from replay.verify.hash_chain import verify
 from tests.crash.points.control import VARIABLE, Control
 from tests.crash.points.nursery import Nursery
 from tests.crash.points.operations import OPERATIONS, Buildx, Call, Place, look, tidy
+from tests.sampling import sample_size
 from tests.support.audit import TRASH, events_of, settled_without_leaks
 from tests.support.engine import Engine
 from tests.support.network.neighbour_host import standing_in
@@ -42,7 +43,7 @@ from tests.support.servers.registry import running_registry
 pytestmark = [pytest.mark.root, pytest.mark.timeout(7200)]
 
 FULL = os.environ.get("ISHMAEL_CRASH_MATRIX") == "full"
-SAMPLE = int(os.environ.get("ISHMAEL_CRASH_SAMPLE", "2"))
+SAMPLE = sample_size(1, long=2, variable="ISHMAEL_CRASH_SAMPLE")
 """The number of points of each operation in a sample."""
 PART = os.environ.get("ISHMAEL_CRASH_PART", "1/1")
 """The part of the points to try, of how many parts, so that several machines can share the work."""

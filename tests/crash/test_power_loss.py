@@ -1,4 +1,4 @@
-"""The power fails five times: everything that a client was told exists afterwards.
+"""The power fails several times: everything that a client was told exists afterwards.
 
 The data root is a small file system. While the engine is stopped, the contents of its disk are copied. Then the engine
 is killed and continues with the copy, which has nothing that was only in the page cache.
@@ -18,11 +18,12 @@ from uuid import uuid4
 import pytest
 
 from replay.verify.hash_chain import verify
+from tests.sampling import sample_size
 from tests.support.engine import Engine
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
 DISK_BYTES = 160 << 20
-LOSSES = int(os.environ.get("ISHMAEL_POWER_LOSSES", "5"))
+LOSSES = sample_size(2, long=5, variable="ISHMAEL_POWER_LOSSES")
 
 
 class Machine:

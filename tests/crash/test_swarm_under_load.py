@@ -31,7 +31,7 @@ DESCRIPTORS_PER_PEER = 8
 """Connections for Raft, calls and sessions, in both directions."""
 
 
-@pytest.fixture(scope="module", params=[3, 5], ids=["three", "five"])
+@pytest.fixture(scope="module", params=[3, pytest.param(5, marks=pytest.mark.long)], ids=["three", "five"])
 def managers(request: pytest.FixtureRequest) -> Iterator[Hosts]:
     """They seal their history often, so that one that was away needs a snapshot."""
     with running_hosts(request.param) as hosts:

@@ -12,6 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.sampling import sample_size
+
 FOUND = {
     196: "a failure to delete one kept object, which made all others start over",
     21004521: "a repair that fails three times, and is left to the doctor",
@@ -50,8 +52,8 @@ def simulate(*arguments: str) -> str:
     return done.stdout
 
 
-SEEDS = int(os.environ.get("ISHMAEL_SIMULATIONS", "200"))
-AT_ONCE = -(-SEEDS // 8)
+SEEDS = sample_size(25, long=200, variable="ISHMAEL_SIMULATIONS")
+AT_ONCE = max(25, -(-SEEDS // 8))
 
 
 @pytest.mark.timeout(0 if "ISHMAEL_SIMULATIONS" in os.environ else 600)

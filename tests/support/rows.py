@@ -53,19 +53,21 @@ def named_in(text: str) -> Iterator[str]:
         yield from (f"{family}-{digits}" for digits in re.findall(r"\d\d", more))
 
 
-def tests_by_row() -> Mapping[str, list[str]]:
-    """Return row -> `path::test`, in the order of files and lines."""
+def tests_by_row(*, with_long: bool) -> Mapping[str, list[str]]:
+    """Return row -> `path::test`, in the order of files and lines; `with_long` includes tests with that mark."""
     tests: dict[str, list[str]] = {}
     for path in sorted((ROOT / "tests").rglob("test_*.py")):
         for node in ast.walk(ast.parse(path.read_text())):
             if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef) and node.name.startswith("test_"):
+                if not with_long and "pytest.mark.long" in map(ast.unparse, node.decorator_list):
+                    continue
                 for row in dict.fromkeys(named_in(ast.get_docstring(node) or "")):
                     tests.setdefault(row, []).append(f"{path.relative_to(ROOT)}::{node.name}")
     return tests
 
 
 def render() -> str:
-    tests = tests_by_row()
+    tests = tests_by_row(with_long=True)
     lines = []
     for row in rows():
         links = "<br>".join(f"`{test.removeprefix('tests/')}`" for test in tests.get(row.id, ()))

@@ -20,11 +20,12 @@ from typing import Any
 import pytest
 
 from engine.api.routes.container.inspect import START_WAIT_S
+from tests.sampling import sample_size
 from tests.support.clients.hijacked import hijacked
 from tests.support.engine import Engine
 from tests.support.images import image_of, layer_of
 
-TRIES = int(os.environ.get("ISHMAEL_TRIES", "8"))
+TRIES = sample_size(4, long=8, variable="ISHMAEL_TRIES")
 ALL = "stream=1&stdout=1&stderr=1"
 
 

@@ -13,11 +13,12 @@ from random import Random
 
 import pytest
 
+from tests.sampling import sample_size
 from tests.support.clients.buildx import install_buildx
 from tests.support.engine import Engine
 
 pytestmark = pytest.mark.root
-ROUNDS = int(os.environ.get("ISHMAEL_BUILD_EDITS", "6"))
+ROUNDS = sample_size(3, long=6, variable="ISHMAEL_BUILD_EDITS")
 SEED = int(os.environ.get("ISHMAEL_BUILD_SEED", "0"))
 PATHS = ("a.txt", "b.txt", "c.md", "d/a.txt", "d/b.md", "d/e/a.txt")
 INSTRUCTIONS = (

@@ -8,11 +8,13 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
+from itertools import cycle, islice
 from pathlib import Path
 
 import pytest
 
 from tests.e2e.daemon.test_doctor import doctor, mended
+from tests.sampling import sample_size
 from tests.support.engine import Engine, running_engine
 from tests.support.network.neighbour_host import fetch_locally
 
@@ -75,7 +77,7 @@ def test_two_engines_leave_each_other_alone(engine: Engine, second: Engine) -> N
         serve(member, f"default{number}", 8080 + number)
         serve(member, f"own{number}", 8090 + number, "--network", "own")
     repairs_before = {each: len(mended(each)) for each in (engine, second)}
-    for member in (engine, second, engine):
+    for member in islice(cycle((engine, second)), sample_size(2, long=3)):
         for end in (member.stop, member.kill):
             end()
             member.start()

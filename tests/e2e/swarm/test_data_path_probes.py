@@ -16,6 +16,7 @@ def conditions(engine: Engine) -> set[tuple[str, str]]:
     return {(condition["Kind"], condition["Subject"]) for condition in engine.json("/health")["Conditions"]}
 
 
+@pytest.mark.long
 def test_a_blocked_port_and_a_small_mtu_are_distinguished_and_clear_after_healing() -> None:
     with running_hosts(3) as hosts:
         manager, blocked, narrow = hosts.engines

@@ -101,6 +101,7 @@ def test_the_swarm_goes_on_without_its_leader(managers: Hosts) -> None:
     old.wait_for(lambda: node_id(new) in old.replay("log", "--json", "-n", "1", "--name", "cluster.led").stdout)
 
 
+@pytest.mark.long
 def test_a_follower_with_an_older_copy_of_its_log_counts_for_the_majority_again(
     managers: Hosts, tmp_path: Path
 ) -> None:
@@ -153,6 +154,7 @@ def test_workers_are_promoted_and_managers_demoted(hosts: Hosts) -> None:
     first.wait_for(lambda: first.request("GET", "/secrets")[0] == 200 and secrets(first) == ["s", "t"])
 
 
+@pytest.mark.long
 def test_without_a_majority_reads_go_on_and_writes_say_why(managers: Hosts) -> None:
     """SWM-19: everything works again when the others are back."""
     alone, *others = managers.engines

@@ -6,7 +6,6 @@ tests/simulation/swarm/test_recovery.py has more variants of each fault, on a si
 from __future__ import annotations
 
 import contextlib
-import os
 import re
 import shutil
 import subprocess
@@ -25,7 +24,6 @@ from tests.support.swarm import Hosts, dropping, nodes, running_hosts
 pytestmark = pytest.mark.root
 ON_WORKER = ("--constraint", "node.role==worker")
 EXITS_CLEANLY = "trap 'exit 0' TERM; sleep 9999 & wait"
-long_running = pytest.mark.skipif(os.environ.get("ISHMAEL_SWARM_FAULTS") != "all", reason="`make crash-swarm` runs it")
 
 
 @pytest.fixture(scope="module")
@@ -76,6 +74,7 @@ def swarm_error(engine: Engine) -> str:
     return engine.json("/info")["Swarm"]["Error"]
 
 
+@pytest.mark.long
 def test_a_manager_whose_port_is_closed_is_unreachable_and_runs_its_tasks(hosts: Hosts) -> None:
     hosts.make_swarm(3)
     leader, other, closed = hosts.engines
@@ -90,7 +89,7 @@ def test_a_manager_whose_port_is_closed_is_unreachable_and_runs_its_tasks(hosts:
     closed.wait_for(lambda: listed(closed).get("host3") == "Ready Reachable", 60)
 
 
-@long_running
+@pytest.mark.long
 def test_a_manager_that_reboots_with_another_address_counts_for_the_majority(hosts: Hosts) -> None:
     hosts.make_swarm(3)
     leader, other, moved = hosts.engines
@@ -118,6 +117,7 @@ def test_of_two_conflicting_requests_to_different_managers_one_is_refused(hosts:
         assert sorted(request.result()[0] // 100 for request in (use, removal)) == [2, 4]
 
 
+@pytest.mark.long
 def test_a_removed_manager_does_not_answer_from_its_old_state(hosts: Hosts) -> None:
     hosts.make_swarm(3)
     leader, _, removed = hosts.engines
@@ -129,7 +129,7 @@ def test_a_removed_manager_does_not_answer_from_its_old_state(hosts: Hosts) -> N
     removed.wait_for(lambda: "it was removed" in removed.cli("node", "ls", check=False).stderr)
 
 
-@long_running
+@pytest.mark.long
 def test_a_worker_that_reaches_only_a_follower_is_ready_and_gets_tasks(hosts: Hosts) -> None:
     hosts.make_swarm(2)
     leader, _, worker = hosts.engines
@@ -162,6 +162,7 @@ def test_a_node_that_was_cut_off_keeps_its_task_and_no_earlier_crash_is_blamed(h
     explanation(manager, "web", "The update .* is not finished.*insufficient resources")
 
 
+@pytest.mark.long
 def test_jobs_and_services_run_again_after_a_copied_log_is_restored(hosts: Hosts, tmp_path: Path) -> None:
     """First on the same machine, then on a new one."""
     manager, worker, new = hosts.engines
@@ -209,7 +210,7 @@ def test_jobs_and_services_run_again_after_a_copied_log_is_restored(hosts: Hosts
     assert listed(new) == {"host2": "Ready", "host3": "Ready Leader"}
 
 
-@long_running
+@pytest.mark.long
 def test_a_pause_of_six_seconds_costs_no_task(hosts: Hosts) -> None:
     """With the default heartbeat, on a worker and on the leader."""
     hosts.make_swarm(2)
@@ -224,7 +225,7 @@ def test_a_pause_of_six_seconds_costs_no_task(hosts: Hosts) -> None:
     assert {task["ID"] for task in tasks(follower, "web")} == task_ids
 
 
-@long_running
+@pytest.mark.long
 def test_a_manager_whose_whole_disk_went_back_counts_for_the_majority_again(hosts: Hosts) -> None:
     hosts.make_swarm(3)
     leader, other, restored = hosts.engines
@@ -243,7 +244,7 @@ def test_a_manager_whose_whole_disk_went_back_counts_for_the_majority_again(host
     assert restored.out("secret", "ls", "--format", "{{.Name}}").split() == ["forgotten", "later"]
 
 
-@long_running
+@pytest.mark.long
 def test_a_manager_with_a_full_disk_is_down_on_the_others_and_says_why(hosts: Hosts) -> None:
     leader, _, full = hosts.engines
     with contextlib.ExitStack() as undo:
@@ -263,7 +264,7 @@ def test_a_manager_with_a_full_disk_is_down_on_the_others_and_says_why(hosts: Ho
         full.wait_for(lambda: listed(full).get("host3") == "Ready Reachable", 60)
 
 
-@long_running
+@pytest.mark.long
 def test_a_crash_loop_slows_down_and_is_reported_until_an_update(hosts: Hosts) -> None:
     manager = hosts[0]
     manager.cli("swarm", "init")

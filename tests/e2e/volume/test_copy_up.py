@@ -74,6 +74,11 @@ def test_nothing_is_copied_where_that_is_not_wanted(engine: Engine) -> None:
     assert [path.name for path in data(engine, "used").iterdir()] == ["mine"]
 
 
+@pytest.mark.parametrize(
+    "module_engine",
+    ["overlay", *(pytest.param(kind, marks=pytest.mark.long) for kind in ("vfs", "remapped"))],
+    indirect=True,
+)
 def test_a_create_that_an_engine_did_not_live_to_see_is_finished(engine: Engine) -> None:
     """The intent has no outcome: the next engine fills the volume completely."""
     engine.cli("run", "--name", "many", "busybox", "sh", "-c", "mkdir /m; for i in $(seq 3000); do echo > /m/$i; done")

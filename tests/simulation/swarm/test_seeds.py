@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from tests.sampling import sample_size
 from tests.simulation.test_simulation import simulate
 
 FOUND = {
@@ -16,7 +17,7 @@ FOUND = {
     6076: "a worker that restarts while the only manager that it knows is demoted",
 }
 """Seeds that found a fault. When the engine changes, they become ordinary seeds; test_stories.py keeps the cases."""
-SEEDS = sorted({*range(50), *FOUND})
+SEEDS = sorted({*range(sample_size(10, long=50)), *FOUND})
 
 
 @pytest.mark.timeout(600)

@@ -20,6 +20,7 @@ from engine.raft.force_new_cluster import force_new_cluster
 from engine.raft.node import NotLeaderError, OutcomeUnknownError
 from replay.log.reader import LogReader
 from replay.verify.hash_chain import verify
+from tests.sampling import sample_size
 from tests.simulation.simulation import determined
 from tests.support.models.counter import CAUSE, COUNTER, Add, End
 from tests.unit.eventlog.test_model import limit_pages
@@ -27,7 +28,7 @@ from tests.unit.raft.cluster import network
 
 pytestmark = pytest.mark.slow
 
-SEEDS = 20
+SEEDS = sample_size(5, long=20)
 
 
 @pytest.fixture
@@ -243,12 +244,12 @@ async def test_one_survivor_becomes_a_new_cluster_with_all_that_it_has(tmp_path:
         await net.join(survivor, PeerID(4))
 
 
-@pytest.mark.parametrize("first", range(0, SEEDS, 10))
+@pytest.mark.parametrize("first", range(0, SEEDS, 5))
 def test_whatever_goes_wrong_no_acknowledged_event_is_lost(first: int) -> None:
     """SIGKILL between any two steps, interrupted and slow networks; `python -m tests.unit.raft.cluster SEED` repeats a
     seed."""
     done = subprocess.run(
-        [sys.executable, "-m", "tests.unit.raft.cluster", "--first", str(first), "--count", "10"],
+        [sys.executable, "-m", "tests.unit.raft.cluster", "--first", str(first), "--count", "5"],
         cwd=Path(__file__).parents[3], env={**os.environ, "PYTHONHASHSEED": "0"}, capture_output=True, text=True,
         check=False,
     )  # fmt: skip

@@ -19,6 +19,7 @@ import trio
 from engine.aggregates.catalog import TRANSFER
 from engine.drivers.registry.client import RegistryClient
 from engine.drivers.registry.policy import RegistryPolicy
+from tests.sampling import sample_size
 from tests.support.images import TestImage, image_of, layer_of
 from tests.support.network.faulty_proxy import faulty_proxy
 from tests.support.served_engine import TestEngine, running_engine
@@ -27,7 +28,7 @@ from tests.unit.operations.image.test_pull import pull
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(3600)]
 
-SEEDS = int(os.environ.get("ISHMAEL_FAULT_SEEDS", "12"))
+SEEDS = sample_size(4, long=12, variable="ISHMAEL_FAULT_SEEDS")
 PULLS = 2
 
 
