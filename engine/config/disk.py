@@ -5,8 +5,8 @@ from __future__ import annotations
 import msgspec
 
 from engine.clock import SECOND_NS
-from engine.config.undo import bytes_of
 from engine.gocompat.duration import parse_duration_with_days
+from engine.gocompat.units import binary_bytes
 
 
 class DiskConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab", forbid_unknown_fields=True):
@@ -21,7 +21,7 @@ class DiskConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab", forb
     images_unused_for: str = ""
 
     def __post_init__(self) -> None:
-        if self.keep_free and bytes_of(self.keep_free, 0) <= 100 and self.keep_free[-1].isdigit():
+        if self.keep_free and limit_bytes(self.keep_free, 0) <= 100 and self.keep_free[-1].isdigit():
             raise ValueError(f"keep-free needs a unit, as in 10% or 20GB: {self.keep_free}")
         if self.images_unused_for and not self.keep_free:
             raise ValueError("images-unused-for needs keep-free, because images are deleted only when space is short")
@@ -31,3 +31,13 @@ class DiskConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab", forb
     @property
     def images_unused_for_ns(self) -> int:
         return parse_duration_with_days(self.images_unused_for)
+
+
+def limit_bytes(limit: str, disk_bytes: int) -> int:
+    """Convert `15%` of a disk, or `20GB`, to bytes. Raises ValueError."""
+    if not limit.endswith("%"):
+        return binary_bytes(limit)
+    percent = float(limit.removesuffix("%"))
+    if not 0 <= percent <= 100:
+        raise ValueError(f"invalid share of the disk: {limit}")
+    return int(disk_bytes * percent / 100)

@@ -6,8 +6,8 @@ from typing import Annotated
 
 import msgspec
 
+from engine.config.disk import limit_bytes
 from engine.gocompat.duration import parse_duration
-from engine.gocompat.units import binary_bytes
 
 MIN_FREE = "15%"
 KEEP_FOR_NS_MAX = 10 * 365 * 86_400 * 1_000_000_000
@@ -34,18 +34,8 @@ class UndoConfig(msgspec.Struct, frozen=True, kw_only=True, rename="kebab", forb
         if not 0 < self.keep_for_ns <= KEEP_FOR_NS_MAX:
             raise ValueError(f"keep-for must be positive and at most ten years: {self.keep_for}")
         for size in (self.max_size, self.min_free or MIN_FREE, self.min_free_for_images):
-            bytes_of(size, 0)
+            limit_bytes(size, 0)
 
     @property
     def keep_for_ns(self) -> int:
         return parse_duration(self.keep_for)
-
-
-def bytes_of(size: str, disk_bytes: int) -> int:
-    """Convert `15%` of a disk, or `20GB`, to bytes. Raises ValueError."""
-    if not size.endswith("%"):
-        return binary_bytes(size)
-    percent = float(size.removesuffix("%"))
-    if not 0 <= percent <= 100:
-        raise ValueError(f"invalid share of the disk: {size}")
-    return int(disk_bytes * percent / 100)

@@ -8,9 +8,8 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from engine.aggregates.image.image import ImageState, ImageStatus
 from engine.aggregates.kept import KeptStatus
 from engine.aggregates.values.ids import ContainerID
-from engine.config.undo import bytes_of
-from engine.drivers.interfaces.build_trees import Disk
-from engine.drivers.interfaces.storage import OutputFiles
+from engine.config.disk import limit_bytes
+from engine.drivers.interfaces.storage import DiskSpace, OutputFiles
 from engine.planning.undo.limits import HEADROOM
 from engine.projections.views import Views
 
@@ -20,17 +19,17 @@ IMAGES_MAX = 64
 """The most images that one transaction removes."""
 
 
-def is_short(keep_free: str, disk: Disk) -> bool:
+def is_short(keep_free: str, disk: DiskSpace) -> bool:
     """Return whether less than `keep_free`, such as `10%`, is free."""
-    return disk.free < bytes_of(keep_free, disk.total)
+    return disk.free < limit_bytes(keep_free, disk.total)
 
 
-def missing_bytes(keep_free: str, disk: Disk) -> int:
+def missing_bytes(keep_free: str, disk: DiskSpace) -> int:
     """Return how much is still to be freed, once a shortage has begun."""
-    return max(0, int(bytes_of(keep_free, disk.total) * HEADROOM) - disk.free)
+    return max(0, int(limit_bytes(keep_free, disk.total) * HEADROOM) - disk.free)
 
 
-def is_space_pending(before: Disk, now: Disk, freed_bytes: int) -> bool:
+def is_space_pending(before: DiskSpace, now: DiskSpace, freed_bytes: int) -> bool:
     """Return whether to wait before deleting more, because the file system does not show the freed space yet.
 
     There is no time to wait while a writer takes what is left.

@@ -28,7 +28,7 @@ from engine.aggregates.volume import VolumeStatus
 from engine.concurrency.bulkhead import run_forever
 from engine.concurrency.keyed_tasks import KeyedTasks, log_failure
 from engine.concurrency.waiting import Notifier
-from engine.drivers.interfaces.build_trees import Disk
+from engine.drivers.interfaces.storage import DiskSpace
 from engine.errors import DriverError, ErrorKind, Rejected
 from engine.operations.container.dependencies import DependencyWait
 from engine.operations.container.start_stop import record_refused_start, start_commands, wait_until_settled
@@ -66,7 +66,7 @@ class UndoReactor:
         self,
         context: EngineContext,
         images: ImageManager,
-        next_reading: Callable[[], Awaitable[Disk]],
+        next_reading: Callable[[], Awaitable[DiskSpace]],
         dependency_wait: Callable[[], DependencyWait],
         booted: trio.Event,
         pinned_images: Callable[[], Collection[str]] = tuple,
@@ -180,7 +180,7 @@ class UndoReactor:
                 due_at = trio.current_time() + CHECK_S
                 due_below_bytes = disk.free - SHRINK_BYTES
 
-    async def _apply_limits(self, disk: Disk) -> None:
+    async def _apply_limits(self, disk: DiskSpace) -> None:
         """Discard what is over a limit."""
         context = self._context
         files = context.drivers.kept_files
@@ -193,7 +193,7 @@ class UndoReactor:
         if expired := limits.over_time_or_number(self._kept.listed(), self._config, now_ns, self._pinned_images()):
             await context.report(NAME, NAME, *expired)
 
-    def _over_space(self, disk: Disk) -> tuple[DiscardKept, ...]:
+    def _over_space(self, disk: DiskSpace) -> tuple[DiscardKept, ...]:
         records = self._kept.listed()
         return limits.over_space(records, limits.sizes_of(records, self._context.views.images), self._config, disk)
 

@@ -16,7 +16,7 @@ import trio
 
 from engine.aggregates.values.ids import ChainID, Digest
 from engine.drivers.interfaces.runtime import RootFilesystem
-from engine.drivers.interfaces.storage import Claim, ImportedLayer, Layer, Progress
+from engine.drivers.interfaces.storage import Claim, DiskSpace, ImportedLayer, Layer, Progress
 
 if TYPE_CHECKING:
     from engine.llb.keys import Selection
@@ -31,14 +31,6 @@ Tree = tuple[SnapshotID, ...]
 def is_layer(snapshot: SnapshotID) -> bool:
     """Whether a snapshot belongs to an image, and not to the step that wrote it."""
     return snapshot.startswith("sha256:")
-
-
-class Disk(msgspec.Struct, frozen=True, kw_only=True):
-    """The capacity of a file system, in bytes."""
-
-    total: int
-    free: int
-    is_out_of_inodes: bool = False
 
 
 class CacheMount(msgspec.Struct, frozen=True, kw_only=True):
@@ -164,7 +156,7 @@ class BuildTrees(Protocol):
         """Delete a cache mount, and return whether it existed."""
         ...
 
-    async def disk(self) -> Disk:
+    async def disk(self) -> DiskSpace:
         """Return the capacity of the file system that holds the snapshots."""
         ...
 

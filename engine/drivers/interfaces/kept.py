@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from typing import Protocol
 
 from engine.aggregates.values.ids import ContainerID, KeptID, VolumeName
-from engine.drivers.interfaces.build_trees import Disk
+from engine.drivers.interfaces.storage import DiskSpace
 
 
 class KeptFiles(Protocol):
@@ -40,6 +40,6 @@ class KeptFiles(Protocol):
         """Delete now what was discarded, so that its space is free."""
         ...
 
-    async def disk(self) -> Disk:
+    async def disk(self) -> DiskSpace:
         """Return the space of the data root. As in `df`, blocks that are reserved for root do not count."""
         ...

@@ -51,6 +51,14 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
     kind: int
 
 
+class DiskSpace(msgspec.Struct, frozen=True, kw_only=True):
+    """The size and the free space of a file system, in bytes."""
+
+    total: int
+    free: int
+    is_out_of_inodes: bool = False
+
+
 class StorageInventory(msgspec.Struct, frozen=True, kw_only=True):
     """Everything in the store. `partial` lists the incomplete blobs of `BlobStore.ingest` with `resume`."""
 

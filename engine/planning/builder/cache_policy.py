@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 import msgspec
 
 from engine.config.builder import BuilderConfig, CacheRule
-from engine.drivers.interfaces.build_trees import Disk
+from engine.drivers.interfaces.storage import DiskSpace
 from engine.errors import Reason, Rejected
 from engine.gocompat import regexp, regexp_limits
 from engine.gocompat.duration import parse_duration
@@ -72,7 +72,7 @@ class Prune(msgspec.Struct, frozen=True, kw_only=True):
     dry_run: bool = False
 
 
-def policy_of(config: BuilderConfig, disk: Disk) -> tuple[Prune, ...]:
+def policy_of(config: BuilderConfig, disk: DiskSpace) -> tuple[Prune, ...]:
     """Return the rules of the regular cleanup, in order. Raises Rejected(INVALID) for an invalid filter."""
     if not config.cleans_up:
         return ()
@@ -111,7 +111,7 @@ def with_dry_run(prune: Prune) -> Prune:
     return msgspec.structs.replace(prune, filters=filters, dry_run=True)
 
 
-def default_policy(disk: Disk, bounds: CacheRule = NO_BOUNDS) -> tuple[Prune, ...]:
+def default_policy(disk: DiskSpace, bounds: CacheRule = NO_BOUNDS) -> tuple[Prune, ...]:
     """Return the default rules, with the sizes in `bounds`, or else with shares of the disk.
 
     Entries that are easy to recreate are removed after two days, others after sixty days, then by size.
@@ -137,7 +137,7 @@ def default_policy(disk: Disk, bounds: CacheRule = NO_BOUNDS) -> tuple[Prune, ..
     )
 
 
-def chosen(records: Sequence[Record], prune: Prune, disk: Disk, now_ns: int) -> tuple[Record, ...]:
+def chosen(records: Sequence[Record], prune: Prune, disk: DiskSpace, now_ns: int) -> tuple[Record, ...]:
     """Return the entries to remove, least recently used first. Raises Rejected(INVALID) for an invalid filter."""
     matches = matcher(prune.filters)
     total = sum(record.size for record in records)
@@ -160,7 +160,7 @@ def chosen(records: Sequence[Record], prune: Prune, disk: Disk, now_ns: int) -> 
     return tuple(selected)
 
 
-def _target_bytes(total: int, prune: Prune, disk: Disk) -> int | None:
+def _target_bytes(total: int, prune: Prune, disk: DiskSpace) -> int | None:
     """Return the total size at which a prune stops; None if there is no limit."""
     if not (prune.reserved or prune.max_used or prune.min_free):
         return None

@@ -6,8 +6,9 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from engine.aggregates.image.image import ImageState
 from engine.aggregates.kept import DiscardKept, KeptState
-from engine.config.undo import MIN_FREE, UndoConfig, bytes_of
-from engine.drivers.interfaces.build_trees import Disk
+from engine.config.disk import limit_bytes
+from engine.config.undo import MIN_FREE, UndoConfig
+from engine.drivers.interfaces.storage import DiskSpace
 
 Sizes = Mapping[str, int]
 """The bytes that each record keeps on the disk, by its id. Records that are not measured yet are missing."""
@@ -16,11 +17,11 @@ HEADROOM = 1.2
 """When space is short, this multiple of the limit is freed, so that the next write does not cross it again."""
 
 
-def no_room(limit: str, disk: Disk) -> str:
+def no_room(limit: str, disk: DiskSpace) -> str:
     """Return why nothing may be kept under a limit of free space such as `15%`, or ""."""
     if disk.is_out_of_inodes:
         return "the disk had no free inodes"
-    return f"less than {limit} of the disk was free" if disk.free < bytes_of(limit, disk.total) else ""
+    return f"less than {limit} of the disk was free" if disk.free < limit_bytes(limit, disk.total) else ""
 
 
 def sizes_of(records: Sequence[KeptState], images: Iterable[ImageState]) -> Sizes:
@@ -90,15 +91,17 @@ def freeing(ordered: Sequence[KeptState], sizes: Sizes, needed_bytes: int) -> li
     return sparing_containers(list(enough_of(ordered, sizes, needed_bytes)), sizes, needed_bytes)
 
 
-def over_space(records: Sequence[KeptState], sizes: Sizes, config: UndoConfig, disk: Disk) -> tuple[DiscardKept, ...]:
+def over_space(
+    records: Sequence[KeptState], sizes: Sizes, config: UndoConfig, disk: DiskSpace
+) -> tuple[DiscardKept, ...]:
     """Return the next files to discard for space. After that, the caller asks again with the disk's new state."""
     ordered = eviction_order(records)
-    share = bytes_of(config.max_size, disk.total)
+    share = limit_bytes(config.max_size, disk.total)
     images = [record for record in ordered if record.held_image is not None]
     oversized = [record for record in ordered if sizes.get(record.kept_id, 0) > share]
 
     def shortage(limit: str) -> int:
-        return max(1, int(bytes_of(limit, disk.total) * HEADROOM) - disk.free)
+        return max(1, int(limit_bytes(limit, disk.total) * HEADROOM) - disk.free)
 
     min_free = config.min_free or MIN_FREE
     if reason := no_room(min_free, disk):

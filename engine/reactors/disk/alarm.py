@@ -12,7 +12,7 @@ import trio
 from engine.aggregates.decider import Cause
 from engine.aggregates.system.daemon import DiskUser, ReportDiskFilled
 from engine.aggregates.values.condition import Condition, Severity
-from engine.drivers.interfaces.build_trees import Disk
+from engine.drivers.interfaces.storage import DiskSpace
 from engine.errors import DriverError
 from engine.eventlog.disk_space import keep_reserve
 from engine.gocompat.units import human_size
@@ -34,7 +34,7 @@ PAUSE_FACTOR = 20
 """Measuring walks whole trees, so the pause before the next measurement is this multiple of the last one's duration."""
 
 
-def low_space_bytes(disk: Disk) -> float:
+def low_space_bytes(disk: DiskSpace) -> float:
     """Return the free space below which a disk is nearly full."""
     return min(LOW_SHARE * disk.total, LOW_BYTES_MAX)
 
@@ -110,7 +110,7 @@ class DiskAlarm:
             if is_low and not is_recorded:
                 is_recorded = await self._record(disk, self._largest)
 
-    async def _record(self, disk: Disk, largest: Sequence[DiskUser]) -> bool:
+    async def _record(self, disk: DiskSpace, largest: Sequence[DiskUser]) -> bool:
         """Append that the disk is nearly full, and return whether the log had room for it."""
         context = self._context
         report = ReportDiskFilled(

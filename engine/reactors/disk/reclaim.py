@@ -18,8 +18,8 @@ from engine.aggregates.values.protection import is_protected
 from engine.builder.loader import BuilderLoader
 from engine.concurrency.bulkhead import run_forever
 from engine.concurrency.keyed_tasks import log_failure
-from engine.config.undo import bytes_of
-from engine.drivers.interfaces.build_trees import Disk
+from engine.config.disk import limit_bytes
+from engine.drivers.interfaces.storage import DiskSpace
 from engine.errors import DriverError, Rejected
 from engine.operations.container.logs import log_paths
 from engine.operations.context import EngineContext
@@ -96,7 +96,7 @@ class SpaceReclaimer:
                 retry_at = trio.current_time() + RETRY_S
                 retry_below_bytes = disk.free * plans.SHRUNK_SHARE
 
-    async def _reclaim(self) -> Disk:
+    async def _reclaim(self) -> DiskSpace:
         """Take the first step that frees something, until enough is free or no step does. Return the disk then."""
         cause = Cause(actor=f"reactor:{REACTOR}", correlation=f"disk-{self._context.entropy.hex_id()[:12]}")
         disk = await self._after_emptying_trash()
@@ -122,14 +122,16 @@ class SpaceReclaimer:
             steps = [other for other in FreeingStep if other not in drained]
         return disk
 
-    async def _report_and_settle(self, step: FreeingStep, freed: Freed, before: Disk, disk: Disk, cause: Cause) -> Disk:
+    async def _report_and_settle(
+        self, step: FreeingStep, freed: Freed, before: DiskSpace, disk: DiskSpace, cause: Cause
+    ) -> DiskSpace:
         """Record what a step has freed, and return the disk once the file system shows that space."""
         report = ReportFreed(
             step=step,
             count=freed.objects,
             freed_bytes=freed.size or max(0, disk.free - before.free),
             free_bytes=before.free,
-            keep_free_bytes=bytes_of(self._config.keep_free, disk.total),
+            keep_free_bytes=limit_bytes(self._config.keep_free, disk.total),
         )
         await self._record(report, cause)
         with trio.move_on_after(SETTLE_S_MAX):
@@ -137,7 +139,7 @@ class SpaceReclaimer:
                 disk = await self._watch.next_reading()
         return disk
 
-    async def _after_emptying_trash(self) -> Disk:
+    async def _after_emptying_trash(self) -> DiskSpace:
         files = self._context.drivers.kept_files
         await log_failure(files.empty_trash, "cannot empty the trash")
         return await files.disk()

@@ -6,7 +6,7 @@ import trio
 
 from engine.concurrency.bulkhead import run_forever
 from engine.concurrency.waiting import Notifier
-from engine.drivers.interfaces.build_trees import Disk
+from engine.drivers.interfaces.storage import DiskSpace
 from engine.errors import DriverError
 from engine.operations.context import EngineContext
 
@@ -30,7 +30,7 @@ class DiskWatch:
     def __init__(self, context: EngineContext) -> None:
         self._context = context
         self._readings = Notifier()
-        self.disk: Disk | None = None
+        self.disk: DiskSpace | None = None
         self.error = ""
 
     async def run(self, _after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -39,7 +39,7 @@ class DiskWatch:
             run_forever(nursery, "disk watch", self._read_forever)
             task_status.started()
 
-    async def next_reading(self) -> Disk:
+    async def next_reading(self) -> DiskSpace:
         """Wait for the next reading, and return it."""
         await self._readings.next.wait()
         assert self.disk is not None
@@ -60,7 +60,7 @@ class DiskWatch:
                 await trio.sleep(interval_s(previous or self.disk, self.disk) if can_free else INTERVAL_S_MAX)
 
 
-def interval_s(previous: Disk, current: Disk) -> float:
+def interval_s(previous: DiskSpace, current: DiskSpace) -> float:
     """Return the time until the next reading, while the engine could free space."""
     shortest_s = IDLE_INTERVAL_S_MIN if previous.free - current.free < IDLE_BYTES else INTERVAL_S_MIN
     return min(max(current.free / 2 / WRITE_BYTES_PER_S, shortest_s), INTERVAL_S_MAX)

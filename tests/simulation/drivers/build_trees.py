@@ -17,9 +17,9 @@ import trio
 from engine.aggregates.values.ids import ChainID, DiffID, Digest
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.layers import chain_id as chain_id_of
-from engine.drivers.interfaces.build_trees import CacheMount, Disk, NewFile, Peer, Received, SnapshotID, Tree
+from engine.drivers.interfaces.build_trees import CacheMount, NewFile, Peer, Received, SnapshotID, Tree
 from engine.drivers.interfaces.runtime import RootFilesystem
-from engine.drivers.interfaces.storage import Claim, ImportedLayer, Layer, Progress
+from engine.drivers.interfaces.storage import Claim, DiskSpace, ImportedLayer, Layer, Progress
 from engine.errors import DriverError, ErrorKind
 from engine.llb.keys import Selection
 from engine.llb.operations import Copy, FileAction, Stat
@@ -93,8 +93,8 @@ class SimulatedBuildTrees(Port):
         await trio.lowlevel.checkpoint()
         return False
 
-    async def disk(self) -> Disk:
-        return Disk(total=1 << 40, free=1 << 39)
+    async def disk(self) -> DiskSpace:
+        return DiskSpace(total=1 << 40, free=1 << 39)
 
     def secret_directory(self) -> NoReturn:
         raise DriverError("build", "simulated builds have no session, and so no secrets")

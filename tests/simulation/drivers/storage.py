@@ -12,10 +12,9 @@ import trio
 
 from engine.aggregates.values.ids import ChainID, ContainerID, Digest, KeptID, VolumeName
 from engine.aggregates.values.image.descriptor import Descriptor
-from engine.drivers.interfaces.build_trees import Disk
 from engine.drivers.interfaces.registry import RemoteManifest
 from engine.drivers.interfaces.runtime import RootFilesystem
-from engine.drivers.interfaces.storage import Change, Layer, OutputFiles, StorageInventory
+from engine.drivers.interfaces.storage import Change, DiskSpace, Layer, OutputFiles, StorageInventory
 from engine.drivers.interfaces.volume import Fill
 from engine.errors import DriverError, ErrorKind
 from tests.simulation.faults import Faults, Gate
@@ -223,8 +222,10 @@ class SimulatedKeptFiles(Part):
     async def empty_trash(self) -> None:
         await self.perform("empty trash", lambda: None)
 
-    async def disk(self) -> Disk:
-        return Disk(total=1 << 40, free=0 if self.faults.disk.full else max(0, FREE_BYTES - self.machine.used_bytes))
+    async def disk(self) -> DiskSpace:
+        return DiskSpace(
+            total=1 << 40, free=0 if self.faults.disk.full else max(0, FREE_BYTES - self.machine.used_bytes)
+        )
 
 
 class SimulatedProcessTable:

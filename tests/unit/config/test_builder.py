@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 
 from engine.config.builder import BuilderConfig, CacheRule, read
-from engine.drivers.interfaces.build_trees import Disk
+from engine.drivers.interfaces.storage import DiskSpace
 from engine.planning.builder.cache_policy import HOUR_NS, Prune, policy_of
 
-DISK = Disk(total=100 << 30, free=50 << 30)
+DISK = DiskSpace(total=100 << 30, free=50 << 30)
 
 
 def test_keys_are_read_in_any_case_and_with_their_older_names() -> None:

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from engine.drivers.interfaces.build_trees import Disk
+from engine.drivers.interfaces.storage import DiskSpace
 from engine.errors import Rejected
 from engine.planning.builder.cache_policy import CACHE_MOUNT, HOUR_NS, LOCAL, Prune, Record, chosen, default_policy
 
 NOW = 1_000 * HOUR_NS
-DISK = Disk(total=100 << 30, free=50 << 30)
+DISK = DiskSpace(total=100 << 30, free=50 << 30)
 OLD = Record(id="old", used_at=NOW - 100 * HOUR_NS, created_at=1, size=10)
 NEW = Record(id="new", used_at=NOW - HOUR_NS, created_at=2, size=20, parents=("old",))
 SHARED = Record(id="shared", used_at=NOW - 200 * HOUR_NS, size=30, shared=True)

@@ -17,8 +17,7 @@ from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.ids import ChainID, ContainerID, DiffID, Digest, ImageID
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.config.disk import DiskConfig
-from engine.drivers.interfaces.build_trees import Disk
-from engine.drivers.interfaces.storage import OutputFiles, RotatedFile
+from engine.drivers.interfaces.storage import DiskSpace, OutputFiles, RotatedFile
 from engine.planning import disk
 from engine.projections.events.feed import EventsFeed
 from engine.projections.image_uses import ImageUse
@@ -108,12 +107,12 @@ def test_the_oldest_rotated_files_of_all_containers_go_first() -> None:
 
 @pytest.mark.parametrize(("free", "is_pending"), [(100, True), (95, True), (89, False), (150, False)])
 def test_freed_space_is_waited_for_unless_a_writer_takes_the_rest(free: int, is_pending: bool) -> None:
-    assert disk.is_space_pending(Disk(total=1000, free=100), Disk(total=1000, free=free), 100) is is_pending
+    assert disk.is_space_pending(DiskSpace(total=1000, free=100), DiskSpace(total=1000, free=free), 100) is is_pending
 
 
 def test_the_disk_is_read_often_only_while_little_is_free_and_that_shrinks() -> None:
     def interval(before_mib: int, now_mib: int) -> float:
-        return interval_s(Disk(total=0, free=before_mib << 20), Disk(total=0, free=now_mib << 20))
+        return interval_s(DiskSpace(total=0, free=before_mib << 20), DiskSpace(total=0, free=now_mib << 20))
 
     assert [interval(110, 100), interval(100, 100), interval(3000, 2048), interval(9999, 9000)] == [0.1, 0.5, 1, 2.5]
 

@@ -16,7 +16,7 @@ from engine.aggregates.values.container.config import ContainerConfig, HostConfi
 from engine.aggregates.values.ids import ImageID, KeptID
 from engine.aggregates.volume import VolumeCreated
 from engine.config.undo import UndoConfig
-from engine.drivers.interfaces.build_trees import Disk
+from engine.drivers.interfaces.storage import DiskSpace
 from engine.errors import Rejected
 from engine.planning.undo import limits
 from engine.planning.undo.removals import Choice, removals_of, select
@@ -84,13 +84,13 @@ def test_a_user_undoes_only_her_own_last_removal() -> None:
 )
 def test_volumes_give_way_last(free: int, sizes: dict[str, int], discarded: list[str]) -> None:
     records = [record("v1"), record("a"), record("b")]
-    discards = limits.over_space(records, sizes, UndoConfig(), Disk(total=1000, free=free))
+    discards = limits.over_space(records, sizes, UndoConfig(), DiskSpace(total=1000, free=free))
     assert [discard.kept_id for discard in discards] == discarded
 
 
 def test_a_project_stays_whole_if_an_older_volume_frees_enough() -> None:
     records = [record("v1"), record("a"), record("v2")]
-    discards = limits.over_space(records, {"v1": 200, "a": 1, "v2": 100}, UndoConfig(), Disk(total=1000, free=500))
+    discards = limits.over_space(records, {"v1": 200, "a": 1, "v2": 100}, UndoConfig(), DiskSpace(total=1000, free=500))
     assert [discard.kept_id for discard in discards] == ["v1"]
 
 

@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 import trio
 
 from engine.aggregates.values.ids import RESTRICTED_NAME, ContainerID, KeptID, VolumeName
-from engine.drivers.interfaces.build_trees import Disk
+from engine.drivers.interfaces.storage import DiskSpace
 from engine.drivers.linux.host import user_paths
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.measuring import tree_sizes
@@ -85,10 +85,10 @@ class LinuxKeptFiles:
     async def empty_trash(self) -> None:
         await self._empty_trash()
 
-    async def disk(self) -> Disk:
+    async def disk(self) -> DiskSpace:
         with as_driver_error("statfs"):
             usage = os.statvfs(self._layout.data_root)
-        return Disk(
+        return DiskSpace(
             total=(usage.f_blocks - usage.f_bfree + usage.f_bavail) * usage.f_frsize,
             free=usage.f_bavail * usage.f_frsize,
             is_out_of_inodes=usage.f_files > 0 and usage.f_ffree == 0,

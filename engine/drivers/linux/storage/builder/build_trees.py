@@ -27,7 +27,6 @@ from engine.aggregates.values.image.layers import LAYERS_MAX, TOO_MANY_LAYERS
 from engine.aggregates.values.image.layers import chain_id as chain_id_of
 from engine.drivers.interfaces.build_trees import (
     CacheMount,
-    Disk,
     NewFile,
     Peer,
     Received,
@@ -36,7 +35,7 @@ from engine.drivers.interfaces.build_trees import (
     Tree,
 )
 from engine.drivers.interfaces.runtime import RootFilesystem
-from engine.drivers.interfaces.storage import Claim, ImportedLayer, Layer, Progress
+from engine.drivers.interfaces.storage import Claim, DiskSpace, ImportedLayer, Layer, Progress
 from engine.drivers.linux.sandbox.launcher import PIPE, checked
 from engine.drivers.linux.sandbox.trees import Bind, Overlay
 from engine.drivers.linux.storage.builder.durability import names_in, recover_snapshots, sync_snapshots
@@ -156,10 +155,10 @@ class LinuxBuildTrees:
     def _cache(self, name: str) -> str:
         return f"{self._layout.cache_mounts}/{hashlib.sha256(name.encode()).hexdigest()}"
 
-    async def disk(self) -> Disk:
+    async def disk(self) -> DiskSpace:
         with as_driver_error("statfs"):
             usage = os.statvfs(self._layout.data_root)
-        return Disk(
+        return DiskSpace(
             total=usage.f_blocks * usage.f_frsize,
             free=usage.f_bavail * usage.f_frsize,
             is_out_of_inodes=usage.f_files > 0 and usage.f_ffree == 0,
