@@ -63,6 +63,10 @@ class EngineContext(msgspec.Struct, frozen=True, kw_only=True):
         """Return the newest committed state of a container; ABSENT for an unknown id."""
         return self.application.state(CONTAINER, container_id)
 
+    async def until_container_changes(self, state: ContainerState) -> None:
+        """Wait until a container's committed state differs from this one."""
+        await self.pump.until(CONTAINER, state.container_id, lambda now: now != state)
+
     def env(self, state: ContainerState) -> tuple[str, ...]:
         """Return a container's decrypted environment."""
         return decrypt_strings(self.vault, state.env)

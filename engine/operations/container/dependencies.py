@@ -6,7 +6,6 @@ from functools import partial
 
 import trio
 
-from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.container.compose import SERVICE_LABEL, depends_on
 from engine.aggregates.values.container.dependencies import Dependency, Need, Readiness
@@ -51,7 +50,7 @@ class DependencyWait:
                 return _unmet(pending, f"{problem} after {self._timeout_s} seconds (dependency-timeout)")
             with trio.move_on_at(deadline):
                 watched = (now, context.container(pending.container_id))
-                await until_first(*(partial(until_changed, context, each) for each in watched))
+                await until_first(*(partial(context.until_container_changes, each) for each in watched))
         return ""
 
     def _check(self, state: ContainerState) -> tuple[Dependency | None, str]:
@@ -75,11 +74,6 @@ class DependencyWait:
             if (other.config.labels or {}).get(SERVICE_LABEL) in services:
                 failure = _unmet(dependency, problem)
         return pending, failure
-
-
-async def until_changed(context: EngineContext, state: ContainerState) -> None:
-    """Wait until a container has another state than this one."""
-    await context.pump.until(CONTAINER, state.container_id, lambda now: now != state)
 
 
 def _unmet(dependency: Dependency, problem: str) -> str:

@@ -27,7 +27,6 @@ from engine.concurrency.keyed_tasks import retry_until_done
 from engine.concurrency.waiting import until_first
 from engine.config.daemon import DaemonConfig
 from engine.errors import Rejected
-from engine.operations.container.dependencies import until_changed
 from engine.operations.container.start_stop import record_refused_start, request_start
 from engine.operations.context import EngineContext
 from engine.planning.container.start_order import DependencyGraph, awaited, for_the_record, has_dependencies
@@ -131,13 +130,14 @@ class PolicyStarts:
                 continue
             with trio.CancelScope() if is_overdue else trio.move_on_at(deadline):
                 # All have to be ready. Replicas tend to be in their order, so the last one causes the fewest wake-ups.
-                await self._until_changed(state, context.container(pending[-1].container_id))
+                await self._until_either_changes(state, context.container(pending[-1].container_id))
         return ()
 
-    async def _until_changed(self, state: ContainerState, dependency: ContainerState) -> None:
+    async def _until_either_changes(self, state: ContainerState, dependency: ContainerState) -> None:
         handled = self._upcoming.get(dependency.container_id)
-        dependency_changed = partial(until_changed, self._context, dependency) if handled is None else handled.wait
-        await until_first(partial(until_changed, self._context, state), dependency_changed)
+        until_changes = self._context.until_container_changes
+        dependency_changed = partial(until_changes, dependency) if handled is None else handled.wait
+        await until_first(partial(until_changes, state), dependency_changed)
 
     def _graph(self) -> DependencyGraph:
         self._dependency_graph.update(self._context.views.containers)

@@ -21,7 +21,6 @@ from engine.concurrency.bulkhead import Bulkhead, run_forever
 from engine.concurrency.keyed_tasks import KeyedTasks
 from engine.concurrency.waiting import Notifier, until_first
 from engine.config.daemon import DaemonConfig
-from engine.operations.container.dependencies import until_changed
 from engine.operations.container.start_stop import StopOptions, stop_signal, stop_timeout_s
 from engine.operations.context import EngineContext, follow_log
 from engine.planning.container.start_order import DependencyGraph, for_the_record, has_dependencies
@@ -96,7 +95,7 @@ class UnhealthyReactor:
                 continue
             watched = (state, *(context.container(blocker.container_id) for blocker in plan.blockers[:1]))
             with trio.move_on_at(deadline):
-                await until_first(*(partial(until_changed, context, container) for container in watched))
+                await until_first(*(partial(context.until_container_changes, container) for container in watched))
 
     async def _record_deferral(self, state: ContainerState, plan: RestartPlan) -> None:
         defer = c.DeferUnhealthyRestart(
