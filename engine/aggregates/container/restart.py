@@ -52,7 +52,8 @@ def next_delay_ms(previous_delay_ms: int, ran_for_ns: int) -> int:
 def retry_delay_ms(previous_delay_ms: int) -> int:
     """Return the delay after a failed start.
 
-    Attempts never end, and each adds events to the log. So beyond a minute, the delay keeps growing slowly.
+    It doubles up to a minute, as after a crash. There is no limit on attempts, and each adds events to the log, so it
+    then grows by a second each time, up to ten minutes.
     """
     if previous_delay_ms < DELAY_MS_MAX:
         return next_delay_ms(previous_delay_ms, ran_for_ns=0)

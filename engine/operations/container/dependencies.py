@@ -17,7 +17,7 @@ from engine.planning.container.start_order import DependencyGraph
 
 
 class DependencyWait:
-    """The waits of one command.
+    """Waits for dependencies on behalf of one undo or rollback, and keeps a deadline for each of them.
 
     Args:
         timeout_s: The time that each dependency gets, however many containers need it. With 0, nothing is checked.
@@ -54,7 +54,12 @@ class DependencyWait:
         return ""
 
     def _check(self, state: ContainerState) -> tuple[Dependency | None, str]:
-        """Return a condition that may still be met, and why another has failed. A completed job's own cannot fail."""
+        """Look at the conditions `service_healthy` and `service_completed_successfully` of a container.
+
+        Returns:
+            A dependency to wait for, or None; and why a condition has failed, or "". The dependencies of a completed
+            job are waited for too, but only those that the container itself declares can fail.
+        """
         graph = self._graph
         graph.update(self._context.views.containers)
         services = depends_on(state.config.labels)

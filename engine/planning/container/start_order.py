@@ -1,7 +1,7 @@
 """Decides what a start by a restart policy waits for, and in which order a shutdown stops containers. Pure.
 
 Dependencies come from Compose's `depends_on`, from `--volumes-from`, and from shared namespaces and links. Only the
-first two can form a circle, because the others name a container by the id that it had before this one was created.
+first two can form a cycle, because the others name a container by the id that it had before this one was created.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def has_dependencies(state: ContainerState) -> bool:
 
 
 class DependencyGraph:
-    """The dependencies among containers at one moment. Each edge is visited once to find the circles.
+    """The dependencies among containers at one moment. Finding the cycles takes linear time.
 
     Args:
         states: All containers of the host.
@@ -51,13 +51,13 @@ class DependencyGraph:
         self._services: dict[str, dict[str, list[ContainerID]]] = {}
         self._edges: dict[ContainerID, tuple[_Edge, ...]] = {}
         self._components: dict[ContainerID, int] = {}
-        """Containers in a circle have the same number. Otherwise a dependency has a lower one than its dependents."""
+        """Containers in a cycle have the same number. Otherwise a dependency has a lower one than its dependents."""
         self.update(states)
 
     def update(self, states: Iterable[ContainerState]) -> None:
-        """Move on to a later moment. Edges and circles are computed again only if they can have changed."""
+        """Replace the states with newer ones. Edges and cycles are computed again only if they can have changed."""
         before, self.states = self.states, {state.container_id: state for state in states}
-        if list(map(_identity, before.values())) != list(map(_identity, self.states.values())):
+        if list(map(_edge_inputs, before.values())) != list(map(_edge_inputs, self.states.values())):
             self._services, self._edges, self._components = {}, {}, {}
 
     def dependencies(self, state: ContainerState) -> tuple[Dependency, ...]:
@@ -77,18 +77,18 @@ class DependencyGraph:
                     found[Dependency(name=name[:NAME_LENGTH_MAX], need=need, readiness=Readiness.MISSING)] = None
                     continue
                 target = self.states[target_id]
-                is_in_circle = self._components[target_id] == component
-                is_ignored = is_in_circle and need is not Need.RUNNING
+                is_in_cycle = self._components[target_id] == component
+                is_ignored = is_in_cycle and need is not Need.RUNNING
                 readiness = Readiness.CIRCULAR if is_ignored else self._readiness(target, need)
                 found[Dependency(name=name, container_id=target_id, need=need, readiness=readiness)] = None
                 is_idle = not target.alive and not self._is_coming(target)
-                if is_idle and not is_in_circle and target_id not in seen:
+                if is_idle and not is_in_cycle and target_id not in seen:
                     seen.add(target_id)
                     dependents.append(target)
         return tuple(found)
 
     def in_start_order(self, states: Iterable[ContainerState]) -> list[ContainerState]:
-        """Sort containers so that each comes after its dependencies, except within a circle."""
+        """Sort containers so that each comes after its dependencies, except within a cycle."""
         return sorted(states, key=self._component_of)
 
     def _is_coming(self, state: ContainerState) -> bool:
@@ -174,8 +174,8 @@ class DependencyGraph:
         return components[root.container_id]
 
 
-def _identity(state: ContainerState) -> tuple[object, ...]:
-    """Return all that edges depend on and that can change. A container's labels and namespaces cannot."""
+def _edge_inputs(state: ContainerState) -> tuple[object, ...]:
+    """Return the fields from which edges are computed, except labels and namespaces, which never change."""
     return state.container_id, state.name, state.links
 
 

@@ -122,7 +122,7 @@ def schedule(config: HealthConfig) -> Schedule:
     )
 
 
-def _is_news(recorded: Health, failing_streak: int) -> bool:
+def _is_worth_recording(recorded: Health, failing_streak: int) -> bool:
     """Return whether a streak is worth an event although the status stays the same."""
     if recorded.status is HealthStatus.UNHEALTHY and recorded.failing_streak >= EXACT_STREAK_MAX:
         return failing_streak >= 2 * recorded.failing_streak
@@ -197,7 +197,7 @@ class HealthReactor:
         health = self.recent(state)
         if health.failing_streak == state.health.failing_streak:
             return
-        report = await self._report(state, health.status, health.failing_streak, health.log[-1])
+        report = await self._build_report(state, health.status, health.failing_streak, health.log[-1])
         if self._context.newest(container_id).health == state.health:  # Otherwise a later probe has been reported.
             await self._context.report(NAME, _correlation(state), report)
 
@@ -277,13 +277,13 @@ class HealthReactor:
         history.results.append(result)
         if status is not state.health.status:
             await history.status_reports.take()
-        elif not _is_news(state.health, streak) or not history.streak_reports.try_take():
+        elif not _is_worth_recording(state.health, streak) or not history.streak_reports.try_take():
             history.defer(state.health, streak)
             return
-        report = await self._report(state, status, streak, result)
+        report = await self._build_report(state, status, streak, result)
         await self._context.report_with_retry(NAME, _correlation(state), report)
 
-    async def _report(
+    async def _build_report(
         self, state: ContainerState, status: HealthStatus, streak: int, last: HealthResult
     ) -> ReportHealth:
         return ReportHealth(

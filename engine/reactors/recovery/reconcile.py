@@ -122,15 +122,16 @@ class Reconcile:
         return await self._drift.recovered(before)
 
     async def _fail_interrupted_starts(self) -> None:
-        """Report the interrupted starts as failed that must not simply be repeated, as all others are.
+        """Report two kinds of interrupted starts as failed. All others are repeated.
 
-        The process of a swarm's task may have run until the host lost power, and a task runs at most once. A start by a
-        restart policy is tried again, and then waits for its dependencies, which may have ended with the host.
+        - A swarm's task runs at most once, and its process may have run until the host lost power.
+        - A restart policy must wait for the container's dependencies again, because they may have ended with the host.
+          The failure is transient, so the policy schedules another attempt.
         """
         context = self._context
         for state in [state for state in context.views.containers if state.starting]:
-            is_ordered = state.by_policy and has_policy(state.host.restart_policy) and has_dependencies(state)
-            if is_ordered or TASK_LABEL in (state.config.labels or {}):
+            must_wait_again = state.by_policy and has_policy(state.host.restart_policy) and has_dependencies(state)
+            if must_wait_again or TASK_LABEL in (state.config.labels or {}):
                 container_id = state.container_id
                 error = "interrupted by a restart of the engine"
                 await self._runtime.forget(container_id, state.run)
@@ -140,7 +141,7 @@ class Reconcile:
                     at=context.clock.now_ns(),
                     error=error,
                     exit_code=UNEXECUTABLE,
-                    transient=is_ordered,
+                    transient=must_wait_again,
                 )
                 await context.report(
                     NAME,

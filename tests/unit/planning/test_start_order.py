@@ -1,4 +1,4 @@
-"""Circles and the order in a graph of dependencies. tests/simulation/restarts has the starts that follow it."""
+"""Cycles and the order in a graph of dependencies. tests/simulation/restarts has the starts that follow it."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ def service(number: int, needs: Iterable[int]) -> ContainerState:
     return ContainerState(container_id=ContainerID(name), name=name, status=Status.RUNNING, config=config)
 
 
-def test_circles_and_order_agree_with_reachability() -> None:
+def test_cycles_and_order_agree_with_reachability() -> None:
     for random in map(Random, range(200)):
         needs = [random.sample(range(9), random.randrange(3)) for _ in range(9)]
         reachable = [{number, *needed} for number, needed in enumerate(needs)]
@@ -40,7 +40,7 @@ def test_circles_and_order_agree_with_reachability() -> None:
                 assert number in reachable[other] or order.index(other) < order.index(number)
 
 
-def test_the_work_for_a_circle_does_not_grow_with_its_length(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_work_for_a_cycle_does_not_grow_with_its_length(monkeypatch: pytest.MonkeyPatch) -> None:
     states = [service(number, [(number + 1) % 1500]) for number in range(1500)]
     graph = DependencyGraph(states)
     visits: list[ContainerState] = []
@@ -52,7 +52,7 @@ def test_the_work_for_a_circle_does_not_grow_with_its_length(monkeypatch: pytest
     assert len(visits) <= 2 * len(states)
 
 
-def test_an_update_sees_new_states_names_and_circles() -> None:
+def test_an_update_sees_new_states_names_and_cycles() -> None:
     app, db, store = service(0, [1]), service(1, [2]), service(2, [0])
     graph = DependencyGraph([app, db])
 

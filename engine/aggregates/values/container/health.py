@@ -10,7 +10,7 @@ from engine.aggregates.values.encrypted import Decrypt, EncryptedValue
 
 DEFAULT_INTERVAL_NS = DEFAULT_TIMEOUT_NS = 30_000_000_000
 EXACT_STREAK_MAX = 10
-"""From this failing streak on, that of an unhealthy container is recorded only when it has doubled."""
+"""Up to this length, each failing streak may be recorded. Beyond it, an unhealthy container's only when it doubles."""
 
 
 class HealthStatus(enum.Enum):
