@@ -79,7 +79,7 @@ class Rollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         restore: Snapshots, as `VOLUME@NAME`.
         keep_as: The name of the snapshots that get the replaced data.
         start: Names of containers.
-        by: The request for it.
+        by: The request that began the rollback. Undo names its user for what the rollback removes.
     """
 
     to: int

@@ -47,10 +47,10 @@ class Client:
 
     def post_with_credentials(self, path: str, query: Query) -> Any:
         """Like `json`, for a request that may pull images. A dry run tells which registries need credentials."""
-        rehearsed = self.json("POST", path, {**query, "dry-run": True})
+        dry_run = self.json("POST", path, {**query, "dry-run": True})
         if query.get("dry-run"):
-            return rehearsed
-        headers = registry_headers(rehearsed.get("Registries", ()), self._global_options)
+            return dry_run
+        headers = registry_headers(dry_run.get("Registries", ()), self._global_options)
         with self.request("POST", path, query, headers=headers) as response:
             return json.loads(response.read())
 

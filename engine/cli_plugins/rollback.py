@@ -60,7 +60,7 @@ def _roll_back(client: Client, path: str, arguments: Namespace) -> None:
 
 
 def _moment(text: str) -> str:
-    """Return a time in RFC 3339, because the engine's time zone may be another. Numbers and positions stay."""
+    """Convert a time to RFC 3339, because the engine may be in another time zone. `2` and `@412` are left alone."""
     text = text.strip()
     if not text or text.removeprefix("@").isdecimal():
         return text

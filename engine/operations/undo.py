@@ -23,7 +23,7 @@ from engine.aggregates.values.image.reference import parse
 from engine.aggregates.volume import VolumeStatus
 from engine.drivers.interfaces.registry import Credentials, credentials_for
 from engine.errors import DriverError, Reason, Rejected
-from engine.operations.container.host_ports import ports_in_use
+from engine.operations.container.host_ports import port_conflicts
 from engine.operations.container.start_stop import wait_until_settled
 from engine.operations.context import EngineContext
 from engine.operations.image.content.holds import Hold
@@ -53,7 +53,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
         sizes: The bytes that they kept.
         warnings: What was left out, or has changed outside the engine.
         errors: What exists again, but could not be started or created by the kernel.
-        registries: Those from which images may have to be pulled.
+        registries: The host names of the registries from which images may have to be pulled.
     """
 
     removal: Removal
@@ -132,7 +132,7 @@ class UndoOperations:
         *,
         dry_run: bool,
     ) -> list[str]:
-        """Restore an image without its names, unless it exists. Return its registries if that takes a pull."""
+        """Restore an image without its names, unless it exists. Return the registries to pull it from, if any."""
         if self._context.views.images.get(image_id) is not None:
             return []
         for record in reversed(self._context.views.kept.listed()):
@@ -277,7 +277,7 @@ class UndoOperations:
             for port in held.get(record.removed.key, ())
             if port.host_ip in ("0.0.0.0", "::") and _is_fixed(record, port.host_port)  # noqa: S104 - compared
         }
-        if obstacles := await ports_in_use(self._context, ports):
+        if obstacles := await port_conflicts(self._context, ports):
             raise Rejected(Reason.CONFLICT, "; ".join(obstacles))
 
     async def _missing_binds(self, records: Sequence[KeptState]) -> list[str]:

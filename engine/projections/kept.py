@@ -9,7 +9,7 @@ from engine.aggregates.kept import DECIDER, KeptState
 from engine.projections.states import States
 
 Records = dict[str, KeptState]
-"""By their ids, oldest first."""
+"""Records by their ids, oldest first."""
 
 
 class KeptObjects(States[KeptState]):

@@ -33,7 +33,7 @@ class Credentials(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def credentials_for(reference: Reference, by_registry: Mapping[str, Credentials]) -> Credentials | None:
-    """Return the credentials for an image's registry, by its host name; Docker Hub has three."""
+    """Return the credentials for an image's registry, by its host name. Docker Hub goes by three names."""
     names = [reference.domain]
     if reference.domain == "docker.io":
         names += ["https://index.docker.io/v1/", "index.docker.io"]

@@ -11,15 +11,15 @@ PORTS_CHECKED_MAX = 64
 """Of larger ranges, only the first ports are looked up."""
 
 
-async def ports_in_use(context: EngineContext, needed: Mapping[tuple[int, str], str]) -> list[str]:
+async def port_conflicts(context: EngineContext, needed: Mapping[tuple[int, str], str]) -> list[str]:
     """Return a sentence for each port on which a program listens.
 
     Args:
         context: The engine's shared components.
-        needed: Who needs a port on all addresses, by its number and protocol.
+        needed: Maps (port, protocol) to the container that publishes it on all addresses, as a message names it.
     """
     return [
-        f"{who} could not run: port {number}/{protocol} is in use by {program}"
-        for (number, protocol), who in islice(needed.items(), PORTS_CHECKED_MAX)
+        f"{container} could not run: port {number}/{protocol} is in use by {program}"
+        for (number, protocol), container in islice(needed.items(), PORTS_CHECKED_MAX)
         if (program := await context.drivers.process_table.port_program(number, protocol))
     ]

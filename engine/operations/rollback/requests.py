@@ -23,7 +23,7 @@ from engine.drivers.interfaces.registry import Credentials
 from engine.errors import DriverError, Reason, Rejected
 from engine.gocompat import regexp
 from engine.gocompat.timestamps import timestamp_ns
-from engine.operations.container.host_ports import ports_in_use
+from engine.operations.container.host_ports import port_conflicts
 from engine.operations.context import EngineContext
 from engine.operations.image.policy import PolicyEnforcer
 from engine.operations.rollback.history import DeploymentHistory
@@ -117,7 +117,7 @@ class RollbackOperations:
         async with self._history.locks.hold(subject.scope):
             target, plan = self._plan(subject, moment, with_data=with_data)
             await self._check_binds(plan)
-            refuse_if(await ports_in_use(self._context, ports_to_acquire(plan, self._context.views)))
+            refuse_if(await port_conflicts(self._context, ports_to_acquire(plan, self._context.views)))
             registries: set[str] = set()
             for image_id in dict.fromkeys(recipe.image_id for recipe in plan.create):
                 registries.update(await self._undo.restore_image(image_id, cause, credentials, dry_run=dry_run))

@@ -32,7 +32,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         left_stopped: The names of the new containers that are not started.
-        notes: What would deploy the update again.
+        redeploy_warnings: About the tags and the Compose file, which would deploy the update again.
         actions: For users, as (verb, object).
     """
 
@@ -43,7 +43,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     create: list[Recipe]
     start: list[str]
     left_stopped: list[str]
-    notes: list[str]
+    redeploy_warnings: list[str]
     actions: list[tuple[str, str]]
 
     @property
@@ -55,7 +55,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
                 if None in recipe.copies
             ),
             *(f"{name} is not started, because it or a dependency was stopped" for name in self.left_stopped),
-            *self.notes,
+            *self.redeploy_warnings,
         ]
 
     @property
@@ -107,7 +107,7 @@ def plan_rollback(
         and ((is_whole and volumes) or volumes.intersection((*recipe.volumes, *recipe.anonymous_volumes.values())))
     }
     stopping = [recipe for recipe in present if recipe.role not in staying or recipe.role in interrupted]
-    stopped = _stopped(ordered, by_role, views)
+    stopped = _roles_left_stopped(ordered, by_role, views)
     plan = Plan(
         stop=in_dependency_order(stopping)[::-1],
         remove=remove,
@@ -120,7 +120,7 @@ def plan_rollback(
             if (recipe.role in reasons or recipe.role in interrupted) and recipe.role not in stopped
         ],
         left_stopped=[recipe.name for recipe in create if recipe.role in stopped],
-        notes=list(dict.fromkeys(_ways_forward(present, wanted, create, views))),
+        redeploy_warnings=list(dict.fromkeys(_redeploy_warnings(present, wanted, create, views))),
         actions=[
             *(("remove", recipe.name) for recipe in remove if recipe.role not in reasons),
             *(("replace", f"network {network.settings.name}") for network in networks),
@@ -141,7 +141,7 @@ def _is_active(recipe: Recipe, views: Views) -> bool:
     return state is not None and (state.alive or state.starting or state.status is Status.RESTARTING)
 
 
-def _stopped(ordered: Sequence[Recipe], present: Mapping[str, Recipe], views: Views) -> set[str]:
+def _roles_left_stopped(ordered: Sequence[Recipe], present: Mapping[str, Recipe], views: Views) -> set[str]:
     """Return the roles that a user has stopped, and those that do not run and depend on them, such as jobs."""
     stopped: list[Recipe] = []
     for recipe in ordered:
@@ -154,7 +154,7 @@ def _stopped(ordered: Sequence[Recipe], present: Mapping[str, Recipe], views: Vi
     return {recipe.role for recipe in stopped}
 
 
-def _ways_forward(
+def _redeploy_warnings(
     present: Sequence[Recipe], wanted: Sequence[Recipe], create: Sequence[Recipe], views: Views
 ) -> Iterator[str]:
     """Yield a sentence for each thing that a rollback leaves as it is, and that would deploy the update again."""
@@ -254,7 +254,7 @@ def _unmet_dependencies(
 
 
 def _needed_but_stopped(starting: Sequence[Recipe], plan: Plan) -> Iterator[str]:
-    """Yield the starts that fail because of a new container which is not started."""
+    """Yield a sentence for each start that would fail because it needs a new container which is left stopped."""
     stopped = [recipe for recipe in plan.create if recipe.name in plan.left_stopped]
     for recipe in starting:
         conditions, owners = depends_on(recipe.labels), namespace_owners(recipe.request.host).values()
@@ -297,7 +297,11 @@ def _shared_ports(recipe: Recipe, published: Sequence[PublishedPort]) -> set[tup
 
 
 def ports_to_acquire(plan: Plan, views: Views) -> dict[tuple[int, str], str]:
-    """Return the ports that new containers need on all addresses and that no container has, each with such a name."""
+    """Return the fixed ports that new containers publish on all addresses, and that no running container has.
+
+    Returns:
+        The name of the new container, by (port, protocol).
+    """
     published = {(port.host_port, port.protocol) for state in views.containers if state.alive for port in state.ports}
     needed = {}
     for recipe in plan.new_and_started:
