@@ -66,7 +66,7 @@ class Supervisor:
         self._kept_listeners: tuple[int, ...] = ()
         self._idle_since = time.monotonic()
         self._stopping = False
-        self._was_terminated = False
+        self._got_sigterm = False
 
     # ---- start and end
 
@@ -96,7 +96,7 @@ class Supervisor:
 
     def _on_sigterm(self, number: int, frame: object) -> None:
         """End as soon as no engine and no container is left. A host that shuts down waits for that."""
-        self._was_terminated = True
+        self._got_sigterm = True
 
     def _on_child(self, wakeup: int) -> None:
         os.read(wakeup, 4096)
@@ -130,7 +130,7 @@ class Supervisor:
 
     def _is_abandoned(self) -> bool:
         """Whether it has had no engines and processes for some time, or has none after a SIGTERM."""
-        if self._was_terminated:  # The next supervisor finds the exits in the journal.
+        if self._got_sigterm:  # The next supervisor finds the exits in the journal.
             return not (self._engines or self._table.starting or self._table.by_pid or self._copier.has_output)
         if self._engines or self._has_processes():
             self._idle_since = time.monotonic()

@@ -45,7 +45,8 @@ class Process:
         log_fd: The log's file or the connection to its server, until a copier has it.
         spool_fd: Entries that its log server has not taken yet (logs/spool.py).
         interfaces_fd: The counters of its own network namespace, or -1. It keeps the namespace alive.
-        kills_group: Its cgroup is killed when it exits, because that has processes outside its pid namespace.
+        kills_group: Its cgroup is killed when it exits. That is needed if it has no pid namespace of its own, whose end
+            would kill the other processes, or if its scope has a holder.
     """
 
     __slots__ = (
