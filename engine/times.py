@@ -76,7 +76,7 @@ def _parse_day_and_time(text: str, now_ns: int, zone: tzinfo | None, edge: int |
     today = now.date()
     if text == "last night":
         if edge is None:
-            raise MomentError(f"{text!r} is no single moment: say when, as in 'yesterday 23:00'")
+            raise MomentError(f"{text!r} is not a single moment: say when, as in 'yesterday 23:00'")
         night = datetime.combine(today if edge else today - timedelta(days=1), NIGHT[edge])
         return min(_nanoseconds(night, zone), now_ns)
     match = _DAY_TIME.fullmatch(text)
@@ -92,7 +92,7 @@ def _parse_day_and_time(text: str, now_ns: int, zone: tzinfo | None, edge: int |
     try:
         at = time.fromisoformat(clock.zfill(5 if clock.count(":") == 1 else 8)) if clock else time()
     except ValueError as error:
-        raise MomentError(f"{clock!r} is no time of a day") from error
+        raise MomentError(f"{clock!r} is not a time of day") from error
     fraction = int((match["fraction"] or "")[1:].ljust(9, "0"))
     when = datetime.combine(today - timedelta(days=days_back), at)
     if not day and _nanoseconds(when, zone) + fraction > now_ns:
@@ -111,7 +111,7 @@ def _parse_timestamp(text: str, zone: tzinfo | None) -> int:
     try:
         parsed = datetime.fromisoformat(_FRACTION.sub("", text))
     except ValueError as error:
-        raise MomentError(f"{text!r} is no moment: try {EXAMPLES}") from error
+        raise MomentError(f"{text!r} is not a moment: try {EXAMPLES}") from error
     return _nanoseconds(parsed, zone) + int(fraction)
 
 

@@ -209,7 +209,7 @@ def test_a_rollback_takes_the_moments_of_replay(engine: Engine, monkeypatch: pyt
     monkeypatch.setenv("TZ", "JST-9")
     for moment in (clock, f"@{position}"):
         assert "to deployment 1 would" in engine.out("rollback", "--dry-run", "--to", moment, "web")
-    for moment, error in (("2 days ago", "no earlier deployment of web"), ("25:00", "no time of a day")):
+    for moment, error in (("2 days ago", "no earlier deployment of web"), ("25:00", "not a time of day")):
         assert error in engine.cli("rollback", "--to", moment, "web", check=False).stderr
 
 
