@@ -298,10 +298,11 @@ def last_health_check(run: Run) -> str:
     assert newest is not None, "it was reported unhealthy"
     assert isinstance(newest.event, c.ContainerHealthReported)
     result = newest.event.last
-    last = "the last took too long" if result.exit_code == -1 else f"the last ended with exit code {result.exit_code}"
+    outcome = "took too long" if result.exit_code == -1 else f"ended with exit code {result.exit_code}"
     if (said := quoted_last_line(result.output)) and result.exit_code != -1:
-        last = f"the last said {said}"
+        outcome = f"said {said}"
     count = newest.event.failing_streak
     if count >= EXACT_STREAK_MAX and unhealthy_restart(run) is None:
-        return f"at least {count} health checks in a row failed, and of those that were recorded, {last}"
-    return f"{count} health checks in a row failed, {last}" if count > 1 else f"its health check failed, {last}"
+        return f"at least {count} health checks in a row failed, the last recorded one {outcome}"
+    checks = f"{count} health checks in a row" if count > 1 else "its health check"
+    return f"{checks} failed, the last {outcome}"

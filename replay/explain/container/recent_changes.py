@@ -261,7 +261,11 @@ def _replacement(log: Log, history: ContainerHistory, verdict: Verdict) -> Itera
     who = person(created.cause.actor)
     if (new.config.image, new.image_id) != (before.config.image, before.image_id):
         same = new.config.image == before.config.image
-        what = f"a newer {new.config.image}" if same else f"image {new.config.image} instead of {before.config.image}"
+        what = (
+            f"another image tagged {new.config.image}"
+            if same
+            else f"image {new.config.image} instead of {before.config.image}"
+        )
         yield Change(created.time_ns, f"{who} replaced the container: {what}", 0)
     elif fields := ", ".join(_differing_fields(before, new)):
         yield Change(created.time_ns, f"{who} replaced the container: other settings ({fields})", 0)
