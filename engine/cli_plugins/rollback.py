@@ -82,10 +82,14 @@ PLUGIN = Command(
     _run,
     (
         Argument("name", "a Compose project, or a container", "NAME", "?", _names),
-        Argument("--to", "a number from --list, or a moment such as 18:00, 'yesterday 14:30' or '3h ago'", "MOMENT"),
+        Argument(
+            "--to",
+            "a number from --list, or a time such as 18:00 or '3h ago'; by default the previous deployment",
+            "MOMENT",
+        ),
         Argument("--with-data", "also restore the volumes that have the label ishmael.snapshot=on-replace"),
         Argument("--dry-run", "only print what would change"),
-        Argument("--list", "list the deployments, and what changed between them"),
+        Argument("--list", "list the deployments and their changes; without NAME, the names that have any"),
         Argument("--forget", "erase the earlier deployments, with their secrets and snapshots"),
     ),
     examples="rollback shop\nrollback --list shop\nrollback --to 2 --with-data shop",

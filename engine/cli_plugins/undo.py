@@ -125,7 +125,12 @@ PLUGIN = Command(
         Argument("--dry-run", "check and print what would happen, and change nothing"),
         Argument("--as", "restore one object under another name", "NEW_NAME"),
         Argument("--new-subnets", "give a network another subnet if its automatic one was taken"),
-        Argument("--type", "the type of the object, if several have its name", "TYPE", complete=lambda _: TYPES[:4]),
+        Argument(
+            "--type",
+            "container, network, volume or image, if several objects have the name",
+            "TYPE",
+            complete=lambda _: TYPES[:4],
+        ),
         Argument("--forget", "erase the files and secrets now, instead of restoring them"),
         Argument("--all", "with --forget: everything that is kept, of all users"),
         Argument("--json", "answer in JSON"),

@@ -71,7 +71,8 @@ def deployment_at(history: HistoryState, moment: str, time_of: Callable[[str], i
         time_ns = time_of(moment)
         found = next((each for each in history.deployments if each.deployed_at <= time_ns < each.replaced_at), None)
     if found is None:
-        raise Rejected(Reason.NOT_FOUND, f"no earlier deployment of {history.name} matches {moment}")
+        hint = f"see `docker rollback --list {history.name}`"
+        raise Rejected(Reason.NOT_FOUND, f"no earlier deployment of {history.name} matches {moment}; {hint}")
     return found
 
 
@@ -170,7 +171,7 @@ def _redeploy_warnings(
             yield f"the tag {name} stays on another image, which the next `{command}` would deploy; {remedy}"
     before, after = ({recipe.labels.get(CONFIG_HASH_LABEL) for recipe in each} - {None} for each in (present, wanted))
     if before != after:
-        yield "the Compose file is not changed: while it has the update, `docker compose up` deploys that again"
+        yield "the Compose file is not changed: if it differs from this deployment, `docker compose up` applies it"
 
 
 def _changed_networks(wanted: Sequence[Recipe], views: Views) -> Iterator[NetworkState]:
@@ -260,7 +261,9 @@ def _needed_but_stopped(starting: Sequence[Recipe], plan: Plan) -> Iterator[str]
         conditions, owners = depends_on(recipe.labels), namespace_owners(recipe.request.host).values()
         for other in stopped:
             condition = conditions.get(other.labels.get(SERVICE_LABEL, ""))
-            if condition in ("service_healthy", "service_completed_successfully") or other.container_id in owners:
+            if condition == "service_completed_successfully":
+                yield f"{recipe.name} needs {other.name}, which would not run because it or a dependency was stopped"
+            elif condition == "service_healthy" or other.container_id in owners:
                 yield f"{recipe.name} needs {other.name}, which is not running"
 
 
