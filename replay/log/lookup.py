@@ -1,7 +1,8 @@
 """Finds an object by its name or id without reading the whole log.
 
 The order is that of `docker inspect`: container, image, network, volume. If several objects had a name, the one that
-has it now is selected, or else the latest.
+has it now is selected, or else the latest. A Compose project comes last, but hides an image of its name, which can
+still be named with its tag.
 """
 
 from __future__ import annotations
@@ -38,8 +39,9 @@ def find_stream(log: LogReader, reference: str) -> str | None:
     container = owner_of(log, NameKind.CONTAINER, name)
     if container:
         return f"container:{container}"
+    is_project = any(log.history(f"deployment:project/{name}"))
     image = owner_of(log, NameKind.IMAGE, _full_image_name(name))
-    if image:
+    if image and not is_project:
         return f"image:{image}"
     if ":" in reference:
         return None
@@ -48,7 +50,7 @@ def find_stream(log: LogReader, reference: str) -> str | None:
         return f"network:{network}"
     if any(log.history(f"volume:{name}")):
         return f"volume:{name}"
-    if any(log.history(f"deployment:project/{name}")):
+    if is_project:
         return f"deployment:project/{name}"
     return _by_id(log, reference)
 

@@ -93,6 +93,8 @@ def test_the_guide(engine: Engine, tmp_path: Path) -> None:
     """WIN-31."""
     with Guide("guides/rollback.md", tmp_path) as guide:
         guide.run(engine)
+    engine.cli("tag", "busybox", "shop")
+    assert engine.replay("why", "shop:latest").stdout.startswith("Image ")
     assert "asked to roll shop back to deployment 1 with its data" in engine.replay("why", "shop").stdout
     assert "asked to roll shop back" in engine.replay("why", "shop-app-1").stdout
     assert engine.json("/snapshots") == []
