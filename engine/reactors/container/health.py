@@ -53,6 +53,8 @@ NAME = "health"
 OUTPUT_BYTES_MAX = 4096
 RESULTS_KEPT = 5
 TIMED_OUT = -1
+START_WAIT_S = 30.0
+"""The limit for the start of a probe's process. As in moby, the probe's own timeout begins after it."""
 KILL_WAIT_S = 10.0
 REPORTS_BURST = 10
 STATUS_REPORT_S, STREAK_REPORT_S = 5.0, 10.0
@@ -308,14 +310,20 @@ class HealthReactor:
         exec_id = self._context.entropy.hex_id()
         output = bytearray()
         self._exits[exec_id] = trio.Event()
+        message = f"timed out starting health check for container {state.container_id}"
+
+        def start_timeout() -> None:
+            nonlocal message
+            message = f"Health check exceeded timeout ({format_duration(round(timeout_s * SECOND_NS))})"
+            limit.deadline = trio.current_time() + timeout_s
+
         try:
-            with trio.move_on_after(timeout_s) as limit:
-                code = await self._execute(state, exec_id, output)
+            with trio.move_on_after(START_WAIT_S) as limit:
+                code = await self._execute(state, exec_id, output, start_timeout)
             if limit.cancelled_caught:
                 await self._kill(state.container_id, exec_id)
                 code = TIMED_OUT
-                message = f"Health check exceeded timeout ({format_duration(round(timeout_s * SECOND_NS))})".encode()
-                output[:0] = message + (b": " if output else b"")
+                output[:0] = message.encode() + (b": " if output else b"")
         except DriverError as error:
             code = error.exit_code or TIMED_OUT
             output[:] = error.message.encode()
@@ -329,8 +337,10 @@ class HealthReactor:
             output=bytes(output[:OUTPUT_BYTES_MAX]).decode(errors="replace"),
         )
 
-    async def _execute(self, state: ContainerState, exec_id: str, output: bytearray) -> int:
-        """Run the probe to its end, and write its output to `output`."""
+    async def _execute(
+        self, state: ContainerState, exec_id: str, output: bytearray, started: Callable[[], None]
+    ) -> int:
+        """Run the probe to its end, and write its output to `output`. Call `started` when its process runs."""
         process = await self._processes.of_exec(state, ExecSpec(), probe_command(state), ())
         launch = ExecLaunch(
             exec_id=exec_id, container_id=state.container_id, container_pid=state.pid, process=process, stdio=Stdio()
@@ -339,6 +349,7 @@ class HealthReactor:
         async def run() -> int:
             started_at = trio.current_time()
             await self._runtime.execute(launch)
+            started()
             for observe in self.start_observers:
                 observe(trio.current_time() - started_at)
             await self._exits[exec_id].wait()

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from engine.reactors.container.health import KILL_WAIT_S
 from tests.support.engine import Engine
 
 pytestmark = pytest.mark.root
@@ -52,6 +53,17 @@ def test_a_probe_that_hangs_is_ended_and_counts_as_a_failure(engine: Engine) -> 
     assert health(engine, "hanging")["Log"][0]["ExitCode"] == -1
     assert "exceeded timeout" in health(engine, "hanging")["Log"][0]["Output"]
     engine.cli("rm", "-f", "hanging")
+
+
+def test_a_timeout_that_is_shorter_than_the_start_of_a_probe_ends_the_probe(engine: Engine) -> None:
+    """A probe cannot be killed before it has started, so the timeout begins then."""
+    engine.cli(
+        "run", "-d", "--name", "hasty", "--health-cmd", "sleep 77", "--health-interval", "100ms",
+        "--health-timeout", "1ms", "busybox", "sleep", "1000",
+    )  # fmt: skip
+    engine.wait_for(lambda: health(engine, "hasty")["Status"] == "unhealthy", timeout_s=KILL_WAIT_S)
+    assert engine.out("top", "hasty").count("sleep 77") <= 1
+    engine.cli("rm", "-f", "hasty")
 
 
 def test_health_survives_a_restart_of_the_engine(engine: Engine) -> None:
