@@ -276,3 +276,21 @@ def test_the_supervisor_does_not_hold_up_a_shutdown_and_loses_nothing() -> None:
         engine.wait_for(lambda: not engine.supervisors())
         engine.start()
         assert (engine.out("wait", "web"), engine.out("logs", "web")) == ("3", "ready\nbye")
+
+
+def test_a_sigterm_before_the_last_start_of_the_engine_does_not_end_the_supervisor() -> None:
+    """`systemctl kill` signals the supervisor too. Only its memory has the usage of a run that ends later."""
+    with running_engine() as engine:
+        engine.cli("run", "-d", "--name", "web", "busybox", "sleep", "1000")
+        container_pid = engine.json("/containers/web/json")["State"]["Pid"]
+        supervisors = engine.supervisors()
+        for pid in supervisors:
+            os.kill(pid, signal.SIGTERM)
+        engine.stop()
+        engine.start()
+        engine.stop()
+        os.kill(container_pid, signal.SIGKILL)
+        engine.wait_for(lambda: any((engine.data_root / "supervisor/exits").iterdir()))
+        engine.start()
+        assert engine.out("wait", "web") == "137"
+        assert set(engine.supervisors()) & set(supervisors)
