@@ -65,6 +65,8 @@ class DependencyGraph:
 
         If a dependency does not run and is not going to, such as a completed job, its own dependencies are included.
         """
+        if not has_dependencies(state):  # Callers skip the update then, so the cached edges may be outdated.
+            return ()
         component = self._component_of(state)
         found: dict[Dependency, None] = {}
         seen = {state.container_id}

@@ -451,6 +451,21 @@ def test_why_does_not_say_that_an_update_of_one_service_replaces_the_others(tell
     tell(story)
 
 
+def test_a_removed_link_no_longer_holds_up_a_restart(tell: Any) -> None:
+    async def story(site: Site) -> None:
+        await site.run("db")
+        await site.run("app", labels=RESTART, Links=["db:db"])
+        site.failing |= {"db", "app"}
+        await trio.sleep(30)
+        assert site.world.state("app").run == 1
+        await site.world.ask("DELETE", "/containers/app/db?link=1", status=204)
+        await trio.sleep(30)
+        site.failing.clear()
+        assert site.world.state("app").run > 1
+
+    tell(story)
+
+
 def test_no_restart_while_a_dependency_is_becoming_unhealthy(tell: Any) -> None:
     async def story(site: Site) -> None:
         await site.run("db", retries=10, labels=RESTART)
