@@ -344,6 +344,7 @@ class Engine:
 
     async def stop_containers(self, cause: Cause = shutdown.CAUSE) -> None:
         """Stop all containers with the engine, and unmount their volumes."""
+        self._reactors.cancel_undo_and_rollback()
         await self._reactors.swarm.stop()  # first, or it would replace its tasks
         await shutdown.stop_containers(
             self.reactor_context, self.config.shutdown_timeout_s, self.config.default_stop_timeout_s, cause

@@ -105,6 +105,7 @@ class Reactors:
         reclaimer = SpaceReclaimer(context, disk_watch, self.undo, self.builds, self.images)
         self.disk_alarm = DiskAlarm(context, disk_watch, reclaimer, self.sizes)
         self.subnet_lock = trio.Lock()
+        self._rollback = self._rollback_reactor()
         self.in_order: tuple[Reactor, ...] = (
             self.images,
             self.builds,
@@ -116,7 +117,7 @@ class Reactors:
             self.undo,
             reclaimer,
             disk_watch,
-            self._rollback_reactor(),
+            self._rollback,
             self.swarm,
         )
 
@@ -181,6 +182,11 @@ class Reactors:
             await nursery.start(reactor.run, after)
         run_forever(nursery, "backlog", partial(self._context.backlog.run, self._context.application))
         nursery.start_soon(self.drift.watch, name="drift")
+
+    def cancel_undo_and_rollback(self) -> None:
+        """Leave their work to the next engine. They would take a dependency that a shutdown stops for a failed one."""
+        self.undo.cancel_scope.cancel()
+        self._rollback.cancel_scope.cancel()
 
     def configure(self, config: DaemonConfig) -> None:
         """Apply a reloaded configuration."""

@@ -69,18 +69,20 @@ class RollbackReactor:
         self._snapshots = snapshots
         self._booted = booted
         self._running = KeyedLocks()
+        self.cancel_scope = trio.CancelScope()
         self._tidy_due = trio.Event()
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Continue the rollbacks of an earlier engine, then follow the log from `after`."""
-        async with trio.open_nursery() as nursery:
-            tasks = KeyedTasks(nursery)
-            for history in self._context.views.deployments:
-                self._dispatch(tasks, history.scope, "start-up")
-            run_forever(nursery, "limits of deployments", self._tidy_forever)
-            task_status.started()
-            topics = (DEPLOYMENT.name, KEPT.name, ContainerRemoved.NAME)
-            await follow_log(self._context, NAME, after, *topics, handle=partial(self._handle, tasks))
+        with self.cancel_scope:
+            async with trio.open_nursery() as nursery:
+                tasks = KeyedTasks(nursery)
+                for history in self._context.views.deployments:
+                    self._dispatch(tasks, history.scope, "start-up")
+                run_forever(nursery, "limits of deployments", self._tidy_forever)
+                task_status.started()
+                topics = (DEPLOYMENT.name, KEPT.name, ContainerRemoved.NAME)
+                await follow_log(self._context, NAME, after, *topics, handle=partial(self._handle, tasks))
 
     def _handle(self, tasks: KeyedTasks, recorded: Recorded) -> None:
         if recorded.kind == DEPLOYMENT.name:

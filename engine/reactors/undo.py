@@ -83,20 +83,22 @@ class UndoReactor:
         self._pinned_images = pinned_images
         self._changed = Notifier()
         self._discard_requested = Notifier()
+        self.cancel_scope = trio.CancelScope()
         self.files_lock = trio.Lock()
         """Held while files are deleted, which on a full disk happens before that is in the log."""
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Complete what an earlier engine has left, then follow the log from `after`."""
-        async with trio.open_nursery() as nursery:
-            tasks = KeyedTasks(nursery)
-            for requester in dict.fromkeys(r.restored_by for r in self._kept if r.status is KeptStatus.RESTORING):
-                self._start_restore(tasks, requester)
-            run_forever(nursery, "limits of undo", self._apply_limits_forever)
-            run_forever(nursery, "sizes of kept files", self._measure_forever)
-            run_forever(nursery, "discards of kept files", self._discard_forever)
-            task_status.started()
-            await follow_log(self._context, NAME, after, KEPT.name, handle=partial(self._handle, tasks))
+        with self.cancel_scope:
+            async with trio.open_nursery() as nursery:
+                tasks = KeyedTasks(nursery)
+                for requester in dict.fromkeys(r.restored_by for r in self._kept if r.status is KeptStatus.RESTORING):
+                    self._start_restore(tasks, requester)
+                run_forever(nursery, "limits of undo", self._apply_limits_forever)
+                run_forever(nursery, "sizes of kept files", self._measure_forever)
+                run_forever(nursery, "discards of kept files", self._discard_forever)
+                task_status.started()
+                await follow_log(self._context, NAME, after, KEPT.name, handle=partial(self._handle, tasks))
 
     def _handle(self, tasks: KeyedTasks, recorded: Recorded) -> None:
         self._changed.notify()

@@ -87,6 +87,30 @@ def test_the_next_engine_continues_the_wait_of_an_undo(tell: Any) -> None:
     tell(story)
 
 
+@pytest.mark.parametrize("path", ["/undo/restore", "/deployments/site/rollback"])
+def test_a_shutdown_leaves_the_wait_to_the_next_engine(tell: Any, path: str) -> None:
+    """That the shutdown stops the dependency neither starts the container, nor fails the rollback."""
+
+    async def story(site: Site) -> None:
+        await site.run("db", interval_s=30)
+        await site.run("app", f"db:{HEALTHY}", policy="no")
+        await remove(site, "app", "db")
+        if "rollback" in path:
+            await site.run("db", labels=CHANGED)
+            await site.run("app", labels=CHANGED)
+        with trio.move_on_after(20):
+            await site.world.ask("POST", path)
+        runs = site.world.state("app").run
+        await site.world.lives.engine.stop_containers()
+        await trio.sleep(5)
+        assert site.world.state("app").run == runs
+        await site.reboot()
+        await trio.sleep(40)
+        assert site.status("db", "app") == {Status.RUNNING}
+
+    tell(story)
+
+
 def test_a_rollback_does_not_wait_for_ever(tell: Any) -> None:
     async def story(site: Site) -> None:
         await site.run("job", policy="no")
