@@ -79,6 +79,7 @@ class Rollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         restore: Snapshots, as `VOLUME@NAME`.
         keep_as: The name of the snapshots that get the replaced data.
         start: Names of containers.
+        manually_stopped: The names of the new containers that replace one which a user has stopped.
         by: The request that began the rollback. Undo names its user for what the rollback removes.
     """
 
@@ -90,6 +91,7 @@ class Rollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     remove_networks: tuple[NetworkID, ...] = ()
     create: tuple[Member, ...] = ()
     start: tuple[str, ...] = ()
+    manually_stopped: tuple[str, ...] = ()
     by: Cause | None = None
 
 

@@ -7,7 +7,6 @@ cannot start them on it.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 
@@ -132,17 +131,19 @@ class RollbackReactor:
                 await self._networks.remove(network, cause, requester=rollback.by)
             await context.pump.until(NETWORK, network.network_id, lambda now: now.status is not NetworkStatus.REMOVING)
         for member in rollback.create:
-            await self._create(self._history.open(member), history.scope, history.member_names, cause)
+            recipe = self._history.open(member)
+            options = CreateOptions(image_id=recipe.image_id, manually_stopped=recipe.name in rollback.manually_stopped)
+            await self._create(recipe, options, history, cause)
 
-    async def _create(self, recipe: Recipe, scope: str, names: Mapping[str, str], cause: Cause) -> None:
+    async def _create(self, recipe: Recipe, options: CreateOptions, history: HistoryState, cause: Cause) -> None:
         """Create a container and copy its files into it, as far as an earlier attempt has not."""
         views = self._context.views
         state = views.containers.named(recipe.name)
-        if state is None or scope_of(state) != scope or state.image_id != recipe.image_id:
+        if state is None or scope_of(state) != history.scope or state.image_id != recipe.image_id:
             for settings in recipe.networks:
                 await self._ensure_network(settings, cause)
-            request = request_for(recipe, names, lambda name: views.volumes.get(name) is not None)
-            await self._containers.create(recipe.name, request, CreateOptions(image_id=recipe.image_id), cause)
+            request = request_for(recipe, history.member_names, lambda name: views.volumes.get(name) is not None)
+            await self._containers.create(recipe.name, request, options, cause)
             state = views.containers.find(recipe.name)
         if state.status is Status.CREATED:
             for copy in filter(None, recipe.copies[len(state.copies) :]):

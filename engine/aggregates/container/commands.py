@@ -62,6 +62,7 @@ class CreateContainer(ContainerCommand, frozen=True, kw_only=True):
     links: tuple[Link, ...] = ()
     needs_copy_up: bool = True
     """False when the container has no volumes that must be filled from the image."""
+    manually_stopped: bool = False
 
 
 class RestoreContainer(ContainerCommand, frozen=True, kw_only=True):

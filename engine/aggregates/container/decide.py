@@ -135,6 +135,7 @@ def _create(state: ContainerState, command: c.CreateContainer) -> Events:
             selinux=command.selinux,
             links=command.links,
             needs_copy_up=command.needs_copy_up,
+            manually_stopped=command.manually_stopped,
         ),
     )
 

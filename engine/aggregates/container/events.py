@@ -63,6 +63,8 @@ class ContainerCreated(Event, frozen=True, kw_only=True):
     needs_copy_up: bool = msgspec.field(default=True, name="fills")
     """Whether to fill the container's volumes from its image, as far as they have `copy_up`. Events without this field
     come from an engine that filled volumes at the first start."""
+    manually_stopped: bool = False
+    """Set if a rollback creates it in place of a container that a user has stopped."""
     earlier: EarlierRuns | None = None
     """Set if `docker undo` restores the container. Its stream then begins anew, and `at` is the original time."""
 

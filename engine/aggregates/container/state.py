@@ -369,6 +369,7 @@ def evolve(state: ContainerState, event: e.ContainerEvent) -> ContainerState:
 
 
 def _created(state: ContainerState, event: e.ContainerCreated) -> ContainerState:
+    state = replace(state, manually_stopped=event.manually_stopped)
     return replace(
         state if event.earlier is None else _with_earlier_runs(state, event.earlier),
         name=event.name,

@@ -52,11 +52,13 @@ class CreateOptions(msgspec.Struct, frozen=True, kw_only=True):
         platform: The platform that the image must have, as `linux/arm64`; "" for any.
         writable_submounts: Mounts below a read-only bind stay writable, as they did before API 1.44.
         image_id: The image to use, whatever the request's name for it refers to now.
+        manually_stopped: It takes the place of a container that a user has stopped.
     """
 
     platform: str = ""
     writable_submounts: bool = False
     image_id: str = ""
+    manually_stopped: bool = False
 
 
 class CreatedContainer(msgspec.Struct, frozen=True, kw_only=True):
@@ -128,7 +130,7 @@ class ContainerCreator:
         ids.check_volumes(context, plan.command, facts.volume_drivers)
         command = await self._with_checked_mounts(plan.command, options, facts)
         command = await self._with_encrypted_secrets(command, plan.env)
-        await self._append(command, facts, cause)
+        await self._append(replace(command, manually_stopped=options.manually_stopped), facts, cause)
         await self._prepare_volumes(command)
         return CreatedContainer(id=container_id, warnings=(*warnings, *plan.warnings))
 

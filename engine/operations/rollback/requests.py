@@ -236,6 +236,7 @@ class RollbackOperations:
                 remove_networks=tuple(network.network_id for network in plan.remove_networks),
                 create=tuple(members[recipe.container_id] for recipe in plan.create),
                 start=tuple(plan.start),
+                manually_stopped=tuple(plan.manually_stopped),
                 by=present.replaced_by,
             )
             records = [RecordDeployment(scope=history.scope, deployment=present)] if containers else []

@@ -42,6 +42,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     remove_networks: list[NetworkState]
     create: list[Recipe]
     start: list[str]
+    manually_stopped: list[str]
     left_stopped: list[str]
     redeploy_warnings: list[str]
     actions: list[tuple[str, str]]
@@ -120,6 +121,7 @@ def plan_rollback(
             for recipe in ordered
             if (recipe.role in reasons or recipe.role in interrupted) and recipe.role not in stopped
         ],
+        manually_stopped=[recipe.name for recipe in create if _is_manually_stopped(by_role.get(recipe.role), views)],
         left_stopped=[recipe.name for recipe in create if recipe.role in stopped],
         redeploy_warnings=list(dict.fromkeys(_redeploy_warnings(present, wanted, create, views))),
         actions=[
@@ -142,6 +144,13 @@ def _is_active(recipe: Recipe, views: Views) -> bool:
     return state is not None and (state.alive or state.starting or state.status is Status.RESTARTING)
 
 
+def _is_manually_stopped(recipe: Recipe | None, views: Views) -> bool:
+    if recipe is None or _is_active(recipe, views):
+        return False
+    state = views.containers.get(recipe.container_id)
+    return state is not None and state.manually_stopped
+
+
 def _roles_left_stopped(ordered: Sequence[Recipe], present: Mapping[str, Recipe], views: Views) -> set[str]:
     """Return the roles that a user has stopped, and those that do not run and depend on them, such as jobs."""
     stopped: list[Recipe] = []
@@ -149,8 +158,7 @@ def _roles_left_stopped(ordered: Sequence[Recipe], present: Mapping[str, Recipe]
         current = present.get(recipe.role)
         if current is not None and _is_active(current, views):
             continue
-        state = views.containers.get(current.container_id) if current else None
-        if (state is not None and state.manually_stopped) or needed_by(recipe, stopped):
+        if _is_manually_stopped(current, views) or needed_by(recipe, stopped):
             stopped.append(recipe)
     return {recipe.role for recipe in stopped}
 

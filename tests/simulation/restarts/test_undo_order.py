@@ -143,5 +143,12 @@ def test_a_rollback_does_not_start_what_the_user_has_stopped(tell: Any) -> None:
         answer = await site.world.ask("POST", "/deployments/site/rollback", status=200)
         assert "db is not started, because it or a dependency was stopped" in answer.json["Warnings"]
         assert (site.status("db", "job", "app"), site.status("alone")) == ({Status.CREATED}, {Status.RUNNING})
+        await site.world.ask("POST", "/deployments/site/rollback", status=200)
+        assert site.status("db", "job", "app") == {Status.CREATED}
+        for name in ("db", "app"):
+            await site.world.ask("POST", f"/containers/{name}/start", status=204)
+        await site.world.ask("POST", "/deployments/site/rollback", status=200)
+        assert site.status("db", "app") == {Status.RUNNING}
+        assert site.world.state("job").has_been_started
 
     tell(story)
