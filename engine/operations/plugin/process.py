@@ -134,22 +134,26 @@ class PluginProcess:
                         await self.ended.wait()
             await self._drivers.plugin_files.release(self._folders)
 
+    def _runtime(self, *, shares_mounts: bool) -> str:
+        """Return the default runtime, unless the plugin's mounts must reach the host: only the native one does that."""
+        config = self._context.config
+        external = None if shares_mounts else config.runtimes.get(config.default_runtime)
+        return shlex.join((external.path, *external.runtime_args)) if external else "native"
+
     async def _launch(self) -> None:
         process_id = self._state.plugin_id[:_ID_PREFIX_LENGTH] + self._context.entropy.hex_id()[_ID_PREFIX_LENGTH:]
         process = await self._input(process_id)
         await self._drivers.plugin_files.prepare(self._folders, propagates=bool(self._config.propagated_mount))
-        external_runtime = self._context.config.runtimes.get(self._context.config.default_runtime)
+        spec = await process_spec(self._context, process)
         subject = LogSubject(config=_OUTPUT, container_id=process_id, name=self._state.name)
         launch = Launch(
             container_id=process_id,
             run=1,
-            spec=await process_spec(self._context, process),
+            spec=spec,
             rootfs=process.rootfs,
             stdio=Stdio(),
             log=LogSpec(driver="json-file", path=self._folders.output, subject=subject),
-            runtime=shlex.join((external_runtime.path, *external_runtime.runtime_args))
-            if external_runtime
-            else "native",
+            runtime=self._runtime(shares_mounts=spec["linux"].get("rootfsPropagation") == "shared"),
         )
         self.process_id = process_id
         self.ended = trio.Event()

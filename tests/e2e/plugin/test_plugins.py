@@ -231,6 +231,18 @@ def test_the_lifecycle_of_a_managed_plugin(engine: Engine, tmp_path: Path) -> No
     assert str(engine.root) not in Path("/proc/self/mounts").read_text()
 
 
+def test_the_mounts_of_a_plugin_reach_containers_with_another_default_runtime(tmp_path: Path) -> None:
+    with running_engine(f"--add-runtime=oci={tool('runc')}", "--default-runtime=oci") as engine:
+        engine.cli("plugin", "create", "shelf", shelf(tmp_path, "v1", str(tmp_path)))
+        engine.cli("plugin", "enable", "shelf")
+        try:
+            mount = ("--volume-driver=shelf", "-v", "one:/data")
+            assert engine.out("run", "--rm", *mount, "busybox", "cat", "/data/hello") == "hello v1"
+        finally:
+            clear(engine)
+            engine.cli("plugin", "rm", "-f", "shelf")
+
+
 def test_a_service_installs_upgrades_and_removes_a_plugin(engine: Engine, tmp_path: Path) -> None:
     """SWM-25."""
 

@@ -85,6 +85,14 @@ async def test_a_user_namespace_is_refused(port: RuntimeFixture, binary: str) ->
         await port.runtime.start(launch)
 
 
+async def test_shared_propagation_is_refused(port: RuntimeFixture, binary: str) -> None:
+    """The container's mounts would not reach the host."""
+    launch = port.launch("true", runtime=binary)
+    launch.spec["linux"]["rootfsPropagation"] = "shared"
+    with pytest.raises(DriverError, match=r"a bind with shared propagation .* is not implemented"):
+        await port.runtime.start(launch)
+
+
 async def test_an_apparmor_profile_reaches_it(port: RuntimeFixture, binary: str) -> None:
     """SEC-04: through the specification; without AppArmor the runtime itself refuses it."""
     if apparmor.parser_of():

@@ -149,6 +149,8 @@ def external_runtime_plan(launch: Launch, facts: HostFacts, exec_root: str, logs
         raise unsupported(f"a mount of a subpath or of an image with the runtime {launch.runtime}")
     if any("uidMappings" in mount for mount in spec.get("mounts") or ()):  # some would ignore them
         raise unsupported(f"idmap with the runtime {launch.runtime}")
+    if linux.get("rootfsPropagation") == "shared":  # The runtime's mount namespace is a slave of the host's.
+        raise unsupported(f"a bind with shared propagation (rslave works) with the runtime {launch.runtime}")
     for entry in namespaces:
         if entry["type"] == "network" and launch.netns_fd >= 0:
             entry["path"] = bundle + "/netns"
