@@ -234,6 +234,8 @@ def _how_started(history: ContainerHistory, run: Run, events_around: HostEventsA
         verb = (
             "restarted" if isinstance(request.event, c.ContainerStartRequested) and request.event.restart else "started"
         )
+        if before is not None and _was_restored(history, before, run):
+            verb = "undid its removal and started"
         text = f"{name} {formatter.running(since)}; {person(request.cause.actor)} {verb} it."
         if before is None or before.end is None:
             return Verdict(text=text, at=request.time_ns, position=request.position)
@@ -252,3 +254,13 @@ def _how_started(history: ContainerHistory, run: Run, events_around: HostEventsA
         by = "Its restart policy" if before.restart is not None else "The engine"
         text = f"{ended.text}{again} {by} started it again, and it {formatter.running(since)}."
     return _verdict_on(ended, text, before.end.position)
+
+
+def _was_restored(history: ContainerHistory, before: Run, run: Run) -> bool:
+    """Whether the run was started by the same `docker undo` that has restored the container."""
+    return any(
+        isinstance(recorded.event, c.ContainerCreated)
+        and before.request.position < recorded.position < run.request.position
+        and recorded.cause.correlation == run.request.cause.correlation
+        for recorded in history.events
+    )

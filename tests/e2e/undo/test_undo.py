@@ -93,6 +93,7 @@ def test_a_container_returns_as_it_was(engine: Engine) -> None:
     for key in ("Id", "Created", "Config", "HostConfig", "Mounts"):
         assert after[key] == before[key]
     assert after["State"]["Running"]
+    assert "undid its removal and started it" in " ".join(engine.replay("why", "web").stdout.split())
     for key in ("NetworkID", "IPAddress"):
         assert after["NetworkSettings"]["Networks"]["front"][key] == before["NetworkSettings"]["Networks"]["front"][key]
     engine.wait_for(lambda: engine.request("GET", "/containers/web/logs?stdout=1")[1].count(b"hunter2") == 2)
