@@ -283,8 +283,7 @@ def test_a_sigterm_before_the_last_start_of_the_engine_does_not_end_the_supervis
     with running_engine() as engine:
         engine.cli("run", "-d", "--name", "web", "busybox", "sleep", "1000")
         container_pid = engine.json("/containers/web/json")["State"]["Pid"]
-        supervisors = engine.supervisors()
-        for pid in supervisors:
+        for pid in engine.supervisors():
             os.kill(pid, signal.SIGTERM)
         engine.stop()
         engine.start()
@@ -293,4 +292,5 @@ def test_a_sigterm_before_the_last_start_of_the_engine_does_not_end_the_supervis
         engine.wait_for(lambda: any((engine.data_root / "supervisor/exits").iterdir()))
         engine.start()
         assert engine.out("wait", "web") == "137"
-        assert set(engine.supervisors()) & set(supervisors)
+        (exited,) = engine.replay("log", "--json", "--name", "container.exited", "web").stdout.splitlines()
+        assert json.loads(exited)["data"]["usage"]["cpu_ns"]

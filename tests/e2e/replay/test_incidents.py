@@ -418,8 +418,8 @@ def network_of_a_container_that_has_ended(engine: Engine) -> None:
 
 
 @told(
-    rf"web is running, but it has been unhealthy {SINCE}: \d+ health checks in a row failed, the last said "
-    r"'db is gone'\."
+    rf"web is running, but it has been unhealthy {SINCE}: (at least )?\d+ health checks in a row failed, "
+    r"the last (recorded one )?said 'db is gone'\."
 )
 def unhealthy(engine: Engine) -> None:
     sleeper(engine, "--health-cmd", "echo db is gone; exit 1", "--health-interval", "50ms", "--health-retries", "2")

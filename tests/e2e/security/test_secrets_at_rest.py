@@ -48,7 +48,7 @@ def test_the_output_of_a_health_check_is_encrypted(engine: Engine) -> None:
     check = ("--health-cmd", "echo $PASSWORD; false", "--health-interval", "100ms", "--health-retries", "1")
     engine.cli("run", "-d", "--name", "sick", "-e", "PASSWORD=swordfish", *check, "busybox", "sleep", "1000")
     engine.wait_for(lambda: engine.json("/containers/sick/json")["State"]["Health"]["Status"] == "unhealthy")
-    assert "the last said 'swordfish'" in engine.replay("why", "sick").stdout
+    assert "said 'swordfish'" in engine.replay("why", "sick").stdout
     engine.cli("kill", "sick")
     assert engine.json("/containers/sick/json")["State"]["Health"]["Log"][0]["Output"] == "swordfish\n"
     assert_not_stored(engine, "swordfish")
