@@ -1,7 +1,7 @@
 """Run one engine under a mixed load with faults, and fail unless what it uses levels off. Needs root.
 
-Every run leaves its samples, its chart and the engine's log in build/soak. A run of an hour or more also replaces
-benchmarks/soak/samples.csv, and the chart and the table of docs/reliability.md.
+Every run leaves its samples, its chart and the engine's log in build/soak. A run of an hour that passes also
+replaces benchmarks/soak/samples.csv, and the chart and the table of docs/reliability.md.
 """
 
 from __future__ import annotations
@@ -148,10 +148,10 @@ def main() -> int:
         (OUTPUT / "soak.svg").write_text(soak_chart(measured))
         print(verdict.table(measured))
         problems += [f"{finding.title} {finding.text}" for finding in verdict.judge(measured) if finding.has_failed]
-        if measured[-1]["seconds"] >= 60 * FULL_MINUTES:
-            publish(measured)
-        else:
+        if measured[-1]["seconds"] < 60 * FULL_MINUTES:
             print("The limits are meant for an hour. In a shorter run, caches still fill, and small leaks pass.")
+        elif not problems:
+            publish(measured)
     print("\n".join(f"FAILED: {problem}" for problem in problems) or "Passed.")
     return 1 if problems else 0
 

@@ -223,7 +223,8 @@ class Load:
             {self._pid_of(name) for name in self._names()} if set(victims) & set(supervisors) - set(copiers) else set()
         )
         for pid in victims:
-            os.kill(pid, signal.SIGKILL)
+            with contextlib.suppress(ProcessLookupError):  # A worker may have finished, or ended with its server.
+                os.kill(pid, signal.SIGKILL)
 
         def has_recovered() -> bool:
             processes.reap_orphans((self._pid,))
