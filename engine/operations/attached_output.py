@@ -14,7 +14,7 @@ from typing import TypeVar
 import trio
 
 from engine.drivers.interfaces.runtime import Streams
-from engine.errors import DriverError
+from engine.errors import ungrouped
 
 T = TypeVar("T")
 
@@ -30,7 +30,7 @@ async def run_attached(
     stdin: bool = False,
     drain_s: float = math.inf,
 ) -> T:
-    """Run a process with its output attached, and return the result of `run`, or raise its DriverError.
+    """Run a process with its output attached, and return the result of `run`.
 
     Args:
         streams: The driver that attaches.
@@ -41,11 +41,13 @@ async def run_attached(
         multiplexed: Whether the output has Docker's 8-byte frame headers.
         stdin: Whether what `read` writes to the socket is the input of the process.
         drain_s: How long to wait for the end of the output after the process has ended.
+
+    Raises:
+        DriverError: That of `run`, or the output could not be attached.
     """
     engine_end, copier_end = socket.socketpair()
     engine_end.setblocking(False)
-    outcome: T | DriverError
-    with trio.socket.from_stdlib_socket(engine_end) as output, copier_end:
+    with trio.socket.from_stdlib_socket(engine_end) as output, copier_end, ungrouped():
         async with trio.open_nursery() as nursery:
             has_read = trio.Event()
 
@@ -68,13 +70,8 @@ async def run_attached(
 
             nursery.start_soon(listen, name="read output")
             await nursery.start(attach, name="attach output")
-            try:
-                outcome = await run()
-                with trio.move_on_after(drain_s):
-                    await has_read.wait()
-            except DriverError as error:
-                outcome = error  # raised inside the nursery, it would become a group
+            result = await run()
+            with trio.move_on_after(drain_s):
+                await has_read.wait()
             nursery.cancel_scope.cancel()
-    if isinstance(outcome, DriverError):
-        raise outcome
-    return outcome
+    return result
