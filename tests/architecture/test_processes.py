@@ -26,6 +26,7 @@ EXCEPTIONS = {
     "engine.drivers.plugins.nri": "starts plugins that the administrator has installed",
     "engine.eventlog.archive.archiver": "compresses the engine's own log",
     "engine.cli_plugins.client": "a client, which connects through the user's docker CLI",
+    "engine.cli_plugins.credentials": "a client, which asks the user's credential helper",
     "engine.daemon.systemd": "asks systemctl whether the host is shutting down",
     "engine.cli.restore": "syncs a restored backup",
     "replay.verify.segments": "verifies the engine's own log on several processors",
