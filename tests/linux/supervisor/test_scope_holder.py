@@ -31,11 +31,12 @@ def scopes_without_systemd(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     async def start_scope(scope: Scope, *arguments: object, **options: object) -> None:
         cgroups.create(group_plan(FACTS, scope.path, {}))
 
-    async def stop_scope(scope: Scope) -> None:
+    async def ignore(scope: Scope, *arguments: object) -> None:
         pass
 
     monkeypatch.setattr(driver.systemd, "start_scope", start_scope)
-    monkeypatch.setattr(driver.systemd, "stop_scope", stop_scope)
+    monkeypatch.setattr(driver.systemd, "stop_scope", ignore)
+    monkeypatch.setattr(driver.systemd, "set_properties", ignore)
     yield
     cgroups.remove(group_plan(FACTS, f"/{SLICE}", {}))
 
@@ -55,3 +56,16 @@ async def test_a_scope_has_a_holder_until_the_exit_is_reported(port: RuntimeFixt
     await until(lambda: "populated 0" in (scope / "cgroup.events").read_text())
     await port.runtime.forget(launch.container_id, launch.run)
     await until(lambda: not scope.exists())
+
+
+async def test_a_new_limit_on_processes_ends_the_holder_and_nothing_else(port: RuntimeFixture) -> None:
+    launch = port.launch("sleep", "1000")
+    launch.spec["linux"]["cgroupsPath"] = f"{SLICE}:docker:{launch.container_id}"
+    pid = await port.runtime.start(launch)
+    scope = Path(FACTS.unified + port.runtime.cgroup_of(launch.container_id))
+    holders = scope / cgroups.HOLDER / "cgroup.procs"
+    assert holders.read_text()
+
+    await port.runtime.update(launch.container_id, {"pids": {"limit": 5}})
+    await until(lambda: not holders.read_text())
+    assert members(str(scope)) == (pid,)

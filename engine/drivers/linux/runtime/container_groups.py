@@ -103,7 +103,8 @@ class ContainerGroups:
             if scope is not None:
                 await self._update_scope(scope, resources, undo)
                 if not scope_plan.allows_holder(resources):
-                    cgroups.kill(cgroup_plan.group_plan(self.facts, f"{path}/{cgroups.HOLDER}", {}))
+                    holder = cgroup_plan.group_plan(self.facts, f"{path}/{cgroups.HOLDER}", {})
+                    await trio.to_thread.run_sync(cgroups.kill, holder, limiter=_FILES)
         except OSError as error:
             if _is_gone(error):
                 raise _not_running("update", container_id) from error
