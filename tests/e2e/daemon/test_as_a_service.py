@@ -279,7 +279,7 @@ def test_the_supervisor_does_not_hold_up_a_shutdown_and_loses_nothing() -> None:
 
 
 def test_a_sigterm_before_the_last_start_of_the_engine_does_not_end_the_supervisor() -> None:
-    """`systemctl kill` signals the supervisor too. Only its memory has the usage of a run that ends later."""
+    """`systemctl kill` signals the supervisor too. Only its memory has the traffic of a run that ends later."""
     with running_engine() as engine:
         engine.cli("run", "-d", "--name", "web", "busybox", "sleep", "1000")
         container_pid = engine.json("/containers/web/json")["State"]["Pid"]
@@ -293,4 +293,4 @@ def test_a_sigterm_before_the_last_start_of_the_engine_does_not_end_the_supervis
         engine.start()
         assert engine.out("wait", "web") == "137"
         (exited,) = engine.replay("log", "--json", "--name", "container.exited", "web").stdout.splitlines()
-        assert json.loads(exited)["data"]["usage"]["cpu_ns"]
+        assert json.loads(exited)["data"]["usage"]["network_sent_bytes"] is not None

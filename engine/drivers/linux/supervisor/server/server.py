@@ -168,7 +168,7 @@ class Supervisor:
         }
 
     def _on_hello(self, request: messages.NoArguments, call: Call) -> messages.HelloReply:
-        self._was_terminated = False  # An engine starts, so the host was not shutting down.
+        self._got_sigterm = False  # An engine starts, so the host was not shutting down.
         return {
             "protocol": PROTOCOL_VERSION,
             "pid": os.getpid(),
