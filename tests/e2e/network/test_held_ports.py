@@ -9,7 +9,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Iterator
-from concurrent.futures import Future, ThreadPoolExecutor, wait
+from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager
 from pathlib import Path
 
@@ -84,7 +84,6 @@ def test_no_connection_is_refused_or_left_waiting_while_compose_recreates(engine
             for _ in range(REPLACEMENTS):
                 compose("up", "-d", "--force-recreate")
                 assert request(outside)[0] == "served"
-                wait(list(requests))  # A client could miss each of many containers that listen only for a moment.
     results = [future.result() for future in requests]
     outcomes = Counter(outcome for outcome, _ in results)
     print(f"{REPLACEMENTS} replacements: {dict(outcomes)}, the slowest in {max(took for _, took in results):.1f} s")
