@@ -94,7 +94,7 @@ def test_the_table_of_processes_is_true(engine: Engine) -> None:
         "supervisor": observed(supervisor, engine),
         "copier": observed(copier, engine),
         "fork server": observed(named(engine, "ishmael-sandbox")[1], engine),
-        "resolver": observed(resolver_of(engine), engine),
+        "resolver": observed(answering_resolver(engine), engine),
     }
     for name, request in (
         ("worker that splits an archive", "POST /images/load"),
@@ -118,10 +118,11 @@ def waiting_git(engine: Engine) -> list[str]:
             return observed(engine.wait_for(lambda: named(engine, "git"))[0], engine)
 
 
-def resolver_of(engine: Engine) -> int:
-    return next(
-        pid for pid in descendants(engine.process.pid) if b"resolver" in Path(f"/proc/{pid}/cmdline").read_bytes()
-    )
+def answering_resolver(engine: Engine) -> int:
+    """Return the resolver once it has answered a query. A container can start before it has confined itself."""
+    engine.cli("exec", "web", "nslookup", "-type=a", "web")
+    (pid,) = named(engine, "ishmael-dns")
+    return pid
 
 
 def unpacking_worker(engine: Engine) -> list[str]:
