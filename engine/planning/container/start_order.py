@@ -21,7 +21,6 @@ from engine.aggregates.values.ids import ContainerID, short
 RECORDED_MAX = 32
 """The most dependencies that an event records."""
 NAME_LENGTH_MAX = 128
-_NEEDS = {"service_healthy": Need.HEALTHY, "service_completed_successfully": Need.COMPLETED}
 
 
 class _Edge(NamedTuple):
@@ -123,8 +122,7 @@ class DependencyGraph:
             target = self._find(reference)
             yield _Edge(target.name if target else reference, Need.STARTED, target.container_id if target else None)
         project = project_of(state.config.labels)
-        for service, condition in depends_on(state.config.labels).items() if project else ():
-            need = _NEEDS.get(condition, Need.STARTED)
+        for service, need in depends_on(state.config.labels).items() if project else ():
             targets = self._services_of(project).get(service)
             yield from (_Edge(self.states[target_id].name, need, target_id) for target_id in targets or ())
             if not targets:

@@ -12,6 +12,7 @@ from engine.aggregates.deployment import Deployment, HistoryState
 from engine.aggregates.network.network import NetworkSettings, NetworkState
 from engine.aggregates.network.ports import is_free
 from engine.aggregates.values.container.compose import CONFIG_HASH_LABEL, PROJECT_LABEL, SERVICE_LABEL, depends_on
+from engine.aggregates.values.container.dependencies import Need
 from engine.aggregates.values.container.health import HealthStatus
 from engine.aggregates.values.ids import short
 from engine.aggregates.values.network.bridge_options import host_addresses
@@ -254,11 +255,11 @@ def _unmet_dependencies(
         runs = state.alive or state.starting
         for name, by_service in conditions:
             match by_service.get(other.labels.get(SERVICE_LABEL, "")):
-                case "service_healthy" if not runs:
+                case Need.HEALTHY if not runs:
                     yield f"{name} needs {other.name}, which is not running"
-                case "service_healthy" if state.alive and state.health.status is HealthStatus.UNHEALTHY:
+                case Need.HEALTHY if state.alive and state.health.status is HealthStatus.UNHEALTHY:
                     yield f"{name} needs {other.name}, which is unhealthy"
-                case "service_completed_successfully" if not runs and (state.exit_code or not state.has_been_started):
+                case Need.COMPLETED if not runs and (state.exit_code or not state.has_been_started):
                     yield f"{name} needs {other.name}, which has not completed successfully"
 
 
@@ -266,12 +267,12 @@ def _needed_but_stopped(starting: Sequence[Recipe], plan: Plan) -> Iterator[str]
     """Yield a sentence for each start that would fail because it needs a new container which is left stopped."""
     stopped = [recipe for recipe in plan.create if recipe.name in plan.left_stopped]
     for recipe in starting:
-        conditions, owners = depends_on(recipe.labels), namespace_owners(recipe.request.host).values()
+        needs, owners = depends_on(recipe.labels), namespace_owners(recipe.request.host).values()
         for other in stopped:
-            condition = conditions.get(other.labels.get(SERVICE_LABEL, ""))
-            if condition == "service_completed_successfully":
+            need = needs.get(other.labels.get(SERVICE_LABEL, ""))
+            if need is Need.COMPLETED:
                 yield f"{recipe.name} needs {other.name}, which would not run because it or a dependency was stopped"
-            elif condition == "service_healthy" or other.container_id in owners:
+            elif need is Need.HEALTHY or other.container_id in owners:
                 yield f"{recipe.name} needs {other.name}, which is not running"
 
 

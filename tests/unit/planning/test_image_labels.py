@@ -7,6 +7,7 @@ from engine.aggregates.container.merge import merge
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.container.compose import COMPOSE, DEPENDS_ON_MAX, depends_on, project_of
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig, RestartPolicy
+from engine.aggregates.values.container.dependencies import Need
 from engine.aggregates.values.container.health import Health, HealthStatus
 from engine.aggregates.values.ids import ContainerID
 from engine.planning.container.start_order import has_dependencies
@@ -43,4 +44,4 @@ def test_an_image_does_not_pose_as_a_task_which_nothing_protects() -> None:
 
 def test_only_the_beginning_of_a_huge_list_of_dependencies_is_read() -> None:
     services = depends_on({COMPOSE + "depends_on": ",".join(f"s{n}:service_healthy:false" for n in range(100_000))})
-    assert (len(services), set(services.values())) == (DEPENDS_ON_MAX, {"service_healthy"})
+    assert (len(services), set(services.values())) == (DEPENDS_ON_MAX, {Need.HEALTHY})

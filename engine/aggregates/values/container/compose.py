@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from engine.aggregates.values.container.dependencies import Need
 from engine.gocompat import regexp
 
 COMPOSE = "com.docker.compose."
@@ -11,6 +12,7 @@ PROJECT_LABEL = COMPOSE + "project"
 SERVICE_LABEL = COMPOSE + "service"
 CONFIG_HASH_LABEL = COMPOSE + "config-hash"
 DEPENDS_ON_MAX = 256
+_NEEDS = {"service_healthy": Need.HEALTHY, "service_completed_successfully": Need.COMPLETED}
 _PROJECT_NAME = regexp.compile(r"[a-zA-Z0-9][\w.-]{0,254}")
 
 
@@ -28,8 +30,11 @@ def project_of(labels: Mapping[str, str] | None) -> str:
     return project if is_service and _PROJECT_NAME.fullmatch(project) else ""
 
 
-def depends_on(labels: Mapping[str, str] | None) -> dict[str, str]:
-    """Return the services that a container of Compose waits for, each with the condition; the first DEPENDS_ON_MAX."""
+def depends_on(labels: Mapping[str, str] | None) -> dict[str, Need]:
+    """Return the services that a container of Compose waits for, and what it needs from each.
+
+    The label lists them as `service:condition:restart`. Only the first DEPENDS_ON_MAX are read.
+    """
     listed = (labels or {}).get(COMPOSE + "depends_on", "").split(",", DEPENDS_ON_MAX)[:DEPENDS_ON_MAX]
-    entries = (entry.split(":", 2) for entry in listed if entry)
-    return {service: rest[0] if rest else "" for service, *rest in entries}
+    entries = (entry.partition(":") for entry in listed if entry)
+    return {service: _NEEDS.get(rest.partition(":")[0], Need.STARTED) for service, _, rest in entries}
