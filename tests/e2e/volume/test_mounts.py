@@ -201,3 +201,16 @@ def test_a_shared_bind_passes_mounts_to_the_host_and_nothing_else(tmp_path: Path
         engine.cli("run", "--rm", "--privileged", "-v", bind, "busybox", "mount", "-t", "tmpfs", "none", "/m/inner")
         points = [line.split()[4] for line in Path("/proc/self/mountinfo").read_text().splitlines()]
         assert [point for point in points if point.startswith(f"{tmp_path}/")] == [f"{tmp_path}/source/inner"]
+
+
+def test_the_host_can_unmount_the_source_of_a_bind(engine: Engine, tmp_path: Path) -> None:
+    """The engine keeps nothing of it open. Nomad and the kubelet unmount the secrets of a task when it has ended."""
+    engine.cli("create", "--name=task", "-v", f"{tmp_path}:/secrets", "-w", "/secrets", "busybox", "sleep", "999")
+    for commands in (["start"], ["restart -t 0", "stop -t 0"], ["start", "rm -f"]):
+        subprocess.run(["mount", "-t", "tmpfs", "none", tmp_path], check=True)
+        try:
+            for command in commands:
+                engine.cli(*command.split(), "task")
+            subprocess.run(["umount", tmp_path], check=True)
+        finally:
+            subprocess.run(["umount", "--lazy", "--quiet", tmp_path], check=False)
