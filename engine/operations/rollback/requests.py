@@ -117,6 +117,7 @@ class RollbackOperations:
         async with self._history.locks.hold(subject.scope):
             target, plan = self._plan(subject, moment, with_data=with_data)
             await self._check_binds(plan)
+            await self._check_policy(plan)
             refuse_if(await port_conflicts(self._context, ports_to_acquire(plan, self._context.views)))
             registries: set[str] = set()
             for image_id in dict.fromkeys(recipe.image_id for recipe in plan.create):
@@ -124,9 +125,7 @@ class RollbackOperations:
             if dry_run:
                 return target, plan, sorted(registries)
             target, plan = self._plan(subject, str(target.number), with_data=with_data)  # A pull can take long.
-            for recipe in plan.create:  # before the present containers are removed
-                image = self._context.views.images.find(recipe.image_id)
-                await self._enforcer.check_use(recipe.request.config.image, image)
+            await self._check_policy(plan)  # now also of the images that were restored
             await self._request(self._history.state(subject.scope), target, plan, cause)
         after = await self._context.pump.until(DEPLOYMENT, subject.scope, lambda history: history.rollback is None)
         if after.error:
@@ -197,6 +196,15 @@ class RollbackOperations:
         if not 0 < position <= application.position:
             raise Rejected(Reason.INVALID, f"there is no event {moment}: the log ends at @{application.position}")
         return application.read(position - 1, 1)[0].time_ns
+
+    async def _check_policy(self, plan: Plan) -> None:
+        """Check the existing images that the new containers would run or mount."""
+        images = self._context.views.images
+        for recipe in plan.create:
+            if (image := images.get(recipe.image_id)) is not None:
+                await self._enforcer.check_use(recipe.request.config.image, image)
+            for name in recipe.mounted_images:
+                await self._enforcer.check_use(name, images.find(name))
 
     async def _check_binds(self, plan: Plan) -> None:
         """Check that the sources of binds exist, such as the files of secrets. Those of `--volume` are created."""

@@ -50,6 +50,11 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return role_of(self.name, self.labels)
 
     @property
+    def mounted_images(self) -> list[str]:
+        """The names of the images that it mounts."""
+        return [mount.source for mount in self.request.host.mounts or () if mount.type == "image"]
+
+    @property
     def referenced(self) -> set[str]:
         """The containers whose namespaces or volumes it uses, by id or name."""
         host = self.request.host

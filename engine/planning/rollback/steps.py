@@ -224,6 +224,9 @@ def _missing(plan: Plan, restored: Collection[str], views: Views) -> Iterator[st
         for volume in recipe.volumes:
             if volume not in restored and views.volumes.get(volume) is None:
                 yield f"volume {volume} was removed"
+        for name in recipe.mounted_images:
+            if views.images.lookup(name) is None:
+                yield f"{recipe.name} mounts the image {name}, which was removed"
 
 
 def _in_the_way(plan: Plan, restored: Collection[str], views: Views) -> Iterator[str]:

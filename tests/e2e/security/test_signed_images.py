@@ -171,7 +171,25 @@ def test_a_rollback_to_an_unsigned_image_changes_nothing(shop: Shop, engine: Eng
         compose.write(compose=json.dumps({"services": {"web": service}}))("up", "--detach")
     shop.trust()
     before = engine.out("ps", "-aq")
+    assert UNVERIFIED in refusal(engine, "rollback", "--dry-run", "rolled")
     assert UNVERIFIED in refusal(engine, "rollback", "rolled")
+    assert engine.out("ps", "-aq") == before
+
+
+def test_a_rollback_to_a_mount_of_a_refused_or_removed_image_changes_nothing(shop: Shop, engine: Engine) -> None:
+    set_policy(engine, None)
+    mounted = shop.publish("assets", small("assets"))
+    engine.cli("pull", mounted)
+    for mounts in (("--mount", f"type=image,source={mounted},target=/assets"), ()):
+        engine.request("DELETE", "/containers/site")
+        engine.cli("run", "--name", "site", "--network", "none", *mounts, shop.name("web"))
+    shop.trust()
+    engine.cli("pull", shop.name("web"))
+    before = engine.out("ps", "-aq")
+    assert f"{mounted}:latest {UNVERIFIED}" in refusal(engine, "rollback", "site")
+    assert engine.out("ps", "-aq") == before
+    engine.cli("rmi", mounted)
+    assert f"site mounts the image {mounted}, which was removed" in refusal(engine, "rollback", "site")
     assert engine.out("ps", "-aq") == before
 
 
