@@ -116,8 +116,13 @@ class FileWatcher(Protocol):
 class ProcessTable(Protocol):
     """The host's `ps` and `ss`."""
 
-    async def port_program(self, port: int, protocol: str) -> str:
-        """Return the process that listens on a tcp, udp or sctp port, as `nginx (pid 412)`; "" if it is unknown."""
+    async def port_program(self, port: int, protocol: str) -> str | None:
+        """Return the process that listens on a tcp, udp or sctp port, as `nginx (pid 412)`.
+
+        Returns:
+            "" for a socket without a visible process, such as any of the host's for a rootless engine. None if no
+            socket is found.
+        """
         ...
 
     async def rows(self, arguments: str, pids: Sequence[int]) -> dict[str, Any]:

@@ -19,7 +19,7 @@ async def port_conflicts(context: EngineContext, needed: Mapping[tuple[int, str]
         needed: Maps (port, protocol) to the container that publishes it on all addresses, as a message names it.
     """
     return [
-        f"{container} could not run: port {number}/{protocol} is in use by {program}"
+        f"{container} could not run: port {number}/{protocol} is in use by {program or 'a program of the host'}"
         for (number, protocol), container in islice(needed.items(), PORTS_CHECKED_MAX)
-        if (program := await context.drivers.process_table.port_program(number, protocol))
+        if (program := await context.drivers.process_table.port_program(number, protocol)) is not None
     ]

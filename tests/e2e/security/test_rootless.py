@@ -5,14 +5,17 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import socket
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from tests.e2e.undo.conftest import ANY_DISK
 from tests.support.clients.buildx import install_buildx
 from tests.support.guides import Guide
+from tests.support.network.neighbour_host import standing_in
 from tests.support.processes import everybody
 from tests.support.rootless import FIRST_SUBORDINATE, USER, RootlessEngine
 from tests.support.servers.registry import tool
@@ -38,7 +41,7 @@ def own() -> Iterator[RootlessEngine]:
         rootless.in_namespace("ip", "route", "add", "172.18.0.0/16", "dev", "eth0")
         (rootless.home / ".config/ishmael").mkdir(parents=True)
         runc = {"runc": {"path": str(shutil.copy(tool("runc"), rootless.home))}}
-        (rootless.home / ".config/ishmael/daemon.json").write_text(json.dumps({"runtimes": runc}))
+        (rootless.home / ".config/ishmael/daemon.json").write_text(json.dumps({"runtimes": runc, "undo": ANY_DISK}))
         rootless.start()
         rootless.load_busybox()
         rootless.cli("network", "create", "shop")
@@ -181,6 +184,20 @@ def test_no_container_outlives_its_supervisor(own: RootlessEngine, engine_too: b
     own.wait_for(lambda: not own.json("/containers/json"))
     own.cli("start", "web")
     answers(own)
+
+
+def test_a_rollback_changes_nothing_if_a_hidden_program_has_its_port(own: RootlessEngine) -> None:
+    """The engine sees the socket, but may not look into the process that has it."""
+    for ports in (("-p", "8090:80"), ()):
+        own.request("DELETE", "/containers/api?force=1")
+        own.cli("run", "-d", "--name", "api", "--stop-timeout", "0", *ports, *WEB)
+    before = own.json("/containers/api/json")
+    with standing_in(own.name), socket.create_server(("", 8090)):
+        status, answer = own.request("POST", "/deployments/api/rollback")
+    after = own.json("/containers/api/json")
+    own.request("DELETE", "/containers/api?force=1")
+    assert (status, after) == (409, before)
+    assert b"port 8090/tcp is in use by a program of the host" in answer
 
 
 def test_a_user_without_subordinate_ids_gets_instructions(own: RootlessEngine) -> None:

@@ -229,8 +229,8 @@ class SimulatedKeptFiles(Part):
 
 
 class SimulatedProcessTable:
-    async def port_program(self, port: int, protocol: str) -> str:
-        return ""
+    async def port_program(self, port: int, protocol: str) -> str | None:
+        return None
 
 
 class SimulatedHostPaths(Part):

@@ -30,13 +30,16 @@ class ProcessTable:
     def __init__(self) -> None:
         self._listings = trio.CapacityLimiter(LISTINGS_MAX)
 
-    async def port_program(self, port: int, protocol: str) -> str:
+    async def port_program(self, port: int, protocol: str) -> str | None:
         with trio.move_on_after(PORT_TIMEOUT_S), contextlib.suppress(OSError):
-            command = ["ss", "--listening", "--numeric", "--processes", f"--{protocol}", f"sport = :{port}"]
+            options = ["--no-header", "--listening", "--numeric", "--processes", f"--{protocol}"]
+            command = ["ss", *options, f"sport = :{port}"]
             result = await trio.run_process(command, capture_stdout=True, stderr=subprocess.DEVNULL, check=False)
             if match := _USER.search(result.stdout.decode(errors="replace")):
                 return f"{match[1]} (pid {match[2]})"
-        return ""
+            if result.returncode == 0 and result.stdout.strip():
+                return ""
+        return None
 
     async def rows(self, arguments: str, pids: Sequence[int]) -> dict[str, Any]:
         for renamed in _RENAMED.finditer(arguments):
