@@ -161,11 +161,16 @@ class Peer:
 
 
 def _program_of(pid: int) -> list[str]:
-    """Return the field `exe`, or no field if it cannot be read."""
-    try:
-        return [_field("exe", os.readlink(f"/proc/{pid}/exe"))]
-    except OSError:
-        return []
+    """Return the field `exe`, or no field if it cannot be read.
+
+    A rootless engine may not read the path for a process outside its user namespace, so it records only the name.
+    """
+    with contextlib.suppress(OSError):
+        try:
+            return [_field("exe", os.readlink(f"/proc/{pid}/exe"))]
+        except PermissionError:
+            return [_field("exe", os.fsdecode(_read(f"/proc/{pid}/comm")[:-1]))]
+    return []
 
 
 def _caller_of(pid: int) -> str:

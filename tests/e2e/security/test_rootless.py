@@ -200,6 +200,15 @@ def test_a_rollback_changes_nothing_if_a_hidden_program_has_its_port(own: Rootle
     assert b"port 8090/tcp is in use by a program of the host" in answer
 
 
+def test_undo_knows_the_program_of_a_client(own: RootlessEngine) -> None:
+    """It needs that to take the slow steps of one `docker system prune` for one removal."""
+    own.post("/volumes/create", {"Name": "scratch"})
+    docker = str(shutil.copy(tool("docker"), own.home / "docker"))
+    assert own.run(docker, "-H", own.host, "volume", "rm", "scratch").returncode == 0
+    removal = own.json("/undo")[0]
+    assert (removal["User"], removal["Program"]) == ("carol", "docker")
+
+
 def test_a_user_without_subordinate_ids_gets_instructions(own: RootlessEngine) -> None:
     file = own.root / "etc/subgid"
     before = file.read_text()
