@@ -55,8 +55,10 @@ ANSWER_S = 40.0
 FIRST_POINTS = {"before append", "after append"}
 """Every operation has these points."""
 REHEARSALS_MAX = 4
+DEATHS_PER_ENGINE = 30
+"""The checks after each death read the whole log, so a long series starts again with an empty one."""
 FAILURES_MAX = 5
-"""After this many failures, the other points of an operation are skipped."""
+"""After this many failures on one engine, its other points are skipped."""
 TOLD = 3000
 """The number of characters of the engine's log that are printed with each failure."""
 
@@ -98,10 +100,8 @@ class Request(threading.Thread):
         return 200 <= self.status < 300 and b'"errorDetail"' not in self.answer
 
 
-@pytest.fixture(scope="module")
-def place(start_path: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Place]:
-    if os.geteuid() != 0:
-        pytest.skip("needs root")
+@contextlib.contextmanager
+def running_place(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Place]:
     engine = PointedEngine()
     with standing_in(engine.name), running_registry(tmp_path_factory.mktemp("registry")) as registry:
         try:
@@ -112,6 +112,14 @@ def place(start_path: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator
         finally:
             engine.control.disarm()
             engine.close()
+
+
+@pytest.fixture(scope="module")
+def place(start_path: str, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Place]:
+    if os.geteuid() != 0:
+        pytest.skip("needs root")
+    with running_place(tmp_path_factory) as shared:
+        yield shared
 
 
 def rehearse(place: Place, operation: str) -> tuple[list[str], dict[str, Any], dict[str, Any]]:
@@ -196,7 +204,9 @@ def without_supervisor(world: dict[str, Any], now: dict[str, Any]) -> dict[str, 
 
 
 @pytest.mark.parametrize("operation", OPERATIONS)
-def test_any_process_can_die_at_any_point_of_an_operation(place: Place, operation: str) -> None:
+def test_any_process_can_die_at_any_point_of_an_operation(
+    place: Place, operation: str, tmp_path_factory: pytest.TempPathFactory
+) -> None:
     chance = random.Random(f"{SEED}/{operation}")
     points, before, behind = rehearse(place, operation)
     for _ in range(REHEARSALS_MAX - 1):
@@ -213,6 +223,20 @@ def test_any_process_can_die_at_any_point_of_an_operation(place: Place, operatio
     cases = cases[share - 1 :: shares]
     if not FULL:
         cases = chance.sample(cases, min(SAMPLE, len(cases)))
+    if len(cases) <= DEATHS_PER_ENGINE:
+        met = try_deaths(place, operation, cases, before, behind)
+    else:
+        met = 0
+        for first in range(0, len(cases), DEATHS_PER_ENGINE):
+            with running_place(tmp_path_factory) as fresh:
+                _, before, behind = rehearse(fresh, operation)
+                met += try_deaths(fresh, operation, cases[first : first + DEATHS_PER_ENGINE], before, behind)
+    note(operation, points, len(cases), met)
+    assert met >= len(cases) * 0.5 or len(cases) < 6, f"only {met} of {len(cases)} points were met again"
+
+
+def try_deaths(place: Place, operation: str, cases: list[tuple[str, str]], before: Any, behind: Any) -> int:
+    """Try each (point, victim), and check the state afterwards. Return how many of the points were reached."""
     met, failures = 0, list[str]()
     for point, victim in cases:
         try:
@@ -228,8 +252,7 @@ def test_any_process_can_die_at_any_point_of_an_operation(place: Place, operatio
             revive(place)
             tidy(place)
     assert not failures, "\n\n".join(failures)
-    note(operation, points, len(cases), met)
-    assert met >= len(cases) * 0.5 or len(cases) < 6, f"only {met} of {len(cases)} points were met again"
+    return met
 
 
 def revive(place: Place) -> None:
