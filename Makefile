@@ -198,7 +198,7 @@ crash-swarm: setup
 	ISHMAEL_SWARM_KILLS=50 $(BIN)/python -m pytest -s --timeout 0 tests/crash/test_swarm_under_load.py
 	$(BIN)/python -m pytest tests/e2e/swarm/test_swarm_recovery.py
 
-# Every operation, every point, each process that can die: about 5,000 deaths, 50 minutes on two processors. Updates
+# Every operation, every point, each process that can die: about 7,000 deaths, two hours on two processors. Updates
 # docs/reliability.md.
 crash-matrix: setup tools
 	rm -f .crash-matrix.jsonl
