@@ -58,6 +58,8 @@ VIEW_FILES = ("views.db", "views-events.db")
 START_AGAIN_S = 1.0
 REFUSED_STARTS_MAX = 20
 """The maximal number of successive starts that may fail."""
+CLIENT_PID = 2**22
+"""No process has this pid (PID_MAX_LIMIT), so the engine finds nothing about the client in the real /proc."""
 
 
 class EngineGoneError(Exception):
@@ -288,7 +290,7 @@ class Lives:
             "raw_path": path.encode(),
             "query_string": query.encode(),
             "headers": headers,
-            "state": {"peer": Peer(uid=0, gid=0, pid=1)},
+            "state": {"peer": Peer(uid=0, gid=0, pid=CLIENT_PID)},
         }
         request = _Request(scope, payload)
         assert self._requests is not None
