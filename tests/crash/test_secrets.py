@@ -76,7 +76,7 @@ def test_no_secret_stands_in_a_file_a_process_title_or_the_debug_log(engine: Eng
         use_secrets(engine, registry.address)
         assert f"{registry.address}/thing" in engine.out("images")  # the password was used
         assert leaking_files(engine) == []  # with a running engine, including write-ahead logs
-        pids = [engine.process.pid if engine.process else 0, *engine.supervisors()]
+        pids = [engine.process.pid if engine.process else 0, *engine.supervisor_and_copier()]
         for pid in pids:
             title = Path(f"/proc/{pid}/cmdline").read_bytes()
             assert not any(form in title for secret in SECRETS for form in forms(secret)), pid

@@ -30,7 +30,7 @@ from engine.config.daemon import DEFAULT_CONFIG_FILE
 from engine.daemon import stalls
 from tests.support.images import busybox_image
 from tests.support.leaks import container_ids, leaks
-from tests.support.processes import everybody
+from tests.support.processes import everybody, parents
 from tests.support.servers.registry import tool
 
 PATIENCE = float(os.environ.get("ISHMAEL_PATIENCE", "1"))
@@ -327,6 +327,20 @@ class Engine:
         return [
             pid for pid, arguments in titles if root in arguments and any(b"supervisor" in word for word in arguments)
         ]
+
+    def supervisor_and_copier(self) -> tuple[int, int]:
+        """Return the pids of the supervisor and its copier. A container must be running.
+
+        Waits while there is a third process with their title, such as the helper that connects to a log server.
+        """
+
+        def find() -> tuple[int, int] | None:
+            pids = self.supervisors()
+            pairs = [(parent, pid) for pid, parent in parents().items() if pid in pids and parent in pids]
+            return pairs[0] if len(pids) == 2 and pairs else None
+
+        pair: tuple[int, int] = self.wait_for(find)
+        return pair
 
     def end_supervisor(self) -> None:
         for pid in self.supervisors():

@@ -37,15 +37,19 @@ def content(pid: int, name: str) -> bytes:
         os.close(fd)
 
 
+def parents() -> dict[int, int]:
+    """Return the pid of every process's parent, by its own pid."""
+    return {pid: int(status.rpartition(b")")[2].split()[1]) for pid, status in everybody("stat")}
+
+
 def children() -> set[int]:
     """Return the pids of this process's children."""
-    return {pid for pid, status in everybody("stat") if int(status.rpartition(b")")[2].split()[1]) == os.getpid()}
+    return {pid for pid, parent in parents().items() if parent == os.getpid()}
 
 
 def descendants(pid: int) -> list[int]:
     """Return the pids below a process, parents first."""
-    parents = {child: int(status.rpartition(b")")[2].split()[1]) for child, status in everybody("stat")}
-    family = [pid]
+    parent_of, family = parents(), [pid]
     for member in family:
-        family += [child for child, parent in parents.items() if parent == member]
+        family += [child for child, parent in parent_of.items() if parent == member]
     return family[1:]

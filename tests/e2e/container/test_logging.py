@@ -48,13 +48,9 @@ def give_line(engine: Engine) -> None:
     engine.cli("exec", "web", "sh", "-c", "echo > /proc/1/fd/0")
 
 
-def copier(engine: Engine) -> int:
-    """Return the pid of the supervisor's child process."""
-    pids = engine.supervisors()
-    (pid_found,) = [
-        pid for pid in pids if int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[1]) in pids
-    ]
-    return pid_found
+def kill_copier(engine: Engine) -> None:
+    _, copier = engine.supervisor_and_copier()
+    os.kill(copier, signal.SIGKILL)
 
 
 def test_json_file_lines_carry_what_was_asked_for_and_the_event_log_does_not(engine: Engine) -> None:
@@ -291,14 +287,14 @@ def test_output_survives_a_restart_of_the_server_of_the_engine_and_of_the_copier
         server.until(lambda server: b"line 1" in server.data)
     give_line(engine)
     engine.wait_for(lambda: "line 2" in engine.out("logs", "web"))
-    os.kill(copier(engine), signal.SIGKILL)
+    kill_copier(engine)
     with log_server(socket_in(engine.name, TCP, port)) as server:
         server.until(lambda server: b"line 2" in server.data)
         engine.kill()
         engine.start()
         give_line(engine)
         server.until(lambda server: b"line 3" in server.data)
-        os.kill(copier(engine), signal.SIGKILL)
+        kill_copier(engine)
         give_line(engine)
         server.until(lambda server: b"line 4" in server.data)
     assert engine.out("logs", "web").split("\n") == [f"line {number}" for number in range(1, 5)]

@@ -38,7 +38,7 @@ class Held:
 
     def __init__(self, engine: Engine) -> None:
         assert engine.process is not None
-        pids = [engine.process.pid, *sorted(engine.supervisors())]
+        pids = [engine.process.pid, *engine.supervisor_and_copier()]
         self.fds = [len(os.listdir(f"/proc/{pid}/fd")) for pid in pids]
         self.kib = [_resident_kib(pid) for pid in pids]
         self.zombies = sum(_is_zombie(pid) for pid in _children_of(pids))

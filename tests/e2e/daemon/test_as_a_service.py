@@ -271,7 +271,7 @@ def test_the_supervisor_does_not_hold_up_a_shutdown_and_loses_nothing() -> None:
         engine.wait_for(lambda: "ready" in engine.out("logs", "web"))
         container_pid = engine.json("/containers/web/json")["State"]["Pid"]
         engine.stop()
-        for pid in (*engine.supervisors(), container_pid):
+        for pid in (*engine.supervisor_and_copier(), container_pid):
             os.kill(pid, signal.SIGTERM)
         engine.wait_for(lambda: not engine.supervisors())
         engine.start()
@@ -283,7 +283,7 @@ def test_a_sigterm_before_the_last_start_of_the_engine_does_not_end_the_supervis
     with running_engine() as engine:
         engine.cli("run", "-d", "--name", "web", "busybox", "sleep", "1000")
         container_pid = engine.json("/containers/web/json")["State"]["Pid"]
-        for pid in engine.supervisors():
+        for pid in engine.supervisor_and_copier():
             os.kill(pid, signal.SIGTERM)
         engine.stop()
         engine.start()

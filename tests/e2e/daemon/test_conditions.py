@@ -148,7 +148,7 @@ def test_stalled_helpers_and_exhausted_resources_are_reported() -> None:
         engine.load_busybox()
         engine.cli("network", "create", "named")
         engine.cli("run", "-d", "--network=named", "busybox", "sleep", "999")
-        stalled = (*engine.supervisors(), *engine.wait_for(lambda: resolvers(engine.exec_root)))
+        stalled = (*engine.supervisor_and_copier(), *engine.wait_for(lambda: resolvers(engine.exec_root)))
         pid, kinds = engine.process.pid, {"descriptors", "disk", "resolver", "supervisor"}
         with contextlib.ExitStack() as damage:
             with pytest.raises(OSError, match="No space left"):

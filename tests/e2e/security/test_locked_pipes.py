@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-from pathlib import Path
 
 import pytest
 
@@ -43,8 +42,7 @@ def assert_others_are_served(engine: Engine) -> None:
 @pytest.mark.parametrize("attempt", ["the first thread", "its successor"])
 def test_locked_output_is_copied_when_it_is_free_again(engine: Engine, attempt: str) -> None:
     engine.cli("run", "-d", "busybox", "sleep", "999")  # both attempts have the same copier
-    both = engine.supervisors()
-    (copier,) = (pid for pid in both if int(Path(f"/proc/{pid}/stat").read_text().split()[3]) in both)
+    _, copier = engine.supervisor_and_copier()
     os.kill(copier, signal.SIGSTOP)  # so that it finds output in a pipe that is locked
     try:
         container = engine.out("run", "-d", *HOST_PROGRAMS, "busybox", *locker(engine, 1))

@@ -88,7 +88,7 @@ def test_the_table_of_processes_is_true(engine: Engine) -> None:
     script = "head -c 30000000 /dev/zero >/large; echo written; sleep 999"
     engine.cli("run", "-d", "--name=web", "--network=named", "busybox", "sh", "-c", script)
     engine.wait_for(lambda: engine.out("logs", "web"))
-    supervisor, *_, copier = sorted(engine.supervisors(), key=lambda pid: -len(descendants(pid)))
+    supervisor, copier = engine.supervisor_and_copier()
     actual = {
         "engine": observed(engine.process.pid, engine),
         "supervisor": observed(supervisor, engine),

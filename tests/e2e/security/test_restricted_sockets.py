@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import copy
 import json
-import os
-import signal
 import socket
 import stat
 from collections.abc import Iterator
@@ -228,8 +226,7 @@ def test_the_mount_works_after_restarts_of_the_engine_and_the_supervisor(engine:
     engine.restart()
     check("first")
 
-    for pid in engine.supervisors():
-        os.kill(pid, signal.SIGKILL)
+    engine.end_supervisor()
     engine.wait_for(lambda: not engine.json("/containers/json"))
     start_proxy("second")
     engine.kill()

@@ -27,7 +27,7 @@ from engine.drivers.linux.storage import git
 from engine.drivers.linux.storage.workers import READ_TREES, WRITE_FILES, WRITE_LAYERS
 from engine.errors import DriverError
 from tests.architecture.imports import ROOT
-from tests.support.processes import children, descendants
+from tests.support.processes import children, descendants, everybody
 
 pytestmark = pytest.mark.root
 INTRUDER = "tests.linux.sandbox.intruder"
@@ -53,7 +53,8 @@ def tree(tmp_path: Path) -> Path:
 
 
 def workers_below(pid: int) -> list[int]:
-    return [child for child in descendants(pid) if Path(f"/proc/{child}/comm").read_text() == "ishmael-worker\n"]
+    family = descendants(pid)
+    return [child for child, name in everybody("comm") if child in family and name == b"ishmael-worker\n"]
 
 
 async def run_code(launcher: Launcher, code: str, policy: Policy = MOST_RIGHTS, **fields: object) -> Any:
