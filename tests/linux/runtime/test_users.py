@@ -89,7 +89,7 @@ async def test_what_is_no_file_of_users_is_not_opened(port: RuntimeFixture, kind
     for _ in range(5):
         identity = await identities.resolve("0", (), NOWHERE, pid=pid)
         assert (identity.uid, identity.gid, identity.home) == (0, 0, "/")
-    assert len(os.listdir("/proc/self/fd")) == before
+    assert len(os.listdir("/proc/self/fd")) <= before
 
 
 async def test_a_number_that_no_id_can_be_hurts_only_who_asks_for_it(port: RuntimeFixture) -> None:

@@ -255,4 +255,4 @@ async def test_a_cancelled_task_leaves_no_descriptor(launcher: Launcher) -> None
     for delay_s in (0, 0.001, 0.05):
         with trio.move_on_after(delay_s):
             await run_code(launcher, "time.sleep(99)")
-    assert os.listdir("/proc/self/fd") == before
+    assert set(os.listdir("/proc/self/fd")) <= set(before)

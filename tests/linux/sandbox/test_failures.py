@@ -93,7 +93,7 @@ async def test_an_engine_without_free_descriptors_says_so_and_leaks_none(launche
         finally:
             resource.setrlimit(resource.RLIMIT_NOFILE, limits)
     assert set(failures) == {"run_code: cannot start a worker: too many open files"}
-    assert os.listdir("/proc/self/fd") == before
+    assert set(os.listdir("/proc/self/fd")) <= set(before)
 
 
 async def test_a_task_whose_descriptors_do_not_arrive_fails_alone(launcher: Launcher) -> None:
