@@ -306,6 +306,11 @@ def test_device_nodes_of_an_image_open_nothing(engine: Engine) -> None:
     engine.cli("rmi", "nodes")
 
 
+def allocated_bytes(folder: Path) -> int:
+    """Return the space that a tree takes. `du` also prints it when it fails because a file was deleted meanwhile."""
+    return int(subprocess.run(["du", "-sxB1", folder], capture_output=True, check=False).stdout.split()[0])
+
+
 def test_a_file_of_holes_takes_no_room(engine: Engine) -> None:
     """IMG: a layer of a few bytes that declares a terabyte."""
     out = io.BytesIO()
@@ -318,7 +323,7 @@ def test_a_file_of_holes_takes_no_room(engine: Engine) -> None:
             "GNU.sparse.realsize": str(1 << 40),
         }  # fmt: skip
         tar.addfile(hole, io.BytesIO(content))
-    before = os.statvfs(engine.root).f_bavail
+    before = allocated_bytes(engine.root)
     archive = engine.root / "evil.tar"
     archive.write_bytes(image_of(busybox_layer(), out.getvalue()).docker_archive("holes"))
     loaded = engine.cli("load", "-q", "-i", str(archive), check=False)
@@ -328,7 +333,7 @@ def test_a_file_of_holes_takes_no_room(engine: Engine) -> None:
         assert size == 1 << 40
         assert blocks < 1000
         engine.cli("rmi", "holes")
-    assert before - os.statvfs(engine.root).f_bavail < (256 << 20) // os.statvfs(engine.root).f_frsize
+    assert allocated_bytes(engine.root) - before < 256 << 20
 
 
 def test_setuid_programs_of_a_volume_give_nothing_with_no_new_privileges(engine: Engine) -> None:

@@ -66,9 +66,10 @@ async def test_somebody_who_reads_the_log_at_leisure_holds_up_nobody(
         reader = sqlite3.connect(tmp_path / "events.db")
         reader.execute("BEGIN")
         reader.execute("SELECT * FROM stored_events").fetchone()
-        with trio.fail_after(4):  # a busy timeout of SQLite would take 5 s
-            for _ in range(100):
-                await application.execute(Add(name="a"), cause=CAUSE)
+        for _ in range(100):
+            started_at = trio.current_time()
+            await application.execute(Add(name="a"), cause=CAUSE)
+            assert trio.current_time() - started_at < 4, "a busy timeout of SQLite would take 5 s"
         reader.close()
 
 
