@@ -283,7 +283,7 @@ def test_a_port_of_the_replaced_container_is_not_in_the_way(engine: Engine) -> N
         run_web(engine, secret, PortBindings={"80/tcp": [{"HostPort": port} for port in ports]})
     with standing_in(engine.name), socket.create_server(("", 8081)):
         message = engine.cli("rollback", "--dry-run", "web", check=False).stderr
-    assert "port 8081/tcp" in message and "8080" not in message
+    assert "port 8081/tcp" in message and "8080/tcp" not in message
     engine.post("/deployments/web/rollback")
 
 

@@ -72,7 +72,7 @@ def test_a_dry_run_warns_that_the_owner_of_a_namespace_does_not_run(engine: Engi
 def test_a_container_returns_as_it_was(engine: Engine) -> None:
     """WIN-28: with its id, environment, files, output, volumes, address and port, also after a restart."""
     engine.post("/networks/create", {"Name": "front"})
-    script = "echo $PASSWORD | tee -a /file /data/file /anonymous/file; exec sleep 1000"
+    script = "echo $PASSWORD | tee -a /file /data/file >> /anonymous/file; echo $PASSWORD; exec sleep 1000"
     ports = {"80/tcp": [{"HostPort": "8080"}]}
     binds = ["data:/data", "/anonymous"]
     web = create(engine, "web", "sh", "-c", script, Binds=binds, NetworkMode="front", PortBindings=ports)
