@@ -26,6 +26,7 @@ from engine.drivers.linux.supervisor.logs.journald import send_as_file
 from engine.drivers.linux.supervisor.logs.outlet import Outlet
 from engine.drivers.linux.supervisor.logs.spool import Spool
 from engine.drivers.linux.supervisor.loop import Loop
+from tests.support.cpu_time import collector_paused
 from tests.support.servers.log_servers import certificate
 from tests.unit.peers.test_floods import key_updates
 from tests.unit.peers.test_handshakes import showing, slow_certificate
@@ -279,11 +280,12 @@ def test_a_servers_certificates_do_not_hold_up_the_loop(loop: Loop, listening: L
 
     thread = threading.Thread(target=serve)
     thread.start()
-    began_s = time.thread_time()
-    sender = outlet(loop, server(LogServer(network="tls", host="127.0.0.1", port=listening.port)), **ONCE)
-    sender.enqueue([b"not for you"])
-    turn_until(loop, lambda: sender._failures)
-    assert time.thread_time() - began_s < 0.15
+    with collector_paused():
+        began_s = time.thread_time()
+        sender = outlet(loop, server(LogServer(network="tls", host="127.0.0.1", port=listening.port)), **ONCE)
+        sender.enqueue([b"not for you"])
+        turn_until(loop, lambda: sender._failures)
+        assert time.thread_time() - began_s < 0.15
     thread.join()
 
 
@@ -384,7 +386,8 @@ def test_key_updates_do_not_hold_up_the_loop(loop: Loop, listening: Listening, t
     sender = outlet(loop, {**to, "tls": {**to["tls"], "verify": False}}, **ONCE)
     sender.enqueue([b"line"])
     turn_until(loop, lambda: sender._sock)
-    began_s = time.thread_time()
-    turn_until(loop, lambda: sender._sock is None)
-    assert time.thread_time() - began_s < 0.15
+    with collector_paused():
+        began_s = time.thread_time()
+        turn_until(loop, lambda: sender._sock is None)
+        assert time.thread_time() - began_s < 0.15
     thread.join()

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import json
-import time
 from collections.abc import Callable
-from contextlib import suppress
 
 import pytest
 
@@ -18,20 +16,22 @@ from engine.api.http.json_bodies import ENTRIES_MAX, decode_json
 from engine.errors import Rejected
 from engine.planning.network import ipam
 from engine.planning.network.requests import IPAMConfigBody
+from tests.support.cpu_time import cpu_time_s
 
 WORK = {
     "overlapping ports": lambda: exposed_ports(f"{first}-65535/tcp" for first in range(1, 200)),
     "overlapping CPUs": lambda: cpusets.numbers("0-8192," * 5000 + "0"),
-    "a long format of dates": lambda: multiline_pattern({"awslogs-datetime-format": "%Y" * 200_000}),
 }
 
 
 @pytest.mark.parametrize("work", WORK.values(), ids=WORK)
 def test_it_takes_little_time(work: Callable[[], object]) -> None:
-    started_at = time.thread_time()
-    with suppress(ValueError):
-        work()
-    assert time.thread_time() - started_at < 0.5
+    assert cpu_time_s(work) < 0.5
+
+
+def test_a_format_of_dates_has_a_limit() -> None:
+    with pytest.raises(ValueError, match="is longer than"):
+        multiline_pattern({"awslogs-datetime-format": "%Y" * 200_000})
 
 
 def test_overlapping_ranges_are_merged() -> None:

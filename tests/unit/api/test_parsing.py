@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import base64
 import json
-import time
 from collections.abc import Mapping
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -27,6 +27,7 @@ from engine.errors import Reason, Rejected
 from engine.gocompat import timestamps
 from engine.gocompat.duration import human_duration
 from engine.operations import filters
+from tests.support.cpu_time import cpu_time_s
 from tests.unit.api.harness import served
 
 NS = 1_000_000_000
@@ -75,6 +76,11 @@ def test_filters_that_are_none_are_refused(text: str) -> None:
     assert refused.value.reason is Reason.INVALID
 
 
+def check_patterns_are_refused(patterns: list[str]) -> None:
+    with pytest.raises(Rejected, match="regular expressions"):
+        filters.parse(json.dumps({"name": patterns}))
+
+
 def test_filters_have_limits() -> None:
     """A thousand plain names or ids are fine. Each regular expression costs a call for each object."""
     names = [f"web-{number}" for number in range(filters.VALUES_MAX)]
@@ -85,17 +91,12 @@ def test_filters_have_limits() -> None:
     assert filters.parse(json.dumps({"name": [r"^[\pL\pN]+$"]})).match_name("web")
     slow = [[90 * "a{0,1000}"], [49 * "a{0,1000}"], [f"{number}{4 * 'a{0,1000}'}" for number in range(99)]]
     for many in ([f"^{name}" for name in names], 32 * [600 * r"\pL"], 100 * [r"\pL{1000}"], 100 * [r"\pL{50}"], *slow):
-        started_at = time.thread_time()
-        with pytest.raises(Rejected, match="regular expressions"):
-            filters.parse(json.dumps({"name": many}))
-        assert time.thread_time() - started_at < 0.5
+        assert cpu_time_s(partial(check_patterns_are_refused, many)) < 0.5
 
 
 def test_ranges_of_ports_are_not_counted_out() -> None:
     wide = filters.Filters({"expose": tuple(f"0-65535/{protocol}" for protocol in range(filters.VALUES_MAX))})
-    started_at = time.thread_time()
-    ContainerFilter(wide, None)
-    assert time.thread_time() - started_at < 0.5
+    assert cpu_time_s(lambda: ContainerFilter(wide, None)) < 0.5
 
 
 def test_filters_match_as_mobys_do() -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import time
 from contextlib import suppress
 
 import pytest
@@ -20,6 +19,7 @@ from engine.llb.graph import Graph
 from engine.llb.operations import Platform, Source
 from engine.llb.source_policy import CONVERT, DENY, MATCHES, REGEX, Constraint, PolicyRule, Selector, checked
 from engine.rpc.proto import buildkit_pb2 as pb
+from tests.support.cpu_time import cpu_time_s
 
 NAMES = st.sampled_from(f"{FIELD} key layers made_at rootfs diff_ids Platforms ID Platform os history created".split())
 VALUES = st.recursive(
@@ -85,8 +85,8 @@ def test_the_log_gets_no_secret_of_the_options() -> None:
 def test_thousands_of_arguments_are_hidden_in_little_time() -> None:
     options = {f"build-arg:A{number}": f"value-{number:05}" for number in range(3000)}
     options["build-arg:LONG"] = "value-00001 value-00002"
-    started_at = time.thread_time()
-    hidden = without_arguments(" ".join(options.values()), options)
-    assert time.thread_time() - started_at < 1
+    text = " ".join(options.values())
+    assert cpu_time_s(lambda: without_arguments(text, options)) < 1
+    hidden = without_arguments(text, options)
     assert hidden.startswith("$A0 $LONG $A3 $A4 ")
     assert "value" not in hidden

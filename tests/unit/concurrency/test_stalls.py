@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from engine.daemon.stalls import MESSAGE, StallReporter
+from tests.support.cpu_time import collector_paused
 
 
 def test_only_the_busy_step_is_reported(caplog: pytest.LogCaptureFixture) -> None:
@@ -21,5 +22,6 @@ def test_only_the_busy_step_is_reported(caplog: pytest.LogCaptureFixture) -> Non
         async with trio.open_nursery() as nursery:
             nursery.start_soon(busy, name="culprit")
 
-    trio.run(main, instruments=[StallReporter(cpu_s_max=0.15)])
+    with collector_paused():
+        trio.run(main, instruments=[StallReporter(cpu_s_max=0.15)])
     assert [MESSAGE in message and "culprit" in message for message in caplog.messages] == [True]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import socket
-import time
 
 import httpx
 import pytest
@@ -14,6 +13,7 @@ from engine.drivers.registry.challenges import CHALLENGES_LENGTH_MAX, challenges
 from engine.drivers.registry.policy import RegistryPolicy
 from engine.drivers.registry.session import RegistryRequest, Session
 from engine.errors import DriverError
+from tests.support.cpu_time import cpu_time_s
 from tests.support.plugins.servers import Stub
 
 
@@ -38,9 +38,7 @@ async def test_a_password_for_one_repository_does_not_lock_the_others() -> None:
 @pytest.mark.parametrize("piece", ["a", "a ", 'a="', "a=b,"])
 def test_a_long_challenge_is_parsed_in_linear_time(piece: str) -> None:
     header = ("Bearer " + piece * CHALLENGES_LENGTH_MAX)[:CHALLENGES_LENGTH_MAX]
-    started_at = time.thread_time()
-    challenges(httpx.Response(401, headers={"WWW-Authenticate": header}))
-    assert time.thread_time() - started_at < 0.5
+    assert cpu_time_s(lambda: challenges(httpx.Response(401, headers={"WWW-Authenticate": header}))) < 0.5
 
 
 def test_a_challenge_beyond_the_limit_is_refused() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import base64
 import contextlib
 import datetime
-import time
+from collections.abc import Callable
 
 import pytest
 from cryptography import x509
@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 from engine.aggregates.values.swarm.cluster import Role
 from engine.peers import certificates
 from engine.peers.certificates import InvalidCertificateError
+from tests.support.cpu_time import cpu_time_s
 
 NOW = datetime.datetime(2026, 1, 1, tzinfo=datetime.UTC)
 ROOT = certificates.new_root(NOW)
@@ -129,36 +130,32 @@ def with_slow_key(kind: str, before: bytes, after: bytes = b"") -> bytes:
 ECDSA, NO_NAME = der(0x30, der(6, bytes.fromhex("2a8648ce3d040302"))), der(0x30)
 
 
+def check_quick_refusal(read: Callable[[], object], message: str) -> None:
+    def attempt() -> None:
+        with pytest.raises(InvalidCertificateError, match=message):
+            read()
+
+    assert cpu_time_s(attempt) < 0.2
+
+
 def test_the_key_of_a_request_is_not_loaded_unless_it_is_of_a_curve() -> None:
-    request, started_at = with_slow_key("CERTIFICATE REQUEST", der(2, b"\0") + NO_NAME, der(0xA0)), time.thread_time()
-    for read in (_sign, certificates.check_request):
-        with pytest.raises(InvalidCertificateError) as refusal:
-            read(request)
-        assert time.thread_time() - started_at < 0.2
-        assert "elliptic curve" in str(refusal.value)
+    request = with_slow_key("CERTIFICATE REQUEST", der(2, b"\0") + NO_NAME, der(0xA0))
+    check_quick_refusal(lambda: _sign(request), "elliptic curve")
+    check_quick_refusal(lambda: certificates.check_request(request), "elliptic curve")
 
 
 def test_the_key_of_a_root_is_not_loaded_unless_it_can_sign() -> None:
     times = der(0x30, der(0x17, b"250101000000Z"), der(0x17, b"450101000000Z"))
-    root, started_at = (
-        with_slow_key("CERTIFICATE", der(2, b"\1") + ECDSA + NO_NAME + times + NO_NAME),
-        time.thread_time(),
-    )
-    with pytest.raises(InvalidCertificateError, match="cannot sign"):
-        certificates.root_of(root.decode(), "", NOW)
-    assert time.thread_time() - started_at < 0.2
+    root = with_slow_key("CERTIFICATE", der(2, b"\1") + ECDSA + NO_NAME + times + NO_NAME)
+    check_quick_refusal(lambda: certificates.root_of(root.decode(), "", NOW), "cannot sign")
 
 
 def test_a_private_key_is_not_loaded_unless_it_can_sign() -> None:
     prime = der(2, (2**4423 - 1).to_bytes(553, "big"))
     algorithm = der(0x30, der(6, bytes.fromhex("2a864886f70d010301")), der(0x30, prime, der(2, b"\2")))
     key = base64.encodebytes(der(0x30, der(2, b"\0"), algorithm, der(4, der(2, b"\5")))).decode()
-    started_at = time.thread_time()
-    with pytest.raises(InvalidCertificateError, match="must be an ECDSA or RSA key"):
-        certificates.root_of(
-            ROOT.trust.certificate, f"-----BEGIN PRIVATE KEY-----\n{key}-----END PRIVATE KEY-----", NOW
-        )
-    assert time.thread_time() - started_at < 0.2
+    pem = f"-----BEGIN PRIVATE KEY-----\n{key}-----END PRIVATE KEY-----"
+    check_quick_refusal(lambda: certificates.root_of(ROOT.trust.certificate, pem, NOW), "must be an ECDSA or RSA key")
 
 
 def test_an_rsa_key_in_either_format_is_checked_without_tests_of_its_primes() -> None:

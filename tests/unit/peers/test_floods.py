@@ -16,6 +16,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from engine.aggregates.values.swarm.cluster import NodeDescription, Role
 from engine.peers.frames import REPORT, Frames, Report
+from tests.support.cpu_time import collector_paused
 from tests.unit.peers.test_server import keys_of, served
 
 KEY_UPDATE = b"\x18\0\0\1\0\x16"
@@ -65,7 +66,8 @@ async def test_an_unauthenticated_peer_that_only_changes_its_keys_does_not_hold_
 
     async with served(keys_of(Role.MANAGER)) as address:
         trio.lowlevel.add_instrument(steps := LongestStep())
-        await trio.to_thread.run_sync(flood, address)
+        with collector_paused():
+            await trio.to_thread.run_sync(flood, address)
         trio.lowlevel.remove_instrument(steps)
     assert steps.longest_s < 0.15
 
