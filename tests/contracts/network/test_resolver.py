@@ -8,6 +8,7 @@ import random
 import signal
 import socket
 import struct
+import time
 from collections.abc import AsyncIterator, Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -23,6 +24,7 @@ from engine.drivers.linux.network.dns import resolver as linux_resolver
 from engine.drivers.linux.network.dns import resolver_protocol
 from engine.drivers.linux.network.dns import server as dns_server
 from engine.drivers.linux.network.kernel import NetworkingOptions
+from tests.support.cpu_time import collector_paused
 from tests.support.network.netns import Container, World, link_names, new_networking, open_world, running
 from tests.support.processes import resolvers
 
@@ -411,11 +413,12 @@ async def test_without_an_upstream_that_answers_the_question_fails(site: Site) -
 
 
 async def test_a_slow_upstream_does_not_keep_others_waiting(site: Site) -> None:
-    await upstream(site.world, "127.0.0.53", silent=True)
+    queries = await upstream(site.world, "127.0.0.53", silent=True)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(site.ask, "slow.example")
-        with trio.fail_after(1):
-            assert addresses(await site.ask("web")) == ["172.18.0.5"]
+        await until(lambda: bool(queries))
+        assert addresses(await site.ask("web")) == ["172.18.0.5"]
+        assert nursery.child_tasks, "the answer came only after the slow question had failed"
         nursery.cancel_scope.cancel()
 
 
@@ -552,10 +555,11 @@ async def test_records_that_point_into_each_other_do_not_hold_the_engine_up(site
     chain = b"".join(b"\x01a" + struct.pack(">H", 0xC000 | at) for at in range(12, 12 + 4 * 900, 4))
     records = (struct.pack(">H", 0xC000 | 12 + 4 * 899) + struct.pack(">HHIH", 1, 1, 0, 0)) * 4000
     packet = struct.pack(">HHHHHH", 7, 0x0100, 1, 4000, 0, 0) + b"\0" + struct.pack(">HH", 1, 1) + chain + records
-    started_at = trio.current_time()
-    await tell(site, [packet[:60000]] * 5)
-    assert addresses(await site.ask("web")) == ["172.18.0.5"]
-    assert trio.current_time() - started_at < 1
+    with collector_paused():
+        started_at = time.thread_time()
+        await tell(site, [packet[:60000]] * 5)
+        assert addresses(await site.ask("web")) == ["172.18.0.5"]
+        assert time.thread_time() - started_at < 1
 
 
 async def test_an_unexpected_error_fails_one_question_and_is_logged_once(

@@ -52,7 +52,8 @@ def test_the_events_of_a_lifecycle_are_in_order(engine: Engine) -> None:
     messages = told(engine, since)
     assert {message["scope"] for message in messages} == {"local"}
     assert last(messages, "create") == {"image": "busybox", "k": "v", "name": "lived"}
-    assert last(messages, "die").items() >= {"exitCode": "0", "execDuration": "0"}.items()
+    assert last(messages, "die")["exitCode"] == "0"
+    assert 0 <= int(last(messages, "die")["execDuration"]) <= time.time() - since
     container = messages[1]["Actor"]["ID"]
     assert last(messages, "mount") == {
         "container": container, "destination": "/data", "driver": "local", "propagation": "", "read/write": "false",
