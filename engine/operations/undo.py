@@ -268,15 +268,13 @@ class UndoOperations:
                 raise Rejected(Reason.CONFLICT, f"the key of the secrets of {removed} was erased")
 
     async def _check_host_ports(self, records: Sequence[KeptState], rehearsal: Rehearsal) -> None:
-        """Check that no program of the host listens on a port that a container publishes on all addresses."""
+        """Check that no program of the host listens on a port that a container publishes."""
         held = rehearsal.state(PORTS, "host").held
-        ports = {
-            (port.host_port, port.protocol): str(record.removed)
-            for record in records
-            if record.removed.container is not None
-            for port in held.get(record.removed.key, ())
-            if port.host_ip in ("0.0.0.0", "::") and _is_fixed(record, port.host_port)  # noqa: S104 - compared
-        }
+        ports: dict[tuple[str, int, str], set[str]] = {}
+        for record in records:
+            for port in held.get(record.removed.key, ()):
+                if _is_fixed(record, port.host_port):
+                    ports.setdefault((str(record.removed), port.host_port, port.protocol), set()).add(port.host_ip)
         if obstacles := await port_conflicts(self._context, ports):
             raise Rejected(Reason.CONFLICT, "; ".join(obstacles))
 

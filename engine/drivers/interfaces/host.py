@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import AbstractContextManager
 from typing import Any, Protocol
 
@@ -116,8 +116,10 @@ class FileWatcher(Protocol):
 class ProcessTable(Protocol):
     """The host's `ps` and `ss`."""
 
-    async def port_program(self, port: int, protocol: str) -> str | None:
+    async def port_program(self, port: int, protocol: str, addresses: Collection[str]) -> str | None:
         """Return the process that listens on a tcp, udp or sctp port, as `nginx (pid 412)`.
+
+        Only sockets that are in the way of one of the IP addresses count. `0.0.0.0` and `::` stand for all of a family.
 
         Returns:
             "" for a socket without a visible process, such as any of the host's for a rootless engine. None if no

@@ -311,14 +311,14 @@ def _shared_ports(recipe: Recipe, published: Sequence[PublishedPort]) -> set[tup
     }
 
 
-def ports_to_acquire(plan: Plan, views: Views) -> dict[tuple[int, str], str]:
-    """Return the fixed ports that new containers publish on all addresses, and that no running container has.
+def ports_to_acquire(plan: Plan, views: Views) -> dict[tuple[str, int, str], set[str]]:
+    """Return the fixed ports that new containers publish, and that no running container has.
 
     Returns:
-        The name of the new container, by (port, protocol).
+        The host's addresses, by (name of the new container, port, protocol).
     """
     published = {(port.host_port, port.protocol) for state in views.containers if state.alive for port in state.ports}
-    needed = {}
+    needed: dict[tuple[str, int, str], set[str]] = {}
     for recipe in plan.new_and_started:
         existing = filter(None, map(views.networks.named, recipe.request.networking.endpoints_config or ()))
         networks = (*recipe.networks, *(network.settings for network in existing))
@@ -326,9 +326,9 @@ def ports_to_acquire(plan: Plan, views: Views) -> dict[tuple[int, str], str]:
         default = next((each for each in addresses if each != ANY_ADDRESSES), ANY_ADDRESSES)
         bindings = (recipe.request.host.port_bindings or {}) if addresses else {}
         for request in port_requests((), bindings, default_addresses=default):
-            if request.first_port and request.first_port == request.last_port and request.host_ip in ANY_ADDRESSES:
-                needed[request.first_port, request.protocol] = recipe.name
-    return {port: name for port, name in needed.items() if port not in published}
+            if request.first_port and request.first_port == request.last_port:
+                needed.setdefault((recipe.name, request.first_port, request.protocol), set()).add(request.host_ip)
+    return {key: host_ips for key, host_ips in needed.items() if key[1:] not in published}
 
 
 def missing_containers(plan: Plan, names: Mapping[str, str], views: Views) -> Iterator[str]:

@@ -139,7 +139,8 @@ class StartHandler:
         """Return the program whose port made a start fail, or "". Docker's message does not name it."""
         if not isinstance(error, PortInUseError):
             return ""
-        return await self._context.drivers.process_table.port_program(error.port.host_port, error.port.protocol) or ""
+        port, processes = error.port, self._context.drivers.process_table
+        return await processes.port_program(port.host_port, port.protocol, [port.host_ip]) or ""
 
     async def _has_already_run(self, state: ContainerState, error: DriverError | Rejected) -> bool:
         """Return whether the process of a failed start has run and ended.

@@ -84,6 +84,15 @@ def run_web(engine: Engine, secret: str, **host: Any) -> None:
     engine.post("/containers/web/start")
 
 
+def refused_rollback(engine: Engine) -> str:
+    """Return why a rollback of `web` is refused, after checking that the container is untouched."""
+    web = inspect(engine, "web")
+    status, answer = engine.request("POST", "/deployments/web/rollback")
+    assert status == 409, answer
+    assert inspect(engine, "web") == web
+    return str(json.loads(answer)["message"])
+
+
 def deployment_keys(engine: Engine) -> int:
     with closing(sqlite3.connect(f"file:{engine.data_root}/keys.db?mode=ro", uri=True)) as keys:
         return int(keys.execute("SELECT count(*) FROM keys WHERE owner LIKE 'deployment:%'").fetchone()[0])
@@ -285,6 +294,16 @@ def test_a_port_of_the_replaced_container_is_not_in_the_way(engine: Engine) -> N
         message = engine.cli("rollback", "--dry-run", "web", check=False).stderr
     assert "port 8081/tcp" in message and "8080/tcp" not in message
     engine.post("/deployments/web/rollback")
+
+
+def test_a_program_is_in_the_way_only_on_the_address_of_a_port(engine: Engine) -> None:
+    run_web(engine, "one", PortBindings={"80/tcp": [{"HostIp": "127.0.0.1", "HostPort": "8080"}]})
+    run_web(engine, "two")
+    for address in ("127.0.0.1", ""):
+        with standing_in(engine.name), socket.create_server((address, 8080)):
+            assert "web could not run: port 8080/tcp is in use by " in refused_rollback(engine)
+    with standing_in(engine.name), socket.create_server(("127.0.0.2", 8080)):
+        engine.post("/deployments/web/rollback")
 
 
 @pytest.fixture

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import socket
 import sqlite3
 from contextlib import closing
 from pathlib import Path
@@ -18,6 +19,7 @@ from tests.support.clients.compose import install_plugin
 from tests.support.engine import Engine
 from tests.support.guides import Guide
 from tests.support.images import image_of, layer_of
+from tests.support.network.neighbour_host import standing_in
 
 pytestmark = pytest.mark.root
 
@@ -142,6 +144,17 @@ def test_what_was_taken_meanwhile_is_named_and_nothing_changes(engine: Engine) -
     restored = engine.post("/undo/restore?name=web&as=old")
     assert sorted(item["Name"] for item in restored["Objects"]) == ["data", "front", "old"]
     assert engine.json("/containers/old/json")["State"]["Running"]
+
+
+@pytest.mark.parametrize("address", ["127.0.0.1", "0.0.0.0"])
+def test_a_program_is_in_the_way_only_on_the_address_of_a_port(engine: Engine, address: str) -> None:
+    create(engine, "web", PortBindings={"80/tcp": [{"HostIp": address, "HostPort": "8080"}]})
+    engine.post("/containers/web/start")
+    remove(engine, "1.1", "/containers/web?force=1")
+    with standing_in(engine.name), socket.create_server(("::", 8080), family=socket.AF_INET6, dualstack_ipv6=True):
+        assert "container web could not run: port 8080/tcp is in use by " in refusal(engine)
+    with standing_in(engine.name), socket.create_server(("::", 8080), family=socket.AF_INET6):
+        assert engine.post("/undo/restore")["Errors"] == []
 
 
 def test_another_volume_with_the_same_name_is_said(engine: Engine) -> None:

@@ -5,7 +5,7 @@ Images have no layers here, because containers need only their configuration blo
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Mapping, Sequence
 from typing import Any
 
 import trio
@@ -229,7 +229,7 @@ class SimulatedKeptFiles(Part):
 
 
 class SimulatedProcessTable:
-    async def port_program(self, port: int, protocol: str) -> str | None:
+    async def port_program(self, port: int, protocol: str, addresses: Collection[str]) -> str | None:
         return None
 
 

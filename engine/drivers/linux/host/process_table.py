@@ -6,6 +6,7 @@ The user's arguments determine the columns; only the PID column is required. Sou
 from __future__ import annotations
 
 import contextlib
+import ipaddress
 import subprocess
 from collections.abc import Collection, Sequence
 from typing import Any
@@ -20,6 +21,8 @@ LISTINGS_MAX = 4
 """Each is a process that reads all of /proc."""
 PORT_TIMEOUT_S = 2.0
 _USER = regexp.compile(r'users:\(\("(.{1,15}?)",pid=(\d+),')
+_LOCAL = regexp.compile(r"\s\[?([0-9a-f.:*]+)\]?(?:%\S+)?:\d+\s")
+"""The first address in a line of `ss`: `127.0.0.53%lo:53`, `[::1]:80`, or `*:80` for all of both families."""
 _RENAMED = regexp.compile(r"\s+([^\s]*)=\s*(PID[^\s]*)")
 """A column with another one's header: `-o comm=PID`."""
 
@@ -30,15 +33,14 @@ class ProcessTable:
     def __init__(self) -> None:
         self._listings = trio.CapacityLimiter(LISTINGS_MAX)
 
-    async def port_program(self, port: int, protocol: str) -> str | None:
+    async def port_program(self, port: int, protocol: str, addresses: Collection[str]) -> str | None:
         with trio.move_on_after(PORT_TIMEOUT_S), contextlib.suppress(OSError):
             options = ["--no-header", "--listening", "--numeric", "--processes", f"--{protocol}"]
             command = ["ss", *options, f"sport = :{port}"]
             result = await trio.run_process(command, capture_stdout=True, stderr=subprocess.DEVNULL, check=False)
-            if match := _USER.search(result.stdout.decode(errors="replace")):
-                return f"{match[1]} (pid {match[2]})"
-            if result.returncode == 0 and result.stdout.strip():
-                return ""
+            for line in result.stdout.decode(errors="replace").splitlines():
+                if (local := _LOCAL.search(line)) and any(_overlap(local[1], address) for address in addresses):
+                    return f"{match[1]} (pid {match[2]})" if (match := _USER.search(line)) else ""
         return None
 
     async def rows(self, arguments: str, pids: Sequence[int]) -> dict[str, Any]:
@@ -57,6 +59,17 @@ class ProcessTable:
             reason = result.stderr.decode(errors="replace").split("\n")[0]
             raise DriverError("top", f"ps: {reason or f'exit status {result.returncode}'}")
         return table(result.stdout.decode(errors="replace"), pids)
+
+
+def _overlap(bound: str, wanted: str) -> bool:
+    """Return whether a socket on the address `bound`, as `ss` prints it, keeps another from binding `wanted`."""
+    if bound == "*":
+        return True
+    try:
+        first, second = (ipaddress.ip_address(each.removeprefix("::ffff:")) for each in (bound, wanted))
+    except ValueError:
+        return False
+    return first.version == second.version and (first == second or first.is_unspecified or second.is_unspecified)
 
 
 async def _ps(options: list[str]) -> subprocess.CompletedProcess[bytes]:
