@@ -16,6 +16,7 @@ from engine.aggregates.network.network import NetworkSettings
 from engine.aggregates.values.container.compose import COMPOSE, CONFIG_HASH_LABEL, SERVICE_LABEL, depends_on
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig, Mount, NetworkingConfig
 from engine.aggregates.values.container.copies import Copy
+from engine.aggregates.values.container.links import parse_link
 from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.ids import ContainerID, ImageID, VolumeName, short
 from engine.planning.container.create import Request
@@ -59,6 +60,12 @@ class Recipe(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         """The containers whose namespaces or volumes it uses, by id or name."""
         host = self.request.host
         return {*namespace_owners(host).values(), *(source.partition(":")[0] for source in host.volumes_from or ())}
+
+    @property
+    def linked(self) -> set[str]:
+        """The containers of its legacy links, which apply only to the default network."""
+        host = self.request.host
+        return set() if host.on_user_network else {parse_link(text)[0] for text in host.links or ()}
 
 
 def recipe_of(

@@ -332,7 +332,7 @@ def ports_to_acquire(plan: Plan, views: Views) -> dict[tuple[str, int, str], set
 
 
 def missing_containers(plan: Plan, names: Mapping[str, str], views: Views) -> Iterator[str]:
-    """Yield a sentence for each container whose namespaces or volumes a new one uses, and which will not exist.
+    """Yield a sentence for each container that a new one refers to, and which will not exist, or not run if it must.
 
     Args:
         plan: The rollback.
@@ -341,12 +341,17 @@ def missing_containers(plan: Plan, names: Mapping[str, str], views: Views) -> It
     """
     created = {recipe.name for recipe in plan.create}
     for recipe in plan.create:
-        for reference in sorted(names.get(each, each) for each in recipe.referenced):
+        must_run = {*namespace_owners(recipe.request.host).values(), *recipe.linked}
+        for reference in sorted(recipe.referenced | recipe.linked):
+            if (name := names.get(reference, reference)) in created:
+                continue
             try:
-                if reference not in created:
-                    views.containers.find(reference)
+                other = views.containers.find(name)
             except Rejected:
-                yield f"{recipe.name} needs the container {reference}, which was removed"
+                yield f"{recipe.name} needs the container {name}, which was removed"
+                continue
+            if recipe.name in plan.start and reference in must_run and not (other.alive or other.starting):
+                yield f"{recipe.name} needs {other.name}, which is not running"
 
 
 def refuse_if(obstacles: Iterable[str]) -> None:

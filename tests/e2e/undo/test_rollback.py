@@ -306,6 +306,18 @@ def test_a_program_is_in_the_way_only_on_the_address_of_a_port(engine: Engine) -
         engine.post("/deployments/web/rollback")
 
 
+@pytest.mark.parametrize("host", [{"Links": ["other:alias"]}, {"NetworkMode": "container:other"}])
+def test_a_container_stays_if_its_predecessor_needs_one_that_does_not_run(engine: Engine, host: dict[str, Any]) -> None:
+    engine.cli("run", "-d", "--name", "other", "busybox", "sleep", "1000")
+    run_web(engine, "one", **host)
+    run_web(engine, "two")
+    engine.post("/deployments/web/rollback?dry-run=1")
+    engine.post("/containers/other/kill")
+    assert refused_rollback(engine).endswith("web needs other, which is not running")
+    engine.request("DELETE", "/containers/other")
+    assert refused_rollback(engine).endswith("which was removed")
+
+
 @pytest.fixture
 def small_engine() -> Iterator[Engine]:
     """An engine on a disk that has room for one copy of 40 MiB, but not for a second."""
