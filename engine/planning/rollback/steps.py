@@ -18,8 +18,11 @@ from engine.aggregates.values.ids import short
 from engine.aggregates.values.network.bridge_options import host_addresses
 from engine.aggregates.values.network.endpoints import PublishedPort
 from engine.aggregates.values.network.ports import ANY_ADDRESSES, port_requests
+from engine.aggregates.values.network.subnet import overlap
 from engine.errors import Reason, Rejected
 from engine.gocompat import regexp
+from engine.planning.network.create import taken_subnets
+from engine.planning.network.ipam import check_endpoint
 from engine.planning.network.requests import ConfigReference, CreateNetworkBody, IPAMBody, IPAMConfigBody
 from engine.planning.rollback.recipes import Recipe, differences, in_dependency_order, needed_by
 from engine.projections.views import Views
@@ -136,8 +139,15 @@ def plan_rollback(
     )
     starting = [*plan.new_and_started, *(by_role[role] for role in sorted(interrupted))]
     unmet = (*_unmet_dependencies(starting, present, stopping, views), *_needed_but_stopped(starting, plan))
-    refuse_if((*_missing(plan, volumes, views), *_in_the_way(plan, volumes, views), *_taken(plan, views), *unmet))
+    refuse_if((*_obstacles(plan, volumes, views), *unmet))
     return plan
+
+
+def _obstacles(plan: Plan, restored: Collection[str], views: Views) -> Iterator[str]:
+    yield from _missing(plan, restored, views)
+    yield from _in_the_way(plan, restored, views)
+    yield from _taken(plan, views)
+    yield from _lost_subnets(plan, views)
 
 
 def _is_active(recipe: Recipe, views: Views) -> bool:
@@ -294,6 +304,26 @@ def _taken(plan: Plan, views: Views) -> Iterator[str]:
                 for address in (static.ipv4_address, static.ipv6_address) if static else ():
                     if network is not None and (network.network_id, address) in state.addresses:
                         yield f"container {state.name} has the address {address}"
+
+
+def _lost_subnets(plan: Plan, views: Views) -> Iterator[str]:
+    """Yield a sentence for each static address of a new container that its network will have no subnet for."""
+    replaced = {network.network_id for network in plan.remove_networks}
+    staying = {state.settings.name: state for state in views.networks if state.network_id not in replaced}
+    for recipe in plan.create:
+        for settings in recipe.networks:
+            endpoint = (recipe.request.networking.endpoints_config or {}).get(settings.name)
+            if not (endpoint and (static := endpoint.ipam_config) and (static.ipv4_address or static.ipv6_address)):
+                continue
+            if settings.name in staying:
+                try:
+                    check_endpoint(staying[settings.name], endpoint)
+                except Rejected:
+                    yield f"network {settings.name} has no subnet for the static address of {recipe.name}"
+                continue
+            for name, other in staying.items():
+                if any(overlap(pool.subnet, subnet) for pool in settings.pools for subnet in taken_subnets([other])):
+                    yield f"{recipe.name} has a static address on network {settings.name}, whose subnet {name} has now"
 
 
 def _shared_ports(recipe: Recipe, published: Sequence[PublishedPort]) -> set[tuple[int, str]]:

@@ -318,6 +318,19 @@ def test_a_container_stays_if_its_predecessor_needs_one_that_does_not_run(engine
     assert refused_rollback(engine).endswith("which was removed")
 
 
+def test_a_container_stays_if_the_static_address_of_its_predecessor_has_no_subnet(engine: Engine) -> None:
+    engine.cli("network", "create", "--subnet", "10.79.0.0/24", "static")
+    engine.cli("run", "-d", "--name", "web", "--network", "static", "--ip", "10.79.0.9", "busybox", "sleep", "1000")
+    run_web(engine, "two")
+    engine.cli("network", "rm", "static")
+    engine.cli("network", "create", "--subnet", "10.79.0.0/24", "other")
+    assert refused_rollback(engine).endswith("web has a static address on network static, whose subnet other has now")
+    engine.cli("network", "create", "--subnet", "10.80.0.0/24", "static")
+    assert refused_rollback(engine).endswith("network static has no subnet for the static address of web")
+    engine.cli("network", "rm", "static", "other")
+    engine.post("/deployments/web/rollback")
+
+
 @pytest.fixture
 def small_engine() -> Iterator[Engine]:
     """An engine on a disk that has room for one copy of 40 MiB, but not for a second."""
