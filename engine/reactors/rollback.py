@@ -7,10 +7,12 @@ cannot start them on it.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 
 import trio
+from msgspec.structs import replace
 
 from engine.aggregates.catalog import DEPLOYMENT, KEPT, NETWORK, SNAPSHOT
 from engine.aggregates.container.events import ContainerRemoved
@@ -34,12 +36,13 @@ from engine.operations.network.lifecycle import NetworkOperations
 from engine.operations.rollback.history import DeploymentHistory
 from engine.operations.volume.snapshots import SnapshotOperations
 from engine.planning.rollback.recipes import Recipe, request_for
-from engine.planning.rollback.steps import network_request
+from engine.planning.rollback.steps import late_obstacles, network_request
 
 NAME = "rollback"
 DEPLOYMENTS_KEPT = 3
 TIDY_DELAY_S = 1.0
 START_RETRY_DELAYS_S = (0.5, 2.0)
+_LEAVING = (Status.REMOVING, Status.REMOVED, Status.ABSENT)
 _SETTLED_SNAPSHOT = (SnapshotStatus.ABSENT, SnapshotStatus.READY)
 
 
@@ -116,22 +119,25 @@ class RollbackReactor:
                 errors.append(error.message)
             is_untouched = bool(errors) and self._is_untouched(scope)
             await self._settle_snapshots(scope, cause, is_wanted=not is_untouched)
+            if is_untouched:  # Also those that the earlier deployment does not have must run again.
+                stopped = (self._context.container(each) for group in reversed(rollback.stop) for each in group)
+                rollback = replace(rollback, start=tuple(state.name for state in stopped))
             errors += await self._start(rollback, history.deployments[-1].replaced_at, cause)
             await self._finish(scope, "; ".join(errors), cause, is_untouched=is_untouched)
 
     async def _replace(self, history: HistoryState, rollback: Rollback, cause: Cause) -> None:
         context = self._context
+        recipes = list(map(self._history.open, rollback.create))
         if rollback.restore:
-            await self._restore(rollback, cause)
+            await self._restore(rollback, recipes, cause)
             await context.application.execute(ReportDataRolledBack(scope=history.scope), cause=cause)
         elif any(map(context.views.containers.get, rollback.remove)):
-            await self._take_down(rollback, cause)
+            await self._take_down(rollback, recipes, cause)
         for network in filter(None, map(context.views.networks.get, rollback.remove_networks)):
             if network.status is not NetworkStatus.REMOVING:
                 await self._networks.remove(network, cause, requester=rollback.by)
             await context.pump.until(NETWORK, network.network_id, lambda now: now.status is not NetworkStatus.REMOVING)
-        for member in rollback.create:
-            recipe = self._history.open(member)
+        for recipe in recipes:
             options = CreateOptions(image_id=recipe.image_id, manually_stopped=recipe.name in rollback.manually_stopped)
             await self._create(recipe, options, history, cause)
 
@@ -149,7 +155,7 @@ class RollbackReactor:
             for copy in filter(None, recipe.copies[len(state.copies) :]):
                 await self._files.repeat(state.container_id, copy, cause)
 
-    async def _restore(self, rollback: Rollback, cause: Cause) -> None:
+    async def _restore(self, rollback: Rollback, recipes: Sequence[Recipe], cause: Cause) -> None:
         """Restore the volumes, and take the containers down just before. A copy that fails is not tried again."""
         context = self._context
         former = [f"{reference.partition('@')[0]}@{rollback.keep_as}" for reference in rollback.restore]
@@ -160,20 +166,24 @@ class RollbackReactor:
         snapshots = [context.views.snapshots.find(reference) for reference in rollback.restore]
 
         async def take_down() -> None:
-            await retry_until_done(partial(self._take_down, rollback, cause), "cannot stop containers for a rollback")
+            attempt = partial(self._take_down, rollback, recipes, cause)
+            await retry_until_done(attempt, "cannot stop containers for a rollback")
 
         try:
             await self._snapshots.restore(snapshots, Progress(), cause, keep_as=rollback.keep_as, stop_users=take_down)
         except DriverError as error:
             raise Rejected(Reason.SYSTEM, error.message) from error
 
-    async def _take_down(self, rollback: Rollback, cause: Cause) -> None:
+    async def _take_down(self, rollback: Rollback, recipes: Sequence[Recipe], cause: Cause) -> None:
         context = self._context
         for group in rollback.stop:
             with ungrouped():
                 async with trio.open_nursery() as nursery:
                     for container_id in group:
                         nursery.start_soon(self._stop, container_id, cause, name="stop for a rollback")
+        can_turn_back = all(context.newest(each).status not in _LEAVING for each in rollback.remove)
+        if can_turn_back and (obstacles := dict.fromkeys(late_obstacles(rollback, recipes, context.views))):
+            raise Rejected(Reason.CONFLICT, "; ".join(obstacles))
         for container_id in rollback.remove:
             state = context.newest(container_id)
             if state.status is Status.REMOVING:

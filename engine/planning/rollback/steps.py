@@ -8,7 +8,7 @@ import msgspec
 
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.shared_namespaces import namespace_owners
-from engine.aggregates.deployment import Deployment, HistoryState
+from engine.aggregates.deployment import Deployment, HistoryState, Rollback
 from engine.aggregates.network.network import NetworkSettings, NetworkState
 from engine.aggregates.network.ports import is_free
 from engine.aggregates.values.container.compose import CONFIG_HASH_LABEL, PROJECT_LABEL, SERVICE_LABEL, depends_on
@@ -230,7 +230,11 @@ def _missing(plan: Plan, restored: Collection[str], views: Views) -> Iterator[st
     for reference in plan.restore:
         if views.snapshots.ready(reference) is None:
             yield f"there is no snapshot {reference}"
-    for recipe in plan.create:
+    yield from _missing_mounts(plan.create, restored, views)
+
+
+def _missing_mounts(create: Sequence[Recipe], restored: Collection[str], views: Views) -> Iterator[str]:
+    for recipe in create:
         for volume in recipe.volumes:
             if volume not in restored and views.volumes.get(volume) is None:
                 yield f"volume {volume} was removed"
@@ -382,6 +386,18 @@ def missing_containers(plan: Plan, names: Mapping[str, str], views: Views) -> It
                 continue
             if recipe.name in plan.start and reference in must_run and not (other.alive or other.starting):
                 yield f"{recipe.name} needs {other.name}, which is not running"
+
+
+def late_obstacles(rollback: Rollback, create: Sequence[Recipe], views: Views) -> Iterator[str]:
+    """Yield what others have removed or begun to use while a rollback has copied data and stopped containers."""
+    restored = {reference.partition("@")[0] for reference in rollback.restore}
+    for recipe in create:
+        if views.images.get(recipe.image_id) is None:
+            yield f"the image {recipe.request.config.image} ({recipe.image_id}) was removed"
+    yield from _missing_mounts(create, restored, views)
+    for state in views.containers:
+        if (state.alive or state.starting) and state.container_id not in rollback.remove:
+            yield from (f"container {state.name} uses volume {m.name}" for m in state.mounts if m.name in restored)
 
 
 def refuse_if(obstacles: Iterable[str]) -> None:

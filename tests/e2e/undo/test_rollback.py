@@ -8,6 +8,7 @@ import socket
 import sqlite3
 import subprocess
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from datetime import datetime, timedelta, timezone
 from pathlib import Path
@@ -329,6 +330,41 @@ def test_a_container_stays_if_the_static_address_of_its_predecessor_has_no_subne
     assert refused_rollback(engine).endswith("network static has no subnet for the static address of web")
     engine.cli("network", "rm", "static", "other")
     engine.post("/deployments/web/rollback")
+
+
+@pytest.mark.parametrize(
+    ("command", "obstacle"),
+    [
+        ("rmi app", "the image app "),
+        ("volume rm old", "volume old was removed"),
+        ("run -d --name backup -v data:/data busybox sleep 1000", "container backup uses volume data"),
+    ],
+)
+def test_containers_run_again_if_something_gets_in_the_way_while_they_stop(
+    engine: Engine, command: str, obstacle: str
+) -> None:
+    def run(service: str, *arguments: str) -> str:
+        labels = {"project": "shop", "service": service, "config-hash": service, "oneoff": "False"}
+        flags = (f"--label=com.docker.compose.{key}={value}" for key, value in labels.items())
+        return engine.out("run", "-d", "--name", service, *flags, *arguments, "sleep", "1000")
+
+    engine.request("POST", "/images/load?quiet=1", image_of(busybox_layer(), Env=["A=1"]).docker_archive("app:latest"))
+    engine.post("/volumes/create", {"Name": "data", "Labels": {"ishmael.snapshot": "on-replace"}})
+    run("web", "-v", "data:/data", "-v", "old:/old", "app")
+    engine.request("DELETE", "/containers/web?force=1")
+    web = run("web", "-v", "data:/data", "--stop-timeout", "-1", "busybox")
+    added = run("added", "--stop-timeout", "0", "busybox")
+    with ThreadPoolExecutor() as pool:
+        rollback = pool.submit(engine.request, "POST", "/deployments/shop/rollback?with-data=1")
+        try:
+            engine.wait_for(lambda: not inspect(engine, "added")["State"]["Running"])
+            engine.cli(*command.split())
+        finally:
+            engine.post("/containers/web/kill")
+        status, answer = rollback.result()
+    assert status == 500 and obstacle in json.loads(answer)["message"]
+    assert {web, added} <= {row["Id"] for row in engine.json("/containers/json")}
+    assert [row["Number"] for row in engine.json("/deployments/shop")] == [1, None]
 
 
 @pytest.fixture
