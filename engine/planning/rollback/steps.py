@@ -36,6 +36,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         left_stopped: The names of the new containers that are not started.
+        lost_volumes: As (container, path), the anonymous volumes that are gone.
         redeploy_warnings: About the tags and the Compose file, which would deploy the update again.
         actions: For users, as (verb, object).
     """
@@ -48,6 +49,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     start: list[str]
     manually_stopped: list[str]
     left_stopped: list[str]
+    lost_volumes: list[tuple[str, str]]
     redeploy_warnings: list[str]
     actions: list[tuple[str, str]]
 
@@ -59,6 +61,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
                 for recipe in self.create
                 if None in recipe.copies
             ),
+            *(f"{name} gets a new volume at {path}: its anonymous one was removed" for name, path in self.lost_volumes),
             *(f"{name} is not started, because it or a dependency was stopped" for name in self.left_stopped),
             *self.redeploy_warnings,
         ]
@@ -108,9 +111,8 @@ def plan_rollback(
     interrupted = {
         recipe.role
         for recipe in present
-        if recipe.role in staying
-        and _is_active(recipe, views)
-        and ((is_whole and volumes) or volumes.intersection((*recipe.volumes, *recipe.anonymous_volumes.values())))
+        if recipe.role in staying and _is_active(recipe, views)
+        if (is_whole and volumes) or volumes.intersection((*recipe.volumes, *recipe.anonymous_volumes.values()))
     }
     stopping = [recipe for recipe in present if recipe.role not in staying or recipe.role in interrupted]
     stopped = _roles_left_stopped(ordered, by_role, views)
@@ -127,6 +129,7 @@ def plan_rollback(
         ],
         manually_stopped=[recipe.name for recipe in create if _is_manually_stopped(by_role.get(recipe.role), views)],
         left_stopped=[recipe.name for recipe in create if recipe.role in stopped],
+        lost_volumes=list(_lost_volumes(create, volumes, views)),
         redeploy_warnings=list(dict.fromkeys(_redeploy_warnings(present, wanted, create, views))),
         actions=[
             *(("remove", recipe.name) for recipe in remove if recipe.role not in reasons),
@@ -172,6 +175,13 @@ def _roles_left_stopped(ordered: Sequence[Recipe], present: Mapping[str, Recipe]
         if _is_manually_stopped(current, views) or needed_by(recipe, stopped):
             stopped.append(recipe)
     return {recipe.role for recipe in stopped}
+
+
+def _lost_volumes(create: Sequence[Recipe], restored: Collection[str], views: Views) -> Iterator[tuple[str, str]]:
+    for recipe in create:
+        for path, name in recipe.anonymous_volumes.items():
+            if name not in restored and views.volumes.get(name) is None:
+                yield recipe.name, path
 
 
 def _redeploy_warnings(

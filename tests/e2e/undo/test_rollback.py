@@ -367,6 +367,16 @@ def test_containers_run_again_if_something_gets_in_the_way_while_they_stop(
     assert [row["Number"] for row in engine.json("/deployments/shop")] == [1, None]
 
 
+def test_a_rollback_says_that_an_anonymous_volume_is_gone(engine: Engine) -> None:
+    for secret in ("one", "two"):
+        run_web(engine, secret)
+    assert engine.post("/deployments/web/rollback?dry-run=1")["Warnings"] == []
+    engine.post("/volumes/prune")
+    assert engine.post("/deployments/web/rollback")["Warnings"] == [
+        "web gets a new volume at /cache: its anonymous one was removed"
+    ]
+
+
 @pytest.fixture
 def small_engine() -> Iterator[Engine]:
     """An engine on a disk that has room for one copy of 40 MiB, but not for a second."""
