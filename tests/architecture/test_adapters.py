@@ -10,9 +10,9 @@ import inspect
 import sys
 import textwrap
 import tomllib
-from functools import cache
 from importlib import metadata
 
+import pytest
 from hypercorn.protocol.h11 import H11Protocol
 from hypercorn.protocol.http_stream import HTTPStream
 from hypercorn.trio.task_group import TaskGroup
@@ -29,9 +29,12 @@ PUBLIC_DESPITE_UNDERSCORE = {"_exit", "_replace", "_asdict", "_fields", "_make",
 """Of the standard library and its type stubs."""
 PROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 
+Modules = dict[str, list[ast.AST]]
 
-@cache
-def modules() -> dict[str, list[ast.AST]]:
+
+@pytest.fixture(scope="module")
+def modules() -> Modules:
+    """Return the nodes of each file. If these millions of objects stayed, garbage collections would take seconds."""
     files = [file for package in ("engine", "replay") for file in (ROOT / package).rglob("*.py")]
     return {str(file.relative_to(ROOT)): list(ast.walk(ast.parse(file.read_text()))) for file in files}
 
@@ -55,9 +58,9 @@ def parameters(function: object) -> str:
     return " ".join(inspect.signature(function).parameters)
 
 
-def test_no_other_module_reads_private_names_of_libraries() -> None:
+def test_no_other_module_reads_private_names_of_libraries(modules: Modules) -> None:
     defined, used = set(PUBLIC_DESPITE_UNDERSCORE), set()
-    for path, nodes in modules().items():
+    for path, nodes in modules.items():
         if path.endswith("_pb2.py"):  # the library's own generator has written it
             continue
         for node in nodes:
@@ -76,18 +79,18 @@ def test_no_other_module_reads_private_names_of_libraries() -> None:
     }
 
 
-def test_no_other_module_imports_internals_of_libraries() -> None:
+def test_no_other_module_imports_internals_of_libraries(modules: Modules) -> None:
     importers = {
         path
-        for path, nodes in modules().items()
+        for path, nodes in modules.items()
         for module, _ in imports(nodes)
         if (is_library(module) and "._" in module) or (module.startswith("hypercorn") and module != "hypercorn.typing")
     }
     assert importers == {HYPERCORN_ADAPTER}
 
 
-def test_no_module_assigns_to_a_library() -> None:
-    for path, nodes in modules().items():
+def test_no_module_assigns_to_a_library(modules: Modules) -> None:
+    for path, nodes in modules.items():
         foreign = {name for module, name in imports(nodes) if is_library(module)}
         for node in nodes:
             if isinstance(node, ast.Attribute | ast.Subscript) and isinstance(node.ctx, ast.Store):
@@ -132,7 +135,7 @@ def test_what_the_adapter_needs_of_sigstore() -> None:
     assert f"{major}.{minor + 1}" not in requirement.specifier, "private names can change in a minor release"
 
 
-def test_every_imported_library_is_declared_with_a_lower_bound_that_the_lock_meets() -> None:
+def test_every_imported_library_is_declared_with_a_lower_bound_that_the_lock_meets(modules: Modules) -> None:
     extras = PROJECT["optional-dependencies"]
     optional = (*extras["aws"], *extras["gcp"], *extras["sigstore"])
     requirements = [Requirement(text) for text in (*PROJECT["dependencies"], *optional)]
@@ -141,6 +144,6 @@ def test_every_imported_library_is_declared_with_a_lower_bound_that_the_lock_mee
         assert metadata.version(requirement.name) in requirement.specifier, requirement
     declared = {canonicalize_name(requirement.name) for requirement in requirements}
     providers = metadata.packages_distributions()
-    for path, nodes in modules().items():
+    for path, nodes in modules.items():
         for package in {module.partition(".")[0] for module, _ in imports(nodes) if is_library(module)}:
             assert declared & set(map(canonicalize_name, providers[package])), f"{path} imports {package}"
