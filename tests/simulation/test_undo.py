@@ -7,6 +7,7 @@ from pathlib import Path
 import pytest
 import trio
 
+from engine.aggregates.decider import Cause
 from engine.aggregates.kept import KeptState
 from tests.simulation.test_regressions import World, play
 
@@ -83,7 +84,9 @@ def test_a_create_does_not_look_at_everything_that_is_kept(tmp_path: Path, monke
         history = world.lives.engine._reactors.deployments
         with monkeypatch.context() as patch:
             patch.setattr(KeptState, "__getattribute__", counted)
-            history.recipe(*history._replaced_by(world.state("job"), "container/job"))
+            history.recipe(
+                *history._replaced_by(world.state("job"), "container/job", Cause(actor="ci", correlation=""))
+            )
         assert len(seen) == 1
 
     play(tmp_path, story)

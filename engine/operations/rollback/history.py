@@ -6,7 +6,7 @@ under a key that is erased when the deployment is dropped.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from itertools import takewhile
@@ -28,9 +28,9 @@ from engine.aggregates.deployment import (
     role_of,
     scope_of,
 )
-from engine.aggregates.kept import KeptState
 from engine.aggregates.network.network import NetworkSettings
 from engine.aggregates.snapshot import RemoveSnapshot, SnapshotStatus
+from engine.aggregates.values.container.compose import REPLACE_LABEL
 from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.values.labels import ON_REPLACE, SKIP, SNAPSHOT_LABEL
 from engine.concurrency.keyed_tasks import KeyedLocks, log_failure
@@ -42,6 +42,7 @@ from engine.planning import transactions
 from engine.planning.rollback.recipes import Recipe, differences, recipe_of
 from engine.planning.snapshot import has_own_files, timestamp_of
 from engine.planning.undo.removals import is_same_command
+from engine.projections.kept import Records
 
 
 class DeploymentHistory:
@@ -87,7 +88,7 @@ class DeploymentHistory:
         scope = scope_of(new)
         async with self.locks.hold(scope):
             history = self.state(scope)
-            replaced = self._replaced_by(new, scope) if history.rollback is None else []
+            replaced = self._replaced_by(new, scope, cause) if history.rollback is None else []
             if not replaced:
                 return
             old = replaced[0]
@@ -100,23 +101,26 @@ class DeploymentHistory:
                     record = RecordDeployment(scope=scope, deployment=deployment)
                     await self._context.application.execute(record, cause=cause)
 
-    def _replaced_by(self, new: ContainerState, scope: str) -> list[ContainerState]:
+    def _replaced_by(self, new: ContainerState, scope: str, cause: Cause) -> list[ContainerState]:
         """Return the container that a new one replaces, followed by the others of its deployment; or nothing."""
         role = _role(new)
         present = [state for state in self.containers(scope) if state.container_id != new.container_id]
         members = {_role(state): state for state in present if state.has_been_started}
+        removed = self._context.views.kept.of_scope(scope)
         if role not in members:
-            removed = self._context.views.kept.of_scope(scope)
             if role not in removed:
                 return []
             last = next(reversed(removed[role].values()))
-            for other_role, records in removed.items():
-                if other_role not in members and (state := _removed_with(last, reversed(records.values()))):
-                    members[other_role] = state
-        # A container that has not started yet is new, unless an earlier update has created it and its start has failed.
+            members = _removed_by(last.by, last.at, removed) | members
+        # This command may have removed orphans, scaled down, or recreated unchanged services before it came here.
+        absent = {other: records for other, records in removed.items() if other not in members}
+        members |= _removed_by(cause, new.created_at, absent, since=members[role].created_at)
+        # A container that has not started yet is new, unless an earlier update has created it and its start has failed,
+        # or it is all that is left of an equal one which undo does not keep.
         deployments = self.state(scope).deployments
         known_names = {member.name for member in deployments[-1].members} if deployments else set()
-        members = {_role(state): state for state in present if state.name in known_names} | members
+        waiting = (each for each in present if each.name in known_names or REPLACE_LABEL in (each.config.labels or {}))
+        members = {_role(state): state for state in waiting} | members
         return [members.pop(role), *members.values()]
 
     def _labelled_volumes(self, containers: Sequence[ContainerState]) -> set[VolumeName]:
@@ -231,14 +235,23 @@ class DeploymentHistory:
             self._unused_keys.difference_update(owners)
 
 
-def _removed_with(other: KeptState, newest_first: Iterable[KeptState]) -> ContainerState | None:
-    """Return the last of these containers that was removed by the same command as `other`."""
-    for record in newest_first:
-        if record.removed.container and is_same_command(record.by, other.by, abs(other.at - record.at)):
-            return CONTAINER.evolve(CONTAINER.initial(record.removed.key), record.removed.container)
-        if record.at < other.at:
-            break
-    return None
+def _removed_by(command: Cause, at: int, removed: Mapping[str, Records], since: int = 0) -> dict[str, ContainerState]:
+    """Return, by role, the last container that a command has removed.
+
+    Args:
+        command: One of its requests.
+        at: The time of that request, in ns.
+        removed: The candidates, by role.
+        since: Earlier removals do not count.
+    """
+    found = {}
+    for role, records in removed.items():
+        for record in takewhile(lambda record: record.at >= since, reversed(records.values())):
+            if record.removed.container and is_same_command(record.by, command, abs(at - record.at)):
+                found[role] = CONTAINER.evolve(CONTAINER.initial(record.removed.key), record.removed.container)
+            if role in found or record.at < at:
+                break
+    return found
 
 
 def _is_recorded(history: HistoryState, replaced: Sequence[ContainerState], new: ContainerState, cause: Cause) -> bool:

@@ -62,6 +62,12 @@ services:
 configs:
   settings: {{content: injected-number-{version}}}
 """
+TIERS = """
+services:
+  db: {{image: busybox, stop_signal: SIGKILL, command: sleep 1000, {db}}}
+  app: {{image: busybox, stop_signal: SIGKILL, command: sleep 1000, environment: [VERSION={version}], depends_on: [db]}}
+{more}
+"""
 CACHE = "  cache: {image: busybox, stop_signal: SIGKILL, command: sleep 1000}"
 
 
@@ -92,6 +98,11 @@ def refused_rollback(engine: Engine) -> str:
     assert status == 409, answer
     assert inspect(engine, "web") == web
     return str(json.loads(answer)["message"])
+
+
+def running(engine: Engine) -> dict[str, str]:
+    """Return the ids of the running containers by their names."""
+    return {row["Names"][0].removeprefix("/"): row["Id"] for row in engine.json("/containers/json")}
 
 
 def deployment_keys(engine: Engine) -> int:
@@ -375,6 +386,28 @@ def test_a_rollback_says_that_an_anonymous_volume_is_gone(engine: Engine) -> Non
     assert engine.post("/deployments/web/rollback")["Warnings"] == [
         "web gets a new volume at /cache: its anonymous one was removed"
     ]
+
+
+def test_what_an_update_removes_before_its_first_change_is_part_of_the_deployment(
+    engine: Engine, tmp_path: Path
+) -> None:
+    project = compose.Project(engine, tmp_path)
+    project.write(compose=TIERS.format(version=1, db="scale: 2", more=CACHE))("up", "-d")
+    before = running(engine)
+    project.write(compose=TIERS.format(version=2, db="", more=""))("up", "-d", "--remove-orphans", "--force-recreate")
+    engine.post("/deployments/shop/rollback")
+    assert running(engine).keys() == before.keys()
+
+
+def test_a_recreated_service_stays_if_undo_has_not_kept_its_predecessor(engine: Engine, tmp_path: Path) -> None:
+    project = compose.Project(engine, tmp_path)
+    project.write(compose=TIERS.format(version=1, db="", more=""))("up", "-d")
+    project("up", "--no-start", "--force-recreate", "db")
+    engine.forget()
+    project.write(compose=TIERS.format(version=2, db="", more=""))("up", "-d")
+    db = running(engine)["shop-db-1"]
+    engine.post("/deployments/shop/rollback")
+    assert running(engine).get("shop-db-1") == db
 
 
 @pytest.fixture

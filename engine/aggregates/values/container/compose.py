@@ -11,6 +11,8 @@ COMPOSE = "com.docker.compose."
 PROJECT_LABEL = COMPOSE + "project"
 SERVICE_LABEL = COMPOSE + "service"
 CONFIG_HASH_LABEL = COMPOSE + "config-hash"
+REPLACE_LABEL = COMPOSE + "replace"
+"""Is on a container that Compose has created in place of another."""
 DEPENDS_ON_MAX = 256
 _NEEDS = {"service_healthy": Need.HEALTHY, "service_completed_successfully": Need.COMPLETED}
 _PROJECT_NAME = regexp.compile(r"[a-zA-Z0-9][\w.-]{0,254}")
