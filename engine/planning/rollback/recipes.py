@@ -19,7 +19,11 @@ from engine.aggregates.values.container.copies import Copy
 from engine.aggregates.values.container.links import parse_link
 from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.ids import ContainerID, ImageID, VolumeName, short
+from engine.gocompat import regexp
 from engine.planning.container.create import Request
+
+_GENERATED_NAME = regexp.compile(r"[0-9a-f]{64}")
+"""That of an anonymous volume. Compose passes it to the next container like any other name."""
 
 
 class Recipe(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -139,7 +143,7 @@ def differences(old: Recipe, new: Recipe) -> list[str]:
     config_hash = old.labels.get(CONFIG_HASH_LABEL)
     is_same_service = config_hash is not None and config_hash == new.labels.get(CONFIG_HASH_LABEL)
     if is_same_service:
-        return found
+        return [*found, *_renamed_resources(old, new)]
     changed = set(old.request.config.env or ()) ^ set(new.request.config.env or ())
     if variables := sorted({variable.partition("=")[0] for variable in changed}):
         found.append(f"environment ({', '.join(variables)})")
@@ -147,6 +151,17 @@ def differences(old: Recipe, new: Recipe) -> list[str]:
     if not found and (config_hash is not None or _settings(old) != _settings(new)):
         found.append("configuration")
     return found
+
+
+def _renamed_resources(old: Recipe, new: Recipe) -> Iterator[str]:
+    """Yield what Compose's hash of a service does not cover: the actual names of its networks and volumes.
+
+    A network that only `old` has does not count, because a client may connect `new` to it after the creation.
+    """
+    if set(new.request.networking.endpoints_config or ()) - set(old.request.networking.endpoints_config or ()):
+        yield "networks"
+    if not all(map(_GENERATED_NAME.fullmatch, set(old.volumes) ^ set(new.volumes))):
+        yield "volumes"
 
 
 def _image(recipe: Recipe) -> str:

@@ -410,6 +410,17 @@ def test_a_recreated_service_stays_if_undo_has_not_kept_its_predecessor(engine: 
     assert running(engine).get("shop-db-1") == db
 
 
+def test_a_service_gets_its_volume_back_after_the_name_was_changed(engine: Engine, tmp_path: Path) -> None:
+    project = compose.Project(engine, tmp_path)
+    for name in ("old", "old", "new"):
+        volumes = f"volumes: {{data: {{name: {name}}}}}"
+        project.write(compose=TIERS.format(version=1, db="volumes: ['data:/data', /cache]", more=volumes))
+        project("up", "-d", "--force-recreate", "db")
+    assert [row["Changes"] for row in engine.json("/deployments/shop")] == [[], ["shop-db-1: volumes"]]
+    engine.post("/deployments/shop/rollback")
+    assert "old" in [mount["Name"] for mount in inspect(engine, "shop-db-1")["Mounts"]]
+
+
 @pytest.fixture
 def small_engine() -> Iterator[Engine]:
     """An engine on a disk that has room for one copy of 40 MiB, but not for a second."""
