@@ -227,6 +227,8 @@ def _reasons_to_create(
         found = differences(present[recipe.role], recipe) if recipe.role in present else ["missing"]
         if found or any(network.name in changed_networks for network in recipe.networks):
             reasons[recipe.role] = ", ".join(found) or "its network"
+        elif recipe.copies and recipe.copies != present[recipe.role].copies:  # Compose's hash does not cover them.
+            reasons[recipe.role] = "copied files"
     roles = {recipe.role for recipe in wanted}
     for group in in_dependency_order(list(present.values())):
         leaving = {each.container_id for role, each in present.items() if role in reasons or role not in roles}

@@ -421,6 +421,16 @@ def test_a_service_gets_its_volume_back_after_the_name_was_changed(engine: Engin
     assert "old" in [mount["Name"] for mount in inspect(engine, "shop-db-1")["Mounts"]]
 
 
+def test_copied_files_come_back_to_a_service_that_is_otherwise_unchanged(engine: Engine, tmp_path: Path) -> None:
+    project = compose.Project(engine, tmp_path)
+    for version in (1, 2):
+        configs = f"configs: {{settings: {{content: number-{version}}}}}"
+        project.write(compose=TIERS.format(version=version, db="configs: [settings]", more=configs))
+        project("up", "-d", "--force-recreate")
+    engine.post("/deployments/shop/rollback")
+    assert engine.out("exec", "shop-db-1", "cat", "/settings") == "number-1"
+
+
 @pytest.fixture
 def small_engine() -> Iterator[Engine]:
     """An engine on a disk that has room for one copy of 40 MiB, but not for a second."""
