@@ -128,6 +128,8 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     endpoints: tuple[Endpoint, ...] = ()
     last_addresses: tuple[tuple[str, str], ...] = ()
     """(network id, address) of the last run. The next one gets the same addresses if they are free."""
+    last_networks: tuple[NetworkAttachment, ...] = ()
+    """The attachments at the end of the last run."""
     ports: tuple[PublishedPort, ...] = ()
     port_endpoint: str = msgspec.field(default="", name="carrier")
     """The endpoint that published ports lead to."""
@@ -511,6 +513,7 @@ def _exited(state: ContainerState, event: e.ContainerExited) -> ContainerState:
         finished_at=event.at,
         endpoints=(),
         last_addresses=state.addresses,
+        last_networks=state.networks,
         ports=(),
         kill_signal=0,
         unkillable="",

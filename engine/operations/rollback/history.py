@@ -13,6 +13,7 @@ from itertools import takewhile
 
 import msgspec
 import trio
+from msgspec.structs import replace
 
 from engine.aggregates.catalog import CONTAINER, DEPLOYMENT, SNAPSHOT
 from engine.aggregates.container.lifecycle import Status
@@ -121,7 +122,7 @@ class DeploymentHistory:
         known_names = {member.name for member in deployments[-1].members} if deployments else set()
         waiting = (each for each in present if each.name in known_names or REPLACE_LABEL in (each.config.labels or {}))
         members = {_role(state): state for state in waiting} | members
-        return [members.pop(role), *members.values()]
+        return list(map(_as_it_ran, (members.pop(role), *members.values())))
 
     def _labelled_volumes(self, containers: Sequence[ContainerState]) -> set[VolumeName]:
         """Return the containers' volumes that ask for snapshots, except those that were created anew since."""
@@ -252,6 +253,14 @@ def _removed_by(command: Cause, at: int, removed: Mapping[str, Records], since: 
             if role in found or record.at < at:
                 break
     return found
+
+
+def _as_it_ran(state: ContainerState) -> ContainerState:
+    """Return a container with the networks of its last run.
+
+    To change a network, Compose first stops its containers, disconnects them, and connects them without their aliases.
+    """
+    return state if state.alive else replace(state, networks=state.last_networks or state.networks)
 
 
 def _is_recorded(history: HistoryState, replaced: Sequence[ContainerState], new: ContainerState, cause: Cause) -> bool:

@@ -431,6 +431,24 @@ def test_copied_files_come_back_to_a_service_that_is_otherwise_unchanged(engine:
     assert engine.out("exec", "shop-db-1", "cat", "/settings") == "number-1"
 
 
+def test_services_get_the_networks_back_on_which_they_last_ran(engine: Engine, tmp_path: Path) -> None:
+    """The commands between the two deployments are those with which Compose 5 changes a network."""
+    project = compose.Project(engine, tmp_path)
+    project.write(compose=TIERS.format(version=1, db="", more="networks: {default: {name: old}}"))("up", "-d")
+    project("stop")
+    engine.cli("network", "create", "new")
+    for name in ("shop-db-1", "shop-app-1"):
+        engine.post("/networks/old/disconnect", {"Container": name})
+        engine.post("/networks/new/connect", {"Container": name})
+    engine.cli("network", "rm", "old")
+    project.write(compose=TIERS.format(version=2, db="", more="networks: {default: {name: new, external: true}}"))
+    project("up", "-d")
+    engine.post("/deployments/shop/rollback")
+    for service in ("db", "app"):
+        networks = inspect(engine, f"shop-{service}-1")["NetworkSettings"]["Networks"]
+        assert list(networks) == ["old"] and service in networks["old"]["Aliases"]
+
+
 @pytest.fixture
 def small_engine() -> Iterator[Engine]:
     """An engine on a disk that has room for one copy of 40 MiB, but not for a second."""
