@@ -80,6 +80,7 @@ class Rollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         keep_as: The name of the snapshots that get the replaced data.
         start: Names of containers.
         manually_stopped: The names of the new containers that replace one which a user has stopped.
+        restarting: The containers that were waiting for their restart policy. A stop cancels that without an exit.
         by: The request that began the rollback. Undo names its user for what the rollback removes.
     """
 
@@ -92,6 +93,7 @@ class Rollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     create: tuple[Member, ...] = ()
     start: tuple[str, ...] = ()
     manually_stopped: tuple[str, ...] = ()
+    restarting: tuple[ContainerID, ...] = ()
     by: Cause | None = None
 
 

@@ -226,7 +226,8 @@ class RollbackReactor:
                 continue
             state = await wait_until_settled(self._context, state.container_id)
             is_new = name in created and state.container_id not in rollback.remove
-            is_due = not state.has_been_started if is_new else state.finished_at >= began_at
+            was_active = state.finished_at >= began_at or state.container_id in rollback.restarting
+            is_due = not state.has_been_started if is_new else was_active
             if state.alive or not is_due:
                 continue
             if failure := await dependencies.wait(state):

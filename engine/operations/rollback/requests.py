@@ -6,6 +6,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from engine.aggregates.catalog import DEPLOYMENT
+from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.decider import Cause
 from engine.aggregates.deployment import (
     Deployment,
@@ -235,6 +236,7 @@ class RollbackOperations:
         existing = [name for name in restored if context.views.volumes.get(name) is not None]
         async with self._history.new_deployment(history, containers, cause, existing) as present:
             members = {member.container_id: member for member in (*present.members, *target.members)}
+            newest = (context.newest(state.container_id) for state in containers)
             rollback = Rollback(
                 to=target.number,
                 stop=tuple(tuple(recipe.container_id for recipe in group) for group in plan.stop),
@@ -245,6 +247,7 @@ class RollbackOperations:
                 create=tuple(members[recipe.container_id] for recipe in plan.create),
                 start=tuple(plan.start),
                 manually_stopped=tuple(plan.manually_stopped),
+                restarting=tuple(state.container_id for state in newest if state.status is Status.RESTARTING),
                 by=present.replaced_by,
             )
             records = [RecordDeployment(scope=history.scope, deployment=present)] if containers else []

@@ -449,6 +449,27 @@ def test_services_get_the_networks_back_on_which_they_last_ran(engine: Engine, t
         assert list(networks) == ["old"] and service in networks["old"]["Aliases"]
 
 
+def test_a_service_that_keeps_crashing_on_the_new_data_runs_again(engine: Engine, tmp_path: Path) -> None:
+    more = """
+  worker:
+    image: busybox
+    stop_signal: SIGKILL
+    command: sh -c 'until test -e /data/migrated; do sleep 0.1; done'
+    restart: always
+    volumes: [data:/data]
+volumes: {data: {labels: {ishmael.snapshot: on-replace}}}
+"""
+    project = compose.Project(engine, tmp_path)
+    for version in (1, 2):
+        project.write(compose=TIERS.format(version=version, db="", more=more))("up", "-d")
+    (engine.data_root / "volumes/shop_data/_data/migrated").touch()
+    engine.wait_for(
+        lambda: (now := inspect(engine, "shop-worker-1"))["RestartCount"] > 4 and now["State"]["Restarting"]
+    )
+    engine.post("/deployments/shop/rollback?with-data=1")
+    assert inspect(engine, "shop-worker-1")["State"]["Status"] == "running"
+
+
 @pytest.fixture
 def small_engine() -> Iterator[Engine]:
     """An engine on a disk that has room for one copy of 40 MiB, but not for a second."""
