@@ -36,6 +36,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         left_stopped: The names of the new containers that are not started.
+        left_down: The names of the containers that stay, and that neither run nor have completed.
         lost_volumes: As (container, path), the anonymous volumes that are gone.
         redeploy_warnings: About the tags and the Compose file, which would deploy the update again.
         actions: For users, as (verb, object).
@@ -49,6 +50,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
     start: list[str]
     manually_stopped: list[str]
     left_stopped: list[str]
+    left_down: list[str]
     lost_volumes: list[tuple[str, str]]
     redeploy_warnings: list[str]
     actions: list[tuple[str, str]]
@@ -63,6 +65,7 @@ class Plan(msgspec.Struct, frozen=True, kw_only=True):
             ),
             *(f"{name} gets a new volume at {path}: its anonymous one was removed" for name, path in self.lost_volumes),
             *(f"{name} is not started, because it or a dependency was stopped" for name in self.left_stopped),
+            *(f"{name} is not running, and a rollback does not start it: it is unchanged" for name in self.left_down),
             *self.redeploy_warnings,
         ]
 
@@ -129,6 +132,7 @@ def plan_rollback(
         ],
         manually_stopped=[recipe.name for recipe in create if _is_manually_stopped(by_role.get(recipe.role), views)],
         left_stopped=[recipe.name for recipe in create if recipe.role in stopped],
+        left_down=[each.name for each in present if is_whole and each.role in staying and _is_down(each, views)],
         lost_volumes=list(_lost_volumes(create, volumes, views)),
         redeploy_warnings=list(dict.fromkeys(_redeploy_warnings(present, wanted, create, views))),
         actions=[
@@ -140,22 +144,33 @@ def plan_rollback(
             *(("restart", by_role[role].name) for role in sorted(interrupted)),
         ],
     )
-    starting = [*plan.new_and_started, *(by_role[role] for role in sorted(interrupted))]
-    unmet = (*_unmet_dependencies(starting, present, stopping, views), *_needed_but_stopped(starting, plan))
-    refuse_if((*_obstacles(plan, volumes, views), *unmet))
+    refuse_if(_obstacles(plan, present, [by_role[role] for role in sorted(interrupted)], volumes, views))
     return plan
 
 
-def _obstacles(plan: Plan, restored: Collection[str], views: Views) -> Iterator[str]:
+def _obstacles(
+    plan: Plan, present: Sequence[Recipe], interrupted: Sequence[Recipe], restored: Collection[str], views: Views
+) -> Iterator[str]:
     yield from _missing(plan, restored, views)
     yield from _in_the_way(plan, restored, views)
     yield from _taken(plan, views)
     yield from _lost_subnets(plan, views)
+    starting = [*plan.new_and_started, *interrupted]
+    yield from _unmet_dependencies(starting, present, [*plan.remove, *interrupted], views)
+    yield from _needed_but_stopped(starting, plan)
 
 
 def _is_active(recipe: Recipe, views: Views) -> bool:
     state = views.containers.get(recipe.container_id)
     return state is not None and (state.alive or state.starting or state.status is Status.RESTARTING)
+
+
+def _is_down(recipe: Recipe, views: Views) -> bool:
+    """Return whether a container was stopped, has failed or has never started."""
+    state = views.containers.get(recipe.container_id)
+    if state is None or _is_active(recipe, views):
+        return False
+    return state.manually_stopped or state.exit_code != 0 or not state.has_been_started
 
 
 def _is_manually_stopped(recipe: Recipe | None, views: Views) -> bool:

@@ -470,6 +470,17 @@ volumes: {data: {labels: {ishmael.snapshot: on-replace}}}
     assert inspect(engine, "shop-worker-1")["State"]["Status"] == "running"
 
 
+def test_a_rollback_names_the_unchanged_service_that_a_failed_update_has_left_down(
+    engine: Engine, tmp_path: Path
+) -> None:
+    project = compose.Project(engine, tmp_path)
+    project.write(compose=TIERS.format(version=1, db="", more=""))("up", "-d")
+    project.write(compose=TIERS.format(version=1, db="entrypoint: /missing", more=""))
+    assert project.run("up", "-d", "--force-recreate").returncode
+    assert "WARNING: shop-app-1 is not running" in engine.cli("rollback", "shop").stderr
+    assert list(running(engine)) == ["shop-db-1"]
+
+
 @pytest.fixture
 def small_engine() -> Iterator[Engine]:
     """An engine on a disk that has room for one copy of 40 MiB, but not for a second."""
