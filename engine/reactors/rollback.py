@@ -256,11 +256,13 @@ class RollbackReactor:
     def _is_untouched(self, scope: str) -> bool:
         """Return whether the containers and the data are still those from before the rollback."""
         history = self._history.state(scope)
+        if history.rollback is None or not all(map(self._context.views.containers.get, history.rollback.remove)):
+            return False
         present = history.deployments[-1]
-        has_all = {state.container_id for state in self._history.containers(scope)} == {
+        has_all = {state.container_id for state in self._history.last_containers(scope)} == {
             member.container_id for member in present.members
         }
-        is_recorded_for_it = history.rollback is not None and present.snapshot == history.rollback.keep_as
+        is_recorded_for_it = present.snapshot == history.rollback.keep_as
         return is_recorded_for_it and has_all and not any(map(self._context.views.snapshots.ready, present.snapshots))
 
     async def _finish(self, scope: str, error: str, cause: Cause, *, is_untouched: bool) -> None:

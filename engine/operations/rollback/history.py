@@ -66,6 +66,14 @@ class DeploymentHistory:
         candidates = views.containers if kind == "project" else filter(None, [views.containers.named(name)])
         return [state for state in candidates if scope_of(state) == scope and state.status is not Status.REMOVING]
 
+    def last_containers(self, scope: str) -> list[ContainerState]:
+        """Return the containers of a scope, or if it has none, those of the last removal that undo keeps."""
+        removed = self._context.views.kept.of_scope(scope)
+        if (present := self.containers(scope)) or not removed:
+            return present
+        last = max((next(reversed(records.values())) for records in removed.values()), key=lambda record: record.at)
+        return list(_removed_by(last.by, last.at, removed).values())
+
     def recipe(self, state: ContainerState) -> Recipe:
         return recipe_of(state, partial(self._network_settings, state), self._context.vault.decrypt)
 

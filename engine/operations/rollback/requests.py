@@ -231,7 +231,7 @@ class RollbackOperations:
     async def _request(self, history: HistoryState, target: Deployment, plan: Plan, cause: Cause) -> None:
         """Record the present deployment and the rollback together."""
         context = self._context
-        containers = self._history.containers(history.scope)
+        containers = self._history.last_containers(history.scope)
         restored = [VolumeName(reference.partition("@")[0]) for reference in plan.restore]
         existing = [name for name in restored if context.views.volumes.get(name) is not None]
         async with self._history.new_deployment(history, containers, cause, existing) as present:

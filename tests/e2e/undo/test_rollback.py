@@ -481,6 +481,36 @@ def test_a_rollback_names_the_unchanged_service_that_a_failed_update_has_left_do
     assert list(running(engine)) == ["shop-db-1"]
 
 
+def test_a_rollback_after_a_removal_can_be_rolled_back(engine: Engine) -> None:
+    engine.post("/volumes/create", {"Name": "data", "Labels": {"ishmael.snapshot": "on-replace"}})
+    for secret in ("one", "two"):
+        run_web(engine, secret, Binds=["data:/data"])
+    engine.cli("exec", "web", "touch", "/data/order")
+    engine.cli("rm", "-f", "web")
+    for expected in ("one", "two order"):
+        engine.post("/deployments/web/rollback?with-data=1")
+        assert engine.out("exec", "web", "sh", "-c", "echo $TOKEN $(ls /data)") == expected
+
+
+def test_a_rollback_that_fails_after_it_has_removed_all_containers_can_be_rolled_back(engine: Engine) -> None:
+    engine.cli("network", "create", "--subnet", "10.79.0.0/24", "static")
+    engine.cli("run", "-d", "--name", "web", "--network", "static", "--ip", "10.79.0.9", "busybox", "sleep", "1000")
+    engine.cli("rm", "-f", "web")
+    engine.cli("run", "-d", "--name", "web", "--stop-timeout", "-1", "-e", "TOKEN=two", "busybox", "sleep", "1000")
+    with ThreadPoolExecutor() as pool:
+        rollback = pool.submit(engine.request, "POST", "/deployments/web/rollback")
+        try:
+            engine.wait_for(lambda: len(engine.json("/deployments/web")) == 3)
+            engine.cli("network", "rm", "static")
+            engine.cli("network", "create", "--subnet", "10.80.0.0/24", "static")
+        finally:
+            engine.post("/containers/web/kill")
+        assert (rollback.result()[0], running(engine)) == (500, {})
+    engine.post("/deployments/web/rollback")
+    assert "TOKEN=two" in inspect(engine, "web")["Config"]["Env"]
+    engine.post("/containers/web/kill")
+
+
 @pytest.fixture
 def small_engine() -> Iterator[Engine]:
     """An engine on a disk that has room for one copy of 40 MiB, but not for a second."""
