@@ -96,7 +96,9 @@ async def built(root: Path) -> tuple[object, ...]:
 async def test_a_layer_is_the_same_if_every_table_spills(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     in_memory = await built(tmp_path / "memory")
     for name, task in workers.TASKS.items():
-        monkeypatch.setitem(workers.TASKS, name, replace(task, imports=(*task.imports, "tests.support.always_spill")))
+        monkeypatch.setitem(
+            workers.TASKS, name, replace(task, imports=(*task.imports, "tests.unit.drivers.storage.always_spill"))
+        )
     assert await built(tmp_path / "disk") == in_memory
 
 
