@@ -49,7 +49,7 @@ class StatsSampler:
         self._containers = containers
         self._render = render
         self._watchers: Counter[ContainerID] = Counter()
-        self._readings: Mapping[str, Reading] = {}
+        self._readings: Mapping[str, Reading | None] = {}
         self._documents: dict[tuple[ContainerID, int], bytes] = {}
         self._measured = Notifier()
         self._has_watchers = trio.Event()
@@ -101,13 +101,14 @@ class StatsSampler:
                 yield self._document(current, reading, previous)
                 previous = reading
 
-    async def _read(self, container_ids: Iterable[ContainerID], *, again: bool = False) -> Mapping[str, Reading]:
+    async def _read(self, container_ids: Iterable[ContainerID], *, again: bool = False) -> Mapping[str, Reading | None]:
+        """Return a reading for each of the containers that runs, or None if it has ended meanwhile."""
         states = map(self._containers.get, container_ids)
         running = [state for state in states if state is not None and _is_running(state)]
         pids: dict[str, int] = {state.container_id: _network_pid(state) for state in running}
         system_ns, cpus = self._host.cpu_usage()
         samples = await self._meter.samples(pids, again=again)
-        return {
+        return dict.fromkeys(pids) | {
             container_id: Reading(sample=sample, system_ns=system_ns, cpus=cpus)
             for container_id, sample in samples.items()
         }
@@ -125,11 +126,14 @@ class StatsSampler:
 
     async def _next_reading(self, container_id: ContainerID) -> tuple[ContainerState | None, Reading | None]:
         """Return the container (None if it was removed) and its next reading (None if it is not running)."""
-        await self._measured.next.wait()
-        state = self._containers.get(container_id)
-        if state is None or state.status is Status.REMOVED:
-            return None, None
-        return state, self._readings.get(container_id)
+        while True:
+            await self._measured.next.wait()
+            state = self._containers.get(container_id)
+            if state is None or state.status is Status.REMOVED:
+                return None, None
+            # A measurement that began before the container was watched, or had started, does not include it.
+            if container_id in self._readings or not _is_running(state):
+                return state, self._readings.get(container_id)
 
     def _document(self, state: ContainerState, reading: Reading | None, previous: Reading | None) -> bytes:
         if reading is None:
