@@ -1,0 +1,195 @@
+"""Random edits of a Compose file are deployed with the real Compose, and rolled back.
+
+`ISHMAEL_ROLLBACKS` is the number of seeds.
+"""
+
+from __future__ import annotations
+
+import copy
+import io
+import json
+import random
+import tarfile
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.sampling import sample_size
+from tests.support.clients import compose
+from tests.support.engine import Engine
+from tests.support.images import busybox_layer, image_of
+
+pytestmark = pytest.mark.root
+
+Document = dict[str, Any]
+"""A Compose file, or a part of it."""
+
+SERVICES = ("db", "app", "worker", "proxy")
+"""A service may refer to those before it."""
+LABEL = "ishmael.snapshot=on-replace"
+SETTINGS: dict[str, tuple[Any, ...]] = {
+    "image": ("busybox", "other"),
+    "environment": (None, {"MODE": "a"}, {"MODE": "b", "EXTRA": "1"}),
+    "labels": (None, {"tier": "a"}),
+    "restart": (None, "always", "unless-stopped"),
+    "mem_limit": (None, "64m"),
+    "scale": (None, 2, 3),
+    "volumes": (None, ["data:/data"], ["data:/data:ro", "/cache"], ["/cache"]),
+    "networks": (None, ["back"], ["default", "back"], {"back": {"aliases": ["extra"]}}),
+    "configs": (None, ["settings"]),
+}
+RESOURCES: dict[tuple[str, str], tuple[Document, ...]] = {
+    ("volumes", "data"): ({"labels": [LABEL]}, {"labels": [LABEL], "name": "renamed"}),
+    ("networks", "back"): ({}, {"name": "renamed"}, {"internal": True}),
+    ("configs", "settings"): ({"content": "one"}, {"content": "two"}),
+}
+
+
+def change_setting(file: Document, chance: random.Random) -> None:
+    service, key = chance.choice(list(file["services"].values())), chance.choice(list(SETTINGS))
+    service[key] = chance.choice(SETTINGS[key])
+
+
+def change_resource(file: Document, chance: random.Random) -> None:
+    kind, name = chance.choice(list(RESOURCES))
+    file[kind][name] = chance.choice(RESOURCES[kind, name])
+
+
+def change_relation(file: Document, chance: random.Random) -> None:
+    name = chance.choice(SERVICES[1:])
+    if name in file["services"]:
+        other = chance.choice(SERVICES[: SERVICES.index(name)])
+        file["services"][name]["relation"] = (chance.choice(("depends_on", "network_mode", "volumes_from")), other)
+
+
+def add_or_remove_service(file: Document, chance: random.Random) -> None:
+    name = chance.choice(SERVICES[2:])
+    if file["services"].pop(name, None) is None:
+        file["services"][name] = {}
+
+
+EDITS: tuple[Callable[[Document, random.Random], None], ...] = (
+    *(3 * [change_setting]),
+    change_resource,
+    change_relation,
+    add_or_remove_service,
+)
+
+
+def rendered(file: Document) -> str:
+    """Return a valid Compose file: without settings that exclude each other, or that refer to a missing service."""
+    services: Document = {}
+    for name in filter(file["services"].__contains__, SERVICES):
+        service = {"image": "busybox", "command": "sleep 1000", "stop_signal": "SIGKILL"}
+        services[name] = service = service | {key: value for key, value in file["services"][name].items() if value}
+        relation, other = service.pop("relation", ("", ""))
+        if other in services and relation == "network_mode":
+            service.pop("networks", None)
+            services[other].pop("scale", None)
+            service[relation] = f"service:{other}"
+        elif other in services:
+            services[other].pop("scale", None)
+            service[relation] = [other]
+        if "scale" not in service and name == "proxy" and "network_mode" not in service:
+            service["ports"] = ["8080:80"]
+    return json.dumps({**file, "services": services})
+
+
+def read_file(engine: Engine, container_id: str, path: str) -> bytes | None:
+    status, archive = engine.request("GET", f"/containers/{container_id}/archive?path={path}")
+    if status == 404:
+        return None
+    with tarfile.open(fileobj=io.BytesIO(archive)) as tar:
+        return tar.extractfile(tar.next()).read()
+
+
+def write_data(engine: Engine, text: str) -> None:
+    for name in engine.out("volume", "ls", "-q", "--filter", f"label={LABEL}").split():
+        (engine.data_root / "volumes" / name / "_data/file").write_text(text)
+
+
+def observed(engine: Engine) -> Document:
+    """Return what a user sees of the running containers, by their names."""
+    containers = [engine.json(f"/containers/{row['Id']}/json") for row in engine.json("/containers/json")]
+    names = {container["Id"]: container["Name"] for container in containers}
+    result = {}
+    for container in containers:
+        config, host = container["Config"], container["HostConfig"]
+        kind, _, owner = host["NetworkMode"].partition(":")
+        mounts = {mount["Destination"]: (mount["Name"], mount["RW"]) for mount in container["Mounts"]}
+        result[container["Name"]] = {
+            "id": container["Id"],
+            "image": container["Image"],
+            "environment": sorted(config["Env"]),
+            "tier": config["Labels"].get("tier"),
+            "host": [host[key] or None for key in ("RestartPolicy", "Memory", "PortBindings")],
+            "anonymous volume": mounts.pop("/cache", None),
+            "mounts": mounts,
+            "owner of the network": names.get(owner, f"/{owner}") if kind == "container" else None,
+            "networks": {
+                name: (engine.json(f"/networks/{name}")["Internal"], set(endpoint["Aliases"] or ()))
+                for name, endpoint in container["NetworkSettings"]["Networks"].items()
+            },
+            "settings": read_file(engine, container["Id"], "/settings"),
+            "data": read_file(engine, container["Id"], "/data/file"),
+        }
+    return result
+
+
+def check_rollback(engine: Engine, wanted: Document) -> None:
+    """Roll back, with the data if `wanted` has any. A container that is not replaced keeps its anonymous volume."""
+    former_ids = {container["id"] for container in observed(engine).values()}
+    has_data = any(container["data"] for container in wanted.values())
+    engine.post(f"/deployments/shop/rollback?with-data={has_data:d}")
+    result = observed(engine)
+    assert result.keys() == wanted.keys()
+    for name, container in result.items():
+        ignored = dict.fromkeys(("id", "anonymous volume") if container["id"] in former_ids else ("id",))
+        assert container | ignored == wanted[name] | ignored, name
+
+
+@pytest.fixture
+def project(engine: Engine, tmp_path: Path) -> Iterator[compose.Project]:
+    compose.install_plugin(engine)
+    engine.request(
+        "POST", "/images/load?quiet=1", image_of(busybox_layer(), Env=["A=1"]).docker_archive("other:latest")
+    )
+    yield compose.Project(engine, tmp_path)
+    engine.request("DELETE", "/deployments/shop")
+
+
+@pytest.mark.parametrize("seed", range(sample_size(3, long=60, variable="ISHMAEL_ROLLBACKS")))
+def test_a_rollback_returns_to_what_ran_and_a_second_one_to_the_update(
+    engine: Engine, project: compose.Project, seed: int
+) -> None:
+    chance = random.Random(seed)
+    old: Document = {kind: {name: values[0]} for (kind, name), values in RESOURCES.items()}
+    old["services"] = {name: {} for name in SERVICES[:3]}
+    for edit in chance.choices(EDITS, k=14):
+        edit(old, chance)
+    new = copy.deepcopy(old)
+    for edit in chance.choices(EDITS, k=chance.randint(1, 6)):
+        edit(new, chance)
+    new["services"][chance.choice(SERVICES[:2])]["environment"] = {"VERSION": "2"}
+    preparation = chance.choice(((), (), (), ("stop",), ("down",)))
+    if preparation == ("stop",):  # Compose 5 would write them into the old containers (docs/guides/rollback.md).
+        new["configs"] = old["configs"]
+    options = [option for option in ("--force-recreate", "--renew-anon-volumes") if chance.random() < 0.3]
+    has_data = chance.random() < 0.5
+    print(rendered(old), preparation, options, rendered(new), sep="\n")
+
+    project.write(compose=rendered(old))("up", "-d")
+    if has_data:
+        write_data(engine, "old")
+    before = observed(engine)
+    if preparation:
+        project(*preparation)
+    project.write(compose=rendered(new))("up", "-d", "--remove-orphans", *options)
+    if has_data:
+        write_data(engine, "new")
+    after = observed(engine)
+
+    check_rollback(engine, before)
+    check_rollback(engine, after)
