@@ -1,6 +1,6 @@
-"""Random edits of a Compose file are deployed with the real Compose, and rolled back.
+"""Random projects are deployed with the real Compose. Then an update is rolled back, or a removal is undone.
 
-`ISHMAEL_ROLLBACKS` is the number of seeds.
+`ISHMAEL_PROJECTS` is the number of seeds.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ pytestmark = pytest.mark.root
 Document = dict[str, Any]
 """A Compose file, or a part of it."""
 
+SEEDS = range(sample_size(2, long=60, variable="ISHMAEL_PROJECTS"))
 SERVICES = ("db", "app", "worker", "proxy")
 """A service may refer to those before it."""
 LABEL = "ishmael.snapshot=on-replace"
@@ -76,6 +77,14 @@ EDITS: tuple[Callable[[Document, random.Random], None], ...] = (
     change_relation,
     add_or_remove_service,
 )
+
+
+def random_file(chance: random.Random) -> Document:
+    file: Document = {kind: {name: values[0]} for (kind, name), values in RESOURCES.items()}
+    file["services"] = {name: {} for name in SERVICES[:3]}
+    for edit in chance.choices(EDITS, k=14):
+        edit(file, chance)
+    return file
 
 
 def rendered(file: Document) -> str:
@@ -160,15 +169,12 @@ def project(engine: Engine, tmp_path: Path) -> Iterator[compose.Project]:
     engine.request("DELETE", "/deployments/shop")
 
 
-@pytest.mark.parametrize("seed", range(sample_size(3, long=60, variable="ISHMAEL_ROLLBACKS")))
+@pytest.mark.parametrize("seed", SEEDS)
 def test_a_rollback_returns_to_what_ran_and_a_second_one_to_the_update(
     engine: Engine, project: compose.Project, seed: int
 ) -> None:
     chance = random.Random(seed)
-    old: Document = {kind: {name: values[0]} for (kind, name), values in RESOURCES.items()}
-    old["services"] = {name: {} for name in SERVICES[:3]}
-    for edit in chance.choices(EDITS, k=14):
-        edit(old, chance)
+    old = random_file(chance)
     new = copy.deepcopy(old)
     for edit in chance.choices(EDITS, k=chance.randint(1, 6)):
         edit(new, chance)
@@ -193,3 +199,20 @@ def test_a_rollback_returns_to_what_ran_and_a_second_one_to_the_update(
 
     check_rollback(engine, before)
     check_rollback(engine, after)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+def test_an_undo_returns_to_what_ran(engine: Engine, project: compose.Project, seed: int) -> None:
+    chance = random.Random(seed)
+    file = rendered(random_file(chance))
+    removal = chance.choice(("down", "down -v", "down -v --rmi all", "rm -fsv"))
+    print(file, removal, sep="\n")
+    project.write(compose=file)("up", "-d")
+    if chance.random() < 0.3:
+        project("up", "-d", "--force-recreate")
+    write_data(engine, "old")
+    before = observed(engine)
+
+    project(*removal.split())
+    engine.cli("undo")
+    assert observed(engine) == before
