@@ -6,6 +6,7 @@ tests/e2e/daemon/test_startup.py makes the same trial with busybox.
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import shutil
@@ -92,11 +93,15 @@ class Shop:
     def cut_power(self) -> None:
         """End all processes, and take away what a host loses: its mounts, its bridges and its exec root."""
         engine = self.engine
-        pids = [self.inspect(name)["State"]["Pid"] for name in (DB, APP, PROXY)]
+        containers = [self.inspect(name) for name in (DB, APP, PROXY)]
+        pids = [container["State"]["Pid"] for container in containers]
         engine.kill()
         engine.end_supervisor()
         for pid in pids:
             os.kill(pid, signal.SIGKILL)
+        for container in containers:  # With systemd, each scope also has a holder, which is outside the container.
+            with contextlib.suppress(FileNotFoundError):
+                Path(f"/sys/fs/cgroup/system.slice/docker-{container['Id']}.scope/cgroup.kill").write_text("1")
         engine.wait_for(lambda: not any(map(_is_running, pids)))
         engine.in_namespace("umount", "--lazy", str(engine.data_root / "volumes/shop_data/_data"))
         for bridge in json.loads(engine.in_namespace("ip", "-j", "link", "show", "type", "bridge").stdout):
