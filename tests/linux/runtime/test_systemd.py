@@ -19,6 +19,8 @@ from engine.drivers.linux.runtime import systemd
 from engine.drivers.linux.runtime.container_groups import ContainerGroups
 from engine.drivers.linux.runtime.scope_plan import Scope
 from engine.errors import DriverError
+from engine.planning.container.start_failures import is_transient
+from tests.support.containers import RuntimeFixture
 
 SCOPE = Scope(name="docker-x.scope", slice="system.slice")
 
@@ -176,3 +178,19 @@ async def test_a_bus_that_does_not_answer_fails_the_call(tmp_path: Path, monkeyp
         bus.listen()
         with pytest.raises(DriverError, match="StopUnit: systemd does not answer"):
             await systemd.stop_scope(SCOPE)
+
+
+@pytest.mark.root
+async def test_a_start_for_which_systemd_was_too_slow_may_be_tried_again(
+    port: RuntimeFixture, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(systemd, "SYSTEM_BUS", str(tmp_path / "bus"))
+    monkeypatch.setattr(systemd, "DEADLINE_S", 0.05)
+    launch = port.launch("true")
+    launch.spec["linux"]["cgroupsPath"] = f"system.slice:docker:{launch.container_id}"
+    with socket.socket(socket.AF_UNIX) as bus:
+        bus.bind(systemd.SYSTEM_BUS)
+        bus.listen()
+        with pytest.raises(DriverError, match="Timeout waiting for systemd") as failure:
+            await port.runtime.start(launch)
+    assert is_transient(failure.value)

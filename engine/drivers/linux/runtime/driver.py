@@ -353,7 +353,9 @@ class LinuxRuntime:
                 await self._request(messages.KILL_PLACEHOLDER, pid)
             if isinstance(error, DriverError):
                 message = START_PREFIX + f"unable to apply cgroup configuration: {error.message}"
-                raise DriverError("start", message, errno=error.errno, exit_code=128) from error
+                # Only an invalid limit is the container's own failure. After any other, a restart policy tries again.
+                is_invalid = isinstance(error, systemd.SystemdError) and error.name.endswith(".InvalidArgs")
+                raise DriverError("start", message, errno=error.errno, exit_code=128 if is_invalid else 0) from error
             raise
         return pid
 
