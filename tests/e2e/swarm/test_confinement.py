@@ -41,3 +41,4 @@ def test_a_stack_is_confined_by_its_labels_or_refused(tmp_path: Path) -> None:
         assert node.out("exec", task, "cat", "/run/secrets/key") == "hush"
         assert "refused" in node.cli("exec", task, "wget", "-O-", "http://203.0.113.9/", check=False).stderr
         remove_all(node)
+        node.wait_for(lambda: not node.json("/containers/json?all=1"))
