@@ -269,6 +269,8 @@ def test_without_a_majority_a_dead_task_leaves_dns_and_the_virtual_address(hosts
     worker.wait_for(lambda: worker.cli("exec", client, "sh", "-c", script, check=False).returncode == 0, LEADERLESS_S)
     first.start()
     second.start()
+    manager.wait_for(lambda: victim not in map(container, running(manager, "web", 4)))
+    worker.wait_for(lambda: listed() == 4)
 
 
 @pytest.mark.slow
@@ -295,8 +297,7 @@ def test_without_a_majority_a_dead_task_leaves_the_published_port(hosts: Hosts) 
         worker.wait_for(lambda check=check: all(map(check, victims)), LEADERLESS_S)
     first.start()
     second.start()
-    manager.wait_for(lambda: victim not in map(container, running(manager, "web", 4)))
-    worker.wait_for(lambda: listed() == 4)
+    manager.wait_for(lambda: set(victims.values()).isdisjoint(map(container, running(manager, "web", 2))))
 
 
 def test_tasks_leave_a_silent_host_and_a_drained_one(hosts: Hosts) -> None:
