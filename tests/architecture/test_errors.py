@@ -61,3 +61,22 @@ def test_texts_that_are_recognized_in_existing_logs_keep_their_wording() -> None
     assert transfer.CANCELLED == "cancelled by the client"
     assert refusal.DENIED == "authorization denied: "
     assert endpoints.NO_BRIDGE == "network {} has no bridge"
+
+
+def test_a_context_manager_does_not_wrap_the_errors_of_its_block() -> None:
+    """A `yield` in a plain nursery turns a DriverError into a group, which its caller reports as an internal error."""
+    wrapping = {
+        function.name
+        for path in modules().values()
+        if "open_nursery" in (source := path.read_text())
+        for function in ast.walk(ast.parse(source))
+        if isinstance(function, ast.AsyncFunctionDef)
+        for block in ast.walk(function)
+        if isinstance(block, ast.AsyncWith) and "trio.open_nursery()" in map(ast.unparse, _managers(block))
+        if any(isinstance(node, ast.Yield) for node in ast.walk(block))
+    }
+    assert wrapping == {"background_nursery", "running", "running_service"}, "only the engine's services may"
+
+
+def _managers(block: ast.AsyncWith) -> list[ast.expr]:
+    return [item.context_expr for item in block.items]

@@ -27,6 +27,7 @@ from engine.drivers.interfaces.registry import Credentials, credentials_for
 from engine.formats.llb.graph import Vertex
 from engine.formats.llb.operations import Source
 from engine.lib.clock import Clock
+from engine.lib.concurrency.background import background_nursery
 from engine.lib.concurrency.waiting import Notifier
 from engine.lib.entropy import Entropy
 from engine.lib.errors import DriverError, ErrorKind, Reason, Rejected
@@ -240,7 +241,7 @@ class Sessions:
         """Forward the connections of a socket to the client's ssh agent during the block, and then close it."""
         with listening:
             session = await self.get(build.session)
-            async with trio.open_nursery() as nursery:
+            async with background_nursery() as nursery:
                 accepting = trio.CancelScope()
 
                 async def accept() -> None:

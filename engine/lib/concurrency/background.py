@@ -9,9 +9,26 @@ import trio
 
 
 @asynccontextmanager
-async def cancelled_at_exit() -> AsyncIterator[trio.Nursery]:
-    """Yield a nursery whose tasks are cancelled when the block ends."""
+async def background_nursery() -> AsyncIterator[trio.Nursery]:
+    """Yield a nursery for a context manager, whose caller expects the errors of its own block outside any group.
+
+    Such an error cancels the tasks. The errors of the tasks are raised in a group, as usual.
+    """
+    failure: Exception | None = None
     async with trio.open_nursery() as nursery:
+        try:
+            yield nursery
+        except Exception as error:
+            failure = error
+            nursery.cancel_scope.cancel()
+    if failure is not None:
+        raise failure
+
+
+@asynccontextmanager
+async def cancelled_at_exit() -> AsyncIterator[trio.Nursery]:
+    """Yield a `background_nursery` whose tasks are cancelled when the block ends."""
+    async with background_nursery() as nursery:
         try:
             yield nursery
         finally:

@@ -32,6 +32,7 @@ from engine.aggregates.values.network.grants import Grant, bare_name
 from engine.drivers.interfaces.network_plugins import NetworkPlugins
 from engine.drivers.interfaces.plugins import PluginRefused
 from engine.eventlog.interfaces import EventReader
+from engine.lib.concurrency.background import cancelled_at_exit
 from engine.lib.concurrency.keyed_tasks import KeyedLocks, retry_until_done
 from engine.lib.errors import DriverError, Rejected
 
@@ -181,7 +182,6 @@ class GrantLedger:
 async def _delay_cancellation() -> AsyncIterator[None]:
     """Delay a cancellation of the block by CANCEL_GRACE_S."""
     scope = trio.CancelScope(shield=True)
-    failure = None
 
     async def watch() -> None:
         try:
@@ -189,16 +189,10 @@ async def _delay_cancellation() -> AsyncIterator[None]:
         finally:
             scope.deadline = trio.current_time() + CANCEL_GRACE_S
 
-    async with trio.open_nursery() as nursery:
+    async with cancelled_at_exit() as nursery:
         nursery.start_soon(watch, name="cancellation")
         with scope:
-            try:
-                yield
-            except (DriverError, Rejected) as error:  # Raised outside, so that it is in no group.
-                failure = error
-        nursery.cancel_scope.cancel()
-    if failure is not None:
-        raise failure
+            yield
 
 
 def _had_no_effect(error: DriverError) -> bool:

@@ -19,6 +19,7 @@ import httpx
 import trio
 
 from engine.drivers.interfaces.egress import Guard
+from engine.lib.concurrency.background import cancelled_at_exit
 from engine.lib.errors import DriverError, ErrorKind
 from engine.lib.sockets.http_backend import NetworkBackend
 from engine.lib.sockets.http_transport import open_tunnel
@@ -129,17 +130,13 @@ async def git_proxy(guard: Guard) -> AsyncIterator[dict[str, str]]:
         raise DriverError("git", f"the egress list cannot be enforced: {error}") from error
     with sock:
         proxy = GitProxy(guard, trio.SocketListener(sock))
-        failure: DriverError | None = None
-        async with trio.open_nursery() as nursery:
+        async with cancelled_at_exit() as nursery:
             for _ in range(_CONNECTIONS_MAX):
                 nursery.start_soon(proxy.serve)
             try:
                 yield proxy.environment
-            except DriverError as error:  # The nursery would wrap it in a group.
-                failure = proxy.failure or error
-            nursery.cancel_scope.cancel()
-    if failure is not None:
-        raise failure
+            except DriverError as error:
+                raise proxy.failure or error from None
 
 
 async def _relay(client: trio.SocketStream, server: httpcore.AsyncNetworkStream) -> None:

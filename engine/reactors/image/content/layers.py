@@ -20,6 +20,7 @@ from engine.aggregates.values.image.layers import chain_ids
 from engine.aggregates.values.image.reference import Reference
 from engine.drivers.interfaces.registry import Credentials
 from engine.drivers.interfaces.storage import BlobStore, Layer, LayerStore, Progress
+from engine.lib.concurrency.background import cancelled_at_exit
 from engine.lib.printable import printable
 from engine.reactors.image import progress as messages
 from engine.reactors.image.content.downloads import Download, Downloads, Phase
@@ -183,8 +184,7 @@ async def progress_of(identifier: str, action: str, emit: Emit) -> AsyncIterator
             await report()
             await trio.sleep(PROGRESS_INTERVAL_S)
 
-    async with trio.open_nursery() as nursery:
+    async with cancelled_at_exit() as nursery:
         nursery.start_soon(report_forever, name="progress")
         yield update
-        nursery.cancel_scope.cancel()
     await report()

@@ -25,6 +25,7 @@ from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.image.growing_blobs import GrowingBlob, GrowingBlobs
 from engine.drivers.linux.storage.image.trees import Tree, Trees
 from engine.drivers.linux.storage.paths import DataRootLayout
+from engine.lib.concurrency.background import cancelled_at_exit
 from engine.lib.errors import DriverError
 
 SPECULATIONS_MAX = 127
@@ -67,13 +68,13 @@ class SpeculativeUnpacker:
     @asynccontextmanager
     async def of_archive(self) -> AsyncIterator[Speculate]:
         """Yield a function that reports likely layers. Their trees exist until the end of the block."""
-        async with _background() as nursery:
+        async with cancelled_at_exit() as nursery:
             yield partial(self._begin, nursery)
 
     @asynccontextmanager
     async def of_download(self, blob: Descriptor, diff_id: DiffID) -> AsyncIterator[None]:
         """Unpack a blob if it is downloaded during the block. The tree exists until the end of the block."""
-        async with _background() as nursery:
+        async with cancelled_at_exit() as nursery:
             if self._limit and blob.size >= DOWNLOAD_BYTES_MIN:
                 nursery.start_soon(self._follow, blob, diff_id, name=f"early layer {short(blob.digest)}")
             yield
@@ -164,18 +165,3 @@ class SpeculativeUnpacker:
                 return await self._trees.make_from_stream(chunks, expects=diff_id, hashed=not is_uncompressed)
         finally:
             self._downloads.release()
-
-
-@asynccontextmanager
-async def _background() -> AsyncIterator[trio.Nursery]:
-    """Yield a nursery whose tasks are cancelled at the end of the block."""
-    failure: Exception | None = None
-    async with trio.open_nursery() as nursery:
-        try:
-            yield nursery
-        except Exception as error:
-            failure = error  # raised outside the nursery, which would wrap it in a group
-        finally:
-            nursery.cancel_scope.cancel()
-    if failure is not None:
-        raise failure
