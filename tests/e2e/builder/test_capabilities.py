@@ -129,6 +129,10 @@ ELSEWHERE = {
     "source.http source.http.checksum": "test_add_brings_files_behind_urls",
     "source.git source.git.fullurl source.git.subdir": "test_a_context_is_a_repository",
     "cache.s3 cache.azblob": "test_an_output_that_cannot_be_written_fails_the_build",
+    "source.git.httpauth": "test_a_git_server_gets_the_token_of_the_client",
+    "source.git.mountsshsock": "test_a_git_server_gets_the_ssh_key_of_the_client",
+    "frontend.caps": "test_a_frontend_that_lacks_a_capability_is_not_run",
+    "exec.meta.cgroup.parent": "test_a_step_runs_below_its_cgroup_parent",
     "source.git.checksum": "test_missing_objects_are_reported",
     "source.ocilayout exporter.image.annotations": "test_a_layout_in_a_folder_is_the_base_of_another_build",
     "source.policy": "test_a_policy_denies_and_replaces_sources",
@@ -148,12 +152,10 @@ ELSEWHERE = {
     "reference.output gateway.solve.metadata": "test_baked_targets_share_a_context_and_build_on_each_other",
 }
 """Capabilities, and the start of the name of the test in another module that uses them."""
-WITHOUT_A_TEST = "exec.meta.cgroup.parent source.git.httpauth source.git.mountsshsock frontend.caps"
-"""Do not add to this list."""
 
 
 def test_every_capability_is_accounted_for() -> None:
-    tested = " ".join((*SUCCEEDING, *FAILING, BELOW, *ELSEWHERE, WITHOUT_A_TEST)).split()
+    tested = " ".join((*SUCCEEDING, *FAILING, BELOW, *ELSEWHERE)).split()
     assert sorted(tested) == sorted((*FRONTEND_CAPABILITIES, *GRAPH_CAPABILITIES))
     files = Path(__file__).parents[2].rglob("test_*.py")
     sources = "".join(path.read_text() for path in files)

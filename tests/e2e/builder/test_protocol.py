@@ -33,7 +33,8 @@ from tests.support.clients.buildx import bake, install_buildx
 from tests.support.engine import Engine
 from tests.support.images import layer_of
 from tests.support.network.neighbour_host import standing_in
-from tests.support.servers.registry import old_cli, running_registry
+from tests.support.processes import everybody
+from tests.support.servers.registry import old_cli, running_registry, tool
 
 pytestmark = pytest.mark.root
 
@@ -201,6 +202,12 @@ def test_a_broken_frontend_fails_its_build(engine: Engine, tmp_path: Path, scrip
     settled_without_leaks(engine, besides=TRASH)
 
 
+@pytest.mark.slow
+def test_a_frontend_that_lacks_a_capability_is_not_run(engine: Engine, tmp_path: Path) -> None:
+    output = build(engine, frontend(engine, tmp_path, "exit 3"), "--build-context", f"more={tmp_path}", check=False)
+    assert "current frontend does not support --build-context" in output
+
+
 def test_an_old_cli_sends_an_archive_and_gets_files(engine: Engine, tmp_path: Path) -> None:
     """BLD-01: `version=2`, with the CLI of Debian 12."""
     cli = old_cli()
@@ -248,3 +255,20 @@ async def test_a_minimal_cache_spares_a_step_of_whose_outputs_it_has_one(engine:
             forget(engine, name)
         assert len(fetched(registry.address, "cache/manifests/latest")["layers"]) == 1
     assert layers == [layers[0]] * 3
+
+
+@pytest.mark.slow
+def test_a_step_runs_below_its_cgroup_parent(engine: Engine, tmp_path: Path) -> None:
+    def cgroups_of_the_step() -> list[str]:
+        title = f"sleep\0{engine.process.pid}000\0".encode()
+        return [Path(f"/proc/{pid}/cgroup").read_text() for pid, other in everybody("cmdline") if other == title]
+
+    write(tmp_path, {"Dockerfile": f"FROM busybox\nRUN sleep {engine.process.pid}000\n"})
+    command = (tool("docker"), "build", "--cgroup-parent", "/mine", str(tmp_path))
+    with subprocess.Popen(command, env=engine.environment) as client:
+        try:
+            engine.wait_for(cgroups_of_the_step)
+            assert ":/mine/" in cgroups_of_the_step()[0]
+        finally:
+            client.terminate()
+    settled_without_leaks(engine, besides=TRASH)

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import base64
+import contextlib
 import hashlib
 import io
 import subprocess
@@ -9,7 +11,8 @@ import sys
 import tarfile
 import threading
 from collections.abc import Iterator
-from http.server import BaseHTTPRequestHandler, HTTPServer
+from functools import partial
+from http.server import BaseHTTPRequestHandler, HTTPServer, SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from urllib.parse import quote
 
@@ -97,6 +100,58 @@ def test_a_context_is_a_repository_an_archive_or_a_dockerfile_behind_a_url(
     done = engine.cli("compose", "--project-directory", str(tmp_path), "build", check=False)
     if "requires buildx" not in done.stderr:  # a buildx that does not know its own version
         assert engine.out("run", "--rm", "composed", "cat", "/f") == "top", done.stderr
+
+
+def repository(folder: Path) -> Path:
+    """Create a repository that can be built, and return its git directory."""
+    write(folder, {"Dockerfile": DOCKERFILE, "f": "private"})
+    git(folder, "init", "-q", "-b", "main")
+    git(folder, "add", "-A")
+    git(folder, "commit", "-q", "-m", "x")
+    git(folder, "update-server-info")
+    return folder / ".git"
+
+
+@pytest.mark.slow
+def test_a_git_server_gets_the_token_of_the_client(engine: Engine, tmp_path: Path) -> None:
+    class Private(SimpleHTTPRequestHandler):
+        def do_GET(self) -> None:
+            if self.headers["Authorization"] == f"basic {base64.b64encode(b'x-access-token:swordfish').decode()}":
+                super().do_GET()
+            else:
+                self.send_error(403)
+
+    repository(write(tmp_path, {"token": "swordfish"}) / "app")
+    with standing_in(engine.name):
+        server = ThreadingHTTPServer(("127.0.0.1", 0), partial(Private, directory=str(tmp_path)))
+    url = f"http://127.0.0.1:{server.server_port}/app/.git"
+    with server, contextlib.ExitStack() as stack:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        stack.callback(server.shutdown)
+        assert "403" in engine.cli("build", url, check=False).stderr
+        engine.cli("build", "-t", "by-token", "--secret", f"id=GIT_AUTH_TOKEN,src={tmp_path}/token", url)
+    assert engine.out("run", "--rm", "by-token", "cat", "/f") == "private"
+
+
+@pytest.mark.slow
+def test_a_git_server_gets_the_ssh_key_of_the_client(engine: Engine, tmp_path: Path) -> None:
+    url = f"ssh://root@127.0.0.1:2222{repository(tmp_path / 'app')}"
+    key, other_key = tmp_path / "key", tmp_path / "other-key"
+    for path in (key, other_key):
+        subprocess.run(["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", path], check=True)
+    subprocess.run(["dropbearkey", "-t", "ed25519", "-f", tmp_path / "host-key"], check=True, capture_output=True)
+    accounts = f"root:*:0:0::{tmp_path}:/bin/sh\n"
+    write(tmp_path, {"passwd": accounts, ".ssh/authorized_keys": key.with_suffix(".pub").read_text()})
+    script = "mount --bind passwd /etc/passwd && exec dropbear -F -E -s -r host-key -P pid -p 127.0.0.1:2222"
+    command = ("nsenter", f"--net=/run/netns/{engine.name}", "unshare", "--mount", "sh", "-c", script)
+    with subprocess.Popen(command, cwd=tmp_path) as server, contextlib.ExitStack() as stack:
+        stack.callback(server.terminate)
+        engine.wait_for(lambda: ":2222" in engine.in_namespace("ss", "-Hltn").stdout)
+        refusal = engine.cli("build", "--ssh", f"default={other_key}", url, check=False).stderr
+        assert "Permission denied" in refusal
+        assert "UNPROTECTED PRIVATE KEY" not in refusal
+        engine.cli("build", "-t", "by-key", "--ssh", f"default={key}", url)
+    assert engine.out("run", "--rm", "by-key", "cat", "/f") == "private"
 
 
 @pytest.mark.slow

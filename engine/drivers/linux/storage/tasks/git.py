@@ -150,7 +150,7 @@ def _environment(fields: CheckoutFields[str, int]) -> dict[str, str]:
         "GIT_CONFIG_GLOBAL": "/dev/null",
         "GIT_ALLOW_PROTOCOL": "http:https" if fields["is_restricted"] else "http:https:ssh:git",
         "GIT_TERMINAL_PROMPT": "0",
-        "GIT_SSH_COMMAND": f"ssh -F /dev/null -i /dev/null -o ConnectTimeout={SILENCE_S} {host_keys}",
+        "GIT_SSH_COMMAND": f"ssh -F /dev/null -o IdentityFile=none -o ConnectTimeout={SILENCE_S} {host_keys}",
         "GIT_CONFIG_COUNT": str(len(settings)),
     }
     for number, (name, value) in enumerate(settings.items()):
