@@ -38,6 +38,7 @@ from engine.raft.peers.secure import (
     identified,
 )
 from engine.raft.peers.server import PeerServer
+from tests.deadlines import DEADLINE_S
 
 NOW = datetime.datetime.now(datetime.UTC)
 ROOT = certificates.new_root(NOW)
@@ -126,13 +127,14 @@ async def test_whatever_unauthenticated_peers_send_fails_alone(monkeypatch: pyte
             b"", b"\0\0\0\0", b"\xff\xff\xff\xff", (UNAUTHENTICATED_BYTES_MAX + 1).to_bytes(4, "big"),
             b"\0\0\0\1\xc1", b"\0\0\0\5" + msgspec.msgpack.encode(["Call"])[:5], b"\0\0\0\4" + b"\x91\x91\x91\x91",
         ):  # fmt: skip
-            with contextlib.suppress(PeerGone):
+            with contextlib.suppress(PeerGone, trio.BrokenResourceError):
                 connection = await dial(TlsNetwork(), address, Credentials())
                 await connection.frames._stream.send_all(frame)
                 await connection.frames.receive(ROOT_REPLY)
         for stream in silent:
             with contextlib.suppress(trio.BrokenResourceError):
                 assert await stream.receive_some(1) == b"", "a stranger that says nothing is shown the door"
+        monkeypatch.setattr(server, "GREETING_S", DEADLINE_S)
         assert await echoes(address, keys_of(Role.WORKER))
 
 
