@@ -62,6 +62,7 @@ nav:
       - guides/monitor.md
       - guides/snapshots.md
       - guides/rollback.md
+      - guides/updates.md
       - guides/backup.md
       - guides/upgrade.md
       - guides/troubleshoot.md

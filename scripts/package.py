@@ -49,6 +49,7 @@ FILES = {
     "share/doc/ishmael/NOTICE": "NOTICE",
     "share/doc/ishmael/grafana.json": "deploy/grafana.json",
     "share/doc/ishmael/alerts.yml": "deploy/alerts.yml",
+    **{f"share/doc/ishmael/{unit.name}": f"deploy/{unit.name}" for unit in (ROOT / "deploy").glob("ishmael-*@.*")},
     **{
         f"share/doc/ishmael/{page.relative_to(ROOT / 'docs')}": str(page.relative_to(ROOT))
         for page in (ROOT / "docs").rglob("*")

@@ -14,10 +14,13 @@ from msgspec.structs import replace
 
 from engine.aggregates.decider import Cause, Command, Decider, Event
 from engine.aggregates.values.ids import ContainerID, ImageID, VolumeName
+from engine.aggregates.values.labels import OnFailedUpdate
 from engine.aggregates.values.network.endpoints import NetworkAttachment
 from engine.lib.errors import Reason, Rejected
 
 ROLLBACK_ACTOR = "reactor:rollback"
+AUTOMATIC_ACTOR = "reactor:failed-update"
+RESPONSES_KEPT = 10
 _NOBODY = Cause(actor="", correlation="")
 
 
@@ -46,6 +49,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         volumes: The creation time of each volume, in ns, which tells it from a later volume with the same name.
         marked: The volumes that get snapshots.
         is_pruned: A prune has removed it, which does not end the deployment.
+        on_failure: Its label `ishmael.on-failed-update`.
     """
 
     container_id: ContainerID
@@ -59,6 +63,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     volumes: Mapping[VolumeName, int] = {}
     marked: tuple[VolumeName, ...] = ()
     is_pruned: bool = False
+    on_failure: OnFailedUpdate = OnFailedUpdate.NONE
 
 
 class Deployment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -68,6 +73,8 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         lineage: The places of the deployments before it, oldest first, and then its own. An update takes its number as
             a new place. A rollback takes the lineage of its target.
         by: The request that has started its first container, or the reactor that has noticed it.
+        is_update: It follows another deployment, and neither a rollback nor an undo has made it.
+        boot_id: The boot of the host in which an update began.
         failure: Why the verdict is `FAILED`.
         failed_role: The role of the container that has failed.
         left_out: The numbers of the last and the first deployment whose data rollbacks to this place did not restore.
@@ -80,6 +87,8 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     began_at: int
     ended_at: int = 0
     by: Cause = _NOBODY
+    is_update: bool = False
+    boot_id: str = ""
     verdict: Verdict = Verdict.UNTRIED
     failure: str = ""
     failed_role: str = ""
@@ -99,6 +108,15 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     def inherited_verdict(self) -> Verdict:
         """The verdict with which a new period of the same containers begins."""
         return Verdict.GOOD if self.verdict is Verdict.GOOD else Verdict.UNTRIED
+
+    @property
+    def images(self) -> set[ImageID]:
+        return {image_id for member in self.members for image_id in member.images}
+
+    @property
+    def on_failure(self) -> OnFailedUpdate:
+        values = (member.on_failure for member in self.members)
+        return max(values, key=list(OnFailedUpdate).index, default=OnFailedUpdate.NONE)
 
     @property
     def roles(self) -> set[str]:
@@ -137,6 +155,26 @@ class Rollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return [VolumeName(reference.partition("@")[0]) for reference in self.restore]
 
 
+class Response(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The engine's one decision about an update with the label `ishmael.on-failed-update`. It outlives the deployment.
+
+    Attributes:
+        number: The number of the update's deployment.
+        at: When it was decided, in ns.
+        failure: That of the deployment; "" if a rollback was ruled out before any failure.
+        images: The update's images that no good deployment has.
+        has_failed_before: One of these images was in an earlier failed update.
+        refusal: Why the update is not rolled back, or "".
+    """
+
+    number: int
+    at: int
+    failure: str = ""
+    images: tuple[ImageID, ...] = ()
+    has_failed_before: bool = False
+    refusal: str = ""
+
+
 class DeploymentCommand(Command, frozen=True, kw_only=True):
     scope: str
 
@@ -167,6 +205,10 @@ class JudgeDeployment(DeploymentCommand, frozen=True, kw_only=True):
 class DropDeployment(DeploymentCommand, frozen=True, kw_only=True):
     number: int
     reason: str
+
+
+class RespondToUpdate(DeploymentCommand, frozen=True, kw_only=True):
+    response: Response
 
 
 class RequestRollback(DeploymentCommand, frozen=True, kw_only=True):
@@ -223,6 +265,13 @@ class DeploymentsEnded(Event, frozen=True, kw_only=True):
     NAME: ClassVar[str] = "deployment.ended"
 
 
+class UpdateRespondedTo(Event, frozen=True, kw_only=True):
+    """The engine has decided whether to roll an update back. If it does, the same transaction requests that."""
+
+    NAME: ClassVar[str] = "deployment.responded"
+    response: Response
+
+
 class RollbackRequested(Event, frozen=True, kw_only=True):
     NAME: ClassVar[str] = "deployment.rollback_requested"
     rollback: Rollback
@@ -268,6 +317,7 @@ DeploymentEvent = (
     | DeploymentJudged
     | DeploymentDropped
     | DeploymentsEnded
+    | UpdateRespondedTo
     | RollbackRequested
     | DataRolledBack
     | RollbackAborted
@@ -279,6 +329,7 @@ DeploymentCommands = (
     | ReportMembers
     | JudgeDeployment
     | DropDeployment
+    | RespondToUpdate
     | RequestRollback
     | ReportDataRolledBack
     | AbortRollback
@@ -301,7 +352,8 @@ TRANSITIONS: dict[tuple[HistoryStatus, type[Event]], tuple[HistoryStatus, str]] 
     (S.DEPLOYED, DeploymentJudged): (S.DEPLOYED, "deployments reactor"),
     (S.DEPLOYED, DeploymentDropped): (S.DEPLOYED, "user or deployments reactor"),
     (S.DEPLOYED, DeploymentsEnded): (S.ABSENT, "user or deployments reactor"),
-    (S.DEPLOYED, RollbackRequested): (S.ROLLING_BACK, "user"),
+    (S.DEPLOYED, UpdateRespondedTo): (S.DEPLOYED, "deployments reactor"),
+    (S.DEPLOYED, RollbackRequested): (S.ROLLING_BACK, "user or deployments reactor"),
     (S.ROLLING_BACK, DataRolledBack): (S.ROLLING_BACK, "rollback workflow"),
     (S.ROLLING_BACK, DeploymentBegan): (S.ROLLING_BACK, "rollback workflow"),
     (S.ROLLING_BACK, RolledBack): (S.DEPLOYED, "rollback workflow"),
@@ -319,6 +371,7 @@ class HistoryState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         deployments: The deployments, oldest first. Unless the status is ABSENT, the last one is the current one.
         is_data_restored: The last rollback has exchanged the volumes.
         error: Why the last rollback failed, or "".
+        responses: The last `RESPONSES_KEPT` decisions about automatic rollbacks, oldest first.
     """
 
     scope: str
@@ -327,6 +380,7 @@ class HistoryState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     rollback: Rollback | None = None
     is_data_restored: bool = False
     error: str = ""
+    responses: tuple[Response, ...] = ()
 
     @property
     def name(self) -> str:
@@ -339,6 +393,21 @@ class HistoryState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     @property
     def next_number(self) -> int:
         return self.current.number + 1 if self.deployments else 1
+
+    @property
+    def awaits_response(self) -> bool:
+        """Whether the current deployment is an update that the engine may still roll back by itself."""
+        if self.status is not S.DEPLOYED or any(each.number == self.current.number for each in self.responses):
+            return False
+        current = self.current
+        return (
+            current.is_update and current.verdict is not Verdict.GOOD and current.on_failure is not OnFailedUpdate.NONE
+        )
+
+    @property
+    def is_responding(self) -> bool:
+        """Whether an automatic rollback is in progress."""
+        return self.rollback is not None and self.rollback.by.actor == AUTOMATIC_ACTOR
 
     def numbered(self, number: int) -> Deployment | None:
         return next((deployment for deployment in self.deployments if deployment.number == number), None)
@@ -368,6 +437,8 @@ def evolve(state: HistoryState, event: DeploymentEvent) -> HistoryState:
             return replace(state, deployments=tuple(each for each in state.deployments if each.number != event.number))
         case DeploymentsEnded():
             return initial(state.scope)
+        case UpdateRespondedTo():
+            return replace(state, responses=(*state.responses, event.response)[-RESPONSES_KEPT:])
         case RollbackRequested():
             return replace(state, rollback=event.rollback, is_data_restored=False, error="")
         case DataRolledBack():
@@ -377,6 +448,9 @@ def evolve(state: HistoryState, event: DeploymentEvent) -> HistoryState:
         case RolledBack():
             return replace(state, rollback=None)
         case RollbackFailed():
+            if state.is_responding:
+                failed = replace(state.responses[-1], refusal=f"the rollback has failed: {event.error}")
+                state = replace(state, responses=(*state.responses[:-1], failed))
             return replace(state, rollback=None, error=event.error)
         case _:
             assert_never(event)
@@ -407,6 +481,10 @@ def decide(state: HistoryState, command: DeploymentCommands) -> tuple[Event, ...
                 return ()
             dropped = DeploymentDropped(number=command.number, reason=command.reason)
             return (dropped,) if len(state.deployments) > 1 else (dropped, DeploymentsEnded())
+        case RespondToUpdate():
+            if not state.awaits_response or command.response.number != state.current.number:
+                raise Rejected(Reason.CONFLICT, f"the deployments of {state.name} have changed")
+            return (UpdateRespondedTo(response=command.response),)
         case RequestRollback():
             check_idle(state)
             if state.numbered(command.rollback.to) is None:

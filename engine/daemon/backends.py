@@ -28,7 +28,6 @@ from engine.operations.container.stats import StatsSampler
 from engine.operations.image.delete import ImageRemovals
 from engine.operations.network.lifecycle import NetworkOperations
 from engine.operations.refusals import Refusals
-from engine.operations.rollback.requests import RollbackOperations
 from engine.operations.swarm.access import SwarmAccess, SwarmBackend
 from engine.operations.undo.successors import SuccessorRemover
 from engine.operations.volume.lifecycle import VolumeOperations
@@ -83,9 +82,7 @@ def create_backends(
         snapshots=snapshots,
         undo=undo,
         successors=SuccessorRemover(store, reactors.container_operations, networks, volumes, retention, sizes),
-        rollbacks=RollbackOperations(
-            store, reactors.deployments, undo, snapshots, reactors.images.enforcer, retention, reactors.host_checks
-        ),
+        rollbacks=reactors.rollbacks,
         retention=retention,
         sizes=sizes,
         refusals=Refusals(store),

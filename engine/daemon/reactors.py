@@ -38,6 +38,8 @@ from engine.operations.disk.watch import DiskWatch
 from engine.operations.disk_usage import Sizes
 from engine.operations.dry_runs import DryRuns
 from engine.operations.network.lifecycle import NetworkOperations
+from engine.operations.rollback.automatic import AutomaticRollback
+from engine.operations.rollback.requests import RollbackOperations
 from engine.operations.rollback.workflow import RollbackWorkflow
 from engine.operations.swarm.access import SwarmAccess
 from engine.operations.undo.checks import FileChecks, HostChecks
@@ -129,7 +131,7 @@ class Reactors:
             self._reclaimer,
             self.volume_sizes,
             self._disk_watch,
-            DeploymentWatch(store, settings.config, self.deployments, self.snapshot_operations),
+            DeploymentWatch(store, settings.config, self.deployments, self.snapshot_operations, self._automatic),
             self._rollback_workflow,
             self.swarm,
         )
@@ -161,7 +163,7 @@ class Reactors:
         self.dry_runs = DryRuns(store)
         self.sizes = Sizes(drivers.rootfs, drivers.volumes, drivers.layers, drivers.folders, store.views, nursery)
         self.snapshot_operations = SnapshotOperations(store, self._snapshots, drivers.snapshots, drivers.volumes)
-        self.deployments = DeploymentHistory(store, settings, self.snapshot_operations)
+        self.deployments = DeploymentHistory(store, settings, self.snapshot_operations, drivers.host.facts().boot_id)
         mounts = NewMounts(store, parts.storage, self.volumes.plugins)
         self.creator = ContainerCreator(
             store, settings, self.images, adjuster, parts.removal_delay, mounts, drivers.plugins
@@ -238,14 +240,19 @@ class Reactors:
         self._undo_workflow = UndoWorkflow(
             store, settings, self._kept_files, drivers.kept_files, watch, self.deployments, booted
         )
+        undo, snapshots = self.undo_operations, self.snapshot_operations
+        self.rollbacks = RollbackOperations(
+            store, self.deployments, undo, snapshots, self.images.enforcer, self.retention, self.host_checks
+        )
+        self._automatic = AutomaticRollback(store, self.deployments, self.rollbacks, booted)
         no_swarm = SwarmAccess(store, self.retention)
         self._rollback_workflow = RollbackWorkflow(
             store,
             self.deployments,
             self.container_operations,
             NetworkOperations(store, no_swarm, self.network_planning, self.retention, self.dry_runs),
-            self.undo_operations,
-            self.snapshot_operations,
+            undo,
+            snapshots,
             booted,
         )
 
@@ -281,6 +288,7 @@ class Reactors:
         self._kept_files.cancel_scope.cancel()
         self._undo_workflow.cancel_scope.cancel()
         self._rollback_workflow.cancel_scope.cancel()
+        self._automatic.is_shutting_down = True
 
     def configure(self, config: DaemonConfig) -> None:
         """Apply a reloaded configuration."""

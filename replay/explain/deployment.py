@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 
 from engine.aggregates import deployment
 from engine.aggregates.decider import Recorded
@@ -23,7 +23,9 @@ def why_deployment(log: Log, stream: str, times: LocalTime) -> Explanation:
     changes = (deployment.DeploymentBegan, deployment.DeploymentRecorded, deployment.RollbackRequested)
     last = next(r for r in reversed(events) if isinstance(r.event, changes) and r.cause.actor != ROLLBACK_ACTOR)
     failure = False
-    if isinstance(last.event, deployment.RollbackRequested):
+    if last.cause.actor == deployment.AUTOMATIC_ACTOR:
+        failure, text = True, _automatic_rollback(events, last, times)
+    elif isinstance(last.event, deployment.RollbackRequested):
         failure = bool(state.error)
         outcome = " It is in progress." if state.rollback else f" It failed: {state.error}." if failure else ""
         text = f"{_request(last, times)}.{outcome}"
@@ -32,7 +34,10 @@ def why_deployment(log: Log, stream: str, times: LocalTime) -> Explanation:
     else:
         text = f"The last deployment of {state.name} began {times.at(last.time_ns)}."
     if state.deployments and state.current.failure:
-        failure, text = True, f"{text} The current deployment has failed: {state.current.failure}."
+        responses = [each for each in state.responses if each.number == state.current.number]
+        if not responses or last.cause.actor != deployment.AUTOMATIC_ACTOR:
+            failure, text = True, f"{text} The current deployment has failed: {state.current.failure}."
+        text += "".join(f" It was not rolled back: {each.refusal}." for each in responses if each.refusal)
     numbers = ", ".join(f"{each.number} ({each.verdict.value})" for each in state.deployments) or "none"
     return Explanation(
         stream=stream,
@@ -43,6 +48,26 @@ def why_deployment(log: Log, stream: str, times: LocalTime) -> Explanation:
         lately=True,
         facts=(("deployments", numbers), ("more", f"replay why --all {state.name}")),
     )
+
+
+def _automatic_rollback(events: Sequence[Recorded], request: Recorded, times: LocalTime) -> str:
+    """Describe a failed update, and its rollback unless that has failed too."""
+    assert isinstance(request.event, deployment.RollbackRequested)
+    rollback, index = request.event.rollback, events.index(request)
+    began = next(each for each in reversed(events[:index]) if isinstance(each.event, deployment.DeploymentBegan))
+    response = next(
+        r.event.response for r in reversed(events[:index]) if isinstance(r.event, deployment.UpdateRespondedTo)
+    )
+    text = f"The update {times.at(began.time_ns)} failed: {response.failure}."
+    text += " The same image has failed before." * response.has_failed_before
+    for recorded in events[index:]:
+        if isinstance(recorded.event, deployment.RollbackFailed):
+            return text
+        if isinstance(recorded.event, deployment.RolledBack):
+            data = f"with {', '.join(rollback.restored_volumes)}" if rollback.restore else "without its data"
+            saved = f" The newer data is in the snapshot @{rollback.keep_as}." if rollback.restore else ""
+            return f"{text} It was rolled back {times.at(recorded.time_ns)}, {data}.{saved}"
+    return f"{text} It is being rolled back."
 
 
 def rollback_facts(log: LogReader, stream: str, times: LocalTime) -> Iterator[tuple[str, str]]:

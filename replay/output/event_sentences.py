@@ -256,6 +256,9 @@ def _own_sentence(event: Event) -> str:
             return f"deployment {event.number} dropped: {event.reason}"
         case deployment.DeploymentsEnded():
             return "no deployment is left"
+        case deployment.UpdateRespondedTo(response=response):
+            outcome = f"is not rolled back: {response.refusal}" if response.refusal else "is to be rolled back"
+            return f"deployment {response.number} {outcome}"
         case deployment.RollbackRequested():
             return f"asked to roll back to deployment {event.rollback.to}"
         # The engine and its host

@@ -30,7 +30,7 @@ import pytest
 from engine.aggregates.builder.build import BuildStepDone
 from replay.verify.hash_chain import verify
 from tests.crash.points.control import VARIABLE, Control
-from tests.crash.points.operations import OPERATIONS, Buildx, Call, Place, look, tidy
+from tests.crash.points.operations import OPERATIONS, Action, Buildx, Place, look, tidy
 from tests.deadlines import PATIENCE
 from tests.sampling import SEED, TRIAL, sample_size
 from tests.support.audit import TRASH, events_of, settled_without_leaks
@@ -49,6 +49,7 @@ PART = os.environ.get("ISHMAEL_CRASH_PART", "1/1")
 ONLY = os.environ.get("ISHMAEL_CRASH_ONLY", "")
 """A regular expression that chooses among the deaths, each written as `point: victim`."""
 VICTIMS = ("engine", "supervisor", "both")
+AUTOMATIC = "roll back automatically"
 ANSWER_S = 40.0 * PATIENCE
 FIRST_POINTS = {"before append", "after append"}
 """Every operation has these points."""
@@ -78,7 +79,7 @@ class PointedEngine(Engine):
 class Request(threading.Thread):
     """One request, and its status; 0 without a response."""
 
-    def __init__(self, engine: Engine, call: Call | Buildx) -> None:
+    def __init__(self, engine: Engine, call: Action) -> None:
         super().__init__(daemon=True)
         self._engine, self._call = engine, call
         self.status, self.answer = 0, b""
@@ -132,7 +133,7 @@ def rehearse(place: Place, operation: str) -> tuple[list[str], dict[str, Any], d
     return control.names(), before, behind
 
 
-def strike(place: Place, operation: str, point: str, victim: str) -> tuple[Request, Call | Buildx, bool]:
+def strike(place: Place, operation: str, point: str, victim: str) -> tuple[Request, Action, bool]:
     """Execute the operation with a death at a point. Also return whether the point was reached, because runs differ
     slightly."""
     engine, control = place.engine, place.engine.control  # type: ignore[attr-defined]
@@ -158,7 +159,7 @@ def strike(place: Place, operation: str, point: str, victim: str) -> tuple[Reque
     return request, call, met
 
 
-def check(place: Place, request: Request, call: Call | Buildx, victim: str, before: Any, behind: Any) -> None:
+def check(place: Place, request: Request, call: Action, victim: str, before: Any, behind: Any) -> None:
     settled_without_leaks(place.engine, besides=TRASH)
     now = look(place.engine)
     allowed = [behind] if request.acknowledged else [before, behind]
@@ -208,9 +209,10 @@ def test_any_process_can_die_at_any_point_of_an_operation(
         # Programs that reach a point at the same time overwrite each other's entry
         points, before, behind = rehearse(place, operation)
     assert set(points) >= FIRST_POINTS, points
-    if operation.startswith("buildx"):  # the supervisor does the same as in `build`
+    if operation.startswith("buildx") or operation == AUTOMATIC:  # the supervisor does as in `build` or `roll back`
         points = [point for point in points if not point.startswith("in ")]
-    victims = ("engine",) if operation == "buildx with push" else VICTIMS  # it starts no process
+    # A push starts no process, and an update whose exit code is lost with the supervisor has not failed.
+    victims = ("engine",) if operation in ("buildx with push", AUTOMATIC) else VICTIMS
     cases = [(point, victim) for point in points for victim in victims if re.search(ONLY, f"{point}: {victim}")]
     share, shares = map(int, PART.split("/"))
     cases = cases[share - 1 :: shares]

@@ -139,6 +139,7 @@ class Machine:
         """As with cgroup version 2."""
         self.address = "10.0.2.15"
         self._pids = 100
+        self.boots = 0
         self.generation = 0
         """The number of the current supervisor."""
         self.processes: dict[int, Process] = {}
@@ -305,6 +306,7 @@ class Machine:
 
     def reboot(self) -> None:
         """Only the contents of the disk are kept."""
+        self.boots += 1
         self.cluster_storage.reboot()
         self.swarm = simulated_swarm_drivers(self.cluster_storage)
         self.generation += 1

@@ -21,6 +21,7 @@ from engine.aggregates.values.container.security import FALSE, TRUE
 from engine.aggregates.values.container.selinux import SecurityLabels
 from engine.aggregates.values.container.signals import parse_signal
 from engine.aggregates.values.container.sysctls import dotted, sysctl_path
+from engine.aggregates.values.labels import ON_FAILED_UPDATE_LABEL, on_failed_update
 from engine.aggregates.values.network.subnet import parse_address, parse_mac_address
 from engine.aggregates.values.volume import drivers as volume_drivers
 from engine.aggregates.values.volume.drivers import VolumeDriver
@@ -142,8 +143,12 @@ def _check_config(config: ContainerConfig) -> None:
     check_environment(config.env or ())
     if config.healthcheck is not None:
         _check_health(config.healthcheck)
-    if (action := (config.labels or {}).get(ON_UNHEALTHY_LABEL, "none")) not in ON_UNHEALTHY_CHOICES:
+    labels = config.labels or {}
+    if (action := labels.get(ON_UNHEALTHY_LABEL, "none")) not in ON_UNHEALTHY_CHOICES:
         _invalid(f"invalid value for the label {ON_UNHEALTHY_LABEL}: {action!r}: use restart or none")
+    if (action := labels.get(ON_FAILED_UPDATE_LABEL, "none")) != on_failed_update(labels).value:
+        remedy = "use rollback, rollback-with-data or none"
+        _invalid(f"invalid value for the label {ON_FAILED_UPDATE_LABEL}: {action!r}: {remedy}")
 
 
 def _check_health(health: HealthConfig) -> None:

@@ -119,6 +119,8 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     exit of a process whose start it did not see."""
     pid: int = 0
     start_requested_at: int = 0
+    client_start_at: int = 0
+    """When the last start was requested that the restart policy did not cause."""
     started_at: int = 0
     finished_at: int = 0
     exit_code: int = 0
@@ -486,6 +488,7 @@ def _start_requested(state: ContainerState, event: e.ContainerStartRequested, *,
         networks=networks,
         restored_from=event.checkpoint,
         egress=(),
+        client_start_at=state.client_start_at if by_policy else event.at,
     )
     if by_policy:
         return state

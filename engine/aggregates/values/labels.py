@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 import posixpath
 from collections.abc import Iterable, Iterator, Mapping
 
@@ -19,8 +20,24 @@ ALL = "all"
 """On a container: take that snapshot of all its volumes."""
 SKIP = "skip"
 """On a container: start without that snapshot."""
-_OF_CONTAINERS = (HOLD_LABEL, KEEP_LABEL, ON_UNHEALTHY_LABEL, SNAPSHOT_LABEL)
+ON_FAILED_UPDATE_LABEL = "ishmael.on-failed-update"
+_OF_CONTAINERS = (HOLD_LABEL, KEEP_LABEL, ON_FAILED_UPDATE_LABEL, ON_UNHEALTHY_LABEL, SNAPSHOT_LABEL)
 _OF_VOLUMES = (KEEP_LABEL, SNAPSHOT_LABEL)
+
+
+class OnFailedUpdate(enum.Enum):
+    """The values of the label `ishmael.on-failed-update`. If a project has several, the last of these counts."""
+
+    NONE = "none"
+    ROLLBACK = "rollback"
+    ROLLBACK_WITH_DATA = "rollback-with-data"
+
+
+def on_failed_update(labels: Mapping[str, str]) -> OnFailedUpdate:
+    """Return what a container asks for. One from before the label was checked may have any value, which means NONE."""
+    return next(
+        (each for each in OnFailedUpdate if each.value == labels.get(ON_FAILED_UPDATE_LABEL)), OnFailedUpdate.NONE
+    )
 
 
 def unknown_label_warnings(labels: Mapping[str, str], also_known: tuple[str, ...] = ()) -> Iterator[str]:

@@ -28,7 +28,7 @@ from engine.aggregates.deployment import (
     check_idle,
 )
 from engine.aggregates.values.container.compose import is_one_off, project_of
-from engine.aggregates.values.labels import SKIP, SNAPSHOT_LABEL
+from engine.aggregates.values.labels import SKIP, SNAPSHOT_LABEL, OnFailedUpdate, on_failed_update
 from engine.aggregates.values.protection import ORCHESTRATOR_LABELS
 from engine.aggregates.values.swarm.cluster import TASK_LABEL
 from engine.config.daemon import DEPENDENCY_TIMEOUT_S
@@ -54,10 +54,11 @@ RETRY_NS = 60 * SECOND_NS
 class DeploymentHistory:
     """The deployments of all scopes. Methods raise Rejected and DriverError."""
 
-    def __init__(self, store: StateStore, settings: LiveSettings, snapshots: SnapshotOperations) -> None:
+    def __init__(self, store: StateStore, settings: LiveSettings, snapshots: SnapshotOperations, boot_id: str) -> None:
         self._store = store
         self._settings = settings
         self._snapshots = snapshots
+        self.boot_id = boot_id
         self.locks = KeyedLocks()
         """A lock for each scope. Held from reading a history until its change is in the log."""
         self._retry_at: dict[str, int] = {}
@@ -81,7 +82,8 @@ class DeploymentHistory:
         views, labels = self._store.views, state.config.labels or {}
         if state.host.auto_remove or is_one_off(labels) or labels.keys() & {TASK_LABEL, *ORCHESTRATOR_LABELS}:
             return False
-        if views.deployments.get(state.scope) or member_of(state, views).marked:
+        has_label = on_failed_update(labels) is not OnFailedUpdate.NONE
+        if has_label or views.deployments.get(state.scope) or member_of(state, views).marked:
             return True
         is_service = bool(project_of(labels) or state.config.healthcheck or views.kept.of_scope(state.scope))
         return is_service and self._settings.config.undo.enabled
@@ -173,10 +175,13 @@ class DeploymentHistory:
             began_at=store.clock.now_ns(),
             by=Cause(actor=cause.actor, correlation=cause.correlation),
         )
+        if history.deployments:  # A new member that has exited before was restored by an undo.
+            added = (member for member in members if member.container_id not in history.current.container_ids)
+            new = replace(new, is_update=not any(member.exits for member in added), boot_id=self.boot_id)
         for earlier in history.deployments:
             is_undo = new.container_ids == earlier.container_ids and new.container_ids - history.current.container_ids
             if is_undo:
-                new = replace(new, lineage=earlier.lineage, verdict=earlier.inherited_verdict)
+                new = replace(new, lineage=earlier.lineage, verdict=earlier.inherited_verdict, is_update=False)
         volumes = data_of(history.current, new.marked, store.views) if history.deployments and with_data else []
         if not volumes:
             await store.log.execute(BeginDeployment(scope=scope, deployment=new), cause=cause)

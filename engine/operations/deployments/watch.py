@@ -16,6 +16,7 @@ from engine.lib.concurrency.bulkhead import run_forever
 from engine.lib.concurrency.keyed_tasks import RETRY_S_MAX, KeyedTasks, log_failure
 from engine.lib.errors import Rejected
 from engine.operations.deployments.history import OBSERVER, DeploymentHistory
+from engine.operations.rollback.automatic import AutomaticRollback
 from engine.operations.volume.snapshots import SnapshotOperations
 from engine.planning.rollback.targets import drops, expiry_of
 
@@ -28,12 +29,18 @@ class DeploymentWatch:
     """Keeps the histories of deployments up to date."""
 
     def __init__(
-        self, store: StateStore, config: DaemonConfig, history: DeploymentHistory, snapshots: SnapshotOperations
+        self,
+        store: StateStore,
+        config: DaemonConfig,
+        history: DeploymentHistory,
+        snapshots: SnapshotOperations,
+        automatic: AutomaticRollback,
     ) -> None:
         self._store = store
         self._config = config
         self._history = history
         self._snapshots = snapshots
+        self._automatic = automatic
         self._changed: dict[str, trio.Event] = {}
         self._tidy_due = trio.Event()
 
@@ -70,7 +77,8 @@ class DeploymentWatch:
             await self._wait(self._changed[scope], due_at)
             await trio.sleep(OBSERVE_DELAY_S)
             self._changed[scope] = trio.Event()
-            due_at = await self._history.observe(scope)
+            times = (await self._history.observe(scope), await self._automatic.respond(scope))
+            due_at = min(filter(None, times), default=None)
         del self._changed[scope]
 
     async def _wait(self, event: trio.Event, until_ns: int | None) -> None:

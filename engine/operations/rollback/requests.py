@@ -163,22 +163,10 @@ class RollbackOperations:
             target, skipped = self._deployment_at(history, options.to), list[Deployment]()
         else:
             target, skipped = choose_target(history, present, role, with_data=options.with_data)
-        with prefixed(f"cannot roll back to deployment {target.number}: "):
-            rollback = rollback_to(target, present, role, store.views, with_data=options.with_data)
-            keep_as = self._snapshots.new_name("rollback-", history.current.marked.union(rollback.restored_volumes))
-            by = Cause(actor=cause.actor, correlation=cause.correlation)
-            rollback = replace(rollback, keep_as=keep_as, detach=options.detach, by=by)
-            outcome, images = await self._rehearse(history, rollback, target)
-            outcome = replace(outcome, skipped=skipped)
-            if options.dry_run:
-                return outcome
-            await self._undo.restore_records(images, cause, credentials)
-            async with self._history.locks.hold(history.scope):
-                now = store.views.containers.of_scope(history.scope)
-                is_same = [state.container_id for state in now] == [state.container_id for state in present]
-                if not is_same or self._history.state(history.scope).next_number != history.next_number:
-                    raise Rejected(Reason.CONFLICT, f"the containers of {history.name} have changed: try again")
-                await store.log.execute(RequestRollback(scope=history.scope, rollback=rollback), cause=cause)
+        outcome, keep_as = await self.request(history, target, role, options, cause, credentials)
+        outcome = replace(outcome, skipped=skipped)
+        if options.dry_run:
+            return outcome
         after = await store.pump.until(DEPLOYMENT, history.scope, lambda state: state.rollback is None)
         if after.error:
             raise Rejected(Reason.SYSTEM, f"the rollback of {name} has failed: {after.error}")
@@ -188,6 +176,39 @@ class RollbackOperations:
             if store.views.snapshots.ready(f"{volume.name}@{keep_as}") is None
         )
         return replace(outcome, warnings=[*outcome.warnings, *unsaved])
+
+    async def request(
+        self,
+        history: HistoryState,
+        target: Deployment,
+        role: str,
+        options: RollbackOptions,
+        cause: Cause,
+        credentials: Mapping[str, Credentials],
+        *also: Command,
+    ) -> tuple[Outcome, str]:
+        """Rehearse a rollback, and record it in one transaction with `also`, unless the project has changed meanwhile.
+
+        Returns:
+            What it will do, and the name of the snapshots that get the present data.
+        """
+        store, present = self._store, self._store.views.containers.of_scope(history.scope)
+        with prefixed(f"cannot roll back to deployment {target.number}: "):
+            rollback = rollback_to(target, present, role, store.views, with_data=options.with_data)
+            keep_as = self._snapshots.new_name("rollback-", history.current.marked.union(rollback.restored_volumes))
+            by = Cause(actor=cause.actor, correlation=cause.correlation)
+            rollback = replace(rollback, keep_as=keep_as, detach=options.detach, by=by)
+            outcome, images = await self._rehearse(history, rollback, target)
+            if options.dry_run:
+                return outcome, keep_as
+            await self._undo.restore_records(images, cause, credentials)
+            async with self._history.locks.hold(history.scope):
+                now = store.views.containers.of_scope(history.scope)
+                is_same = [state.container_id for state in now] == [state.container_id for state in present]
+                if not is_same or self._history.state(history.scope).next_number != history.next_number:
+                    raise Rejected(Reason.CONFLICT, f"the containers of {history.name} have changed: try again")
+                await store.log.execute(*also, RequestRollback(scope=history.scope, rollback=rollback), cause=cause)
+        return outcome, keep_as
 
     def _find(self, name: str) -> tuple[HistoryState, str]:
         """Return the history of a project or else of a container, and for one container of a project its role."""

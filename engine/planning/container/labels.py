@@ -8,7 +8,13 @@ from engine.aggregates.values.container.compose import is_one_off
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig
 from engine.aggregates.values.container.dependencies import ON_UNHEALTHY_LABEL
 from engine.aggregates.values.container.mounts import MountPoint
-from engine.aggregates.values.labels import ALL, SNAPSHOT_LABEL, marked_paths, unknown_label_warnings
+from engine.aggregates.values.labels import (
+    ALL,
+    ON_FAILED_UPDATE_LABEL,
+    SNAPSHOT_LABEL,
+    marked_paths,
+    unknown_label_warnings,
+)
 from engine.aggregates.values.network.port_holds import HOLD_LABEL
 from engine.aggregates.values.network.ports import port_requests
 
@@ -29,6 +35,8 @@ def label_warnings(config: ContainerConfig, host: HostConfig, mounts: Sequence[M
     test = config.healthcheck.test if config.healthcheck else None
     if labels.get(ON_UNHEALTHY_LABEL) == "restart" and (not test or test[0] == "NONE"):
         yield f"The label {ON_UNHEALTHY_LABEL} has no effect, because the container has no health check."
+    if host.auto_remove and labels.get(ON_FAILED_UPDATE_LABEL, "none") != "none":
+        yield f"The label {ON_FAILED_UPDATE_LABEL} has no effect, because a container with --rm cannot be rolled back."
     if labels.get(HOLD_LABEL, "false").lower() != "false":
         requests = port_requests((), host.port_bindings or {})
         if not any(request.first_port and request.protocol == "tcp" for request in requests):

@@ -12,7 +12,7 @@ from engine.aggregates.deployment import Activity, Deployment, Member, Verdict
 from engine.aggregates.values.container.compose import SERVICE_LABEL, depends_on
 from engine.aggregates.values.container.dependencies import Need
 from engine.aggregates.values.ids import VolumeName
-from engine.aggregates.values.labels import ON_REPLACE, SNAPSHOT_LABEL, marked_by_label
+from engine.aggregates.values.labels import ON_REPLACE, SNAPSHOT_LABEL, marked_by_label, on_failed_update
 from engine.aggregates.values.network.endpoints import NetworkAttachment
 from engine.aggregates.volume import VolumeState
 from engine.planning.container.status import has_completed, is_stopped
@@ -44,6 +44,7 @@ def member_of(state: ContainerState, views: Views, activity: Activity = Activity
         networks=tuple(_resolved(attachment, views) for attachment in state.networks),
         volumes={volume.name: volume.created_at for volume in volumes},
         marked=tuple(volume.name for volume in volumes if volume.name in marked),
+        on_failure=on_failed_update(state.config.labels or {}),
     )
 
 

@@ -5,6 +5,8 @@ The state afterwards is not defined here: the undisturbed run of an operation sh
 
 from __future__ import annotations
 
+import contextlib
+import http.client
 import json
 import secrets
 import subprocess
@@ -46,6 +48,25 @@ class Buildx(NamedTuple):
         return 500 if done.returncode else 200, done.stderr
 
 
+class FailedUpdate(NamedTuple):
+    """No request: the updated service of `shop` crashes. Its status is 200 once the engine has rolled it back."""
+
+    path: str = "/deployments/shop"
+
+    def send(self, engine: Engine) -> tuple[int, bytes]:
+        def is_rolled_back() -> bool:
+            with contextlib.suppress(OSError, http.client.HTTPException):
+                return len(engine.json(self.path)) == 3
+            return False
+
+        (engine.data_root / "volumes/left/_data/crash").touch()
+        engine.wait_for(is_rolled_back, COMMAND_S)
+        return 200, b""
+
+
+Action = Call | Buildx | FailedUpdate
+
+
 class Place(NamedTuple):
     """The engine and the registry for the operations."""
 
@@ -74,7 +95,7 @@ class Place(NamedTuple):
         self.do("POST", "/containers/victim/start")
 
 
-Operation = Callable[[Place], Call | Buildx]
+Operation = Callable[[Place], Action]
 """Prepares the state, and returns the request to interrupt."""
 
 
@@ -228,7 +249,7 @@ def remove_snapshot(place: Place) -> Call:
     return Call("DELETE", "/snapshots/@one")
 
 
-def _deploy_twice(place: Place) -> None:
+def _deploy_twice(place: Place, **update: Any) -> None:
     """Run a service, and create its replacement as Compose does. `pids` tells the two apart."""
     place.do("POST", "/volumes/create", {"Name": "left", "Labels": {"ishmael.snapshot": "on-replace"}})
     place.write("left", "old")
@@ -237,6 +258,8 @@ def _deploy_twice(place: Place) -> None:
         labels["com.docker.compose.config-hash"] = name
         host = {"Binds": ["left:/left"], "PidsLimit": pids}
         body = {"Image": "busybox", "Cmd": ["sleep", "1000"], "StopTimeout": 0, "Labels": labels, "HostConfig": host}
+        if name == "new" and update:
+            body |= update | {"Labels": labels | update["Labels"]}
         place.do("POST", f"/containers/create?name={name}", body)
         if name == "victim":
             place.do("POST", "/containers/victim/start")
@@ -249,6 +272,14 @@ def roll_back(place: Place) -> Call:
     place.do("POST", "/containers/victim/start")
     place.write("left", "new")
     return Call("POST", "/deployments/shop/rollback?with-data=1&detach=1")
+
+
+def roll_back_automatically(place: Place) -> FailedUpdate:
+    command = ["sh", "-c", "until [ -e /left/crash ]; do sleep 0.05; done; exit 1"]
+    _deploy_twice(place, Cmd=command, Labels={"ishmael.on-failed-update": "rollback-with-data"})
+    place.do("POST", "/containers/victim/start")
+    place.write("left", "new")
+    return FailedUpdate()
 
 
 def forget_deployments(place: Place) -> Call:
@@ -342,6 +373,7 @@ OPERATIONS: dict[str, Operation] = {
         remove_volume, prune_volumes, load, pull, push, tag, remove_image, prune_images, build, buildx,
         buildx_with_push, prune_builds, undo, forget,
         snapshot, restore_snapshot, clone, import_snapshot, remove_snapshot, roll_back, forget_deployments,
+        roll_back_automatically,
     )
 }  # fmt: skip
 KEPT_IMAGE = "busybox:latest"

@@ -64,7 +64,7 @@ def simulated_drivers(machine: Machine, gate: Gate, faults: Faults) -> Drivers:
         plugins=HostPlugins(()),
         network_plugins=RemoteNetworks(HostPlugins(())),
         plugin_files=NoPluginFiles(),
-        host=SimulatedHost(),
+        host=SimulatedHost(boots=machine.boots),
         file_watcher=SimulatedFileWatcher(machine),
         runtime=runtime,
         streams=runtime,

@@ -17,7 +17,8 @@ from tests.simulation.machine import Machine
 
 
 class SimulatedHost:
-    def __init__(self, name: str = "simulated") -> None:
+    def __init__(self, name: str = "simulated", boots: int = 0) -> None:
+        self._boots = boots
         self._name = name
 
     @property
@@ -40,6 +41,7 @@ class SimulatedHost:
             security=frozenset({"seccomp"}),
             ip_forwarding=True,
             open_files=10,
+            boot_id=f"boot-{self._boots}",
         )
 
     def is_forwarding(self) -> bool:

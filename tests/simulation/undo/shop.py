@@ -27,6 +27,7 @@ class Shop:
         self.world = world
         self.volume_labels = {"ishmael.snapshot": "on-replace"}
         self.app_labels: dict[str, str] = {}
+        self.app_image = IMAGE
 
     @property
     def data(self) -> int | None:
@@ -97,17 +98,18 @@ class Shop:
             ("app", 1, file.version, application, MIGRATED),
             *((file.worker, number + 1, 0, Behaviour(), MIGRATED) for number in range(file.workers)),
         ]
+        app_labels = self.app_labels | ({"ishmael.on-failed-update": file.on_failure} if file.on_failure else {})
         bodies = {}
         for service, number, version, behaviour, depends_on in services:
             labels = {"project": "shop", "service": service, "depends_on": depends_on}
             labels |= {"container-number": str(number), "config-hash": str(version)}
             policy = {"Name": "on-failure", "MaximumRetryCount": 3} if service == "app" else {}
             bodies[f"shop-{service}-{number}"] = {
-                "Image": IMAGE,
+                "Image": self.app_image if service == "app" else IMAGE,
                 "Cmd": behaviour.words,
                 "Env": [f"VERSION={version}"],
                 "Labels": {COMPOSE + key: value for key, value in labels.items()}
-                | (self.app_labels if service == "app" else {}),
+                | (app_labels if service == "app" else {}),
                 "HostConfig": {"Binds": [f"{VOLUME}:/data"], "NetworkMode": NETWORK, "RestartPolicy": policy},
             }
         return bodies

@@ -7,6 +7,7 @@ import tempfile
 from collections.abc import Awaitable, Callable
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from contextlib import aclosing
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -26,10 +27,10 @@ from tests.simulation.lives import EngineGoneError
 from tests.simulation.simulation import MEMORY
 from tests.simulation.test_regressions import World, play
 from tests.simulation.undo.shop import PAUSE_S, Shop
-from tests.support.rollback.machine import ComposeFile, Histories
+from tests.support.rollback.machine import FAULTS, ComposeFile, Histories
 
-OBSERVATION_S = 3000
-"""Longer than all commands of a history together, and a small part of the day for which undo keeps removals."""
+OBSERVATION_S = 4500
+"""Longer than all commands of a history and than the retries of an update; a small part of undo's day."""
 MONTH_S = 30 * 86_400
 
 
@@ -96,6 +97,18 @@ class SimulatedHost:
         await trio.sleep(PAUSE_S if result[0] else 3 * PAUSE_S)
         return result
 
+    def leave_alone(self, crash_after_events: int | None) -> None:
+        """Give the engine the time for an automatic rollback."""
+
+        async def wait() -> None:
+            with trio.move_on_after(5 * PAUSE_S):
+                if crash_after_events is not None:
+                    await self._crash(crash_after_events)
+                await trio.sleep_forever()
+            await self._world.ask("GET", "/_ping")
+
+        self._run(wait)
+
     async def _crash(self, events: int) -> None:
         pump = self._world.lives.engine.store.pump
         last = float("inf")
@@ -138,6 +151,31 @@ class SimulatedHistories(Histories):
 
     def __init__(self) -> None:
         super().__init__(SimulatedHost())
+        self.crash_in_response: int | None = None
+
+    def up(self, *, recreate: bool = False, start: bool = True) -> None:
+        before = self.model.deployments[-1:]
+        super().up(recreate=recreate, start=start)
+        labels = {row["Labels"].get("ishmael.on-failed-update") for row in self.host.containers()} - {None}
+        if labels and self.model.deployments[-1:] != before:
+            self.host.leave_alone(self.crash_in_response)
+            if self.model.respond(labels.pop(), self.removed_volume):
+                self.pruned -= self.model.containers
+                assert self.ids(other_than="running") == self.ids(service="migrate")
+
+    def observe(self) -> None:
+        super().observe()
+        self.model.let_hours_pass()
+
+    @rule(
+        fault=FAULTS,
+        label=st.sampled_from(("rollback-with-data", "rollback", "")),
+        events=st.none() | st.integers(0, 120),
+    )
+    def update_with_a_label(self, fault: str, label: str, events: int | None) -> None:
+        """The label stays for later updates."""
+        self.file, self.crash_in_response = replace(self.file, on_failure=label), events
+        self.update(fault)
 
     @rule()
     def wait_a_month(self) -> None:

@@ -27,12 +27,14 @@ class ComposeFile:
 
     Attributes:
         fault: "", "damage", "failed migration" (which also damages the data), or "crash" (of the application).
+        on_failure: The application's label `ishmael.on-failed-update`, or "".
     """
 
     version: int = 1
     fault: str = ""
     worker: str = "worker"
     workers: int = 0
+    on_failure: str = ""
 
     @property
     def damages(self) -> bool:

@@ -1,4 +1,4 @@
-"""What docs/guides/rollback.md promises, for a project with one marked volume. It uses nothing of the engine."""
+"""What the guides rollback.md and updates.md promise, for one marked volume. It uses nothing of the engine."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ class Deployment:
     volume: Volume | None
     left_out: list[Deployment]  # Whose data rollbacks have not restored: the last and the first.
     data: int | None = None
+    has_ended_long_ago: bool = False
 
 
 @dataclass(eq=False)
@@ -41,6 +42,20 @@ class Project:
         for current in self.deployments[-1:]:
             current.verdict = "good" if current.verdict == "untried" else current.verdict
             self._drop_surplus()
+
+    def let_hours_pass(self) -> None:
+        for each in self.deployments[:-1]:
+            each.has_ended_long_ago = True
+
+    def respond(self, label: str, removed_volume: Volume | None) -> bool:
+        """Clients leave an update with this label alone. Return whether it is rolled back."""
+        target, with_data = self.target(), label == "rollback-with-data"
+        if target is None or self.deployments[-1].verdict != "failed":
+            return False
+        later = (each.verdict for each in self.deployments if each.number > target.number)
+        if with_data and (target.has_ended_long_ago or "good" in later):
+            return False
+        return self.roll_back(target, with_data=with_data, removed_volume=removed_volume)
 
     def target(self, *, with_data: bool = False) -> Deployment | None:
         if not self.deployments:

@@ -1,0 +1,267 @@
+"""The rules of the label `ishmael.on-failed-update` (docs/guides/updates.md), each in one short history."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+import trio
+
+from engine.aggregates.deployment import RollbackRequested
+from engine.config.undo import UndoConfig
+from engine.lib.clock import SECOND_NS
+from tests.simulation.checkers import history
+from tests.simulation.drivers.storage import REGISTRY
+from tests.simulation.lives import IMAGE
+from tests.simulation.machine import Behaviour
+from tests.simulation.undo.shop import Shop
+from tests.simulation.undo.test_rollback import DAY_S, ORDERS, roll_back, running, snapshot_sizes, tell
+from tests.support.rollback.machine import DAMAGED, ComposeFile
+
+__all__ = ["tell"]
+
+LABEL = "ishmael.on-failed-update"
+BAD = ComposeFile(2, "failed migration", on_failure="rollback-with-data")
+CRASHING = replace(BAD, fault="crash")
+AMPLE_S = 30
+"""For the quiet time, a rollback, and the condition."""
+
+
+def events(shop: Shop, kind: type) -> list[Any]:
+    return [each for each in history(shop.world.lives.disk / "events.db") if isinstance(each.event, kind)]
+
+
+async def reports(shop: Shop) -> list[str]:
+    """Let the engine respond, and return the causes of its conditions."""
+    await trio.sleep(AMPLE_S)
+    conditions = (await shop.world.ask("GET", "/health")).json["Conditions"]
+    return [each["Cause"] for each in conditions if each["Kind"] == "rollback"]
+
+
+async def refusal(shop: Shop) -> str:
+    (cause,) = await reports(shop)
+    assert not events(shop, RollbackRequested)
+    return cause.partition("It was not rolled back: ")[2]
+
+
+@pytest.mark.parametrize(("label", "data"), [("rollback", DAMAGED), ("rollback-with-data", ORDERS)])
+def test_a_failed_update_goes_back_and_is_reported_until_a_later_one_is_good(tell: Any, label: str, data: int) -> None:
+    """WIN-45."""
+
+    async def story(shop: Shop) -> None:
+        await shop.up(replace(BAD, on_failure=label))
+        cause = "the update of shop has failed: shop-migrate-1 has exited with code 1. It was rolled back"
+        assert await reports(shop) == [cause]
+        assert running(shop) == (1, data)
+        assert DAMAGED in await snapshot_sizes(shop)
+        await shop.up(ComposeFile(3, on_failure=label))
+        assert await reports(shop) == [cause]
+        await trio.sleep(AMPLE_S)
+        assert await reports(shop) == []
+
+    tell(story)
+
+
+def test_the_label_of_the_failed_deployment_counts(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.up(replace(BAD, fault=""))
+        await trio.sleep(60)
+        await shop.up(ComposeFile(3, "crash"))
+        assert await reports(shop) == []
+        assert await shop.verdicts() == {1: "good", 2: "good", 3: "failed"}
+
+    tell(story)
+
+
+def test_each_start_by_a_client_postpones_it_but_no_restart_by_the_policy(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.up(CRASHING)
+        for _ in range(4):
+            await shop.world.ask("POST", "/containers/shop-app-1/start", status=204)
+            started_at = shop.world.clock.now_ns()
+            await trio.sleep(8)
+        await trio.sleep(AMPLE_S)
+        (request,) = events(shop, RollbackRequested)
+        assert 9.5 < (request.time_ns - started_at) / SECOND_NS < 10.5
+
+    tell(story)
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "reason"),
+    [
+        ("POST", "/containers/shop-db-1/stop", "a client has stopped shop-db-1 since the update"),
+        ("POST", "/containers/create?name=shop-new-1", "a client has created or removed containers since the update"),
+    ],
+)
+def test_a_later_change_by_a_client_cancels_it_for_good(tell: Any, method: str, path: str, reason: str) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.up(CRASHING)
+        labels = shop.world.state("shop-db-1").config.labels | {"com.docker.compose.service": "new"}
+        await shop.world.ask(method, path, {"Image": IMAGE, "Labels": labels} if "create" in path else None)
+        assert await refusal(shop) == reason
+        await shop.world.ask("DELETE", "/containers/shop-new-1")
+        await shop.world.ask("POST", "/containers/shop-db-1/start")
+        assert await refusal(shop) == reason
+
+    tell(story)
+
+
+def test_removing_the_failed_service_cancels_it(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.up(CRASHING)
+        await shop.world.ask("DELETE", "/containers/shop-app-1", status=204)
+        await trio.sleep(AMPLE_S)
+        assert not events(shop, RollbackRequested)
+
+    tell(story)
+
+
+@pytest.mark.slow
+def test_it_does_not_act_after_a_boot_but_after_a_crash(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.up(BAD)
+        shop.world.lives.die()
+        shop.world.machine.reboot()
+        assert await refusal(shop) == "the host has booted since the update"
+        await shop.up(replace(BAD, version=3))
+        shop.world.lives.die()
+        await trio.sleep(AMPLE_S)
+        assert running(shop) == (1, ORDERS)
+
+    tell(story)
+
+
+def test_it_does_not_act_during_a_shutdown(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.up(BAD)
+        await shop.world.lives.engine.stop_containers()
+        await trio.sleep(AMPLE_S)
+        assert not events(shop, RollbackRequested)
+
+    tell(story)
+
+
+@pytest.mark.parametrize("how", ["rollback", "undo", "undo of one container"])
+def test_what_a_rollback_or_an_undo_has_brought_back_stays(tell: Any, how: str) -> None:
+    async def story(shop: Shop) -> None:
+        machine = shop.world.machine
+        await shop.up(replace(BAD, fault=""))
+        app_id = shop.world.state("shop-app-1").container_id
+        if how == "undo":
+            await shop.down()
+        await shop.up(ComposeFile(3))
+        if how == "rollback":
+            await roll_back(shop, "to=2")
+        else:
+            name = "shop" if how == "undo" else app_id
+            await shop.world.ask("POST", f"/undo/restore?replace=1&name={name}", status=200)
+        for _ in range(4):
+            await trio.sleep(1)
+            machine.end(machine.find(app_id), 1)
+        assert await reports(shop) == []
+        assert list((await shop.verdicts()).items())[-1] == (4, "failed")
+
+    tell(story)
+
+
+@pytest.mark.parametrize(("pause_s", "is_retry"), [(600, True), (DAY_S // 2, False)])
+def test_data_goes_back_only_to_before_this_update_and_its_retries(tell: Any, pause_s: int, is_retry: bool) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.up(ComposeFile(2, "failed migration"))
+        await shop.skip_time(pause_s)
+        await shop.up(replace(BAD, version=3))
+        if is_retry:
+            await trio.sleep(AMPLE_S)
+            assert running(shop) == (1, ORDERS)
+        else:
+            assert await refusal(shop) == "the data of deployment 1 is too old to restore unasked"
+
+    tell(story)
+
+
+def test_without_a_snapshot_it_only_reports(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.up(BAD)
+        assert "has no data to restore" in await refusal(shop)
+
+    tell(story, is_marked=False)
+
+
+@pytest.mark.slow
+def test_a_rollback_that_fails_is_reported_and_not_repeated(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        machine, old_id = shop.world.machine, shop.world.state("shop-app-1").container_id
+        await shop.up(CRASHING)
+        spawn = machine.spawn
+        machine.spawn = lambda key, behaviour, namespace: spawn(
+            key, Behaviour(after_s=1, code=1) if key[0] == old_id else behaviour, namespace
+        )
+        await trio.sleep(AMPLE_S)
+        await shop.skip_time(60)
+        assert "It was not rolled back: the rollback has failed: shop-app-1" in (await reports(shop))[0]
+        assert len(events(shop, RollbackRequested)) == 1
+
+    tell(story)
+
+
+@pytest.mark.slow
+def test_an_image_that_fails_every_night_is_reported_every_night(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        bad, causes = f"{REGISTRY}/bad:1", []
+        await shop.world.ask("POST", f"/images/create?fromImage={bad}", status=200)
+        for version, image in enumerate((IMAGE, IMAGE, bad, bad), 2):
+            shop.app_image = image
+            await shop.up(replace(CRASHING, version=version))
+            causes += await reports(shop)
+            await shop.skip_time(DAY_S)
+        assert [cause.endswith("The same image has failed before") for cause in causes] == [False, False, False, True]
+        assert await reports(shop) == []
+
+    tell(story, deployments_kept=0)
+
+
+@pytest.mark.parametrize("undo", [True, False])
+def test_a_container_without_compose_that_keeps_crashing_goes_back(tell: Any, undo: bool) -> None:
+    async def story(shop: Shop) -> None:
+        ask, ids = shop.world.ask, []
+        for behaviour in (Behaviour(), Behaviour(after_s=1, code=1)):
+            await ask("DELETE", "/containers/web?force=1")
+            host = {"RestartPolicy": {"Name": "always"}}
+            body = {"Image": IMAGE, "Cmd": behaviour.words, "Labels": {LABEL: "rollback"}, "HostConfig": host}
+            ids.append((await ask("POST", "/containers/create?name=web", body, status=201)).json["Id"])
+            await ask("POST", "/containers/web/start", status=204)
+            await trio.sleep(12)
+        assert shop.world.state("web").container_id == ids[0]
+
+    tell(story, undo=UndoConfig(enabled=undo))
+
+
+def test_the_time_for_an_unhealthy_update_is_not_prolonged_by_its_restarts(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        ask, ids = shop.world.ask, []
+        for probe in (Behaviour(after_s=0.01), Behaviour(after_s=0.01, code=1)):
+            await ask("DELETE", "/containers/web?force=1")
+            check = {"Test": ["CMD", *probe.words], "Interval": SECOND_NS, "Retries": 1}
+            labels = {LABEL: "rollback", "ishmael.on-unhealthy": "restart"}
+            body = {"Image": IMAGE, "Cmd": Behaviour().words, "Labels": labels, "Healthcheck": check}
+            ids.append((await ask("POST", "/containers/create?name=web", body, status=201)).json["Id"])
+            await ask("POST", "/containers/web/start", status=204)
+            await trio.sleep(9)
+        assert shop.world.state("web").run > 1
+        await trio.sleep(2)
+        assert shop.world.state("web").container_id == ids[0]
+
+    tell(story)
+
+
+def test_a_wrong_value_is_refused_and_a_label_without_effect_is_named(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        body = {"Image": IMAGE, "Labels": {LABEL: "yes"}, "HostConfig": {"AutoRemove": True}}
+        answer = await shop.world.ask("POST", "/containers/create", body, status=400)
+        assert "use rollback, rollback-with-data or none" in answer.json["message"]
+        answer = await shop.world.ask("POST", "/containers/create", body | {"Labels": {LABEL: "rollback"}}, status=201)
+        assert "--rm cannot be rolled back" in answer.json["Warnings"][0]
+
+    tell(story)
