@@ -161,7 +161,7 @@ class Response(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     Attributes:
         number: The number of the update's deployment.
         at: When it was decided, in ns.
-        failure: That of the deployment; "" if a rollback was ruled out before any failure.
+        failure: Why the deployment has failed; "" if a rollback was ruled out before any failure.
         images: The update's images that no good deployment has.
         has_failed_before: One of these images was in an earlier failed update.
         refusal: Why the update is not rolled back, or "".

@@ -131,7 +131,9 @@ class Reactors:
             self._reclaimer,
             self.volume_sizes,
             self._disk_watch,
-            DeploymentWatch(store, settings.config, self.deployments, self.snapshot_operations, self._automatic),
+            DeploymentWatch(
+                store, settings.config, self.deployments, self.snapshot_operations, self._automatic.respond
+            ),
             self._rollback_workflow,
             self.swarm,
         )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Awaitable, Callable
 from functools import partial
 
 import trio
@@ -16,7 +17,6 @@ from engine.lib.concurrency.bulkhead import run_forever
 from engine.lib.concurrency.keyed_tasks import RETRY_S_MAX, KeyedTasks, log_failure
 from engine.lib.errors import Rejected
 from engine.operations.deployments.history import OBSERVER, DeploymentHistory
-from engine.operations.rollback.automatic import AutomaticRollback
 from engine.operations.volume.snapshots import SnapshotOperations
 from engine.planning.rollback.targets import drops, expiry_of
 
@@ -26,7 +26,7 @@ TIDY_DELAY_S = 1.0
 
 
 class DeploymentWatch:
-    """Keeps the histories of deployments up to date."""
+    """Keeps the histories of deployments up to date. After each observation it calls `AutomaticRollback.respond`."""
 
     def __init__(
         self,
@@ -34,13 +34,13 @@ class DeploymentWatch:
         config: DaemonConfig,
         history: DeploymentHistory,
         snapshots: SnapshotOperations,
-        automatic: AutomaticRollback,
+        respond: Callable[[str], Awaitable[int | None]],
     ) -> None:
         self._store = store
         self._config = config
         self._history = history
         self._snapshots = snapshots
-        self._automatic = automatic
+        self._respond = respond
         self._changed: dict[str, trio.Event] = {}
         self._tidy_due = trio.Event()
 
@@ -77,7 +77,7 @@ class DeploymentWatch:
             await self._wait(self._changed[scope], due_at)
             await trio.sleep(OBSERVE_DELAY_S)
             self._changed[scope] = trio.Event()
-            times = (await self._history.observe(scope), await self._automatic.respond(scope))
+            times = (await self._history.observe(scope), await self._respond(scope))
             due_at = min(filter(None, times), default=None)
         del self._changed[scope]
 

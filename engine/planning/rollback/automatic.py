@@ -63,10 +63,11 @@ def target_of(history: HistoryState, views: Views, boot_id: str, timeout_s: int,
         return None
     if (target := best(predecessors(history))) is None:
         raise Rejected(Reason.NOT_FOUND, "all earlier deployments have failed too")
-    has_served_since = any(each.verdict is Verdict.GOOD for each in history.deployments if each.number > target.number)
-    is_stale = has_served_since or now_ns - target.ended_at > RETRIES_NS + timeout_s * SECOND_NS
-    if is_stale and current.on_failure is OnFailedUpdate.ROLLBACK_WITH_DATA:
-        raise Rejected(Reason.CONFLICT, f"the data of deployment {target.number} is too old to restore unasked")
+    later = (each for each in history.deployments if each.number > target.number)
+    are_attempts = all(each.is_update and each.verdict is not Verdict.GOOD for each in later)
+    is_recent = now_ns - target.ended_at <= RETRIES_NS + timeout_s * SECOND_NS
+    if current.on_failure is OnFailedUpdate.ROLLBACK_WITH_DATA and not (are_attempts and is_recent):
+        raise Rejected(Reason.CONFLICT, f"the data of deployment {target.number} is older than this update")
     return target
 
 

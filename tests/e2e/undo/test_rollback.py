@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 
 from tests.support.clients import compose
-from tests.support.engine import Engine
+from tests.support.engine import COMMAND_S, Engine
 from tests.support.guides import Guide
 from tests.support.images import busybox_layer, image_of
 from tests.support.network.neighbour_host import standing_in
@@ -126,6 +126,18 @@ def test_the_guide(engine: Engine, tmp_path: Path) -> None:
     assert "asked to roll shop back" in engine.replay("why", "shop-app-1").stdout
     assert [row["Name"].partition("-")[0] for row in engine.json("/snapshots")] == ["rollback"]
     assert "[--with-data]" in engine.cli("rollback", "--withdata", "shop", check=False).stderr
+
+
+def test_a_container_that_cannot_start_is_replaced_by_the_one_before(engine: Engine) -> None:
+    """WIN-45."""
+    run_web(engine, "old")
+    before = running(engine)
+    engine.request("DELETE", "/containers/web?force=1")
+    body = {"Image": "busybox", "Cmd": ["no-such-program"], "Labels": {"ishmael.on-failed-update": "rollback"}}
+    engine.post("/containers/create?name=web", body)
+    assert engine.request("POST", "/containers/web/start")[0] == 400
+    engine.wait_for(lambda: "It was rolled back" in str(engine.json("/info")["Warnings"]), COMMAND_S)
+    assert running(engine) == before
 
 
 @pytest.mark.slow

@@ -176,7 +176,18 @@ def test_data_goes_back_only_to_before_this_update_and_its_retries(tell: Any, pa
             await trio.sleep(AMPLE_S)
             assert running(shop) == (1, ORDERS)
         else:
-            assert await refusal(shop) == "the data of deployment 1 is too old to restore unasked"
+            assert await refusal(shop) == "the data of deployment 1 is older than this update"
+
+    tell(story)
+
+
+def test_data_that_a_rollback_has_replaced_is_not_from_this_update(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.up(ComposeFile(2))
+        await roll_back(shop)
+        await roll_back(shop, "to=2")
+        await shop.up(replace(BAD, version=3))
+        assert (await reports(shop))[0].endswith("the data of deployment 3 is older than this update")
 
     tell(story)
 

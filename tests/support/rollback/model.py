@@ -52,8 +52,9 @@ class Project:
         target, with_data = self.target(), label == "rollback-with-data"
         if target is None or self.deployments[-1].verdict != "failed":
             return False
-        later = (each.verdict for each in self.deployments if each.number > target.number)
-        if with_data and (target.has_ended_long_ago or "good" in later):
+        later = (each for each in self.deployments if each.number > target.number)
+        are_attempts = all(each.verdict != "good" and each.places[-1] == each.number for each in later)
+        if with_data and (target.has_ended_long_ago or not are_attempts):
             return False
         return self.roll_back(target, with_data=with_data, removed_volume=removed_volume)
 
