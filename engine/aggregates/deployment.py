@@ -13,6 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Cause, Command, Decider, Event
+from engine.aggregates.snapshot import volume_of
 from engine.aggregates.values.ids import ContainerID, ImageID, VolumeName
 from engine.aggregates.values.network.endpoints import NetworkAttachment
 from engine.lib.errors import Reason, Rejected
@@ -44,7 +45,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         images: The image that it runs, and those that it mounts.
         networks: The networks on which it ran. To change one, Compose disconnects the old containers.
         volumes: The creation time of each volume, in ns, which tells it from a later volume with the same name.
-        marked: The volumes that get snapshots.
+        marked: The volumes that get snapshots, and such folders by their paths.
         is_pruned: A prune has removed it, which does not end the deployment.
     """
 
@@ -134,7 +135,7 @@ class Rollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def restored_volumes(self) -> list[VolumeName]:
-        return [VolumeName(reference.partition("@")[0]) for reference in self.restore]
+        return [volume_of(reference) for reference in self.restore]
 
 
 class DeploymentCommand(Command, frozen=True, kw_only=True):

@@ -1,15 +1,18 @@
-"""A snapshot: a copy of a volume's files, named `VOLUME@NAME` (docs/guides/snapshots.md).
+"""A snapshot: a copy of a volume or a folder, named `VOLUME@NAME` or `/PATH@NAME` (docs/guides/snapshots.md).
 
 Restores and clones are snapshots too. Their copy is made from a source, and then swapped with the volume's files, so
 that the snapshot is left with what the volume had before. Until the swap is requested, a failure removes the copy.
 Afterwards the swap is always completed. Snapshots that belong together change in one transaction.
+
+A folder cannot be swapped in one step. Its present files are copied to the snapshot while it is held, and the swap then
+overwrites it from the source, as often as it takes.
 """
 
 from __future__ import annotations
 
 import enum
 from collections.abc import Mapping
-from typing import ClassVar, assert_never
+from typing import ClassVar, NamedTuple, assert_never
 
 import msgspec
 from msgspec.structs import replace
@@ -19,15 +22,46 @@ from engine.aggregates.values.ids import ContainerID, VolumeName
 from engine.lib.errors import NameInUseError, Reason, Rejected
 
 
+class Folder(NamedTuple):
+    """A directory of the host that containers bind.
+
+    Attributes:
+        name: Its normalized path, which stands wherever a snapshot has the name of a volume.
+        identity: Tells it from another directory at the same path; "" until the driver has looked.
+    """
+
+    name: str
+    identity: str = ""
+
+
+def is_folder(name: str) -> bool:
+    return name.startswith("/")
+
+
+def is_within(name: str, outer: str) -> bool:
+    """Return whether a volume or folder is the outer one, or lies in it."""
+    return name == outer or (is_folder(outer) and name.startswith(f"{outer.rstrip('/')}/"))
+
+
+def overlap(first: str, second: str) -> bool:
+    return is_within(first, second) or is_within(second, first)
+
+
+def volume_of(reference: str) -> VolumeName:
+    """Return the volume or the folder in a snapshot's reference."""
+    return VolumeName(reference.rpartition("@")[0])
+
+
 class SnapshotSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What a snapshot is made of.
 
     Attributes:
         snapshot_id: Names its files. Unlike `VOLUME@NAME`, it is never used again.
-        source: The volume or the snapshot that is copied; "" for an archive.
+        source: The volume, folder or snapshot that is copied; "" for an archive.
         labels: The labels of the volume, with which a restore creates it again.
         limit: The volume's option `size`, or "".
         keep_for_ns: How long the engine keeps it, unless a deployment has it. None for a user's snapshot.
+        identity: See `Folder`.
     """
 
     snapshot_id: str
@@ -35,6 +69,7 @@ class SnapshotSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     labels: Mapping[str, str] = {}
     limit: str = ""
     keep_for_ns: int | None = None
+    identity: str = ""
 
 
 class SnapshotCommand(Command, frozen=True, kw_only=True):
@@ -96,6 +131,13 @@ class ReportSnapshotSwapped(SnapshotCommand, frozen=True, kw_only=True):
     pass
 
 
+class ReportSwapFailed(SnapshotCommand, frozen=True, kw_only=True):
+    """A folder could not be overwritten. With `give_up`, it stays as it is."""
+
+    error: str
+    give_up: bool
+
+
 class RemoveSnapshot(SnapshotCommand, frozen=True, kw_only=True):
     pass
 
@@ -151,6 +193,19 @@ class SnapshotSwapped(Event, frozen=True, kw_only=True):
     NAME: ClassVar[str] = "snapshot.swapped"
 
 
+class SnapshotSwapFailed(Event, frozen=True, kw_only=True):
+    """The folder may be half restored. The engine tries again, and until it succeeds no container starts on it."""
+
+    NAME: ClassVar[str] = "snapshot.swap_failed"
+    error: str
+
+
+class SnapshotSwapAbandoned(Event, frozen=True, kw_only=True):
+    """A user has removed the source of a restore that keeps failing. The snapshot has the folder's former files."""
+
+    NAME: ClassVar[str] = "snapshot.swap_abandoned"
+
+
 class SnapshotRemoveRequested(Event, frozen=True, kw_only=True):
     NAME: ClassVar[str] = "snapshot.remove_requested"
 
@@ -167,6 +222,8 @@ SnapshotEvent = (
     | SnapshotFailed
     | SnapshotSwapRequested
     | SnapshotSwapped
+    | SnapshotSwapFailed
+    | SnapshotSwapAbandoned
     | SnapshotRemoveRequested
     | SnapshotRemoved
 )
@@ -179,6 +236,7 @@ SnapshotCommands = (
     | SwapSnapshot
     | SwapSnapshotBack
     | ReportSnapshotSwapped
+    | ReportSwapFailed
     | RemoveSnapshot
     | ReportSnapshotRemoved
 )
@@ -208,6 +266,8 @@ TRANSITIONS: dict[tuple[SnapshotStatus, type[Event]], tuple[SnapshotStatus, str]
     (S.COPYING, SnapshotSwapRequested): (S.SWAPPING, "user"),
     (S.READY, SnapshotSwapRequested): (S.SWAPPING, "rollback workflow"),
     (S.SWAPPING, SnapshotSwapped): (S.READY, "snapshots reactor"),
+    (S.SWAPPING, SnapshotSwapFailed): (S.SWAPPING, "snapshots reactor"),
+    (S.SWAPPING, SnapshotSwapAbandoned): (S.READY, "snapshots reactor"),
     (S.READY, SnapshotRemoveRequested): (S.REMOVING, "user"),
     (S.REMOVING, SnapshotRemoved): (S.ABSENT, "snapshots reactor"),
 }
@@ -220,6 +280,7 @@ class SnapshotState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         reference: `VOLUME@NAME`.
         taken_at: The moment that its files show, in ns.
         paused: The containers to unpause when the source is released.
+        error: Why the restore of a folder is incomplete, or "".
     """
 
     reference: str
@@ -230,6 +291,7 @@ class SnapshotState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     paused: tuple[ContainerID, ...] = ()
     keep: bool = True
     is_swapped_back: bool = False
+    error: str = ""
 
     @property
     def expires_at(self) -> int | None:
@@ -237,16 +299,21 @@ class SnapshotState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
 
     @property
     def volume(self) -> VolumeName:
-        return VolumeName(self.reference.partition("@")[0])
+        return volume_of(self.reference)
+
+    @property
+    def folder(self) -> Folder | None:
+        return Folder(self.volume, self.spec.identity) if is_folder(self.reference) else None
 
     @property
     def name(self) -> str:
-        return self.reference.partition("@")[2]
+        return self.reference.rpartition("@")[2]
 
     @property
     def held_volume(self) -> str:
-        """The volume on which no container may start now, or ""."""
-        return {S.HOLDING: self.spec.source, S.SWAPPING: self.volume}.get(self.status, "")
+        """The volume or folder on which no container may start now, or ""."""
+        source = self.volume if self.folder else self.spec.source
+        return {S.HOLDING: source, S.SWAPPING: self.volume}.get(self.status, "")
 
 
 def initial(key: str) -> SnapshotState:
@@ -272,7 +339,11 @@ def evolve(state: SnapshotState, event: SnapshotEvent) -> SnapshotState:
             )
         case SnapshotRemoved():
             return initial(state.reference)
-        case SnapshotFailed() | SnapshotSwapped() | SnapshotRemoveRequested():
+        case SnapshotSwapFailed():
+            return replace(state, error=event.error)
+        case SnapshotSwapped():
+            return replace(state, error="")
+        case SnapshotFailed() | SnapshotSwapAbandoned() | SnapshotRemoveRequested():
             return state
         case _:
             assert_never(event)
@@ -305,6 +376,11 @@ def decide(state: SnapshotState, command: SnapshotCommands) -> tuple[Event, ...]
             if state.status is not S.SWAPPING:
                 return ()
             return (SnapshotSwapped(),) if state.keep else (SnapshotSwapped(), SnapshotRemoveRequested())
+        case ReportSwapFailed():
+            if state.status is not S.SWAPPING:
+                return ()
+            failures = () if state.error else (SnapshotSwapFailed(error=command.error),)
+            return (*failures, SnapshotSwapAbandoned()) if command.give_up else failures
         case RemoveSnapshot():
             if state.status is not S.READY:
                 raise no_such_snapshot(state.reference)

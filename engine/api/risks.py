@@ -47,6 +47,7 @@ GROUPS = (
     ActionGroup(Risk.ROOT, "volume.create", "A volume that others will use can be any folder or device of the host."),
     ActionGroup(Risk.ROOT, "deployment.rollback", "It starts earlier containers, also privileged ones."),
     ActionGroup(Risk.ROOT, "snapshot.import", "Its files can become those of any volume."),
+    ActionGroup(Risk.ROOT, "snapshot.restore", "It overwrites folders of the host that containers have mounted."),
     ActionGroup(Risk.ROOT, "undo.restore", "It starts any removed container, and replaces objects by removed ones."),
     ActionGroup(Risk.ROOT, "network.create", "It changes the host's interfaces and routes."),
     ActionGroup(
@@ -76,6 +77,7 @@ GROUPS = (
         "Images contain files, environments and build arguments.",
     ),
     ActionGroup(Risk.SECRETS, "volume.inspect volume.list system.df", "Options of volumes can contain passwords."),
+    ActionGroup(Risk.SECRETS, "snapshot.create snapshot.diff", "They read the folders of containers as root."),
     ActionGroup(Risk.SECRETS, "network.connect", "An alias diverts the connections of other containers."),
     ActionGroup(Risk.SECRETS, "swarm.unlockkey debug.inspect", "They show a key, or the engine's internals."),
     ActionGroup(
@@ -96,7 +98,7 @@ GROUPS = (
         "container.start container.stop container.restart container.kill container.pause container.unpause "
         "container.resize container.update exec.resize build.cancel config.create config.update "
         "secret.create secret.update volume.update cursor.update network.disconnect plugin.disable drift.repair "
-        "drift.check swarm.leave swarm.unlock snapshot.create snapshot.restore",
+        "drift.check swarm.leave swarm.unlock",
         "They change or interrupt what others run.",
     ),
     ActionGroup(

@@ -34,6 +34,7 @@ from engine.lib.printable import without_password
 
 DEFAULT_HOST = "unix:///var/run/docker.sock"
 DEFAULT_CONFIG_FILE = "/etc/ishmael/daemon.json"
+FOLDER_SNAPSHOT_BYTES_MAX = 20 << 30
 DEPENDENCY_TIMEOUT_S = 300
 BUILT_IN_RUNTIMES = ("native", "runc", "io.containerd.runc.v2")
 """The engine's own runtime, and the names of dockerd's built-in runtime in existing configuration files. A runtime that
@@ -150,6 +151,7 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True):
     dependency_timeout_s: int = DEPENDENCY_TIMEOUT_S
     deployment_observation_s: int = 60
     deployments_kept: int = 5
+    folder_snapshot_bytes_max: int = FOLDER_SNAPSHOT_BYTES_MAX
     on_unhealthy: str = "none"
     checkpoint_timeout_s: int = 600
     labels: tuple[str, ...] = ()

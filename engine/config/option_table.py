@@ -150,6 +150,12 @@ OPTIONS: tuple[Option, ...] = (
         field="deployment_observation_s",
     ),
     _option("deployments-kept", Kind.NUMBER, "earlier deployments that a project keeps besides the rollback target"),
+    _option(
+        "folder-snapshot-limit",
+        Kind.SIZE,
+        "size of the largest bind folder that gets snapshots",
+        field="folder_snapshot_bytes_max",
+    ),
     _option("on-unhealthy", Kind.TEXT, "what happens to unhealthy containers with a restart policy: none or restart"),
     _option(
         "node-generic-resource",

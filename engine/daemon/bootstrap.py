@@ -436,7 +436,9 @@ def _drivers(
         files=storage.files,
         folders=folders,
         volumes=volumes,
-        snapshots=LinuxSnapshotFiles(storage.layout, storage.workers, id_map),
+        snapshots=LinuxSnapshotFiles(
+            storage.layout, storage.workers, id_map, [config.exec_root], config.folder_snapshot_bytes_max
+        ),
         kept_files=storage.kept_files,
         host_paths=LinuxHostPaths(id_map.root if id_map is not None else None),
         networks=networking.networks,

@@ -1,18 +1,23 @@
-"""Rules for the names of snapshots, and for the volumes that can have them. Pure."""
+"""Rules for the names of snapshots, and for the volumes and folders that can have them. Pure."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+import posixpath
+from collections.abc import Callable, Collection, Iterable, Mapping
 from datetime import UTC, datetime
 from itertools import count
 
 from engine.aggregates.container.state import ContainerState
+from engine.aggregates.snapshot import Folder, is_folder, is_within, overlap
+from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.ids import RESTRICTED_NAME
-from engine.aggregates.values.labels import ON_REPLACE, SNAPSHOT_LABEL
+from engine.aggregates.values.labels import ALL, ON_REPLACE, SNAPSHOT_LABEL, marked_paths
 from engine.aggregates.values.volume.drivers import LOCAL
+from engine.aggregates.values.volume.secrets import is_bind
 from engine.aggregates.volume import NAME_BYTES_MAX, VolumeState
 from engine.lib.clock import SECOND_NS
 from engine.lib.errors import Reason, Rejected
+from engine.projections.views import Views
 
 FROM_OPTION = "from"
 """The option of the driver `local` that makes a clone."""
@@ -53,9 +58,87 @@ def check_own_files(volume: VolumeState) -> None:
 
 
 def no_snapshots_of(volume: VolumeState) -> str:
+    if bound_folder(volume):
+        return f"volume {volume.name} is the folder {bound_folder(volume)}, which gets snapshots only if it is named"
     place = "on a device" if volume.driver == LOCAL.name else f"kept by the driver {volume.driver}"
     return f"volume {volume.name} cannot have snapshots: its data is {place}"
 
 
-def writes_to(container: ContainerState, volume: str) -> bool:
-    return any(point.type == "volume" and point.name == volume and point.rw for point in container.mounts)
+def normalized(path: str) -> str:
+    return "/" + posixpath.normpath(f"/{path}").lstrip("/")
+
+
+def bound_folder(volume: VolumeState | None) -> str:
+    """Return the folder of a local volume that is a bind, or ""."""
+    options = volume.local_options if volume is not None and volume.driver == LOCAL.name else {}
+    return normalized(options["device"]) if is_bind(options) else ""
+
+
+def source_of(point: MountPoint, views: Views) -> str:
+    """Return the volume or the folder that has a mount's data, or ""."""
+    if point.type != "volume":
+        return normalized(point.source) if point.type == "bind" else ""
+    return bound_folder(views.volumes.get(point.name)) or point.name
+
+
+def sources_of(container: ContainerState, views: Views, *, writable: bool = False) -> list[str]:
+    return [name for point in container.mounts if (point.rw or not writable) and (name := source_of(point, views))]
+
+
+def writes_to(container: ContainerState, source: str, views: Views) -> bool:
+    """Return whether a container can write to a volume, or to any part of a folder."""
+    return any(overlap(name, source) for name in sources_of(container, views, writable=True))
+
+
+def marked_sources(container: ContainerState, views: Views) -> list[str]:
+    """Return what gets a snapshot at each update. `all` stands for no folder, which may be a huge share."""
+    paths, marked = marked_paths(container.config.labels or {}), []
+    for point in container.mounts:
+        name, volume = source_of(point, views), views.volumes.get(point.name)
+        is_named = point.destination in paths or (volume and volume.labels.get(SNAPSHOT_LABEL) == ON_REPLACE)
+        if (is_named and point.rw) if is_folder(name) else volume and (is_named or ALL in paths):
+            marked.append(name)
+    return list(dict.fromkeys(marked))
+
+
+def outermost_folders(names: Collection[str]) -> list[Folder]:
+    """Return the folders among these names, without those that lie in another one."""
+    paths = sorted(set(filter(is_folder, names)))
+    return [Folder(path) for path in paths if not any(is_within(path, other) for other in paths if other != path)]
+
+
+def chosen_sources(names: Iterable[str], views: Views) -> tuple[list[VolumeState | Folder], list[str]]:
+    """Return what names of volumes, folders or containers stand for, and a warning for each volume that is left out.
+
+    Raises:
+        Rejected: A name stands for nothing that can have snapshots.
+    """
+    chosen: set[str] = set()
+    for name in names:
+        if is_folder(name):
+            if not any(normalized(name) in sources_of(each, views, writable=True) for each in views.containers):
+                raise Rejected(Reason.INVALID, f"folder {name} cannot have snapshots: no container mounts it writable")
+            chosen.add(normalized(name))
+        elif path := bound_folder(volume := views.volumes.get(name)):
+            chosen.update(each.name for each in chosen_sources([path], views)[0])
+        elif volume is not None:
+            check_own_files(volume)
+            chosen.add(name)
+        else:
+            chosen.update(_data_of_container(name, views))
+    volumes = [views.volumes.find(name) for name in sorted(chosen) if not is_folder(name)]
+    warnings = [no_snapshots_of(each) for each in volumes if not (has_own_files(each) or bound_folder(each) in chosen)]
+    sources: list[VolumeState | Folder] = [*outermost_folders(chosen), *filter(has_own_files, volumes)]
+    if not sources:
+        raise Rejected(Reason.INVALID, "; ".join(warnings) or "specify a volume, a folder, or a container that has one")
+    return sources, warnings
+
+
+def _data_of_container(name: str, views: Views) -> list[str]:
+    try:
+        container = views.containers.find(name)
+    except Rejected as error:
+        if error.reason is not Reason.NOT_FOUND:
+            raise
+        raise Rejected(Reason.NOT_FOUND, f"no such volume or container: {name}") from error
+    return [*(point.name for point in container.mounts if point.type == "volume"), *marked_sources(container, views)]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from engine.aggregates.snapshot import DECIDER, SnapshotState, SnapshotStatus, no_such_snapshot
+from engine.aggregates.snapshot import DECIDER, SnapshotState, SnapshotStatus, no_such_snapshot, overlap
 from engine.projections.states import States
 
 
@@ -26,8 +26,8 @@ class Snapshots(States[SnapshotState]):
             self._holding.pop(key, None)
 
     def holding(self, volumes: Collection[str]) -> SnapshotState | None:
-        """Return a snapshot that keeps containers from starting on one of these volumes."""
-        return next((state for state in self._holding.values() if state.held_volume in volumes), None)
+        """Return a snapshot that keeps containers from starting on one of these volumes or folders."""
+        return next((s for s in self._holding.values() if any(overlap(s.held_volume, name) for name in volumes)), None)
 
     def ready(self, reference: str) -> SnapshotState | None:
         state = self.get(reference)

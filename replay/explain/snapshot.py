@@ -51,7 +51,8 @@ def _lives(log: Log, stream: str) -> list[list[Recorded]]:
 
 
 def _sentences(log: Log, events: Sequence[Recorded], times: LocalTime) -> Iterator[str]:
-    volume = events[0].key.partition("@")[0]
+    volume = snapshot.volume_of(events[0].key)
+    kind = "folder" if snapshot.is_folder(volume) else "volume"
     held: Recorded | None = None
     for recorded in events:
         who, when = person(recorded.cause.actor), times.at(recorded.time_ns)
@@ -59,7 +60,7 @@ def _sentences(log: Log, events: Sequence[Recorded], times: LocalTime) -> Iterat
             case snapshot.SnapshotRequested(spec=spec) if spec.source in ("", volume):
                 yield f"{who} asked for the snapshot {recorded.key}{'' if spec.source else ' from an archive'} {when}."
             case snapshot.SnapshotRequested(spec=spec):
-                yield f"{who} asked to give volume {volume} the files of {spec.source} {when}."
+                yield f"{who} asked to give {kind} {volume} the files of {spec.source} {when}."
             case snapshot.SnapshotSourceHeld():
                 held = recorded
             case snapshot.SnapshotSourceReleased() if held is not None:
@@ -71,6 +72,12 @@ def _sentences(log: Log, events: Sequence[Recorded], times: LocalTime) -> Iterat
             case snapshot.SnapshotFailed(error=error):
                 yield f"It failed: {error}."
             case snapshot.SnapshotSwapRequested(keep=True):
-                yield f"The volume's former data became the snapshot {recorded.key}."
+                yield f"The {kind}'s former data became the snapshot {recorded.key}."
+            case snapshot.SnapshotSwapFailed(error=error):
+                yield f"The restore got stuck {when}: {error}."
+            case snapshot.SnapshotSwapped() if kind == "folder":
+                yield f"The restore was completed {when}."
+            case snapshot.SnapshotSwapAbandoned():
+                yield f"The restore was given up {when}."
             case snapshot.SnapshotRemoveRequested():
                 yield f"{who} removed the snapshot {when}."

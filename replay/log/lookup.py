@@ -34,8 +34,8 @@ def find_stream(log: LogReader, reference: str) -> str | None:
     if log.is_of_cluster:
         return swarm_objects.find(log, reference)
     name = reference.removeprefix("/")
-    if "@" in name and any(log.history(f"snapshot:{name}")):
-        return f"snapshot:{name}"
+    if "@" in name and any(log.history(f"snapshot:{reference}")):
+        return f"snapshot:{reference}"
     container = owner_of(log, NameKind.CONTAINER, name)
     if container:
         return f"container:{container}"

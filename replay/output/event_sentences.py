@@ -247,6 +247,10 @@ def _own_sentence(event: Event) -> str:
             return "copied, and about to take the place of the volume's files"
         case snapshot.SnapshotSwapped():
             return "exchanged its files with the volume"
+        case snapshot.SnapshotSwapFailed():
+            return f"cannot overwrite its folder yet: {event.error}"
+        case snapshot.SnapshotSwapAbandoned():
+            return "leaves its folder half restored"
         # Deployments
         case deployment.DeploymentBegan(deployment=new):
             return f"deployment {new.number} began"

@@ -167,6 +167,8 @@ class Machine:
         self.parts: dict[str, dict[str, bytes]] = {}
         """Parts of builds: files by path."""
         self.snapshots: set[str] = set()
+        self.folder_identities: dict[str, str] = {}
+        """The bind folders that a test has replaced, by path."""
         self.swapped: set[str] = set()
         """The snapshots whose files were exchanged with those of a volume."""
         self.volumes: dict[str, bool] = {}

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 
 from engine.aggregates.values.container.dependencies import ON_UNHEALTHY_LABEL
-from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.network.port_holds import HOLD_LABEL
 from engine.aggregates.values.protection import KEEP_LABEL
 from engine.lib.errors import Reason, Rejected
@@ -34,12 +33,6 @@ def marked_paths(labels: Mapping[str, str]) -> list[str]:
     """Return the entries of a container's label `ishmael.snapshot`: paths in the container, or `ALL`."""
     entries = (entry.strip() for entry in labels.get(SNAPSHOT_LABEL, "").split(","))
     return list(dict.fromkeys(posixpath.normpath(entry) for entry in entries if entry not in ("", SKIP)))
-
-
-def marked_by_label(labels: Mapping[str, str], mounts: Iterable[MountPoint]) -> set[str]:
-    """Return the names of the volumes for which a container asks for snapshots."""
-    paths = set(marked_paths(labels))
-    return {point.name for point in mounts if point.type == "volume" and paths & {ALL, point.destination}}
 
 
 def check_volume_labels(labels: Mapping[str, str]) -> None:

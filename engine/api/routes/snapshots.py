@@ -18,6 +18,7 @@ from engine.drivers.interfaces.snapshots import Progress
 from engine.eventlog.store import StateStore
 from engine.lib.errors import most_relevant_error
 from engine.operations.volume.snapshots import SnapshotOperations
+from engine.planning.snapshot import chosen_sources, normalized
 from engine.reactors.retention import RetentionPolicy
 
 PROGRESS_INTERVAL_S = 0.5
@@ -34,7 +35,7 @@ def blueprint(store: StateStore, operations: SnapshotOperations, retention: Rete
     @routes.post("/snapshots/create")
     async def create() -> Response:
         query, cause = Query.of(request), cause_of(request)
-        volumes, warnings = operations.volumes_of(query.all("of"))
+        volumes, warnings = chosen_sources(query.all("of"), store.views)
 
         async def work(progress: Progress) -> object:
             created = await operations.create(volumes, query.text("name"), progress, cause)
@@ -55,21 +56,32 @@ def blueprint(store: StateStore, operations: SnapshotOperations, retention: Rete
 
     @routes.get("/snapshots/<reference>/export")
     async def export(reference: str) -> Response:
-        return await eager_raw_response(operations.export(snapshots.find(reference)), "application/x-tar")
+        return await eager_raw_response(operations.export(snapshots.find(_full(reference))), "application/x-tar")
+
+    @routes.get("/snapshots/<reference>/diff")
+    async def diff(reference: str) -> Response:
+        return await eager_raw_response(operations.changes(snapshots.find(_full(reference))), "application/x-ndjson")
 
     @routes.post("/snapshots/<reference>/import")
     async def import_archive(reference: str) -> Response:
-        created = await operations.import_archive(reference, request.body, cause_of(request))
+        created = await operations.import_archive(_full(reference), request.body, cause_of(request))
         return json_response({"Snapshot": created}, 201)
 
     @routes.delete("/snapshots/<reference>")
     async def remove(reference: str) -> Response:
+        reference = _full(reference)
         chosen = snapshots.matching(reference)
         await operations.remove(chosen, cause_of(request))
         await retention.note_removal(ObjectKind.SNAPSHOT, reference, cause_of(request))
         return json_response({"Snapshots": [state.reference for state in chosen]})
 
     return routes
+
+
+def _full(reference: str) -> str:
+    """Join `@NAME` with the parameter `folder`, whose slashes cannot stand in a route."""
+    folder = Query.of(request).text("folder")
+    return normalized(folder) + reference if folder else reference
 
 
 def _row(state: SnapshotState) -> dict[str, object]:

@@ -84,7 +84,8 @@ def _print_steps(result: Mapping[str, Any], *, is_done: bool) -> None:
     ]
     steps += [(action["Verb"], action["Object"]) for action in result["Actions"]]
     for snapshot in result["Restored"]:
-        steps.append(("restore", f"volume {snapshot['Volume']} to its state of {ago(snapshot['TakenAt']).lower()}"))
+        kind = "folder" if snapshot["Volume"].startswith("/") else "volume"
+        steps.append(("restore", f"{kind} {snapshot['Volume']} to its state of {ago(snapshot['TakenAt']).lower()}"))
     for verb, text in steps:
         past = "skipped" if verb == "skip" else verb.removesuffix("e") + "ed"
         print(f"  {past if is_done else verb} {printable(text)}")
@@ -118,7 +119,7 @@ PLUGIN = Command(
             "a number from --list, or a time such as 18:00 or '3h ago'; by default the last good deployment",
             "MOMENT",
         ),
-        Argument("--with-data", "also restore the volumes marked with the label ishmael.snapshot"),
+        Argument("--with-data", "also restore the volumes and folders marked with the label ishmael.snapshot"),
         Argument("-f --force", "do not ask before restoring data"),
         Argument("-d --detach", "do not wait until the containers are healthy, and keep them if they are not"),
         Argument("--dry-run", "only print what would change"),

@@ -1,4 +1,4 @@
-"""`docker snapshot`: snapshots of volumes (docs/guides/snapshots.md)."""
+"""`docker snapshot`: snapshots of volumes and folders (docs/guides/snapshots.md)."""
 
 from __future__ import annotations
 
@@ -22,14 +22,15 @@ CHUNK_BYTES = 1 << 20
 
 
 def _create(client: Client, arguments: Namespace) -> None:
-    result = follow_progress(client.messages("POST", "/snapshots/create", {"of": arguments.of, "name": arguments.name}))
+    query = {"of": list(map(_absolute, arguments.of)), "name": arguments.name}
+    result = follow_progress(client.messages("POST", "/snapshots/create", query))
     for warning in result["Warnings"]:
         print(f"WARNING: {printable(warning)}", file=sys.stderr)
-    print(*result["Snapshots"], sep="\n")
+    print(*map(printable, result["Snapshots"]), sep="\n")
 
 
 def _list(client: Client, arguments: Namespace) -> None:
-    snapshots = client.json("GET", "/snapshots", {"volume": arguments.volumes})
+    snapshots = client.json("GET", "/snapshots", {"volume": list(map(_absolute, arguments.volumes))})
     rows = [(f"{row['Volume']}@{row['Name']}", ago(row["CreatedAt"]), human_size(row["Size"])) for row in snapshots]
     if arguments.quiet:
         sys.stdout.writelines(f"{reference}\n" for reference, *_ in rows)
@@ -38,16 +39,22 @@ def _list(client: Client, arguments: Namespace) -> None:
 
 
 def _restore(client: Client, arguments: Namespace) -> None:
-    for row in follow_progress(client.messages("POST", "/snapshots/restore", {"snapshot": arguments.snapshots})):
+    query = {"snapshot": list(map(_absolute, arguments.snapshots))}
+    for row in follow_progress(client.messages("POST", "/snapshots/restore", query)):
         former = f" The former data is in {row['FormerData']}." if row["FormerData"] else ""
         print(f"Restored {row['Snapshot']}.{former}")
+
+
+def _diff(client: Client, arguments: Namespace) -> None:
+    for change in client.messages("GET", *_route(arguments.snapshot, "/diff")):
+        print(change["Kind"], printable(change["Path"]))
 
 
 def _remove(client: Client, arguments: Namespace) -> None:
     errors = []
     for reference in arguments.snapshots:
         try:
-            print(*client.json("DELETE", _path(reference))["Snapshots"], sep="\n")
+            print(*client.json("DELETE", *_route(reference))["Snapshots"], sep="\n")
         except CommandError as error:
             errors.append(str(error))
     if errors:
@@ -59,7 +66,7 @@ def _export(client: Client, arguments: Namespace) -> None:
         raise CommandError("Cannot write an archive to a terminal. Use -o, or redirect the output.")
     with (
         _replacing(arguments.output) if arguments.output else nullcontext(sys.stdout.buffer) as output,
-        client.request("GET", f"{_path(arguments.snapshot)}/export") as response,
+        client.request("GET", *_route(arguments.snapshot, "/export")) as response,
     ):
         while chunk := response.read1(CHUNK_BYTES):
             output.write(chunk)
@@ -70,7 +77,7 @@ def _import(client: Client, arguments: Namespace) -> None:
         raise CommandError("Cannot read an archive from a terminal. Use -i, or redirect the input.")
     with open(arguments.input, "rb") if arguments.input else nullcontext(sys.stdin.buffer) as archive:
         chunks = iter(partial(archive.read, CHUNK_BYTES), b"")
-        print(client.json("POST", f"{_path(arguments.snapshot)}/import", body=chunks)["Snapshot"])
+        print(client.json("POST", *_route(arguments.snapshot, "/import"), body=chunks)["Snapshot"])
 
 
 @contextmanager
@@ -91,8 +98,18 @@ def _replacing(path: str) -> Iterator[IO[bytes]]:
         raise
 
 
-def _path(reference: str) -> str:
-    return f"/snapshots/{quote(reference, safe='@')}"
+def _absolute(name: str) -> str:
+    """Complete the path of a folder, with or without `@NAME`. No volume or container has a slash in its name."""
+    return os.path.abspath(name) if "/" in name else name
+
+
+def _route(reference: str, verb: str = "") -> tuple[str, dict[str, str]]:
+    """Return the path and the query of a request about one snapshot."""
+    folder, at, name = _absolute(reference).rpartition("@")
+    if "/" in reference and not at:
+        raise CommandError(f"Specify the snapshot as {reference}@NAME.")
+    reference, query = (f"@{name}", {"folder": folder}) if "/" in folder else (reference, {})
+    return f"/snapshots/{quote(reference, safe='@')}{verb}", query
 
 
 def _references(client: Client) -> list[str]:
@@ -103,18 +120,23 @@ def _volumes_and_containers(client: Client) -> list[str]:
     return [*volume_names(client), *container_names(client)]
 
 
-_SNAPSHOTS = Argument("snapshots", "VOLUME@NAME, or @NAME for all volumes", "SNAPSHOT", "+", _references)
+_SNAPSHOTS = Argument("snapshots", "VOLUME@NAME, FOLDER@NAME, or @NAME for all", "SNAPSHOT", "+", _references)
+_SNAPSHOT = Argument("snapshot", "VOLUME@NAME or FOLDER@NAME", "SNAPSHOT", complete=_references)
 PLUGIN = Command(
     "snapshot",
-    "Manage snapshots of volumes",
+    "Manage snapshots of volumes and folders",
     subcommands=(
         Command(
             "create",
-            "Take snapshots of volumes, all at one moment",
+            "Take snapshots of volumes and folders, all at one moment",
             _create,
             (
                 Argument(
-                    "of", "a volume, or a container for all of its volumes", "OBJECT", "+", _volumes_and_containers
+                    "of",
+                    "a volume, the path of a folder, or a container for its volumes and marked folders",
+                    "OBJECT",
+                    "+",
+                    _volumes_and_containers,
                 ),
                 Argument("--name", "the name of the snapshots (default: the time in UTC)", "NAME"),
             ),
@@ -124,18 +146,23 @@ PLUGIN = Command(
             "List snapshots",
             _list,
             (
-                Argument("volumes", "only for these volumes or containers", "OBJECT", "*", _volumes_and_containers),
+                Argument(
+                    "volumes", "only for these volumes, folders or containers", "OBJECT", "*", _volumes_and_containers
+                ),
                 Argument("-q --quiet", "print only the names"),
             ),
         ),
-        Command("restore", "Restore volumes, and save their current data as snapshots", _restore, (_SNAPSHOTS,)),
+        Command(
+            "restore", "Restore volumes or folders, and save their current data as snapshots", _restore, (_SNAPSHOTS,)
+        ),
+        Command("diff", "List the files that have changed since a snapshot", _diff, (_SNAPSHOT,)),
         Command("rm", "Remove snapshots", _remove, (_SNAPSHOTS,)),
         Command(
             "export",
             "Write a snapshot as a tar archive",
             _export,
             (
-                Argument("snapshot", "VOLUME@NAME", "SNAPSHOT", complete=_references),
+                _SNAPSHOT,
                 Argument("-o --output", "write to a file instead of standard output", "FILE"),
             ),
         ),

@@ -1,4 +1,4 @@
-"""The interface to the files of snapshots of volumes."""
+"""The interface to the files of snapshots of volumes and folders."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import NamedTuple, Protocol
 
+from engine.aggregates.snapshot import Folder
 from engine.aggregates.values.ids import VolumeName
 
 Freeze = Callable[[], AbstractAsyncContextManager[None]]
@@ -14,14 +15,15 @@ Freeze = Callable[[], AbstractAsyncContextManager[None]]
 
 
 class TreeCopy(NamedTuple):
-    """A new snapshot and its source, which is either a volume or another snapshot.
+    """A new snapshot and its source, which is a volume, a folder or another snapshot.
 
     Attributes:
+        from_snapshot_id: Without `source`, the snapshot to copy. For a folder, one that shares its unchanged files.
         limit_bytes: The quota of the copy, for a volume that will get it; 0 for none.
     """
 
     snapshot_id: str
-    from_volume: VolumeName | None = None
+    source: VolumeName | Folder | None = None
     from_snapshot_id: str = ""
     limit_bytes: int = 0
 
@@ -41,6 +43,18 @@ class SnapshotReader(Protocol):
         """Yield a snapshot as a tar archive."""
         ...
 
+    def changes(self, snapshot_id: str, present: VolumeName | Folder) -> AsyncGenerator[bytes, None]:
+        """Yield lines of JSON with the `Kind` (A, C or D) and the `Path` of what has changed since a snapshot."""
+        ...
+
+    async def find_folder(self, path: str) -> Folder:
+        """Return the folder at a normalized path. The error is NOT_FOUND, or INVALID if it cannot have snapshots."""
+        ...
+
+    async def real_path(self, path: str) -> str:
+        """Return a path of the host with its symbolic links resolved."""
+        ...
+
 
 class SnapshotFiles(SnapshotReader, Protocol):
     """The files of snapshots, by their ids. Methods raise DriverError, and what they have written is durable."""
@@ -58,7 +72,8 @@ class SnapshotFiles(SnapshotReader, Protocol):
             The size of each snapshot's files, in bytes.
 
         Raises:
-            DriverError: DISK_FULL before anything is copied, if the copies cannot fit.
+            DriverError: DISK_FULL before anything is copied, if the copies cannot fit. INVALID if a folder is
+                too large, or no longer has its identity.
         """
         ...
 
@@ -68,6 +83,10 @@ class SnapshotFiles(SnapshotReader, Protocol):
 
     async def swap(self, snapshot_id: str, volume: VolumeName, *, back: bool = False) -> None:
         """Exchange the files of a new snapshot and of a volume in one step, or with `back` reverse that. Idempotent."""
+        ...
+
+    async def restore_folder(self, snapshot_id: str, folder: Folder) -> None:
+        """Make a folder equal to a snapshot, in place, unless it has another identity. Repeat it after a failure."""
         ...
 
     async def discard(self, snapshot_id: str) -> None:

@@ -59,6 +59,8 @@ _FSCONFIG_SET_FLAG = 0
 _FSCONFIG_SET_STRING = 1
 _FSCONFIG_CMD_CREATE = 6
 _MOVE_MOUNT_F_EMPTY_PATH = 4
+_AT_SYMLINK_NOFOLLOW = 0x100
+_STATX_INO, _STATX_BTIME = 0x100, 0x800
 _AT_FDCWD = -100
 _RENAME_NOREPLACE = 1
 _RENAME_EXCHANGE = 2
@@ -106,6 +108,14 @@ def openat2(dir_fd: int, path: bytes, flags: int, *, mode: int = 0, resolve: int
         if ctypes.get_errno() not in (errno.EAGAIN, errno.EINTR):
             break
     return _check(-1, os.fsdecode(path))
+
+
+def identity_of(path: str) -> str:
+    """Return a file's inode number and time of birth, if it has one. Unlike device numbers, they outlast a boot."""
+    status = ctypes.create_string_buffer(256)
+    _check(_libc.statx(_AT_FDCWD, os.fsencode(path), _AT_SYMLINK_NOFOLLOW, _STATX_INO | _STATX_BTIME, status), path)
+    mask, inode, seconds, nanoseconds = struct.unpack_from("=I28xQ40xqI", status)
+    return f"{inode} {seconds}.{nanoseconds:09}" if mask & _STATX_BTIME else str(inode)
 
 
 def exchange(first: str, second: str) -> None:

@@ -7,7 +7,8 @@ runs. See docs/internals/decisions/0037-deployments-are-recorded-when-they-begin
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from itertools import islice
 
 from msgspec.structs import replace
@@ -135,7 +136,9 @@ class DeploymentHistory:
             return False
         containers = self._containers(starting.scope)
         marked = {name for state in containers for name in member_of(state, self._store.views).marked}
-        is_written = any(state.alive and writes_to(state, name) for state in containers for name in marked)
+        is_written = any(
+            state.alive and writes_to(state, name, self._store.views) for state in containers for name in marked
+        )
         return not is_written and any(state.container_id not in known for state in containers)
 
     def _continues(self, history: HistoryState, members: Sequence[Member], cause: Cause) -> bool:
@@ -178,6 +181,8 @@ class DeploymentHistory:
             if is_undo:
                 new = replace(new, lineage=earlier.lineage, verdict=earlier.inherited_verdict)
         volumes = data_of(history.current, new.marked, store.views) if history.deployments and with_data else []
+        with _before_update():
+            volumes = await self._snapshots.existing(volumes, required=new.marked)
         if not volumes:
             await store.log.execute(BeginDeployment(scope=scope, deployment=new), cause=cause)
             return
@@ -188,12 +193,8 @@ class DeploymentHistory:
             deployment = replace(new, began_at=store.clock.now_ns())
             return (BeginDeployment(scope=scope, deployment=deployment, snapshots=references),)
 
-        try:
+        with _before_update():
             await self._snapshots.create(volumes, name, Progress(), cause, SnapshotTerms(keep_for_ns=0, commands=begin))
-        except (Rejected, DriverError) as error:
-            remedy = f"to start without one, give the container the label {SNAPSHOT_LABEL}={SKIP}"
-            message = f"cannot take a snapshot before the update: {error.message}; {remedy}"
-            raise Rejected(Reason.SYSTEM, message) from error
 
     def _containers(self, scope: str) -> list[ContainerState]:
         """Return the containers of a scope, without those whose removal is decided, even if it is not committed."""
@@ -277,6 +278,15 @@ class DeploymentHistory:
             scope, staying, replace(last.by, actor=OBSERVER.actor), with_data=not any(map(_skips_snapshot, containers))
         )
         return None
+
+
+@contextmanager
+def _before_update() -> Iterator[None]:
+    try:
+        yield
+    except (Rejected, DriverError) as error:
+        remedy = f"to start without one, give the container the label {SNAPSHOT_LABEL}={SKIP}"
+        raise Rejected(Reason.SYSTEM, f"cannot take a snapshot before the update: {error.message}; {remedy}") from error
 
 
 def _skips_snapshot(state: ContainerState) -> bool:

@@ -247,6 +247,9 @@ class RollbackOperations:
         actions = changes.actions(rollback, removals, running, views, store.vault.decrypt_if_possible)
         if not actions and not restored:
             raise Rejected(Reason.CONFLICT, "its containers are running already")
+        await self._snapshots.check_folders(
+            restored, {each.container_id for each in (*rollback.wanted, *rollback.former)}
+        )
         self._check_other_containers(rollback, running)
         starting = {state.container_id: state for state in running if is_stopped(state) or state in removals.stop}
         await self._host.check_binds_and_devices(list(starting.values()))

@@ -209,7 +209,7 @@ class RollbackWorkflow:
             if volume.name not in rollback.restored_volumes and not views.snapshots.ready(f"{volume.name}@{name}")
         ]
         try:
-            if volumes:
+            if volumes := await self._snapshots.existing(volumes):
                 await self._snapshots.create(
                     volumes, name, Progress(), _cause(rollback), SnapshotTerms(REPLACED_DATA_NS)
                 )

@@ -1,4 +1,4 @@
-"""Creates, restores, clones, exports, imports and removes snapshots of volumes.
+"""Creates, restores, clones, exports, imports and removes snapshots of volumes and folders.
 
 A request has the reactor make the copy in the request's own task, so a client that disconnects cancels it. Swaps,
 removals and the clean-up after a failure follow the log (reactors/volume/snapshots.py).
@@ -6,8 +6,10 @@ removals and the clean-up after a failure follow the log (reactors/volume/snapsh
 
 from __future__ import annotations
 
+import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
+from itertools import combinations
 from typing import NamedTuple
 
 import trio
@@ -16,14 +18,19 @@ from engine.aggregates.catalog import SNAPSHOT, VOLUME
 from engine.aggregates.decider import Cause, Command
 from engine.aggregates.snapshot import (
     CreateSnapshot,
+    Folder,
     RemoveSnapshot,
     ReportSnapshotCreated,
     ReportSnapshotFailed,
+    ReportSourceReleased,
     SnapshotSpec,
     SnapshotState,
     SnapshotStatus,
     SwapSnapshot,
     SwapSnapshotBack,
+    is_folder,
+    overlap,
+    volume_of,
 )
 from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.values.volume.drivers import LOCAL
@@ -31,21 +38,24 @@ from engine.aggregates.volume import CreateVolume, VolumeState, VolumeStatus
 from engine.drivers.interfaces.snapshots import Progress, SnapshotReader
 from engine.drivers.interfaces.volume import VolumeReader
 from engine.eventlog.store import StateStore
-from engine.lib.errors import DriverError, Reason, Rejected
-from engine.planning import transactions
+from engine.lib.errors import DriverError, ErrorKind, Reason, Rejected
+from engine.planning.container.status import is_stopped
 from engine.planning.snapshot import (
+    bound_folder,
     check_own_files,
     check_snapshot_name,
-    has_own_files,
-    no_snapshots_of,
+    normalized,
+    sources_of,
     timestamp_of,
     unused_name,
 )
-from engine.reactors.volume.freezing import users_of
+from engine.reactors.volume.freezing import check_restored, users_of
 from engine.reactors.volume.snapshots import SnapshotReactor
 
+logger = logging.getLogger("ishmael.snapshots")
+
 _ENDING = (SnapshotStatus.ABANDONED, SnapshotStatus.REMOVING)
-_Source = VolumeState | SnapshotState
+_Source = VolumeState | Folder | SnapshotState
 
 
 class SnapshotTerms(NamedTuple):
@@ -64,7 +74,10 @@ _MANUAL = SnapshotTerms()
 
 
 class SnapshotOperations:
-    """The life cycle of snapshots. Methods raise Rejected and DriverError, and have then changed nothing."""
+    """The life cycle of snapshots. Methods raise Rejected and DriverError, and have then changed nothing.
+
+    The exception is a folder that cannot be overwritten: its restore stays open, and the error says so.
+    """
 
     def __init__(
         self, store: StateStore, reactor: SnapshotReactor, files: SnapshotReader, volumes: VolumeReader
@@ -74,46 +87,69 @@ class SnapshotOperations:
         self._files = files
         self._volumes = volumes
 
-    def volumes_of(self, names: Iterable[str]) -> tuple[list[VolumeState], list[str]]:
-        """Return the volumes that names of volumes or containers stand for, and a warning for each that is left out."""
-        views = self._store.views
-        volumes: dict[str, VolumeState] = {}
-        for name in names:
-            if (volume := views.volumes.get(name)) is not None:
-                check_own_files(volume)
-                volumes[name] = volume
-                continue
-            try:
-                mounts = views.containers.find(name).mounts
-            except Rejected as error:
-                if error.reason is not Reason.NOT_FOUND:
-                    raise
-                raise Rejected(Reason.NOT_FOUND, f"no such volume or container: {name}") from error
-            volumes |= {used: views.volumes.find(used) for used in transactions.volume_names(mounts)}
-        warnings = [no_snapshots_of(volume) for volume in volumes.values() if not has_own_files(volume)]
-        if len(warnings) == len(volumes):
-            raise Rejected(Reason.INVALID, "; ".join(warnings) or "specify a volume, or a container that has one")
-        return [volumes[name] for name in sorted(volumes) if has_own_files(volumes[name])], warnings
-
     def listed(self, names: Collection[str]) -> list[SnapshotState]:
-        """Return the snapshots of these volumes and of these containers' volumes; without names, all."""
+        """Return the snapshots of these volumes and folders, and of those of these containers; without names, all."""
         views = self._store.views
-        volumes = set(names)
+        volumes = {
+            normalized(name) if is_folder(name) else bound_folder(views.volumes.get(name)) or name for name in names
+        }
         for name in names:
             if views.volumes.get(name) is None:
                 with suppress(Rejected):  # It may be a removed volume.
-                    volumes.update(transactions.volume_names(views.containers.find(name).mounts))
+                    volumes.update(sources_of(views.containers.find(name), views))
         return [state for state in views.snapshots.all_ready() if not names or state.volume in volumes]
+
+    async def existing(
+        self, sources: Iterable[VolumeState | Folder], required: Collection[str] = ()
+    ) -> list[VolumeState | Folder]:
+        """Leave out the folders that do not exist, and those that cannot have snapshots unless they are required."""
+        found: list[VolumeState | Folder] = []
+        for source in sources:
+            try:
+                found.append(await self._identified(source))
+            except DriverError as error:
+                if error.kind is not ErrorKind.NOT_FOUND and source.name in required:
+                    raise
+                logger.warning("%s gets no snapshot: %s", source.name, error.message)
+        return found
+
+    async def check_folders(self, snapshots: Iterable[SnapshotState], own: Collection[str] = ()) -> None:
+        """Raise Rejected unless the folders of these snapshots can be restored once the containers `own` have stopped.
+
+        Unlike the checks during a restore, this also finds writers that reach a folder through a symbolic link.
+        """
+        views = self._store.views
+        for folder in filter(None, (snapshot.folder for snapshot in snapshots)):
+            await self._check_same(folder)
+            for other in views.containers:
+                if other.container_id not in own and not is_stopped(other):
+                    for path in filter(is_folder, sources_of(other, views, writable=True)):
+                        if overlap(await self._files.real_path(path), folder.name):
+                            raise _in_use(folder.name, other.name)
+
+    async def changes(self, snapshot: SnapshotState) -> AsyncGenerator[bytes, None]:
+        """Yield a line of JSON for each file that has changed since a snapshot."""
+        if snapshot.folder is None:
+            check_own_files(self._store.views.volumes.find(snapshot.volume))
+        else:
+            await self._check_same(snapshot.folder)
+        async with aclosing(
+            self._files.changes(snapshot.spec.snapshot_id, snapshot.folder or snapshot.volume)
+        ) as lines:
+            async for chunk in lines:
+                yield chunk
+        self._check_sources([snapshot])
 
     async def create(
         self,
-        volumes: Sequence[VolumeState],
+        volumes: Sequence[VolumeState | Folder],
         name: str,
         progress: Progress,
         cause: Cause,
         terms: SnapshotTerms = _MANUAL,
     ) -> list[str]:
-        """Take snapshots of volumes at one moment, and return their references. Without a name, it is the time."""
+        """Take snapshots at one moment, and return their references. Without a name, it is the time."""
+        volumes = [await self._identified(each) for each in volumes]
         name = name or self.new_name("", [volume.name for volume in volumes])
         check_snapshot_name(name)
         requests = [self._request(f"{volume.name}@{name}", volume, volume, terms) for volume in volumes]
@@ -138,7 +174,7 @@ class SnapshotOperations:
         stop_users: Callable[[], Awaitable[None]] | None = None,
         terms: SnapshotTerms = _MANUAL,
     ) -> dict[VolumeName, str]:
-        """Put volumes back to snapshots, all or none. A volume that does not exist is created.
+        """Put volumes and folders back to snapshots, all or none. A volume that does not exist is created.
 
         Args:
             snapshots: The snapshots to restore, at most one for each volume.
@@ -153,10 +189,11 @@ class SnapshotOperations:
         """
         store = self._store
         names = [snapshot.volume for snapshot in snapshots]
-        if not names or len(set(names)) < len(names):
-            raise Rejected(Reason.INVALID, "specify only one snapshot for each volume")
+        if not names or any(overlap(*pair) for pair in combinations(names, 2)):
+            raise Rejected(Reason.INVALID, "specify only one snapshot for each volume or folder")
         if stop_users is None:
             self._check_unused(names)
+            await self.check_folders(snapshots)
         volumes = {name: volume for name in names if (volume := store.views.volumes.get(name)) is not None}
         for volume in volumes.values():
             check_own_files(volume)
@@ -165,22 +202,39 @@ class SnapshotOperations:
             self._request(f"{snapshot.volume}@{keep_as}", snapshot, volumes.get(snapshot.volume, snapshot), terms)
             for snapshot in snapshots
         ]
+        of_folders = [request for request in requests if is_folder(request.reference)]
+        of_volumes = [request for request in requests if request not in of_folders]
         async with self._begun(requests, cause):
-            await self._reactor.copy(requests, snapshots, progress, cause, with_limits=True)
-            sizes = await self._volumes.usages(list(volumes))
+            if sources := [snapshot for snapshot in snapshots if snapshot.folder is None]:
+                await self._reactor.copy(of_volumes, sources, progress, cause, with_limits=True)
+            sizes = dict(await self._volumes.usages(list(volumes)))
             if stop_users is not None:
                 await stop_users()
-            self._check_sources([*snapshots, *volumes.values()])
-            self._check_unused(names)
-            new_volumes = [self.volume_for(snapshot) for snapshot in snapshots if snapshot.volume not in volumes]
-            await self._swap(requests, new_volumes, sizes, cause, *terms.commands())
-        return {name: f"{name}@{keep_as}" for name in volumes}
+                await self.check_folders(snapshots)
+            async with self._reactor.freezer.holding(of_folders, cause):
+                self._check_unused(names)
+                sizes.update(
+                    zip(filter(is_folder, names), await self._reactor.save_folders(of_folders, progress), strict=True)
+                )
+                self._check_sources([*snapshots, *volumes.values()])
+                self._check_unused(names)
+                new_volumes = [self.volume_for(snapshot) for snapshot in sources if snapshot.volume not in volumes]
+                releases = [ReportSourceReleased(reference=request.reference) for request in of_folders]
+                await self._swap(requests, new_volumes, sizes, cause, *releases, *terms.commands())
+            await self._wait_for_swaps(requests)
+        return {name: f"{name}@{keep_as}" for name in names if name in volumes or is_folder(name)}
 
     async def swap_back(self, references: Sequence[str], cause: Cause) -> None:
-        """Take a restore back without a copy, given the snapshots that got the replaced data. Idempotent."""
+        """Take a restore back, given the snapshots that got the replaced data. Idempotent."""
         store = self._store
         await self._wait_while(references, (SnapshotStatus.SWAPPING,))
-        snapshots = list(map(store.views.snapshots.find, references))
+        snapshots = [store.views.snapshots.find(each) for each in references if not is_folder(each)]
+        if folders := [store.views.snapshots.find(each) for each in references if is_folder(each)]:
+            keep_as, terms = f"{folders[0].name}-failed", SnapshotTerms(folders[0].spec.keep_for_ns)
+            replaced = [f"{each.volume}@{keep_as}" for each in folders]
+            await self._wait_while(replaced, set(SnapshotStatus) - {SnapshotStatus.ABSENT, SnapshotStatus.READY})
+            if not any(map(store.views.snapshots.ready, replaced)):
+                await self.restore(folders, Progress(), cause, keep_as=keep_as, terms=terms)
         sizes = await self._volumes.usages([snapshot.volume for snapshot in snapshots])
         self._check_unused(snapshot.volume for snapshot in snapshots if not snapshot.is_swapped_back)
         commands = [
@@ -205,6 +259,7 @@ class SnapshotOperations:
             await self._reactor.copy([request], [source], Progress(), cause, with_limits=True)
             self._check_sources([source])
             await self._swap([request], [volume], {}, cause)
+            await self._wait_for_swaps([request])
 
     async def export(self, snapshot: SnapshotState) -> AsyncGenerator[bytes, None]:
         """Yield a tar archive. It ends with an error if the snapshot was removed meanwhile, and may lack files."""
@@ -243,12 +298,19 @@ class SnapshotOperations:
 
     def _request(self, reference: str, source: _Source, settings: _Source, terms: SnapshotTerms) -> CreateSnapshot:
         """Return the command for a copy of `source`, with the labels and the limit of `settings`."""
+        if isinstance(settings, SnapshotState):
+            labels, limit, identity = settings.spec.labels, settings.spec.limit, settings.spec.identity
+        elif isinstance(settings, VolumeState):
+            labels, limit, identity = settings.labels, settings.local_options.get("size", ""), ""
+        else:
+            labels, limit, identity = {}, "", settings.identity
         spec = SnapshotSpec(
             snapshot_id=self._store.entropy.hex_id(),
-            source=source.name if isinstance(source, VolumeState) else source.reference,
-            labels=settings.labels if isinstance(settings, VolumeState) else settings.spec.labels,
-            limit=settings.local_options.get("size", "") if isinstance(settings, VolumeState) else settings.spec.limit,
+            source=source.reference if isinstance(source, SnapshotState) else source.name,
+            labels=labels,
+            limit=limit,
             keep_for_ns=terms.keep_for_ns,
+            identity=identity,
         )
         return CreateSnapshot(reference=reference, at=self._store.clock.now_ns(), spec=spec)
 
@@ -281,6 +343,14 @@ class SnapshotOperations:
                 await store.record_outcome(*failures, cause=cause)
             raise
 
+    async def _identified(self, source: VolumeState | Folder) -> VolumeState | Folder:
+        return await self._files.find_folder(source.name) if isinstance(source, Folder) else source
+
+    async def _check_same(self, folder: Folder) -> None:
+        if await self._files.find_folder(folder.name) != folder:
+            reason = "it was created again, or its file system is not mounted"
+            raise Rejected(Reason.CONFLICT, f"folder {folder.name} is not the one of the snapshot: {reason}")
+
     def _check_sources(self, sources: Iterable[_Source]) -> None:
         """Raise Rejected if one was removed, because its files may have been deleted while they were read."""
         newest = self._store.log.newest
@@ -289,13 +359,13 @@ class SnapshotOperations:
                 volume = newest(VOLUME, source.name)
                 if (volume.status, volume.created_at) != (VolumeStatus.READY, source.created_at):
                     raise Rejected(Reason.CONFLICT, f"volume {source.name} was removed during the request")
-            elif newest(SNAPSHOT, source.reference) != source:
+            elif isinstance(source, SnapshotState) and newest(SNAPSHOT, source.reference) != source:
                 raise Rejected(Reason.CONFLICT, f"snapshot {source.reference} was removed during the request")
 
     def _check_unused(self, volumes: Iterable[str]) -> None:
         for volume, user in users_of(self._store, volumes):
             if user.alive or user.starting:
-                raise Rejected(Reason.CONFLICT, f"volume {volume} is in use: stop container {user.name} first")
+                raise _in_use(volume, user.name)
 
     async def _swap(
         self,
@@ -305,7 +375,7 @@ class SnapshotOperations:
         cause: Cause,
         *more: Command,
     ) -> None:
-        """Create the new volumes, give all volumes their copies, and wait for that. It decides before it awaits."""
+        """Create the new volumes, and request that all get their copies. It decides before it awaits."""
         store = self._store
         created = {volume.name for volume in new_volumes}
         for name in sorted(created):
@@ -314,14 +384,25 @@ class SnapshotOperations:
         commands: list[Command] = [*new_volumes, *more]
         now_ns = store.clock.now_ns()
         for request in requests:
-            name = VolumeName(request.reference.partition("@")[0])
+            name = volume_of(request.reference)
             size = sizes.get(name, 0)
             commands.append(
                 SwapSnapshot(reference=request.reference, at=now_ns, size_bytes=size, keep=name not in created)
             )
         await store.log.execute(*commands, cause=cause)
-        await self._wait_while((request.key for request in requests), (SnapshotStatus.SWAPPING,))
+
+    async def _wait_for_swaps(self, requests: Iterable[CreateSnapshot]) -> None:
+        def has_ended(state: SnapshotState) -> bool:
+            return state.status is not SnapshotStatus.SWAPPING or bool(state.error)
+
+        for request in requests:
+            check_restored(await self._store.pump.until(SNAPSHOT, request.key, has_ended))
 
     async def _wait_while(self, references: Iterable[str], statuses: Collection[SnapshotStatus]) -> None:
         for reference in references:
             await self._store.pump.until(SNAPSHOT, reference, lambda state: state.status not in statuses)
+
+
+def _in_use(name: str, container: str) -> Rejected:
+    kind = "folder" if is_folder(name) else "volume"
+    return Rejected(Reason.CONFLICT, f"{kind} {name} is in use: stop container {container} first")

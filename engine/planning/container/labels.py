@@ -19,12 +19,12 @@ def label_warnings(config: ContainerConfig, host: HostConfig, mounts: Sequence[M
     yield from unknown_label_warnings(labels)
     if is_one_off(labels):  # It has the labels of its service, but not the ports.
         return
-    volume_paths = {point.destination for point in mounts if point.type == "volume"}
-    valid = {ALL, *volume_paths} if volume_paths else set()
+    valid = {point.destination for point in mounts if point.type == "volume" or (point.type == "bind" and point.rw)}
+    valid.update(ALL for point in mounts if point.type == "volume")
     if unmatched := [path for path in marked_paths(labels) if path not in valid]:
         yield (
             f"The label {SNAPSHOT_LABEL} has no effect for {', '.join(unmatched)}. It takes the paths at which the "
-            f"container mounts volumes, or `{ALL}`. Bind mounts get no snapshots."
+            f"container mounts volumes or writable folders, or `{ALL}` for all of its volumes."
         )
     test = config.healthcheck.test if config.healthcheck else None
     if labels.get(ON_UNHEALTHY_LABEL) == "restart" and (not test or test[0] == "NONE"):

@@ -9,6 +9,7 @@ import msgspec
 
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.deployment import Activity, Member, Rollback
+from engine.aggregates.snapshot import is_within
 from engine.aggregates.values.container.compose import COMPOSE, CONFIG_HASH_LABEL, project_of
 from engine.aggregates.values.encrypted import Decrypt
 from engine.aggregates.values.ids import ANONYMOUS_VOLUME, short
@@ -17,7 +18,7 @@ from engine.lib.errors import Rejected
 from engine.planning.container.status import is_stopped
 from engine.planning.rollback.members import last_state
 from engine.planning.rollback.steps import Removals, changed_networks
-from engine.planning.snapshot import has_own_files, no_snapshots_of
+from engine.planning.snapshot import has_own_files, no_snapshots_of, source_of
 from engine.projections.views import Views
 
 ADDED, REMOVED = "added", "removed"
@@ -107,7 +108,8 @@ def _unrestored_mounts(containers: Iterable[ContainerState], restored: Collectio
     """Yield a sentence for each writable mount whose data a rollback with data does not restore."""
     for state in containers:
         for point in state.mounts:
-            if not point.rw or point.type not in ("bind", "volume") or point.name in restored:
+            source = source_of(point, views)
+            if not point.rw or not source or any(is_within(source, name) for name in restored):
                 continue
             if point.type == "bind":
                 reason = f"it is a bind mount of {point.source}"

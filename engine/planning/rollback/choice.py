@@ -8,10 +8,12 @@ from msgspec.structs import replace
 
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.deployment import Activity, Deployment, HistoryState, Rollback
+from engine.aggregates.snapshot import is_folder, volume_of
 from engine.aggregates.values.labels import SNAPSHOT_LABEL
 from engine.lib.errors import Reason, Rejected
-from engine.planning.rollback.members import member_of, revised
+from engine.planning.rollback.members import last_state, member_of, revised
 from engine.planning.rollback.targets import best, predecessors
+from engine.planning.snapshot import sources_of
 from engine.projections.views import Views
 
 
@@ -69,10 +71,11 @@ def rollback_to(
     states = list({state.container_id: state for state in (*present, *renamed)}.values())
     former = revised((member_of(state, views, Activity.STOPPED) for state in states), states, {})
     staying = (member for member in former if role and member.role != role)
-    restore = tuple(each for each in target.snapshots if not role or each.partition("@")[0] in chosen[0].volumes)
+    mounted = sources_of(last, views) if (last := last_state(chosen[0].container_id, views)) else []
+    restore = tuple(each for each in target.snapshots if not role or volume_of(each) in (*mounted, *chosen[0].volumes))
     if with_data and not restore:
         if not any(member.marked for member in chosen):
-            reason = f"the label {SNAPSHOT_LABEL} marked none of its volumes"
+            reason = f"the label {SNAPSHOT_LABEL} marked none of its volumes or folders"
         elif target.ended_at:
             reason = "its snapshot was skipped, or its volumes were removed first (see `docker undo --list`)"
         else:
@@ -81,4 +84,5 @@ def rollback_to(
     rollback = Rollback(
         to=target.number, wanted=(*chosen, *staying), former=former, restore=restore if with_data else ()
     )
-    return replace(rollback, new_volumes=tuple(filter(views.volumes.is_gone, rollback.restored_volumes)))
+    gone = (name for name in rollback.restored_volumes if not is_folder(name) and views.volumes.is_gone(name))
+    return replace(rollback, new_volumes=tuple(gone))

@@ -9,14 +9,14 @@ from msgspec.structs import replace
 from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.deployment import Activity, Deployment, Member, Verdict
+from engine.aggregates.snapshot import Folder
 from engine.aggregates.values.container.compose import SERVICE_LABEL, depends_on
 from engine.aggregates.values.container.dependencies import Need
 from engine.aggregates.values.ids import VolumeName
-from engine.aggregates.values.labels import ON_REPLACE, SNAPSHOT_LABEL, marked_by_label
 from engine.aggregates.values.network.endpoints import NetworkAttachment
 from engine.aggregates.volume import VolumeState
 from engine.planning.container.status import has_completed, is_stopped
-from engine.planning.snapshot import has_own_files
+from engine.planning.snapshot import has_own_files, marked_sources, outermost_folders
 from engine.planning.transactions import volume_names
 from engine.projections.views import Views
 
@@ -31,8 +31,6 @@ def last_state(container_id: str, views: Views) -> ContainerState | None:
 
 def member_of(state: ContainerState, views: Views, activity: Activity = Activity.SERVICE) -> Member:
     volumes = list(filter(None, map(views.volumes.get, volume_names(state.mounts))))
-    marked = marked_by_label(state.config.labels or {}, state.mounts)
-    marked.update(volume.name for volume in volumes if volume.labels.get(SNAPSHOT_LABEL) == ON_REPLACE)
     return Member(
         container_id=state.container_id,
         name=state.name,
@@ -43,7 +41,7 @@ def member_of(state: ContainerState, views: Views, activity: Activity = Activity
         images=(state.image_id, *(point.image_id for point in state.mounts if point.image_id)),
         networks=tuple(_resolved(attachment, views) for attachment in state.networks),
         volumes={volume.name: volume.created_at for volume in volumes},
-        marked=tuple(volume.name for volume in volumes if volume.name in marked),
+        marked=tuple(map(VolumeName, marked_sources(state, views))),
     )
 
 
@@ -127,12 +125,13 @@ def _jobs(containers: Sequence[ContainerState], services: Collection[str] = ()) 
     }
 
 
-def data_of(ending: Deployment, also_marked: Iterable[VolumeName], views: Views) -> list[VolumeState]:
-    """Return the volumes to snapshot at the end of a deployment. One that was created anew does not have its data."""
+def data_of(ending: Deployment, also_marked: Iterable[VolumeName], views: Views) -> list[VolumeState | Folder]:
+    """Return what to snapshot at the end of a deployment. A volume that was created anew does not have its data."""
+    marked = ending.marked.union(also_marked)
     used = {name: created_at for member in ending.members for name, created_at in member.volumes.items()}
-    return [
+    return outermost_folders(marked) + [
         volume
-        for volume in map(views.volumes.get, sorted(ending.marked.union(also_marked)))
+        for volume in map(views.volumes.get, sorted(marked))
         if volume is not None and has_own_files(volume)
         if (volume.created_at == used[volume.name] if volume.name in used else volume.created_at <= ending.began_at)
     ]

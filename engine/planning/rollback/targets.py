@@ -6,6 +6,7 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from engine.aggregates.deployment import Deployment, DropDeployment, HistoryState, Member, Verdict
 from engine.aggregates.kept import KeptState, ObjectKind
+from engine.aggregates.snapshot import is_folder, volume_of
 from engine.config.daemon import DaemonConfig
 from engine.planning.undo.limits import sizes_of
 from engine.projections.views import Views
@@ -63,7 +64,7 @@ def expiry_of(history: HistoryState, views: Views, config: DaemonConfig) -> int 
     if last is None:
         return 0
     target = best(predecessors(history)) if history.current.verdict is Verdict.FAILED else None
-    if target is not None and any(views.volumes.get(reference.partition("@")[0]) for reference in target.snapshots):
+    if target is not None and any(is_folder(each) or views.volumes.get(volume_of(each)) for each in target.snapshots):
         return None
     return min(last.until, last.at + config.undo.keep_for_ns)
 

@@ -1,4 +1,4 @@
-"""Keeps containers from writing to volumes during the last step of a snapshot.
+"""Keeps containers from writing to volumes and folders during the last step of a snapshot.
 
 The pauses are recorded together with the snapshots that need them. Whatever interrupts the snapshot, the log therefore
 says which containers must be unpaused (reactors/volume/snapshots.py).
@@ -7,7 +7,7 @@ says which containers must be unpaused (reactors/volume/snapshots.py).
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Collection, Iterable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, nullcontext
 
 import trio
 
@@ -17,8 +17,15 @@ from engine.aggregates.container.events import ContainerUnpauseRequested
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause
-from engine.aggregates.snapshot import CreateSnapshot, HoldSource, ReportSourceReleased
-from engine.aggregates.values.ids import ContainerID, VolumeName
+from engine.aggregates.snapshot import (
+    CreateSnapshot,
+    HoldSource,
+    ReportSourceReleased,
+    SnapshotState,
+    is_folder,
+    volume_of,
+)
+from engine.aggregates.values.ids import ContainerID
 from engine.eventlog.store import StateStore
 from engine.lib.errors import DriverError, Reason, Rejected
 from engine.planning.snapshot import writes_to
@@ -54,7 +61,9 @@ class Freezer:
         """
         store = self._store
         async with self._lock:
-            writers = await self._settled_writers([snapshot.spec.source for snapshot in snapshots])
+            sources = [snapshot.spec.source for snapshot in snapshots]
+            await wait_for_snapshots(store, sources)
+            writers = await self._settled_writers(sources)
             now_ns = store.clock.now_ns()
             paused = tuple(writer.container_id for writer in writers if writer.status is Status.RUNNING)
             held = await store.log.execute(
@@ -74,8 +83,18 @@ class Freezer:
                     await release_sources(store, [snapshot.reference for snapshot in snapshots], cause)
         await self._check_undisturbed({writer.container_id for writer in writers}, held.position, last_position)
 
+    @asynccontextmanager
+    async def holding(self, restores: Sequence[CreateSnapshot], cause: Cause) -> AsyncIterator[None]:
+        """Let no container start on the folders of these restores. The caller releases them with the swap, or fails."""
+        async with self._lock if restores else nullcontext():
+            await wait_for_snapshots(self._store, [volume_of(each.reference) for each in restores])
+            now_ns = self._store.clock.now_ns()
+            holds = (HoldSource(reference=each.reference, at=now_ns, paused=()) for each in restores)
+            await self._store.log.execute(*holds, cause=cause)
+            yield
+
     def _writers(self, volumes: Iterable[str]) -> list[ContainerState]:
-        return [user for volume, user in users_of(self._store, volumes) if writes_to(user, volume)]
+        return [user for volume, user in users_of(self._store, volumes) if writes_to(user, volume, self._store.views)]
 
     async def _settled_writers(self, volumes: Collection[str]) -> list[ContainerState]:
         """Return the writers that have processes, once none is being started, paused, unpaused or killed."""
@@ -102,19 +121,34 @@ def _is_busy(state: ContainerState) -> bool:
     return state.starting or state.status in _CHANGING or (state.alive and state.status is Status.REMOVING)
 
 
-async def wait_for_snapshots(store: StateStore, volumes: Collection[VolumeName]) -> None:
-    """Wait until none of the volumes is in the last step of a snapshot, or is being given the files of one."""
+async def wait_for_snapshots(store: StateStore, volumes: Collection[str]) -> None:
+    """Wait until none of the volumes or folders is in the last step of a snapshot, or is being given the files of one.
+
+    Raises:
+        DriverError: The restore of a folder has failed, and is still incomplete.
+    """
     while (snapshot := store.views.snapshots.holding(volumes)) is not None:
-        await store.pump.until(SNAPSHOT, snapshot.reference, lambda state: not state.held_volume)
+        check_restored(snapshot)
+        await store.pump.until(SNAPSHOT, snapshot.reference, lambda state: bool(state.error) or not state.held_volume)
+
+
+def check_restored(state: SnapshotState) -> None:
+    """Raise DriverError if the restore of a folder has failed."""
+    if state.error:
+        remedy = f"the engine keeps trying, until `docker snapshot rm {state.spec.source}` gives it up"
+        message = f"the restore of {state.volume} is incomplete: {state.error}; {remedy}"
+        raise DriverError("restore folder", f"{message}; the former data is in {state.reference}", retriable=True)
 
 
 def users_of(store: StateStore, volumes: Iterable[str]) -> list[tuple[str, ContainerState]]:
-    """Return each volume with each container that has it, in their newest states."""
-    return [
-        (volume, store.newest(container_id))
-        for volume in volumes
-        for container_id in sorted(store.log.newest(VOLUME, volume).references)
-    ]
+    """Return each volume with each container that has it, and each folder with its writers, in their newest states."""
+
+    def user_ids(name: str) -> Iterable[ContainerID]:
+        if is_folder(name):
+            return (state.container_id for state in store.views.containers if writes_to(state, name, store.views))
+        return store.log.newest(VOLUME, name).references
+
+    return [(volume, store.newest(container_id)) for volume in volumes for container_id in sorted(user_ids(volume))]
 
 
 async def release_sources(store: StateStore, references: Sequence[str], cause: Cause) -> None:

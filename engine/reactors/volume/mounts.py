@@ -24,6 +24,7 @@ from engine.drivers.interfaces.volume import Volumes
 from engine.eventlog.store import StateStore
 from engine.lib.errors import DriverError
 from engine.planning import transactions
+from engine.planning.snapshot import sources_of
 from engine.reactors.volume.freezing import wait_for_snapshots
 
 logger = logging.getLogger("ishmael.volumes")
@@ -97,7 +98,7 @@ class VolumeMounts:
     @asynccontextmanager
     async def mounted(self, state: ContainerState) -> AsyncIterator[None]:
         """Mount the volumes of a stopped container during the block. Raises DriverError."""
-        await wait_for_snapshots(self._store, transactions.volume_names(state.mounts))
+        await wait_for_snapshots(self._store, sources_of(state, self._store.views))
         await wait_for_restored_volumes(self._store, state)
         names = self.needing_mount(state)
         self._temporary_users.update(names)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
+from contextlib import nullcontext
 from functools import partial
 
 import trio
@@ -11,17 +12,21 @@ from engine.aggregates.catalog import SNAPSHOT
 from engine.aggregates.decider import Cause
 from engine.aggregates.snapshot import (
     CreateSnapshot,
+    Folder,
     ReportSnapshotCreated,
     ReportSnapshotFailed,
     ReportSnapshotRemoved,
     ReportSnapshotSwapped,
+    ReportSwapFailed,
     SnapshotState,
     SnapshotStatus,
+    volume_of,
 )
 from engine.aggregates.volume import VolumeState
 from engine.drivers.interfaces.snapshots import Progress, SnapshotFiles, TreeCopy
 from engine.eventlog.store import StateStore, follow_states
 from engine.lib.concurrency.keyed_tasks import KeyedTasks
+from engine.lib.errors import DriverError
 from engine.lib.gocompat.units import binary_bytes
 from engine.reactors.volume.freezing import Freezer, release_sources, wait_for_snapshots
 from engine.reactors.volume.mounts import VolumeMounts
@@ -50,13 +55,13 @@ class SnapshotReactor:
     async def copy(
         self,
         requests: Sequence[CreateSnapshot],
-        sources: Sequence[VolumeState | SnapshotState],
+        sources: Sequence[VolumeState | Folder | SnapshotState],
         progress: Progress,
         cause: Cause,
         *,
         with_limits: bool,
     ) -> Sequence[int]:
-        """Copy each source for its request, and return the sizes. The sources are all volumes, or all snapshots."""
+        """Copy each source for its request, and return the sizes. Either all sources are snapshots, or none."""
         copies = []
         for request, source in zip(requests, sources, strict=True):
             spec = request.spec
@@ -65,11 +70,23 @@ class SnapshotReactor:
                 await wait_for_snapshots(self._store, [source.name])
                 # A volume's directory is created at its first use.
                 await self._mounts.create_directory(source)
-                copies.append(copy._replace(from_volume=source.name))
+                copies.append(copy._replace(source=source.name))
+            elif isinstance(source, Folder):
+                copies.append(self._of_folder(spec.snapshot_id, source))
             else:
                 copies.append(copy._replace(from_snapshot_id=source.spec.snapshot_id))
-        freeze = partial(self.freezer.frozen, requests, cause) if isinstance(sources[0], VolumeState) else None
+        freeze = None if isinstance(sources[0], SnapshotState) else partial(self.freezer.frozen, requests, cause)
         return await self._files.copy(copies, progress, freeze)
+
+    async def save_folders(self, restores: Sequence[CreateSnapshot], progress: Progress) -> Sequence[int]:
+        """Copy the present files of held folders for their restores, and return the sizes."""
+        folders = (Folder(volume_of(each.reference), each.spec.identity) for each in restores)
+        copies = list(map(self._of_folder, (each.spec.snapshot_id for each in restores), folders))
+        return await self._files.copy(copies, progress, nullcontext) if copies else ()
+
+    def _of_folder(self, snapshot_id: str, folder: Folder) -> TreeCopy:
+        earlier = [state for state in self._store.views.snapshots.all_ready() if state.folder == folder]
+        return TreeCopy(snapshot_id, folder, earlier[-1].spec.snapshot_id if earlier else "")
 
     async def unpack(self, request: CreateSnapshot, archive: AsyncIterator[bytes], cause: Cause) -> None:
         """Give a requested snapshot the files of a tar archive, and record it as complete."""
@@ -79,10 +96,11 @@ class SnapshotReactor:
     def _dispatch(self, tasks: KeyedTasks, state: SnapshotState, correlation: str) -> None:
         if state.status in (SnapshotStatus.ABSENT, SnapshotStatus.READY):
             return
+        step = _step_of(state)
         tasks.start(
-            (state.spec.snapshot_id, state.status),
+            step,
             partial(self._perform, state, Cause(actor=f"reactor:{NAME}", correlation=correlation)),
-            lambda: self._store.log.state(SNAPSHOT, state.reference) == state,
+            lambda: _step_of(self._store.log.state(SNAPSHOT, state.reference)) == step,
         )
 
     async def _perform(self, state: SnapshotState, cause: Cause) -> None:
@@ -94,9 +112,38 @@ class SnapshotReactor:
                 await execute(ReportSnapshotFailed(reference=reference, snapshot_id=snapshot_id, error=INTERRUPTED))
             case SnapshotStatus.ABANDONED:
                 await release_sources(self._store, [reference], cause)
+            case SnapshotStatus.SWAPPING if state.folder is not None:
+                await self._restore_folder(state, state.folder, cause)
             case SnapshotStatus.SWAPPING:
                 await self._files.swap(snapshot_id, state.volume, back=state.is_swapped_back)
                 await execute(ReportSnapshotSwapped(reference=reference))
             case SnapshotStatus.REMOVING:
+                while reader := next((each for each in self._store.views.snapshots if _reads(each, state)), None):
+                    await self._store.pump.until(SNAPSHOT, reader.reference, lambda now: not _reads(now, state))
                 await self._files.discard(snapshot_id)
                 await execute(ReportSnapshotRemoved(reference=reference))
+
+    async def _restore_folder(self, state: SnapshotState, folder: Folder, cause: Cause) -> None:
+        log = self._store.log
+        try:
+            await self._files.restore_folder(log.state(SNAPSHOT, state.spec.source).spec.snapshot_id, folder)
+        except DriverError as error:
+            has_failed_before = bool(log.state(SNAPSHOT, state.reference).error)
+            give_up = has_failed_before and log.state(SNAPSHOT, state.spec.source).status is SnapshotStatus.REMOVING
+            await log.execute(
+                ReportSwapFailed(reference=state.reference, error=error.message, give_up=give_up), cause=cause
+            )
+            raise DriverError(error.operation, error.message, retriable=True) from error
+        await log.execute(ReportSnapshotSwapped(reference=state.reference), cause=cause)
+
+
+def _step_of(state: SnapshotState) -> tuple[str, SnapshotStatus, bool]:
+    return state.spec.snapshot_id, state.status, state.is_swapped_back
+
+
+def _reads(reader: SnapshotState, state: SnapshotState) -> bool:
+    """Return whether the files of a folder's snapshot are being restored, or may be shared with a new snapshot."""
+    if state.folder is None or reader.folder != state.folder:
+        return False
+    is_restoring = reader.status is SnapshotStatus.SWAPPING and reader.spec.source == state.reference
+    return is_restoring or reader.status in (SnapshotStatus.COPYING, SnapshotStatus.HOLDING)

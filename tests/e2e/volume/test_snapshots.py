@@ -23,7 +23,7 @@ def plugins(engine: Engine) -> Iterator[None]:
     install_cli_plugins(engine)
     yield
     for row in engine.json("/snapshots"):
-        engine.request("DELETE", f"/snapshots/{row['Volume']}@{row['Name']}")
+        engine.request("DELETE", f"/snapshots/@{row['Name']}")
 
 
 def data_of(engine: Engine, volume: str) -> Path:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 
+from engine.aggregates.snapshot import Folder
 from engine.aggregates.values.ids import VolumeName
 from engine.drivers.interfaces.snapshots import Freeze, Progress, TreeCopy
 from engine.lib.errors import DriverError, ErrorKind
@@ -16,11 +17,14 @@ class SimulatedSnapshotFiles(Part):
 
         def first_pass() -> None:
             for copy in copies:
-                if copy.from_volume not in self.machine.volumes:
+                if copy.from_snapshot_id or not (
+                    isinstance(copy.source, Folder) or copy.source in self.machine.volumes
+                ):
                     self._require(copy.from_snapshot_id)
             self.machine.snapshots.update(copy.snapshot_id for copy in copies)
             for copy in copies:
-                sizes[copy.snapshot_id] = sizes.get(copy.from_volume or copy.from_snapshot_id, 0)
+                source = copy.source.name if isinstance(copy.source, Folder) else copy.source
+                sizes[copy.snapshot_id] = sizes.get(source or copy.from_snapshot_id, 0)
 
         await self.perform("copy volumes", first_pass, writes=True)
         if freeze is not None:
@@ -37,6 +41,25 @@ class SimulatedSnapshotFiles(Part):
     async def archive(self, snapshot_id: str) -> AsyncGenerator[bytes, None]:
         await self.perform("archive snapshot", lambda: self._require(snapshot_id))
         yield bytes(1024)
+
+    async def changes(self, snapshot_id: str, present: VolumeName | Folder) -> AsyncGenerator[bytes, None]:
+        await self.perform("compare snapshot", lambda: self._require(snapshot_id))
+        yield b""
+
+    async def find_folder(self, path: str) -> Folder:
+        return await self.perform("find folder", lambda: Folder(path, self.machine.folder_identities.get(path, "1")))
+
+    async def real_path(self, path: str) -> str:
+        return path
+
+    async def restore_folder(self, snapshot_id: str, folder: Folder) -> None:
+        def overwrite() -> None:
+            self._require(snapshot_id)
+            if self.machine.folder_identities.get(folder.name, "1") != folder.identity:
+                raise DriverError("restore folder", "the folder was replaced by another one", kind=ErrorKind.INVALID)
+            self.machine.file_bytes[folder.name] = self.machine.file_bytes.get(snapshot_id, 0)
+
+        await self.perform("restore folder", overwrite)
 
     async def swap(self, snapshot_id: str, volume: VolumeName, *, back: bool = False) -> None:
         def exchange() -> None:

@@ -28,9 +28,17 @@ class VolumeSecrets(msgspec.Struct, frozen=True):
     mount_options: Options | None
 
 
+def is_bind(options: Options) -> bool:
+    """Return whether the options bind a folder with plain flags. Its path is as public as that of a bind mount."""
+    flags = options.get("o", "").split(",")
+    is_plain = all(map(str.isalpha, flags)) and options.get("device", "").startswith("/")
+    return is_plain and ("bind" in flags or "rbind" in flags)
+
+
 def masked(options: Options) -> Options:
     """Return the options with a placeholder for each secret value."""
-    return {name: value if not value or name in PUBLIC_OPTIONS else PLACEHOLDER for name, value in options.items()}
+    public = PUBLIC_OPTIONS | {"o", "device"} if is_bind(options) else PUBLIC_OPTIONS
+    return {name: value if not value or name in public else PLACEHOLDER for name, value in options.items()}
 
 
 def split_mounts(mounts: Sequence[Mount]) -> tuple[tuple[Mount, ...], dict[int, Options]]:

@@ -27,6 +27,7 @@ class Bind(msgspec.Struct, frozen=True):
         id_map: Show the owners that a container with this map sees. If the file system cannot, the host's are visible.
         needs_id_map: If `id_map` cannot be applied, the task gets an empty directory or file with nothing mounted.
         exact_source: The source itself must not contain a symbolic link.
+        recursive: False leaves out the mounts below it.
         target: The path in the worker's root. By default it gets a number.
     """
 
@@ -41,6 +42,7 @@ class Bind(msgspec.Struct, frozen=True):
     id_map: IdMaps | None = None
     needs_id_map: bool = False
     exact_source: bool = False
+    recursive: bool = True
     target: str = ""
 
 

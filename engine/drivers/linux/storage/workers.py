@@ -37,6 +37,7 @@ WRITE_TREES = replace(
     | Capability.SETFCAP,
 )
 WRITE_LAYERS = replace(WRITE_TREES, capabilities=WRITE_TREES.capabilities | Capability.SYS_ADMIN)
+_REVERT_TREES = replace(WRITE_LAYERS, syscalls=WRITE_LAYERS.syscalls | {"removexattr"})
 _EDIT_TREES = replace(WRITE_TREES, may_fork=True)
 _DELETE_IN_LAYERS = replace(DELETE_TREES, capabilities=DELETE_TREES.capabilities | Capability.SYS_ADMIN)
 
@@ -110,6 +111,8 @@ DISCARD_FILL = _task("filling:discard_fill", f.DiscardFillFields[Mounted], NoneT
 COPY_ROOT = _task("copying_root:copy_root", f.CopyRootFields[Mounted], NoneType, WRITE_TREES)
 IMPORT_TREE = _task("copying_root:import_tree", f.ImportTreeFields[Mounted], NoneType, WRITE_LAYERS)
 COPY_VOLUMES = _task("snapshotting:copy_volumes", f.CopyVolumesFields[Mounted], list[int], WRITE_LAYERS, *_SPILLING)
+RESTORE_FOLDER = _task("snapshotting:restore_folder", f.RevertFields[Mounted], NoneType, _REVERT_TREES, *_SPILLING)
+COMPARE_SNAPSHOT = _task("snapshotting:list_changes", f.RevertFields[Mounted], NoneType, READ_LAYERS, *_SPILLING)
 ARCHIVE_VOLUME = _task("snapshotting:archive_volume", f.DirectoryFields[Mounted], NoneType, READ_TREES, *_SPILLING)
 UNPACK_VOLUME = _task(
     "snapshotting:unpack_volume", f.UnpackVolumeFields[Mounted], int, WRITE_TREES, *_SPILLING, *_CODECS

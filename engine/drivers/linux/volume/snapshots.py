@@ -2,6 +2,9 @@
 
 A snapshot's folder has the layout of a volume's, so that the two can be exchanged. A link `origin` in it has the id for
 which it was made. It moves with the folder, and so tells whether the exchange has happened.
+
+The snapshots of a bind folder are never exchanged, and so can share unchanged files as hard links. A file `versions`
+lists the originals that their files equal.
 """
 
 from __future__ import annotations
@@ -17,15 +20,28 @@ from typing import Any
 
 import trio
 
+from engine.aggregates.snapshot import Folder
 from engine.aggregates.values.container.id_map import IdMap
 from engine.aggregates.values.ids import VolumeName
+from engine.config.daemon import FOLDER_SNAPSHOT_BYTES_MAX
 from engine.drivers.interfaces.snapshots import Freeze, Progress, TreeCopy
 from engine.drivers.linux import libc
-from engine.drivers.linux.sandbox.launcher import PIPE, checked
+from engine.drivers.linux.host import user_paths
+from engine.drivers.linux.sandbox.launcher import PIPE, Call, checked
 from engine.drivers.linux.sandbox.trees import Bind, Mounted, encode_id_map
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.paths import DataRootLayout, sync_directory
-from engine.drivers.linux.storage.workers import ARCHIVE_VOLUME, COPY_VOLUMES, UNPACK_VOLUME, Workers
+from engine.drivers.linux.storage.tasks.fields import FolderFields, RevertFields
+from engine.drivers.linux.storage.workers import (
+    ARCHIVE_VOLUME,
+    COMPARE_SNAPSHOT,
+    COPY_VOLUMES,
+    RESTORE_FOLDER,
+    UNPACK_VOLUME,
+    Workers,
+    new_output_file,
+)
+from engine.drivers.linux.volume import folders
 from engine.drivers.linux.volume.local import make_directories
 
 RESERVE_BYTES = 64 << 20
@@ -36,9 +52,24 @@ _CHUNK_BYTES = 256 << 10
 
 
 class LinuxSnapshotFiles:
-    """Implements `SnapshotFiles`. `id_map` is the mapping of the containers' user namespaces, if any."""
+    """Implements `SnapshotFiles`.
 
-    def __init__(self, layout: DataRootLayout, workers: Workers, id_map: IdMap | None = None) -> None:
+    Args:
+        id_map: The mapping of the containers' user namespaces, if any.
+        other_roots: The engine's directories besides the data root.
+        folder_bytes_max: The size of the largest folder that gets a snapshot.
+    """
+
+    def __init__(
+        self,
+        layout: DataRootLayout,
+        workers: Workers,
+        id_map: IdMap | None = None,
+        other_roots: Sequence[str] = (),
+        folder_bytes_max: int = FOLDER_SNAPSHOT_BYTES_MAX,
+    ) -> None:
+        self._roots = (layout.data_root, *other_roots)
+        self._folder_bytes_max = folder_bytes_max
         self._layout = layout
         self._workers = workers
         self._id_map = id_map
@@ -46,6 +77,13 @@ class LinuxSnapshotFiles:
         self._snapshots = f"{layout.data_root}/snapshots"
         self._volumes = f"{layout.data_root}/volumes"
         self._syncing = trio.CapacityLimiter(2)
+
+    async def find_folder(self, path: str) -> Folder:
+        with as_driver_error("cannot open folder"):
+            return await user_paths.access(path, functools.partial(folders.find_folder, path, self._roots))
+
+    async def real_path(self, path: str) -> str:
+        return await user_paths.access(path, functools.partial(os.path.realpath, path))
 
     async def copy(self, copies: Sequence[TreeCopy], progress: Progress, freeze: Freeze | None = None) -> Sequence[int]:
         def on_progress(copied_bytes: int) -> None:
@@ -56,10 +94,14 @@ class LinuxSnapshotFiles:
 
         with contextlib.ExitStack() as stack:
             targets = [stack.enter_context(self._new(copy.snapshot_id, copy.limit_bytes)) for copy in copies]
-            trees: list[tuple[Mounted, Mounted]] = [
-                (self._source(copy), Bind(path, writable=True)) for copy, path in zip(copies, targets, strict=True)
-            ]
-            call = COPY_VOLUMES(trees=trees, is_live=freeze is not None, room_bytes=self._room_bytes())
+            with as_driver_error("create snapshot"):
+                disk = os.statvfs(self._snapshots)
+                call = COPY_VOLUMES(
+                    trees=list(map(self._trees, copies, targets)),
+                    is_live=freeze is not None,
+                    room_bytes=max(0, disk.f_bavail * disk.f_frsize - RESERVE_BYTES),
+                    has_reflinks=self._has_reflinks,
+                )
             async with self._workers.limiter, self._workers.start(call, stdin=PIPE) as worker:
                 if freeze is not None:
                     await worker.ready(on_progress, on_found)
@@ -77,13 +119,17 @@ class LinuxSnapshotFiles:
                 await worker.feed(archive)
                 return await worker.outcome()
 
-    async def archive(self, snapshot_id: str) -> AsyncGenerator[bytes, None]:
-        call = ARCHIVE_VOLUME(directory=Bind(f"{self._folder(snapshot_id)}/_data", id_map=encode_id_map(self._id_map)))
-        async with self._workers.start(call, stdout=PIPE) as worker:
-            assert worker.stdout is not None, "PIPE was requested"
-            while chunk := await worker.stdout.receive_some(_CHUNK_BYTES):
-                yield bytes(chunk)
-            await worker.outcome()
+    def archive(self, snapshot_id: str) -> AsyncGenerator[bytes, None]:
+        directory = Bind(f"{self._folder(snapshot_id)}/_data", id_map=encode_id_map(self._id_map))
+        return self._output_of(ARCHIVE_VOLUME(directory=directory))
+
+    def changes(self, snapshot_id: str, present: VolumeName | Folder) -> AsyncGenerator[bytes, None]:
+        return self._output_of(COMPARE_SNAPSHOT(**self._comparison(snapshot_id, present)))
+
+    async def restore_folder(self, snapshot_id: str, folder: Folder) -> None:
+        await self.find_folder(folder.name)  # After a crash, much can have changed since the request.
+        async with self._workers.limiter:
+            await self._workers.run(RESTORE_FOLDER(**self._comparison(snapshot_id, folder, writable=True)))
 
     async def swap(self, snapshot_id: str, volume: VolumeName, *, back: bool = False) -> None:
         folder, volume_folder = self._folder(snapshot_id), f"{self._volumes}/{volume}"
@@ -117,19 +163,52 @@ class LinuxSnapshotFiles:
                 self._layout.discard(folder)
             raise
 
-    def _source(self, copy: TreeCopy) -> Bind:
-        folder = f"{self._volumes}/{copy.from_volume}" if copy.from_volume else self._folder(copy.from_snapshot_id)
-        return Bind(f"{folder}/_data", follow_links=False)
+    async def _output_of(self, call: Call[None]) -> AsyncGenerator[bytes, None]:
+        async with self._workers.start(call, stdout=PIPE) as worker:
+            assert worker.stdout is not None, "PIPE was requested"
+            while chunk := await worker.stdout.receive_some(_CHUNK_BYTES):
+                yield bytes(chunk)
+            await worker.outcome()
+
+    def _trees(self, copy: TreeCopy, target: str) -> tuple[Mounted, Mounted, FolderFields[Mounted] | None]:
+        if not isinstance(copy.source, Folder):
+            source = self._tree(copy.source) if copy.source else self._files(copy.from_snapshot_id)
+            return source, Bind(target, writable=True), None
+        previous, parent = copy.from_snapshot_id, self._snapshots if copy.from_snapshot_id else ""
+        fields = FolderFields[Mounted](
+            path=copy.source.name,
+            identity=copy.source.identity,
+            limit_bytes=self._folder_bytes_max,
+            versions=new_output_file(self._versions(copy.snapshot_id).source),
+            previous=(self._files(previous, parent), self._versions(previous)) if previous else None,
+        )
+        return self._tree(copy.source), Bind(target, writable=True, shared_parent=parent), fields
+
+    def _comparison(
+        self, snapshot_id: str, present: VolumeName | Folder, *, writable: bool = False
+    ) -> RevertFields[Mounted]:
+        return {
+            "snapshot": self._files(snapshot_id),
+            "versions": self._versions(snapshot_id),
+            "present": self._tree(present, writable=writable),
+            "identity": present.identity if isinstance(present, Folder) else "",
+        }
+
+    def _tree(self, source: VolumeName | Folder, *, writable: bool = False) -> Bind:
+        if isinstance(source, Folder):
+            return Bind(source.name, writable=writable, follow_links=False, exact_source=True, recursive=False)
+        return Bind(f"{self._volumes}/{source}/_data", follow_links=False)
+
+    def _files(self, snapshot_id: str, shared_parent: str = "") -> Bind:
+        path = f"{self._folder(snapshot_id)}/_data"
+        return Bind(path, writable=bool(shared_parent), follow_links=False, shared_parent=shared_parent)
+
+    def _versions(self, snapshot_id: str) -> Bind:
+        return Bind(f"{self._folder(snapshot_id)}/versions", optional=True)
 
     def _folder(self, snapshot_id: str) -> str:
         assert snapshot_id.isalnum(), "the engine generates these ids"
         return f"{self._snapshots}/{snapshot_id}"
-
-    def _room_bytes(self) -> int | None:
-        """Return how much data may be copied; None if copies share the blocks of their sources."""
-        with as_driver_error("create snapshot"):
-            disk = os.statvfs(self._snapshots)
-            return None if self._has_reflinks else max(0, disk.f_bavail * disk.f_frsize - RESERVE_BYTES)
 
     @functools.cached_property
     def _has_reflinks(self) -> bool:

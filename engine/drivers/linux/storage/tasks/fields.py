@@ -448,18 +448,47 @@ class ImportTreeFields(TypedDict, Generic[Tree]):
     target: Tree
 
 
-class CopyVolumesFields(TypedDict, Generic[Tree]):
-    """Copies of volumes or snapshots.
+class FolderFields(TypedDict, Generic[Tree]):
+    """What the snapshot of a folder needs besides its source and its target.
 
     Attributes:
-        trees: The trees to copy, each as (the source, an empty directory).
-        is_live: Containers may be changing the sources.
-        room_bytes: The disk space that the copies may take; None if they need none.
+        path: The folder's path on the host, for messages.
+        identity: What `libc.identity_of` must return for it.
+        limit_bytes: The disk space that its files may take.
+        versions: An empty file, which gets the list of unchanged files for the next snapshot.
+        previous: The previous snapshot, on the target's mount, and its list.
     """
 
-    trees: list[tuple[Tree, Tree]]
+    path: str
+    identity: str
+    limit_bytes: int
+    versions: Tree
+    previous: tuple[Tree, Tree] | None
+
+
+class CopyVolumesFields(TypedDict, Generic[Tree]):
+    """Copies of volumes, folders or snapshots.
+
+    Attributes:
+        trees: The trees to copy, each as (the source, an empty directory, more for a folder).
+        is_live: Containers may be changing the sources.
+        room_bytes: The disk space that the copies may take.
+        has_reflinks: Copies within the targets' file system take no space.
+    """
+
+    trees: list[tuple[Tree, Tree, FolderFields[Tree] | None]]
     is_live: bool
-    room_bytes: int | None
+    room_bytes: int
+    has_reflinks: bool
+
+
+class RevertFields(TypedDict, Generic[Tree]):
+    """A snapshot with its list of versions, if any, and the present tree with its identity, as in `FolderFields`."""
+
+    snapshot: Tree
+    versions: Tree
+    present: Tree
+    identity: str
 
 
 class UnpackVolumeFields(TypedDict, Generic[Tree]):

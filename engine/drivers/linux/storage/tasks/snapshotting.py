@@ -1,19 +1,28 @@
-"""Worker tasks for snapshots of volumes: copy, archive, unpack."""
+"""Worker tasks for snapshots of volumes and folders: copy, restore, compare, archive, unpack."""
 
 from __future__ import annotations
 
 import io
+import json
 import os
 from collections.abc import Callable
+from contextlib import ExitStack
+from typing import BinaryIO
 
 from engine.drivers.linux import libc
-from engine.drivers.linux.sandbox.protocol import TaskError, report
+from engine.drivers.linux.sandbox.protocol import SCRATCH, TaskError, report
 from engine.drivers.linux.storage.tar.decompress import CompressionError, decompressed
 from engine.drivers.linux.storage.tar.reader import TarError, TarReader
 from engine.drivers.linux.storage.tar.unpack import Rules, Unpacker, UnpackError
 from engine.drivers.linux.storage.tar.writer import TreeWriter
-from engine.drivers.linux.storage.tasks.fields import CopyVolumesFields, DirectoryFields, UnpackVolumeFields
+from engine.drivers.linux.storage.tasks.fields import (
+    CopyVolumesFields,
+    DirectoryFields,
+    RevertFields,
+    UnpackVolumeFields,
+)
 from engine.drivers.linux.storage.tree.mirroring import Mirror, check_depth
+from engine.drivers.linux.storage.tree.reverting import Reversion
 
 _PROGRESS_STEP_BYTES = 8 << 20
 
@@ -32,22 +41,65 @@ def copy_volumes(fields: CopyVolumesFields[str]) -> list[int]:
             report(progress=copied_bytes + count)
         copied_bytes += count
 
-    mirrors = [Mirror(source, target, on_copied) for source, target in fields["trees"]]
-    needed_bytes = sum(mirror.needed_bytes() for mirror in mirrors)
-    room_bytes = fields["room_bytes"]
-    if room_bytes is not None and needed_bytes > room_bytes:
-        amounts = f"the copy needs {needed_bytes / 1e6:.0f} MB, and there is room for {room_bytes / 1e6:.0f} MB"
-        raise TaskError("disk full", f"no space left on device: {amounts}")
-    report(found={"total_bytes": needed_bytes})
-    if fields["is_live"]:
-        for mirror in mirrors:
-            mirror.first_pass()
-        report(ready=True)
-        os.read(0, 1)
-    sizes = [mirror.final_pass() for mirror in mirrors]
+    with ExitStack() as files:
+        mirrors, lists, needed_bytes, new_bytes = [], [], 0, 0
+        for source, target, folder in fields["trees"]:
+            previous = None
+            if folder is not None:
+                _check_identity(source, folder["identity"])
+                if folder["previous"] and (lines := _read_versions(files, folder["previous"][1])):
+                    previous = (folder["previous"][0], lines)
+            mirrors.append(Mirror(source, target, on_copied, previous))
+            lists.append(files.enter_context(open(folder["versions"], "wb")) if folder else None)
+            total_bytes, unshared_bytes = mirrors[-1].measure()
+            if folder is not None and total_bytes > folder["limit_bytes"]:
+                amounts = (
+                    f"{total_bytes / 2**20:.0f} MiB, and folder-snapshot-limit is {folder['limit_bytes'] >> 20} MiB"
+                )
+                raise TaskError("invalid", f"folder {folder['path']} is too large for a snapshot: it has {amounts}")
+            new_bytes += unshared_bytes
+            if not fields["has_reflinks"] or os.stat(source).st_dev != os.stat(target).st_dev:
+                needed_bytes += unshared_bytes
+        if needed_bytes > (room_bytes := fields["room_bytes"]):
+            amounts = f"the copy needs {needed_bytes / 1e6:.0f} MB, and there is room for {room_bytes / 1e6:.0f} MB"
+            raise TaskError("disk full", f"no space left on device: {amounts}")
+        report(found={"total_bytes": new_bytes})
+        if fields["is_live"]:
+            for number, mirror in enumerate(mirrors):
+                mirror.first_pass(files.enter_context(open(f"{SCRATCH}/{number}", "w+b")))
+                os.unlink(f"{SCRATCH}/{number}")
+            report(ready=True)
+            os.read(0, 1)
+        sizes = [mirror.final_pass(lines) for mirror, lines in zip(mirrors, lists, strict=True)]
     report(ready=True)
     libc.syncfs(fields["trees"][0][1])
     return sizes
+
+
+def restore_folder(fields: RevertFields[str]) -> None:
+    """Make a folder equal to its snapshot, and sync it."""
+    _check_identity(fields["present"], fields["identity"])
+    with ExitStack() as files:
+        Reversion(fields["snapshot"], fields["present"], _read_versions(files, fields["versions"])).final_pass()
+    libc.syncfs(fields["present"])
+
+
+def list_changes(fields: RevertFields[str]) -> None:
+    """Write a line of JSON to stdout for each entry that has changed since a snapshot."""
+    with ExitStack() as files, open(1, "w", closefd=False) as output:
+        reversion = Reversion(fields["snapshot"], fields["present"], _read_versions(files, fields["versions"]))
+        for kind, path in reversion.changes():
+            print(json.dumps({"Kind": kind, "Path": path.decode(errors="backslashreplace")}), file=output)
+
+
+def _check_identity(path: str, expected: str) -> None:
+    if libc.identity_of(path) != expected:
+        raise TaskError("invalid", "the folder was replaced by another one, or its file system is not mounted")
+
+
+def _read_versions(files: ExitStack, path: str) -> BinaryIO | None:
+    """Open a snapshot's `Versions`. Only those that were taken of a folder have them."""
+    return files.enter_context(open(path, "rb")) if os.path.exists(path) else None
 
 
 def archive_volume(fields: DirectoryFields[str]) -> None:

@@ -5,158 +5,233 @@ and notes their inodes and change times. The final pass needs a tree at rest, an
 
 Writes through `mmap` update the change time only when they dirty a clean page. That is why the file system is flushed
 at that moment, and why a file that has changed since then is never taken for unchanged.
+
+Nothing is changed by its name after it was created, only through a descriptor, and no existing file is written to. So
+whoever swaps entries meanwhile cannot direct a write, an owner or a mode to another file.
 """
 
 from __future__ import annotations
 
 import errno
+import heapq
 import os
 import stat
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from itertools import groupby
+from typing import BinaryIO
 
 from engine.drivers.linux import libc
 from engine.drivers.linux.sandbox.protocol import TaskError
-from engine.drivers.linux.storage.tree.copying import Copy, copy_attributes, copy_directory_attributes, copy_extents
+from engine.drivers.linux.storage.tree.copying import Copy, copy_attributes, copy_extents
 from engine.drivers.linux.storage.tree.removal import remove_tree
 from engine.drivers.linux.storage.tree.spilling import Table, inode_of, sorted_names
 
 DEPTH_MAX = 256
 _TIME_GRANULARITY_NS = 1_000_000_000
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
-_CHANGED_MEANWHILE = (errno.ENOENT, errno.ELOOP, errno.ENOTDIR, errno.EISDIR, errno.ENXIO, errno.EINVAL, errno.ESPIPE)
+ENTRY = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
+FILE = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
+"""Non-blocking, because a container may have replaced the file by a FIFO."""
+CHANGED_MEANWHILE = (errno.ENOENT, errno.ELOOP, errno.ENOTDIR, errno.EISDIR, errno.ENXIO, errno.EINVAL, errno.ESPIPE)
 _EXACT = Copy(is_layer=True)
 """A volume can hold the layers of another engine."""
 
 
+class Versions:
+    """Reads a list of the originals that a copy's files are known to equal. Ask in the order of the walk."""
+
+    def __init__(self, lines: BinaryIO | None = None) -> None:
+        self._lines = lines
+        self._line = b""
+        if lines is not None:
+            lines.seek(0)
+
+    def __contains__(self, version: bytes) -> bool:
+        while self._lines is not None and self._line < version:
+            self._line = self._lines.readline() or b"\xff"
+        return self._line == version
+
+
+def version_of(path: bytes, status: os.stat_result) -> bytes:
+    """Return a line that changes with the file. The lines of a tree sort in the order of its walk."""
+    key = path.replace(b"/", b"\0").hex().encode()
+    return b"%s %d %d %d %d\n" % (key, status.st_ino, status.st_ctime_ns, status.st_mtime_ns, status.st_size)
+
+
 class Mirror:
-    """Makes an empty directory equal to another one. Methods raise OSError and TaskError.
+    """Makes a directory equal to another one. Methods raise OSError and TaskError.
 
     Args:
         source: The directory to copy, on a mount that follows no symlinks.
-        target: The directory to fill, which nobody else changes.
+        target: The directory to fill.
         on_copied: Called with each number of bytes that were copied.
+        previous: An earlier copy on the target's mount, with its versions. Unchanged files become hard links to it.
     """
 
-    def __init__(self, source: str, target: str, on_copied: Callable[[int], None]) -> None:
+    def __init__(
+        self, source: str, target: str, on_copied: Callable[[int], None], previous: tuple[str, BinaryIO] | None = None
+    ) -> None:
         self._source = source
         self._target = target
         self._on_copied = on_copied
-        self._versions = Table()
-        """The versions of the files that the first pass has copied, by path."""
+        self._previous = previous[0] if previous else ""
+        self._previous_lines = previous[1] if previous else None
+        self._shared = self._copied = Versions()
+        """The versions that the previous copy has, and those that the first pass has copied."""
+        self._lines: BinaryIO | None = None
+        """Where the latest pass lists its versions."""
         self._first_names = Table()
         """The path of each file with several names, by inode."""
         self._quiet_since_ns: int | None = None
         """During the first pass: files that have changed since are left to the final one."""
         self._size_bytes = 0
 
-    def needed_bytes(self) -> int:
-        """Return the disk space that the source's files take now."""
-        with _opened(self._source) as source:
-            return _allocated_bytes(source, 0)
+    def measure(self) -> tuple[int, int]:
+        """Return the disk space that the source's files take now, and how much of that the previous copy lacks."""
+        shared, total_bytes, new_bytes = Versions(self._previous_lines), 0, 0
+        with opened(self._source) as source:
+            for path, status in _walk(source, b""):
+                size = status.st_blocks * 512 // (1 if stat.S_ISDIR(status.st_mode) else max(status.st_nlink, 1))
+                total_bytes += size
+                new_bytes += 0 if version_of(path, status) in shared else size
+        return total_bytes, new_bytes
 
-    def first_pass(self) -> None:
+    def first_pass(self, lines: BinaryIO) -> None:
+        """Copy the files that are at rest, and list them in an empty file, which the final pass reads."""
         self._quiet_since_ns = time.time_ns() - _TIME_GRANULARITY_NS
         libc.syncfs(self._source)
-        self._pass()
+        self._pass(lines)
         self._quiet_since_ns = None
 
-    def final_pass(self) -> int:
-        """Return the size of the tree's files in bytes, counting hard links once."""
-        self._pass()
+    def final_pass(self, lines: BinaryIO | None = None) -> int:
+        """Return the size of the tree's files in bytes, counting hard links once. `lines` gets the `Versions`."""
+        self._pass(lines)
         return self._size_bytes
 
-    def _pass(self) -> None:
+    def _pass(self, lines: BinaryIO | None) -> None:
+        self._shared, self._copied, self._lines = Versions(self._previous_lines), Versions(self._lines), lines
         self._first_names = Table()
         self._size_bytes = 0
-        with _opened(self._source) as source, _opened(self._target) as target:
-            self._directory(source, target, os.fsencode(self._target), 0)
+        with opened(self._source) as source, opened(f"{self._target}/.") as target:
+            self._directory(source, target, b"")
 
-    def _directory(self, source: int, target: int, path: bytes, depth: int) -> None:
-        _limit_depth(depth)
+    def _directory(self, source: int, target: int, path: bytes) -> None:
+        _limit_depth(path)
         is_final = self._quiet_since_ns is None
-        for name in sorted_names(target):
-            if _status(source, name) is None:
-                _remove(target, name)
-        for name in sorted_names(source):
+        for name in names_in(source, target):
             try:
-                status = os.lstat(name, dir_fd=source)
-                if stat.S_ISDIR(status.st_mode):
+                if (status := status_of(source, name)) is None:
+                    _remove(target, name)
+                elif stat.S_ISDIR(status.st_mode):
                     _ensure_directory(target, name)
-                    with _opened(name, source) as source_child, _opened(name, target) as target_child:
-                        self._directory(source_child, target_child, path + b"/" + name, depth + 1)
+                    with opened(name, source) as source_child, opened(name, target) as target_child:
+                        self._directory(source_child, target_child, path + b"/" + name)
                 elif self._quiet_since_ns is None or status.st_ctime_ns < self._quiet_since_ns:
-                    self._file(source, target, path + b"/" + name, status)
+                    self._file(source, target, name, path + b"/" + name, status)
             except OSError as error:
-                if is_final or error.errno not in _CHANGED_MEANWHILE:
+                if is_final or error.errno not in CHANGED_MEANWHILE:
                     raise
         if is_final:  # Not earlier, because new files would inherit a default ACL.
-            copy_directory_attributes(source, target, _EXACT)
+            self._set_attributes(source, target, os.fstat(source))
 
-    def _file(self, source: int, target: int, path: bytes, status: os.stat_result) -> None:
-        name = os.path.basename(path)
-        first_name = self._first_names.get(inode_of(status)) if status.st_nlink > 1 else None
-        version = b"%d %d %d" % (status.st_ino, status.st_ctime_ns, status.st_size)
-        if first_name is not None:
-            _remove(target, name)
-            os.link(first_name, name, dst_dir_fd=target, follow_symlinks=False)
-        else:
-            if self._versions.get(path) != version:
-                _remove(target, name)
-                self._copy(source, target, name, status)
-            if status.st_nlink > 1:
-                self._first_names[inode_of(status)] = path
-            self._size_bytes += status.st_size
-        if self._quiet_since_ns is not None:
-            self._versions[path] = version
+    def _file(self, source: int, target: int, name: bytes, path: bytes, status: os.stat_result) -> None:
+        if status.st_nlink > 1 and (first_name := self._first_names.get(inode_of(status))) is not None:
+            _link(os.fsencode(self._target) + first_name, target, name)
+            return
+        self._update(source, target, name, path, status)
+        self._size_bytes += status.st_size
+        if status.st_nlink > 1:
+            self._first_names[inode_of(status)] = path
 
-    def _copy(self, source: int, target: int, name: bytes, status: os.stat_result) -> None:
-        if stat.S_ISREG(status.st_mode):
-            # Non-blocking, because a container may have replaced the file by a FIFO.
-            with (
-                _opened(name, source, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC) as reader,
-                _opened(name, target, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC) as writer,
-            ):
-                copy_extents(reader, writer, self._on_copied)
-        elif stat.S_ISLNK(status.st_mode):
-            os.symlink(os.readlink(name, dir_fd=source), name, dir_fd=target)
-        else:
-            os.mknod(name, status.st_mode, status.st_rdev, dir_fd=target)
-        source_path, target_path = (f"/proc/self/fd/{fd}/{os.fsdecode(name)}" for fd in (source, target))
-        copy_attributes(source_path, target_path, status, _EXACT, follow=False)
+    def _update(self, source: int, target: int, name: bytes, path: bytes, status: os.stat_result) -> None:
+        version = version_of(path, status)
+        is_known = version in self._copied
+        if not is_known and version in self._shared:
+            try:
+                _link(os.fsencode(self._previous) + path, target, name)
+                is_known = True
+            except OSError as error:
+                if error.errno not in (errno.EMLINK, errno.ENAMETOOLONG):
+                    raise
+        if not is_known:
+            copied = self._copy(source, target, name, status)
+            is_known = self._quiet_since_ns is not None and version_of(path, copied) == version
+        if is_known and self._lines is not None:
+            self._lines.write(version)
+
+    def _copy(self, source: int, target: int, name: bytes, listed: os.stat_result) -> os.stat_result:
+        """Replace an entry of the target. Return the status of the original, which may be newer than the listed one."""
+        _remove(target, name)
+        with opened(name, source, FILE if stat.S_ISREG(listed.st_mode) else ENTRY) as original:
+            status = _same_kind(original, listed, name)
+            if stat.S_ISREG(status.st_mode):
+                with opened(name, target, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC) as writer:
+                    copy_extents(original, writer, self._on_copied)
+                    self._set_attributes(original, writer, status)
+                return status
+            if stat.S_ISLNK(status.st_mode):
+                os.symlink(os.readlink(b"", dir_fd=original), name, dir_fd=target)
+            else:
+                os.mknod(name, stat.S_IFMT(status.st_mode), status.st_rdev, dir_fd=target)
+            with opened(name, target, ENTRY) as copy:
+                _same_kind(copy, status, name)
+                self._set_attributes(original, copy, status)
+        return status
+
+    def _set_attributes(self, source: int, target: int, status: os.stat_result) -> None:
+        copy_attributes(f"/proc/self/fd/{source}", f"/proc/self/fd/{target}", status, _EXACT, follow=True)
 
 
 def check_depth(path: str) -> None:
     """Raise TaskError if a tree is nested too deeply to be mirrored."""
-    with _opened(path) as directory:
-        _allocated_bytes(directory, 0)
+    with opened(path) as directory:
+        for _ in _walk(directory, b""):
+            pass
 
 
-def _allocated_bytes(directory: int, depth: int) -> int:
-    _limit_depth(depth)
-    total = 0
+def names_in(first: int, second: int) -> Iterator[bytes]:
+    """Return the sorted names that are in either of two directories."""
+    return (name for name, _ in groupby(heapq.merge(sorted_names(first), sorted_names(second))))
+
+
+def _walk(directory: int, path: bytes) -> Iterator[tuple[bytes, os.stat_result]]:
+    _limit_depth(path)
     for name in sorted_names(directory):
         try:
             status = os.lstat(name, dir_fd=directory)
+            yield path + b"/" + name, status
             if stat.S_ISDIR(status.st_mode):
-                with _opened(name, directory) as child:
-                    total += status.st_blocks * 512 + _allocated_bytes(child, depth + 1)
-            else:
-                total += status.st_blocks * 512 // max(status.st_nlink, 1)
+                with opened(name, directory) as child:
+                    yield from _walk(child, path + b"/" + name)
         except OSError as error:
-            if error.errno not in _CHANGED_MEANWHILE:
+            if error.errno not in CHANGED_MEANWHILE:
                 raise
-    return total
 
 
-def _limit_depth(depth: int) -> None:
-    if depth > DEPTH_MAX:
-        raise TaskError("invalid", f"the volume has directories that are nested more than {DEPTH_MAX} deep")
+def _same_kind(fd: int, expected: os.stat_result, name: bytes) -> os.stat_result:
+    status = os.fstat(fd)
+    if stat.S_IFMT(status.st_mode) != stat.S_IFMT(expected.st_mode):
+        raise OSError(errno.ENXIO, "the file was replaced during the copy", name)
+    return status
+
+
+def _link(existing: bytes, directory: int, name: bytes) -> None:
+    if (status := status_of(directory, name)) is not None:
+        if os.path.samestat(status, os.lstat(existing)):
+            return
+        _remove(directory, name)
+    os.link(existing, name, dst_dir_fd=directory, follow_symlinks=False)
+
+
+def _limit_depth(path: bytes) -> None:
+    if path.count(b"/") > DEPTH_MAX:
+        raise TaskError("invalid", f"directories are nested more than {DEPTH_MAX} deep")
 
 
 @contextmanager
-def _opened(name: str | bytes, directory: int | None = None, flags: int = _DIRECTORY) -> Iterator[int]:
+def opened(name: str | bytes, directory: int | None = None, flags: int = _DIRECTORY) -> Iterator[int]:
     fd = os.open(name, flags, 0o600, dir_fd=directory)
     try:
         yield fd
@@ -164,7 +239,7 @@ def _opened(name: str | bytes, directory: int | None = None, flags: int = _DIREC
         os.close(fd)
 
 
-def _status(directory: int, name: bytes) -> os.stat_result | None:
+def status_of(directory: int, name: bytes) -> os.stat_result | None:
     try:
         return os.lstat(name, dir_fd=directory)
     except FileNotFoundError:
@@ -172,7 +247,7 @@ def _status(directory: int, name: bytes) -> os.stat_result | None:
 
 
 def _ensure_directory(directory: int, name: bytes) -> None:
-    status = _status(directory, name)
+    status = status_of(directory, name)
     if status is None or not stat.S_ISDIR(status.st_mode):
         _remove(directory, name)
         os.mkdir(name, 0o700, dir_fd=directory)

@@ -21,3 +21,8 @@ _PRIVATE = (OVERLAY_PREFIX, _SPACE + b"ishmael.", b"security.selinux")
 def is_private(name: str | bytes) -> bool:
     """Whether an attribute is no part of a file's content: it is not copied, exported or accepted from outside."""
     return os.fsencode(name).startswith(_PRIVATE)
+
+
+def is_data(name: str | bytes) -> bool:
+    """Whether a snapshot keeps an attribute. That includes the overlay's: a volume can hold another engine's layers."""
+    return not is_private(name) or os.fsencode(name).startswith(OVERLAY_PREFIX)

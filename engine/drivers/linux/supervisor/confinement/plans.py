@@ -30,6 +30,7 @@ class Mount(TypedDict, total=False):
     id_map: IdMaps | None
     needs_id_map: bool
     exact_source: bool
+    recursive: bool
     lowers: list[str]
     upper: str
     work: str

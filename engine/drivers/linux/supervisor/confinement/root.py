@@ -49,7 +49,7 @@ def add_bind(mount: Mount) -> None:
     """Mount a directory or file of the host in the new root."""
     try:
         with closing(_open_source(mount)) as source:
-            clone = clone_tree(source, mount.get("subpath", ""))
+            clone = clone_tree(source, mount.get("subpath", ""), recursive=mount.get("recursive", True))
     except (FileNotFoundError, NotADirectoryError):
         if mount.get("optional"):
             return
@@ -78,12 +78,12 @@ def _try_shift_owners(tree: int, id_map: IdMaps) -> bool:
     return True
 
 
-def clone_tree(source: int, subpath: str) -> int:
+def clone_tree(source: int, subpath: str, *, recursive: bool = True) -> int:
     """Return a detached copy of the mounts at `source`, or at a path below it."""
     if not subpath:
-        return kernel.open_tree(b"", recursive=True, dir_fd=source)
+        return kernel.open_tree(b"", recursive=recursive, dir_fd=source)
     with closing(kernel.open_beneath(source, os.fsencode(subpath))) as subtree:
-        return kernel.open_tree(b"", recursive=True, dir_fd=subtree)
+        return kernel.open_tree(b"", recursive=recursive, dir_fd=subtree)
 
 
 def attributes_of(mount: Mount) -> int:

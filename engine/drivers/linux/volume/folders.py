@@ -1,0 +1,53 @@
+"""Decides which folders of the host can have snapshots. A restore overwrites them as root, so this errs on refusal.
+
+The functions block, and raise DriverError and OSError.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import PurePath
+
+from engine.aggregates.snapshot import Folder, is_within, overlap
+from engine.drivers.linux import libc
+from engine.drivers.linux.host.user_paths import mount_points
+from engine.lib.errors import DriverError, ErrorKind
+
+_SYSTEM_TREES = """
+    /bin /boot /dev /efi /etc /lib /lib32 /lib64 /libx32 /nix /proc /root/.ssh /run /sbin /snap /sys /usr
+    /var/lib/apt /var/lib/containerd /var/lib/docker /var/lib/dpkg /var/lib/rpm /var/lib/systemd /var/spool/cron
+""".split()
+"""Refused with all that is below and above them."""
+_SYSTEM_DIRECTORIES = "/home /media /mnt /opt /srv /tmp /var/cache /var/home /var/log /var/tmp".split()
+
+
+def find_folder(path: str, roots: Sequence[str]) -> Folder:
+    """Return the folder at a normalized path, if it can have snapshots. `roots` are the engine's directories."""
+    check_place(path, roots)
+    status = os.lstat(path)
+    if not os.path.isdir(path):
+        raise _refusal(path, "it is not a directory")
+    for protected in map(PurePath, (*roots, *_SYSTEM_TREES, *_SYSTEM_DIRECTORIES)):
+        for other in (protected, *protected.parents):
+            with suppress(OSError):
+                if os.path.samestat(status, os.stat(other)):
+                    raise _refusal(path, f"it is the same directory as {other}")
+    if below := next((point for point in mount_points() if point != path and is_within(point, path)), None):
+        raise _refusal(path, f"another file system is mounted at {below}")
+    return Folder(path, libc.identity_of(path))
+
+
+def check_place(path: str, roots: Sequence[str]) -> None:
+    """Refuse a path for where it leads. It need not exist."""
+    if path in _SYSTEM_DIRECTORIES or any(overlap(path, tree) for tree in _SYSTEM_TREES):
+        raise _refusal(path, "it is a system directory")
+    if (real_path := os.path.realpath(path)) != path:
+        raise _refusal(path, f"its path has a symbolic link; if you mean {real_path}, use that path")
+    if root := next((root for root in map(os.path.realpath, roots) if overlap(path, root)), None):
+        raise _refusal(path, f"it overlaps the engine's directory {root}")
+
+
+def _refusal(path: str, reason: str) -> DriverError:
+    return DriverError("snapshot", f"folder {path} cannot have snapshots: {reason}", kind=ErrorKind.INVALID)

@@ -1,0 +1,178 @@
+"""Snapshots of bind folders: what both drivers promise, and what the Linux driver does to the host's files."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+from collections.abc import AsyncIterator
+from contextlib import nullcontext
+from pathlib import Path
+
+import pytest
+import trio
+
+from engine.aggregates.snapshot import Folder
+from engine.drivers.interfaces.snapshots import Progress, SnapshotFiles, TreeCopy
+from engine.drivers.linux.storage.store import LinuxStorage
+from engine.drivers.linux.volume.snapshots import LinuxSnapshotFiles
+from engine.lib.errors import DriverError, ErrorKind
+from tests.contracts.test_snapshots import files, fill, freeze_after
+from tests.support.trees import describe_tree
+
+__all__ = ["files"]
+pytestmark = pytest.mark.root
+LIMIT_BYTES = 1 << 20
+
+
+@pytest.fixture
+async def linux(tmp_path: Path) -> AsyncIterator[LinuxSnapshotFiles]:
+    (tmp_path / "engine/root").mkdir(parents=True)
+    storage = LinuxStorage(str(tmp_path / "engine/root"))
+    yield LinuxSnapshotFiles(storage.layout, storage.workers, None, [f"{tmp_path}/run"], LIMIT_BYTES)
+    await storage.workers.launcher.retire(idle_s=0)
+
+
+@pytest.fixture
+def config(tmp_path: Path) -> Path:
+    (tmp_path / "config").mkdir()
+    return tmp_path / "config"
+
+
+def stored(config: Path, snapshot_id: str) -> Path:
+    return config.parent / "engine/root/snapshots" / snapshot_id / "_data"
+
+
+async def take(files: SnapshotFiles, config: Path, snapshot_id: str, previous: str = "") -> Folder:
+    folder = await files.find_folder(str(config))
+    await files.copy([TreeCopy(snapshot_id, folder, previous)], Progress(), nullcontext)
+    return folder
+
+
+async def changes(files: SnapshotFiles, snapshot_id: str, folder: Folder) -> list[str]:
+    lines = b"".join([chunk async for chunk in files.changes(snapshot_id, folder)]).splitlines()
+    return ["{Kind} {Path}".format_map(json.loads(line)) for line in lines]
+
+
+def rewrite(path: Path, text: str) -> None:
+    """Change a file so that only its change time tells."""
+    before = path.stat()
+    path.write_text(text)
+    os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+
+
+async def test_only_the_same_folder_is_restored(files: SnapshotFiles, config: Path) -> None:
+    folder = await take(files, config, "one")
+    for _ in range(2):
+        await files.restore_folder("one", folder)
+    assert await changes(files, "one", folder) == []
+    with pytest.raises(DriverError, match="replaced by another one"):
+        await files.restore_folder("one", folder._replace(identity="other"))
+
+
+async def test_a_folder_that_is_created_again_is_another_one(linux: SnapshotFiles, config: Path) -> None:
+    folder = await take(linux, config, "one")
+    config.rmdir()
+    config.mkdir()  # ext4 gives it the same inode.
+    assert await linux.find_folder(str(config)) != folder
+
+
+async def test_a_restore_takes_back_every_change_and_touches_nothing_else(linux: SnapshotFiles, config: Path) -> None:
+    fill(config)
+    for name in ("same", "rewritten", "twin-1", "twin-2", "now-a-folder", "shared"):
+        (config / name).write_text("old")
+        os.utime(config / name, (1, 1))
+    before, folder = describe_tree(config), await take(linux, config, "one")
+
+    rewrite(config / "rewritten", "new")
+    (config / "twin-2").unlink()
+    os.link(config / "twin-1", config / "twin-2")
+    (config / "now-a-folder").unlink()
+    (config / "now-a-folder/deep").mkdir(parents=True)
+    shutil.rmtree(config / "gone")
+    (config / "gone").symlink_to(config.parent)
+    os.link(config / "shared", config.parent / "elsewhere")
+    (config / "shared").write_text("new")
+    (config / "b/new").touch()
+    os.setxattr(config / "b", "user.new", b"")
+    (config / "fifo").unlink()
+    config.chmod(0o777)
+    expected = ["C /", "C /b", "A /b/new", "D /fifo", "C /gone", "C /now-a-folder", "C /rewritten", "C /shared"]
+    assert await changes(linux, "one", folder) == expected
+
+    untouched = [config / name for name in ("same", "a", "a/file", "a/link", "setuid", "outside", "null")]
+    versions = [(path.lstat().st_ino, path.lstat().st_ctime_ns) for path in untouched]
+    await linux.restore_folder("one", folder)
+    assert describe_tree(config) == before
+    assert [(path.lstat().st_ino, path.lstat().st_ctime_ns) for path in untouched] == versions
+    assert (config.parent / "elsewhere").read_text() == "new"
+    assert await linux.find_folder(str(config)) == folder
+
+
+async def test_a_snapshot_shares_only_what_is_unchanged(linux: SnapshotFiles, config: Path) -> None:
+    fill(config)
+    for name in ("a/twin", "b/twin", "a.same", "rewritten"):
+        (config / name).write_text(name[:3])
+        os.utime(config / name, (1, 1))
+    await trio.sleep(1.1)  # Younger files are never taken for unchanged.
+
+    def exchange() -> None:
+        for old, new in (("a", "c"), ("b", "a"), ("c", "b")):  # The times of their files stay.
+            (config / old).rename(config / new)
+
+    folder = await linux.find_folder(str(config))
+    await linux.copy([TreeCopy("one", folder)], Progress(), freeze_after(exchange))
+    first = describe_tree(config)
+    exchange()
+    rewrite(config / "rewritten", "new")
+    await take(linux, config, "two", previous="one")
+    assert (describe_tree(stored(config, "one")), describe_tree(stored(config, "two"))) == (
+        first,
+        describe_tree(config),
+    )
+    await take(linux, config, "three", previous="two")
+    for name in ("a.same", "gone/deep/file"):
+        assert (stored(config, "one") / name).samefile(stored(config, "three") / name)
+    await linux.restore_folder("one", folder)
+    assert describe_tree(config) == first
+
+
+async def test_a_folder_that_is_too_large_is_refused_before_the_copy(linux: SnapshotFiles, config: Path) -> None:
+    (config / "film").write_bytes(bytes(2 * LIMIT_BYTES))
+    with pytest.raises(DriverError, match="folder-snapshot-limit is 1 MiB"):
+        await take(linux, config, "one")
+    assert not stored(config, "one").parent.exists()
+
+
+@pytest.mark.parametrize(
+    ("path", "reason"),
+    [
+        *((path, "system directory") for path in ("/", "/etc", "/etc/ssl", "/usr/bin", "/home", "/root", "/var/lib")),
+        *((path, "the engine's directory") for path in (".", "engine", "engine/root", "engine/root/volumes", "run/x")),
+        ("link", "symbolic link"),
+        ("link/inner", "symbolic link"),
+        ("config/file", "not a directory"),
+    ],
+)
+async def test_places_that_are_refused(linux: SnapshotFiles, config: Path, path: str, reason: str) -> None:
+    (config / "inner").mkdir()
+    (config / "file").touch()
+    (config.parent / "link").symlink_to(config)
+    with pytest.raises(DriverError, match=reason) as refusal:
+        await linux.find_folder(str(config.parent / path))
+    assert refusal.value.kind is ErrorKind.INVALID
+
+
+async def test_no_mount_is_crossed(linux: SnapshotFiles, config: Path, tmp_path: Path) -> None:
+    (config / "share").mkdir()
+    folder = await take(linux, config, "one")
+    await trio.run_process(["mount", "--bind", tmp_path / "engine", config / "share"])
+    try:
+        with pytest.raises(DriverError, match="is mounted at"):
+            await linux.restore_folder("one", folder)
+        with pytest.raises(DriverError, match="the same directory as"):
+            await linux.find_folder(f"{config}/share")
+        await linux.copy([TreeCopy("two", folder)], Progress(), nullcontext)  # It was mounted after the check.
+        assert not any((stored(config, "two") / "share").iterdir())
+    finally:
+        await trio.run_process(["umount", config / "share"])

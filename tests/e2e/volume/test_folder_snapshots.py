@@ -1,0 +1,144 @@
+"""Snapshots of bind folders, with real containers. The contract of the driver has the details of files."""
+
+from __future__ import annotations
+
+import json
+import os
+import stat
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from engine.lib.concurrency.keyed_tasks import RETRY_S_MAX
+from tests.e2e.volume.test_snapshots import COUNTING, data_of, plugins, refusal
+from tests.support.audit import TRASH, settled_without_leaks
+from tests.support.engine import Engine
+from tests.support.trees import describe_tree
+
+__all__ = ["plugins"]
+
+HOSTILE = """
+cd /parent/config || exit; touch /parent/started
+while :; do
+  mkdir dir; echo mine > dir/secret; echo mine > file; chmod 4755 file; mkfifo fifo
+  mv dir moved; ln -s $OUTSIDE dir; ln -sf $OUTSIDE/secret file; ln -sf ../../outside/secret fifo
+  rm dir; ln -s ../../outside dir; rm dir; mv moved dir; rm -rf file fifo dir moved
+  mv ../config ../real; ln -s $OUTSIDE ../config; rm ../config; mv ../real ../config
+done 2>/dev/null
+"""
+
+
+@pytest.fixture
+def config(tmp_path: Path) -> Path:
+    (tmp_path / "parent/config").mkdir(parents=True)
+    return tmp_path / "parent/config"
+
+
+def result_of(engine: Engine, path: str) -> dict[str, object]:
+    """Return the last line of a stream, which has `aux` if the request has succeeded."""
+    return dict(json.loads(engine.request("POST", path)[1].splitlines()[-1]))
+
+
+def test_a_folder_is_consistent_with_the_volumes_of_its_container(engine: Engine, config: Path) -> None:
+    """WIN-44."""
+    (config.parent / "media").mkdir()
+    options = ("-v", f"{config}:/a", "-v", "bb:/b", "-v", f"{config.parent}/media:/media", "-l", "ishmael.snapshot=/a")
+    engine.cli("run", "-d", "--name", "counter", *options, "busybox", "sh", "-c", COUNTING)
+    engine.wait_for((data_of(engine, "bb") / "count").exists)
+    assert engine.out("snapshot", "create", "--name", "now", "counter").split() == [f"{config}@now", "bb@now"]
+    assert "That paused counter for" in engine.replay("why", f"{config}@now").stdout
+    assert refusal(engine, "POST", f"/snapshots/restore?snapshot={config}@now").endswith("stop container counter first")
+
+    engine.cli("rm", "-f", "counter")
+    last = (config / "count").read_text()
+    restored = result_of(engine, "/snapshots/restore?snapshot=@now")["aux"]
+    assert int((config / "count").read_text()) - int((data_of(engine, "bb") / "count").read_text()) in (0, 1)
+    assert isinstance(restored, list)
+    assert "aux" in result_of(engine, f"/snapshots/restore?snapshot={restored[0]['FormerData']}")
+    assert (config / "count").read_text() == last
+
+
+@pytest.mark.slow
+def test_what_is_refused(engine: Engine, config: Path) -> None:
+    bind = {"type": "none", "o": "bind", "device": str(config)}
+    engine.post("/volumes/create", {"Name": "bound", "DriverOpts": bind})
+    engine.cli("create", "-v", f"{config}:/config:ro", "-v", "/etc:/host", "busybox")
+    assert "no container mounts it writable" in refusal(engine, "POST", "/snapshots/create?of=bound")
+    assert "system directory" in refusal(engine, "POST", "/snapshots/create?of=/etc")
+    engine.cli("create", "--name", "user", "-v", "bound:/config", "-l", "ishmael.snapshot=all", "busybox")
+    assert "only if it is named" in refusal(engine, "POST", "/snapshots/create?of=user")
+    assert engine.out("snapshot", "create", "--name", "one", "bound") == f"{config}@one"
+
+    restore = "/snapshots/restore?snapshot=@one"
+    (config.parent / "link").symlink_to(config)
+    for source in (config.parent, config / "below", config.parent / "link", "bound"):
+        engine.cli("run", "-d", "--name", "writer", "-v", f"{source}:/mnt", "busybox", "sleep", "1000")
+        assert refusal(engine, "POST", restore).endswith("stop container writer first")
+        engine.cli("rm", "-f", "writer")
+    config.rename(config.with_name("share"))
+    config.mkdir()
+    assert "is not the one of the snapshot" in refusal(engine, "POST", restore)
+    assert [row["Name"] for row in engine.json("/snapshots")] == ["one"]
+    settled_without_leaks(engine, besides=TRASH)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("gives_up", [False, True])
+def test_no_container_starts_on_a_half_restored_folder(engine: Engine, config: Path, gives_up: bool) -> None:
+    (config / "page").write_text("old")
+    engine.cli("create", "--name", "wiki", "-v", f"{config}:/config", "busybox", "cat", "/config/page")
+    engine.cli("snapshot", "create", "--name", "one", str(config))
+    (config / "page").write_text("new")
+    subprocess.run(["chattr", "+i", config / "page"], check=True)
+    try:
+        assert "is incomplete" in refusal(engine, "POST", "/snapshots/restore?snapshot=@one")
+        engine.kill()
+        engine.start()
+        assert "is incomplete" in engine.cli("start", "wiki", check=False).stderr
+        if gives_up:
+            engine.cli("snapshot", "rm", f"{config}@one")
+    finally:
+        subprocess.run(["chattr", "-i", config / "page"], check=True)
+    engine.wait_for(lambda: any(row["Name"].startswith("before-restore-") for row in engine.json("/snapshots")))
+    assert engine.out("start", "-a", "wiki") == ("new" if gives_up else "old")
+
+
+@pytest.mark.slow
+def test_a_hostile_container_reaches_nothing_outside_the_folder(engine: Engine, config: Path, tmp_path: Path) -> None:
+    """WIN-44. It writes through a second mount of the folder's parent, so it is neither paused nor noticed."""
+    outside, alias = tmp_path / "outside", tmp_path / "alias"
+    for path in (outside, alias, config / "dir"):
+        path.mkdir()
+    for path in (outside / "secret", config / "dir/secret", config / "file", config / "fifo"):
+        path.write_text("the host's secret" if outside in path.parents else "original")
+        path.chmod(0o600 if outside in path.parents else 0o4755)
+    engine.cli("create", "-v", f"{config}:/config", "busybox")
+    engine.cli("snapshot", "create", "--name", "clean", str(config))
+    before, clean = describe_tree(outside), describe_tree(config)
+    changed_at = [path.stat().st_ctime_ns for path in (outside, outside / "secret")]
+
+    subprocess.run(["mount", "--bind", config.parent, alias], check=True)
+    try:
+        options = ("-v", f"{alias}:/parent", "-e", f"OUTSIDE={outside}")
+        engine.cli("run", "-d", "--name", "hostile", *options, "busybox", "sh", "-c", HOSTILE)
+        engine.wait_for((config.parent / "started").exists)
+        for _ in range(15):  # Any of these may fail, and a restore is then repeated in the background.
+            result_of(engine, f"/snapshots/create?of={config}")
+            result_of(engine, f"/snapshots/restore?snapshot={config}@clean")
+        engine.cli("rm", "-f", "hostile")
+    finally:
+        subprocess.run(["umount", "--lazy", alias], check=True)
+    if config.with_name("real").exists():
+        config.unlink(missing_ok=True)
+        config.with_name("real").rename(config)
+    engine.wait_for(lambda: "aux" in result_of(engine, f"/snapshots/restore?snapshot={config}@clean"), 2 * RETRY_S_MAX)
+
+    assert describe_tree(config) == clean
+    assert describe_tree(outside) == before
+    assert [path.stat().st_ctime_ns for path in (outside, outside / "secret")] == changed_at
+    snapshots = engine.data_root / "snapshots"
+    assert stat.S_IMODE(snapshots.stat().st_mode) == 0o700, "others could run its setuid files"
+    for directory, _, names in os.walk(snapshots):
+        for path in (Path(directory, name) for name in names):
+            assert not stat.S_ISREG(path.lstat().st_mode) or b"host's secret" not in path.read_bytes()
