@@ -5,6 +5,7 @@
 #   docker            the CLI, unless one of version 28 is on PATH
 #   docker compose    version 2, as a plugin of the CLI; docker buildx, too
 #   cosign            signs images
+#   restic            backs up the data of a project
 #   skopeo, dockerd   other programs with which images are exchanged
 # The tests prefer these programs to those on PATH, so they pass whichever Docker the machine has.
 #   iptables, ufw, firewalld   into a root of their own, which a test lays over a host of its own
@@ -112,6 +113,7 @@ fetch_own() { # plugin, packages that may bring it: where the machine's own rele
 }
 
 fetch docker-registry usr/bin/docker-registry
+fetch restic usr/bin/restic
 fetch runc usr/sbin/runc
 fetch libyajl2 "usr/lib/$(uname -m)-linux-gnu/libyajl.so.2"
 fetch crun usr/bin/crun

@@ -52,6 +52,19 @@ def volume_of(reference: str) -> VolumeName:
     return VolumeName(reference.rpartition("@")[0])
 
 
+class ProjectData(msgspec.Struct, frozen=True, kw_only=True):
+    """What the snapshots of a whole Compose project know about it.
+
+    Attributes:
+        sources: All volumes and folders that got a snapshot together.
+        images: The image of each service, as `REPOSITORY@DIGEST`, or as its id if no registry has it.
+    """
+
+    name: str
+    sources: tuple[str, ...]
+    images: Mapping[str, str]
+
+
 class SnapshotSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """What a snapshot is made of.
 
@@ -70,6 +83,7 @@ class SnapshotSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     limit: str = ""
     keep_for_ns: int | None = None
     identity: str = ""
+    project: ProjectData | None = None
 
 
 class SnapshotCommand(Command, frozen=True, kw_only=True):

@@ -8,7 +8,8 @@ from datetime import UTC, datetime
 from itertools import count
 
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.snapshot import Folder, is_folder, is_within, overlap
+from engine.aggregates.snapshot import Folder, ProjectData, is_folder, is_within, overlap
+from engine.aggregates.values.container.compose import PROJECT_LABEL, SERVICE_LABEL
 from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.ids import RESTRICTED_NAME
 from engine.aggregates.values.labels import ALL, ON_REPLACE, SNAPSHOT_LABEL, marked_paths
@@ -132,6 +133,25 @@ def chosen_sources(names: Iterable[str], views: Views) -> tuple[list[VolumeState
     if not sources:
         raise Rejected(Reason.INVALID, "; ".join(warnings) or "specify a volume, a folder, or a container that has one")
     return sources, warnings
+
+
+def project_data(name: str, views: Views) -> tuple[ProjectData, list[VolumeState | Folder], list[str]]:
+    """Like `chosen_sources`, for the containers and volumes of a Compose project. Also warn of unmarked folders."""
+    containers = views.containers.of_scope(f"project/{name}")
+    if not containers:
+        raise Rejected(Reason.NOT_FOUND, f"no such project: {name}")
+    volumes = [each.name for each in views.volumes if each.labels.get(PROJECT_LABEL) == name and has_own_files(each)]
+    sources, warnings = chosen_sources([*volumes, *(state.container_id for state in containers)], views)
+    images = {}
+    for state in containers:
+        image = views.images.get(state.image_id)
+        digests = image.repository_digests if image is not None else ()
+        images[(state.config.labels or {}).get(SERVICE_LABEL, state.name)] = min(digests, default=state.image_id)
+        for point in state.mounts:
+            is_saved = any(is_within(source_of(point, views), source.name) for source in sources)
+            if point.type == "bind" and point.rw and not is_saved:
+                warnings.append(f"{point.source} is left out: the label {SNAPSHOT_LABEL} of {state.name} lacks it")
+    return ProjectData(name=name, sources=tuple(source.name for source in sources), images=images), sources, warnings
 
 
 def _data_of_container(name: str, views: Views) -> list[str]:

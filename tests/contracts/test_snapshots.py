@@ -9,6 +9,7 @@ import os
 import shutil
 import socket
 import stat
+import struct
 import subprocess
 import tarfile
 import time
@@ -137,11 +138,38 @@ async def test_a_repeated_swap_does_not_swap_back(linux: SnapshotFiles, data: Pa
         assert ((data / "file").read_text(), (tmp_path / "snapshots/one/_data/file").read_text()) == ("new", "old")
 
 
-async def test_an_archive_keeps_owners_modes_and_links(linux: SnapshotFiles, data: Path, tmp_path: Path) -> None:
+def acl(user: int) -> bytes:
+    """Return an access control list that lets one more user read, as the kernel stores it."""
+    entries = ((0x01, 7, -1), (0x02, 4, user), (0x04, 5, -1), (0x10, 5, -1), (0x20, 5, -1))
+    return struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
+
+
+async def test_an_archive_keeps_every_attribute_and_holes(linux: SnapshotFiles, data: Path, tmp_path: Path) -> None:
     fill(data)
+    os.setxattr(data / "setuid", "security.capability", struct.pack("<5I", 0x02000000, 1 << 10, 0, 0, 0))
+    os.setxattr(data / "b", "trusted.overlay.opaque", b"y")
+    os.setxattr(data / "b", "system.posix_acl_default", acl(33))
+    os.setxattr(data / "a/file", "system.posix_acl_access", acl(34))
+    os.utime(data / "a/file", ns=(0, -1_500_000_000))
+    for name, size in (("ends-with-data", (8 << 20) + 3), ("ends-with-a-hole" * 9, 16 << 20)):
+        with (data / name).open("wb") as sparse:
+            sparse.write(b"start")
+            sparse.seek(8 << 20)
+            sparse.write(b"end")
+            sparse.truncate(size)
+    os.link(data / "ends-with-data", data / "sparse-link")
     await linux.copy([TreeCopy("one", DB)], Progress())
-    await linux.unpack("two", linux.archive("one"))
-    assert describe_tree(tmp_path / "snapshots/two/_data", times=False) == describe_tree(data, times=False)
+    await linux.unpack({".": "two"}, linux.archive({".": "one"}))
+    await linux.unpack({"x/a": "", "x/b": "three"}, linux.archive({"x/a": "one", "x/b": "one"}))
+    archive = b"".join([chunk async for chunk in linux.archive({".": "one"})])
+    assert len(archive) < 1 << 20
+    (tmp_path / "tar").mkdir()
+    command = ["tar", "-x", "--xattrs", "--xattrs-include=*", "-C", str(tmp_path / "tar")]
+    await trio.run_process(command, stdin=archive + bytes(1024), capture_stderr=True)
+    assert (tmp_path / "tar/sparse-link").read_bytes() == (data / "ends-with-data").read_bytes()
+    for copy in (tmp_path / "snapshots/two/_data", tmp_path / "snapshots/three/_data"):
+        assert describe_tree(copy) == describe_tree(data)
+        assert (copy / "ends-with-data").stat().st_blocks < 100
 
 
 async def test_a_tree_that_is_too_deep_is_refused_and_leaves_nothing(
@@ -166,7 +194,7 @@ async def archive_with(name: str, size: int) -> AsyncIterator[bytes]:
 
 async def test_an_archive_that_could_not_be_restored_is_refused(linux: SnapshotFiles, tmp_path: Path) -> None:
     with pytest.raises(DriverError, match="nested"):
-        await linux.unpack("one", archive_with("d/" * 300 + "file", 1))
+        await linux.unpack({".": "one"}, archive_with("d/" * 300 + "file", 1))
     assert not any((tmp_path / "snapshots").iterdir())
 
 
@@ -178,6 +206,6 @@ def small_disk(tmp_path: Path) -> Iterator[None]:
 
 
 async def test_an_archive_does_not_take_the_last_space_of_the_disk(small_disk: None, linux: SnapshotFiles) -> None:
-    assert await linux.unpack("one", archive_with("file", 8 << 20)) == 8 << 20
+    assert await linux.unpack({".": "one"}, archive_with("file", 8 << 20)) == {".": 8 << 20}
     with pytest.raises(DriverError, match="no space left on device"):
-        await linux.unpack("two", archive_with("file", 16 << 20))
+        await linux.unpack({".": "two"}, archive_with("file", 16 << 20))

@@ -16,9 +16,10 @@ from engine.api.params import Query, cause_of
 from engine.api.serializers.times import rfc3339_nano
 from engine.drivers.interfaces.snapshots import Progress
 from engine.eventlog.store import StateStore
-from engine.lib.errors import most_relevant_error
-from engine.operations.volume.snapshots import SnapshotOperations
-from engine.planning.snapshot import chosen_sources, normalized
+from engine.lib.errors import Reason, Rejected, most_relevant_error
+from engine.operations.volume.project_archives import TEMPORARY_NS, ProjectArchives
+from engine.operations.volume.snapshots import SnapshotOperations, SnapshotTerms
+from engine.planning.snapshot import chosen_sources, normalized, project_data
 from engine.reactors.retention import RetentionPolicy
 
 PROGRESS_INTERVAL_S = 0.5
@@ -35,10 +36,17 @@ def blueprint(store: StateStore, operations: SnapshotOperations, retention: Rete
     @routes.post("/snapshots/create")
     async def create() -> Response:
         query, cause = Query.of(request), cause_of(request)
-        volumes, warnings = chosen_sources(query.all("of"), store.views)
+        terms = SnapshotTerms(TEMPORARY_NS if query.flag("temporary") else None)
+        if not query.text("project"):
+            volumes, warnings = chosen_sources(query.all("of"), store.views)
+        elif query.all("of"):
+            raise Rejected(Reason.INVALID, "specify either a project, or volumes, folders and containers")
+        else:
+            project, volumes, warnings = project_data(query.text("project"), store.views)
+            terms = terms._replace(project=project)
 
         async def work(progress: Progress) -> object:
-            created = await operations.create(volumes, query.text("name"), progress, cause)
+            created = await operations.create(volumes, query.text("name"), progress, cause, terms)
             return {"Snapshots": created, "Warnings": warnings}
 
         return await _with_progress(work)
@@ -56,7 +64,7 @@ def blueprint(store: StateStore, operations: SnapshotOperations, retention: Rete
 
     @routes.get("/snapshots/<reference>/export")
     async def export(reference: str) -> Response:
-        return await eager_raw_response(operations.export(snapshots.find(_full(reference))), "application/x-tar")
+        return await eager_raw_response(operations.export({".": snapshots.find(_full(reference))}), "application/x-tar")
 
     @routes.get("/snapshots/<reference>/diff")
     async def diff(reference: str) -> Response:
@@ -75,7 +83,23 @@ def blueprint(store: StateStore, operations: SnapshotOperations, retention: Rete
         await retention.note_removal(ObjectKind.SNAPSHOT, reference, cause_of(request))
         return json_response({"Snapshots": [state.reference for state in chosen]})
 
+    _add_project_routes(routes, ProjectArchives(store, operations))
     return routes
+
+
+def _add_project_routes(routes: Blueprint, archives: ProjectArchives) -> None:
+    @routes.get("/snapshots/export")
+    async def export_project() -> Response:
+        query = Query.of(request)
+        return await eager_raw_response(archives.export(query.text("project"), query.text("name")), "application/x-tar")
+
+    @routes.post("/snapshots/import")
+    async def import_project() -> Response:
+        query = Query.of(request)
+        pairs = (folder.rpartition("=") for folder in query.all("folder"))
+        places = {normalized(old): new and normalized(new) for old, _, new in pairs}
+        restored, images = await archives.import_archive(query.text("project"), places, request.body, cause_of(request))
+        return json_response({"Restored": restored, "Images": images}, 201)
 
 
 def _full(reference: str) -> str:

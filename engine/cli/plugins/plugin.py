@@ -38,6 +38,7 @@ class Argument(NamedTuple):
         names: The argument's names, separated by spaces.
         value: What the help calls the value. An option without one is a switch.
         nargs: How many values a positional argument takes: one, at most one (`?`), at least one (`+`), or any (`*`).
+            An option with `*` can be repeated.
         complete: Returns the values that a shell offers.
     """
 
@@ -130,6 +131,8 @@ def _add_command(add_parser: Callable[..., argparse.ArgumentParser], command: Co
         names = argument.names.split()
         if not argument.is_option:
             parser.add_argument(*names, metavar=argument.value, nargs=argument.nargs or None, help=argument.help)
+        elif argument.nargs:
+            parser.add_argument(*names, metavar=argument.value, action="append", default=[], help=argument.help)
         elif argument.value:
             parser.add_argument(*names, metavar=argument.value, default="", help=argument.help)
         else:

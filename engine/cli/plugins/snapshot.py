@@ -12,8 +12,8 @@ from functools import partial
 from typing import IO
 from urllib.parse import quote
 
-from engine.cli.plugins.client import Client, CommandError
-from engine.cli.plugins.output import ago, follow_progress, print_table
+from engine.cli.plugins.client import Client, CommandError, Query
+from engine.cli.plugins.output import ago, follow_progress, print_table, print_warnings
 from engine.cli.plugins.plugin import Argument, Command, container_names, run_plugin, volume_names
 from engine.lib.gocompat.units import human_size
 from engine.lib.printable import printable
@@ -22,11 +22,14 @@ CHUNK_BYTES = 1 << 20
 
 
 def _create(client: Client, arguments: Namespace) -> None:
-    query = {"of": list(map(_absolute, arguments.of)), "name": arguments.name}
+    query = {"of": list(map(_absolute, arguments.of)), "project": arguments.project, "name": arguments.name}
+    print(*map(printable, _take(client, query)), sep="\n")
+
+
+def _take(client: Client, query: Query) -> list[str]:
     result = follow_progress(client.messages("POST", "/snapshots/create", query))
-    for warning in result["Warnings"]:
-        print(f"WARNING: {printable(warning)}", file=sys.stderr)
-    print(*map(printable, result["Snapshots"]), sep="\n")
+    print_warnings(result["Warnings"])
+    return list(result["Snapshots"])
 
 
 def _list(client: Client, arguments: Namespace) -> None:
@@ -66,18 +69,49 @@ def _export(client: Client, arguments: Namespace) -> None:
         raise CommandError("Cannot write an archive to a terminal. Use -o, or redirect the output.")
     with (
         _replacing(arguments.output) if arguments.output else nullcontext(sys.stdout.buffer) as output,
-        client.request("GET", *_route(arguments.snapshot, "/export")) as response,
+        _exported(client, arguments.project, arguments.snapshot) as route,
+        client.request("GET", *route) as response,
     ):
         while chunk := response.read1(CHUNK_BYTES):
             output.write(chunk)
 
 
+@contextmanager
+def _exported(client: Client, project: str, reference: str | None) -> Iterator[tuple[str, Query]]:
+    """Yield the path and the query of an export. Without a reference, the project has a snapshot during the block."""
+    if not project:
+        yield _route(reference, "/export")
+        return
+    temporary = [] if reference else _take(client, {"project": project, "temporary": True})
+    try:
+        yield "/snapshots/export", {"project": project, "name": (reference or temporary[0]).rpartition("@")[2]}
+    finally:
+        for each in temporary:
+            client.json("DELETE", *_route(each))
+
+
 def _import(client: Client, arguments: Namespace) -> None:
+    if arguments.snapshot if arguments.project else arguments.folder:
+        raise CommandError("Specify either a snapshot, or --project with its folders.")
     if not arguments.input and sys.stdin.isatty():
         raise CommandError("Cannot read an archive from a terminal. Use -i, or redirect the input.")
     with open(arguments.input, "rb") if arguments.input else nullcontext(sys.stdin.buffer) as archive:
         chunks = iter(partial(archive.read, CHUNK_BYTES), b"")
-        print(client.json("POST", *_route(arguments.snapshot, "/import"), body=chunks)["Snapshot"])
+        if not arguments.project:
+            print(client.json("POST", *_route(arguments.snapshot, "/import"), body=chunks)["Snapshot"])
+            return
+        query = {"project": arguments.project, "folder": list(map(_place, arguments.folder))}
+        result = client.json("POST", "/snapshots/import", query, body=chunks)
+    for name in result["Restored"]:
+        print(f"Restored {printable(name)}.")
+    for service, image in result["Images"].items():
+        print(printable(f"The service {service} ran {image}."))
+
+
+def _place(option: str) -> str:
+    """Complete `--folder PATH`, `OLD=NEW` or `OLD=`."""
+    old, new = option.rsplit("=", 1) if "=" in option else (option, option)
+    return f"{os.path.abspath(old)}={new and os.path.abspath(new)}"
 
 
 @contextmanager
@@ -103,8 +137,10 @@ def _absolute(name: str) -> str:
     return os.path.abspath(name) if "/" in name else name
 
 
-def _route(reference: str, verb: str = "") -> tuple[str, dict[str, str]]:
+def _route(reference: str | None, verb: str = "") -> tuple[str, dict[str, str]]:
     """Return the path and the query of a request about one snapshot."""
+    if not reference:
+        raise CommandError("Specify a snapshot, or --project.")
     folder, at, name = _absolute(reference).rpartition("@")
     if "/" in reference and not at:
         raise CommandError(f"Specify the snapshot as {reference}@NAME.")
@@ -122,6 +158,7 @@ def _volumes_and_containers(client: Client) -> list[str]:
 
 _SNAPSHOTS = Argument("snapshots", "VOLUME@NAME, FOLDER@NAME, or @NAME for all", "SNAPSHOT", "+", _references)
 _SNAPSHOT = Argument("snapshot", "VOLUME@NAME or FOLDER@NAME", "SNAPSHOT", complete=_references)
+_PROJECT = Argument("--project", "the volumes and marked folders of a Compose project", "PROJECT")
 PLUGIN = Command(
     "snapshot",
     "Manage snapshots of volumes and folders",
@@ -135,10 +172,11 @@ PLUGIN = Command(
                     "of",
                     "a volume, the path of a folder, or a container for its volumes and marked folders",
                     "OBJECT",
-                    "+",
+                    "*",
                     _volumes_and_containers,
                 ),
                 Argument("--name", "the name of the snapshots (default: the time in UTC)", "NAME"),
+                _PROJECT,
             ),
         ),
         Command(
@@ -162,16 +200,25 @@ PLUGIN = Command(
             "Write a snapshot as a tar archive",
             _export,
             (
-                _SNAPSHOT,
+                Argument(
+                    "snapshot",
+                    "VOLUME@NAME or FOLDER@NAME; with --project, @NAME or none for the present",
+                    "SNAPSHOT",
+                    "?",
+                    _references,
+                ),
+                _PROJECT,
                 Argument("-o --output", "write to a file instead of standard output", "FILE"),
             ),
         ),
         Command(
             "import",
-            "Make a snapshot from a tar archive",
+            "Make a snapshot, or a project's volumes and folders, from a tar archive",
             _import,
             (
-                Argument("snapshot", "VOLUME or VOLUME@NAME; the volume need not exist", "SNAPSHOT", "", volume_names),
+                Argument("snapshot", "VOLUME or VOLUME@NAME; the volume need not exist", "SNAPSHOT", "?", volume_names),
+                _PROJECT,
+                Argument("--folder", "with --project, where a folder of the archive goes; repeatable", "OLD=NEW", "*"),
                 Argument("-i --input", "read a file instead of standard input", "FILE"),
             ),
         ),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import NamedTuple, Protocol
 
@@ -39,8 +39,8 @@ class Progress:
 class SnapshotReader(Protocol):
     """Reads the files of snapshots. Methods raise DriverError."""
 
-    def archive(self, snapshot_id: str) -> AsyncGenerator[bytes, None]:
-        """Yield a snapshot as a tar archive."""
+    def archive(self, snapshot_ids: Mapping[str, str]) -> AsyncGenerator[bytes, None]:
+        """Yield the entries of a tar archive, without its end. The keys are the snapshots' directories in it."""
         ...
 
     def changes(self, snapshot_id: str, present: VolumeName | Folder) -> AsyncGenerator[bytes, None]:
@@ -77,8 +77,18 @@ class SnapshotFiles(SnapshotReader, Protocol):
         """
         ...
 
-    async def unpack(self, snapshot_id: str, archive: AsyncIterator[bytes]) -> int:
-        """Make a new snapshot from a tar archive, which may be compressed. Return the size of its files in bytes."""
+    async def unpack(self, snapshot_ids: Mapping[str, str], archive: AsyncIterator[bytes]) -> Mapping[str, int]:
+        """Make new snapshots from a tar archive, which may be compressed. Return their sizes in bytes, by key.
+
+        Args:
+            snapshot_ids: By `.` for the whole archive, or by the first two parts of the entries' names. The archive
+                must have exactly these. Those with the id "" are skipped.
+            archive: Its chunks.
+        """
+        ...
+
+    async def make_folder(self, path: str) -> Folder:
+        """Like `find_folder`, but create a missing folder in its parent, and refuse one that is not empty."""
         ...
 
     async def swap(self, snapshot_id: str, volume: VolumeName, *, back: bool = False) -> None:

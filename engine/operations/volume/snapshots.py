@@ -7,6 +7,7 @@ removals and the clean-up after a failure follow the log (reactors/volume/snapsh
 from __future__ import annotations
 
 import logging
+import tarfile
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
 from itertools import combinations
@@ -19,6 +20,7 @@ from engine.aggregates.decider import Cause, Command
 from engine.aggregates.snapshot import (
     CreateSnapshot,
     Folder,
+    ProjectData,
     RemoveSnapshot,
     ReportSnapshotCreated,
     ReportSnapshotFailed,
@@ -59,15 +61,17 @@ _Source = VolumeState | Folder | SnapshotState
 
 
 class SnapshotTerms(NamedTuple):
-    """The terms of snapshots that the engine takes for a deployment.
+    """The terms of snapshots that are taken for a deployment or a project.
 
     Attributes:
         keep_for_ns: See `SnapshotSpec`.
+        project: See `SnapshotSpec`.
         commands: Returns more commands for the transaction that completes the copy.
     """
 
     keep_for_ns: int | None = None
     commands: Callable[[], Iterable[Command]] = tuple
+    project: ProjectData | None = None
 
 
 _MANUAL = SnapshotTerms()
@@ -261,12 +265,17 @@ class SnapshotOperations:
             await self._swap([request], [volume], {}, cause)
             await self._wait_for_swaps([request])
 
-    async def export(self, snapshot: SnapshotState) -> AsyncGenerator[bytes, None]:
-        """Yield a tar archive. It ends with an error if the snapshot was removed meanwhile, and may lack files."""
-        async with aclosing(self._files.archive(snapshot.spec.snapshot_id)) as chunks:
+    async def export(self, snapshots: Mapping[str, SnapshotState], last: bytes = b"") -> AsyncGenerator[bytes, None]:
+        """Yield a tar archive, with each snapshot as the directory that its key names, and then the entry `last`.
+
+        If a snapshot was removed meanwhile, files may be missing, so an error takes the place of the archive's end.
+        """
+        ids = {name: snapshot.spec.snapshot_id for name, snapshot in snapshots.items()}
+        async with aclosing(self._files.archive(ids)) as chunks:
             async for chunk in chunks:
                 yield chunk
-        self._check_sources([snapshot])
+        self._check_sources(snapshots.values())
+        yield last + bytes(2 * tarfile.BLOCKSIZE)
 
     async def import_archive(self, reference: str, archive: AsyncIterator[bytes], cause: Cause) -> str:
         """Make the snapshot `VOLUME[@NAME]` from a tar archive, and return its reference. No volume is needed."""
@@ -277,9 +286,19 @@ class SnapshotOperations:
         check_snapshot_name(name)
         spec = SnapshotSpec(snapshot_id=store.entropy.hex_id())
         request = CreateSnapshot(reference=f"{volume}@{name}", at=store.clock.now_ns(), spec=spec)
-        async with self._begun([request], cause):
-            await self._reactor.unpack(request, archive, cause)
+        await self.unpack({".": request}, archive, cause)
         return request.reference
+
+    async def unpack(
+        self, requests: Mapping[str, CreateSnapshot | None], archive: AsyncIterator[bytes], cause: Cause
+    ) -> None:
+        """Make snapshots from the directories of a tar archive, all or none. Those without a request are skipped."""
+        async with self._begun(list(filter(None, requests.values())), cause):
+            await self._reactor.unpack(requests, archive, cause)
+
+    async def make_folder(self, path: str) -> Folder:
+        """Return an empty folder that can have snapshots. A missing one is created."""
+        return await self._reactor.make_folder(path)
 
     async def remove(self, snapshots: Sequence[SnapshotState], cause: Cause, *first: Command) -> None:
         """Remove snapshots in one transaction with the commands `first`, and wait until their names are free."""
@@ -311,6 +330,7 @@ class SnapshotOperations:
             limit=limit,
             keep_for_ns=terms.keep_for_ns,
             identity=identity,
+            project=terms.project,
         )
         return CreateSnapshot(reference=reference, at=self._store.clock.now_ns(), spec=spec)
 

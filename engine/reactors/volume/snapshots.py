@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
 
@@ -88,10 +88,21 @@ class SnapshotReactor:
         earlier = [state for state in self._store.views.snapshots.all_ready() if state.folder == folder]
         return TreeCopy(snapshot_id, folder, earlier[-1].spec.snapshot_id if earlier else "")
 
-    async def unpack(self, request: CreateSnapshot, archive: AsyncIterator[bytes], cause: Cause) -> None:
-        """Give a requested snapshot the files of a tar archive, and record it as complete."""
-        size = await self._files.unpack(request.spec.snapshot_id, archive)
-        await self._store.log.execute(ReportSnapshotCreated(reference=request.reference, size_bytes=size), cause=cause)
+    async def unpack(
+        self, requests: Mapping[str, CreateSnapshot | None], archive: AsyncIterator[bytes], cause: Cause
+    ) -> None:
+        """Give requested snapshots their directories of a tar archive, and record them as complete."""
+        ids = {name: request.spec.snapshot_id if request else "" for name, request in requests.items()}
+        sizes = await self._files.unpack(ids, archive)
+        reports = (
+            ReportSnapshotCreated(reference=request.reference, size_bytes=sizes[name])
+            for name, request in requests.items()
+            if request
+        )
+        await self._store.log.execute(*reports, cause=cause)
+
+    async def make_folder(self, path: str) -> Folder:
+        return await self._files.make_folder(path)
 
     def _dispatch(self, tasks: KeyedTasks, state: SnapshotState, correlation: str) -> None:
         if state.status in (SnapshotStatus.ABSENT, SnapshotStatus.READY):

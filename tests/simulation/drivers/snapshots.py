@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 
 from engine.aggregates.snapshot import Folder
 from engine.aggregates.values.ids import VolumeName
@@ -32,15 +32,19 @@ class SimulatedSnapshotFiles(Part):
                 await self.perform("copy changes", lambda: None, writes=True)
         return [sizes[copy.snapshot_id] for copy in copies]
 
-    async def unpack(self, snapshot_id: str, archive: AsyncIterator[bytes]) -> int:
+    async def unpack(self, snapshot_ids: Mapping[str, str], archive: AsyncIterator[bytes]) -> Mapping[str, int]:
         async for _ in archive:
             pass
-        await self.perform("unpack snapshot", lambda: self.machine.snapshots.add(snapshot_id), writes=True)
-        return 0
+        new = list(filter(None, snapshot_ids.values()))
+        await self.perform("unpack snapshot", lambda: self.machine.snapshots.update(new), writes=True)
+        return dict.fromkeys(snapshot_ids, 0)
 
-    async def archive(self, snapshot_id: str) -> AsyncGenerator[bytes, None]:
-        await self.perform("archive snapshot", lambda: self._require(snapshot_id))
-        yield bytes(1024)
+    async def archive(self, snapshot_ids: Mapping[str, str]) -> AsyncGenerator[bytes, None]:
+        await self.perform("archive snapshot", lambda: list(map(self._require, snapshot_ids.values())))
+        yield b""
+
+    async def make_folder(self, path: str) -> Folder:
+        return await self.find_folder(path)
 
     async def changes(self, snapshot_id: str, present: VolumeName | Folder) -> AsyncGenerator[bytes, None]:
         await self.perform("compare snapshot", lambda: self._require(snapshot_id))

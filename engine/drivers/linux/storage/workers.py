@@ -113,9 +113,11 @@ IMPORT_TREE = _task("copying_root:import_tree", f.ImportTreeFields[Mounted], Non
 COPY_VOLUMES = _task("snapshotting:copy_volumes", f.CopyVolumesFields[Mounted], list[int], WRITE_LAYERS, *_SPILLING)
 RESTORE_FOLDER = _task("snapshotting:restore_folder", f.RevertFields[Mounted], NoneType, _REVERT_TREES, *_SPILLING)
 COMPARE_SNAPSHOT = _task("snapshotting:list_changes", f.RevertFields[Mounted], NoneType, READ_LAYERS, *_SPILLING)
-ARCHIVE_VOLUME = _task("snapshotting:archive_volume", f.DirectoryFields[Mounted], NoneType, READ_TREES, *_SPILLING)
+ARCHIVE_VOLUME = _task(
+    "snapshotting:archive_volumes", f.ArchiveVolumesFields[Mounted], NoneType, READ_LAYERS, *_SPILLING
+)
 UNPACK_VOLUME = _task(
-    "snapshotting:unpack_volume", f.UnpackVolumeFields[Mounted], int, WRITE_TREES, *_SPILLING, *_CODECS
+    "snapshotting:unpack_volumes", f.UnpackVolumeFields[Mounted], dict[str, int], WRITE_LAYERS, *_SPILLING, *_CODECS
 )
 PROBE_OVERLAY = _task("probing:probe_overlay", f.ProbeFields[Mounted], NoneType, WRITE_LAYERS)
 EMPTY_TRASH = _task("sweeping:empty_trash", f.TrashFields[Mounted], f.Removal, DELETE_TREES)

@@ -13,6 +13,7 @@ from pathlib import PurePath
 from engine.aggregates.snapshot import Folder, is_within, overlap
 from engine.drivers.linux import libc
 from engine.drivers.linux.host.user_paths import mount_points
+from engine.drivers.linux.supervisor.kernel import open_without_links
 from engine.lib.errors import DriverError, ErrorKind
 
 _SYSTEM_TREES = """
@@ -25,7 +26,7 @@ _SYSTEM_DIRECTORIES = "/home /media /mnt /opt /srv /tmp /var/cache /var/home /va
 
 def find_folder(path: str, roots: Sequence[str]) -> Folder:
     """Return the folder at a normalized path, if it can have snapshots. `roots` are the engine's directories."""
-    check_place(path, roots)
+    _check_place(path, roots)
     status = os.lstat(path)
     if not os.path.isdir(path):
         raise _refusal(path, "it is not a directory")
@@ -39,7 +40,23 @@ def find_folder(path: str, roots: Sequence[str]) -> Folder:
     return Folder(path, libc.identity_of(path))
 
 
-def check_place(path: str, roots: Sequence[str]) -> None:
+def make_folder(path: str, roots: Sequence[str]) -> Folder:
+    """Like `find_folder`, but create it in its parent if it is missing, and refuse it unless it is empty."""
+    _check_place(path, roots)
+    parent = open_without_links(os.fsencode(os.path.dirname(path)))
+    try:
+        with suppress(FileExistsError):
+            os.mkdir(os.path.basename(path), 0o755, dir_fd=parent)
+    finally:
+        os.close(parent)
+    folder = find_folder(path, roots)
+    with os.scandir(path) as entries:
+        if any(entries):
+            raise DriverError("snapshot", f"folder {path} is not empty", kind=ErrorKind.INVALID)
+    return folder
+
+
+def _check_place(path: str, roots: Sequence[str]) -> None:
     """Refuse a path for where it leads. It need not exist."""
     if path in _SYSTEM_DIRECTORIES or any(overlap(path, tree) for tree in _SYSTEM_TREES):
         raise _refusal(path, "it is a system directory")

@@ -15,7 +15,7 @@ import fcntl
 import functools
 import os
 import tempfile
-from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Sequence
 from typing import Any
 
 import trio
@@ -82,6 +82,10 @@ class LinuxSnapshotFiles:
         with as_driver_error("cannot open folder"):
             return await user_paths.access(path, functools.partial(folders.find_folder, path, self._roots))
 
+    async def make_folder(self, path: str) -> Folder:
+        with as_driver_error("cannot create folder"):
+            return await user_paths.access(path, functools.partial(folders.make_folder, path, self._roots))
+
     async def real_path(self, path: str) -> str:
         return await user_paths.access(path, functools.partial(os.path.realpath, path))
 
@@ -111,17 +115,23 @@ class LinuxSnapshotFiles:
                         await worker.ready(on_progress)
                 return await worker.outcome(on_progress, on_found)
 
-    async def unpack(self, snapshot_id: str, archive: AsyncIterator[bytes]) -> int:
-        with self._new(snapshot_id) as path:
-            directory = Bind(path, writable=True, id_map=encode_id_map(self._id_map))
-            call = UNPACK_VOLUME(directory=directory, reserve_bytes=RESERVE_BYTES)
+    async def unpack(self, snapshot_ids: Mapping[str, str], archive: AsyncIterator[bytes]) -> Mapping[str, int]:
+        with contextlib.ExitStack() as stack:
+            trees: dict[str, Mounted | None] = dict.fromkeys(snapshot_ids)
+            for name in filter(snapshot_ids.get, snapshot_ids):
+                path = stack.enter_context(self._new(snapshot_ids[name]))
+                trees[name] = Bind(path, writable=True, id_map=encode_id_map(self._id_map))
+            call = UNPACK_VOLUME(trees=trees, reserve_bytes=RESERVE_BYTES)
             async with self._workers.start(call, stdin=PIPE) as worker:
                 await worker.feed(archive)
                 return await worker.outcome()
 
-    def archive(self, snapshot_id: str) -> AsyncGenerator[bytes, None]:
-        directory = Bind(f"{self._folder(snapshot_id)}/_data", id_map=encode_id_map(self._id_map))
-        return self._output_of(ARCHIVE_VOLUME(directory=directory))
+    def archive(self, snapshot_ids: Mapping[str, str]) -> AsyncGenerator[bytes, None]:
+        trees: dict[str, Mounted] = {
+            name: Bind(f"{self._folder(snapshot_id)}/_data", id_map=encode_id_map(self._id_map))
+            for name, snapshot_id in snapshot_ids.items()
+        }
+        return self._output_of(ARCHIVE_VOLUME(trees=trees))
 
     def changes(self, snapshot_id: str, present: VolumeName | Folder) -> AsyncGenerator[bytes, None]:
         return self._output_of(COMPARE_SNAPSHOT(**self._comparison(snapshot_id, present)))

@@ -14,7 +14,7 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from posixpath import normpath
 
 from engine.drivers.linux.libc import RESOLVE_IN_ROOT, RESOLVE_NO_XDEV, openat2
@@ -32,7 +32,7 @@ from engine.drivers.linux.storage.tar.reader import (
 from engine.drivers.linux.storage.tree.overlay_view import is_whiteout
 from engine.drivers.linux.storage.tree.removal import remove_tree
 from engine.drivers.linux.storage.tree.spilling import Table
-from engine.drivers.linux.storage.tree.xattrs import OPAQUE_XATTR, UNPRIVILEGED, is_private
+from engine.drivers.linux.storage.tree.xattrs import OPAQUE_XATTR, UNPRIVILEGED, is_data, is_private
 
 WHITEOUT_PREFIX = b".wh."
 WHITEOUT_META_PREFIX = b".wh..wh."
@@ -56,10 +56,10 @@ class Rules:
         merged: The parent layer is in the same tree, so whiteouts delete from it.
         keep_directories: Never replace a directory by another type, or the reverse (`noOverwriteDirNonDir`).
         owner: The uid and gid that replace the archive's (`copyUIDGID`).
-        with_root: Apply the entry `./` to the root, as for a layer.
+        exact: For a snapshot: apply the entry `./` to the root as for a layer, and keep the overlay's xattrs.
     """
 
-    __slots__ = ("keep_directories", "layer", "merged", "owner", "with_root")
+    __slots__ = ("exact", "keep_directories", "layer", "merged", "owner")
 
     def __init__(
         self,
@@ -68,13 +68,13 @@ class Rules:
         merged: bool = False,
         keep_directories: bool = False,
         owner: tuple[int, int] | None = None,
-        with_root: bool = False,
+        exact: bool = False,
     ) -> None:
         self.layer = layer
         self.merged = merged
         self.keep_directories = keep_directories
         self.owner = owner
-        self.with_root = with_root or layer
+        self.exact = exact
 
 
 class Unpacker:
@@ -105,10 +105,10 @@ class Unpacker:
         self.implied = Table()
         """Directories of a layer that were created only because something is in them, as keys."""
 
-    def apply(self, reader: TarReader) -> None:
-        """Apply all entries, then the times of directories. Raises UnpackError, TarError, OSError."""
+    def apply(self, reader: TarReader, entries: Iterable[Entry] | None = None) -> None:
+        """Apply all or some entries, then the times of directories. Raises UnpackError, TarError, OSError."""
         try:
-            for entry in reader:
+            for entry in reader if entries is None else entries:
                 self.entries += 1
                 try:
                     self._apply_one(entry, reader)
@@ -211,7 +211,7 @@ class Unpacker:
             source = self._parent(target_parent, make=False)
             directory = self._parent(_clean(entry.name).rpartition(b"/")[0])
         os.link(target, base, src_dir_fd=source, dst_dir_fd=directory, follow_symlinks=False)
-        if not stat.S_ISLNK(os.stat(base, dir_fd=directory, follow_symlinks=False).st_mode):
+        if not self._rules.exact and not stat.S_ISLNK(os.stat(base, dir_fd=directory, follow_symlinks=False).st_mode):
             self._finish(entry, directory, base)  # as in moby, the last name's attributes apply to the file
 
     def _node(self, entry: Entry, directory: int, base: bytes, reader: TarReader) -> None:
@@ -286,7 +286,7 @@ class Unpacker:
 
     def _root_entry(self, entry: Entry) -> None:
         """Apply the entry `./` to the root. A container's destination keeps its attributes, as in moby."""
-        if not self._rules.with_root:
+        if not (self._rules.layer or self._rules.exact):
             return
         self._finish(entry, self._root_fd, b".")
         self._directory_times[b""] = b"%d" % entry.mtime_ns
@@ -305,7 +305,7 @@ class Unpacker:
         os.fchdir(directory)  # there is no *at call for xattrs, and /proc may be anything inside a container
         for name, value in (entry.xattrs or {}).items():
             # An image must not control the overlay (redirect, metacopy). moby's own archives never have these xattrs.
-            if is_private(name):
+            if not is_data(name) if self._rules.exact else is_private(name):
                 continue
             try:
                 os.setxattr(base, name, value, follow_symlinks=False)

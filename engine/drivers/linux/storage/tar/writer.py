@@ -7,6 +7,7 @@ their first name. The xattrs security.capability and user.* are kept. Standard l
 
 from __future__ import annotations
 
+import errno
 import os
 import stat
 import zlib
@@ -14,7 +15,7 @@ from collections.abc import Collection, Mapping
 
 from engine.drivers.linux.storage.tree.spilling import Table, inode_of
 from engine.drivers.linux.storage.tree.vanishing import skip_if_vanished
-from engine.drivers.linux.storage.tree.xattrs import is_private
+from engine.drivers.linux.storage.tree.xattrs import is_data, is_private
 
 BLOCK = 512
 RECORD_END = bytes(2 * BLOCK)
@@ -22,6 +23,9 @@ _FLUSH_BYTES = 256 << 10
 _SMALL_FILE_BYTES = 128 << 10
 _OCTAL_ID_MAX = 0o7777777
 _OCTAL_SIZE_MAX = 0o77777777777
+_SEGMENTS_MAX = 25_000
+"""Readers limit the map of a sparse file to 1 MiB. Later holes are written as zeros."""
+_DEFAULT_ACL = b"system.posix_acl_default"
 _KINDS = {
     stat.S_IFREG: b"0",
     stat.S_IFLNK: b"2",
@@ -44,10 +48,11 @@ def header(
     link: bytes = b"",
     device: tuple[int, int] = (0, 0),
     xattrs: Mapping[bytes, bytes] | None = None,
+    more_records: Mapping[bytes, bytes] | None = None,
 ) -> bytes:
     """Return the header block of one entry, preceded by a PAX header if necessary."""
     fits = uid | gid <= _OCTAL_ID_MAX and 0 <= size | mtime_s <= _OCTAL_SIZE_MAX
-    if fits and len(name) <= 100 and name.isascii() and not (link or xattrs):
+    if fits and len(name) <= 100 and name.isascii() and not (link or xattrs or more_records):
         return _block(name, kind, mode, uid, gid, size, mtime_s, link, device)
     records: dict[bytes, bytes] = {}
     if len(name) > 100 or not name.isascii():
@@ -62,6 +67,7 @@ def header(
         records[b"mtime"] = b"%d" % mtime_s
     for key, value in sorted((xattrs or {}).items()):
         records[b"SCHILY.xattr." + key] = value
+    records.update(more_records or {})
     block = _block(
         name, kind, mode, uid if uid <= _OCTAL_ID_MAX else 0, gid if gid <= _OCTAL_ID_MAX else 0,
         size if size <= _OCTAL_SIZE_MAX else 0, mtime_s if 0 <= mtime_s <= _OCTAL_SIZE_MAX else 0, link, device,
@@ -140,6 +146,7 @@ class TreeWriter:
                     link=first if first is not None else os.readlink(source) if kind == b"2" else b"",
                     device=(os.major(status.st_rdev), os.minor(status.st_rdev)) if kind in b"34" else (0, 0),
                     xattrs=self.xattrs_of(fd if size else source) if first is None else None,
+                    more_records=self._more_records(status),
                 )
             )
             if first is None and status.st_nlink > 1 and kind != b"5":
@@ -184,6 +191,9 @@ class TreeWriter:
         while data:
             data = data[os.write(self._fd, data) :]
 
+    def _more_records(self, status: os.stat_result) -> dict[bytes, bytes]:
+        return {}
+
     def _put(self, data: bytes) -> None:
         self._buffer += data
         if len(self._buffer) >= _FLUSH_BYTES:
@@ -209,6 +219,72 @@ class TreeWriter:
             self._put(part)
             remaining -= len(part)
         self._put(padding(size))
+
+
+class ExactWriter(TreeWriter):
+    """Also keeps nanoseconds, holes (in GNU's sparse format 1.0) and all xattrs. For trees that nothing changes."""
+
+    _is_leaving = False
+
+    def tree(self, source: bytes, name: bytes, *, skip_root: bool = False) -> None:
+        super().tree(source, name, skip_root=skip_root)
+        if os.fsdecode(_DEFAULT_ACL) in os.listxattr(source, follow_symlinks=False):
+            # In a second entry after the contents, which would otherwise inherit it when they are unpacked.
+            self._is_leaving = True
+            self.entry(source, name, os.lstat(source))
+            self._is_leaving = False
+
+    def entry(self, source: bytes, name: bytes, status: os.stat_result) -> None:
+        is_sparse = stat.S_ISREG(status.st_mode) and status.st_blocks * 512 < status.st_size
+        if not is_sparse or self._links.get(inode_of(status)) is not None:
+            super().entry(source, name, status)
+            return
+        self._links[inode_of(status)] = name
+        with open(source, "rb", buffering=0) as file:
+            segments = _segments(file.fileno(), status.st_size)
+            numbers = b"%d\n" % len(segments) + b"".join(b"%d\n%d\n" % segment for segment in segments)
+            numbers += padding(len(numbers))
+            sparse = {b"major": b"1", b"minor": b"0", b"name": name, b"realsize": b"%d" % status.st_size}
+            block = header(
+                os.path.join(os.path.dirname(name), b"GNUSparseFile.0", os.path.basename(name)),
+                mode=stat.S_IMODE(status.st_mode),
+                uid=status.st_uid,
+                gid=status.st_gid,
+                size=len(numbers) + sum(size for _, size in segments),
+                mtime_s=self.time_of(status),
+                xattrs=self.xattrs_of(source),
+                more_records=self._more_records(status) | {b"GNU.sparse." + key: sparse[key] for key in sparse},
+            )
+            self._put(block + numbers)
+            for offset, size in segments:  # Only the last one can need padding: holes are whole blocks.
+                file.seek(offset)
+                self._content(file.fileno(), size)
+
+    def xattrs_of(self, source: bytes | int) -> dict[bytes, bytes]:
+        follow = isinstance(source, int)
+        names = filter(is_data, map(os.fsencode, os.listxattr(source, follow_symlinks=follow)))
+        kept = (name for name in names if name != _DEFAULT_ACL or self._is_leaving)
+        return {name: os.getxattr(source, name, follow_symlinks=follow) for name in kept}
+
+    def _more_records(self, status: os.stat_result) -> dict[bytes, bytes]:
+        seconds, nanoseconds = divmod(abs(status.st_mtime_ns), 1_000_000_000)
+        return {b"mtime": b"%s%d.%09d" % (b"-" * (status.st_mtime_ns < 0), seconds, nanoseconds)} if nanoseconds else {}
+
+
+def _segments(fd: int, size: int) -> list[tuple[int, int]]:
+    """Return the (offset, size) of a file's data. If it ends with a hole, the last segment is empty."""
+    segments: list[tuple[int, int]] = []
+    end = 0
+    while end < size:
+        try:
+            start = os.lseek(fd, end, os.SEEK_DATA)
+        except OSError as error:
+            if error.errno != errno.ENXIO:
+                raise
+            return [*segments, (size, 0)]
+        end = os.lseek(fd, start, os.SEEK_HOLE) if len(segments) < _SEGMENTS_MAX else size
+        segments.append((start, end - start))
+    return segments
 
 
 def _block(

@@ -491,15 +491,21 @@ class RevertFields(TypedDict, Generic[Tree]):
     identity: str
 
 
+class ArchiveVolumesFields(TypedDict, Generic[Tree]):
+    """Directories, by their names in the archive."""
+
+    trees: dict[str, Tree]
+
+
 class UnpackVolumeFields(TypedDict, Generic[Tree]):
-    """An archive of a volume.
+    """An archive of snapshots.
 
     Attributes:
-        directory: An empty directory, which gets the files.
+        trees: As for `SnapshotFiles.unpack`, with an empty directory for each snapshot.
         reserve_bytes: The disk space that must stay free.
     """
 
-    directory: Tree
+    trees: dict[str, Tree | None]
     reserve_bytes: int
 
 

@@ -5,23 +5,24 @@ from __future__ import annotations
 import io
 import json
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
+from itertools import groupby
 from typing import BinaryIO
 
 from engine.drivers.linux import libc
 from engine.drivers.linux.sandbox.protocol import SCRATCH, TaskError, report
 from engine.drivers.linux.storage.tar.decompress import CompressionError, decompressed
-from engine.drivers.linux.storage.tar.reader import TarError, TarReader
+from engine.drivers.linux.storage.tar.reader import LINK, Entry, TarError, TarReader
 from engine.drivers.linux.storage.tar.unpack import Rules, Unpacker, UnpackError
-from engine.drivers.linux.storage.tar.writer import TreeWriter
+from engine.drivers.linux.storage.tar.writer import ExactWriter
 from engine.drivers.linux.storage.tasks.fields import (
+    ArchiveVolumesFields,
     CopyVolumesFields,
-    DirectoryFields,
     RevertFields,
     UnpackVolumeFields,
 )
-from engine.drivers.linux.storage.tree.mirroring import Mirror, check_depth
+from engine.drivers.linux.storage.tree.mirroring import Mirror, check_depth, opened
 from engine.drivers.linux.storage.tree.reverting import Reversion
 
 _PROGRESS_STEP_BYTES = 8 << 20
@@ -102,38 +103,60 @@ def _read_versions(files: ExitStack, path: str) -> BinaryIO | None:
     return files.enter_context(open(path, "rb")) if os.path.exists(path) else None
 
 
-def archive_volume(fields: DirectoryFields[str]) -> None:
-    """Write a tar of a directory to stdout. The entry `./` has the attributes of the directory itself."""
-    writer = TreeWriter(1)
-    writer.tree(os.fsencode(fields["directory"]), b".")
-    writer.finish()
+def archive_volumes(fields: ArchiveVolumesFields[str]) -> None:
+    """Write the entries of a tar to stdout, without its end. Each tree begins with an entry for its own directory."""
+    for name, directory in fields["trees"].items():
+        writer = ExactWriter(1)  # A new one for each, so that no hard link leads from one tree to another.
+        writer.tree(os.fsencode(directory), name.encode())
+        writer.flush()
 
 
-def unpack_volume(fields: UnpackVolumeFields[str]) -> int:
-    """Unpack the tar on stdin into a directory, sync it, and return the size of its files in bytes."""
-    root = os.open(fields["directory"], os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
-    unpacker = Unpacker(root, Rules(layer=False, with_root=True))
+def unpack_volumes(fields: UnpackVolumeFields[str]) -> dict[str, int]:
+    """Unpack the tar on stdin, sync the trees, and return the size of the files in each, in bytes."""
+    trees, sizes = fields["trees"], dict[str, int]()
+    disk = next(filter(None, trees.values()))
     try:
-        reader = TarReader(_while_there_is_room(decompressed(io.FileIO(0, closefd=False)), root, fields))
-        unpacker.apply(reader)
+        reader = TarReader(_while_there_is_room(decompressed(io.FileIO(0, closefd=False)), disk, fields))
+        for name, entries in groupby(reader, lambda entry: "." if "." in trees else _tree_of(entry.name)):
+            if name not in trees or name in sizes:
+                raise TaskError("invalid", f"the archive has an unexpected entry {name}")
+            sizes[name] = 0
+            if directory := trees[name]:
+                with opened(directory) as root:
+                    unpacker = Unpacker(root, Rules(layer=False, exact=True))
+                    unpacker.apply(reader, _relative(entries, name))
+                check_depth(directory)
+                sizes[name] = unpacker.size
         reader.drain()
     except (TarError, UnpackError, CompressionError) as error:
         raise TaskError("invalid", str(error)) from error
-    if not unpacker.entries:
-        raise TaskError("invalid", "the archive is empty")
-    check_depth(fields["directory"])
-    libc.syncfs(fields["directory"])
-    return unpacker.size
+    if len(sizes) < len(trees):
+        raise TaskError("invalid", "the archive was cut off" if sizes else "the archive is empty")
+    libc.syncfs(disk)
+    return sizes
+
+
+def _tree_of(name: bytes) -> str:
+    return b"/".join(name.split(b"/")[:2]).decode(errors="replace")
+
+
+def _relative(entries: Iterable[Entry], tree: str) -> Iterator[Entry]:
+    """Remove the name of their tree from entries."""
+    for entry in entries:
+        if tree != ".":
+            entry.name = b"".join(entry.name.split(b"/", 2)[2:])
+            entry.link = b"".join(entry.link.split(b"/", 2)[2:]) if entry.kind == LINK else entry.link
+        yield entry
 
 
 def _while_there_is_room(
-    source: Callable[[], bytes], root: int, fields: UnpackVolumeFields[str]
+    source: Callable[[], bytes], directory: str, fields: UnpackVolumeFields[str]
 ) -> Callable[[], bytes]:
     """Wrap the source of an archive, whose size is not known in advance, so that it fails before the disk is full."""
 
     def read() -> bytes:
         chunk = source()
-        disk = os.fstatvfs(root)
+        disk = os.statvfs(directory)
         if disk.f_bavail * disk.f_frsize - len(chunk) < fields["reserve_bytes"]:
             raise TaskError("disk full", "no space left on device: the archive does not fit")
         return chunk

@@ -1,0 +1,152 @@
+"""The data of a whole Compose project: its snapshots, and one tar archive of them (docs/guides/snapshots.md).
+
+The archive has `project.json`, the directories `volumes/NAME` and `folders/NUMBER`, and last the empty file `end`. Tar
+has no other way to tell a complete archive from one that was cut off between two files.
+"""
+
+from __future__ import annotations
+
+import tarfile
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping
+from contextlib import aclosing
+from itertools import combinations
+from typing import Annotated, Literal
+
+import msgspec
+
+from engine.aggregates.decider import Cause
+from engine.aggregates.snapshot import CreateSnapshot, SnapshotSpec, is_folder, overlap
+from engine.aggregates.values.labels import check_volume_labels
+from engine.drivers.interfaces.snapshots import Progress
+from engine.eventlog.store import StateStore
+from engine.lib.clock import SECOND_NS
+from engine.lib.errors import Reason, Rejected
+from engine.operations.volume.snapshots import SnapshotOperations, SnapshotTerms
+from engine.planning.snapshot import check_snapshot_name
+
+TEMPORARY_NS = 86_400 * SECOND_NS
+"""How long the snapshots for one export or import stay, if it is interrupted before it removes them."""
+_INDEX, _END = "project.json", "end"
+_INDEX_BYTES_MAX = 1 << 20
+_TREES_MAX = 1000
+
+
+class Tree(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """A volume or a folder in an archive. `labels` and `limit` are those of `SnapshotSpec`."""
+
+    source: str
+    labels: Mapping[str, str] = {}
+    limit: Annotated[str, msgspec.Meta(pattern=r"^([0-9]{1,19}(\.[0-9]+)? ?[kKmMgGtTpP]?[iI]?[bB]?)?$")] = ""
+
+
+class Index(msgspec.Struct, frozen=True, kw_only=True):
+    """`project.json`. `images` are those of `ProjectData`, and `trees` are by their directories in the archive."""
+
+    version: Literal[1]
+    project: str
+    images: Mapping[str, str]
+    trees: Annotated[dict[str, Tree], msgspec.Meta(max_length=_TREES_MAX)]
+
+
+class ProjectArchives:
+    """Exports and imports the data of projects. Methods raise Rejected and DriverError."""
+
+    def __init__(self, store: StateStore, snapshots: SnapshotOperations) -> None:
+        self._store = store
+        self._snapshots = snapshots
+
+    async def export(self, project: str, name: str) -> AsyncGenerator[bytes, None]:
+        """Yield the archive of the snapshots that were taken of a whole project with this name."""
+        view = self._store.views.snapshots
+        records = filter(None, (state.spec.project for state in view.matching(f"@{name}")))
+        if (data := next((record for record in records if record.name == project), None)) is None:
+            raise Rejected(Reason.NOT_FOUND, f"the snapshot @{name} was not taken with --project {project}")
+        snapshots = {
+            f"folders/{number}" if is_folder(source) else f"volumes/{source}": view.find(f"{source}@{name}")
+            for number, source in enumerate(data.sources, 1)
+        }
+        if any(state.spec.project != data for state in snapshots.values()):
+            raise Rejected(Reason.CONFLICT, f"a part of the snapshot @{name} was replaced by another snapshot")
+        trees = {key: Tree(source=s.volume, labels=s.spec.labels, limit=s.spec.limit) for key, s in snapshots.items()}
+        index = Index(version=1, project=project, images=data.images, trees=trees)
+        yield _entry(_INDEX, msgspec.json.format(msgspec.json.encode(index)))
+        async with aclosing(self._snapshots.export(snapshots, _entry(_END, b""))) as chunks:
+            async for chunk in chunks:
+                yield chunk
+
+    async def import_archive(
+        self, project: str, places: Mapping[str, str], archive: AsyncIterator[bytes], cause: Cause
+    ) -> tuple[list[str], Mapping[str, str]]:
+        """Create the volumes of an archive, and fill empty folders. Return their names, and the images.
+
+        Args:
+            project: The project that the archive must be of.
+            places: The new path for the path of each folder in the archive, or "" to leave it out.
+            archive: The chunks of the archive.
+            cause: The cause to record with the events.
+        """
+        store, snapshots = self._store, self._snapshots
+        index, rest = await _read_index(archive)
+        targets = self._targets(index, project, places)
+        name = snapshots.new_name("import-", targets.values())
+        requests: dict[str, CreateSnapshot | None] = dict.fromkeys((*index.trees, _END))
+        for key, target in targets.items():
+            spec = SnapshotSpec(
+                snapshot_id=store.entropy.hex_id(),
+                labels=index.trees[key].labels,
+                limit="" if is_folder(target) else index.trees[key].limit,
+                keep_for_ns=TEMPORARY_NS,
+                identity=(await snapshots.make_folder(target)).identity if is_folder(target) else "",
+            )
+            requests[key] = CreateSnapshot(reference=f"{target}@{name}", at=store.clock.now_ns(), spec=spec)
+        await snapshots.unpack(requests, rest, cause)
+        imported = [store.views.snapshots.find(f"{target}@{name}") for target in targets.values()]
+        await snapshots.restore(imported, Progress(), cause, terms=SnapshotTerms(TEMPORARY_NS))
+        await snapshots.remove(imported, cause)
+        return list(targets.values()), index.images
+
+    def _targets(self, index: Index, project: str, places: Mapping[str, str]) -> dict[str, str]:
+        """Return the volume or folder that each directory of the archive goes to, unless it is left out."""
+        if index.project != project:
+            raise Rejected(Reason.INVALID, f"the archive is of the project {index.project}, not of {project}")
+        folders = {tree.source for tree in index.trees.values() if is_folder(tree.source)}
+        if folders != places.keys():
+            listed = ", ".join(sorted(folders)) or "none"
+            raise Rejected(Reason.INVALID, f"give one --folder OLD=NEW for each folder of the archive: {listed}")
+        for tree in index.trees.values():
+            check_volume_labels(tree.labels)
+            if not is_folder(tree.source):
+                check_snapshot_name(tree.source)
+                if self._store.views.volumes.get(tree.source) is not None:
+                    raise Rejected(Reason.CONFLICT, f"volume {tree.source} already exists: remove it first")
+        targets = {key: place for key, tree in index.trees.items() if (place := places.get(tree.source, tree.source))}
+        is_valid = all(key.startswith(("volumes/", "folders/")) for key in index.trees)
+        if not is_valid or not targets or any(overlap(*pair) for pair in combinations(targets.values(), 2)):
+            raise Rejected(Reason.INVALID, "the import needs at least one volume or folder, and none may overlap")
+        return targets
+
+
+def _entry(name: str, content: bytes) -> bytes:
+    header = tarfile.TarInfo(name)
+    header.size = len(content)
+    return header.tobuf(tarfile.USTAR_FORMAT) + content + bytes(-len(content) % tarfile.BLOCKSIZE)
+
+
+async def _read_index(archive: AsyncIterator[bytes]) -> tuple[Index, AsyncIterator[bytes]]:
+    """Return the first entry of an archive, and the other entries."""
+    head = bytearray()
+    while len(head) < 2 * _INDEX_BYTES_MAX and (chunk := await anext(archive, None)) is not None:
+        head += chunk
+    try:
+        header = tarfile.TarInfo.frombuf(bytes(head[: tarfile.BLOCKSIZE]), "utf-8", "replace")
+        end = tarfile.BLOCKSIZE + min(header.size, _INDEX_BYTES_MAX)
+        index = msgspec.json.decode(head[tarfile.BLOCKSIZE : end], type=Index)
+    except (tarfile.HeaderError, ValueError, RecursionError) as error:
+        raise Rejected(Reason.INVALID, f"not an uncompressed archive of a project: {_INDEX}: {error}") from error
+
+    async def rest() -> AsyncIterator[bytes]:
+        yield bytes(head[end + -end % tarfile.BLOCKSIZE :])
+        async for chunk in archive:
+            yield chunk
+
+    return index, rest()
