@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import json
+import os
 import re
+import shutil
 from pathlib import Path
 
 import pytest
 
 from tests.support.clients.cli_plugins import install_cli_plugins
 from tests.support.clients.compose import install_plugin
-from tests.support.engine import ROOT, running_engine
+from tests.support.engine import ROOT, Engine, running_engine
 from tests.support.guides import Guide, config_flag
 from tests.support.images import busybox_layer, image_of
 from tests.support.network.neighbour_host import standing_in
-from tests.support.servers.registry import running_registry
+from tests.support.servers.registry import TestRegistry, running_registry, tool
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 GOOD = "[ -e /config/pages ] || echo Welcome > /config/pages; exec sleep 1000"
@@ -28,8 +30,20 @@ def as_script(unit: str) -> str:
     return "(" + "; ".join(prefixes[key] + value for key, value in settings if key in prefixes) + ")"
 
 
-def test_a_bad_update_goes_back_by_itself(tmp_path: Path) -> None:
-    """WIN-45."""
+def update(guide: Guide, engine: Engine, registry: TestRegistry) -> None:
+    for section, command in (("Label the project", GOOD), ("When an update fails", BAD)):
+        registry.push("wiki", "latest", image_of(busybox_layer(), Cmd=["sh", "-c", command]))
+        guide.run(engine, section)
+    assert "the engine asked to roll wiki back" in engine.replay("why", "wiki-wiki-1").stdout.lower()
+    assert engine.replay("verify").returncode == 0
+
+
+def test_a_bad_update_goes_back_and_the_data_moves_to_another_host(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """WIN-45, WIN-46."""
+    monkeypatch.setenv("PATH", f"{os.environ['PATH']}:{Path(tool('restic')).parent}")
+    cache = {"RESTIC_CACHE_DIR": str(tmp_path / "cache")}
     messages, flag = tmp_path / "messages.jsonl", config_flag(tmp_path / "etc")
     hook = {"name": "pager", "url": f"file://{messages}", "filters": {"event": ["condition_raised"]}}
     (tmp_path / "etc/daemon.json").write_text(json.dumps({"webhooks": [hook]}))
@@ -38,13 +52,20 @@ def test_a_bad_update_goes_back_by_itself(tmp_path: Path) -> None:
         install_plugin(engine)
         replace = {
             "systemctl start ishmael-update@wiki.service": as_script("ishmael-update@.service"),
+            "systemctl start ishmael-backup@wiki.service": as_script("ishmael-backup@.service"),
+            "sftp:backup@example.com:wiki": tmp_path / "repository",
             "registry.example.com": registry.address,
-            "/srv/": f"{tmp_path}/",
+            "/etc/restic": tmp_path / "restic",
+            "/srv/wiki": tmp_path / "wiki",
         }
         with Guide("guides/updates.md", tmp_path, replace) as guide:
-            for section, command in (("Label the project", GOOD), ("When an update fails", BAD)):
-                registry.push("wiki", "latest", image_of(busybox_layer(), Cmd=["sh", "-c", command]))
-                guide.run(engine, section)
-        engine.wait_for(lambda: messages.exists() and "has crashed 3 times. It was rolled back" in messages.read_text())
-        assert "the engine asked to roll wiki back" in engine.replay("why", "wiki-wiki-1").stdout.lower()
-        assert engine.replay("verify").returncode == 0
+            update(guide, engine, registry)
+            guide.run(engine, "Back up every night", **cache)
+            engine.wait_for(lambda: messages.exists() and "3 times. It was rolled back" in messages.read_text())
+            shutil.move(tmp_path / "wiki/config", tmp_path / "lost")
+            with running_engine() as other:
+                install_cli_plugins(other)
+                install_plugin(other)
+                image = image_of(busybox_layer(), Cmd=["sleep", "1000"])
+                other.post("/images/load?quiet=1", image.docker_archive(f"{registry.address}/wiki:latest"))
+                guide.run(other, **cache)
