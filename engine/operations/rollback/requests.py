@@ -33,6 +33,7 @@ from engine.planning.rollback.choice import candidates_of, choose_target, rollba
 from engine.planning.rollback.members import data_of, last_state
 from engine.planning.undo.restore import Rehearsal, commands_for
 from engine.planning.undo.successors import Successors, check_kept, removal_of
+from engine.reactors.container.start_stop import wait_until_settled
 from engine.reactors.image.policy import PolicyEnforcer
 from engine.reactors.retention import RetentionPolicy
 from engine.reactors.volume.freezing import users_of
@@ -198,7 +199,7 @@ class RollbackOperations:
             keep_as = self._snapshots.new_name("rollback-", history.current.marked.union(rollback.restored_volumes))
             by = Cause(actor=cause.actor, correlation=cause.correlation)
             rollback = replace(rollback, keep_as=keep_as, detach=options.detach, by=by)
-            outcome, images = await self._rehearse(history, rollback, target)
+            outcome, images = await self._rehearse_when_settled(history, rollback, target)
             if options.dry_run:
                 return outcome, keep_as
             await self._undo.restore_records(images, cause, credentials)
@@ -244,6 +245,20 @@ class RollbackOperations:
         return application.read(position - 1, 1)[0].time_ns
 
     # -- the rehearsal -------------------------------------------------------------------------------------------------
+
+    async def _rehearse_when_settled(
+        self, history: HistoryState, rollback: Rollback, target: Deployment
+    ) -> tuple[Outcome, list[KeptState]]:
+        """Rehearse again if a container has changed meanwhile, because one that is starting cannot be removed."""
+        store = self._store
+        while True:
+            settled = [await wait_until_settled(store, each.container_id, pauses=True) for each in rollback.former]
+            try:
+                return await self._rehearse(history, rollback, target)
+            except Rejected:
+                pairs = ((before, store.newest(before.container_id)) for before in settled)
+                if all((before.run, before.status) == (now.run, now.status) for before, now in pairs):
+                    raise
 
     async def _rehearse(
         self, history: HistoryState, rollback: Rollback, target: Deployment

@@ -166,6 +166,7 @@ def test_what_a_rollback_or_an_undo_has_brought_back_stays(tell: Any, how: str) 
     tell(story)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("pause_s", "is_retry"), [(600, True), (DAY_S // 2, False)])
 def test_data_goes_back_only_to_before_this_update_and_its_retries(tell: Any, pause_s: int, is_retry: bool) -> None:
     async def story(shop: Shop) -> None:
@@ -263,6 +264,23 @@ def test_the_time_for_an_unhealthy_update_is_not_prolonged_by_its_restarts(tell:
         assert shop.world.state("web").run > 1
         await trio.sleep(2)
         assert shop.world.state("web").container_id == ids[0]
+
+    tell(story)
+
+
+def test_it_waits_for_a_restart_that_is_in_progress(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.up(replace(BAD, fault=""))
+        machine, app_id = shop.world.machine, shop.world.state("shop-app-1").container_id
+        for _ in range(2):
+            machine.end(machine.find(app_id), 1)
+            await trio.sleep(0.5)
+        go_on = shop.world.hold("join")
+        machine.end(machine.find(app_id), 1)
+        await trio.sleep(4)
+        go_on.set()
+        await trio.sleep(AMPLE_S)
+        assert running(shop) == (1, ORDERS)
 
     tell(story)
 
