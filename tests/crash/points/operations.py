@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import json
 import secrets
+import shutil
 import subprocess
 from collections.abc import Callable
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from tests.crash.workload import ENDLESS, Workload
@@ -46,6 +48,11 @@ class Buildx(NamedTuple):
         return 500 if done.returncode else 200, done.stderr
 
 
+def folder_of(engine: Engine) -> Path:
+    """Return the bind folder, which some operations create."""
+    return engine.root / "folder"
+
+
 class Place(NamedTuple):
     """The engine and the registry for the operations."""
 
@@ -65,6 +72,14 @@ class Place(NamedTuple):
 
     def write(self, volume: str, text: str) -> None:
         (self.engine.data_root / "volumes" / volume / "_data" / MARK).write_text(text)
+
+    def write_folder(self, text: str) -> str:
+        """Give the bind folder a changed file and one with a new name. Return its bind."""
+        folder = folder_of(self.engine)
+        folder.mkdir(exist_ok=True)
+        (folder / MARK).write_text(text)
+        (folder / text).touch()
+        return f"{folder}:/folder"
 
     def create(self, command: list[str] = LIVING, **host: Any) -> None:
         self.do("POST", "/containers/create?name=victim", {"Image": "busybox", "Cmd": command, "HostConfig": host})
@@ -213,6 +228,19 @@ def restore_snapshot(place: Place) -> Call:
     return Call("POST", "/snapshots/restore?snapshot=@one")
 
 
+def snapshot_folder(place: Place) -> Call:
+    place.start(Binds=["left:/left", place.write_folder("old")])
+    place.do("POST", f"/snapshots/create?of={folder_of(place.engine)}&name=previous")
+    return Call("POST", f"/snapshots/create?of=left&of={folder_of(place.engine)}&name=one")
+
+
+def restore_folder(place: Place) -> Call:
+    place.create(Binds=[place.write_folder("old")])
+    place.do("POST", f"/snapshots/create?of={folder_of(place.engine)}&name=one")
+    place.write_folder("new")
+    return restore_snapshot(place)
+
+
 def clone(place: Place) -> Call:
     place.start(Binds=["left:/left"])
     place.write("left", "old")
@@ -228,14 +256,15 @@ def remove_snapshot(place: Place) -> Call:
     return Call("DELETE", "/snapshots/@one")
 
 
-def _deploy_twice(place: Place) -> None:
+def _deploy_twice(place: Place, *binds: str) -> None:
     """Run a service, and create its replacement as Compose does. `pids` tells the two apart."""
     place.do("POST", "/volumes/create", {"Name": "left", "Labels": {"ishmael.snapshot": "on-replace"}})
     place.write("left", "old")
     for name, pids in (("victim", 71), ("new", 72)):
         labels = {f"com.docker.compose.{key}": "shop" for key in ("project", "service")}
         labels["com.docker.compose.config-hash"] = name
-        host = {"Binds": ["left:/left"], "PidsLimit": pids}
+        labels |= {"ishmael.snapshot": "/folder"} if binds else {}
+        host = {"Binds": ["left:/left", *binds], "PidsLimit": pids}
         body = {"Image": "busybox", "Cmd": ["sleep", "1000"], "StopTimeout": 0, "Labels": labels, "HostConfig": host}
         place.do("POST", f"/containers/create?name={name}", body)
         if name == "victim":
@@ -248,6 +277,14 @@ def roll_back(place: Place) -> Call:
     _deploy_twice(place)
     place.do("POST", "/containers/victim/start")
     place.write("left", "new")
+    return Call("POST", "/deployments/shop/rollback?with-data=1&detach=1")
+
+
+def roll_back_folder(place: Place) -> Call:
+    _deploy_twice(place, place.write_folder("old"))
+    place.do("POST", "/containers/victim/start")
+    place.write("left", "new")
+    place.write_folder("new")
     return Call("POST", "/deployments/shop/rollback?with-data=1&detach=1")
 
 
@@ -340,6 +377,7 @@ OPERATIONS: dict[str, Operation] = {
         create, start, failing_start, stop, kill, restart, pause, unpause, remove, remove_by_force, rename, update,
         execute, commit, prune_containers, connect, disconnect, create_network, remove_network, create_volume,
         remove_volume, prune_volumes, load, pull, push, tag, remove_image, prune_images, build, buildx,
+        snapshot_folder, restore_folder, roll_back_folder,
         buildx_with_push, prune_builds, undo, forget,
         snapshot, restore_snapshot, clone, import_snapshot, remove_snapshot, roll_back, forget_deployments,
     )
@@ -364,7 +402,10 @@ def look(engine: Engine) -> dict[str, Any]:
         "volumes": sorted("anonymous" if len(name) == 64 else name for name in volumes),
         "deployments": [len(engine.json(f"/deployments/{name}")) for name in engine.json("/deployments")],
         "data": {mark.parts[-3]: mark.read_text() for mark in engine.data_root.glob(f"volumes/*/_data/{MARK}")},
-        "snapshots": sorted((row["Volume"], row["Name"].rstrip("0123456789-")) for row in engine.json("/snapshots")),
+        "folder": {path.name: path.read_text() for path in folder_of(engine).glob("*")},
+        "snapshots": sorted(
+            (Path(row["Volume"]).name, row["Name"].rstrip("0123456789-")) for row in engine.json("/snapshots")
+        ),
         "images": sorted(name for image in engine.json("/images/json") for name in image["RepoTags"]),
     }
 
@@ -382,7 +423,9 @@ def tidy(place: Place) -> None:
     for volume in engine.json("/volumes")["Volumes"] or ():
         place.do("DELETE", f"/volumes/{volume['Name']}")
     for row in engine.json("/snapshots"):
-        place.do("DELETE", f"/snapshots/{row['Volume']}@{row['Name']}")
+        folder, volume = (row["Volume"], "") if "/" in row["Volume"] else ("", row["Volume"])
+        place.do("DELETE", f"/snapshots/{volume}@{row['Name']}?folder={folder}")
+    shutil.rmtree(folder_of(engine), ignore_errors=True)
     for image in engine.json("/images/json"):
         for name in image["RepoTags"] or [image["Id"]]:
             if name != KEPT_IMAGE:

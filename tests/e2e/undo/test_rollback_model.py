@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -19,11 +20,12 @@ from tests.support.engine import Engine, running_engine
 from tests.support.rollback.machine import DAMAGED, ComposeFile, Histories
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
+BOTH_SOURCES = pytest.mark.parametrize("has_folder", [False, True], ids=["volume", "folder"])
 NEVER_OBSERVED = "--deployment-observation=86400"
 
 
-def rendered(file: ComposeFile) -> str:
-    common = {"image": "busybox", "command": "sleep 1000", "stop_signal": "SIGKILL", "volumes": ["data:/data"]}
+def rendered(file: ComposeFile, source: str) -> str:
+    common = {"image": "busybox", "command": "sleep 1000", "stop_signal": "SIGKILL", "volumes": [f"{source}:/data"]}
     migrated = {**common, "depends_on": {"migrate": {"condition": "service_completed_successfully"}}}
     version = {"environment": [f"VERSION={file.version}"]}
     damage = f"mkdir /ran && echo {DAMAGED} > /data/number; " if file.damages else ""
@@ -39,17 +41,19 @@ def rendered(file: ComposeFile) -> str:
 
 
 class RealHost:
-    def __init__(self, engine: Engine, folder: Path) -> None:
+    def __init__(self, engine: Engine, folder: Path, *, has_folder: bool) -> None:
+        self.has_folder = has_folder
         self._engine = engine
         self._project = compose.Project(engine, folder)
-        self._data = engine.data_root / "volumes/shop_data/_data/number"
+        self._source = tempfile.mkdtemp(dir=folder) if has_folder else "data"
+        self._data = Path(self._source if has_folder else engine.data_root / "volumes/shop_data/_data", "number")
 
     def close(self) -> None:
         clear(self._engine)
 
     def up(self, file: ComposeFile, *, recreate: bool, start: bool) -> None:
         options = ["-d" if start else "--no-start", "--remove-orphans", *["--force-recreate"] * recreate]
-        done = self._project.write(compose=rendered(file)).run("up", *options)
+        done = self._project.write(compose=rendered(file, self._source)).run("up", *options)
         assert bool(done.returncode) == (start and file.fault == "failed migration"), done.stderr
         self._engine.wait_for(self._is_at_rest)
 
@@ -68,7 +72,7 @@ class RealHost:
         return self._engine.json("/containers/json?all=1")
 
     def read(self) -> int | None:
-        if self._engine.request("GET", "/volumes/shop_data")[0] == 404:
+        if not self.has_folder and self._engine.request("GET", "/volumes/shop_data")[0] == 404:
             return None
         return int(self._data.read_text()) if self._data.exists() else 0
 
@@ -99,9 +103,12 @@ def module_engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
         yield engine
 
 
-def test_a_failed_update_that_is_retried_goes_back_with_its_data(engine: Engine, tmp_path: Path) -> None:
-    """WIN-31."""
-    history = Histories(RealHost(engine, tmp_path))
+@BOTH_SOURCES
+def test_a_failed_update_that_is_retried_goes_back_with_its_data(
+    engine: Engine, tmp_path: Path, has_folder: bool
+) -> None:
+    """WIN-31, WIN-44."""
+    history = Histories(RealHost(engine, tmp_path, has_folder=has_folder))
     history.install(is_observed=False)
     orders = history.host.read()
     history.update("failed migration")
@@ -113,12 +120,13 @@ def test_a_failed_update_that_is_retried_goes_back_with_its_data(engine: Engine,
 
 
 @only_in_trial("rollback")
-def test_the_engine_agrees_with_the_reference_model(engine: Engine, tmp_path: Path) -> None:
+@BOTH_SOURCES
+def test_the_engine_agrees_with_the_reference_model(engine: Engine, tmp_path: Path, has_folder: bool) -> None:
     limits = settings(
-        max_examples=sample_size(100),
+        max_examples=sample_size(50),
         stateful_step_count=8,
         deadline=None,
         phases=[Phase.generate],
         suppress_health_check=list(HealthCheck),
     )
-    run_state_machine_as_test(lambda: Histories(RealHost(engine, tmp_path)), settings=limits)
+    run_state_machine_as_test(lambda: Histories(RealHost(engine, tmp_path, has_folder=has_folder)), settings=limits)

@@ -15,6 +15,7 @@ from tests.support.rollback.machine import DAMAGED, ComposeFile
 
 COMPOSE = "com.docker.compose."
 VOLUME, NETWORK = "shop_data", "shop_default"
+FOLDER = "/srv/shop/data"
 MIGRATED = "migrate:service_completed_successfully:false"
 PAUSE_S = 7
 """Separates two commands of one client."""
@@ -23,18 +24,19 @@ PAUSE_S = 7
 class Shop:
     """The size of the volume stands for its data."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: World, *, has_folder: bool = False) -> None:
         self.world = world
+        self.source = FOLDER if has_folder else VOLUME
         self.volume_labels = {"ishmael.snapshot": "on-replace"}
         self.app_labels: dict[str, str] = {}
 
     @property
     def data(self) -> int | None:
         machine = self.world.machine
-        return machine.file_bytes.get(VOLUME, 0) if VOLUME in machine.volumes else None
+        return machine.file_bytes.get(self.source, 0) if self.source in (FOLDER, *machine.volumes) else None
 
     def write(self, data: int) -> None:
-        self.world.machine.file_bytes[VOLUME] = data
+        self.world.machine.file_bytes[self.source] = data
 
     async def containers(self) -> list[dict[str, Any]]:
         return (await self.world.ask("GET", "/containers/json?all=1", status=200)).json
@@ -54,7 +56,8 @@ class Shop:
         ask = self.world.ask
         labels = {COMPOSE + "project": "shop"}
         await ask("POST", "/networks/create", {"Name": NETWORK, "Labels": labels})
-        await ask("POST", "/volumes/create", {"Name": VOLUME, "Labels": labels | self.volume_labels}, status=201)
+        if self.source == VOLUME:
+            await ask("POST", "/volumes/create", {"Name": VOLUME, "Labels": labels | self.volume_labels}, status=201)
         wanted = self._bodies(file)
         hashes = {row["Names"][0][1:]: row["Labels"][COMPOSE + "config-hash"] for row in await self.containers()}
         for name in sorted(hashes.keys() - wanted.keys()):
@@ -107,7 +110,8 @@ class Shop:
                 "Cmd": behaviour.words,
                 "Env": [f"VERSION={version}"],
                 "Labels": {COMPOSE + key: value for key, value in labels.items()}
-                | (self.app_labels if service == "app" else {}),
-                "HostConfig": {"Binds": [f"{VOLUME}:/data"], "NetworkMode": NETWORK, "RestartPolicy": policy},
+                | (self.app_labels if service == "app" else {})
+                | ({"ishmael.snapshot": "/data"} if (service, self.source) == ("db", FOLDER) else {}),
+                "HostConfig": {"Binds": [f"{self.source}:/data"], "NetworkMode": NETWORK, "RestartPolicy": policy},
             }
         return bodies

@@ -36,7 +36,8 @@ MONTH_S = 30 * 86_400
 class SimulatedHost:
     """Runs a simulation in a thread. Its time stands still between calls."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, has_folder: bool) -> None:
+        self.has_folder = has_folder
         SimulatedClock.set_by_ns = 0
         self.crash_after_events: int | None = None
         self._folder = tempfile.TemporaryDirectory(dir=MEMORY if MEMORY.is_dir() else None)
@@ -52,7 +53,7 @@ class SimulatedHost:
         self._rows: list[dict[str, Any]] | None = None
 
     async def _serve(self, world: World) -> None:
-        self._world, self._shop = world, Shop(world)
+        self._world, self._shop = world, Shop(world, has_folder=self.has_folder)
         while (call := self._calls.get()) is not None:
             function, result = call
             try:
@@ -136,8 +137,8 @@ class SimulatedHost:
 class SimulatedHistories(Histories):
     host: SimulatedHost
 
-    def __init__(self) -> None:
-        super().__init__(SimulatedHost())
+    def __init__(self, *, has_folder: bool = False) -> None:
+        super().__init__(SimulatedHost(has_folder=has_folder))
 
     @rule()
     def wait_a_month(self) -> None:
@@ -167,11 +168,12 @@ class SimulatedHistories(Histories):
 
 
 @pytest.mark.slow
-def test_the_engine_agrees_with_the_reference_model() -> None:
+@pytest.mark.parametrize("has_folder", [False, True], ids=["volume", "folder"])
+def test_the_engine_agrees_with_the_reference_model(has_folder: bool) -> None:
     limits = settings(
-        max_examples=sample_size(2000 if TRIAL == "rollback" else 10),
+        max_examples=sample_size(1000 if TRIAL == "rollback" else 10),
         stateful_step_count=12,
         deadline=None,
         suppress_health_check=list(HealthCheck),
     )
-    run_state_machine_as_test(SimulatedHistories, settings=limits)
+    run_state_machine_as_test(lambda: SimulatedHistories(has_folder=has_folder), settings=limits)

@@ -1,7 +1,8 @@
 """Histories of a Compose project, on an engine and in the reference model.
 
 The project `shop` has a service `db` with the marked volume `shop_data`, a job `migrate`, a service `app`, and optional
-workers. The data is a number. A migration that damages it does so in its first run.
+workers. The data is a number. A migration that damages it does so in its first run. A host can instead keep
+it in a marked bind folder, which `down -v` does not remove.
 """
 
 from __future__ import annotations
@@ -45,6 +46,8 @@ class ComposeFile:
 
 class Host(Protocol):
     """An engine with Compose. Each method returns when the containers have come to rest."""
+
+    has_folder: bool
 
     def up(self, file: ComposeFile, *, recreate: bool, start: bool) -> None: ...
 
@@ -158,7 +161,7 @@ class Histories(RuleBasedStateMachine):
     @precondition(lambda self: self.model.containers)
     @rule(volumes=st.booleans())
     def down(self, volumes: bool) -> None:
-        model = self.model
+        model, volumes = self.model, volumes and not self.host.has_folder
         self.host.down(volumes=volumes)
         self.last_down, model.containers = (model.containers, model.volume), frozenset()
         if volumes:

@@ -1,4 +1,4 @@
-"""What docs/guides/rollback.md promises, for a project with one marked volume. It uses nothing of the engine."""
+"""What docs/guides/rollback.md promises, for a project with one marked volume or folder, without the engine."""
 
 from __future__ import annotations
 
