@@ -1,4 +1,4 @@
-"""What the guides rollback.md and updates.md promise, for one marked volume. It uses nothing of the engine."""
+"""What the guides rollback.md and updates.md promise for one marked volume or folder, without the engine."""
 
 from __future__ import annotations
 
