@@ -16,7 +16,7 @@ import pytest
 import trio
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import rule, run_state_machine_as_test
+from hypothesis.stateful import initialize, rule, run_state_machine_as_test
 
 from engine.aggregates.deployment import RollbackRequested
 from engine.config.disk import DiskConfig
@@ -27,11 +27,12 @@ from tests.simulation.lives import EngineGoneError
 from tests.simulation.simulation import MEMORY
 from tests.simulation.test_regressions import World, play
 from tests.simulation.undo.shop import PAUSE_S, Shop
-from tests.support.rollback.machine import FAULTS, ComposeFile, Histories
+from tests.support.rollback.machine import ComposeFile, Histories
 
 OBSERVATION_S = 4500
 """Longer than all commands of a history and than the retries of an update; a small part of undo's day."""
 MONTH_S = 30 * 86_400
+LABELS = st.sampled_from(("", "rollback-with-data", "", "rollback"))
 
 
 class SimulatedHost:
@@ -168,12 +169,12 @@ class SimulatedHistories(Histories):
         super().observe()
         self.model.let_hours_pass()
 
-    @rule(
-        fault=FAULTS,
-        label=st.sampled_from(("rollback-with-data", "rollback", "")),
-        events=st.none() | st.integers(0, 120),
-    )
-    def update_with_a_label(self, fault: str, label: str, events: int | None) -> None:
+    @initialize(label=LABELS)
+    def choose_label(self, label: str) -> None:
+        self.file = replace(self.file, on_failure=label)
+
+    @rule(fault=st.sampled_from(("failed migration", "crash")), label=LABELS, events=st.none() | st.integers(0, 120))
+    def fail_with_a_label(self, fault: str, label: str, events: int | None) -> None:
         """The label stays for later updates."""
         self.file, self.crash_in_response = replace(self.file, on_failure=label), events
         self.update(fault)
