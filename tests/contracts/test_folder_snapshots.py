@@ -5,8 +5,11 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import subprocess
+import sys
 from collections.abc import AsyncIterator
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -23,6 +26,19 @@ from tests.support.trees import describe_tree
 __all__ = ["files"]
 pytestmark = pytest.mark.root
 LIMIT_BYTES = 1 << 20
+ATTACKER = """
+import contextlib, os
+print(flush=True)
+while True:
+    for name in os.listdir():
+        with contextlib.suppress(OSError):  # Whatever the restore has just created becomes a link to the outside.
+            if os.path.isdir(name) and not os.path.islink(name):
+                os.rmdir(name)
+                os.symlink("../outside", name)
+            elif os.lstat(name).st_nlink == 1 and name.startswith("file"):
+                os.link("../outside/secret", "../link")
+                os.rename("../link", name)
+"""
 
 
 @pytest.fixture
@@ -176,3 +192,28 @@ async def test_no_mount_is_crossed(linux: SnapshotFiles, config: Path, tmp_path:
         assert not any((stored(config, "two") / "share").iterdir())
     finally:
         await trio.run_process(["umount", config / "share"])
+
+
+@pytest.mark.slow
+async def test_links_that_are_swapped_in_during_a_restore_lead_nowhere(linux: SnapshotFiles, config: Path) -> None:
+    """WIN-44. The attacker is a process of the host, which unlike a container can also plant hard links."""
+    outside = config.with_name("outside")
+    outside.mkdir(0o700)
+    (outside / "secret").write_text("the host's")
+    for number in range(3):
+        (config / f"dir{number}").mkdir()
+        for path in (config / f"dir{number}/secret", config / f"file{number}"):
+            path.write_bytes(bytes(100_000))
+            os.chown(path, 999, 999)
+            path.chmod(0o4777)
+    before, clean, folder = describe_tree(outside), describe_tree(config), await take(linux, config, "one")
+    async with trio.open_nursery() as nursery:
+        run = partial(trio.run_process, cwd=config, stdout=subprocess.PIPE, check=False)
+        attacker = await nursery.start(run, [sys.executable, "-c", ATTACKER])
+        await attacker.stdout.receive_some()
+        for _ in range(40):
+            with suppress(DriverError):
+                await linux.restore_folder("one", folder)
+        attacker.kill()
+    await linux.restore_folder("one", folder)
+    assert (describe_tree(outside), describe_tree(config)) == (before, clean)

@@ -123,8 +123,9 @@ def test_a_hostile_container_reaches_nothing_outside_the_folder(engine: Engine, 
         options = ("-v", f"{alias}:/parent", "-e", f"OUTSIDE={outside}")
         engine.cli("run", "-d", "--name", "hostile", *options, "busybox", "sh", "-c", HOSTILE)
         engine.wait_for((config.parent / "started").exists)
-        for _ in range(15):  # Any of these may fail, and a restore is then repeated in the background.
+        for _ in range(20):  # Any of these may fail.
             result_of(engine, f"/snapshots/create?of={config}")
+        for _ in range(10):  # One that fails halfway is repeated in the background.
             result_of(engine, f"/snapshots/restore?snapshot={config}@clean")
         engine.cli("rm", "-f", "hostile")
     finally:
