@@ -12,39 +12,15 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Mapping
-from typing import ClassVar, NamedTuple, assert_never
+from typing import ClassVar, assert_never
 
 import msgspec
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Command, Decider, Event
 from engine.aggregates.values.ids import ContainerID, VolumeName
+from engine.aggregates.values.volume.folders import Folder, is_folder
 from engine.lib.errors import NameInUseError, Reason, Rejected
-
-
-class Folder(NamedTuple):
-    """A directory of the host that containers bind.
-
-    Attributes:
-        name: Its normalized path, which stands wherever a snapshot has the name of a volume.
-        identity: Tells it from another directory at the same path; "" until the driver has looked.
-    """
-
-    name: str
-    identity: str = ""
-
-
-def is_folder(name: str) -> bool:
-    return name.startswith("/")
-
-
-def is_within(name: str, outer: str) -> bool:
-    """Return whether a volume or folder is the outer one, or lies in it."""
-    return name == outer or (is_folder(outer) and name.startswith(f"{outer.rstrip('/')}/"))
-
-
-def overlap(first: str, second: str) -> bool:
-    return is_within(first, second) or is_within(second, first)
 
 
 def volume_of(reference: str) -> VolumeName:

@@ -8,12 +8,13 @@ from datetime import UTC, datetime
 from itertools import count
 
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.snapshot import Folder, ProjectData, is_folder, is_within, overlap
+from engine.aggregates.snapshot import ProjectData
 from engine.aggregates.values.container.compose import PROJECT_LABEL, SERVICE_LABEL
 from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.ids import RESTRICTED_NAME
 from engine.aggregates.values.labels import ALL, ON_REPLACE, SNAPSHOT_LABEL, marked_paths
 from engine.aggregates.values.volume.drivers import LOCAL
+from engine.aggregates.values.volume.folders import Folder, is_folder, is_within, overlap
 from engine.aggregates.values.volume.secrets import is_bind
 from engine.aggregates.volume import NAME_BYTES_MAX, VolumeState
 from engine.lib.clock import SECOND_NS

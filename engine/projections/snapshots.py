@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from engine.aggregates.snapshot import DECIDER, SnapshotState, SnapshotStatus, no_such_snapshot, overlap
+from engine.aggregates.snapshot import DECIDER, SnapshotState, SnapshotStatus, no_such_snapshot
+from engine.aggregates.values.volume.folders import overlap
 from engine.projections.states import States
 
 

@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from engine.aggregates import snapshot
 from engine.aggregates.decider import Recorded
+from engine.aggregates.values.volume.folders import is_folder
 from engine.lib.gocompat.units import human_size
 from replay.explain.explanation import Change, Explanation
 from replay.log.names import container_name
@@ -52,7 +53,7 @@ def _lives(log: Log, stream: str) -> list[list[Recorded]]:
 
 def _sentences(log: Log, events: Sequence[Recorded], times: LocalTime) -> Iterator[str]:
     volume = snapshot.volume_of(events[0].key)
-    kind = "folder" if snapshot.is_folder(volume) else "volume"
+    kind = "folder" if is_folder(volume) else "volume"
     held: Recorded | None = None
     for recorded in events:
         who, when = person(recorded.cause.actor), times.at(recorded.time_ns)

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 import trio
 
-from engine.aggregates.snapshot import Folder
+from engine.aggregates.values.volume.folders import Folder
 from engine.drivers.interfaces.snapshots import Progress, SnapshotFiles, TreeCopy
 from engine.drivers.linux.storage.store import LinuxStorage
 from engine.drivers.linux.volume.snapshots import LinuxSnapshotFiles

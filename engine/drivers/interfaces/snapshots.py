@@ -7,8 +7,8 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Se
 from contextlib import AbstractAsyncContextManager
 from typing import NamedTuple, Protocol
 
-from engine.aggregates.snapshot import Folder
 from engine.aggregates.values.ids import VolumeName
+from engine.aggregates.values.volume.folders import Folder
 
 Freeze = Callable[[], AbstractAsyncContextManager[None]]
 """Returns a block during which nothing writes to the source volumes."""

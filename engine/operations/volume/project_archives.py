@@ -15,8 +15,9 @@ from typing import Annotated, Literal
 import msgspec
 
 from engine.aggregates.decider import Cause
-from engine.aggregates.snapshot import CreateSnapshot, SnapshotSpec, is_folder, overlap
+from engine.aggregates.snapshot import CreateSnapshot, SnapshotSpec
 from engine.aggregates.values.labels import check_volume_labels
+from engine.aggregates.values.volume.folders import is_folder, overlap
 from engine.drivers.interfaces.snapshots import Progress
 from engine.eventlog.store import StateStore
 from engine.lib.clock import SECOND_NS

@@ -19,7 +19,6 @@ from engine.aggregates.catalog import SNAPSHOT, VOLUME
 from engine.aggregates.decider import Cause, Command
 from engine.aggregates.snapshot import (
     CreateSnapshot,
-    Folder,
     ProjectData,
     RemoveSnapshot,
     ReportSnapshotCreated,
@@ -30,12 +29,11 @@ from engine.aggregates.snapshot import (
     SnapshotStatus,
     SwapSnapshot,
     SwapSnapshotBack,
-    is_folder,
-    overlap,
     volume_of,
 )
 from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.values.volume.drivers import LOCAL
+from engine.aggregates.values.volume.folders import Folder, is_folder, overlap
 from engine.aggregates.volume import CreateVolume, VolumeState, VolumeStatus
 from engine.drivers.interfaces.snapshots import Progress, SnapshotReader
 from engine.drivers.interfaces.volume import VolumeReader

@@ -9,11 +9,11 @@ import msgspec
 
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.deployment import Activity, Member, Rollback
-from engine.aggregates.snapshot import is_within
 from engine.aggregates.values.container.compose import COMPOSE, CONFIG_HASH_LABEL, project_of
 from engine.aggregates.values.encrypted import Decrypt
 from engine.aggregates.values.ids import ANONYMOUS_VOLUME, short
 from engine.aggregates.values.protection import KEEP_LABEL, is_protected
+from engine.aggregates.values.volume.folders import is_within
 from engine.lib.errors import Rejected
 from engine.planning.container.status import is_stopped
 from engine.planning.rollback.members import last_state

@@ -8,8 +8,9 @@ from msgspec.structs import replace
 
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.deployment import Activity, Deployment, HistoryState, Rollback
-from engine.aggregates.snapshot import is_folder, volume_of
+from engine.aggregates.snapshot import volume_of
 from engine.aggregates.values.labels import SNAPSHOT_LABEL
+from engine.aggregates.values.volume.folders import is_folder
 from engine.lib.errors import Reason, Rejected
 from engine.planning.rollback.members import last_state, member_of, revised
 from engine.planning.rollback.targets import best, predecessors

@@ -9,11 +9,11 @@ from msgspec.structs import replace
 from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.deployment import Activity, Deployment, Member, Verdict
-from engine.aggregates.snapshot import Folder
 from engine.aggregates.values.container.compose import SERVICE_LABEL, depends_on
 from engine.aggregates.values.container.dependencies import Need
 from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.values.network.endpoints import NetworkAttachment
+from engine.aggregates.values.volume.folders import Folder
 from engine.aggregates.volume import VolumeState
 from engine.planning.container.status import has_completed, is_stopped
 from engine.planning.snapshot import has_own_files, marked_sources, outermost_folders

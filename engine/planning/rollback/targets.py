@@ -6,7 +6,8 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from engine.aggregates.deployment import Deployment, DropDeployment, HistoryState, Member, Verdict
 from engine.aggregates.kept import KeptState, ObjectKind
-from engine.aggregates.snapshot import is_folder, volume_of
+from engine.aggregates.snapshot import volume_of
+from engine.aggregates.values.volume.folders import is_folder
 from engine.config.daemon import DaemonConfig
 from engine.planning.undo.limits import sizes_of
 from engine.projections.views import Views

@@ -17,15 +17,9 @@ from engine.aggregates.container.events import ContainerUnpauseRequested
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause
-from engine.aggregates.snapshot import (
-    CreateSnapshot,
-    HoldSource,
-    ReportSourceReleased,
-    SnapshotState,
-    is_folder,
-    volume_of,
-)
+from engine.aggregates.snapshot import CreateSnapshot, HoldSource, ReportSourceReleased, SnapshotState, volume_of
 from engine.aggregates.values.ids import ContainerID
+from engine.aggregates.values.volume.folders import is_folder
 from engine.eventlog.store import StateStore
 from engine.lib.errors import DriverError, Reason, Rejected
 from engine.planning.snapshot import writes_to

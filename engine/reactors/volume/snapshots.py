@@ -12,7 +12,6 @@ from engine.aggregates.catalog import SNAPSHOT
 from engine.aggregates.decider import Cause
 from engine.aggregates.snapshot import (
     CreateSnapshot,
-    Folder,
     ReportSnapshotCreated,
     ReportSnapshotFailed,
     ReportSnapshotRemoved,
@@ -22,6 +21,7 @@ from engine.aggregates.snapshot import (
     SnapshotStatus,
     volume_of,
 )
+from engine.aggregates.values.volume.folders import Folder
 from engine.aggregates.volume import VolumeState
 from engine.drivers.interfaces.snapshots import Progress, SnapshotFiles, TreeCopy
 from engine.eventlog.store import StateStore, follow_states

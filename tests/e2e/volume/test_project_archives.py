@@ -75,8 +75,8 @@ def test_a_project_moves_to_a_second_engine_through_restic(engine: Engine, tmp_p
         project("down")
 
 
-@pytest.mark.slow
 def test_an_import_writes_only_a_whole_archive_and_only_where_it_is_told(engine: Engine, tmp_path: Path) -> None:
+    """WIN-46."""
     config, target = tmp_path / "config", tmp_path / "target"
     labels = {f"com.docker.compose.{key}": "shop" for key in ("project", "service", "config-hash")}
     body = {"Image": "busybox", "Labels": labels | {"ishmael.snapshot": "/config"}}
@@ -94,8 +94,8 @@ def test_an_import_writes_only_a_whole_archive_and_only_where_it_is_told(engine:
 
     route = "/snapshots/import?project=shop&folder="
     assert "volume data already exists" in refusal(engine, "POST", f"{route}{config}={target}", archive)
-    engine.cli("rm", "db")
-    engine.cli("volume", "rm", "data")
+    engine.request("DELETE", "/containers/db")
+    engine.request("DELETE", "/volumes/data")
     for path, content, message in (
         ("/snapshots/import?project=shop", archive, f"for each folder of the archive: {config}"),
         ("/snapshots/import?project=wiki", archive, "is of the project shop"),
@@ -110,6 +110,6 @@ def test_an_import_writes_only_a_whole_archive_and_only_where_it_is_told(engine:
     assert engine.request("POST", f"{route}{config}=", archive)[0] == 201
     assert [volume["Name"] for volume in engine.json("/volumes")["Volumes"]] == ["data"]
 
-    engine.cli("snapshot", "rm", "data@one")
+    engine.request("DELETE", "/snapshots/data@one")
     assert "no such snapshot: data@one" in refusal(engine, "GET", "/snapshots/export?project=shop&name=one")
     settled_without_leaks(engine, besides=TRASH)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 
-from engine.aggregates.snapshot import Folder
 from engine.aggregates.values.ids import VolumeName
+from engine.aggregates.values.volume.folders import Folder
 from engine.drivers.interfaces.snapshots import Freeze, Progress, TreeCopy
 from engine.lib.errors import DriverError, ErrorKind
 from tests.simulation.drivers.storage import Part

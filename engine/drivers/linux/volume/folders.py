@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import PurePath
 
-from engine.aggregates.snapshot import Folder, is_within, overlap
+from engine.aggregates.values.volume.folders import Folder, is_within, overlap
 from engine.drivers.linux import libc
 from engine.drivers.linux.host.user_paths import mount_points
 from engine.drivers.linux.supervisor.kernel import open_without_links

@@ -20,9 +20,9 @@ from typing import Any
 
 import trio
 
-from engine.aggregates.snapshot import Folder
 from engine.aggregates.values.container.id_map import IdMap
 from engine.aggregates.values.ids import VolumeName
+from engine.aggregates.values.volume.folders import Folder
 from engine.config.daemon import FOLDER_SNAPSHOT_BYTES_MAX
 from engine.drivers.interfaces.snapshots import Freeze, Progress, TreeCopy
 from engine.drivers.linux import libc
