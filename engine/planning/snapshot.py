@@ -93,12 +93,13 @@ def writes_to(container: ContainerState, source: str, views: Views) -> bool:
 
 
 def marked_sources(container: ContainerState, views: Views) -> list[str]:
-    """Return what gets a snapshot at each update. `all` stands for no folder, which may be a huge share."""
+    """Return what gets a snapshot at each update. A folder may be a huge share, so only its path marks it."""
     paths, marked = marked_paths(container.config.labels or {}), []
     for point in container.mounts:
         name, volume = source_of(point, views), views.volumes.get(point.name)
-        is_named = point.destination in paths or (volume and volume.labels.get(SNAPSHOT_LABEL) == ON_REPLACE)
-        if (is_named and point.rw) if is_folder(name) else volume and (is_named or ALL in paths):
+        is_named = point.destination in paths
+        is_implied = volume is not None and (ALL in paths or volume.labels.get(SNAPSHOT_LABEL) == ON_REPLACE)
+        if (is_named and point.rw) if is_folder(name) else name and (is_named or is_implied):
             marked.append(name)
     return list(dict.fromkeys(marked))
 

@@ -188,6 +188,20 @@ def test_no_container_outlives_its_supervisor(own: RootlessEngine, engine_too: b
     answers(own)
 
 
+@pytest.mark.slow
+def test_a_folder_is_restored_with_the_owners_of_its_files(own: RootlessEngine) -> None:
+    options = ("-v", f"{own.home}/config:/config", "busybox", "sh", "-c")
+    own.cli("run", "--name", "wiki", *options, "echo old > /config/page; chown 33 /config/page; sleep 1.1")
+    for name in ("one", "two"):
+        assert b'"aux"' in own.request("POST", f"/snapshots/create?of={own.home}/config&name={name}")[1]
+    own.cli("run", "--rm", *options, "echo new > /config/page; chown 0 /config/page")
+    assert b'"aux"' in own.request("POST", "/snapshots/restore?snapshot=@two")[1]
+    assert own.out("run", "--rm", *options, "cat /config/page; stat -c %u /config/page").split() == ["old", "33"]
+    own.request("DELETE", "/containers/wiki")
+    for row in own.json("/snapshots"):
+        own.request("DELETE", f"/snapshots/@{row['Name']}")
+
+
 def test_a_rollback_changes_nothing_if_a_hidden_program_has_its_port(own: RootlessEngine) -> None:
     """The engine sees the socket, but may not look into the process that has it."""
     for ports in (("-p", "8090:80"), ()):
