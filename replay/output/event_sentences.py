@@ -247,6 +247,10 @@ def _own_sentence(event: Event) -> str:
             return "copied, and about to take the place of the volume's files"
         case snapshot.SnapshotSwapped():
             return "exchanged its files with the volume"
+        case snapshot.SnapshotSwapFailed():
+            return f"cannot overwrite its folder yet: {event.error}"
+        case snapshot.SnapshotSwapAbandoned():
+            return "leaves its folder half restored"
         # Deployments
         case deployment.DeploymentBegan(deployment=new):
             return f"deployment {new.number} began"
@@ -256,6 +260,9 @@ def _own_sentence(event: Event) -> str:
             return f"deployment {event.number} dropped: {event.reason}"
         case deployment.DeploymentsEnded():
             return "no deployment is left"
+        case deployment.UpdateRespondedTo(response=response):
+            outcome = f"is not rolled back: {response.refusal}" if response.refusal else "is to be rolled back"
+            return f"deployment {response.number} {outcome}"
         case deployment.RollbackRequested():
             return f"asked to roll back to deployment {event.rollback.to}"
         # The engine and its host

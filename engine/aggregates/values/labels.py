@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+import enum
 import posixpath
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 
 from engine.aggregates.values.container.dependencies import ON_UNHEALTHY_LABEL
-from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.network.port_holds import HOLD_LABEL
 from engine.aggregates.values.protection import KEEP_LABEL
 from engine.lib.errors import Reason, Rejected
@@ -19,8 +19,24 @@ ALL = "all"
 """On a container: take that snapshot of all its volumes."""
 SKIP = "skip"
 """On a container: start without that snapshot."""
-_OF_CONTAINERS = (HOLD_LABEL, KEEP_LABEL, ON_UNHEALTHY_LABEL, SNAPSHOT_LABEL)
+ON_FAILED_UPDATE_LABEL = "ishmael.on-failed-update"
+_OF_CONTAINERS = (HOLD_LABEL, KEEP_LABEL, ON_FAILED_UPDATE_LABEL, ON_UNHEALTHY_LABEL, SNAPSHOT_LABEL)
 _OF_VOLUMES = (KEEP_LABEL, SNAPSHOT_LABEL)
+
+
+class OnFailedUpdate(enum.Enum):
+    """The values of the label `ishmael.on-failed-update`. If a project has several, the last of these counts."""
+
+    NONE = "none"
+    ROLLBACK = "rollback"
+    ROLLBACK_WITH_DATA = "rollback-with-data"
+
+
+def on_failed_update(labels: Mapping[str, str]) -> OnFailedUpdate:
+    """Return what a container asks for. One from before the label was checked may have any value, which means NONE."""
+    return next(
+        (each for each in OnFailedUpdate if each.value == labels.get(ON_FAILED_UPDATE_LABEL)), OnFailedUpdate.NONE
+    )
 
 
 def unknown_label_warnings(labels: Mapping[str, str], also_known: tuple[str, ...] = ()) -> Iterator[str]:
@@ -34,12 +50,6 @@ def marked_paths(labels: Mapping[str, str]) -> list[str]:
     """Return the entries of a container's label `ishmael.snapshot`: paths in the container, or `ALL`."""
     entries = (entry.strip() for entry in labels.get(SNAPSHOT_LABEL, "").split(","))
     return list(dict.fromkeys(posixpath.normpath(entry) for entry in entries if entry not in ("", SKIP)))
-
-
-def marked_by_label(labels: Mapping[str, str], mounts: Iterable[MountPoint]) -> set[str]:
-    """Return the names of the volumes for which a container asks for snapshots."""
-    paths = set(marked_paths(labels))
-    return {point.name for point in mounts if point.type == "volume" and paths & {ALL, point.destination}}
 
 
 def check_volume_labels(labels: Mapping[str, str]) -> None:

@@ -1,27 +1,29 @@
-"""The interface to the files of snapshots of volumes."""
+"""The interface to the files of snapshots of volumes and folders."""
 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import NamedTuple, Protocol
 
 from engine.aggregates.values.ids import VolumeName
+from engine.aggregates.values.volume.folders import Folder
 
 Freeze = Callable[[], AbstractAsyncContextManager[None]]
 """Returns a block during which nothing writes to the source volumes."""
 
 
 class TreeCopy(NamedTuple):
-    """A new snapshot and its source, which is either a volume or another snapshot.
+    """A new snapshot and its source, which is a volume, a folder or another snapshot.
 
     Attributes:
+        from_snapshot_id: Without `source`, the snapshot to copy. For a folder, one that shares its unchanged files.
         limit_bytes: The quota of the copy, for a volume that will get it; 0 for none.
     """
 
     snapshot_id: str
-    from_volume: VolumeName | None = None
+    source: VolumeName | Folder | None = None
     from_snapshot_id: str = ""
     limit_bytes: int = 0
 
@@ -37,8 +39,20 @@ class Progress:
 class SnapshotReader(Protocol):
     """Reads the files of snapshots. Methods raise DriverError."""
 
-    def archive(self, snapshot_id: str) -> AsyncGenerator[bytes, None]:
-        """Yield a snapshot as a tar archive."""
+    def archive(self, snapshot_ids: Mapping[str, str]) -> AsyncGenerator[bytes, None]:
+        """Yield the entries of a tar archive, without its end. The keys are the snapshots' directories in it."""
+        ...
+
+    def changes(self, snapshot_id: str, present: VolumeName | Folder) -> AsyncGenerator[bytes, None]:
+        """Yield lines of JSON with the `Kind` (A, C or D) and the `Path` of what has changed since a snapshot."""
+        ...
+
+    async def find_folder(self, path: str) -> Folder:
+        """Return the folder at a normalized path. The error is NOT_FOUND, or INVALID if it cannot have snapshots."""
+        ...
+
+    async def real_path(self, path: str) -> str:
+        """Return a path of the host with its symbolic links resolved."""
         ...
 
 
@@ -58,16 +72,31 @@ class SnapshotFiles(SnapshotReader, Protocol):
             The size of each snapshot's files, in bytes.
 
         Raises:
-            DriverError: DISK_FULL before anything is copied, if the copies cannot fit.
+            DriverError: DISK_FULL before anything is copied, if the copies cannot fit. INVALID if a folder is
+                too large, or no longer has its identity.
         """
         ...
 
-    async def unpack(self, snapshot_id: str, archive: AsyncIterator[bytes]) -> int:
-        """Make a new snapshot from a tar archive, which may be compressed. Return the size of its files in bytes."""
+    async def unpack(self, snapshot_ids: Mapping[str, str], archive: AsyncIterator[bytes]) -> Mapping[str, int]:
+        """Make new snapshots from a tar archive, which may be compressed. Return their sizes in bytes, by key.
+
+        Args:
+            snapshot_ids: By `.` for the whole archive, or by the first two parts of the entries' names. The archive
+                must have exactly these. Those with the id "" are skipped.
+            archive: Its chunks.
+        """
+        ...
+
+    async def make_folder(self, path: str) -> Folder:
+        """Like `find_folder`, but create a missing folder in its parent, and refuse one that is not empty."""
         ...
 
     async def swap(self, snapshot_id: str, volume: VolumeName, *, back: bool = False) -> None:
         """Exchange the files of a new snapshot and of a volume in one step, or with `back` reverse that. Idempotent."""
+        ...
+
+    async def restore_folder(self, snapshot_id: str, folder: Folder) -> None:
+        """Make a folder equal to a snapshot, in place, unless it has another identity. Repeat it after a failure."""
         ...
 
     async def discard(self, snapshot_id: str) -> None:

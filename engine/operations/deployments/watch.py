@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Awaitable, Callable
 from functools import partial
 
 import trio
@@ -25,15 +26,21 @@ TIDY_DELAY_S = 1.0
 
 
 class DeploymentWatch:
-    """Keeps the histories of deployments up to date."""
+    """Keeps the histories of deployments up to date. After each observation it calls `AutomaticRollback.respond`."""
 
     def __init__(
-        self, store: StateStore, config: DaemonConfig, history: DeploymentHistory, snapshots: SnapshotOperations
+        self,
+        store: StateStore,
+        config: DaemonConfig,
+        history: DeploymentHistory,
+        snapshots: SnapshotOperations,
+        respond: Callable[[str], Awaitable[int | None]],
     ) -> None:
         self._store = store
         self._config = config
         self._history = history
         self._snapshots = snapshots
+        self._respond = respond
         self._changed: dict[str, trio.Event] = {}
         self._tidy_due = trio.Event()
 
@@ -70,7 +77,8 @@ class DeploymentWatch:
             await self._wait(self._changed[scope], due_at)
             await trio.sleep(OBSERVE_DELAY_S)
             self._changed[scope] = trio.Event()
-            due_at = await self._history.observe(scope)
+            times = (await self._history.observe(scope), await self._respond(scope))
+            due_at = min(filter(None, times), default=None)
         del self._changed[scope]
 
     async def _wait(self, event: trio.Event, until_ns: int | None) -> None:
@@ -97,6 +105,7 @@ class DeploymentWatch:
             if drops(history, views, self._config, now_ns):
                 self._wake(tasks, history.scope)
         needed = {name for history in views.deployments for each in history.deployments for name in each.snapshots}
+        needed.update(state.spec.source for state in views.snapshots if state.held_volume)
         in_use = {history.rollback.keep_as for history in views.deployments if history.rollback}
         unused = (s for s in views.snapshots.all_ready() if s.reference not in needed and s.name not in in_use)
         try:

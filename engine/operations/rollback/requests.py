@@ -33,6 +33,7 @@ from engine.planning.rollback.choice import candidates_of, choose_target, rollba
 from engine.planning.rollback.members import data_of, last_state
 from engine.planning.undo.restore import Rehearsal, commands_for
 from engine.planning.undo.successors import Successors, check_kept, removal_of
+from engine.reactors.container.start_stop import wait_until_settled
 from engine.reactors.image.policy import PolicyEnforcer
 from engine.reactors.retention import RetentionPolicy
 from engine.reactors.volume.freezing import users_of
@@ -163,22 +164,10 @@ class RollbackOperations:
             target, skipped = self._deployment_at(history, options.to), list[Deployment]()
         else:
             target, skipped = choose_target(history, present, role, with_data=options.with_data)
-        with prefixed(f"cannot roll back to deployment {target.number}: "):
-            rollback = rollback_to(target, present, role, store.views, with_data=options.with_data)
-            keep_as = self._snapshots.new_name("rollback-", history.current.marked.union(rollback.restored_volumes))
-            by = Cause(actor=cause.actor, correlation=cause.correlation)
-            rollback = replace(rollback, keep_as=keep_as, detach=options.detach, by=by)
-            outcome, images = await self._rehearse(history, rollback, target)
-            outcome = replace(outcome, skipped=skipped)
-            if options.dry_run:
-                return outcome
-            await self._undo.restore_records(images, cause, credentials)
-            async with self._history.locks.hold(history.scope):
-                now = store.views.containers.of_scope(history.scope)
-                is_same = [state.container_id for state in now] == [state.container_id for state in present]
-                if not is_same or self._history.state(history.scope).next_number != history.next_number:
-                    raise Rejected(Reason.CONFLICT, f"the containers of {history.name} have changed: try again")
-                await store.log.execute(RequestRollback(scope=history.scope, rollback=rollback), cause=cause)
+        outcome, keep_as = await self.request(history, target, role, options, cause, credentials)
+        outcome = replace(outcome, skipped=skipped)
+        if options.dry_run:
+            return outcome
         after = await store.pump.until(DEPLOYMENT, history.scope, lambda state: state.rollback is None)
         if after.error:
             raise Rejected(Reason.SYSTEM, f"the rollback of {name} has failed: {after.error}")
@@ -188,6 +177,39 @@ class RollbackOperations:
             if store.views.snapshots.ready(f"{volume.name}@{keep_as}") is None
         )
         return replace(outcome, warnings=[*outcome.warnings, *unsaved])
+
+    async def request(
+        self,
+        history: HistoryState,
+        target: Deployment,
+        role: str,
+        options: RollbackOptions,
+        cause: Cause,
+        credentials: Mapping[str, Credentials],
+        *also: Command,
+    ) -> tuple[Outcome, str]:
+        """Rehearse a rollback, and record it in one transaction with `also`, unless the project has changed meanwhile.
+
+        Returns:
+            What it will do, and the name of the snapshots that get the present data.
+        """
+        store, present = self._store, self._store.views.containers.of_scope(history.scope)
+        with prefixed(f"cannot roll back to deployment {target.number}: "):
+            rollback = rollback_to(target, present, role, store.views, with_data=options.with_data)
+            keep_as = self._snapshots.new_name("rollback-", history.current.marked.union(rollback.restored_volumes))
+            by = Cause(actor=cause.actor, correlation=cause.correlation)
+            rollback = replace(rollback, keep_as=keep_as, detach=options.detach, by=by)
+            outcome, images = await self._rehearse_when_settled(history, rollback, target)
+            if options.dry_run:
+                return outcome, keep_as
+            await self._undo.restore_records(images, cause, credentials)
+            async with self._history.locks.hold(history.scope):
+                now = store.views.containers.of_scope(history.scope)
+                is_same = [state.container_id for state in now] == [state.container_id for state in present]
+                if not is_same or self._history.state(history.scope).next_number != history.next_number:
+                    raise Rejected(Reason.CONFLICT, f"the containers of {history.name} have changed: try again")
+                await store.log.execute(*also, RequestRollback(scope=history.scope, rollback=rollback), cause=cause)
+        return outcome, keep_as
 
     def _find(self, name: str) -> tuple[HistoryState, str]:
         """Return the history of a project or else of a container, and for one container of a project its role."""
@@ -224,6 +246,20 @@ class RollbackOperations:
 
     # -- the rehearsal -------------------------------------------------------------------------------------------------
 
+    async def _rehearse_when_settled(
+        self, history: HistoryState, rollback: Rollback, target: Deployment
+    ) -> tuple[Outcome, list[KeptState]]:
+        """Rehearse again if a container has changed meanwhile, because one that is starting cannot be removed."""
+        store = self._store
+        while True:
+            settled = [await wait_until_settled(store, each.container_id, pauses=True) for each in rollback.former]
+            try:
+                return await self._rehearse(history, rollback, target)
+            except Rejected:
+                pairs = ((before, store.newest(before.container_id)) for before in settled)
+                if all((before.run, before.status) == (now.run, now.status) for before, now in pairs):
+                    raise
+
     async def _rehearse(
         self, history: HistoryState, rollback: Rollback, target: Deployment
     ) -> tuple[Outcome, list[KeptState]]:
@@ -247,6 +283,9 @@ class RollbackOperations:
         actions = changes.actions(rollback, removals, running, views, store.vault.decrypt_if_possible)
         if not actions and not restored:
             raise Rejected(Reason.CONFLICT, "its containers are running already")
+        await self._snapshots.check_folders(
+            restored, {each.container_id for each in (*rollback.wanted, *rollback.former)}
+        )
         self._check_other_containers(rollback, running)
         starting = {state.container_id: state for state in running if is_stopped(state) or state in removals.stop}
         await self._host.check_binds_and_devices(list(starting.values()))

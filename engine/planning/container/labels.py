@@ -8,7 +8,13 @@ from engine.aggregates.values.container.compose import is_one_off
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig
 from engine.aggregates.values.container.dependencies import ON_UNHEALTHY_LABEL
 from engine.aggregates.values.container.mounts import MountPoint
-from engine.aggregates.values.labels import ALL, SNAPSHOT_LABEL, marked_paths, unknown_label_warnings
+from engine.aggregates.values.labels import (
+    ALL,
+    ON_FAILED_UPDATE_LABEL,
+    SNAPSHOT_LABEL,
+    marked_paths,
+    unknown_label_warnings,
+)
 from engine.aggregates.values.network.port_holds import HOLD_LABEL
 from engine.aggregates.values.network.ports import port_requests
 
@@ -19,16 +25,18 @@ def label_warnings(config: ContainerConfig, host: HostConfig, mounts: Sequence[M
     yield from unknown_label_warnings(labels)
     if is_one_off(labels):  # It has the labels of its service, but not the ports.
         return
-    volume_paths = {point.destination for point in mounts if point.type == "volume"}
-    valid = {ALL, *volume_paths} if volume_paths else set()
+    valid = {point.destination for point in mounts if point.type == "volume" or (point.type == "bind" and point.rw)}
+    valid.update(ALL for point in mounts if point.type == "volume")
     if unmatched := [path for path in marked_paths(labels) if path not in valid]:
         yield (
             f"The label {SNAPSHOT_LABEL} has no effect for {', '.join(unmatched)}. It takes the paths at which the "
-            f"container mounts volumes, or `{ALL}`. Bind mounts get no snapshots."
+            f"container mounts volumes or writable folders, or `{ALL}` for all of its volumes."
         )
     test = config.healthcheck.test if config.healthcheck else None
     if labels.get(ON_UNHEALTHY_LABEL) == "restart" and (not test or test[0] == "NONE"):
         yield f"The label {ON_UNHEALTHY_LABEL} has no effect, because the container has no health check."
+    if host.auto_remove and labels.get(ON_FAILED_UPDATE_LABEL, "none") != "none":
+        yield f"The label {ON_FAILED_UPDATE_LABEL} has no effect, because a container with --rm cannot be rolled back."
     if labels.get(HOLD_LABEL, "false").lower() != "false":
         requests = port_requests((), host.port_bindings or {})
         if not any(request.first_port and request.protocol == "tcp" for request in requests):

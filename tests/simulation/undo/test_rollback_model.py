@@ -7,6 +7,7 @@ import tempfile
 from collections.abc import Awaitable, Callable
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from contextlib import aclosing
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -15,7 +16,7 @@ import pytest
 import trio
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import rule, run_state_machine_as_test
+from hypothesis.stateful import initialize, rule, run_state_machine_as_test
 
 from engine.aggregates.deployment import RollbackRequested
 from engine.config.disk import DiskConfig
@@ -28,15 +29,17 @@ from tests.simulation.test_regressions import World, play
 from tests.simulation.undo.shop import PAUSE_S, Shop
 from tests.support.rollback.machine import ComposeFile, Histories
 
-OBSERVATION_S = 3000
-"""Longer than all commands of a history together, and a small part of the day for which undo keeps removals."""
+OBSERVATION_S = 4500
+"""Longer than all commands of a history and than the retries of an update; a small part of undo's day."""
 MONTH_S = 30 * 86_400
+LABELS = st.sampled_from(("", "rollback-with-data", "", "rollback"))
 
 
 class SimulatedHost:
     """Runs a simulation in a thread. Its time stands still between calls."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, has_folder: bool) -> None:
+        self.has_folder = has_folder
         SimulatedClock.set_by_ns = 0
         self.crash_after_events: int | None = None
         self._folder = tempfile.TemporaryDirectory(dir=MEMORY if MEMORY.is_dir() else None)
@@ -52,7 +55,7 @@ class SimulatedHost:
         self._rows: list[dict[str, Any]] | None = None
 
     async def _serve(self, world: World) -> None:
-        self._world, self._shop = world, Shop(world)
+        self._world, self._shop = world, Shop(world, has_folder=self.has_folder)
         while (call := self._calls.get()) is not None:
             function, result = call
             try:
@@ -96,6 +99,18 @@ class SimulatedHost:
         await trio.sleep(PAUSE_S if result[0] else 3 * PAUSE_S)
         return result
 
+    def leave_alone(self, crash_after_events: int | None) -> None:
+        """Give the engine the time for an automatic rollback."""
+
+        async def wait() -> None:
+            with trio.move_on_after(5 * PAUSE_S):
+                if crash_after_events is not None:
+                    await self._crash(crash_after_events)
+                await trio.sleep_forever()
+            await self._world.ask("GET", "/_ping")
+
+        self._run(wait)
+
     async def _crash(self, events: int) -> None:
         pump = self._world.lives.engine.store.pump
         last = float("inf")
@@ -136,8 +151,33 @@ class SimulatedHost:
 class SimulatedHistories(Histories):
     host: SimulatedHost
 
-    def __init__(self) -> None:
-        super().__init__(SimulatedHost())
+    def __init__(self, *, has_folder: bool = False) -> None:
+        super().__init__(SimulatedHost(has_folder=has_folder))
+        self.crash_in_response: int | None = None
+
+    def up(self, *, recreate: bool = False, start: bool = True) -> None:
+        before = self.model.deployments[-1:]
+        super().up(recreate=recreate, start=start)
+        labels = {row["Labels"].get("ishmael.on-failed-update") for row in self.host.containers()} - {None}
+        if labels and self.model.deployments[-1:] != before:
+            self.host.leave_alone(self.crash_in_response)
+            if self.model.respond(labels.pop(), self.removed_volume):
+                self.pruned -= self.model.containers
+                assert self.ids(other_than="running") == self.ids(service="migrate")
+
+    def observe(self) -> None:
+        super().observe()
+        self.model.let_hours_pass()
+
+    @initialize(label=LABELS)
+    def choose_label(self, label: str) -> None:
+        self.file = replace(self.file, on_failure=label)
+
+    @rule(fault=st.sampled_from(("failed migration", "crash")), label=LABELS, events=st.none() | st.integers(0, 120))
+    def fail_with_a_label(self, fault: str, label: str, events: int | None) -> None:
+        """The label stays for later updates."""
+        self.file, self.crash_in_response = replace(self.file, on_failure=label), events
+        self.update(fault)
 
     @rule()
     def wait_a_month(self) -> None:
@@ -167,11 +207,12 @@ class SimulatedHistories(Histories):
 
 
 @pytest.mark.slow
-def test_the_engine_agrees_with_the_reference_model() -> None:
+@pytest.mark.parametrize("has_folder", [False, True], ids=["volume", "folder"])
+def test_the_engine_agrees_with_the_reference_model(has_folder: bool) -> None:
     limits = settings(
-        max_examples=sample_size(2000 if TRIAL == "rollback" else 10),
+        max_examples=sample_size(1000 if TRIAL == "rollback" else 10),
         stateful_step_count=12,
         deadline=None,
         suppress_health_check=list(HealthCheck),
     )
-    run_state_machine_as_test(SimulatedHistories, settings=limits)
+    run_state_machine_as_test(lambda: SimulatedHistories(has_folder=has_folder), settings=limits)
