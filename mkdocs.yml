@@ -55,6 +55,8 @@ nav:
       - guides/signed-images.md
       - guides/rootless.md
       - guides/dind.md
+      - guides/sandboxes.md
+      - guides/ci-runner.md
       - guides/unattended.md
       - guides/startup.md
       - guides/undo.md

@@ -13,6 +13,8 @@ from typing import NamedTuple
 PING = "system.ping"
 UNKNOWN = "system.unknown"
 """The request matched no route."""
+CREATE, HOST_USERNS = "container.create", "container.host-userns"
+"""The second is needed in addition for `--userns=host`, if containers get a user namespace by default."""
 _IRREGULAR = {
     "GET _ping": PING,
     "GET version": "system.version",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from engine.api.actions import FURTHER_ACTIONS, action_of
+from engine.api.actions import CREATE, FURTHER_ACTIONS, HOST_USERNS, action_of
 from engine.api.risks import GROUPS, Risk
 from scripts.outline import outline
 
@@ -27,6 +27,7 @@ def requests_by_action() -> dict[str, list[str]]:
             requests.setdefault(action_of(method, rule.rule), []).append(f"`{method} {path}`")
     for action, further in FURTHER_ACTIONS.items():
         requests.setdefault(further.action, []).append(f"in addition to `{action}`, {further.description}")
+    requests[HOST_USERNS] = [f"in addition to `{CREATE}`, with `--userns=host` if `default-userns-mode` is `auto`"]
     return requests
 
 

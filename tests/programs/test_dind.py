@@ -23,27 +23,31 @@ PACKAGES = (
 BUILD_S = 1200
 
 
-def base_image() -> Path:
+def base_image(name: str = "trixie", packages: str = PACKAGES) -> Path:
     """Return a stand-in for debian:trixie-slim. It has all packages, because the engine has no network."""
-    archive = CACHE / "trixie.tar"
+    archive = CACHE / f"{name}.tar"
     if not archive.exists():
         CACHE.mkdir(parents=True, exist_ok=True)
         partial = CACHE / "partial.tar"
-        options = ("--variant=apt", f"--include={PACKAGES}", '--customize-hook=rm "$1"/etc/apt/sources.list')
+        options = ("--variant=apt", f"--include={packages}", '--customize-hook=rm "$1"/etc/apt/sources.list')
         arguments = ("--aptopt=Acquire::Retries 5", "trixie", partial, *filter(None, [find_mirror()]))
         subprocess.run(["unshare", "--mount", "mmdebstrap", *options, *arguments], check=True)
         partial.rename(archive)
     return archive
 
 
+def build_image(engine: Engine, dist: Path, name: str) -> None:
+    """Build the package in an empty folder, and the image from it."""
+    subprocess.run([sys.executable, "-m", "scripts.package", "deb", "--python=3.13", f"--output={dist}"], check=True)
+    install_buildx(engine)
+    engine.cli("import", str(base_image()), "debian:trixie-slim", timeout_s=BUILD_S)
+    engine.cli("build", "-t", name, f"--build-context=dist={dist}", str(ROOT / "deploy/dind"), timeout_s=BUILD_S)
+
+
 @pytest.fixture(scope="module")
 def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
-    dist = tmp_path_factory.mktemp("dist")
-    subprocess.run([sys.executable, "-m", "scripts.package", "deb", "--python=3.13", f"--output={dist}"], check=True)
     with running_engine() as engine:
-        install_buildx(engine)
-        engine.cli("import", str(base_image()), "debian:trixie-slim", timeout_s=BUILD_S)
-        engine.cli("build", "-t", "dind", f"--build-context=dist={dist}", str(ROOT / "deploy/dind"), timeout_s=BUILD_S)
+        build_image(engine, tmp_path_factory.mktemp("dist"), "dind")
         engine.cli("network", "create", "job")
         yield engine
 

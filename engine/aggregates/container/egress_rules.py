@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator
 
 from engine.aggregates.values.container import capabilities
 from engine.aggregates.values.container.config import HostConfig
-from engine.aggregates.values.container.security import has_own_range
+from engine.aggregates.values.container.security import has_own_range, is_privileged_inside
 from engine.aggregates.values.network.drivers import BRIDGE, NULL
 from engine.aggregates.values.network.egress import egress_policy
 from engine.lib.errors import Reason, Rejected
@@ -62,14 +62,16 @@ def is_egress_restricted(host: HostConfig, host_of: HostOf) -> bool:
 
 
 def check_privileged_exec(host: HostConfig, host_of: HostOf) -> None:
-    """Raise Rejected(INVALID) if a list applies to the container."""
-    if is_egress_restricted(host, host_of):
+    """Raise Rejected(INVALID) if a list applies to the container, and the exec would have more rights than it."""
+    if is_egress_restricted(host, host_of) and not is_privileged_inside(host):
         raise _unenforceable("a privileged exec can leave its network namespace")
 
 
 def _check_privileges(host: HostConfig, *, remapped: bool) -> None:
+    if is_privileged_inside(host):  # Its capabilities count only in namespaces that it owns.
+        return
     if host.privileged:
-        raise _unenforceable("a privileged container can leave its network namespace")
+        raise _unenforceable("without userns=auto a privileged container can leave its network namespace")
     added = capabilities.normalize(host.cap_add or (), "CapAdd")
     for capability in _ESCAPING_CAPABILITIES:
         if capability in added:

@@ -42,15 +42,15 @@ def _conflicts_of_range(host: HostConfig, mounts: Sequence[MountPoint], facts: R
         yield "the host's user namespace"
     if facts.remapped:
         yield "userns-remap, which gives all containers the same ids"
-    if host.privileged:
-        yield "privileged mode"
+    if host.privileged and host.cgroupns_mode == "host":
+        yield "the host's cgroup namespace in privileged mode"
     for kind, mode in (("network", host.network_mode), ("PID", host.pid_mode), ("IPC", host.ipc_mode)):
         if mode == "host":
             yield f"the host's {kind} namespace"
         elif mode.startswith("container:"):
             yield f"the {kind} namespace of another container"
-    if has_writable_cgroups(host):
-        yield "writable cgroups"
+    if has_writable_cgroups(host) and not host.privileged:
+        yield "writable cgroups without privileged mode"
     for point in mounts:
         if point.propagation in ("shared", "rshared"):
             yield f"the shared propagation of {point.destination}"

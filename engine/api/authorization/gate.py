@@ -14,10 +14,12 @@ from contextlib import asynccontextmanager
 from quart import Response
 
 from engine.aggregates.system.refusal import DENIED, Refusal
-from engine.api.actions import PING, further_action
+from engine.api.actions import CREATE, HOST_USERNS, PING, further_action
 from engine.api.authorization import plugins
+from engine.api.create_request import CreateBody
 from engine.api.http.app import Route
 from engine.api.http.hijack import HIJACKED
+from engine.api.http.json_bodies import decode_body
 from engine.api.http.peer import Origin, Peer, user_name
 from engine.api.http.request import EngineRequest
 from engine.api.params import cause_of
@@ -54,6 +56,7 @@ class Gate:
         self._has_container_rules = any(rule.containers for rule in self._rules or ())
         self._plugins = tuple(dict.fromkeys(config.authorization_plugins))
         self._refusals = refusals
+        self._has_default_userns = config.default_userns_mode == "auto"
 
     async def validate(self) -> None:
         """Warn of risky rules.
@@ -84,7 +87,7 @@ class Gate:
             DriverError: A plugin failed, so nothing is allowed either.
         """
         async with self._recording(request):
-            self._check_rules(request)
+            await self._check_rules(request)
         if not self._plugins:
             return await route()
         async with self._recording(request):
@@ -98,7 +101,7 @@ class Gate:
                 )
         return response
 
-    def _check_rules(self, request: EngineRequest) -> None:
+    async def _check_rules(self, request: EngineRequest) -> None:
         """Apply the rules, except to root, who can edit them anyway, and to the ping with which every client begins.
 
         If any rule names containers, the root of a container is not exempt.
@@ -113,10 +116,17 @@ class Gate:
             return
         client = Client(container=peer.container_name) if container_id else _client(peer)
         reason = denial(self._rules, client, request.action)
-        if not reason and (further := further_action(request.action, request.args)):
+        if not reason and (further := await self._further_action(request)):
             reason = denial(self._rules, client, further)
         if reason:
             raise Rejected(Reason.FORBIDDEN, f"{DENIED}{reason}")
+
+    async def _further_action(self, request: EngineRequest) -> str:
+        if request.action != CREATE or not self._has_default_userns:
+            return further_action(request.action, request.args)
+        # With the route's own decoder, so that no spelling of a key means one thing here and another there
+        body = await decode_body(request, CreateBody, eof="EOF", peek=True)
+        return HOST_USERNS if body.host_config.userns_mode == "host" else ""
 
     @asynccontextmanager
     async def _recording(self, request: EngineRequest) -> AsyncIterator[None]:

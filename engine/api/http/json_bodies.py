@@ -39,7 +39,9 @@ _INLINE_BYTES_MAX = 64 << 10
 _decoding = trio.CapacityLimiter(1)
 
 
-async def decode_body(request: EngineRequest, body_type: type[T], *, required: bool = True, eof: str = EOF) -> T:
+async def decode_body(
+    request: EngineRequest, body_type: type[T], *, required: bool = True, eof: str = EOF, peek: bool = False
+) -> T:
     """Decode a request's JSON body.
 
     Args:
@@ -47,6 +49,7 @@ async def decode_body(request: EngineRequest, body_type: type[T], *, required: b
         body_type: A Struct or a list.
         required: If False, a missing body means `body_type()`.
         eof: The error message for a missing body.
+        peek: Leave the body, and the report of ignored fields, for the route.
 
     Raises:
         Rejected: The content type is not JSON, or the body is missing, malformed or of the wrong type.
@@ -55,15 +58,16 @@ async def decode_body(request: EngineRequest, body_type: type[T], *, required: b
     content_type = request.headers.get("Content-Type", "")
     if content_type or _has_body(request):
         check_content_type(content_type)
-    body = await request.body
+    body = await (request.body.peek() if peek else request.body)
+    ignored_fields = None if peek else request.ignored_fields
     if not body.strip():
         if required:
             raise Rejected(Reason.INVALID, f"invalid JSON: {eof}")
         return body_type()
     check_content_type(content_type)  # with HTTP/2, no header announces a body
     if len(body) > _INLINE_BYTES_MAX:
-        return await trio.to_thread.run_sync(decode_json, body, body_type, request.ignored_fields, limiter=_decoding)
-    return decode_json(body, body_type, request.ignored_fields)
+        return await trio.to_thread.run_sync(decode_json, body, body_type, ignored_fields, limiter=_decoding)
+    return decode_json(body, body_type, ignored_fields)
 
 
 def decode_json(body: bytes, body_type: type[T], ignored_fields: list[str] | None = None) -> T:

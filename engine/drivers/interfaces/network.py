@@ -11,6 +11,7 @@ from typing import Protocol
 
 import msgspec
 
+from engine.aggregates.values.container.etc_files import RESOLVER_ADDRESS
 from engine.aggregates.values.container.id_map import IdMap
 from engine.aggregates.values.ids import ContainerID, NetworkID
 from engine.aggregates.values.network.drivers import NetworkDriver
@@ -309,6 +310,7 @@ class Resolver(Protocol):
         links: LinkAliases = NO_NAMES,
         *,
         inside: bool = False,
+        address: str = RESOLVER_ADDRESS,
     ) -> None:
         """Answer DNS queries in a sandbox. A second call for a container updates its networks, links and upstreams.
 
@@ -319,6 +321,8 @@ class Resolver(Protocol):
             upstreams: The addresses of the servers for all other names. The first three are used.
             links: Additional names that only this container can resolve.
             inside: Query the upstreams from the container's namespace instead of the engine's.
+            address: The IPv4 address to answer at; the same in every call. Unless it is a loopback address, it is
+                added to the namespace, and also answers the packets that are routed there.
         """
         ...
 

@@ -19,6 +19,12 @@ _NATIVE = {"x86_64": "SCMP_ARCH_X86_64", "aarch64": "SCMP_ARCH_AARCH64", "armv7l
 _NATIVE |= {"s390x": "SCMP_ARCH_S390X", "ppc64le": "SCMP_ARCH_PPC64LE", "riscv64": "SCMP_ARCH_RISCV64"}
 _ALLOWING = ("SCMP_ACT_ALLOW", "SCMP_ACT_LOG")
 _SYS_SOCKET = 1
+_REFUSED_WHEN_NESTING = (
+    "acct", "bpf", "clock_settime", "clock_settime64", "delete_module", "fanotify_init", "finit_module", "init_module",
+    "ioperm", "iopl", "lookup_dcookie", "open_by_handle_at", "perf_event_open", "quotactl", "quotactl_fd",
+    "settimeofday", "stime", "syslog",
+)  # fmt: skip
+"""Calls that Docker's profile allows for some capability, and that no engine in a container needs."""
 
 
 class _Argument(msgspec.Struct, rename="camel"):
@@ -122,6 +128,23 @@ def for_process(
         syscalls.append(entry)
     document["syscalls"] = syscalls
     return document
+
+
+def for_nesting(profile: Mapping[str, Any]) -> dict[str, Any]:
+    """Return a profile for a container that has all capabilities in a user namespace, and runs an engine or systemd.
+
+    Keyrings have no namespace. Runtimes work without them if the kernel seems to have none, but fail on EPERM.
+    """
+    rules: list[dict[str, Any]] = [
+        {"names": ["pivot_root"], "action": "SCMP_ACT_ALLOW"},
+        {"names": ["add_key", "keyctl", "request_key"], "action": "SCMP_ACT_ERRNO", "errnoRet": errno.ENOSYS},
+        {"names": list(_REFUSED_WHEN_NESTING), "action": "SCMP_ACT_ERRNO", "errnoRet": errno.EPERM},
+    ]
+    decided = {name for rule in rules for name in rule["names"]}
+    for rule in profile.get("syscalls") or ():
+        if names := [name for name in rule.get("names") or [rule["name"]] if name not in decided]:
+            rules.append({**rule, "names": names})
+    return {**profile, "syscalls": rules}
 
 
 def without_socketcall_socket(seccomp: Mapping[str, Any]) -> dict[str, Any]:

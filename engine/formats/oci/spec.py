@@ -19,6 +19,8 @@ from engine.aggregates.values.container.security import (
     FALSE,
     apparmor_profile,
     has_writable_cgroups,
+    is_privileged_inside,
+    is_privileged_on_host,
     masked_paths,
     readonly_paths,
     security_option,
@@ -344,7 +346,9 @@ def sysctls(inputs: SpecInput) -> dict[str, str]:
 
 def linux(inputs: SpecInput, capability_names: Sequence[str]) -> dict[str, object]:
     host = inputs.host
-    rules = resources.device_rules(host.device_cgroup_rules or (), inputs.devices, privileged=host.privileged)
+    rules = resources.device_rules(
+        host.device_cgroup_rules or (), inputs.devices, privileged=is_privileged_on_host(host)
+    )
     document: dict[str, object] = {
         "cgroupsPath": cgroup_path(inputs),
         "namespaces": namespaces(inputs),
@@ -355,6 +359,8 @@ def linux(inputs: SpecInput, capability_names: Sequence[str]) -> dict[str, objec
     if inputs.traits.id_map is not None and is_remapped(host, inputs.traits):
         document["uidMappings"] = id_mappings.encode(inputs.traits.id_map.uids)
         document["gidMappings"] = id_mappings.encode(inputs.traits.id_map.gids)
+    if is_privileged_inside(host):
+        document["delegateCgroup"] = True  # An extension for the native runtime
     propagation = rootfs_propagation(inputs.mounts)
     if propagation:
         document["rootfsPropagation"] = propagation
@@ -376,12 +382,14 @@ def is_remapped(host: HostConfig, traits: HostTraits) -> bool:
 
 
 def seccomp_profile(host: HostConfig, traits: HostTraits) -> Mapping[str, object] | None:
-    """Return the seccomp profile: the option's, none for privileged containers, else the daemon's."""
+    """Return the seccomp profile: the option's, none for containers with privileges on the host, else the daemon's."""
     option = security_option(host, "seccomp")
-    if option == "unconfined" or (host.privileged and not option):
+    if option == "unconfined" or (is_privileged_on_host(host) and not option):
         return None
     if option and option != "builtin":
         return seccomp.load(option)
+    if traits.profile is not None and is_privileged_inside(host):
+        return seccomp.for_nesting(traits.profile)
     return traits.profile
 
 

@@ -33,7 +33,7 @@ from engine.aggregates.values.container.config import (
 )
 from engine.aggregates.values.container.links import Link, parse_link
 from engine.aggregates.values.container.mounts import MountPoint
-from engine.aggregates.values.container.security import OWN_RANGE, has_own_range
+from engine.aggregates.values.container.security import OWN_RANGE, has_own_range, is_privileged_inside
 from engine.aggregates.values.container.selinux import SecurityLabels, labels_of, unused_level
 from engine.aggregates.values.ids import RESTRICTED_NAME, ContainerID, VolumeName, short
 from engine.aggregates.values.network.endpoints import NetworkAttachment
@@ -193,6 +193,7 @@ class ContainerPlanner:
             pid_mode=self._resolved(host.pid_mode),
             ipc_mode=self._resolved(host.ipc_mode) or daemon.default_ipc_mode,
             cgroupns_mode=host.cgroupns_mode
+            or ("private" if is_privileged_inside(host) else "")
             or (daemon.default_cgroupns_mode if self._facts.cgroup_v2 or not host.privileged else "")
             or ("private" if self._facts.cgroup_v2 else "host"),
             shm_size=host.shm_size or daemon.default_shm_size_bytes,

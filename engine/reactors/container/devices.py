@@ -8,9 +8,13 @@ import msgspec
 
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.container.config import Resources
+from engine.aggregates.values.container.security import is_privileged_inside, is_privileged_on_host
 from engine.drivers.interfaces.identities import HostDevices
 from engine.formats.oci import cdi
 from engine.formats.oci.resources import DeviceNode, limited_devices
+
+HARMLESS_DEVICES = ("/dev/fuse", "/dev/net/tun")
+"""Distributions open these to all users."""
 
 
 class ContainerDevices:
@@ -57,11 +61,13 @@ class ContainerDevices:
         return list(nodes.values())
 
     async def _requested_nodes(self, state: ContainerState) -> tuple[DeviceNode, ...]:
-        """Return the requested devices; privileged containers also get all devices of the host."""
+        """Return the requested devices; privileged containers also get all devices of the host, or the harmless."""
         devices: list[DeviceNode] = list(await self._devices.all()) if state.host.privileged else []
+        if is_privileged_inside(state.host):
+            devices = [msgspec.structs.replace(node, mode=0o666) for node in devices if node.path in HARMLESS_DEVICES]
         host_paths = {node.path for node in devices}
         for device in state.host.devices or ():
-            access = "rwm" if state.host.privileged else device.cgroup_permissions
+            access = "rwm" if is_privileged_on_host(state.host) else device.cgroup_permissions
             nodes = await self._devices.find(device.path_on_host, device.path_in_container, access)
             devices += [node for node in nodes if node.path not in host_paths]
         return tuple(devices)

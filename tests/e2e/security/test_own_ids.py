@@ -144,7 +144,8 @@ def test_the_guide(restartable: Engine, etc: Path, tmp_path: Path) -> None:
     with Guide("guides/ids.md", tmp_path, {"/etc/sub": f"{etc}/sub"}) as guide:
         guide.run(engine)
     assert "name=userns" in engine.json("/info")["SecurityOptions"]
-    assert "--userns=host exempts" in refusal(engine, "create", "--privileged", "busybox")
+    assert "--userns=host exempts" in refusal(engine, "create", "--network=host", "busybox")
+    assert int(shell(engine, "cat /proc/self/uid_map", "--privileged")[1]) >= BASE
     assert shell(engine, "cat /proc/self/uid_map", "--userns=host", "--privileged")[1] == "0"
 
 
@@ -486,7 +487,7 @@ def test_a_source_that_is_replaced_by_a_link_is_refused(engine: Engine, project:
 @pytest.mark.parametrize(
     ("host", "message"),
     [
-        ({"Privileged": True}, "userns=auto and privileged mode"),
+        ({"Privileged": True, "CgroupnsMode": "host"}, "the host's cgroup namespace"),
         ({"UsernsMode": "host"}, "userns=auto and the host's user namespace"),
         ({"UsernsMode": "auto"}, "use the security option userns=auto"),
         ({"NetworkMode": "host"}, "the host's network namespace"),

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 
 import trio
 
+from engine.aggregates.values.container.etc_files import RESOLVER_ADDRESS
 from engine.aggregates.values.container.id_map import IdMap
 from engine.aggregates.values.drift import Deviation, Difference
 from engine.aggregates.values.ids import ContainerID, NetworkID
@@ -283,6 +284,7 @@ class SimulatedResolver:
         links: LinkAliases = NO_NAMES,
         *,
         inside: bool = False,
+        address: str = RESOLVER_ADDRESS,
     ) -> None:
         def begin() -> None:
             self.served[container_id] = tuple(networks)

@@ -16,6 +16,8 @@ from engine.lib.errors import Reason, Rejected
 from engine.lib.gocompat import regexp
 
 RESOLVER_ADDRESS = "127.0.0.11"
+NESTED_RESOLVER_ADDRESS = "169.254.0.11"
+"""The resolver of a container that has containers of its own, which cannot reach its loopback addresses."""
 RESOLVER_OPTIONS = ("ndots:0",)
 HOST_RESOLV_CONF = "/etc/resolv.conf"
 ALTERNATE_RESOLV_CONF = "/run/systemd/resolve/resolv.conf"
@@ -127,7 +129,7 @@ def for_default_bridge(conf: ResolvConf, *, ipv6: bool) -> RenderedResolvConf:
     return RenderedResolvConf(text=_render(conf, "legacy", warnings, ()))
 
 
-def for_embedded_resolver(conf: ResolvConf) -> RenderedResolvConf:
+def for_embedded_resolver(conf: ResolvConf, address: str = RESOLVER_ADDRESS) -> RenderedResolvConf:
     """Return the file that names only the embedded resolver. The original nameservers become its upstreams."""
     from_user = "nameservers" in conf.overrides
     upstreams = tuple(server for server in conf.nameservers if not (from_user and server == RESOLVER_ADDRESS))
@@ -136,7 +138,7 @@ def for_embedded_resolver(conf: ResolvConf) -> RenderedResolvConf:
     if not _has_option(options, "ndots"):
         options += RESOLVER_OPTIONS
         ndots_from = "internal"
-    conf = msgspec.structs.replace(conf, nameservers=(RESOLVER_ADDRESS,), options=tuple(options), ndots_from=ndots_from)
+    conf = msgspec.structs.replace(conf, nameservers=(address,), options=tuple(options), ndots_from=ndots_from)
     warnings = [] if upstreams else ["NO EXTERNAL NAMESERVERS DEFINED"]
     external = tuple(server if from_user else f"host({server})" for server in upstreams)
     return RenderedResolvConf(text=_render(conf, "internal resolver", warnings, external), upstreams=upstreams)

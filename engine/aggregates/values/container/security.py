@@ -37,6 +37,16 @@ def has_own_range(host: HostConfig) -> bool:
     return security_option(host, "userns") == "auto"
 
 
+def is_privileged_inside(host: HostConfig) -> bool:
+    """Whether the container has all rights in its own namespaces, and none on the host (docs/guides/sandboxes.md)."""
+    return host.privileged and has_own_range(host)
+
+
+def is_privileged_on_host(host: HostConfig) -> bool:
+    """Whether the container is privileged as in Docker, with all devices and no seccomp profile."""
+    return host.privileged and not has_own_range(host)
+
+
 def security_options(host: HostConfig, name: str) -> list[str]:
     """Return all values of a security option, which are written as `name=value` or `name:value`."""
     return [

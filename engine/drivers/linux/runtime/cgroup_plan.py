@@ -28,6 +28,11 @@ ALWAYS_ALLOWED: tuple[DeviceRule, ...] = (
 """Devices that runc always allows: creating nodes, the six harmless ones, terminals, and tun, which VPNs in containers
 need (runc removed it in 1.2.0 and restored it in 1.2.4)."""
 
+DELEGATED = "/delegated"
+"""The cgroup that a container manages itself, below the one with its limits."""
+DESCENDANTS_MAX = 2000
+"""The most cgroups below a container's on v2. A host can have only 65,535 with the memory controller."""
+
 Write = tuple[str, bytes]
 _Devices = tuple[tuple[tuple[str, Any], ...], ...]
 """The items of `resources.devices`, as the key of a cache: most containers have the same."""
@@ -70,6 +75,27 @@ def group_plan(facts: HostFacts, path: str, resources: Mapping[str, Any], *, exi
         "oom": oom if facts.has_cgroups else "",
         "device_program": _device_program(devices) if facts.version == 2 and facts.controls_devices else b"",
     }
+
+
+def delegated(group: GroupPlan, owner: tuple[int, int]) -> GroupPlan:
+    """Return the plan for a container that runs in cgroups of `owner` (uid and gid), below those with its limits."""
+    trees: list[Tree] = [
+        {**tree, "path": tree["path"] + DELEGATED} for tree in group["trees"] if can_delegate(tree["controller"])
+    ]
+    directories = {tree["root"]: tree["root"] + tree["path"] for tree in (*group["trees"], *trees)}
+    limits = [(group["into"] + "/cgroup.max.descendants", b"%d" % DESCENDANTS_MAX)] if group["into"] else []
+    return {
+        **group,
+        "join": [directories[tree["root"]] + "/tasks" for tree in group["trees"] if tree["controller"] != "unified"],
+        "writes": group["writes"] + limits,
+        "into": group["into"] and group["into"] + DELEGATED,
+        "delegation": {"trees": trees, "owner": owner},
+    }
+
+
+def can_delegate(hierarchy: str) -> bool:
+    """Whether the limits of a hierarchy also hold for the cgroups below. Those of v1's blkio do not."""
+    return "blkio" not in hierarchy.split(",")
 
 
 @lru_cache(maxsize=8)

@@ -283,6 +283,8 @@ class LinuxRuntime:
         start_plan = plan.container_plan(launch, self.facts, compiled, self._log_drivers)
         if any("id_map" in mount for mount in start_plan["mounts"]):
             await self._require_extension("idmap")
+        if "delegation" in start_plan["cgroup"]:
+            await self._require_extension("cgroup delegation")
         self._learn_cgroup(launch)
         async with self._log_connection(start_plan["stdio"]["log"]) as log_fd:
             # Last, because only the supervisor's reply releases the scope.

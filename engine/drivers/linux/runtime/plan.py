@@ -86,12 +86,12 @@ def container_plan(launch: Launch, facts: HostFacts, filter_: Filter, logs: LogD
     user = user_namespace(linux, namespaces, launch.netns_fd) if "user" in namespaces else None
     if "mount" not in namespaces or namespaces["mount"]:
         raise unsupported("a container without a mount namespace of its own")
-    clone_flags = sum(
-        NAMESPACES[kind] for kind, joined in namespaces.items() if not joined and kind not in ("cgroup", "user")
-    )
-    if launch.netns_fd >= 0:
-        clone_flags &= ~NAMESPACES["network"]
-    mounts = [_with_cgroups(mount_entry(m), facts, path, "cgroup" in namespaces) for m in spec.get("mounts") or ()]
+    clone_flags = _clone_flags(namespaces, has_network=launch.netns_fd >= 0)
+    group = cgroup_plan.group_plan(facts, path, resources, exists=scope is not None)
+    if user is not None and linux.get("delegateCgroup"):
+        group = cgroup_plan.delegated(group, user["root"])
+    mounts = [mount_entry(mount) for mount in spec.get("mounts") or ()]
+    mounts = [_with_cgroups(m, facts, path, "cgroup" in namespaces, delegated="delegation" in group) for m in mounts]
     mounts = [entry if user is None else _shifted(entry, user) for entry in mounts]
     if namespaces.get("pid"):
         mounts = [_proc_of_namespace_owner(entry, namespaces["pid"], locked=user is not None) for entry in mounts]
@@ -115,7 +115,7 @@ def container_plan(launch: Launch, facts: HostFacts, filter_: Filter, logs: LogD
         "own_pid_namespace": "pid" in namespaces and not namespaces["pid"],
         "cgroup_namespace": "cgroup" in namespaces,
         "loopback": bool(clone_flags & NAMESPACES["network"]),
-        "cgroup": cgroup_plan.group_plan(facts, path, resources, exists=scope is not None),
+        "cgroup": group,
         "placeholder": 0,
         "needs_holder": scope is not None and allows_holder(resources),
         "rootfs": rootfs_plan(launch.rootfs, linux.get("mountLabel") or ""),
@@ -132,6 +132,12 @@ def container_plan(launch: Launch, facts: HostFacts, filter_: Filter, logs: LogD
         "process": process_plan(spec["process"], filter_),
         "stdio": stdio_plan(launch.stdio, launch.log, logs),
     }
+
+
+def _clone_flags(namespaces: Mapping[str, str], *, has_network: bool) -> int:
+    """Return the flags of the namespaces that are neither joined, nor created before or after the clone."""
+    others = ("cgroup", "user", "network") if has_network else ("cgroup", "user")
+    return sum(NAMESPACES[kind] for kind, joined in namespaces.items() if not joined and kind not in others)
 
 
 def external_runtime_plan(launch: Launch, facts: HostFacts, exec_root: str, logs: LogDrivers) -> ExternalRuntimePlan:
@@ -373,14 +379,16 @@ def _device(device: Mapping[str, Any]) -> tuple[str, int, int, int, int, int]:
     )
 
 
-def _with_cgroups(entry: MountPlan, facts: HostFacts, path: str, namespaced: bool) -> MountPlan:
+def _with_cgroups(entry: MountPlan, facts: HostFacts, path: str, namespaced: bool, *, delegated: bool) -> MountPlan:
     """Add the host's hierarchies to a cgroup mount."""
     if entry["type"] != "cgroup":
         return entry
-    links = [(h.name, c) for h in facts.hierarchies if len(h.controllers) > 1 for c in h.controllers]
+    # An engine inside would fail on a hierarchy in which it cannot create cgroups.
+    hierarchies = [h for h in facts.hierarchies if not delegated or cgroup_plan.can_delegate(h.name)]
+    links = [(h.name, c) for h in hierarchies if len(h.controllers) > 1 for c in h.controllers]
     return entry | {
         "unified": facts.version == 2,
         "namespaced": namespaced,
-        "hierarchies": [(h.name, h.options, h.mountpoint + path) for h in facts.hierarchies],
+        "hierarchies": [(h.name, h.options, h.mountpoint + path) for h in hierarchies],
         "links": links,
     }

@@ -18,13 +18,15 @@ TYPE_CHECKING = False
 if TYPE_CHECKING:
     from collections.abc import Iterator
 
-    from .protocol.plans import GroupPlan
+    from .protocol.plans import GroupPlan, Tree
 
 LEFTOVER_ATTEMPTS, LEFTOVER_PAUSE_S = 50, 0.01
 HOLDER = "ishmael-holder"
 """The name of the process that keeps a systemd scope, and of its cgroup in the scope (server/scope_holder.py)."""
 LEAF, VACATE_ROUNDS = "/init", 100
 """docker:dind has the same name for the cgroup of its own processes."""
+_DELEGATED_FILES = ("cgroup.procs", "cgroup.subtree_control", "cgroup.threads", "memory.oom.group", "memory.reclaim")
+"""The files of a v2 cgroup that its owner may write. Source: /sys/kernel/cgroup/delegate."""
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
 
 
@@ -42,6 +44,26 @@ def create(group: GroupPlan) -> None:
         write(path, *(data for _, data in writes))
     if group["device_program"]:
         devices_bpf.attach(group["into"], group["device_program"])
+    if "delegation" in group:  # Last, because a new cgroup of v1 copies the devices and processors of its parent.
+        for tree in group["delegation"]["trees"]:
+            _delegate(tree, group["delegation"]["owner"])
+
+
+def _delegate(tree: Tree, owner: tuple[int, int]) -> None:
+    """Create a cgroup in which a user can create others, and move processes between them."""
+    directory = tree["root"] + tree["path"]
+    is_v2 = tree["controller"] == "unified"
+    if is_v2:
+        vacate(os.path.dirname(directory))  # A scope of systemd still has its placeholder.
+    _create_directory(tree["root"], tree["path"], tree["controller"])
+    for name in (".", *os.listdir(directory)):
+        if not is_v2 or name in (".", *_DELEGATED_FILES):
+            os.chown(f"{directory}/{name}", *owner)
+
+
+def unified_directory(group: GroupPlan) -> str:
+    """Return the v2 cgroup that has a container's limits; "" if there is none."""
+    return next((tree["root"] + tree["path"] for tree in group["trees"] if tree["controller"] == "unified"), "")
 
 
 def _create_directory(root: str, path: str, controller: str) -> None:
@@ -181,12 +203,12 @@ def _oom_kills(path: str) -> int:
 
 
 def kill(group: GroupPlan) -> None:
-    """SIGKILL everything in the cgroup, and thaw it, because on v1 a frozen process cannot exit."""
+    """SIGKILL everything in the cgroup and below, and thaw them, because on v1 a frozen process cannot exit."""
     _kill_members(group)
     for tree in group["trees"]:
-        if tree["controller"] == "freezer":
+        for cgroup in walk(tree["root"] + tree["path"]) if tree["controller"] == "freezer" else ():
             try:
-                write(tree["root"] + tree["path"] + "/freezer.state", b"THAWED")
+                write(cgroup + "/freezer.state", b"THAWED")
             except OSError:
                 continue  # the cgroup no longer exists, so it has no processes
 

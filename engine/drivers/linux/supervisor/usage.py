@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import os
 
-from . import kernel
+from . import cgroups, kernel
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -25,7 +25,7 @@ def of_cgroup(group: GroupPlan) -> dict[str, int]:
         controller: tree["root"] + tree["path"] for tree in group["trees"] for controller in _controllers(tree["root"])
     }
     is_v2 = [tree["controller"] for tree in group["trees"]] == ["unified"]
-    counters = _v2(group["into"]) if is_v2 else _v1(directories)
+    counters = _v2(cgroups.unified_directory(group)) if is_v2 else _v1(directories)
     return {name: value for name, value in counters.items() if value is not None}
 
 

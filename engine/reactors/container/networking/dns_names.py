@@ -9,8 +9,9 @@ from engine.aggregates.catalog import NETWORK
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Recorded
 from engine.aggregates.network.network import NetworkState
-from engine.aggregates.values.container.etc_files import RESOLVER_ADDRESS
+from engine.aggregates.values.container.etc_files import NESTED_RESOLVER_ADDRESS, RESOLVER_ADDRESS
 from engine.aggregates.values.container.links import parse_link
+from engine.aggregates.values.container.security import is_privileged_inside
 from engine.aggregates.values.ids import ContainerID, NetworkID
 from engine.aggregates.values.network.egress import egress_policy
 from engine.aggregates.values.network.endpoints import Endpoint
@@ -81,6 +82,10 @@ class DnsNames:
         on_any_network = self._is_rootless or egress_policy(state.host) is not None
         return bool(self.resolver_networks(endpoints)) or (has_address and on_any_network)
 
+    def address(self, state: ContainerState) -> str:
+        """Return the address at which a container reaches the engine's resolver."""
+        return NESTED_RESOLVER_ADDRESS if is_privileged_inside(state.host) else RESOLVER_ADDRESS
+
     def configured_upstreams(self, state: ContainerState) -> tuple[str, ...]:
         """Return the name servers that a user configured, for the container or for all.
 
@@ -88,7 +93,7 @@ class DnsNames:
         moby libnetwork TransformForIntNS.
         """
         configured = tuple(filter(None, state.host.dns or ())) or self._dns
-        return tuple(address for address in configured if address != RESOLVER_ADDRESS)
+        return tuple(address for address in configured if address not in (RESOLVER_ADDRESS, self.address(state)))
 
     def upstreams(self, endpoints: Sequence[Endpoint]) -> tuple[str, ...]:
         """Return the host's name servers; none for a container that is only on internal networks."""
@@ -138,4 +143,12 @@ class DnsNames:
             configured = ()  # They would be queried from the host, which is a way out of an internal network.
         names = self.private_names(state, networks)
         upstreams = configured or self.upstreams(endpoints)
-        await self._resolver.serve(state.container_id, netns_fd, networks, upstreams, names, inside=bool(configured))
+        await self._resolver.serve(
+            state.container_id,
+            netns_fd,
+            networks,
+            upstreams,
+            names,
+            inside=bool(configured),
+            address=self.address(state),
+        )

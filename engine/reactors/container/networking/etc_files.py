@@ -158,5 +158,5 @@ class EtcFiles:
         if on_host:
             return render.for_host(conf).text
         if is_served:
-            return render.for_embedded_resolver(conf).text
+            return render.for_embedded_resolver(conf, self._names.address(state)).text
         return render.for_default_bridge(conf, ipv6=any(endpoint.ipv6_address for endpoint in endpoints)).text

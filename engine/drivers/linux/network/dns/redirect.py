@@ -9,7 +9,9 @@ from __future__ import annotations
 
 import errno
 import functools
+import ipaddress
 import socket
+from collections.abc import Iterator
 from typing import Any
 
 from pyroute2.netlink import NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL, nlmsg
@@ -20,8 +22,8 @@ from pyroute2.nftables.expressions import genex
 from engine.drivers.linux.network.netlink import conntrack, transport
 from engine.drivers.linux.network.netlink.links import Attributes
 
-_TABLE, _CHAIN = "ishmael_resolver", "output"
-_LOCAL_OUT, _DSTNAT_PRIORITY = 3, -100
+_TABLE = "ishmael_resolver"
+_PRE_ROUTING, _LOCAL_OUT, _DSTNAT_PRIORITY = 0, 3, -100
 _NETWORK_HEADER, _TRANSPORT_HEADER = 1, 2
 _DESTINATION_ADDRESS, _DESTINATION_PORT = {"offset": 16, "len": 4}, {"offset": 2, "len": 2}
 _DNAT = 1
@@ -45,29 +47,28 @@ def redirect(netfilter: socket.socket, address: str, port: int, *, udp: int, tcp
 @functools.lru_cache(maxsize=16)
 def _requests(address: str, port: int, udp: int, tcp: int) -> tuple[bytes, ...]:
     # Cached, because nearly all resolvers listen on the same ports, and pyroute2 takes 1 ms to encode these.
-    hook = [("NFTA_HOOK_HOOKNUM", _LOCAL_OUT), ("NFTA_HOOK_PRIORITY", _DSTNAT_PRIORITY)]
+    rules = [
+        _expressions(socket.inet_aton(address), port, protocol, target)
+        for protocol, target in ((socket.IPPROTO_UDP, udp), (socket.IPPROTO_TCP, tcp))
+    ]
+    requests = [_table(nftsocket.NFT_MSG_NEWTABLE, NLM_F_CREATE | NLM_F_EXCL), *_chain("output", _LOCAL_OUT, rules)]
+    if not ipaddress.ip_address(address).is_loopback:
+        requests += _chain("prerouting", _PRE_ROUTING, rules)
+    return tuple(requests)
+
+
+def _chain(name: str, hook_number: int, rules: list[list[dict[str, Any]]]) -> Iterator[bytes]:
+    hook = [("NFTA_HOOK_HOOKNUM", hook_number), ("NFTA_HOOK_PRIORITY", _DSTNAT_PRIORITY)]
     chain = [
         ("NFTA_CHAIN_TABLE", _TABLE),
-        ("NFTA_CHAIN_NAME", _CHAIN),
+        ("NFTA_CHAIN_NAME", name),
         ("NFTA_CHAIN_HOOK", {"attrs": hook}),
         ("NFTA_CHAIN_TYPE", "nat"),
     ]
-    rules = [
-        [
-            ("NFTA_RULE_TABLE", _TABLE),
-            ("NFTA_RULE_CHAIN", _CHAIN),
-            ("NFTA_RULE_EXPRESSIONS", _expressions(socket.inet_aton(address), port, protocol, target)),
-        ]
-        for protocol, target in ((socket.IPPROTO_UDP, udp), (socket.IPPROTO_TCP, tcp))
-    ]
-    return (
-        _table(nftsocket.NFT_MSG_NEWTABLE, NLM_F_CREATE | NLM_F_EXCL),
-        _encoded(nftsocket.nft_chain_msg, nftsocket.NFT_MSG_NEWCHAIN, NLM_F_CREATE, chain),
-        *(
-            _encoded(nftsocket.nft_rule_msg, nftsocket.NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, rule)
-            for rule in rules
-        ),
-    )
+    yield _encoded(nftsocket.nft_chain_msg, nftsocket.NFT_MSG_NEWCHAIN, NLM_F_CREATE, chain)
+    for expressions in rules:
+        rule = [("NFTA_RULE_TABLE", _TABLE), ("NFTA_RULE_CHAIN", name), ("NFTA_RULE_EXPRESSIONS", expressions)]
+        yield _encoded(nftsocket.nft_rule_msg, nftsocket.NFT_MSG_NEWRULE, NLM_F_CREATE | NLM_F_APPEND, rule)
 
 
 def _table(kind: int, flags: int = 0) -> bytes:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import ipaddress
 import logging
 import os
 import socket
@@ -30,7 +31,7 @@ from engine.drivers.linux.network.dns.redirect import redirect
 from engine.drivers.linux.network.dns.resolver_process import CONNECTION_ERRORS, ResolverProcess, SandboxSockets
 from engine.drivers.linux.network.egress_filter import LinuxEgressFilter
 from engine.drivers.linux.network.kernel import Kernel
-from engine.drivers.linux.network.netlink import transport
+from engine.drivers.linux.network.netlink import links, transport
 from engine.lib.concurrency.bulkhead import Bulkhead
 from engine.lib.errors import DriverError
 
@@ -101,6 +102,7 @@ class LinuxResolver:
         links: LinkAliases = NO_NAMES,
         *,
         inside: bool = False,
+        address: str = RESOLVER_ADDRESS,
     ) -> None:
         policy = self._egress.policy_of(container_id)
         inside = inside and policy is None  # The container itself must not reach a name server.
@@ -116,7 +118,7 @@ class LinuxResolver:
             )
             sandbox = self._sandboxes.get(container_id)
             if sandbox is None:
-                sockets = self._claim(request) or await self._open(request, netns_fd)
+                sockets = self._claim(request) or await self._open(request, netns_fd, address)
                 sandbox = self._sandboxes[container_id] = _Sandbox(sockets, request)
             if inside and sandbox.netns_fd is None:
                 sandbox.netns_fd = os.dup(netns_fd)
@@ -283,8 +285,8 @@ class LinuxResolver:
             return None
         return sockets
 
-    async def _open(self, request: protocol.Serve, netns_fd: int) -> SandboxSockets:
-        udp, tcp = await self._kernel.links.call(partial(_open_sockets, self._ports), netns_fd=netns_fd)
+    async def _open(self, request: protocol.Serve, netns_fd: int, address: str) -> SandboxSockets:
+        udp, tcp = await self._kernel.links.call(partial(_open_sockets, address, self._ports), netns_fd=netns_fd)
         self._ports = _Ports(udp.getsockname()[1], tcp.getsockname()[1])
         return SandboxSockets(request.netns_inode, udp.detach(), tcp.detach())
 
@@ -344,24 +346,28 @@ def _open_upstream_sockets(upstreams: Sequence[str], stack: contextlib.ExitStack
     ]
 
 
-def _open_sockets(ports: _Ports) -> tuple[socket.socket, socket.socket]:
+def _open_sockets(address: str, ports: _Ports) -> tuple[socket.socket, socket.socket]:
     """Open the sockets inside the namespace, on the link thread. `ports` are used if they are free; 0 means any."""
+    if not ipaddress.ip_address(address).is_loopback:
+        with transport.open_socket(transport.ROUTE) as route:
+            if (address, 32) not in links.addresses_of(route, loopback := links.index_of(route, "lo")):
+                transport.transact(route, [links.new_address(loopback, address, 32)])
     udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     tcp = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
     try:
         for sock, port in ((udp, ports.udp), (tcp, ports.tcp)):
             sock.setblocking(False)
             try:
-                sock.bind((RESOLVER_ADDRESS, port))
+                sock.bind((address, port))
             except OSError as error:
                 if error.errno != errno.EADDRINUSE:
                     raise
-                sock.bind((RESOLVER_ADDRESS, 0))
+                sock.bind((address, 0))
         for option in (socket.SO_RCVBUF, socket.SO_SNDBUF):
             tcp.setsockopt(socket.SOL_SOCKET, option, _TCP_BUFFER_BYTES)
         tcp.listen(64)
         with transport.open_socket(transport.NETFILTER) as netfilter:
-            redirect(netfilter, RESOLVER_ADDRESS, _PORT, udp=udp.getsockname()[1], tcp=tcp.getsockname()[1])
+            redirect(netfilter, address, _PORT, udp=udp.getsockname()[1], tcp=tcp.getsockname()[1])
     except OSError:
         udp.close()
         tcp.close()

@@ -86,10 +86,13 @@ def _enter_bare_root(process: int, own_process: int, attributes: int) -> bool:
     The kernel would warn if its layers were mounted a second time.
 
     Returns:
-        False if the container has just ended, or if its user namespace prevents access to the mounts.
+        False if the container has just ended, or has a user namespace. There it could mount the kernel's files on its
+        root, which this process would read as the host's root.
     """
     own_namespace = os.open("ns/mnt", os.O_RDONLY, dir_fd=own_process)
     try:
+        if not os.path.samestat(os.stat("ns/user", dir_fd=process), os.stat("ns/user", dir_fd=own_process)):
+            return False
         kernel.setns(os.open("ns/mnt", os.O_RDONLY, dir_fd=process), kernel.CLONE_NEWNS)
         tree = kernel.open_tree(b"/", recursive=False)
     except OSError:

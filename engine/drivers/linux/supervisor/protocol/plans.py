@@ -20,6 +20,13 @@ class Tree(TypedDict):
     controller: str
 
 
+class Delegation(TypedDict):
+    """The cgroups that a container manages itself, below those with its limits. `owner` is its root on the host."""
+
+    trees: list[Tree]
+    owner: tuple[int, int]
+
+
 class GroupPlan(TypedDict):
     """A container's cgroup.
 
@@ -30,6 +37,7 @@ class GroupPlan(TypedDict):
         into: The directory in the unified hierarchy, or "".
         oom: The file that counts OOM kills.
         device_program: eBPF code, or b"".
+        delegation: If there is one, `join` and `into` name its cgroups.
     """
 
     exists: bool
@@ -39,6 +47,7 @@ class GroupPlan(TypedDict):
     into: str
     oom: str
     device_program: bytes
+    delegation: NotRequired[Delegation]
 
 
 class OpenGroup(TypedDict):

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 
 PROTOCOL_VERSION = 1
 """The version of messages.py and plans.py. A supervisor outlives its engine, so an upgraded engine may meet another."""
-EXTENSIONS = ("idmap",)
+EXTENSIONS = ("idmap", "cgroup delegation")
 """Optional parts of plans that were added within this version. The engine asks for one before it uses it."""
 INLINE_MAX = 96 * 1024
 FDS_MAX = 16

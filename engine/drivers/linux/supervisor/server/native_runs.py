@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import os
 
-from .. import id_maps, kernel
+from .. import cgroups, id_maps, kernel
 from ..init import rootfs
 from . import launch, scope_holder
 from .tracked_process import Process
@@ -72,7 +72,7 @@ class NativeRuns:
             paths = (*plan["joins"], (plan["pid_namespace"], kernel.CLONE_NEWPID))
             joins = [(process.hold(os.open(path, os.O_RDONLY | os.O_CLOEXEC)), flag) for path, flag in paths if path]
             if plan.get("needs_holder"):
-                scope_holder.start(plan["cgroup"]["into"], self._settings)
+                scope_holder.start(cgroups.unified_directory(plan["cgroup"]), self._settings)
             self._fork(process, plan, fork)
         except BaseException:
             process.close()
@@ -106,7 +106,8 @@ class NativeRuns:
     def _fork(self, process: Process, plan: ContainerPlan | ExecPlan, fork: Callable[[Stdio], Forked]) -> None:
         for name in ("bounding", "permitted", "effective", "inheritable", "ambient"):
             plan["process"][name] &= self._capabilities  # as in runc, no more than the supervisor has
-        process.user, process.may_trace = plan["user_namespace"], _may_trace(plan["process"]["bounding"])
+        process.user = plan["user_namespace"]
+        process.may_trace = _may_trace(plan["process"]["bounding"], has_user_namespace=process.user is not None)
         process.fork(self._null, plan["process"]["uid"], fork)
 
 
@@ -126,12 +127,12 @@ def _pin_namespace_owners(process: Process, plan: ContainerPlan) -> None:
             user["path"] = pinned + user["path"].removeprefix(by_pid)
 
 
-def _may_trace(capabilities: int) -> bool:
+def _may_trace(capabilities: int, *, has_user_namespace: bool) -> bool:
     """Whether a process may inspect others.
 
-    Privileged processes do not count, because they have access to the whole kernel anyway.
+    Processes with the host's privileges do not count, because they have access to the whole kernel anyway.
     """
-    return capabilities & (CAP_SYS_MODULE | CAP_SYS_PTRACE) == CAP_SYS_PTRACE
+    return bool(capabilities & CAP_SYS_PTRACE) and (has_user_namespace or not capabilities & CAP_SYS_MODULE)
 
 
 def _own_capabilities() -> int:
