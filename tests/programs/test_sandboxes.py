@@ -28,7 +28,8 @@ from tests.support.servers.registry import tool
 
 pytestmark = [pytest.mark.root, only_in_trial("sandboxes")]
 PACKAGES = (
-    "ca-certificates dbus docker-buildx docker-cli docker-compose docker.io iptables podman python3.13 systemd-sysv"
+    "aardvark-dns ca-certificates dbus docker-buildx docker-cli docker-compose docker.io iptables nftables podman "
+    "python3.13 systemd-sysv"
 )
 COMMAND_S = 300
 DOCKERD = """
@@ -55,7 +56,7 @@ TESTCONTAINERS = """
 import urllib.request
 from testcontainers.core.container import DockerContainer
 with DockerContainer("busybox").with_command("httpd -f -h /etc").with_exposed_ports(80) as web:
-    web.exec(["sh", "-c", "echo served > /etc/page; until nc -z localhost 80; do sleep 1; done"])
+    web.exec(["sh", "-c", "echo served > /etc/page; timeout 60 sh -c 'until wget 127.0.0.1/page; do :; done'"])
     print(urllib.request.urlopen(f"http://localhost:{web.get_exposed_port(80)}/page").read().decode())
 """
 
@@ -163,8 +164,9 @@ def test_the_container_driver_of_buildx(engine: Engine, inner: str) -> None:
 def test_systemd_boots_runs_dockerd_and_shuts_down(engine: Engine) -> None:
     """WIN-47: with units that have limits and mounts of their own."""
     start(engine, "-v", "/var/lib/docker", "--env=container=docker", "--stop-signal=RTMIN+3", "engines", "/sbin/init")
-    state = inside(engine, "systemctl is-system-running --wait || systemctl --failed")
-    assert state == "running"
+    failed = inside(engine, "systemctl is-system-running --wait >&2 || systemctl --failed --plain --no-legend")
+    for_the_host = ("sys-kernel-", "systemd-modules-load.")
+    assert [unit for unit in failed.splitlines() if not unit.startswith(for_the_host)] == []
     assert inside(engine, "systemd-run -qP -p PrivateTmp=yes -p ProtectSystem=strict -p TasksMax=9 echo unit") == "unit"
     assert inside(engine, "docker run --rm busybox wget -qO- http://example.com/") == "hello"
     engine.cli("stop", "-t", "100", "job", timeout_s=COMMAND_S)

@@ -11,6 +11,7 @@ import json
 import os
 import platform
 import stat
+import subprocess
 import tarfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -157,6 +158,7 @@ def test_it_cannot_raise_its_limits_and_harms_no_other(engine: Engine) -> None:
     start(engine, "other", *LIMITS)
     start(engine, "job", *LIMITS)
     lift = """
+        grep -v ':/$' /proc/self/cgroup && exit  # It must see no cgroups but its own.
         mkdir /again; mount -t cgroup2 none /again
         for file in $(find /sys/fs/cgroup /again -name '*.max' -o -name 'memory*limit_in_bytes' | sort -r); do
             echo max > $file || echo -1 > $file
@@ -176,7 +178,10 @@ def test_it_cannot_raise_its_limits_and_harms_no_other(engine: Engine) -> None:
 
 def test_limits_of_disks_hold_because_it_cannot_leave_their_cgroup(engine: Engine) -> None:
     """On v1, they do not apply to the cgroups below."""
-    script = "mkdir /b; mount -t cgroup -o blkio none /b && mkdir /b/free && echo left; ls -d /sys/fs/cgroup/blkio"
+    script = """
+        mkdir /b; mount -t cgroup -o blkio none /b && mkdir /b/free && echo left
+        [ -e /sys/fs/cgroup/cgroup.controllers ] || { mkdir /sys/fs/cgroup/blkio && echo systemd would mount it; }
+    """
     assert shell(engine, script, *SANDBOX) == []
 
 
@@ -197,11 +202,11 @@ def test_docker_cp_does_not_lend_it_the_rights_of_the_host(engine: Engine) -> No
     """It can mount the kernel's files, which only their owner protects, at the paths that are copied."""
     start(engine, "job")
     inside(
-        engine, "job", "touch /result; mount --bind /proc/vmallocinfo /result; mkdir /in; mount --bind /sys/power /in"
+        engine, "job", "touch /result; mount --bind /proc/vmallocinfo /result; mkdir /in; mount --bind /sys/kernel /in"
     )
     status, body = engine.request("GET", "/containers/job/archive?path=/result")
     assert status != 200 or b"vmalloc" not in body
-    before = os.stat("/sys/power")
+    before = os.stat("/sys/kernel")
     archive = io.BytesIO()
     with tarfile.open(fileobj=archive, mode="w") as tar:
         folder = tarfile.TarInfo("in")
@@ -209,9 +214,9 @@ def test_docker_cp_does_not_lend_it_the_rights_of_the_host(engine: Engine) -> No
         tar.addfile(folder)
     try:
         engine.request("PUT", "/containers/job/archive?path=/", archive.getvalue())
-        assert os.stat("/sys/power").st_uid == before.st_uid
+        assert os.stat("/sys/kernel").st_uid == before.st_uid
     finally:
-        os.chown("/sys/power", before.st_uid, before.st_gid)
+        os.chown("/sys/kernel", before.st_uid, before.st_gid)
 
 
 def test_its_frames_and_links_do_not_get_past_the_list(engine: Engine, internet: Internet) -> None:
@@ -231,10 +236,9 @@ def test_its_frames_and_links_do_not_get_past_the_list(engine: Engine, internet:
     uplink = engine.in_namespace("ip", "link", "show", "cable0").stdout.partition(":")[0]
     assert "link-netns" in box.run("ip link show eth0")
     escape = f"{as_its_root} ip link add link if{uplink} name escape link-netnsid 0 type macvlan"
-    assert (
-        "not permitted"
-        in engine.in_namespace("nsenter", f"--net=/proc/{box.pid}/ns/net", *escape.split(), check=False).stderr
-    )
+    with pytest.raises(subprocess.CalledProcessError) as failure:
+        box.run(escape)
+    assert "not permitted" in failure.value.stderr or "Permission denied" in failure.value.stderr
 
 
 def test_the_list_holds_for_a_network_inside_also_for_names(engine: Engine) -> None:

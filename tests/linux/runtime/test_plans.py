@@ -6,6 +6,7 @@ from engine.drivers.linux.host.cgroups import Hierarchy, HostFacts
 from engine.drivers.linux.runtime import cgroup_plan
 from engine.drivers.linux.runtime.device_program import DeviceRule, compile_rules
 from engine.drivers.linux.runtime.mount_options import mount_entry
+from engine.drivers.linux.supervisor import cgroups
 
 V2 = HostFacts(version=2, unified="/cg", controllers=frozenset({"memory", "cpu", "pids", "io"}), memory_swap=True)
 V1 = HostFacts(
@@ -33,6 +34,12 @@ def test_limits_on_v2() -> None:
         "/cg/docker/x/cpuset.cpus": b"0",
         "/cg/docker/x/pids.max": b"max",
     }
+
+
+def test_a_delegated_cgroup_is_below_the_limits_and_the_device_program() -> None:
+    group = cgroup_plan.delegated(cgroup_plan.group_plan(V2, "/docker/x", RESOURCES), (70000, 70000))
+    assert (group["into"], cgroups.unified_directory(group)) == ("/cg/docker/x/delegated", "/cg/docker/x")
+    assert {path.rpartition("/")[0] for path, _ in group["writes"]} == {"/cg/docker/x"}
 
 
 def test_limits_on_v1() -> None:

@@ -27,6 +27,7 @@ from engine.drivers.linux.runtime.mount_options import ATTRIBUTES, PROPAGATION, 
 from engine.drivers.linux.runtime.scope_plan import allows_holder, rounded, scope_of
 from engine.drivers.linux.seccomp.arguments import for_libseccomp
 from engine.drivers.linux.seccomp.compiler import Filter
+from engine.drivers.linux.supervisor import kernel
 from engine.lib.errors import DriverError, ErrorKind
 
 if TYPE_CHECKING:
@@ -383,8 +384,10 @@ def _with_cgroups(entry: MountPlan, facts: HostFacts, path: str, namespaced: boo
     """Add the host's hierarchies to a cgroup mount."""
     if entry["type"] != "cgroup":
         return entry
-    # An engine inside would fail on a hierarchy in which it cannot create cgroups.
     hierarchies = [h for h in facts.hierarchies if not delegated or cgroup_plan.can_delegate(h.name)]
+    if len(hierarchies) < len(facts.hierarchies):
+        # An engine inside would fail on the missing one, which systemd mounts if it can create the mount point.
+        entry = {**entry, "attributes": entry["attributes"] | kernel.MOUNT_ATTR_RDONLY, "attributes_recursive": False}
     links = [(h.name, c) for h in hierarchies if len(h.controllers) > 1 for c in h.controllers]
     return entry | {
         "unified": facts.version == 2,

@@ -43,7 +43,7 @@ def create(group: GroupPlan) -> None:
     for path, writes in groupby(group["writes"], lambda entry: entry[0]):
         write(path, *(data for _, data in writes))
     if group["device_program"]:
-        devices_bpf.attach(group["into"], group["device_program"])
+        devices_bpf.attach(unified_directory(group), group["device_program"])
     if "delegation" in group:  # Last, because a new cgroup of v1 copies the devices and processors of its parent.
         for tree in group["delegation"]["trees"]:
             _delegate(tree, group["delegation"]["owner"])
