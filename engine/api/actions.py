@@ -24,6 +24,7 @@ _IRREGULAR = {
     "POST commit": "container.commit",
     "GET containers/archive": "container.copy-from",
     "PUT containers/archive": "container.copy-to",
+    "PUT containers/egress": "container.set-egress",
     "POST containers/checkpoints": "container.checkpoint",
     "DELETE containers/checkpoints": "container.checkpoint",
     "POST images/create": "image.pull",

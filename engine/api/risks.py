@@ -77,11 +77,12 @@ GROUPS = (
     ),
     ActionGroup(Risk.SECRETS, "volume.inspect volume.list system.df", "Options of volumes can contain passwords."),
     ActionGroup(Risk.SECRETS, "network.connect", "An alias diverts the connections of other containers."),
+    ActionGroup(Risk.SECRETS, "container.set-egress", "It can open the host and its metadata service to a container."),
     ActionGroup(Risk.SECRETS, "swarm.unlockkey debug.inspect", "They show a key, or the engine's internals."),
     ActionGroup(
         Risk.PLAIN,
         "container.list container.top container.changes container.stats container.wait container.checkpoints "
-        "image.list network.list snapshot.list undo.list deployment.list deployment.inspect "
+        "container.egress image.list network.list snapshot.list undo.list deployment.list deployment.inspect "
         "network.inspect node.list node.inspect secret.list secret.inspect cursor.inspect drift.list system.events "
         "system.health system.info system.ping system.version",
         "They show names, labels, command lines and states.",

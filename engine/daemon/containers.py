@@ -93,7 +93,7 @@ class ContainerReactors:
             policy_starts=PolicyStarts(store, settings),
             stop=StopHandler(store, runtime, drivers.meter, network.port_holder, pause),
             pause=pause,
-            update=UpdateHandler(store, runtime, parts.devices),
+            update=UpdateHandler(store, runtime, parts.devices, network),
             checkpoint=self.checkpoints,
             connections=NetworkConnections(store, network),
             remove=RemoveHandler(store, storage, parts.removal_delay, retention),

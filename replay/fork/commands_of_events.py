@@ -197,7 +197,11 @@ def _of_container(
             policy = event.restart_policy
             return (
                 c.UpdateContainer(
-                    container_id=container_id, at=recorded.time_ns, resources=event.resources, restart_policy=policy
+                    container_id=container_id,
+                    at=recorded.time_ns,
+                    resources=event.resources,
+                    restart_policy=policy,
+                    egress=event.egress,
                 ),
             )
         case e.ContainerConnected() | e.ContainerConnectRequested() as event:

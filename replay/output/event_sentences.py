@@ -321,6 +321,7 @@ def _of_any(event: Event) -> str:
 def _settings(event: c.ContainerUpdated | c.ContainerUpdateRequested) -> str:
     """Return the values that are set after an update: `Memory 67108864, restart always`."""
     settings = [f"{name} {value}" for name, value in (plain(event.resources) or {}).items() if value]
+    settings += [f"egress={event.egress}"] if event.egress else []
     policy = event.restart_policy
     return ", ".join(settings + ([f"restart {policy.name}"] if policy and policy.name else []))
 

@@ -336,15 +336,17 @@ class UnlinkContainer(ContainerCommand, frozen=True, kw_only=True):
 
 
 class UpdateContainer(ContainerCommand, frozen=True, kw_only=True):
-    """Change limits or the restart policy.
+    """Change limits, the restart policy or the egress list.
 
     Attributes:
         resources: The limits to change (`resource_rules.UPDATABLE`), already checked.
+        egress: A new egress list, with commas between its entries; "" to keep the list.
     """
 
     at: int = 0
     resources: Resources | None
     restart_policy: RestartPolicy | None
+    egress: str = ""
 
 
 class ReportUpdated(ContainerCommand, frozen=True, kw_only=True):

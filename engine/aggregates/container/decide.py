@@ -13,12 +13,13 @@ from engine.aggregates.container import commands as c
 from engine.aggregates.container import events as e
 from engine.aggregates.container.automatic import AutomaticCommand, decide_automatic
 from engine.aggregates.container.checkpoints import CheckpointCommand, decide_checkpoint
+from engine.aggregates.container.egress_rules import check_new_list
 from engine.aggregates.container.lifecycle import ALIVE, STARTABLE, Status
 from engine.aggregates.container.reports import Events, ReportCommand, report, thawed
 from engine.aggregates.container.resource_rules import update_conflict
 from engine.aggregates.container.state import ContainerState, evolve, initial, terminal
 from engine.aggregates.decider import Decider
-from engine.aggregates.values.container.config import RestartPolicy
+from engine.aggregates.values.container.config import Resources, RestartPolicy
 from engine.aggregates.values.container.signals import SIGKILL, SIGTERM, parse_signal
 from engine.aggregates.values.network.endpoints import NetworkAttachment
 from engine.aggregates.values.protection import protection_error
@@ -273,12 +274,17 @@ def _update(state: ContainerState, command: c.UpdateContainer) -> Events:
         _conflict(prefix + "Restart policy cannot be updated because AutoRemove is enabled for the container")
     if resources is not None and (contradiction := update_conflict(state.host, resources)):
         _conflict(prefix + contradiction)
-    if state.updating is not None:
+    if command.egress:
+        check_new_list(state.host, command.egress, is_running=state.alive)
+    if state.updating is not None or (command.egress and state.starting):  # A start has read the list already.
         raise UpdateInProgressError(Reason.CONFLICT, prefix + "another update is in progress")
-    if resources is not None and state.status in ALIVE:
-        number = state.updates + 1
-        return (e.ContainerUpdateRequested(number=number, at=command.at, resources=resources, restart_policy=policy),)
-    return (e.ContainerUpdated(resources=resources, restart_policy=policy),)
+    if (resources is not None or command.egress) and state.status in ALIVE:
+        number, limits = state.updates + 1, resources or Resources()
+        request = e.ContainerUpdateRequested(
+            number=number, at=command.at, resources=limits, restart_policy=policy, egress=command.egress
+        )
+        return (request,)
+    return (e.ContainerUpdated(resources=resources, restart_policy=policy, egress=command.egress),)
 
 
 def _connect(state: ContainerState, command: c.ConnectContainer) -> Events:

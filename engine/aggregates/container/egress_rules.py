@@ -8,7 +8,7 @@ from engine.aggregates.values.container import capabilities
 from engine.aggregates.values.container.config import HostConfig
 from engine.aggregates.values.container.security import has_own_range
 from engine.aggregates.values.network.drivers import BRIDGE, NULL
-from engine.aggregates.values.network.egress import egress_policy
+from engine.aggregates.values.network.egress import egress_policy, with_egress
 from engine.lib.errors import Reason, Rejected
 
 _ESCAPING_CAPABILITIES = ("ALL", "CAP_SYS_ADMIN", "CAP_SYS_MODULE", "CAP_SYS_RAWIO")
@@ -54,6 +54,15 @@ def check_egress_network(host: HostConfig, name: str, driver: str) -> None:
     """Raise Rejected(INVALID) if a container has a list, and its packets on a network would bypass the firewall."""
     if driver not in (BRIDGE.name, NULL.name) and egress_policy(host) is not None:
         raise _unenforceable(f"network {name} has the driver {driver}, and only bridge networks are filtered")
+
+
+def check_new_list(host: HostConfig, entries: str, *, is_running: bool) -> None:
+    """Raise Rejected(INVALID) unless a container's list can be replaced by these entries."""
+    if egress_policy(host) is None:
+        raise Rejected(Reason.INVALID, "only a container that was created with --security-opt egress can get a list")
+    policy = egress_policy(with_egress(host, entries))
+    if is_running and policy is not None and policy.records:
+        raise Rejected(Reason.INVALID, "a running container cannot begin to record: stop it first")
 
 
 def is_egress_restricted(host: HostConfig, host_of: HostOf) -> bool:

@@ -389,11 +389,12 @@ class ContainerUnlinked(Event, frozen=True, kw_only=True):
 
 
 class ContainerUpdated(Event, frozen=True, kw_only=True):
-    """The limits or the restart policy have changed. If the container runs, the kernel has applied the limits."""
+    """The limits, the restart policy or the egress list have changed. If the container runs, they are in effect."""
 
     NAME: ClassVar[str] = "container.updated"
     resources: Resources | None = None
     restart_policy: RestartPolicy | None = None
+    egress: str = ""
 
 
 class ContainerUpdateRequested(Event, frozen=True, kw_only=True):
@@ -402,6 +403,7 @@ class ContainerUpdateRequested(Event, frozen=True, kw_only=True):
     Attributes:
         number: Counts these requests.
         resources: Only the limits to change.
+        egress: The new egress list; "" if it stays.
     """
 
     NAME: ClassVar[str] = "container.update_requested"
@@ -409,6 +411,7 @@ class ContainerUpdateRequested(Event, frozen=True, kw_only=True):
     at: int
     resources: Resources
     restart_policy: RestartPolicy | None = None
+    egress: str = ""
 
 
 class ContainerUpdateFailed(Event, frozen=True, kw_only=True):

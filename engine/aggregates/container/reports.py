@@ -159,7 +159,7 @@ def _update_settled(state: ContainerState, command: c.ReportUpdated | c.ReportUp
         return ()
     if isinstance(command, c.ReportUpdateFailed):
         return (e.ContainerUpdateFailed(error=command.error),)
-    return (e.ContainerUpdated(resources=update.resources, restart_policy=update.restart_policy),)
+    return (update.outcome,)
 
 
 def _paused(state: ContainerState, command: c.ReportPaused) -> Events:
@@ -221,8 +221,7 @@ def _with_update(state: ContainerState, exit_events: Events) -> Events:
     update = state.updating
     if update is None or not exit_events:
         return exit_events
-    updated = e.ContainerUpdated(resources=update.resources, restart_policy=update.restart_policy)
-    return (exit_events[0], updated, *exit_events[1:])
+    return (exit_events[0], update.outcome, *exit_events[1:])
 
 
 def _exited(state: ContainerState, command: c.ReportExited) -> Events:

@@ -19,7 +19,7 @@ from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.container.selinux import SecurityLabels
 from engine.aggregates.values.encrypted import Decrypt, EncryptedValue
 from engine.aggregates.values.ids import ChainID, ContainerID, ImageID, short
-from engine.aggregates.values.network.egress import Attempt, merged
+from engine.aggregates.values.network.egress import Attempt, merged, with_egress
 from engine.aggregates.values.network.endpoints import Endpoint, NetworkAttachment, PublishedPort
 from engine.aggregates.values.protection import is_protected
 from engine.aggregates.values.swarm.cluster import TASK_LABEL
@@ -70,6 +70,11 @@ class UpdateIntent(msgspec.Struct, frozen=True, kw_only=True):
 
     resources: Resources
     restart_policy: RestartPolicy | None
+    egress: str = ""
+
+    @property
+    def outcome(self) -> e.ContainerUpdated:
+        return e.ContainerUpdated(resources=self.resources, restart_policy=self.restart_policy, egress=self.egress)
 
 
 class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -143,6 +148,8 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     """The restarts in a row because the container was unhealthy."""
     egress: tuple[Attempt, ...] = ()
     """What its egress list has refused or recorded in the latest run."""
+    is_egress_revised: bool = False
+    """Its egress list was changed during the latest run."""
 
     stop: StopIntent | None = None
     manually_stopped: bool = False
@@ -348,7 +355,7 @@ def evolve(state: ContainerState, event: e.ContainerEvent) -> ContainerState:
         case e.ContainerUpdated():
             return _updated(state, event)
         case e.ContainerUpdateRequested():
-            update = UpdateIntent(resources=event.resources, restart_policy=event.restart_policy)
+            update = UpdateIntent(resources=event.resources, restart_policy=event.restart_policy, egress=event.egress)
             return replace(state, updates=event.number, updating=update)
         case e.ContainerUpdateFailed():
             return replace(state, updating=None, failed_update=state.updates, update_error=event.error)
@@ -486,6 +493,7 @@ def _start_requested(state: ContainerState, event: e.ContainerStartRequested, *,
         networks=networks,
         restored_from=event.checkpoint,
         egress=(),
+        is_egress_revised=False,
     )
     if by_policy:
         return state
@@ -540,6 +548,8 @@ def _updated(state: ContainerState, event: e.ContainerUpdated) -> ContainerState
     host = state.host if event.resources is None else with_resources(state.host, event.resources)
     if event.restart_policy is not None:
         host = replace(host, restart_policy=event.restart_policy)
+    if event.egress:
+        host, state = with_egress(host, event.egress), replace(state, is_egress_revised=True)
     return replace(state, host=host, updating=None)
 
 

@@ -41,6 +41,14 @@ class EgressFilter(Protocol):
         """
         ...
 
+    async def revise(self, container_id: ContainerID, policy: EgressPolicy) -> None:
+        """Replace the policy of a restricted container in one step. Idempotent. Raises DriverError.
+
+        Addresses stay open only if the new policy has a name that has resolved to them. If the former policy has
+        recorded, the counts of destinations begin anew. The resolver learns the policy at the next `Resolver.serve`.
+        """
+        ...
+
     async def leave(self, container_id: ContainerID, joins: Sequence[Join]) -> None:
         """Forget endpoints that were removed from a running container. Idempotent."""
         ...

@@ -322,6 +322,10 @@ class Resolver(Protocol):
         """
         ...
 
+    async def settle(self) -> None:
+        """Return when all earlier calls are in effect. Raises DriverError if that is not known yet."""
+        ...
+
     async def set_upstreams(self, container_id: ContainerID, upstreams: Sequence[str]) -> None:
         """Replace only the upstreams of a sandbox. Does nothing if it is not served."""
         ...

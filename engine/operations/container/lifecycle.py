@@ -334,9 +334,15 @@ class ContainerOperations:
             await self._store.log.execute(*commands, cause=cause)
 
     async def update(
-        self, state: ContainerState, resources: Resources | None, policy: RestartPolicy | None, cause: Cause
+        self,
+        state: ContainerState,
+        resources: Resources | None,
+        policy: RestartPolicy | None,
+        cause: Cause,
+        *,
+        egress: str = "",
     ) -> None:
-        """Change the limits and the restart policy, and wait until the kernel has applied the limits.
+        """Change the limits and the restart policy, or the egress list, and wait until the kernel has applied them.
 
         Updates come one after the other, as behind moby's lock. If the kernel refuses, nothing has changed.
         """
@@ -344,7 +350,11 @@ class ContainerOperations:
         while True:
             await self._until(container_id, lambda now: now.updating is None and not now.starting)
             command = c.UpdateContainer(
-                container_id=container_id, at=self._store.clock.now_ns(), resources=resources, restart_policy=policy
+                container_id=container_id,
+                at=self._store.clock.now_ns(),
+                resources=resources,
+                restart_policy=policy,
+                egress=egress,
             )
             try:
                 committed = await self._store.log.execute(command, cause=cause)

@@ -13,6 +13,7 @@ from engine.formats.oci.resources import limits
 from engine.lib.errors import DriverError
 from engine.reactors.container import plan as effects
 from engine.reactors.container.devices import ContainerDevices
+from engine.reactors.container.networking.sandbox import ContainerNetwork
 
 NAME = "lifecycle"
 
@@ -20,15 +21,21 @@ NAME = "lifecycle"
 class UpdateHandler:
     """Performs the `Update` effect."""
 
-    def __init__(self, store: StateStore, runtime: Runtime, devices: ContainerDevices) -> None:
+    def __init__(
+        self, store: StateStore, runtime: Runtime, devices: ContainerDevices, network: ContainerNetwork
+    ) -> None:
         self._store = store
         self._runtime = runtime
         self._devices = devices
+        self._network = network
 
     async def update(self, effect: effects.Update, correlation: str) -> None:
         """Apply all limits that an update may change, old and new, because memory and swap depend on each other."""
         state = self._store.container(effect.container_id)
         if state.updating is None or state.updates != effect.number:
+            return
+        if state.updating.egress:
+            await self._revise_egress(effect, state.updating.egress, correlation)
             return
         host = with_resources(state.host, state.updating.resources)
         merged = Resources(**{name: getattr(host, name) for name in UPDATABLE})
@@ -40,3 +47,13 @@ class UpdateHandler:
         except DriverError as error:
             report = c.ReportUpdateFailed(container_id=effect.container_id, update=effect.number, error=error.message)
         await self._store.report(NAME, correlation, report)
+
+    async def _revise_egress(self, effect: effects.Update, entries: str, correlation: str) -> None:
+        """Apply a new list. After an error the effect is repeated, because a part of it may be in effect already."""
+        network = self._network
+        async with network.lock(effect.container_id):  # A join writes the rules with the list that is in the log.
+            state = self._store.container(effect.container_id)
+            if state.alive and state.run == effect.run:
+                await network.egress.revise(state, entries, network.names)
+            report = c.ReportUpdated(container_id=effect.container_id, update=effect.number)
+            await self._store.report(NAME, correlation, report)

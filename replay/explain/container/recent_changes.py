@@ -123,6 +123,9 @@ def _container_changes(history: ContainerHistory, recorded: Recorded, network_na
     event = recorded.event
     who = person(recorded.cause.actor)
     match event:
+        case c.ContainerUpdated(egress=entries) | c.ContainerUpdateRequested(egress=entries) if entries:
+            if is_person(recorded.cause.actor):
+                yield Change(recorded.time_ns, f"{who} set its egress list to {entries}", 0)
         case c.ContainerUpdated(resources=Resources() as resources) | c.ContainerUpdateRequested(resources=resources):
             if is_person(recorded.cause.actor):
                 yield Change(recorded.time_ns, f"{who} changed {_limit(history, recorded, resources.memory)}", 0)
@@ -173,7 +176,7 @@ def _limit(history: ContainerHistory, update: Recorded, memory_bytes: int) -> st
         history.events[: bisect_left(history.events, update.position, key=lambda recorded: recorded.position)]
     ):
         match earlier.event:
-            case c.ContainerUpdated(resources=Resources(memory=before)):
+            case c.ContainerUpdated(resources=Resources(memory=before), egress=""):
                 break
             case c.ContainerCreated() as created:
                 before = created.host.memory

@@ -285,6 +285,7 @@ async def test_every_step_of_an_egress_list_can_be_repeated(world: World) -> Non
     for joins in ([first], [second], [first, second]):
         await egress.restrict(container_id, policy, joins)
     for joins in ([second], [second], [first]):
+        await egress.revise(container_id, parse_policy(("example.org:80",)))
         await egress.leave(container_id, joins)
         assert await egress.attempts(container_id, policy) == ()
     for _ in range(2):

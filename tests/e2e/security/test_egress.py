@@ -493,6 +493,105 @@ def test_it_holds_without_an_engine_and_without_a_ruleset(engine: Engine, intern
         assert not box.reaches(EVIL, 80)
 
 
+def set_list(engine: Engine, name: str, entries: str) -> None:
+    assert engine.request("PUT", f"/containers/{name}/egress?list={entries}")[0] == 204
+
+
+def is_cut(connection: socket.socket, data: bytes) -> bool:
+    """Send a request on an open connection, and return whether it gets a reset instead of the answer."""
+    with connection, contextlib.suppress(ConnectionResetError):
+        connection.sendall(data)
+        assert connection.recv(100).endswith(b"hello\n")
+        return False
+    return True
+
+
+def connected(box: Box, address: str, port: int) -> socket.socket:
+    connection = box.socket(address, socket.SOCK_STREAM)
+    connection.connect((address, port))
+    return connection
+
+
+def test_a_new_list_cuts_the_connections_that_it_forbids(engine: Engine, internet: Internet) -> None:
+    """WIN-48: names and addresses in both families. Allowed connections continue, also after a crash of the engine."""
+    engine.cli("network", "create", "--ipv6", "dual")
+    box = Box(engine, "box", f"{LIST},{EVIL}:*,[{EVIL6}]:80", "dual", "-p", "8093:81")
+    assert box.resolve("example.com")
+    assert box.resolve("www.example.net")
+    forbidden = [connected(box, *target) for target in ((GOOD, 80), (GOOD6, 80), (EVIL6, 80), (EVIL, 80))]
+    allowed = [connected(box, *target) for target in ((CDN, 443), (EVIL, 8080), (CDN, 443))]
+    with standing_in(internet.namespace):
+        visitor = socket.socket()
+    with visitor, box.socket("", socket.SOCK_STREAM) as server:
+        server.bind(("", 81))
+        server.listen()
+        visitor.connect((HOST_ADDRESS, 8093))
+        set_list(engine, "box", f"*.example.net:443,{EVIL}:8080")
+        with server.accept()[0] as answer:
+            answer.sendall(b"welcome")
+            assert visitor.recv(100) == b"welcome"
+    with internet.tap() as frames:
+        assert [is_cut(connection, b"stolen") for connection in forbidden[:3]] == [True] * 3
+        assert [is_cut(connection, b"fine") for connection in allowed[:2]] == [False] * 2
+        assert box.resolve("example.com") == []
+        assert not box.reaches(GOOD, 443), "the port range of another name has taken the place of this one's"
+        engine.kill()
+        engine.start()
+        engine.cli("network", "connect", engine.out("network", "create", "--internal", "inner"), "box")
+        assert (is_cut(forbidden[3], b"stolen"), is_cut(allowed[2], b"fine")) == (True, False)
+    assert b"stolen" not in frames
+    assert engine.json("/containers/box/egress") == {"Entries": ["*.example.net:443", f"{EVIL}:8080"]}
+    set_list(engine, "box", "example.com:8080")
+    assert box.resolve("example.com")
+    assert (box.reaches(GOOD, 8080), box.reaches(CDN, 443)) == (True, False)
+    assert "updated: egress=example.com:8080" in engine.replay("why", "--all", "box").stdout
+
+
+def test_a_forbidden_flow_carries_nothing_more(engine: Engine, internet: Internet) -> None:
+    """Neither the datagrams of its peer, nor an ICMP error that quotes it."""
+    box = Box(engine, "box", f"{EVIL}:*")
+    with standing_in(internet.namespace):
+        peer = socket.socket(type=socket.SOCK_DGRAM)
+    with peer, box.socket(EVIL) as own, connected(box, EVIL, 80) as stream:
+        peer.settimeout(DEADLINE_S)
+        peer.bind((EVIL, 7))
+        own.sendto(b"", (EVIL, 7))
+        forbidden_way_back = peer.recvfrom(1)[1]
+        set_list(engine, "box", f"{EVIL}:9")
+        peer.sendto(b"forbidden", forbidden_way_back)
+        with standing_in(engine.name), socket.socket(type=socket.SOCK_DGRAM) as host:
+            host.sendto(b"from the host", (box.address, own.getsockname()[1]))
+        assert own.recv(100) == b"from the host"
+        with internet.tap() as frames:
+            header = bytearray(frame(b"", b"", EVIL, box.address, b"")[2:22])
+            header[9] = socket.IPPROTO_TCP
+            error = bytes([3, 3, *[0] * 6]) + header + struct.pack(">HHI", 80, stream.getsockname()[1], 0) + b"stolen"
+            box.send_raw(socket.IPPROTO_ICMP, error[:2] + checksum(error) + error[4:], EVIL)
+    assert b"stolen" not in frames
+
+
+def test_a_recording_ends_with_a_list(engine: Engine) -> None:
+    """What was recorded does not count as refused, and the list also holds in the next run."""
+    box = Box(engine, "box", "record")
+    assert box.resolve("example.com")
+    kept, forbidden = connected(box, GOOD, 80), connected(box, EVIL, 80)
+    set_list(engine, "box", "example.com:80")
+    assert (is_cut(kept, b"fine"), is_cut(forbidden, b"stolen")) == (False, True)
+    engine.cli("kill", "box")
+    assert "reached example.com:80 once" in why(engine, "box")
+    assert "tried to reach example.com" not in why(engine, "box")
+    engine.cli("start", "box")
+    assert "refused" in engine.cli("exec", "box", "wget", "-O-", f"http://{EVIL}/", check=False).stderr
+
+
+def test_a_list_that_cannot_be_set_is_refused(engine: Engine) -> None:
+    Box(engine, "box", LIST)
+    engine.cli("create", "--name", "free", "busybox")
+    for name, entries in (("box", ""), ("box", "example.com"), ("box", "record"), ("free", "none")):
+        assert engine.request("PUT", f"/containers/{name}/egress?list={entries}")[0] == 400
+    assert engine.json("/containers/box/egress") == {"Entries": LIST.split(",")}
+
+
 def test_the_log_stays_small_under_a_scan(engine: Engine) -> None:
     """WIN-39: refusals are folded and bounded, and appear while the container runs."""
     box = Box(engine, "box", "none")

@@ -250,6 +250,9 @@ class SimulatedEgressFilter:
     async def leave(self, container_id: ContainerID, joins: Sequence[Join]) -> None:
         await self._faults.perform(self._gate, "leave egress", lambda: None)
 
+    async def revise(self, container_id: ContainerID, policy: EgressPolicy) -> None:
+        await self._faults.perform(self._gate, "revise egress", lambda: None)
+
     async def attempts(self, container_id: ContainerID, policy: EgressPolicy) -> tuple[Attempt, ...]:
         return await self._faults.perform(self._gate, "count egress", tuple)
 
@@ -289,6 +292,9 @@ class SimulatedResolver:
             self.upstreams[container_id] = tuple(upstreams)
 
         await self._faults.perform(self._gate, "serve names", begin)
+
+    async def settle(self) -> None:
+        await self._faults.perform(self._gate, "settle names", lambda: None)
 
     async def set_upstreams(self, container_id: ContainerID, upstreams: Sequence[str]) -> None:
         def change() -> None:

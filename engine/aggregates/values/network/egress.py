@@ -59,15 +59,26 @@ class Destination(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class EgressPolicy(msgspec.Struct, frozen=True, kw_only=True):
-    """Where a container may connect to. With `records`, that is everywhere."""
+    """Where a container may connect to.
+
+    Attributes:
+        records: It may connect to everywhere.
+        is_revised: It has replaced another policy, so a connection that is open may be forbidden.
+    """
 
     allowed: tuple[Destination, ...] = ()
     records: bool = False
+    is_revised: bool = False
 
     @property
     def ports_of_names(self) -> list[tuple[int, int]]:
         """The different port ranges of the entries for names, in ascending order."""
         return sorted({destination.ports for destination in self.allowed if destination.is_name})
+
+    def range_numbers(self, name: str) -> set[int]:
+        """Return the positions in `ports_of_names`, from 1, of the port ranges that are allowed for a name."""
+        allowed = {entry.ports for entry in self.allowed if entry.matches(name)}
+        return {number for number, ports in enumerate(self.ports_of_names, 1) if ports in allowed}
 
     def allows_name(self, name: str, port: int) -> bool:
         """Whether an entry has a name and a port. The name is in lower case and has no final dot."""
@@ -134,6 +145,17 @@ def egress_policy(host: HostConfig) -> EgressPolicy | None:
         return parse_policy(lists) if lists else None
     except ValueError as error:
         raise Rejected(Reason.INVALID, f"invalid --security-opt egress: {error}") from error
+
+
+def egress_entries(host: HostConfig) -> list[str]:
+    """Return the entries of a container's list as they were given; none if it has no list."""
+    return [entry.strip() for text in security_options(host, "egress") for entry in text.split(",")]
+
+
+def with_egress(host: HostConfig, entries: str) -> HostConfig:
+    """Return the configuration with this list in place of its own."""
+    others = (option for option in host.security_opt or () if not option.startswith(("egress=", "egress:")))
+    return msgspec.structs.replace(host, security_opt=(*others, f"egress={entries}"))
 
 
 @cached(bytes_max=1 << 20)

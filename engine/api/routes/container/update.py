@@ -1,4 +1,4 @@
-"""`POST /containers/{id}/update`: changes the limits and the restart policy of a container, also while it runs."""
+"""`/containers/{id}/update` and `/egress`: change limits, restart policy and egress list, also while it runs."""
 
 from __future__ import annotations
 
@@ -8,11 +8,13 @@ from quart import Blueprint, Response
 from engine.aggregates.container.resource_rules import PER_DEVICE, UPDATABLE, admitted
 from engine.aggregates.container.rules import check_restart_policy
 from engine.aggregates.values.container.config import Resources, RestartPolicy
+from engine.aggregates.values.network.egress import egress_entries
 from engine.api.http.ignored_fields import cleared_fields
 from engine.api.http.json_bodies import decode_body
 from engine.api.http.request import request
-from engine.api.http.responses import json_response
-from engine.api.params import cause_of
+from engine.api.http.responses import empty, json_response
+from engine.api.params import Query, cause_of
+from engine.lib.errors import Reason, Rejected
 from engine.operations.container.lifecycle import ContainerOperations
 from engine.reactors.settings import LiveSettings
 from engine.version import ApiVersion
@@ -42,6 +44,17 @@ def blueprint(containers: ContainerOperations, settings: LiveSettings) -> Bluepr
         state = containers.find(name)
         await containers.update(state, resources if resources != Resources() else None, policy, cause_of(request))
         return json_response({"Warnings": [*warnings, *request.warnings] or None})
+
+    @routes.get("/containers/<name>/egress")
+    async def show_egress(name: str) -> Response:
+        return json_response({"Entries": egress_entries(containers.find(name).host)})
+
+    @routes.put("/containers/<name>/egress")
+    async def set_egress(name: str) -> Response:
+        if not (entries := Query.of(request).text("list")):
+            raise Rejected(Reason.INVALID, "the list is missing; `none` allows nothing")
+        await containers.update(containers.find(name), None, None, cause_of(request), egress=entries)
+        return empty(204)
 
     return routes
 

@@ -22,11 +22,12 @@ from engine.drivers.interfaces.drift import Ledger
 from engine.drivers.interfaces.network import Join
 from engine.drivers.linux.network.egress import journal, rules
 from engine.drivers.linux.network.kernel import Kernel
-from engine.drivers.linux.network.netlink import links, transport
+from engine.drivers.linux.network.netlink import conntrack, links, transport
 from engine.drivers.linux.network.sandbox.joining import veth_name
 from engine.lib.errors import DriverError
 
 EGRESS_RULES = "egress rules"
+_REVISIONS_MAX = 3
 
 
 class LinuxEgressFilter:
@@ -45,6 +46,11 @@ class LinuxEgressFilter:
             await self._kernel.links.call(partial(self._restrict, key, policy, joins))
         except (DriverError, OSError) as error:
             raise DriverError("join", f"the egress list cannot be enforced: {error}") from error
+
+    async def revise(self, container_id: ContainerID, policy: EgressPolicy) -> None:
+        if container_id in self._policies:
+            self._policies[container_id] = policy
+            await self._kernel.links.call(partial(self._revise, short(container_id), policy))
 
     async def leave(self, container_id: ContainerID, joins: Sequence[Join]) -> None:
         def remove() -> None:
@@ -126,16 +132,34 @@ class LinuxEgressFilter:
         finally:
             self._tables.add(key, policy, [_port(join) for join in joins])
 
+    def _revise(self, key: str, policy: EgressPolicy) -> None:
+        if key not in self._tables.containers:
+            return
+        for _ in range(_REVISIONS_MAX):
+            resolved = self._resolved(key)
+            self._tables.revise(key, policy, resolved)
+            if self._resolved(key) == resolved:  # Otherwise the grant of a look-up has just been deleted.
+                break
+        # A peer could keep such a flow open from outside. An allowed one begins anew with its next datagram.
+        ports = self._tables.containers[key].ports.values()
+        conntrack.forget_addresses([address for port in ports for address in port.addresses], udp_only=True)
+
+    def _resolved(self, key: str) -> list[tuple[str, str]]:
+        return [(entry.name, entry.address) for entry in self._lookups(key) if entry.address]
+
+    def _lookups(self, key: str) -> list[journal.Entry]:
+        try:
+            with (self._folder / key).open("rb") as file:
+                return list(journal.read_entries(file.fileno()).values())
+        except FileNotFoundError:
+            return []
+
     def _release(self, key: str) -> None:
         self._tables.remove(key)
         (self._folder / key).unlink(missing_ok=True)
 
     def _attempts(self, key: str, policy: EgressPolicy) -> tuple[Attempt, ...]:
-        try:
-            with (self._folder / key).open("rb") as file:
-                entries = list(journal.read_entries(file.fileno()).values())
-        except FileNotFoundError:
-            entries = []
+        entries = self._lookups(key)
         attempts = [
             Attempt(action=Action.LOOKUP, target=entry.name, count=entry.refusals)
             for entry in entries

@@ -122,6 +122,10 @@ class DnsNames:
             os.close(netns_fd)
         self.watch(state.container_id, state.pid)
 
+    async def settle(self) -> None:
+        """Return when the resolver has applied all changes. Raises DriverError."""
+        await self._resolver.settle()
+
     def watch(self, container_id: ContainerID, pid: int) -> None:
         """Keep serving a container that has started until it ends, even if the engine ends first."""
         self._resolver.watch(container_id, pid)

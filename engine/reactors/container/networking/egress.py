@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 import trio
+from msgspec.structs import replace
 
 from engine.aggregates.container.commands import ReportEgress
 from engine.aggregates.container.egress_rules import check_egress, check_egress_network
@@ -12,11 +13,12 @@ from engine.aggregates.container.rules import RuleFacts
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.container.config import HostConfig
 from engine.aggregates.values.ids import ContainerID
-from engine.aggregates.values.network.egress import egress_policy
+from engine.aggregates.values.network.egress import egress_policy, parse_policy
 from engine.drivers.interfaces.egress import EgressFilter
 from engine.drivers.interfaces.network import Join
 from engine.eventlog.store import StateStore
 from engine.lib.concurrency.bulkhead import Bulkhead
+from engine.reactors.container.networking.dns_names import DnsNames
 
 COUNT_INTERVAL_S = 5.0
 
@@ -47,7 +49,17 @@ class Egress:
             check_egress_network(state.host, join.network.name, join.network.driver)
         self._restricted.add(state.container_id)
         self._is_needed.set()
-        await self._filter.restrict(state.container_id, policy, joins)
+        await self._filter.restrict(state.container_id, replace(policy, is_revised=state.is_egress_revised), joins)
+
+    async def revise(self, state: ContainerState, entries: str, names: DnsNames) -> None:
+        """Give a running container another list, in the firewall and the resolver. Idempotent. Raises DriverError."""
+        policy = replace(parse_policy((entries,)), is_revised=True)
+        await self._record(state, final=True)
+        await self._filter.revise(state.container_id, policy)
+        await names.serve_running(state)
+        await names.settle()
+        # Until now, the resolver could open the addresses of names in the former list.
+        await self._filter.revise(state.container_id, policy)
 
     async def leave(self, state: ContainerState, joins: Sequence[Join]) -> None:
         """Forget endpoints that a running container has left."""
@@ -72,7 +84,7 @@ class Egress:
             await trio.sleep(COUNT_INTERVAL_S)
             for container_id in list(self._restricted):
                 state = self._store.container(container_id)
-                if state.alive:
+                if state.alive and state.updating is None:  # During a change, counts may belong to either list.
                     with bulkhead.contain():
                         await self._record(state, final=False)
 

@@ -46,10 +46,9 @@ class LookupFilter:
     """
 
     def __init__(self, policy: EgressPolicy, fds: Sequence[int]) -> None:
-        self._policy = policy
+        self.policy = policy
         self._journal = Journal(fds[0])
         self._sockets = {sock.family: sock for sock in (socket.socket(fileno=fd) for fd in fds[1:])}
-        self._range_numbers = {ports: number for number, ports in enumerate(policy.ports_of_names, 1)}
 
     def close(self) -> None:
         self._journal.close()
@@ -60,18 +59,19 @@ class LookupFilter:
         """Return the reply to a valid query. The addresses in it can be reached when this returns."""
         question = read_question(packet)
         name = _name_of(question)
-        numbers = {self._range_numbers[entry.ports] for entry in self._policy.allowed if entry.matches(name)}
-        if not self._policy.records and (not numbers or "?" in name or not question.packet.endswith(_INTERNET)):
+        is_listed = any(entry.matches(name) for entry in self.policy.allowed)
+        if not self.policy.records and (not is_listed or "?" in name or not question.packet.endswith(_INTERNET)):
             is_long = len(name) > REFUSED_NAME_LENGTH_MAX
             self._journal.note_refusal(f"*{name[-REFUSED_NAME_LENGTH_MAX:]}" if is_long else name or ".")
             return failure(packet, dnslib.RCODE.NXDOMAIN)  # After REFUSED, musl would wait for its timeout.
-        query = packet if self._policy.records else _plain_query(question)
+        query = packet if self.policy.records else _plain_query(question)
         reply = bytearray(await forwarder.forward(query, stream=stream))
         end = len(question.packet)
         reply[:2] = packet[:2]
         if reply[_HEADER.size : end].lower() != question.packet[_HEADER.size :].lower():
             return failure(packet, dnslib.RCODE.SERVFAIL)
         reply[_HEADER.size : end] = question.packet[_HEADER.size :]
+        numbers = self.policy.range_numbers(name)  # The list may have changed since the query.
         for family, address in _addresses(reply, end):
             if name:
                 self._journal.note_address(name, address)

@@ -32,7 +32,7 @@ from engine.drivers.linux.network.egress_filter import LinuxEgressFilter
 from engine.drivers.linux.network.kernel import Kernel
 from engine.drivers.linux.network.netlink import transport
 from engine.lib.concurrency.bulkhead import Bulkhead
-from engine.lib.errors import DriverError
+from engine.lib.errors import DriverError, ErrorKind
 
 logger = logging.getLogger("ishmael.resolver")
 
@@ -126,6 +126,14 @@ class LinuxResolver:
         except OSError as error:
             message = f"cannot start the resolver of container {container_id}: {error.strerror}"
             raise DriverError("serve", message, errno=error.errno or 0) from error
+
+    async def settle(self) -> None:
+        process = self._process
+        if self._sandboxes and process is not None:
+            has_replied = await process.ping(resolver_process.REPLY_TIMEOUT_S)
+            # One of another version is about to be replaced, and may not have understood.
+            if not has_replied or process.version != self._kernel.options.engine_version:
+                raise DriverError("serve", "the resolver has not confirmed the change", kind=ErrorKind.UNAVAILABLE)
 
     async def set_upstreams(self, container_id: ContainerID, upstreams: Sequence[str]) -> None:
         sandbox = self._sandboxes.get(container_id)

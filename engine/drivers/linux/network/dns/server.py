@@ -129,7 +129,9 @@ class DnsServer:
             self._nursery.start_soon(self._run, sandbox)
             return
         if lookups is not None:
-            lookups.close()  # A list never changes.
+            lookups.close()  # Queries in progress use the descriptors of the earlier filter.
+            if sandbox.lookups is not None:
+                sandbox.lookups.policy = lookups.policy
         udp.close()
         tcp.close()
         if (request.upstreams, request.inside) == (sandbox.request.upstreams, sandbox.request.inside):

@@ -24,7 +24,7 @@ class Entry(msgspec.Struct, frozen=True, array_like=True):
     """
 
     name: Annotated[str, msgspec.Meta(pattern=r"\A[a-z0-9_.*?-]{0,253}\Z")]
-    address: str
+    address: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f:.]{0,45}\Z")]
     refusals: Annotated[int, msgspec.Meta(ge=0, le=1 << 48)]
 
 

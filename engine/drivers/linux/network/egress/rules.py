@@ -175,6 +175,23 @@ def install(table: str, container: RestrictedContainer) -> str:
     return "\n".join(lines) + "\n"
 
 
+def revise(
+    table: str, container: RestrictedContainer, stale: Iterable[NftObject], resolved: Iterable[tuple[str, str]]
+) -> str:
+    """Return the commands that replace a container's rules, and its `stale` sets and counters.
+
+    `resolved` has the (name, address) of earlier look-ups. Those that the policy allows are granted again.
+    """
+    flushes = "".join(f"flush chain {chain.family} {table} {chain.name}\n" for chain in _chains(container))
+    grants = {
+        f"add element inet {table} granted_{container.key}_{_family(address)}_{number} {{ {address} }}\n"
+        for name, address in resolved
+        if _family(address) in container.families
+        for number in container.policy.range_numbers(name)
+    }
+    return flushes + delete(table, stale) + install(table, container) + "".join(sorted(grants))
+
+
 def detach(table: str, container: RestrictedContainer) -> str:
     """Return the commands that delete the elements which lead to a container's chains."""
     return "".join(
@@ -269,20 +286,24 @@ def _neighbour_rules(port: Port) -> Iterator[str]:
     yield "drop"
 
 
-def _own_flow_rules(key: str) -> Iterator[str]:
+def _own_flow_rules(key: str, *, is_revised: bool) -> Iterator[str]:
     """Pass what continues one of the container's flows, and label a new one. A refused flow is never stored."""
     is_own = " ".join(f"ct label {bit}" for bit in _labels_of(key))
-    yield f"meta l4proto tcp ct state established {is_own} accept"
+    if not is_revised:  # Otherwise an earlier policy may have allowed the flow.
+        yield f"meta l4proto tcp ct state established {is_own} accept"
+        yield f"ct state related {is_own} accept"  # An ICMP error can quote any flow of the host.
     yield f"ct direction reply {is_own} accept"
-    yield f"ct state related {is_own} accept"  # An ICMP error can quote any flow of the host.
     # A client that keeps its socket never begins a new flow. Those to published ports are deleted with their container.
     yield "meta l4proto udp ct direction reply ct status & dnat == 0 accept"
     yield f"ct state new ct status & confirmed == 0 jump claim_{key}"
 
 
 def _judge_rules(container: RestrictedContainer) -> Iterator[str]:
-    """Judge the first packet of a TCP connection, and every packet of other protocols, before DNAT."""
-    yield from _own_flow_rules(container.key)
+    """Judge the first packet of a TCP connection, and every packet of other protocols, before DNAT.
+
+    Under a revised policy every packet is judged, so a connection that is now forbidden gets a reset.
+    """
+    yield from _own_flow_rules(container.key, is_revised=container.policy.is_revised)
     policy = container.policy
     count = f"goto count_{container.key}"
     subnets = [subnet for port in container.ports.values() for subnet in port.subnets]

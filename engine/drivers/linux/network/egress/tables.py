@@ -63,6 +63,16 @@ class EgressTables:
         self._apply(("" if self._has_base else rules.base(self.name)) + rules.install(self.name, container))
         self._has_base = True
 
+    def revise(self, key: str, policy: EgressPolicy, resolved: Sequence[tuple[str, str]]) -> None:
+        """Replace a container's policy. See `rules.revise`."""
+        before = self.containers[key]
+        after = replace(before, policy=policy)
+        kinds = ("granted_", "tried_", "total_") if before.policy.records else ("granted_",)
+        stale = [item for item in self.objects() if item.key == key and item.name.startswith(kinds)]
+        self._nft.apply(rules.revise(self.name, after, stale, resolved))
+        self.containers[key] = after
+        self._counts.pop(key, None)
+
     def remove_ports(self, key: str, veths: Sequence[str]) -> None:
         before = self.containers[key]
         after = replace(before, ports={veth: port for veth, port in before.ports.items() if veth not in veths})

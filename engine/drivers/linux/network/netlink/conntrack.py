@@ -81,8 +81,8 @@ def forget_unanswered(version: int, is_wrong: Callable[[str, int, str], bool]) -
                     _delete(deletions, family, entry)
 
 
-def forget_addresses(addresses: Collection[str]) -> None:
-    """Delete the flows from and to these addresses, of any protocol, in the calling thread's namespace."""
+def forget_addresses(addresses: Collection[str], *, udp_only: bool = False) -> None:
+    """Delete the flows from and to these addresses, in the calling thread's namespace."""
     packed = [ipaddress.ip_address(address).packed for address in addresses]
     with contextlib.suppress(OSError), transport.open_socket(transport.NETFILTER) as netfilter:
         if not int(_COUNT.read_text()):  # The kernel would search even an empty table.
@@ -95,7 +95,8 @@ def forget_addresses(addresses: Collection[str]) -> None:
                 family = entry["nfgen_family"]
                 source = "CTA_IP_V4_SRC" if family == socket.AF_INET else "CTA_IP_V6_SRC"
                 ends = (entry.get_nested(way, "CTA_TUPLE_IP", source) for way in ("CTA_TUPLE_ORIG", "CTA_TUPLE_REPLY"))
-                if any(end in addresses for end in ends):
+                protocol = entry.get_nested("CTA_TUPLE_ORIG", "CTA_TUPLE_PROTO", "CTA_PROTO_NUM")
+                if any(end in addresses for end in ends) and (protocol == socket.IPPROTO_UDP or not udp_only):
                     _delete(deletions, family, entry)
 
 
