@@ -32,7 +32,7 @@ from engine.drivers.linux.network.egress_filter import LinuxEgressFilter
 from engine.drivers.linux.network.kernel import Kernel
 from engine.drivers.linux.network.netlink import transport
 from engine.lib.concurrency.bulkhead import Bulkhead
-from engine.lib.errors import DriverError, ErrorKind
+from engine.lib.errors import DriverError
 
 logger = logging.getLogger("ishmael.resolver")
 
@@ -133,7 +133,7 @@ class LinuxResolver:
             has_replied = await process.ping(resolver_process.REPLY_TIMEOUT_S)
             # One of another version is about to be replaced, and may not have understood.
             if not has_replied or process.version != self._kernel.options.engine_version:
-                raise DriverError("serve", "the resolver has not confirmed the change", kind=ErrorKind.UNAVAILABLE)
+                raise DriverError("serve", "the resolver has not confirmed the change", retriable=True)
 
     async def set_upstreams(self, container_id: ContainerID, upstreams: Sequence[str]) -> None:
         sandbox = self._sandboxes.get(container_id)
