@@ -97,7 +97,7 @@ GROUPS = (
         "container.start container.stop container.restart container.kill container.pause container.unpause "
         "container.resize container.update exec.resize build.cancel config.create config.update "
         "secret.create secret.update volume.update cursor.update network.disconnect plugin.disable drift.repair "
-        "drift.check swarm.leave swarm.unlock snapshot.create snapshot.restore",
+        "exec.kill drift.check swarm.leave swarm.unlock snapshot.create snapshot.restore",
         "They change or interrupt what others run.",
     ),
     ActionGroup(

@@ -180,6 +180,8 @@ def _own_sentence(event: Event) -> str:
             return f"made for {event.entrypoint!r} in container {short(event.container_id)}"
         case x.ExecStarted():
             return f"started with pid {event.pid}"
+        case x.ExecKillRequested():
+            return "asked to be killed, with its descendants"
         case x.ExecExited():
             return f"ended with {describe_exit_code(event.exit_code)}" + (f": {event.error}" if event.error else "")
         case image.ImageAdded():

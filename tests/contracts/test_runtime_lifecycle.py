@@ -109,6 +109,17 @@ async def test_exec_runs_inside_and_reports_its_own_exit(port: RuntimeFixture) -
     assert [r.exec_id for r in (await port.runtime.list()).running] == [""]
 
 
+async def test_a_killed_exec_spares_its_container(port: RuntimeFixture) -> None:
+    launch = port.launch("sleep", "60")
+    await port.runtime.start(launch)
+    command = port.exec_of(launch, "sleep", "60")
+    pid = await port.runtime.execute(command)
+    for _ in range(2):
+        await port.runtime.kill_exec(launch.container_id, command.exec_id, pid)
+    assert (await port.exit_of(launch, command.exec_id)).exit_code == 137
+    assert [process.exec_id for process in (await port.runtime.list()).running] == [""]
+
+
 async def test_exec_is_confined_like_its_container(port: RuntimeFixture) -> None:
     launch = port.launch("sleep", "60")
     await port.runtime.start(launch)

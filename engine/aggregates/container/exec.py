@@ -75,6 +75,10 @@ class ReportExecStarted(ExecCommand, frozen=True, kw_only=True):
     pid: int
 
 
+class KillExec(ExecCommand, frozen=True, kw_only=True):
+    """Kill a running exec and the processes that it has started."""
+
+
 class ReportExecExited(ExecCommand, frozen=True, kw_only=True):
     """The process has ended, could not be started (126, 127), or its container ended unobserved (137)."""
 
@@ -114,6 +118,13 @@ class ExecStarted(Event, frozen=True, kw_only=True):
     pid: int
 
 
+class ExecKillRequested(Event, frozen=True, kw_only=True):
+    """The exec and its descendants are to be killed: on a request, or because its client has disconnected."""
+
+    NAME: ClassVar[str] = "exec.kill_requested"
+    RETENTION: ClassVar[Retention] = Retention.LOW
+
+
 class ExecExited(Event, frozen=True, kw_only=True):
     NAME: ClassVar[str] = "exec.exited"
     RETENTION: ClassVar[Retention] = Retention.LOW
@@ -127,7 +138,7 @@ class ExecRemoved(Event, frozen=True, kw_only=True):
     RETENTION: ClassVar[Retention] = Retention.LOW
 
 
-ExecEvent = ExecCreated | ExecStartRequested | ExecStarted | ExecExited | ExecRemoved
+ExecEvent = ExecCreated | ExecStartRequested | ExecStarted | ExecKillRequested | ExecExited | ExecRemoved
 
 
 class ExecStatus(enum.Enum):
@@ -144,6 +155,7 @@ TRANSITIONS: dict[tuple[ExecStatus, type[Event]], tuple[ExecStatus, str]] = {
     (ExecStatus.CREATED, ExecStartRequested): (ExecStatus.STARTING, "user"),
     (ExecStatus.STARTING, ExecStarted): (ExecStatus.RUNNING, "exec reactor"),
     (ExecStatus.STARTING, ExecExited): (ExecStatus.EXITED, "exec reactor"),
+    (ExecStatus.RUNNING, ExecKillRequested): (ExecStatus.RUNNING, "user"),
     (ExecStatus.RUNNING, ExecExited): (ExecStatus.EXITED, "supervisor"),
     (ExecStatus.CREATED, ExecRemoved): (ExecStatus.REMOVED, "exec reactor"),
     (ExecStatus.EXITED, ExecRemoved): (ExecStatus.REMOVED, "exec reactor"),
@@ -164,6 +176,7 @@ class ExecState(msgspec.Struct, frozen=True, kw_only=True):
     width: int = 0
     pid: int = 0
     started_at: int = 0
+    is_killed: bool = False
     finished_at: int = 0
     exit_code: int = 0
     error: str = ""
@@ -198,6 +211,8 @@ def evolve(state: ExecState, event: ExecEvent) -> ExecState:
             return replace(state, status=status, detach=event.detach, height=event.height, width=event.width)
         case ExecStarted():
             return replace(state, status=status, pid=event.pid, started_at=event.at)
+        case ExecKillRequested():
+            return replace(state, is_killed=True)
         case ExecExited():
             return replace(state, status=status, exit_code=event.exit_code, error=event.error, finished_at=event.at)
         case ExecRemoved():
@@ -206,7 +221,7 @@ def evolve(state: ExecState, event: ExecEvent) -> ExecState:
             assert_never(event)
 
 
-ExecCommands = CreateExec | StartExec | ReportExecStarted | ReportExecExited | RemoveExec
+ExecCommands = CreateExec | StartExec | ReportExecStarted | KillExec | ReportExecExited | RemoveExec
 
 
 def decide(state: ExecState, command: ExecCommands) -> tuple[Event, ...]:
@@ -228,6 +243,10 @@ def decide(state: ExecState, command: ExecCommands) -> tuple[Event, ...]:
         case ReportExecStarted():
             waiting = state.status is ExecStatus.STARTING
             return (ExecStarted(at=command.at, pid=command.pid),) if waiting else ()
+        case KillExec():
+            if state.status is not ExecStatus.RUNNING:
+                raise Rejected(Reason.CONFLICT, f"exec {state.exec_id} is not running")
+            return () if state.is_killed else (ExecKillRequested(),)
         case ReportExecExited():
             if state.status not in (ExecStatus.STARTING, ExecStatus.RUNNING):
                 return ()

@@ -21,6 +21,7 @@ from engine.aggregates.values.container.security import FALSE, TRUE
 from engine.aggregates.values.container.selinux import SecurityLabels
 from engine.aggregates.values.container.signals import parse_signal
 from engine.aggregates.values.container.sysctls import dotted, sysctl_path
+from engine.aggregates.values.labels import ON_EXEC_DISCONNECT_LABEL
 from engine.aggregates.values.network.subnet import parse_address, parse_mac_address
 from engine.aggregates.values.volume import drivers as volume_drivers
 from engine.aggregates.values.volume.drivers import VolumeDriver
@@ -144,6 +145,8 @@ def _check_config(config: ContainerConfig) -> None:
         _check_health(config.healthcheck)
     if (action := (config.labels or {}).get(ON_UNHEALTHY_LABEL, "none")) not in ON_UNHEALTHY_CHOICES:
         _invalid(f"invalid value for the label {ON_UNHEALTHY_LABEL}: {action!r}: use restart or none")
+    if (action := (config.labels or {}).get(ON_EXEC_DISCONNECT_LABEL, "none")) not in ("kill", "none"):
+        _invalid(f"invalid value for the label {ON_EXEC_DISCONNECT_LABEL}: {action!r}: use kill or none")
 
 
 def _check_health(health: HealthConfig) -> None:

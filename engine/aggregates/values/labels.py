@@ -19,7 +19,9 @@ ALL = "all"
 """On a container: take that snapshot of all its volumes."""
 SKIP = "skip"
 """On a container: start without that snapshot."""
-_OF_CONTAINERS = (HOLD_LABEL, KEEP_LABEL, ON_UNHEALTHY_LABEL, SNAPSHOT_LABEL)
+ON_EXEC_DISCONNECT_LABEL = "ishmael.on-exec-disconnect"
+"""On a container: with `kill`, an exec is killed when its client disconnects."""
+_OF_CONTAINERS = (HOLD_LABEL, KEEP_LABEL, ON_EXEC_DISCONNECT_LABEL, ON_UNHEALTHY_LABEL, SNAPSHOT_LABEL)
 _OF_VOLUMES = (KEEP_LABEL, SNAPSHOT_LABEL)
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Protocol
 
 import msgspec
@@ -13,12 +13,13 @@ from msgspec.structs import replace
 from engine.aggregates.catalog import EXEC
 from engine.aggregates.container.commands import RequireRunning
 from engine.aggregates.container.egress_rules import check_privileged_exec
-from engine.aggregates.container.exec import CreateExec, ExecSpec, ExecState, ExecStatus, StartExec
+from engine.aggregates.container.exec import CreateExec, ExecSpec, ExecState, ExecStatus, KillExec, StartExec
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.rules import check_environment
 from engine.aggregates.decider import Cause
 from engine.aggregates.values.container import console
 from engine.aggregates.values.ids import ExecID
+from engine.aggregates.values.labels import ON_EXEC_DISCONNECT_LABEL
 from engine.drivers.interfaces.identities import Identities
 from engine.drivers.interfaces.runtime import RootFilesystem
 from engine.eventlog.store import StateStore
@@ -170,6 +171,11 @@ class ExecOperations:
         if end.reason == "detached":
             await self._wait_for_start(state.exec_id)  # so that `/events` shows the start first
             await note(self._store, state.container_id, cause, "exec_detach", execID=state.exec_id)
+        labels = self._store.container(state.container_id).config.labels or {}
+        if end.reason == "gone" and labels.get(ON_EXEC_DISCONNECT_LABEL) == "kill":
+            await self._wait_for_start(state.exec_id)
+            with suppress(Rejected):  # It has ended by itself.
+                await self._store.log.execute(KillExec(exec_id=state.exec_id), cause=cause)
         if end.reason == "eof":
             self._ending.add(state.exec_id)
             try:
@@ -177,6 +183,20 @@ class ExecOperations:
                 await self._wait_for_exit(state.exec_id)
             finally:
                 self._ending.discard(state.exec_id)
+
+    async def kill(self, exec_id: str, cause: Cause) -> None:
+        """Kill an exec and its descendants, and wait for its exit.
+
+        Raises:
+            Rejected: CONFLICT if it does not run, or if its container is paused.
+        """
+        state = self._store.views.execs.find(exec_id)
+        if self.is_running(state):
+            await self._wait_for_start(state.exec_id)
+        name = self._store.container(state.container_id).name
+        require_running = RequireRunning(container_id=state.container_id, requested_name=name)
+        await self._store.log.execute(KillExec(exec_id=state.exec_id), require_running, cause=cause)
+        await self._wait_for_exit(state.exec_id)
 
     async def resize(self, exec_id: str, height: int, width: int) -> None:
         state = self._store.views.execs.find(exec_id)
@@ -214,4 +234,4 @@ class ExecOperations:
         return await self._store.pump.until(EXEC, exec_id, lambda now: now.settled)
 
     async def _wait_for_exit(self, exec_id: ExecID) -> None:
-        await self._store.pump.until(EXEC, exec_id, lambda now: now.status is ExecStatus.EXITED)
+        await self._store.pump.until(EXEC, exec_id, lambda now: now.status in (ExecStatus.EXITED, ExecStatus.REMOVED))

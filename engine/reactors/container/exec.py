@@ -82,7 +82,7 @@ class _PendingStart:
 
 
 class ExecReactor:
-    """Starts the execs that the log requests, and removes old ones.
+    """Starts and kills the execs that the log requests, and removes old ones.
 
     It runs after reconciliation. `ended` must be called with the exits of execs.
     """
@@ -105,6 +105,8 @@ class ExecReactor:
         async with trio.open_nursery() as nursery:
             tasks = KeyedTasks(nursery)
             run_forever(nursery, "exec sweep", self._sweep_forever)
+            for state in self._store.views.execs:
+                self._kill_if_requested(tasks, state.exec_id)
             task_status.started()
             await follow_log(self._store, NAME, after, "exec", handle=partial(self._follow, tasks))
 
@@ -112,6 +114,17 @@ class ExecReactor:
         state = self._store.log.state(EXEC, recorded.key)
         if state.status is ExecStatus.STARTING:
             tasks.start(("start", state.exec_id), partial(self._start, state, recorded.cause.correlation))
+        self._kill_if_requested(tasks, state.exec_id)
+
+    def _kill_if_requested(self, tasks: KeyedTasks, exec_id: ExecID) -> None:
+        def is_needed() -> bool:
+            now = self._store.log.state(EXEC, exec_id)
+            return now.is_killed and now.status is ExecStatus.RUNNING
+
+        if is_needed():
+            state = self._store.log.state(EXEC, exec_id)
+            kill = partial(self._runtime.kill_exec, state.container_id, exec_id, state.pid)
+            tasks.start(("kill", exec_id), kill, is_needed)
 
     async def _start(self, state: ExecState, correlation: str) -> None:
         pending = self._pending[state.exec_id] = _PendingStart()

@@ -241,3 +241,45 @@ def test_a_client_that_reads_nothing_holds_nobody_up(engine: Engine, host: str) 
     exec_id, client = begun(engine, ["echo", "out"])
     with client:
         engine.wait_for(lambda: engine.json(f"/exec/{exec_id}/json")["ExitCode"] == 0)
+
+
+FAMILY = "sleep 101 & (sleep 102 &); setsid sh -c '(sleep 103 &); sleep 104' & while :; do sleep 105 & wait $!; done"
+"""A child, an orphan, a session with an orphan, and a child that is replaced when it ends."""
+
+
+def sleepers(engine: Engine, name: str) -> list[str]:
+    commands = (row[-1] for row in engine.json(f"/containers/{name}/top")["Processes"])
+    return sorted(command.split()[1] for command in commands if command.startswith("sleep "))
+
+
+def test_an_exec_is_killed_with_its_children(engine: Engine, host: str) -> None:
+    """WIN-48: the container and its other execs continue."""
+    victim, other = engine.create_exec("host", "sh", "-c", FAMILY), engine.create_exec("host", "sleep", "200")
+    not_running = (409, f"exec {victim} is not running")
+    assert refused(engine.request("POST", f"/exec/{victim}/kill")) == not_running
+    for exec_id in (victim, other):
+        engine.request("POST", f"/exec/{exec_id}/start", {"Detach": True})
+    engine.wait_for(lambda: sleepers(engine, "host") == ["1000", "101", "102", "103", "104", "105", "200"])
+    engine.cli("pause", "host")
+    assert engine.request("POST", f"/exec/{victim}/kill")[0] == 409
+    engine.cli("unpause", "host")
+    assert engine.request("POST", f"/exec/{victim}/kill") == (204, b"")
+    assert engine.json(f"/exec/{victim}/json")["ExitCode"] == 137
+    engine.wait_for(lambda: sleepers(engine, "host") == ["1000", "200"])
+    assert refused(engine.request("POST", f"/exec/{victim}/kill")) == not_running
+    assert engine.request("POST", "/exec/nothing/kill")[0] == 404
+
+
+@pytest.mark.parametrize("tty", [False, True])
+def test_an_exec_ends_with_its_client_if_the_label_says_so(engine: Engine, host: str, tty: bool) -> None:
+    """WIN-48: without the label it continues, as with Docker. The end of its input is no disconnection."""
+    label = "--label=ishmael.on-exec-disconnect"
+    assert "use kill or none" in engine.cli("create", f"{label}=stop", "busybox", check=False).stderr
+    engine.cli("run", "-d", "--name", "tidy", f"{label}=kill", "busybox", "sleep", "1000")
+    for name in ("host", "tidy"):
+        exec_id = engine.create_exec(name, "sh", "-c", FAMILY, AttachStdout=True, Tty=tty)
+        with hijacked(engine, f"/exec/{exec_id}/start", {"Tty": tty}) as client:
+            client.close_input()
+            engine.wait_for(lambda name=name: len(sleepers(engine, name)) == 6)  # type: ignore[misc]
+    engine.wait_for(lambda: sleepers(engine, "tidy") == ["1000"])
+    assert len(sleepers(engine, "host")) == 6

@@ -171,6 +171,9 @@ class SimulatedRuntime:
 
         await self._ask("signal", send, may_lie=True)
 
+    async def kill_exec(self, container_id: str, exec_id: str, pid: int) -> None:
+        await self.signal(container_id, 9, exec_id=exec_id)
+
     def usage(self, container_id: str) -> Usage | None:
         return None
 

@@ -77,6 +77,11 @@ def blueprint(execs: ExecOperations, clock: Clock) -> Blueprint:
     async def inspect(exec_id: str) -> Response:
         return json_response(_inspection(execs, await execs.inspect(exec_id), clock.now_ns()))
 
+    @routes.post("/exec/<exec_id>/kill")
+    async def kill(exec_id: str) -> Response:
+        await execs.kill(exec_id, cause_of(request))
+        return empty(204)
+
     @routes.post("/exec/<exec_id>/resize")
     async def resize(exec_id: str) -> Response:
         await execs.resize(exec_id, *terminal_size(Query.of(request)))

@@ -17,6 +17,7 @@ import shlex
 import shutil
 import time
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from signal import SIGKILL, SIGSTOP
 from typing import Any
 
 import msgspec
@@ -41,7 +42,7 @@ from engine.drivers.linux.host.cgroups import HostFacts, discover
 from engine.drivers.linux.logging.connect import LogServerError, connect_to_log
 from engine.drivers.linux.logging.log_driver import LinuxLogDriver
 from engine.drivers.linux.logging.table import LOG_DRIVERS
-from engine.drivers.linux.runtime import cgroup_plan, gate, plan, scope_plan, systemd
+from engine.drivers.linux.runtime import cgroup_plan, descendants, gate, plan, scope_plan, systemd
 from engine.drivers.linux.runtime.connection import Connection, SupervisorError
 from engine.drivers.linux.runtime.container_groups import ContainerGroups
 from engine.drivers.linux.runtime.start_errors import (
@@ -391,6 +392,13 @@ class LinuxRuntime:
     async def signal(self, container_id: str, signal_number: int, *, exec_id: str = "") -> None:
         request = messages.SignalRequest(container_id=container_id, exec_id=exec_id, number=int(signal_number))
         await self._request(messages.SIGNAL, request)
+
+    async def kill_exec(self, container_id: str, exec_id: str, pid: int) -> None:
+        # The supervisor knows whether the pid is still the exec's, and a stopped process keeps it.
+        request = messages.SignalRequest(container_id=container_id, exec_id=exec_id, number=int(SIGSTOP))
+        if await self._request(messages.SIGNAL, request):
+            await descendants.kill(pid)
+            await self.signal(container_id, SIGKILL, exec_id=exec_id)
 
     async def _request(
         self,

@@ -1,0 +1,53 @@
+"""Kills what a process has started. It looks only at the host's /proc, so nothing in a container takes part.
+
+A cgroup for each exec would also hold daemons. But it would slow down every exec, and a container that manages its own
+cgroups could move processes out of it. Source: proc_pid_stat(5), credentials(7).
+"""
+
+from __future__ import annotations
+
+import os
+import signal
+from contextlib import suppress
+
+import trio
+
+from engine.drivers.linux.supervisor.kernel import status_fields
+
+_PARENT, _SESSION, _START_TIME = 4, 6, 22
+_ROUNDS_MAX = 100
+"""Another process of the container could continue the stopped ones for ever."""
+_SCANS = trio.CapacityLimiter(2)
+
+
+async def kill(leader: int) -> None:
+    """Kill the descendants of a stopped session leader, and the members of its and their sessions, but not itself."""
+    await trio.to_thread.run_sync(_kill, leader, limiter=_SCANS)
+
+
+def _kill(leader: int) -> None:
+    # All are stopped first, because the children of a killed process get another parent.
+    start_times = {leader: b""}
+    for _ in range(_ROUNDS_MAX):
+        known = len(start_times)
+        for pid in map(int, filter(str.isdecimal, os.listdir("/proc"))):
+            fields = {} if pid in start_times else status_fields(pid)
+            if fields and (int(fields[_PARENT]) in start_times or int(fields[_SESSION]) in start_times):
+                start_times[pid] = fields[_START_TIME]
+                _send(pid, fields[_START_TIME], signal.SIGSTOP)
+        if len(start_times) == known:
+            break
+    del start_times[leader]
+    for pid, start_time in reversed(start_times.items()):
+        _send(pid, start_time, signal.SIGKILL)
+
+
+def _send(pid: int, start_time: bytes, number: signal.Signals) -> None:
+    """Send a signal, unless the pid belongs to another process by now."""
+    with suppress(ProcessLookupError):
+        pidfd = os.pidfd_open(pid)
+        try:
+            if status_fields(pid).get(_START_TIME) == start_time:
+                signal.pidfd_send_signal(pidfd, number)
+        finally:
+            os.close(pidfd)
