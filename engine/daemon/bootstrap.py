@@ -77,7 +77,7 @@ from engine.drivers.linux.runtime.users import LinuxIdentities
 from engine.drivers.linux.signatures.verifier import SandboxedVerifier
 from engine.drivers.linux.storage import quota
 from engine.drivers.linux.storage.container.folders import LinuxContainerFolders
-from engine.drivers.linux.storage.driver_choice import OVERLAY, storage_driver
+from engine.drivers.linux.storage.driver_choice import storage_driver
 from engine.drivers.linux.storage.git import LinuxRepositories
 from engine.drivers.linux.storage.plugin_files import LinuxPluginFiles
 from engine.drivers.linux.storage.store import LinuxStorage
@@ -571,11 +571,9 @@ def _networking(
 def _host_profile(config: DaemonConfig, host: LinuxHost, id_map: IdMap | None) -> HostProfile:
     """Return the facts about the host, with the capabilities of these drivers."""
     profile = read_host_profile(config, host.facts(), id_map)
-    volume_quotas = quota.supported(config.data_root)
     rules = replace(
         profile.rules,
-        quotas=config.storage_driver == OVERLAY and volume_quotas,
-        volume_quotas=volume_quotas,
+        volume_quotas=quota.supported(config.data_root),
         selinux=_selinux_labels() if config.selinux_enabled else None,
         volume_drivers={driver.name: driver for driver in VOLUME_DRIVERS},
         log_drivers={driver.record.name: driver.record for driver in LOG_DRIVERS},

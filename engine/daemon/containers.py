@@ -16,6 +16,7 @@ from engine.reactors.container.devices import ContainerDevices
 from engine.reactors.container.exec import ExecReactor
 from engine.reactors.container.exits import ExitRecorder
 from engine.reactors.container.files.copy_up import CopyUpHandler
+from engine.reactors.container.files.size_limits import SizeLimits
 from engine.reactors.container.files.storage import ContainerStorage
 from engine.reactors.container.health import HealthReactor
 from engine.reactors.container.networking.connect import NetworkConnections
@@ -106,6 +107,7 @@ class ContainerReactors:
             lifecycle,
             self.health,
             UnhealthyReactor(store, settings, self.health),
+            SizeLimits(store, drivers.rootfs, drivers.volumes, drivers.kept_files),
             KeyReactor(store),
             NameServerReactor(store, settings, network, drivers.file_watcher, drivers.resolver),
         )

@@ -106,6 +106,8 @@ def _own_sentence(event: Event) -> str:
             why = ", because it is unhealthy" if event.unhealthy_restart else ""
             order = f", after {', '.join(event.after)}" if event.after else ""
             return f"asked to {verb} with {signal_name(event.signal)}{wait}{why}{order}"
+        case c.ContainerKillRequested(used_bytes=used_bytes) if used_bytes:
+            return f"sent SIGKILL, because its files take {human_size(used_bytes)}, more than its limit"
         case c.ContainerKillRequested():
             return f"sent {signal_name(event.signal)}" + ", to remove it by force" * event.removes
         case c.ContainerExited():

@@ -1,4 +1,4 @@
-"""The rules for the engine's own decisions: starts at boot, waits for dependencies, and restarts when unhealthy.
+"""The rules for the engine's own decisions: starts at boot, waits, restarts when unhealthy, and kills for size.
 
 Like a report, each command names its run, and has no events if the container has changed since the decision.
 """
@@ -9,13 +9,15 @@ from typing import assert_never
 
 from engine.aggregates.container import commands as c
 from engine.aggregates.container import events as e
-from engine.aggregates.container.lifecycle import Status
+from engine.aggregates.container.lifecycle import ALIVE, Status
+from engine.aggregates.container.reports import thawed
 from engine.aggregates.container.restart import STEADY_HEALTH_NS
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Event
 from engine.aggregates.values.container.health import HealthStatus
+from engine.aggregates.values.container.signals import SIGKILL
 
-AutomaticCommand = c.ScheduleStartAtBoot | c.DeferStart | c.RestartUnhealthy | c.DeferUnhealthyRestart
+AutomaticCommand = c.ScheduleStartAtBoot | c.DeferStart | c.RestartUnhealthy | c.DeferUnhealthyRestart | c.KillOversized
 
 
 def decide_automatic(state: ContainerState, command: AutomaticCommand) -> tuple[Event, ...]:
@@ -41,6 +43,12 @@ def decide_automatic(state: ContainerState, command: AutomaticCommand) -> tuple[
         case c.DeferUnhealthyRestart():
             postponed = e.ContainerUnhealthyRestartDeferred(dependencies=command.dependencies, due_at=command.due_at)
             return (postponed,) if is_left_unhealthy(state) else ()
+        case c.KillOversized():
+            # `by_user` keeps the restart policy from starting a container that would be killed again.
+            kill = e.ContainerKillRequested(
+                at=command.at, signal=SIGKILL, ends=True, by_user=True, used_bytes=command.used_bytes
+            )
+            return (kill, *thawed(state, command.at)) if state.status in ALIVE and not state.kill_signal else ()
         case _:
             assert_never(command)
 

@@ -108,6 +108,14 @@ class DeferStart(ContainerCommand, frozen=True, kw_only=True):
     deadline: int
 
 
+class KillOversized(ContainerCommand, frozen=True, kw_only=True):
+    """Kill a container whose files, with `used_bytes`, exceed `--storage-opt size`."""
+
+    run: int
+    at: int
+    used_bytes: int
+
+
 class RestartUnhealthy(ContainerCommand, frozen=True, kw_only=True):
     """Restart a container if it is still unhealthy. The fields are those of `StopContainer`."""
 

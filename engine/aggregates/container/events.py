@@ -190,6 +190,8 @@ class ContainerKillRequested(Event, frozen=True, kw_only=True):
     by_user: bool = False
     removes: bool = False
     """The signal is the first step of a forced removal."""
+    used_bytes: int = 0
+    """If the engine kills the container for exceeding `--storage-opt size`: the size of its files."""
 
 
 class ContainerPauseRequested(Event, frozen=True, kw_only=True):

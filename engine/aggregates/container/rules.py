@@ -56,8 +56,6 @@ class RuleFacts(ResourceFacts, frozen=True, kw_only=True):
     """Why no container can have `userns=auto` or `idmap`; "" if they can."""
     selinux: SecurityLabels | None = None
     """The policy's labels for containers; None if they get none."""
-    quotas: bool = False
-    """Whether the size of a read-write layer can be limited."""
     volume_quotas: bool = False
     """Whether the size of a volume can be limited."""
     cgroup_driver: str = "cgroupfs"
@@ -164,13 +162,11 @@ def _check_health(health: HealthConfig) -> None:
         _invalid(f"Unknown healthcheck type '{health.test[0]}' (expected 'CMD')")
 
 
-def _check_storage(host: HostConfig, facts: RuleFacts) -> None:
+def _check_storage(host: HostConfig) -> None:
     """Source: moby daemon/graphdriver/overlay2/overlay.go."""
     for key in host.storage_opt or {}:
         if key.lower() != "size":
             _invalid(f"Unknown option {key}")
-        if not facts.quotas:
-            _invalid("--storage-opt is supported only for overlay over xfs with 'pquota' mount option")
     try:
         _ = host.limit_bytes
     except ValueError as error:
@@ -326,4 +322,4 @@ def _check_supported(host: HostConfig, facts: RuleFacts) -> None:
     if host.userns_mode not in ("", "host"):
         hint = " (hint: use the security option userns=auto)" if host.userns_mode == "auto" else ""
         _invalid(f"invalid USER mode: {host.userns_mode}{hint}")
-    _check_storage(host, facts)
+    _check_storage(host)

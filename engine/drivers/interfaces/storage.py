@@ -168,10 +168,13 @@ class RootfsReader(Protocol):
         """Return the directories of the layers as `GraphDriver.Data`. Reads nothing from disk."""
         ...
 
-    async def usages(self, container_ids: Sequence[ContainerID]) -> Mapping[ContainerID, int]:
+    async def usages(
+        self, container_ids: Sequence[ContainerID], *, allocated: bool = False
+    ) -> Mapping[ContainerID, int]:
         """Return the size of each read-write layer in bytes, which requires reading all of its directories.
 
-        A missing layer has the size 0. One that cannot be measured is omitted.
+        A missing layer has the size 0. One that cannot be measured is omitted. With `allocated`, the holes of files in
+        an overlay's layer do not count.
         """
         ...
 
@@ -186,7 +189,7 @@ class RootFilesystems(RootfsReader, Protocol):
     ) -> RootFilesystem:
         """Create a container's read-write layer on top of `chain` (lowest first), or return the existing one.
 
-        `limit_bytes` limits the size of a new layer; 0 means no limit.
+        `limit_bytes` becomes the quota of a new layer, if the file system has quotas; 0 means no limit.
         """
         ...
 

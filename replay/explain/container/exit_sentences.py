@@ -139,6 +139,10 @@ def _requested_ending(
             text += _timeout_sentence(run, stop, exited) or _exit_code_sentence(exited, stop.signal)
         case c.ContainerCheckpointRequested(checkpoint=saved):
             text = f"{who} stopped {name} {when} for the checkpoint {saved.name}."
+        case c.ContainerKillRequested(used_bytes=used_bytes) if used_bytes:
+            used, limit = size(used_bytes), size(run.state.host.limit_bytes)
+            text = f"The engine killed {name} {when} because its files took {used}, and --storage-opt size is {limit}."
+            return Ending(text=text, at=exited.at, failure=True)
         case c.ContainerKillRequested(ends=True):
             text = f"{who} killed {name} {when} (exit code {describe_exit_code(exited.exit_code)})."
         case c.ContainerKillRequested() as kill:

@@ -162,7 +162,7 @@ def history_of(events: Sequence[Recorded]) -> ContainerHistory:
 
 
 def end_request(run: Run) -> Recorded | None:
-    """Return the request that caused the exit: a person's, or that of an engine that stopped.
+    """Return the request that caused the exit: a person's, or that of the engine.
 
     A plain signal counts if the process ended by it, or soon after it.
     """
@@ -180,7 +180,7 @@ def end_request(run: Run) -> Recorded | None:
                 request = request or recorded
             case c.ContainerCheckpointFailed() if request and isinstance(request.event, c.ContainerCheckpointRequested):
                 request = None
-            case c.ContainerKillRequested() as event if is_person(recorded.cause.actor):
+            case c.ContainerKillRequested() as event if is_person(recorded.cause.actor) or event.used_bytes:
                 if event.ends or _ended_by(event, recorded, exited):
                     request = recorded
     return request

@@ -101,9 +101,11 @@ class SimulatedRootFilesystems(Part):
     def describe(self, container_id: ContainerID, chain: Sequence[ChainID]) -> Mapping[str, str]:
         return {}
 
-    async def usages(self, container_ids: Sequence[ContainerID]) -> Mapping[ContainerID, int]:
+    async def usages(
+        self, container_ids: Sequence[ContainerID], *, allocated: bool = False
+    ) -> Mapping[ContainerID, int]:
         await trio.lowlevel.checkpoint()
-        return dict.fromkeys(container_ids, 0)
+        return {container_id: self.machine.file_bytes.get(container_id, 0) for container_id in container_ids}
 
     async def changes(self, container_id: ContainerID) -> tuple[Change, ...]:
         return ()

@@ -241,7 +241,7 @@ class HostConfig(Resources, frozen=True, kw_only=True):
 
     @property
     def limit_bytes(self) -> int:
-        """The size limit of the read-write layer (`StorageOpt` size), 0 for none. Raises ValueError."""
+        """The limit of the read-write layer and the anonymous volumes together; 0 for none. Raises ValueError."""
         sizes = [value for key, value in (self.storage_opt or {}).items() if key.lower() == "size"]
         return binary_bytes(sizes[0]) if sizes else 0
 

@@ -143,10 +143,6 @@ def test_a_configuration_is_refused_with_dockers_message(config: dict, message: 
         ),
         ({"runtime": "magic"}, "unknown or invalid runtime name: magic"),
         ({"userns_mode": "keep-id"}, "invalid USER mode: keep-id"),
-        (
-            {"storage_opt": {"size": "1G"}},
-            "--storage-opt is supported only for overlay over xfs with 'pquota' mount option",
-        ),
     ],
 )
 def test_a_host_configuration_is_refused_with_dockers_message(host: dict, message: str) -> None:
@@ -238,15 +234,14 @@ def test_processors_that_are_not_in_a_row_are_listed() -> None:
         check(ContainerConfig(), HostConfig(cpuset_cpus="1"), facts)
 
 
-def test_a_read_write_layer_can_be_limited_where_the_file_system_can() -> None:
+def test_a_read_write_layer_can_be_limited_on_any_file_system() -> None:
     """IMG-23."""
-    facts = replace(FACTS, quotas=True)
     host = HostConfig(storage_opt={"SIZE": "20M"})
-    check(ContainerConfig(), host, facts)
+    check(ContainerConfig(), host, FACTS)
     assert (host.limit_bytes, HostConfig().limit_bytes) == (20 << 20, 0)
     for options, message in (({"colour": "1"}, "Unknown option colour"), ({"size": "much"}, "invalid size: 'much'")):
         with pytest.raises(Rejected, match=message):
-            check(ContainerConfig(), HostConfig(storage_opt=options), facts)
+            check(ContainerConfig(), HostConfig(storage_opt=options), FACTS)
 
 
 def test_a_huge_stop_timeout_has_no_deadline() -> None:

@@ -95,9 +95,11 @@ class LinuxRootFilesystems(Roots):
             "WorkDir": f"{directory}/work",
         }
 
-    async def usages(self, container_ids: Sequence[ContainerID]) -> Mapping[ContainerID, int]:
+    async def usages(
+        self, container_ids: Sequence[ContainerID], *, allocated: bool = False
+    ) -> Mapping[ContainerID, int]:
         uppers = {container_id: f"{self._layout.container(container_id)}/upper" for container_id in container_ids}
-        return await tree_sizes(self._workers, uppers)
+        return await tree_sizes(self._workers, uppers, allocated=allocated)
 
     async def changes(self, container_id: ContainerID) -> tuple[Change, ...]:
         return await changes_of(self._workers, self._layer_fields(container_id))
@@ -154,7 +156,7 @@ def _make_layer(layout: DataRootLayout, directory: str, lowers: tuple[str, ...],
     """
     temporary = layout.new_temporary("rootfs")
     os.mkdir(temporary, DIRECTORY_MODE)
-    if limit_bytes:
+    if limit_bytes and quota.supported(layout.data_root):
         quota.limit(temporary, layout.data_root, limit_bytes)
     os.mkdir(f"{temporary}/work", 0o700)
     os.mkdir(f"{temporary}/upper")

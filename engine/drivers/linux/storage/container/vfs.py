@@ -29,7 +29,7 @@ class VfsRootFilesystems(Roots):
     async def prepare(
         self, container_id: ContainerID, chain: Sequence[ChainID], *, volatile: bool, limit_bytes: int = 0
     ) -> RootFilesystem:
-        assert not limit_bytes, "the rules refuse it: what a copy holds is the image's, too"
+        # A quota for `limit_bytes` would also count the image's files.
         directory = self._layout.container(container_id)
         if not os.path.isdir(directory):
             await self._copy(chain, directory)
@@ -39,7 +39,9 @@ class VfsRootFilesystems(Roots):
     def describe(self, container_id: ContainerID, chain: Sequence[ChainID]) -> Mapping[str, str]:
         return {}
 
-    async def usages(self, container_ids: Sequence[ContainerID]) -> Mapping[ContainerID, int]:
+    async def usages(
+        self, container_ids: Sequence[ContainerID], *, allocated: bool = False
+    ) -> Mapping[ContainerID, int]:
         existing = [
             container_id for container_id in container_ids if os.path.isdir(self._layout.container(container_id))
         ]

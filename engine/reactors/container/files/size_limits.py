@@ -1,0 +1,96 @@
+"""Enforces `--storage-opt size` by measuring: kills containers whose layer and anonymous volumes have outgrown it."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+
+import trio
+
+from engine.aggregates.container.commands import KillOversized
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.values.ids import ContainerID, VolumeName
+from engine.drivers.interfaces.kept import KeptReader
+from engine.drivers.interfaces.storage import RootFilesystems
+from engine.drivers.interfaces.volume import VolumeReader
+from engine.eventlog.store import StateStore, follow_log
+from engine.lib.concurrency.bulkhead import run_forever
+
+logger = logging.getLogger("ishmael.lifecycle")
+NAME = "size limits"
+POLL_S = 0.25
+"""How often the free space is read, which takes one system call."""
+FULL_CHECK_S = 60.0
+"""How often all containers are measured. Deletions elsewhere on the disk can hide a container's growth."""
+
+
+class SizeLimits:
+    """Measures a container only when the disk has lost as much free space as the container had left."""
+
+    def __init__(self, store: StateStore, rootfs: RootFilesystems, volumes: VolumeReader, disk: KeptReader) -> None:
+        self._store = store
+        self._rootfs = rootfs
+        self._volumes = volumes
+        self._disk = disk
+        self._room_bytes: dict[ContainerID, int] = {}
+        """What each running container with a limit can still write at least. It is measured when that is negative."""
+        self._is_needed = trio.Event()
+
+    async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        """Watch the running containers that have a limit, until cancelled."""
+        for state in self._store.views.containers:
+            self._follow(state.container_id)
+        async with trio.open_nursery() as nursery:
+            run_forever(nursery, NAME, self._watch)
+            task_status.started()
+            await follow_log(self._store, NAME, after, "container", handle=lambda recorded: self._follow(recorded.key))
+
+    def _follow(self, key: str) -> None:
+        state = self._store.container(key)
+        if state.alive and state.host.limit_bytes > 0:
+            self._room_bytes.setdefault(state.container_id, -1)
+            self._is_needed.set()
+        else:
+            self._room_bytes.pop(state.container_id, None)
+
+    async def _watch(self) -> None:
+        free_bytes, full_check_at = 0, 0.0
+        while True:
+            while not self._room_bytes:
+                self._is_needed = trio.Event()
+                await self._is_needed.wait()
+            before_bytes, free_bytes = free_bytes, (await self._disk.disk()).free
+            for container_id in self._room_bytes:
+                self._room_bytes[container_id] -= max(0, before_bytes - free_bytes)
+            began = trio.current_time()
+            if is_full_check := began >= full_check_at:
+                full_check_at = began + FULL_CHECK_S
+            if due := [
+                self._store.container(key) for key, room in self._room_bytes.items() if room < 0 or is_full_check
+            ]:
+                await self._check(due)
+            await trio.sleep(max(POLL_S, trio.current_time() - began))  # at most half of a processor
+
+    async def _check(self, states: Sequence[ContainerState]) -> None:
+        volumes = {state.container_id: self._anonymous_volumes(state) for state in states}
+        names = sorted({name for names in volumes.values() for name in names})
+        layer_sizes = await self._rootfs.usages(list(volumes), allocated=True)
+        volume_sizes = await self._volumes.usages(names, allocated=True)
+        for state in states:
+            key = state.container_id
+            sizes = [layer_sizes.get(key), *map(volume_sizes.get, volumes[key])]
+            if None in sizes:
+                logger.warning("some files of container %s cannot be measured, and do not count", state.name)
+            used_bytes = sum(filter(None, sizes))
+            if used_bytes > state.host.limit_bytes:
+                now = self._store.clock.now_ns()
+                kill = KillOversized(container_id=key, run=state.run, at=now, used_bytes=used_bytes)
+                await self._store.report(NAME, f"size:{key}:{state.run}", kill)
+            if key in self._room_bytes and self._store.container(key).run == state.run:
+                self._room_bytes[key] = state.host.limit_bytes - used_bytes
+
+    def _anonymous_volumes(self, state: ContainerState) -> set[VolumeName]:
+        """Return those on this disk that it can write to. Compose passes them to a successor by their names."""
+        names = (VolumeName(point.name) for point in state.mounts if point.type == "volume" and point.rw)
+        volumes = filter(None, map(self._store.views.volumes.get, names))
+        return {volume.name for volume in volumes if volume.anonymous and "device" not in volume.local_options}
