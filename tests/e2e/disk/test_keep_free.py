@@ -13,6 +13,7 @@ import pytest
 from engine.aggregates.system.disk import FreeingStep, SpaceFreed
 from tests.e2e.disk.small_disk import IS_FULL_TRIAL, MB, engine_on_small_disk, free_bytes
 from tests.support.audit import events_of
+from tests.support.clients.cli_plugins import install_cli_plugins
 from tests.support.engine import Engine, running_engine
 from tests.support.guides import Guide, config_flag
 from tests.support.images import busybox_layer, image_of, layer_of
@@ -105,6 +106,7 @@ def test_the_largest_users_are_named_when_nothing_is_left_to_free() -> None:
 def test_the_guide_and_the_last_use(tmp_path: Path) -> None:
     with running_engine(config_flag(tmp_path)) as engine:
         engine.load_busybox()
+        install_cli_plugins(engine)
         with Guide("guides/disk.md", tmp_path) as guide:
             guide.run(engine)
         assert engine.json("/system/df")["Containers"][0]["SizeRw"] > 3 * MB
