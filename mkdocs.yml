@@ -43,6 +43,8 @@ nav:
   - Guides:
       - guides/building.md
       - guides/ci.md
+      - guides/test-databases.md
+      - guides/evaluations.md
       - guides/networking.md
       - guides/registries.md
       - guides/logs.md
