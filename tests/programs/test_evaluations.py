@@ -163,7 +163,7 @@ def test_a_hundred_samples_run_at_once_and_leave_nothing(host: Engine, tmp_path:
     assert "Retrying" not in traces
     assert host.json("/containers/json?all=1") == []
     assert sorted(network["Name"] for network in host.json("/networks")) == ["bridge", "host", "none"]
-    settled_without_leaks(host)
+    settled_without_leaks(host, besides="link cable0")  # the way to the internet
 
 
 def test_the_guide_to_seeded_databases(tmp_path: Path) -> None:
