@@ -106,6 +106,8 @@ def _own_sentence(event: Event) -> str:
             why = ", because it is unhealthy" if event.unhealthy_restart else ""
             order = f", after {', '.join(event.after)}" if event.after else ""
             return f"asked to {verb} with {signal_name(event.signal)}{wait}{why}{order}"
+        case c.ContainerKillRequested(used_bytes=used_bytes) if used_bytes:
+            return f"sent SIGKILL, because its files take {human_size(used_bytes)}, more than its limit"
         case c.ContainerKillRequested():
             return f"sent {signal_name(event.signal)}" + ", to remove it by force" * event.removes
         case c.ContainerExited():
@@ -180,6 +182,8 @@ def _own_sentence(event: Event) -> str:
             return f"made for {event.entrypoint!r} in container {short(event.container_id)}"
         case x.ExecStarted():
             return f"started with pid {event.pid}"
+        case x.ExecKillRequested():
+            return "asked to be killed, with its descendants"
         case x.ExecExited():
             return f"ended with {describe_exit_code(event.exit_code)}" + (f": {event.error}" if event.error else "")
         case image.ImageAdded():
@@ -321,6 +325,7 @@ def _of_any(event: Event) -> str:
 def _settings(event: c.ContainerUpdated | c.ContainerUpdateRequested) -> str:
     """Return the values that are set after an update: `Memory 67108864, restart always`."""
     settings = [f"{name} {value}" for name, value in (plain(event.resources) or {}).items() if value]
+    settings += [f"egress={event.egress}"] if event.egress else []
     policy = event.restart_policy
     return ", ".join(settings + ([f"restart {policy.name}"] if policy and policy.name else []))
 

@@ -129,6 +129,14 @@ class LinuxResolver:
             message = f"cannot start the resolver of container {container_id}: {error.strerror}"
             raise DriverError("serve", message, errno=error.errno or 0) from error
 
+    async def settle(self) -> None:
+        process = self._process
+        if self._sandboxes and process is not None:
+            has_replied = await process.ping(resolver_process.REPLY_TIMEOUT_S)
+            # One of another version is about to be replaced, and may not have understood.
+            if not has_replied or process.version != self._kernel.options.engine_version:
+                raise DriverError("serve", "the resolver has not confirmed the change", retriable=True)
+
     async def set_upstreams(self, container_id: ContainerID, upstreams: Sequence[str]) -> None:
         sandbox = self._sandboxes.get(container_id)
         addresses = tuple(map(_with_numeric_zone, upstreams[:_UPSTREAMS_MAX]))
