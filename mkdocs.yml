@@ -43,6 +43,8 @@ nav:
   - Guides:
       - guides/building.md
       - guides/ci.md
+      - guides/test-databases.md
+      - guides/evaluations.md
       - guides/networking.md
       - guides/registries.md
       - guides/logs.md
@@ -55,6 +57,8 @@ nav:
       - guides/signed-images.md
       - guides/rootless.md
       - guides/dind.md
+      - guides/sandboxes.md
+      - guides/ci-runner.md
       - guides/unattended.md
       - guides/startup.md
       - guides/undo.md

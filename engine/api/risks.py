@@ -36,6 +36,7 @@ GROUPS = (
         "container.exec exec.start container.attach container.copy-to",
         "They run commands or write files in any container, also a privileged one.",
     ),
+    ActionGroup(Risk.ROOT, "container.host-userns", "The container's root is the host's, also with `--privileged`."),
     ActionGroup(Risk.ROOT, "container.checkpoint", "It writes a container's memory to any folder."),
     ActionGroup(Risk.ROOT, "container.rename", "A container can take a name to which a rule gives more rights."),
     ActionGroup(Risk.ROOT, "build.run", "It runs commands, and can replace or push any image."),
@@ -79,11 +80,12 @@ GROUPS = (
     ActionGroup(Risk.SECRETS, "volume.inspect volume.list system.df", "Options of volumes can contain passwords."),
     ActionGroup(Risk.SECRETS, "snapshot.create snapshot.diff", "They read the folders of containers as root."),
     ActionGroup(Risk.SECRETS, "network.connect", "An alias diverts the connections of other containers."),
+    ActionGroup(Risk.SECRETS, "container.set-egress", "It can open the host and its metadata service to a container."),
     ActionGroup(Risk.SECRETS, "swarm.unlockkey debug.inspect", "They show a key, or the engine's internals."),
     ActionGroup(
         Risk.PLAIN,
         "container.list container.top container.changes container.stats container.wait container.checkpoints "
-        "image.list network.list snapshot.list undo.list deployment.list deployment.inspect "
+        "container.egress image.list network.list snapshot.list undo.list deployment.list deployment.inspect "
         "network.inspect node.list node.inspect secret.list secret.inspect cursor.inspect drift.list system.events "
         "system.health system.info system.ping system.version",
         "They show names, labels, command lines and states.",
@@ -98,7 +100,7 @@ GROUPS = (
         "container.start container.stop container.restart container.kill container.pause container.unpause "
         "container.resize container.update exec.resize build.cancel config.create config.update "
         "secret.create secret.update volume.update cursor.update network.disconnect plugin.disable drift.repair "
-        "drift.check swarm.leave swarm.unlock",
+        "exec.kill drift.check swarm.leave swarm.unlock",
         "They change or interrupt what others run.",
     ),
     ActionGroup(

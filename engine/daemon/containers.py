@@ -16,6 +16,7 @@ from engine.reactors.container.devices import ContainerDevices
 from engine.reactors.container.exec import ExecReactor
 from engine.reactors.container.exits import ExitRecorder
 from engine.reactors.container.files.copy_up import CopyUpHandler
+from engine.reactors.container.files.size_limits import SizeLimits
 from engine.reactors.container.files.storage import ContainerStorage
 from engine.reactors.container.health import HealthReactor
 from engine.reactors.container.networking.connect import NetworkConnections
@@ -93,7 +94,7 @@ class ContainerReactors:
             policy_starts=PolicyStarts(store, settings),
             stop=StopHandler(store, runtime, drivers.meter, network.port_holder, pause),
             pause=pause,
-            update=UpdateHandler(store, runtime, parts.devices),
+            update=UpdateHandler(store, runtime, parts.devices, network),
             checkpoint=self.checkpoints,
             connections=NetworkConnections(store, network),
             remove=RemoveHandler(store, storage, parts.removal_delay, retention),
@@ -106,6 +107,7 @@ class ContainerReactors:
             lifecycle,
             self.health,
             UnhealthyReactor(store, settings, self.health),
+            SizeLimits(store, drivers.rootfs, drivers.volumes, drivers.kept_files),
             KeyReactor(store),
             NameServerReactor(store, settings, network, drivers.file_watcher, drivers.resolver),
         )

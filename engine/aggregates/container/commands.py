@@ -108,6 +108,14 @@ class DeferStart(ContainerCommand, frozen=True, kw_only=True):
     deadline: int
 
 
+class KillOversized(ContainerCommand, frozen=True, kw_only=True):
+    """Kill a container whose files, with `used_bytes`, exceed `--storage-opt size`."""
+
+    run: int
+    at: int
+    used_bytes: int
+
+
 class RestartUnhealthy(ContainerCommand, frozen=True, kw_only=True):
     """Restart a container if it is still unhealthy. The fields are those of `StopContainer`."""
 
@@ -336,15 +344,17 @@ class UnlinkContainer(ContainerCommand, frozen=True, kw_only=True):
 
 
 class UpdateContainer(ContainerCommand, frozen=True, kw_only=True):
-    """Change limits or the restart policy.
+    """Change limits, the restart policy or the egress list.
 
     Attributes:
         resources: The limits to change (`resource_rules.UPDATABLE`), already checked.
+        egress: A new egress list, with commas between its entries; "" to keep the list.
     """
 
     at: int = 0
     resources: Resources | None
     restart_policy: RestartPolicy | None
+    egress: str = ""
 
 
 class ReportUpdated(ContainerCommand, frozen=True, kw_only=True):

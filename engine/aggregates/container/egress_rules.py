@@ -6,9 +6,9 @@ from collections.abc import Callable, Iterator
 
 from engine.aggregates.values.container import capabilities
 from engine.aggregates.values.container.config import HostConfig
-from engine.aggregates.values.container.security import has_own_range
+from engine.aggregates.values.container.security import has_own_range, is_privileged_inside
 from engine.aggregates.values.network.drivers import BRIDGE, NULL
-from engine.aggregates.values.network.egress import egress_policy
+from engine.aggregates.values.network.egress import egress_policy, with_egress
 from engine.lib.errors import Reason, Rejected
 
 _ESCAPING_CAPABILITIES = ("ALL", "CAP_SYS_ADMIN", "CAP_SYS_MODULE", "CAP_SYS_RAWIO")
@@ -56,20 +56,31 @@ def check_egress_network(host: HostConfig, name: str, driver: str) -> None:
         raise _unenforceable(f"network {name} has the driver {driver}, and only bridge networks are filtered")
 
 
+def check_new_list(host: HostConfig, entries: str, *, is_running: bool) -> None:
+    """Raise Rejected(INVALID) unless a container's list can be replaced by these entries."""
+    if egress_policy(host) is None:
+        raise Rejected(Reason.INVALID, "only a container that was created with --security-opt egress can get a list")
+    policy = egress_policy(with_egress(host, entries))
+    if is_running and policy is not None and policy.records:
+        raise Rejected(Reason.INVALID, "a running container cannot begin to record: stop it first")
+
+
 def is_egress_restricted(host: HostConfig, host_of: HostOf) -> bool:
     """Whether a container has a list, or is in the network of one that has."""
     return egress_policy(host) is not None or bool(_restricted_owner(host, lambda other: other.network_mode, host_of))
 
 
 def check_privileged_exec(host: HostConfig, host_of: HostOf) -> None:
-    """Raise Rejected(INVALID) if a list applies to the container."""
-    if is_egress_restricted(host, host_of):
+    """Raise Rejected(INVALID) if a list applies to the container, and the exec would have more rights than it."""
+    if is_egress_restricted(host, host_of) and not is_privileged_inside(host):
         raise _unenforceable("a privileged exec can leave its network namespace")
 
 
 def _check_privileges(host: HostConfig, *, remapped: bool) -> None:
+    if is_privileged_inside(host):  # Its capabilities count only in namespaces that it owns.
+        return
     if host.privileged:
-        raise _unenforceable("a privileged container can leave its network namespace")
+        raise _unenforceable("without userns=auto a privileged container can leave its network namespace")
     added = capabilities.normalize(host.cap_add or (), "CapAdd")
     for capability in _ESCAPING_CAPABILITIES:
         if capability in added:

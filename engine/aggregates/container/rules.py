@@ -21,7 +21,7 @@ from engine.aggregates.values.container.security import FALSE, TRUE
 from engine.aggregates.values.container.selinux import SecurityLabels
 from engine.aggregates.values.container.signals import parse_signal
 from engine.aggregates.values.container.sysctls import dotted, sysctl_path
-from engine.aggregates.values.labels import ON_FAILED_UPDATE_LABEL, on_failed_update
+from engine.aggregates.values.labels import ON_EXEC_DISCONNECT_LABEL, ON_FAILED_UPDATE_LABEL, on_failed_update
 from engine.aggregates.values.network.subnet import parse_address, parse_mac_address
 from engine.aggregates.values.volume import drivers as volume_drivers
 from engine.aggregates.values.volume.drivers import VolumeDriver
@@ -56,8 +56,6 @@ class RuleFacts(ResourceFacts, frozen=True, kw_only=True):
     """Why no container can have `userns=auto` or `idmap`; "" if they can."""
     selinux: SecurityLabels | None = None
     """The policy's labels for containers; None if they get none."""
-    quotas: bool = False
-    """Whether the size of a read-write layer can be limited."""
     volume_quotas: bool = False
     """Whether the size of a volume can be limited."""
     cgroup_driver: str = "cgroupfs"
@@ -149,6 +147,8 @@ def _check_config(config: ContainerConfig) -> None:
     if (action := labels.get(ON_FAILED_UPDATE_LABEL, "none")) != on_failed_update(labels).value:
         remedy = "use rollback, rollback-with-data or none"
         _invalid(f"invalid value for the label {ON_FAILED_UPDATE_LABEL}: {action!r}: {remedy}")
+    if (action := (config.labels or {}).get(ON_EXEC_DISCONNECT_LABEL, "none")) not in ("kill", "none"):
+        _invalid(f"invalid value for the label {ON_EXEC_DISCONNECT_LABEL}: {action!r}: use kill or none")
 
 
 def _check_health(health: HealthConfig) -> None:
@@ -166,13 +166,11 @@ def _check_health(health: HealthConfig) -> None:
         _invalid(f"Unknown healthcheck type '{health.test[0]}' (expected 'CMD')")
 
 
-def _check_storage(host: HostConfig, facts: RuleFacts) -> None:
+def _check_storage(host: HostConfig) -> None:
     """Source: moby daemon/graphdriver/overlay2/overlay.go."""
     for key in host.storage_opt or {}:
         if key.lower() != "size":
             _invalid(f"Unknown option {key}")
-        if not facts.quotas:
-            _invalid("--storage-opt is supported only for overlay over xfs with 'pquota' mount option")
     try:
         _ = host.limit_bytes
     except ValueError as error:
@@ -328,4 +326,4 @@ def _check_supported(host: HostConfig, facts: RuleFacts) -> None:
     if host.userns_mode not in ("", "host"):
         hint = " (hint: use the security option userns=auto)" if host.userns_mode == "auto" else ""
         _invalid(f"invalid USER mode: {host.userns_mode}{hint}")
-    _check_storage(host, facts)
+    _check_storage(host)

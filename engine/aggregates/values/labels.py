@@ -20,7 +20,16 @@ ALL = "all"
 SKIP = "skip"
 """On a container: start without that snapshot."""
 ON_FAILED_UPDATE_LABEL = "ishmael.on-failed-update"
-_OF_CONTAINERS = (HOLD_LABEL, KEEP_LABEL, ON_FAILED_UPDATE_LABEL, ON_UNHEALTHY_LABEL, SNAPSHOT_LABEL)
+ON_EXEC_DISCONNECT_LABEL = "ishmael.on-exec-disconnect"
+"""On a container: with `kill`, an exec is killed when its client disconnects."""
+_OF_CONTAINERS = (
+    HOLD_LABEL,
+    KEEP_LABEL,
+    ON_EXEC_DISCONNECT_LABEL,
+    ON_FAILED_UPDATE_LABEL,
+    ON_UNHEALTHY_LABEL,
+    SNAPSHOT_LABEL,
+)
 _OF_VOLUMES = (KEEP_LABEL, SNAPSHOT_LABEL)
 
 

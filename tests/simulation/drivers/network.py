@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 
 import trio
 
+from engine.aggregates.values.container.etc_files import RESOLVER_ADDRESS
 from engine.aggregates.values.container.id_map import IdMap
 from engine.aggregates.values.drift import Deviation, Difference
 from engine.aggregates.values.ids import ContainerID, NetworkID
@@ -250,6 +251,9 @@ class SimulatedEgressFilter:
     async def leave(self, container_id: ContainerID, joins: Sequence[Join]) -> None:
         await self._faults.perform(self._gate, "leave egress", lambda: None)
 
+    async def revise(self, container_id: ContainerID, policy: EgressPolicy) -> None:
+        await self._faults.perform(self._gate, "revise egress", lambda: None)
+
     async def attempts(self, container_id: ContainerID, policy: EgressPolicy) -> tuple[Attempt, ...]:
         return await self._faults.perform(self._gate, "count egress", tuple)
 
@@ -283,12 +287,16 @@ class SimulatedResolver:
         links: LinkAliases = NO_NAMES,
         *,
         inside: bool = False,
+        address: str = RESOLVER_ADDRESS,
     ) -> None:
         def begin() -> None:
             self.served[container_id] = tuple(networks)
             self.upstreams[container_id] = tuple(upstreams)
 
         await self._faults.perform(self._gate, "serve names", begin)
+
+    async def settle(self) -> None:
+        await self._faults.perform(self._gate, "settle names", lambda: None)
 
     async def set_upstreams(self, container_id: ContainerID, upstreams: Sequence[str]) -> None:
         def change() -> None:
