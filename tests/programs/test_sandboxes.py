@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.conftest import clear
+from tests.e2e.sandboxes.test_boundary import IS_V2, MEMORY, MEMORY_MAX, SANDBOX, cgroups_of
 from tests.e2e.security.test_egress import why
 from tests.e2e.security.test_own_ids import BASE
-from tests.e2e.security.test_sandboxes import IS_V2, MEMORY, MEMORY_MAX, SANDBOX, cgroups_of
 from tests.e2e.security.test_user_namespaces import copy_of_etc
 from tests.programs.test_dind import BUILD_S, CACHE, base_image, build_image, job, wait_for_service
 from tests.sampling import only_in_trial

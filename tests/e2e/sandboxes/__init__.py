@@ -1,0 +1,1 @@
+"""Containers with `--privileged` and `userns=auto`, on a real engine."""
