@@ -15,13 +15,13 @@ from engine.aggregates.container.log_options import DRIVERS, LogDriver
 from engine.aggregates.container.resource_rules import ResourceFacts, admitted
 from engine.aggregates.values.container import capabilities, console
 from engine.aggregates.values.container.config import ContainerConfig, HealthConfig, HostConfig, RestartPolicy
-from engine.aggregates.values.container.dependencies import ON_UNHEALTHY_CHOICES, ON_UNHEALTHY_LABEL
+from engine.aggregates.values.container.dependencies import ON_UNHEALTHY_LABEL
 from engine.aggregates.values.container.etc_files import parse_extra_host
 from engine.aggregates.values.container.security import FALSE, TRUE
 from engine.aggregates.values.container.selinux import SecurityLabels
 from engine.aggregates.values.container.signals import parse_signal
 from engine.aggregates.values.container.sysctls import dotted, sysctl_path
-from engine.aggregates.values.labels import ON_EXEC_DISCONNECT_LABEL, ON_FAILED_UPDATE_LABEL, on_failed_update
+from engine.aggregates.values.labels import ON_EXEC_DISCONNECT_LABEL, ON_FAILED_UPDATE_LABEL, OnFailedUpdate
 from engine.aggregates.values.network.subnet import parse_address, parse_mac_address
 from engine.aggregates.values.volume import drivers as volume_drivers
 from engine.aggregates.values.volume.drivers import VolumeDriver
@@ -44,6 +44,12 @@ HOST_NETWORK_AND_LINKS = (
 ANY_GATEWAY = ("192.0.2.1",)
 """Stands for the host's address, which is only known at the start."""
 SHIM_HINT = ": this engine does not run containerd shims; register the OCI runtime with `--add-runtime NAME=PATH`"
+_LABEL_CHOICES = {
+    ON_UNHEALTHY_LABEL: ("restart",),
+    ON_FAILED_UPDATE_LABEL: (OnFailedUpdate.ROLLBACK.value, OnFailedUpdate.ROLLBACK_WITH_DATA.value),
+    ON_EXEC_DISCONNECT_LABEL: ("kill",),
+}
+"""The values that these labels can have, besides `none`."""
 
 
 class RuleFacts(ResourceFacts, frozen=True, kw_only=True):
@@ -141,14 +147,9 @@ def _check_config(config: ContainerConfig) -> None:
     check_environment(config.env or ())
     if config.healthcheck is not None:
         _check_health(config.healthcheck)
-    labels = config.labels or {}
-    if (action := labels.get(ON_UNHEALTHY_LABEL, "none")) not in ON_UNHEALTHY_CHOICES:
-        _invalid(f"invalid value for the label {ON_UNHEALTHY_LABEL}: {action!r}: use restart or none")
-    if (action := labels.get(ON_FAILED_UPDATE_LABEL, "none")) != on_failed_update(labels).value:
-        remedy = "use rollback, rollback-with-data or none"
-        _invalid(f"invalid value for the label {ON_FAILED_UPDATE_LABEL}: {action!r}: {remedy}")
-    if (action := (config.labels or {}).get(ON_EXEC_DISCONNECT_LABEL, "none")) not in ("kill", "none"):
-        _invalid(f"invalid value for the label {ON_EXEC_DISCONNECT_LABEL}: {action!r}: use kill or none")
+    for label, choices in _LABEL_CHOICES.items():
+        if (value := (config.labels or {}).get(label, "none")) not in (*choices, "none"):
+            _invalid(f"invalid value for the label {label}: {value!r}: use {', '.join(choices)} or none")
 
 
 def _check_health(health: HealthConfig) -> None:
