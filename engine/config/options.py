@@ -44,7 +44,7 @@ other commands:
   ishmaeld restore BACKUP         replace the log by a copy from `replay backup`
   ishmaeld restore-swarm BACKUP   make this node the only manager of the swarm in a backup
   ishmaeld teardown               stop all containers and remove their networks; the data stays
-  replay why CONTAINER            why did it stop, and who stopped it?
+  docker why CONTAINER            why did it stop, and who stopped it?
 
 each command has its own --help"""
 SYSTEMD_HOST = "fd://"

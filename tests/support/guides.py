@@ -31,6 +31,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
 
+from tests.support.clients.cli_plugins import install_cli_plugins
 from tests.support.engine import COMMAND_S, ROOT, Engine
 from tests.support.servers.registry import tool
 
@@ -144,6 +145,8 @@ class Guide:
         assert {step.section for step in steps} >= set(sections), f"no steps in one of {sections}"
         self._pending = [step for step in self._pending if step not in steps]
         replace = _paths_of(engine) | self._replace
+        if engine and any("docker why" in step.text for step in steps):
+            install_cli_plugins(engine)
         with tempfile.TemporaryDirectory() as outputs:
             script = "".join(_script(step, f"{outputs}/{number:03}") for number, step in enumerate(steps))
             for text, replacement in replace.items():

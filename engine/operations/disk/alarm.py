@@ -128,7 +128,7 @@ class DiskAlarm:
         except DriverError:
             return False
         logger.warning(
-            "the disk of %s is nearly full; `replay why` shows what uses the most space", self._config.data_root
+            "the disk of %s is nearly full; `docker why` shows what uses the most space", self._config.data_root
         )
         return True
 

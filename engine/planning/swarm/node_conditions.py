@@ -16,7 +16,7 @@ from engine.projections.swarm.stopwatch import Stopwatch
 LEADER_KINDS = frozenset({"data_path", "mtu", "lag", "tasks"})
 """What the leader finds out about a node."""
 STUCK_AFTER_NS = 5 * 60 * 10**9
-STUCK_REMEDY = "`docker service ps --no-trunc SERVICE` and `replay why SERVICE` show what they are waiting for."
+STUCK_REMEDY = "`docker service ps --no-trunc SERVICE` and `docker why SERVICE` show what they are waiting for."
 _SWARM_KINDS = LEADER_KINDS | {"swarm", "managers", "nodes", "node", "version", "replicas", "update"}
 _REPORTED_MAX = 4
 _NAME_LENGTH_MAX, _TEXT_LENGTH_MAX = 64, 200

@@ -176,7 +176,7 @@ def test_who_filled_the_disk_is_named_and_its_space_comes_back(small: tuple[Engi
         pull = engine.cli("pull", f"{registry.address}/app:v1", check=False)
     assert "no space left on device" in pull.stderr
     assert "Retrying" not in pull.stdout
-    engine.wait_for(lambda: "`replay why` shows what uses the most space" in engine.log.read_text(), timeout_s=60)
+    engine.wait_for(lambda: "`docker why` shows what uses the most space" in engine.log.read_text(), timeout_s=60)
     why = " ".join(engine.replay("why").stdout.split())
     assert "Most was taken by the files of container hog" in why
     assert f"could not pull {registry.address}/app:v1" in why

@@ -114,5 +114,5 @@ def _crash_loops(views: SwarmViews) -> Iterator[Condition]:
     names = [service.name for service in views.services if service.id in service_ids]
     if names:
         cause = f"tasks keep exiting soon after they start, so their restarts are delayed: {listed(names)}"
-        remedy = "`replay why SERVICE` shows why they exit. `docker service update --force SERVICE` ends the delay."
+        remedy = "`docker why SERVICE` shows why they exit. `docker service update --force SERVICE` ends the delay."
         yield Condition(kind="tasks", subject="restarts", severity=Severity.WARNING, cause=cause, remedy=remedy)
