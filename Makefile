@@ -11,8 +11,8 @@ VENV := .venv
 BIN := $(VENV)/bin
 SETUP := $(VENV)/.installed
 SYSTEM := .tools/.installed
-PACKAGES := python3-venv busybox-static netbase nftables libnftables1 iproute2 procps tini e2fsprogs uidmap slirp4netns
-TEST_PACKAGES := curl dropbear-bin openssh-client xfsprogs xz-utils
+PACKAGES := python3-venv busybox-static curl netbase nftables libnftables1 iproute2 procps tini e2fsprogs uidmap slirp4netns
+TEST_PACKAGES := dropbear-bin openssh-client xfsprogs xz-utils
 # Without bytecode, every worker and every helper process would compile the tests again.
 PYTEST := env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest --dist loadfile $(PYTEST_FLAGS)
 # More workers than the two processors that the times below assume, because tests with real engines often wait.
@@ -23,7 +23,8 @@ WORKERS ?= 4
 help:
 	@sed -n 's/^\([a-z-]*\):.*## /\1:/p' Makefile | awk -F: '{ printf "make %-10s %s\n", $$1, $$2 }'
 
-demo: setup ## Explain a failed container, and survive kill -9 (root)
+demo: setup ## Explain a failure, take back an update and a removal, and survive kill -9 (root)
+	@scripts/fetch-tools.sh clients >/dev/null
 	@$(BIN)/python scripts/demo.py
 
 install: setup ## Install Ishmael as a service (root)

@@ -1,4 +1,4 @@
-"""`make demo`: shows how the engine explains a failure, and that containers survive `kill -9` of the engine.
+"""`make demo`: the story of docs/getting-started/first-steps.md, with the real `docker` command and Compose.
 
 All files are in a temporary folder, and the engine has its own network namespace. At the end nothing is left.
 """
@@ -21,111 +21,172 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-import docker
-
 BUSYBOX = Path("/bin/busybox")
+TOOLS = Path(__file__).resolve().parents[1] / ".tools"
 NAMESPACE = f"ishmael-demo-{os.getpid()}"
-START_S = 120.0
-OUTAGE_S = 2.0
-WEB = "echo listening on 8080; echo loading the catalogue; exec dd if=/dev/zero of=/dev/null bs=64M count=1"
-COUNTER = "i=0; while :; do echo $((i += 1)); sleep 0.5; done"
+WAIT_S = 120.0
+COMPOSE_FILE = """\
+name: shop
+services:
+  web:
+    image: busybox
+    init: true
+    restart: unless-stopped
+    command:
+      - sh
+      - -c
+      - |
+        if [ ${VERSION:-1} = 2 ]; then rm -f /data/orders; echo migration failed; exit 1; fi
+        exec httpd -f -h /data
+    ports: ["8080:80"]
+    volumes: [data:/data]
+    labels:
+      ishmael.snapshot: /data
+      ishmael.on-failed-update: rollback-with-data
+volumes:
+  data:
+"""
+ORDER = "order 1: a harpoon"
+READ_ORDERS = "curl -s localhost:8080/orders"
 NEXT_STEPS = """\
   make install                                 install Ishmael as a service, also beside Docker
   docker run -d --name web -p 8080:80 nginx    use docker and Compose as always
-  replay why                                   list what went wrong in the last 24 hours
+  docker why                                   list what went wrong in the last 24 hours
   replay serve                                 see the same in a browser
   make docs                                    build the documentation in build/site"""
 
 
-class Engine:
-    """An engine with all its files in `root`, which can be killed and started again."""
+class Host:
+    """An engine with all its files in `root`, which can be killed and started again, and a shell for its user."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
-        self.socket = root / "engine.sock"
-        self.process: subprocess.Popen[bytes] | None = None
+        self.engine: subprocess.Popen[bytes] | None = None
+        plugins = [str(Path(sys.executable).parent), f"{TOOLS}/usr/libexec/docker/cli-plugins"]
+        (root / "config.json").write_text(json.dumps({"cliPluginsExtraDirs": plugins}))
         (root / "daemon.json").write_text("{}")
+        (root / "compose.yaml").write_text(COMPOSE_FILE)
+        self._environment = {
+            "PATH": f"{TOOLS}/cli/usr/bin:{os.environ['PATH']}",
+            "DOCKER_HOST": f"unix://{root}/engine.sock",
+            "DOCKER_CONFIG": str(root),
+        }
 
-    def command(self, *subcommand: str) -> list[str]:
+    def ishmaeld(self, *subcommand: str) -> list[str]:
         return [
             "nsenter", f"--net=/run/netns/{NAMESPACE}", sys.executable, "-m", "engine", *subcommand,
-            "-H", f"unix://{self.socket}", "--data-root", f"{self.root}/data", "--exec-root", f"{self.root}/exec",
-            "--pidfile", f"{self.root}/pid", "--config-file", f"{self.root}/daemon.json", "-l", "error",
+            "-H", self._environment["DOCKER_HOST"], "--data-root", f"{self.root}/data", "--exec-root",
+            f"{self.root}/exec", "--pidfile", f"{self.root}/pid", "--config-file", f"{self.root}/daemon.json",
+            "-l", "error",
         ]  # fmt: skip
 
-    def start(self) -> docker.DockerClient:
-        self.socket.unlink(missing_ok=True)
-        self.process = subprocess.Popen(self.command())
-        deadline = time.monotonic() + START_S
-        while True:
-            with contextlib.suppress(docker.errors.DockerException):
-                return docker.DockerClient(base_url=f"unix://{self.socket}", version="auto")
-            if self.process.poll() is not None or time.monotonic() > deadline:
-                raise SystemExit("The engine did not start.")
-            time.sleep(0.05)
+    def start_engine(self) -> None:
+        self.engine = subprocess.Popen(self.ishmaeld())
+        self.wait_until("docker version")
 
-    def stop(self, signum: int = signal.SIGTERM) -> None:
-        if self.process is not None:
-            self.process.send_signal(signum)
-            self.process.wait()
+    def stop_engine(self, signum: int = signal.SIGTERM) -> None:
+        if self.engine is not None:
+            self.engine.send_signal(signum)
+            self.engine.wait()
+
+    def run(self, command: str, data: bytes = b"") -> subprocess.CompletedProcess[bytes]:
+        """Run a line of shell in the engine's network namespace, without showing it."""
+        return subprocess.run(
+            ["nsenter", f"--net=/run/netns/{NAMESPACE}", "sh", "-c", command], cwd=self.root, env=self._environment,
+            input=data, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, check=False,
+        )  # fmt: skip
+
+    def type(self, command: str, expected: str = "", status: int = 0) -> None:
+        """Show a command and its output. End the demo unless it exits with `status` and prints `expected`."""
+        show(f"\n$ {command}")
+        done = self.run(command)
+        if output := done.stdout.decode():
+            show(output)
+        if done.returncode != status or expected not in output:
+            raise SystemExit("This is not what the demo expected. Please report it as a bug.")
+
+    def wait_until(self, command: str) -> None:
+        """Repeat a command, without showing it, until it succeeds."""
+        deadline = time.monotonic() + WAIT_S
+        while (done := self.run(command)).returncode:
+            if self.engine is None or self.engine.poll() is not None or time.monotonic() > deadline:
+                raise SystemExit(f"`{command}` does not succeed: {done.stdout.decode()}")
+            time.sleep(0.2)
+
+    def show_the_orders(self) -> None:
+        self.wait_until(f"{READ_ORDERS} --fail")
+        self.type(READ_ORDERS, ORDER)
 
 
 def main() -> None:
     if os.geteuid() != 0:
         raise SystemExit("make demo needs root, because it creates namespaces, mounts and cgroups.")
-    with temporary_engine() as engine:
-        heading("Starting an engine in a temporary folder, with an image made of the host's busybox")
-        client = engine.start()
-        client.images.load(busybox_archive())
-        explain_a_failure(engine, client)
-        survive_a_kill(engine, client)
+    with temporary_host() as host:
+        for chapter in (open_the_shop, explain_a_failure, take_back_an_update, undo_a_removal, survive_a_kill):
+            chapter(host)
     heading("The demo has removed its engine, containers and files. What to type next:")
     print(NEXT_STEPS)
 
 
 @contextlib.contextmanager
-def temporary_engine() -> Iterator[Engine]:
+def temporary_host() -> Iterator[Host]:
     with contextlib.ExitStack() as cleanup:
         root = Path(tempfile.mkdtemp(prefix="ishmael-demo-"))
         cleanup.callback(shutil.rmtree, root, ignore_errors=True)
         subprocess.run(["ip", "netns", "add", NAMESPACE], check=True)
         cleanup.callback(subprocess.run, ["ip", "netns", "delete", NAMESPACE])
         subprocess.run(["ip", "-n", NAMESPACE, "link", "set", "lo", "up"], check=True)
-        engine = Engine(root)
-        cleanup.callback(subprocess.run, engine.command("teardown"), check=True)
-        cleanup.callback(engine.stop)
-        yield engine
+        host = Host(root)
+        cleanup.callback(subprocess.run, host.ishmaeld("teardown"), check=True)
+        cleanup.callback(host.stop_engine)
+        host.start_engine()
+        host.run("docker load", busybox_archive()).check_returncode()
+        yield host
 
 
-def explain_a_failure(engine: Engine, client: docker.DockerClient) -> None:
+def open_the_shop(host: Host) -> None:
+    heading("A shop runs on an engine in a temporary folder, and takes its first order.")
+    host.type("cat compose.yaml")
+    host.type("docker compose up -d")
+    host.type(f"docker exec shop-web-1 sh -c 'echo {ORDER} > /data/orders'")
+    host.show_the_orders()
+
+
+def explain_a_failure(host: Host) -> None:
     heading("1. A container fails. One command says why.")
-    prompt("docker run -d --name web --memory 16m busybox ...")
-    web = client.containers.run(
-        "busybox", ["sh", "-c", WEB], name="web", mem_limit="16m", memswap_limit="16m", detach=True
-    )
-    web.wait()
-    prompt("replay why web")
-    environment = os.environ | {"DOCKER_HOST": f"unix://{engine.socket}"}
-    show(subprocess.check_output([sys.executable, "-m", "replay", "why", "web"], env=environment, text=True))
+    script = "echo reading the orders; exec dd if=/dev/zero of=/dev/null bs=64M"
+    limits = "--memory 16m --memory-swap 16m"
+    host.type(f"docker run --name report {limits} busybox \\\n    sh -c '{script}'", status=137)
+    host.type("docker why report", "report ran out of memory")
 
 
-def survive_a_kill(engine: Engine, client: docker.DockerClient) -> None:
-    heading("2. The engine is killed. Its containers keep running.")
-    prompt("docker run -d --name counter busybox ...")
-    counter = client.containers.run("busybox", ["sh", "-c", COUNTER], name="counter", stop_signal="KILL", detach=True)
-    counter.reload()
-    pid = counter.attrs["State"]["Pid"]
-    show(f"The container counts twice a second, as process {pid}.")
-    prompt(f"kill -9 {(engine.root / 'pid').read_text().strip()}; sleep {OUTAGE_S:g}; ishmaeld &")
-    engine.stop(signal.SIGKILL)
-    time.sleep(OUTAGE_S)
-    counter = engine.start().containers.get("counter")
-    prompt("docker logs counter | xargs")
-    numbers = [int(line) for line in counter.logs().split()]
-    show(" ".join(map(str, numbers)))
-    if counter.attrs["State"]["Pid"] != pid or not numbers or numbers != list(range(1, len(numbers) + 1)):
-        raise SystemExit("The container did not survive, or has lost output. This is a bug.")
-    show(f"It is still process {pid}, and no line is missing.")
+def take_back_an_update(host: Host) -> None:
+    heading("2. An update deletes the orders and crashes. The engine takes it back, with the data.")
+    host.type("VERSION=2 docker compose up -d")
+    show("\nThe engine waits ten seconds, in case you want to repair it yourself.")
+    host.wait_until("docker why shop | grep 'It was rolled back'")
+    host.type("docker why shop")
+    host.show_the_orders()
+
+
+def undo_a_removal(host: Host) -> None:
+    heading("3. You remove the shop with its volume, by mistake. One command brings it back.")
+    host.type("docker compose down -v")
+    host.type("docker undo", "volume shop_data")
+    host.show_the_orders()
+
+
+def survive_a_kill(host: Host) -> None:
+    heading("4. The engine is killed. The shop still answers, and the next engine takes it over.")
+    inspect = "docker inspect -f '{{.State.Status}} as process {{.State.Pid}}' shop-web-1"
+    state = host.run(inspect).stdout.decode()
+    host.type(inspect, "running")
+    show(f"\n$ kill -9 {(host.root / 'pid').read_text().strip()}")
+    host.stop_engine(signal.SIGKILL)
+    host.type(READ_ORDERS, ORDER)
+    show("\n$ ishmaeld &")
+    host.start_engine()
+    host.type(inspect, state)
 
 
 def busybox_archive() -> bytes:
@@ -193,11 +254,6 @@ def encode(value: object) -> bytes:
 
 def heading(text: str) -> None:
     print(f"\n\033[1m{text}\033[0m" if sys.stdout.isatty() else f"\n{text}", flush=True)
-
-
-def prompt(command: str) -> None:
-    """Print the command that does what the demo does next through the API."""
-    show(f"\n$ {command}")
 
 
 def show(text: str) -> None:

@@ -9,6 +9,7 @@
 #   skopeo, dockerd   other programs with which images are exchanged
 # The tests prefer these programs to those on PATH, so they pass whichever Docker the machine has.
 #   iptables, ufw, firewalld   into a root of their own, which a test lays over a host of its own
+# With the argument `clients`, it fetches only the CLI and its plugins, for the demo.
 # Idempotent: existing programs are not fetched again. Needs apt-get and dpkg-deb; root only if package lists are
 # missing.
 set -eu
@@ -112,14 +113,16 @@ fetch_own() { # plugin, packages that may bring it: where the machine's own rele
     return 1
 }
 
+fetch_cli || is_new_enough docker || { echo "a docker CLI of version $oldest_cli or later is needed: put one on PATH" >&2; exit 1; }
+fetch_plugins || echo "no docker compose or buildx: their tests will use the CLI's own, or be skipped" >&2
+[ "${1:-}" != clients ] || exit 0
+
 fetch docker-registry usr/bin/docker-registry
 fetch restic usr/bin/restic
 fetch runc usr/sbin/runc
 fetch libyajl2 "usr/lib/$(uname -m)-linux-gnu/libyajl.so.2"
 fetch crun usr/bin/crun
 ln -sf ../sbin/runc "$tools/usr/bin/runc"
-fetch_cli || is_new_enough docker || { echo "the tests need a docker CLI of version $oldest_cli or later: put one on PATH" >&2; exit 1; }
-fetch_plugins || echo "no docker compose or buildx: their tests will use the CLI's own, or be skipped" >&2
 
 libraries="usr/lib/$(uname -m)-linux-gnu"
 lacks() { # program, a library

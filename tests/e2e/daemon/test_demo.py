@@ -9,23 +9,30 @@ from pathlib import Path
 
 import pytest
 
+from scripts.demo import COMPOSE_FILE
 from tests.support.engine import ROOT
 
 pytestmark = pytest.mark.root
 
 
 @pytest.mark.slow
-def test_the_demo_explains_a_failure_survives_a_kill_and_cleans_up(tmp_path_factory: pytest.TempPathFactory) -> None:
+def test_the_demo_tells_its_story_and_cleans_up(tmp_path_factory: pytest.TempPathFactory) -> None:
     scratch = tmp_path_factory.mktemp("demo")
     environment = os.environ | {"TMPDIR": str(scratch)}
     command = [sys.executable, "scripts/demo.py"]
     with subprocess.Popen(command, cwd=ROOT, env=environment, stdout=subprocess.PIPE, text=True) as demo:
         output, _ = demo.communicate()
 
-    assert demo.returncode == 0
-    assert "web ran out of memory" in output
-    assert "no line is missing" in output
+    assert demo.returncode == 0, output
+    assert "report ran out of memory" in output
+    assert "It was rolled back" in output
+    assert "Restored what root removed" in output
+    assert output.count("/orders\n  order 1: a harpoon\n") == 4
     assert "make install" in output
     assert str(scratch) not in output
     assert list(scratch.iterdir()) == []
     assert not Path(f"/run/netns/ishmael-demo-{demo.pid}").exists()
+
+
+def test_the_demo_and_the_first_steps_have_the_same_project() -> None:
+    assert COMPOSE_FILE in (ROOT / "docs/getting-started/first-steps.md").read_text()

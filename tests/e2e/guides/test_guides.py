@@ -32,9 +32,10 @@ def own_engine(tmp_path: Path) -> Iterator[Engine]:
         yield engine
 
 
-def test_first_steps(engine: Engine, tmp_path: Path) -> None:
+def test_first_steps(own_engine: Engine, tmp_path: Path) -> None:
+    install_plugin(own_engine)
     with Guide("getting-started/first-steps.md", tmp_path) as guide:
-        guide.run(engine)
+        guide.run(own_engine)
 
 
 def test_networking(own_engine: Engine, tmp_path: Path) -> None:
