@@ -10,6 +10,8 @@ extra_css: [site.css]
 
 theme:
   name: material
+  logo: images/logo.svg
+  favicon: images/logo.svg
   font: false  # the site loads nothing from other hosts
   features: [content.code.copy, navigation.footer, navigation.indexes, navigation.sections, navigation.tabs, search.highlight]
   palette:
@@ -41,47 +43,53 @@ nav:
       - getting-started/first-steps.md
       - getting-started/move-from-docker.md
   - Guides:
-      - guides/building.md
-      - guides/ci.md
-      - guides/test-databases.md
-      - guides/evaluations.md
-      - guides/networking.md
-      - guides/registries.md
-      - guides/logs.md
-      - guides/plugins.md
-      - guides/access.md
-      - guides/untrusted-code.md
-      - guides/egress.md
-      - guides/ids.md
-      - guides/sockets.md
-      - guides/signed-images.md
-      - guides/rootless.md
-      - guides/dind.md
-      - guides/sandboxes.md
-      - guides/ci-runner.md
-      - guides/unattended.md
-      - guides/startup.md
-      - guides/undo.md
-      - guides/disk.md
-      - guides/monitor.md
-      - guides/snapshots.md
-      - guides/rollback.md
-      - guides/updates.md
-      - guides/backup.md
-      - guides/upgrade.md
-      - guides/troubleshoot.md
-      - guides/investigate.md
-      - guides/resource-usage.md
-      - guides/console.md
-      - guides/what-if.md
-      - guides/verify.md
-      - guides/auditing.md
-      - guides/following-the-log.md
-      - guides/swarm.md
-      - guides/three-managers.md
-      - guides/swarm-in-trouble.md
-      - guides/kubernetes.md
-      - guides/nomad.md
+      - Keep your data:
+          - guides/undo.md
+          - guides/snapshots.md
+          - guides/rollback.md
+          - guides/updates.md
+          - guides/backup.md
+      - Run a server:
+          - guides/unattended.md
+          - guides/startup.md
+          - guides/networking.md
+          - guides/registries.md
+          - guides/logs.md
+          - guides/disk.md
+          - guides/monitor.md
+          - guides/plugins.md
+          - guides/upgrade.md
+      - Find out what happened:
+          - guides/troubleshoot.md
+          - guides/investigate.md
+          - guides/console.md
+          - guides/resource-usage.md
+          - guides/what-if.md
+          - guides/auditing.md
+          - guides/verify.md
+          - guides/following-the-log.md
+      - Build and test:
+          - guides/building.md
+          - guides/ci.md
+          - guides/dind.md
+          - guides/ci-runner.md
+          - guides/test-databases.md
+      - Limit what code can do:
+          - guides/untrusted-code.md
+          - guides/sandboxes.md
+          - guides/evaluations.md
+          - guides/egress.md
+          - guides/ids.md
+          - guides/sockets.md
+          - guides/signed-images.md
+          - guides/access.md
+          - guides/rootless.md
+      - Use several hosts:
+          - guides/swarm.md
+          - guides/three-managers.md
+          - guides/swarm-in-trouble.md
+          - guides/kubernetes.md
+          - guides/nomad.md
   - Concepts:
       - concepts/log.md
       - concepts/recovery.md
