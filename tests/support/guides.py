@@ -45,7 +45,7 @@ _PARTS = re.compile(
 )
 _PROMPT = re.compile(r"^\w*\$ +((?:.*\\\n)*.*)\n", re.MULTILINE)
 _VARYING = re.compile(
-    r"less than a second|\d+ (second|minute)s?|\b[0-9a-f]{12,}\b|\b[0-9a-z]{25}\b|\d+(\.\d+)?"
+    r"[Ll]ess than a second|[Aa]bout a minute|\d+ (second|minute)s?|\b[0-9a-f]{12,}\b|\b[0-9a-z]{25}\b|\d+(\.\d+)?"
     r"|\b(Jan|Feb|Mar|Apr|May|Jun|Jul|Aug|Sep|Oct|Nov|Dec)\b"
 )
 _LINE_END = re.compile(r"\n|(?<=[^.]\.) (?=[A-Z])")
