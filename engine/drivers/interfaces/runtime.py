@@ -209,6 +209,10 @@ class Runtime(Protocol):
         """Send a signal to the first process, or to the exec's. No error if it has ended."""
         ...
 
+    async def clear(self, container_id: str) -> None:
+        """Remove the cgroups that an ended container has created. This can be slow, and must precede a start."""
+        ...
+
     async def kill_exec(self, container_id: str, exec_id: str, pid: int) -> None:
         """Kill an exec's process, its descendants, and the members of their sessions. No error if it has ended."""
         ...

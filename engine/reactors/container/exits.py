@@ -111,6 +111,7 @@ class ExitRecorder:
             # The supervisor died, and the exit status is lost. Its processes may continue without a parent.
             await self._runtime.forget(container_id, exited.run)
         if self._is_current_run(exited):
+            await self._runtime.clear(container_id)
             await self._leave_networks(self._store.container(container_id))
         if self._is_current_run(exited):
             await self._report_exit(exited, self._store.newest(container_id), holds)

@@ -288,6 +288,27 @@ def test_it_is_managed_like_any_container_and_leaves_nothing(engine: Engine, tmp
     engine.wait_for(lambda: not cgroups_of(container_id))
 
 
+@pytest.mark.parametrize("command", [("kill",), ("restart", "-t", "0"), ("exec", "job", "touch")])
+def test_its_cgroups_are_no_work_for_the_supervisor(engine: Engine, command: tuple[str, ...]) -> None:
+    """The supervisor has one thread for all containers. It would thaw each cgroup by a write, and then remove it."""
+    count = 500
+    engine.cli("run", "-d", "--name=job", *SANDBOX, "busybox", "sh", "-c", "until rm /job; do sleep 0.1; done")
+    container_id = engine.json("/containers/job/json")["Id"]
+    inside(engine, "job", f"cd {FREEZER}; seq {count} | xargs mkdir")
+    supervisor, _ = engine.supervisor_and_copier()
+
+    def writes() -> int:
+        return int(Path(f"/proc/{supervisor}/task/{supervisor}/io").read_text().partition("syscw:")[2].split()[0])
+
+    before = writes()
+    engine.cli(*command, "job", check=command[0] != "exec")  # The exec may be killed by the exit that it causes.
+    if command[0] == "exec":
+        engine.cli("wait", "job")
+    engine.cli("rm", "-f", "job")
+    engine.wait_for(lambda: not cgroups_of(container_id))
+    assert writes() - before < count
+
+
 def test_what_would_give_it_the_host_is_refused(engine: Engine) -> None:
     for option in ("--cgroupns=host", "--network=host", "--pid=host", "--userns=host"):
         assert "conflicting options: userns=auto and the host's" in refusal(

@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+import pytest
+
 from engine.drivers.linux.runtime import meter
 from engine.drivers.linux.supervisor import cgroups
 
@@ -24,3 +26,13 @@ def test_deep_cgroups_are_listed_and_removed(tmp_path: Path) -> None:
     os.close(fd)
     cgroups.remove_tree(str(top))
     assert not top.exists()
+
+
+@pytest.mark.parametrize("name", ["{}", "deep/" * 300 + "{}"], ids=["wide", "deep"])
+def test_oom_kills_are_counted_in_a_bounded_number_of_cgroups(tmp_path: Path, name: str) -> None:
+    """The supervisor counts them many times for each kill. Those of the container's own cgroup always count."""
+    (tmp_path / "memory.oom_control").write_text("oom_kill 1000\n")
+    for number in range(300):
+        (cgroup := tmp_path / name.format(number)).mkdir(parents=True)
+        (cgroup / "memory.oom_control").write_text("oom_kill 1\n")
+    assert 1000 <= cgroups.oom_kills(f"{tmp_path}/memory.oom_control") < 1300

@@ -171,6 +171,9 @@ class SimulatedRuntime:
 
         await self._ask("signal", send, may_lie=True)
 
+    async def clear(self, container_id: str) -> None:
+        """Simulated containers create no cgroups."""
+
     async def kill_exec(self, container_id: str, exec_id: str, pid: int) -> None:
         await self.signal(container_id, 9, exec_id=exec_id)
 

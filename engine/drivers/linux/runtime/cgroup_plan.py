@@ -93,6 +93,11 @@ def delegated(group: GroupPlan, owner: tuple[int, int]) -> GroupPlan:
     }
 
 
+def uncapped_directories(facts: HostFacts, path: str) -> list[str]:
+    """Return where a container's delegated cgroups of v1 would be. The kernel does not limit their number."""
+    return [hierarchy.mountpoint + path + DELEGATED for hierarchy in facts.hierarchies]
+
+
 def can_delegate(hierarchy: str) -> bool:
     """Whether the limits of a hierarchy also hold for the cgroups below. Those of v1's blkio do not."""
     return "blkio" not in hierarchy.split(",")

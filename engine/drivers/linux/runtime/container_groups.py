@@ -16,6 +16,7 @@ import trio
 from engine.drivers.linux.host.cgroups import HostFacts
 from engine.drivers.linux.runtime import cgroup_plan, limits, scope_plan, systemd
 from engine.drivers.linux.supervisor import cgroups
+from engine.lib.concurrency.keyed_tasks import KeyedLocks
 from engine.lib.errors import DriverError, ErrorKind
 
 FREEZE_DEADLINE_S = 10.0
@@ -29,6 +30,7 @@ class ContainerGroups:
     def __init__(self, claims: str, facts: HostFacts) -> None:
         self._claims = claims
         self._paths: dict[str, str] = {}
+        self._clearing = KeyedLocks()
         self.facts = facts
 
     def path(self, container_id: str) -> str:
@@ -78,6 +80,18 @@ class ContainerGroups:
             if _is_gone(error):
                 raise _not_running("freeze", container_id) from error
             raise DriverError("freeze", f"cannot change the freezer of {container_id}: {error}") from error
+
+    async def clear_delegated(self, container_id: str) -> None:
+        """v1: kill and thaw the processes of a container that manages its own cgroups, and remove the empty ones.
+
+        There can be so many that the supervisor, which has one thread for all containers, must not walk them.
+        """
+        path = self.path(container_id)
+        async with self._clearing.hold(container_id):  # The last call of a run outlasts the others.
+            if any(map(_exists, cgroup_plan.uncapped_directories(self.facts, path))):
+                await trio.to_thread.run_sync(cgroups.kill, cgroup_plan.group_plan(self.facts, path, {}))
+                delegated = cgroup_plan.group_plan(self.facts, path + cgroup_plan.DELEGATED, {})
+                await trio.to_thread.run_sync(cgroups.remove, delegated)
 
     def is_frozen(self, container_id: str) -> bool:
         path = self.path(container_id)

@@ -393,7 +393,12 @@ class LinuxRuntime:
 
     async def signal(self, container_id: str, signal_number: int, *, exec_id: str = "") -> None:
         request = messages.SignalRequest(container_id=container_id, exec_id=exec_id, number=int(signal_number))
-        await self._request(messages.SIGNAL, request)
+        was_running = await self._request(messages.SIGNAL, request)
+        if was_running and signal_number == SIGKILL and not exec_id and self.pid_of(container_id):
+            await self.clear(container_id)  # It may have frozen some of its processes, for which the first would wait.
+
+    async def clear(self, container_id: str) -> None:
+        await self._groups.clear_delegated(container_id)
 
     async def kill_exec(self, container_id: str, exec_id: str, pid: int) -> None:
         # The supervisor knows whether the pid is still the exec's, and a stopped process keeps it.

@@ -10,7 +10,7 @@ import errno
 import os
 import signal
 import time
-from itertools import groupby
+from itertools import groupby, islice
 
 from . import devices_bpf
 
@@ -25,6 +25,8 @@ HOLDER = "ishmael-holder"
 """The name of the process that keeps a systemd scope, and of its cgroup in the scope (server/scope_holder.py)."""
 LEAF, VACATE_ROUNDS = "/init", 100
 """docker:dind has the same name for the cgroup of its own processes."""
+OOM_CGROUPS_MAX = 250
+"""v1: in how many cgroups below a container's the OOM kills are counted, which delays all other containers."""
 _DELEGATED_FILES = ("cgroup.procs", "cgroup.subtree_control", "cgroup.threads", "memory.oom.group", "memory.reclaim")
 """The files of a v2 cgroup that its owner may write. Source: /sys/kernel/cgroup/delegate."""
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
@@ -177,7 +179,7 @@ def oom_kills(path: str) -> int:
     if name != "memory.oom_control" or not _has_subgroups(directory):
         return _oom_kills(path)
     # On v1, kills in cgroups that the container created are counted only there.
-    return sum(_oom_kills(cgroup + "/" + name) for cgroup in walk(directory))
+    return sum(_oom_kills(cgroup + "/" + name) for cgroup in walk(directory, OOM_CGROUPS_MAX))
 
 
 def is_oom_kill_disabled(path: str) -> bool:
@@ -275,8 +277,8 @@ def remove_tree(directory: str) -> None:
             os.rmdir(cgroup)
 
 
-def walk(directory: str) -> Iterator[str]:
-    """Yield the path of each cgroup below a directory, children first, and then the directory itself.
+def walk(directory: str, limit: int = 1 << 30) -> Iterator[str]:
+    """Yield the paths of up to `limit` cgroups below a directory, children first, and then the directory itself.
 
     A container with writable cgroups can nest them deeper than recursion, paths and open descriptors allow. So only one
     directory is open at a time, and a path is valid only until the next one is requested. Going up by `..` is safe,
@@ -288,7 +290,8 @@ def walk(directory: str) -> Iterator[str]:
         yield directory
         return
     try:
-        unvisited = [_subgroups(fd)]
+        unvisited = [_subgroups(fd, limit)]
+        limit -= len(unvisited[-1])
         while unvisited[-1] or len(unvisited) > 1:
             if not unvisited[-1]:
                 unvisited.pop()
@@ -300,7 +303,8 @@ def walk(directory: str) -> Iterator[str]:
             except OSError:
                 unvisited[-1].pop()  # it was removed meanwhile
             else:
-                unvisited.append(_subgroups(fd))
+                unvisited.append(_subgroups(fd, limit))
+                limit -= len(unvisited[-1])
     except OSError:
         pass  # the rest was removed meanwhile
     finally:
@@ -314,6 +318,6 @@ def _change_directory(fd: int, name: str) -> int:
     return next_fd
 
 
-def _subgroups(fd: int) -> list[str]:
+def _subgroups(fd: int, limit: int) -> list[str]:
     with os.scandir(fd) as entries:
-        return [entry.name for entry in entries if entry.is_dir(follow_symlinks=False)]
+        return list(islice((entry.name for entry in entries if entry.is_dir(follow_symlinks=False)), limit))

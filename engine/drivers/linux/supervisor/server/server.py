@@ -14,7 +14,7 @@ import signal
 import socket
 import time
 
-from .. import cgroups, kernel
+from .. import kernel
 from ..init import pre_exec
 from ..init.child import Settings
 from ..loop import Loop
@@ -312,8 +312,6 @@ class Supervisor:
             return False
         # The pid cannot be in use by another process: a dead child keeps it until this process has reaped it.
         os.kill(process.pid, request["number"])
-        if request["number"] == signal.SIGKILL and not process.exec_id and "delegation" in process.group:
-            cgroups.kill(process.group)  # It may have frozen some of its processes, for which the first would wait.
         return True
 
     def _on_forget(self, request: messages.ForgetRequest, call: Call) -> None:
