@@ -170,6 +170,8 @@ def _of_container(
             return (stop,)
         case e.ContainerKillRequested(at=at, used_bytes=used_bytes) if used_bytes:
             return (c.KillOversized(container_id=container_id, run=state.run, at=at, used_bytes=used_bytes),)
+        case e.ContainerKillRequested(at=at, cgroups_max=cgroups_max) if cgroups_max:
+            return (c.KillOversized(container_id=container_id, run=state.run, at=at, cgroups_max=cgroups_max),)
         case e.ContainerKillRequested() as event:
             return (c.KillContainer(container_id=container_id, at=event.at, signal=event.signal),)
         case e.ContainerPauseRequested() as event:

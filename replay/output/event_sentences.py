@@ -108,6 +108,8 @@ def _own_sentence(event: Event) -> str:
             return f"asked to {verb} with {signal_name(event.signal)}{wait}{why}{order}"
         case c.ContainerKillRequested(used_bytes=used_bytes) if used_bytes:
             return f"sent SIGKILL, because its files take {human_size(used_bytes)}, more than its limit"
+        case c.ContainerKillRequested(cgroups_max=cgroups_max) if cgroups_max:
+            return f"sent SIGKILL, because it has more than {cgroups_max:,} cgroups"
         case c.ContainerKillRequested():
             return f"sent {signal_name(event.signal)}" + ", to remove it by force" * event.removes
         case c.ContainerExited():

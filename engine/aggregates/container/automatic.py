@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from typing import assert_never
 
+from msgspec.structs import replace
+
 from engine.aggregates.container import commands as c
 from engine.aggregates.container import events as e
 from engine.aggregates.container.lifecycle import ALIVE, Status
@@ -45,9 +47,8 @@ def decide_automatic(state: ContainerState, command: AutomaticCommand) -> tuple[
             return (postponed,) if is_left_unhealthy(state) else ()
         case c.KillOversized():
             # `by_user` keeps the restart policy from starting a container that would be killed again.
-            kill = e.ContainerKillRequested(
-                at=command.at, signal=SIGKILL, ends=True, by_user=True, used_bytes=command.used_bytes
-            )
+            kill = e.ContainerKillRequested(at=command.at, signal=SIGKILL, ends=True, by_user=True)
+            kill = replace(kill, used_bytes=command.used_bytes, cgroups_max=command.cgroups_max)
             return (kill, *thawed(state, command.at)) if state.status in ALIVE and not state.kill_signal else ()
         case _:
             assert_never(command)

@@ -109,11 +109,12 @@ class DeferStart(ContainerCommand, frozen=True, kw_only=True):
 
 
 class KillOversized(ContainerCommand, frozen=True, kw_only=True):
-    """Kill a container whose files, with `used_bytes`, exceed `--storage-opt size`."""
+    """Kill a container whose files, with `used_bytes`, exceed `--storage-opt size`, or that exceeds `cgroups_max`."""
 
     run: int
     at: int
-    used_bytes: int
+    used_bytes: int = 0
+    cgroups_max: int = 0
 
 
 class RestartUnhealthy(ContainerCommand, frozen=True, kw_only=True):

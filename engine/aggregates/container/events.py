@@ -192,6 +192,8 @@ class ContainerKillRequested(Event, frozen=True, kw_only=True):
     """The signal is the first step of a forced removal."""
     used_bytes: int = 0
     """If the engine kills the container for exceeding `--storage-opt size`: the size of its files."""
+    cgroups_max: int = 0
+    """If the engine kills the container for having too many cgroups: how many it may have."""
 
 
 class ContainerPauseRequested(Event, frozen=True, kw_only=True):

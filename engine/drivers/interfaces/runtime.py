@@ -374,6 +374,10 @@ class Meter(Protocol):
         """Return the host pids in the container's cgroup, sorted."""
         ...
 
+    async def exceeded_cgroups_max(self, container_id: str) -> int:
+        """Return how many cgroups a container may create if it has more, which v1 does not prevent; otherwise 0."""
+        ...
+
     async def survivors(self, container_id: str) -> str:
         """Describe the processes that are left after SIGKILL, and what they wait for; "" if there are none."""
         ...

@@ -143,6 +143,9 @@ def _requested_ending(
             used, limit = size(used_bytes), size(run.state.host.limit_bytes)
             text = f"The engine killed {name} {when} because its files took {used}, and --storage-opt size is {limit}."
             return Ending(text=text, at=exited.at, failure=True)
+        case c.ContainerKillRequested(cgroups_max=cgroups_max) if cgroups_max:
+            text = f"The engine killed {name} {when} because it had more than {cgroups_max:,} cgroups."
+            return Ending(text=text, at=exited.at, failure=True)
         case c.ContainerKillRequested(ends=True):
             text = f"{who} killed {name} {when} (exit code {describe_exit_code(exited.exit_code)})."
         case c.ContainerKillRequested() as kill:

@@ -180,7 +180,9 @@ def end_request(run: Run) -> Recorded | None:
                 request = request or recorded
             case c.ContainerCheckpointFailed() if request and isinstance(request.event, c.ContainerCheckpointRequested):
                 request = None
-            case c.ContainerKillRequested() as event if is_person(recorded.cause.actor) or event.used_bytes:
+            case c.ContainerKillRequested() as event if (
+                is_person(recorded.cause.actor) or event.used_bytes or event.cgroups_max
+            ):
                 if event.ends or _ended_by(event, recorded, exited):
                     request = recorded
     return request

@@ -309,6 +309,21 @@ def test_its_cgroups_are_no_work_for_the_supervisor(engine: Engine, command: tup
     assert writes() - before < count
 
 
+@pytest.mark.slow
+def test_the_number_of_its_cgroups_is_limited(engine: Engine) -> None:
+    """They take memory of the kernel that no limit covers. v2 refuses more, and on v1 the engine counts them."""
+    start(engine, "other")
+    inside(engine, "other", f"cd {FREEZER}; seq 100 | xargs mkdir")
+    start(engine, "job", "--restart=always")
+    result = engine.cli("exec", "job", "sh", "-c", f"cd {FREEZER}; seq 2001 | xargs mkdir", check=False)
+    if IS_V2:
+        assert "can't create directory" in result.stderr
+    else:
+        engine.wait_for(lambda: engine.json("/containers/job/json")["State"]["Status"] == "exited")
+        assert "because it had more than 2,000 cgroups" in " ".join(why(engine, "job").split())
+    assert engine.json("/containers/other/json")["State"]["Running"]
+
+
 def test_what_would_give_it_the_host_is_refused(engine: Engine) -> None:
     for option in ("--cgroupns=host", "--network=host", "--pid=host", "--userns=host"):
         assert "conflicting options: userns=auto and the host's" in refusal(

@@ -296,6 +296,9 @@ class SimulatedRuntime:
         await trio.lowlevel.checkpoint()
         return tuple(sorted(p.pid for p in self._machine.processes.values() if p.group == container_id))
 
+    async def exceeded_cgroups_max(self, container_id: str) -> int:
+        return 0
+
     async def survivors(self, container_id: str) -> str:
         """Simulated processes never outlive SIGKILL."""
         return ""

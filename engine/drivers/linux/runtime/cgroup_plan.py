@@ -31,7 +31,7 @@ need (runc removed it in 1.2.0 and restored it in 1.2.4)."""
 DELEGATED = "/delegated"
 """The cgroup that a container manages itself, below the one with its limits."""
 DESCENDANTS_MAX = 2000
-"""The most cgroups below a container's on v2. A host can have only 65,535 with the memory controller."""
+"""The most cgroups below a container's, in each hierarchy. A host can have only 65,535 with the memory controller."""
 
 Write = tuple[str, bytes]
 _Devices = tuple[tuple[tuple[str, Any], ...], ...]

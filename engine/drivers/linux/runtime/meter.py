@@ -17,7 +17,7 @@ import trio
 from engine.aggregates.values.container.usage import Usage
 from engine.drivers.interfaces.runtime import Sample
 from engine.drivers.linux.host.cgroups import HostFacts
-from engine.drivers.linux.runtime.cgroup_plan import group_plan
+from engine.drivers.linux.runtime.cgroup_plan import DESCENDANTS_MAX, group_plan, uncapped_directories
 from engine.drivers.linux.runtime.driver import LinuxRuntime
 from engine.drivers.linux.runtime.survivors import describe_survivors
 from engine.drivers.linux.supervisor import cgroups
@@ -120,6 +120,12 @@ class LinuxMeter:
             )
         root = facts.mountpoint("pids") or facts.mountpoint("memory") or facts.unified
         return await trio.to_thread.run_sync(members, root + path, limiter=self._limiter)
+
+    async def exceeded_cgroups_max(self, container_id: str) -> int:
+        tops = uncapped_directories(self._runtime.facts, self._runtime.cgroup_of(container_id))
+        counts = (len(list(cgroups.walk(top, DESCENDANTS_MAX + 1))) - 1 for top in tops)
+        most = await trio.to_thread.run_sync(lambda: max(counts, default=0), limiter=self._limiter)
+        return DESCENDANTS_MAX if most > DESCENDANTS_MAX else 0
 
     async def survivors(self, container_id: str) -> str:
         pids = await self.processes(container_id)

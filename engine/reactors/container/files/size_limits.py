@@ -1,4 +1,7 @@
-"""Enforces `--storage-opt size` by measuring: kills containers whose layer and anonymous volumes have outgrown it."""
+"""Enforces `--storage-opt size` by measuring: kills containers whose layer and anonymous volumes have outgrown it.
+
+Sandboxes with too many cgroups are killed in the same way.
+"""
 
 from __future__ import annotations
 
@@ -9,8 +12,10 @@ import trio
 
 from engine.aggregates.container.commands import KillOversized
 from engine.aggregates.container.state import ContainerState
+from engine.aggregates.values.container.security import is_privileged_inside
 from engine.aggregates.values.ids import ContainerID, VolumeName
 from engine.drivers.interfaces.kept import KeptReader
+from engine.drivers.interfaces.runtime import Meter
 from engine.drivers.interfaces.storage import RootFilesystems
 from engine.drivers.interfaces.volume import VolumeReader
 from engine.eventlog.store import StateStore, follow_log
@@ -20,6 +25,7 @@ logger = logging.getLogger("ishmael.lifecycle")
 NAME = "size limits"
 POLL_S = 0.25
 """How often the free space is read, which takes one system call."""
+CGROUPS_POLL_S = 1.0
 FULL_CHECK_S = 60.0
 """How often all containers are measured. Deletions elsewhere on the disk can hide a container's growth."""
 
@@ -27,14 +33,19 @@ FULL_CHECK_S = 60.0
 class SizeLimits:
     """Measures a container only when the disk has lost as much free space as the container had left."""
 
-    def __init__(self, store: StateStore, rootfs: RootFilesystems, volumes: VolumeReader, disk: KeptReader) -> None:
+    def __init__(
+        self, store: StateStore, rootfs: RootFilesystems, volumes: VolumeReader, disk: KeptReader, meter: Meter
+    ) -> None:
         self._store = store
         self._rootfs = rootfs
         self._volumes = volumes
         self._disk = disk
+        self._meter = meter
         self._room_bytes: dict[ContainerID, int] = {}
         """What each running container with a limit can still write at least. It is measured when that is negative."""
         self._is_needed = trio.Event()
+        self._sandboxes: set[ContainerID] = set()
+        self._has_sandboxes = trio.Event()
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Watch the running containers that have a limit, until cancelled."""
@@ -42,6 +53,7 @@ class SizeLimits:
             self._follow(state.container_id)
         async with trio.open_nursery() as nursery:
             run_forever(nursery, NAME, self._watch)
+            run_forever(nursery, "limits of cgroups", self._watch_cgroups)
             task_status.started()
             await follow_log(self._store, NAME, after, "container", handle=lambda recorded: self._follow(recorded.key))
 
@@ -52,6 +64,24 @@ class SizeLimits:
             self._is_needed.set()
         else:
             self._room_bytes.pop(state.container_id, None)
+        if state.alive and is_privileged_inside(state.host):
+            self._sandboxes.add(state.container_id)
+            self._has_sandboxes.set()
+        else:
+            self._sandboxes.discard(state.container_id)
+
+    async def _watch_cgroups(self) -> None:
+        while True:
+            while not self._sandboxes:
+                self._has_sandboxes = trio.Event()
+                await self._has_sandboxes.wait()
+            began = trio.current_time()
+            for key in sorted(self._sandboxes):
+                run = self._store.container(key).run
+                if limit := await self._meter.exceeded_cgroups_max(key):
+                    kill = KillOversized(container_id=key, run=run, at=self._store.clock.now_ns(), cgroups_max=limit)
+                    await self._store.report(NAME, f"size:{key}:{run}", kill)
+            await trio.sleep(max(CGROUPS_POLL_S, 4 * (trio.current_time() - began)))  # at most a fifth of a processor
 
     async def _watch(self) -> None:
         free_bytes, full_check_at = 0, 0.0
