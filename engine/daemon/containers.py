@@ -107,7 +107,7 @@ class ContainerReactors:
             lifecycle,
             self.health,
             UnhealthyReactor(store, settings, self.health),
-            SizeLimits(store, drivers.rootfs, drivers.volumes, drivers.kept_files, drivers.meter),
+            SizeLimits(store, drivers.rootfs, drivers.folders, drivers.volumes, drivers.kept_files, drivers.meter),
             KeyReactor(store),
             NameServerReactor(store, settings, network, drivers.file_watcher, drivers.resolver),
         )

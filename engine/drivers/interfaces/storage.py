@@ -444,6 +444,10 @@ class ContainerFolders(FolderReader, Protocol):
 
     async def discard(self, container_id: ContainerID) -> None: ...
 
+    async def growth(self, container_id: ContainerID) -> int:
+        """Return the bytes that hosts, hostname and resolv.conf take on disk, beyond their usual size."""
+        ...
+
     async def discard_rotated(self, log_path: str, count: int) -> Sequence[int]:
         """Delete up to `count` of a log's oldest rotated files at once, and return their sizes in bytes."""
         ...

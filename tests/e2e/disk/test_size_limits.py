@@ -29,3 +29,15 @@ def test_a_container_that_fills_the_disk_does_not_disturb_another() -> None:
             assert engine.json(f"/containers/{name}/json")["State"]["Status"] == "exited"
         assert "layer" in engine.replay("why").stdout
         engine.cli("exec", "modest", "sh", "-c", "head -c 4000000 /dev/zero > /more")
+
+
+def test_the_generated_files_in_etc_count() -> None:
+    """They are not in the layer, and with `--network container:` they belong to another container."""
+    with engine_on_small_disk(800 * MB, {}) as engine:
+        engine.load_busybox()
+        engine.cli("run", "-d", "--name=owner", "--network=none", "busybox", "sleep", "1000")
+        script = "for file in hostname hosts resolv.conf; do head -c 3000000 /dev/zero >> /etc/$file; done; sleep 99"
+        for name, network in (("own", "none"), ("shared", "container:owner")):
+            options = (f"--name={name}", f"--network={network}", "--storage-opt=size=8M")
+            engine.cli("run", "-d", *options, "busybox", "sh", "-c", script)
+        assert engine.out("wait", "own", "shared").split() == ["137", "137"]

@@ -135,6 +135,9 @@ class SimulatedFolders(Part):
     async def discard(self, container_id: ContainerID) -> None:
         await self.perform("discard folder", lambda: self.machine.folders.pop(container_id, None))
 
+    async def growth(self, container_id: ContainerID) -> int:
+        return 0
+
     async def list_folders(self) -> tuple[ContainerID, ...]:
         folders = await self.perform("list folders", lambda: tuple(sorted(self.machine.folders)))
         return tuple(ContainerID(container_id) for container_id in folders)

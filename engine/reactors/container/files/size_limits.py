@@ -16,7 +16,7 @@ from engine.aggregates.values.container.security import is_privileged_inside
 from engine.aggregates.values.ids import ContainerID, VolumeName
 from engine.drivers.interfaces.kept import KeptReader
 from engine.drivers.interfaces.runtime import Meter
-from engine.drivers.interfaces.storage import RootFilesystems
+from engine.drivers.interfaces.storage import ContainerFolders, RootFilesystems
 from engine.drivers.interfaces.volume import VolumeReader
 from engine.eventlog.store import StateStore, follow_log
 from engine.lib.concurrency.bulkhead import run_forever
@@ -34,10 +34,17 @@ class SizeLimits:
     """Measures a container only when the disk has lost as much free space as the container had left."""
 
     def __init__(
-        self, store: StateStore, rootfs: RootFilesystems, volumes: VolumeReader, disk: KeptReader, meter: Meter
+        self,
+        store: StateStore,
+        rootfs: RootFilesystems,
+        folders: ContainerFolders,
+        volumes: VolumeReader,
+        disk: KeptReader,
+        meter: Meter,
     ) -> None:
         self._store = store
         self._rootfs = rootfs
+        self._folders = folders
         self._volumes = volumes
         self._disk = disk
         self._meter = meter
@@ -108,7 +115,8 @@ class SizeLimits:
         volume_sizes = await self._volumes.usages(names, allocated=True)
         for state in states:
             key = state.container_id
-            sizes = [layer_sizes.get(key), *map(volume_sizes.get, volumes[key])]
+            etc_bytes = await self._folders.growth(self._store.views.containers.network_owner(state))
+            sizes = [layer_sizes.get(key), etc_bytes, *map(volume_sizes.get, volumes[key])]
             if None in sizes:
                 logger.warning("some files of container %s cannot be measured, and do not count", state.name)
             used_bytes = sum(filter(None, sizes))

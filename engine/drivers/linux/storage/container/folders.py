@@ -20,6 +20,8 @@ from engine.drivers.linux.storage.paths import DIRECTORY_MODE, DataRootLayout
 
 FILE_MODE = 0o644
 EDIT_BYTES_MAX = 1 << 20
+USUAL_BYTES = 64 << 10
+"""So much of each file is no growth. Otherwise a container would be killed as soon as its layer's quota is full."""
 _FLAGS = os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC
 """Without O_NONBLOCK, open(2) waits 45 s for a container that has taken a lease on the file."""
 
@@ -65,6 +67,13 @@ class LinuxContainerFolders:
                 _edit(fd, change)
             finally:
                 os.close(fd)
+
+    async def growth(self, container_id: ContainerID) -> int:
+        total = 0
+        for name in ("hosts", "hostname", "resolv.conf"):
+            with contextlib.suppress(OSError):
+                total += max(0, os.stat(f"{self.path(container_id)}/{name}").st_blocks * 512 - USUAL_BYTES)
+        return total
 
     async def discard(self, container_id: ContainerID) -> None:
         self._layout.discard(self.path(container_id))
