@@ -324,6 +324,19 @@ def test_the_number_of_its_cgroups_is_limited(engine: Engine) -> None:
     assert engine.json("/containers/other/json")["State"]["Running"]
 
 
+def test_an_exec_that_has_frozen_itself_can_be_killed(engine: Engine) -> None:
+    """On v1 a frozen process ignores SIGKILL. The cgroup stays frozen."""
+    start(engine, "job")
+    state, frozen = ("cgroup.freeze", "1") if IS_V2 else ("freezer.state", "FROZEN")
+    script = f"cd {FREEZER}; mkdir a; echo $$ > a/cgroup.procs; sleep 2000 & echo {frozen} > a/{state}; wait"
+    exec_id = engine.create_exec("job", "sh", "-c", script)
+    engine.request("POST", f"/exec/{exec_id}/start", {"Detach": True})
+    engine.wait_for(lambda: inside(engine, "job", f"cat {FREEZER}/a/{state} || true") == [frozen])
+    assert engine.request("POST", f"/exec/{exec_id}/kill")[0] == 204
+    engine.wait_for(lambda: len(engine.json("/containers/job/top")["Processes"]) == 1)
+    assert inside(engine, "job", f"cat {FREEZER}/a/{state}") == [frozen]
+
+
 def test_what_would_give_it_the_host_is_refused(engine: Engine) -> None:
     for option in ("--cgroupns=host", "--network=host", "--pid=host", "--userns=host"):
         assert "conflicting options: userns=auto and the host's" in refusal(

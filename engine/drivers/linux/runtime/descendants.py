@@ -12,6 +12,7 @@ from contextlib import suppress
 
 import trio
 
+from engine.drivers.linux.supervisor import cgroups
 from engine.drivers.linux.supervisor.kernel import status_fields
 
 _PARENT, _SESSION, _START_TIME = 4, 6, 22
@@ -20,14 +21,19 @@ _ROUNDS_MAX = 100
 _SCANS = trio.CapacityLimiter(2)
 
 
-async def kill(leader: int) -> None:
-    """Kill the descendants of a stopped session leader, and the members of its and their sessions, but not itself."""
-    await trio.to_thread.run_sync(_kill, leader, limiter=_SCANS)
+async def kill(leader: int, freezer: str = "") -> None:
+    """Kill a process, its descendants, and the members of the sessions that they lead.
+
+    Each is first moved into `freezer`, a cgroup of v1, because it cannot end in one that it has frozen.
+    """
+    if start_time := status_fields(leader).get(_START_TIME):
+        await trio.to_thread.run_sync(_kill, leader, start_time, freezer, limiter=_SCANS)
 
 
-def _kill(leader: int) -> None:
+def _kill(leader: int, start_time: bytes, freezer: str) -> None:
     # All are stopped first, because the children of a killed process get another parent.
-    start_times = {leader: b""}
+    start_times = {leader: start_time}
+    _send(leader, start_time, signal.SIGSTOP)
     for _ in range(_ROUNDS_MAX):
         known = len(start_times)
         for pid in map(int, filter(str.isdecimal, os.listdir("/proc"))):
@@ -37,17 +43,19 @@ def _kill(leader: int) -> None:
                 _send(pid, fields[_START_TIME], signal.SIGSTOP)
         if len(start_times) == known:
             break
-    del start_times[leader]
     for pid, start_time in reversed(start_times.items()):
-        _send(pid, start_time, signal.SIGKILL)
+        _send(pid, start_time, signal.SIGKILL, freezer)
 
 
-def _send(pid: int, start_time: bytes, number: signal.Signals) -> None:
+def _send(pid: int, start_time: bytes, number: signal.Signals, freezer: str = "") -> None:
     """Send a signal, unless the pid belongs to another process by now."""
     with suppress(ProcessLookupError):
         pidfd = os.pidfd_open(pid)
         try:
             if status_fields(pid).get(_START_TIME) == start_time:
+                if freezer:
+                    with suppress(OSError):  # It has ended.
+                        cgroups.write(f"{freezer}/cgroup.procs", b"%d" % pid)
                 signal.pidfd_send_signal(pidfd, number)
         finally:
             os.close(pidfd)

@@ -404,8 +404,8 @@ class LinuxRuntime:
         # The supervisor knows whether the pid is still the exec's, and a stopped process keeps it.
         request = messages.SignalRequest(container_id=container_id, exec_id=exec_id, number=int(SIGSTOP))
         if await self._request(messages.SIGNAL, request):
-            await descendants.kill(pid)
-            await self.signal(container_id, SIGKILL, exec_id=exec_id)
+            freezer = self.facts.mountpoint("freezer")
+            await descendants.kill(pid, freezer and freezer + self.cgroup_of(container_id))
 
     async def _request(
         self,
