@@ -14,7 +14,7 @@ PING = "system.ping"
 UNKNOWN = "system.unknown"
 """The request matched no route."""
 CREATE, HOST_USERNS = "container.create", "container.host-userns"
-"""The second is needed in addition for `--userns=host`, if containers get a user namespace by default."""
+"""The second is needed in addition for `--userns=host` or `idmap`, if containers get a user namespace by default."""
 _IRREGULAR = {
     "GET _ping": PING,
     "GET version": "system.version",

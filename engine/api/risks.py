@@ -36,7 +36,7 @@ GROUPS = (
         "container.exec exec.start container.attach container.copy-to",
         "They run commands or write files in any container, also a privileged one.",
     ),
-    ActionGroup(Risk.ROOT, "container.host-userns", "The container's root is the host's, also with `--privileged`."),
+    ActionGroup(Risk.ROOT, "container.host-userns", "The container acts as the host's root, or as a bind's owner."),
     ActionGroup(Risk.ROOT, "container.checkpoint", "It writes a container's memory to any folder."),
     ActionGroup(Risk.ROOT, "container.rename", "A container can take a name to which a rule gives more rights."),
     ActionGroup(Risk.ROOT, "build.run", "It runs commands, and can replace or push any image."),

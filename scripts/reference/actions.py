@@ -27,7 +27,9 @@ def requests_by_action() -> dict[str, list[str]]:
             requests.setdefault(action_of(method, rule.rule), []).append(f"`{method} {path}`")
     for action, further in FURTHER_ACTIONS.items():
         requests.setdefault(further.action, []).append(f"in addition to `{action}`, {further.description}")
-    requests[HOST_USERNS] = [f"in addition to `{CREATE}`, with `--userns=host` if `default-userns-mode` is `auto`"]
+    requests[HOST_USERNS] = [
+        f"in addition to `{CREATE}`, with `--userns=host` or `idmap` if `default-userns-mode` is `auto`"
+    ]
     return requests
 
 

@@ -73,6 +73,12 @@ def mount_points(
     return tuple(points.values())
 
 
+def requests_idmap(host: HostConfig) -> bool:
+    """Whether a bind is to be id-mapped, by its mode or by the security option."""
+    modes = (mode for bind in host.binds or () for mode in bind.split(":")[2:])
+    return bool(security_options(host, "idmap")) or any("idmap" in _split(mode) for mode in modes)
+
+
 def _id_mapped(point: MountPoint) -> MountPoint:
     """Mark a bind. Its source must exist, because a new one would have no owner to map."""
     return replace(point, idmap=True, create_source=False)

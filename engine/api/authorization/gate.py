@@ -13,6 +13,7 @@ from contextlib import asynccontextmanager
 
 from quart import Response
 
+from engine.aggregates.container.mount_rules import requests_idmap
 from engine.aggregates.system.refusal import DENIED, Refusal
 from engine.api.actions import CREATE, HOST_USERNS, PING, further_action
 from engine.api.authorization import plugins
@@ -125,8 +126,8 @@ class Gate:
         if request.action != CREATE or not self._has_default_userns:
             return further_action(request.action, request.args)
         # With the route's own decoder, so that no spelling of a key means one thing here and another there
-        body = await decode_body(request, CreateBody, eof="EOF", peek=True)
-        return HOST_USERNS if body.host_config.userns_mode == "host" else ""
+        host = (await decode_body(request, CreateBody, eof="EOF", peek=True)).host_config
+        return HOST_USERNS if host.userns_mode == "host" or requests_idmap(host) else ""
 
     @asynccontextmanager
     async def _recording(self, request: EngineRequest) -> AsyncIterator[None]:

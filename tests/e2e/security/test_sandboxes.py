@@ -378,3 +378,8 @@ def test_the_hosts_user_namespace_has_a_right_of_its_own(tmp_path: Path) -> None
         assert '"Id"' in create("runner", '"Privileged":true')
         assert "no rule allows container.host-userns" in create("other", '"usernsMODE":"host"')
         assert '"Id"' in create("admin", '"UsernsMode":"host"')
+        mount = '"Mounts":[{"Type":"bind","Source":"/etc","Target":"/h","ReadOnly":true}]'
+        for bind in ('"Binds":["/etc:/h:ro,idmap"]', mount + ',"SecurityOpt":["idmap:/h"]'):  # They read as the owner.
+            assert "no rule allows container.host-userns" in create("other", bind)
+            assert '"Id"' in create("admin", bind)
+        assert '"Id"' in create("runner", mount + ',"Binds":["/etc:/idmap:ro"]')
