@@ -76,7 +76,8 @@ def _host_config(host: HostConfig, version: ApiVersion, *, cgroup_v2: bool) -> H
     host = replace(host, mounts=mounts or host.mounts)
     if version < (1, 40) and not host.ipc_mode:
         host = replace(host, ipc_mode="shareable")
-    if version < (1, 41) and not (host.cgroupns_mode or cgroup_v2):
+    # A privileged container gets this default in every version, unless it is a sandbox.
+    if version < (1, 41) and not (host.cgroupns_mode or cgroup_v2 or host.privileged):
         host = replace(host, cgroupns_mode="host")
     if version < (1, 42):
         host = replace(host, console_size=None)

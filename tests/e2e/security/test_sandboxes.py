@@ -337,6 +337,14 @@ def test_an_exec_that_has_frozen_itself_can_be_killed(engine: Engine) -> None:
     assert inside(engine, "job", f"cat {FREEZER}/a/{state}") == [frozen]
 
 
+def test_an_old_client_can_create_one(engine: Engine) -> None:
+    """Before API 1.41, the default on v1 was the host's cgroup namespace. Other containers keep it."""
+    for name, options, mode in (("job", ["userns=auto"], "private"), ("plain", [], "private" if IS_V2 else "host")):
+        body = {"Image": "busybox", "Cmd": ["true"], "HostConfig": {"Privileged": True, "SecurityOpt": options}}
+        assert engine.request("POST", f"/v1.40/containers/create?name={name}", body)[0] == 201
+        assert engine.json(f"/containers/{name}/json")["HostConfig"]["CgroupnsMode"] == mode
+
+
 def test_what_would_give_it_the_host_is_refused(engine: Engine) -> None:
     for option in ("--cgroupns=host", "--network=host", "--pid=host", "--userns=host"):
         assert "conflicting options: userns=auto and the host's" in refusal(
