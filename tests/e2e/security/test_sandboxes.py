@@ -270,11 +270,11 @@ def test_it_is_managed_like_any_container_and_leaves_nothing(engine: Engine, tmp
     freeze = f"echo 1 > {FREEZER}/a/cgroup.freeze" if IS_V2 else f"echo FROZEN > {FREEZER}/a/freezer.state"
     script = f"""{AS_AN_ENGINE}
         mkdir -p {FREEZER}/a/b; sleep 2000 < /dev/null > /dev/null 2>&1 &
-        until grep -q 2000 /proc/$!/cmdline; do :; done
+        until grep -qx sleep /proc/$!/comm; do :; done
         echo $! > {FREEZER}/a/b/cgroup.procs; {freeze}; echo result > /result
     """
     inside(engine, "job", script)
-    assert "sleep 2000" in engine.out("top", "job")
+    assert "sleep 2000" in [row[-1] for row in engine.json("/containers/job/top")["Processes"]]
     engine.cli("cp", "job:/result", str(tmp_path))
     engine.cli("cp", str(tmp_path / "result"), "job:/copy")
     for command in (("update", "--memory=96m"), ("pause",), ("unpause",)):
