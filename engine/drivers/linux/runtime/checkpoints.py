@@ -11,7 +11,6 @@ import logging
 import math
 import os
 import shutil
-import signal
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -23,6 +22,7 @@ from engine.aggregates.values.container.checkpoint import Checkpoint
 from engine.aggregates.values.ids import ContainerID
 from engine.drivers.interfaces.storage import ContainerFolders
 from engine.drivers.linux.host import user_paths
+from engine.drivers.linux.runtime import descendants
 from engine.drivers.linux.runtime.checkpoint_copies import CheckpointCopy
 from engine.drivers.linux.runtime.driver import LinuxRuntime
 from engine.drivers.linux.storage.errors import as_driver_error
@@ -109,7 +109,7 @@ class LinuxCheckpoints:
             await trio.sleep(self._timeout_s)
             for pid in await trio.to_thread.run_sync(_runtime_pids, container_id, draft):
                 killed.set()
-                _kill_tree(pid)
+                await descendants.kill(pid)
 
     async def _in_thread(self, work: Callable[[], T], directory: str = "") -> T:
         """Run blocking work. If it touches a user's `directory`, that may be on a share that does not answer."""
@@ -139,15 +139,3 @@ def _runtime_pids(container_id: str, draft: str) -> list[int]:
                 if f"\0--image-path\0{draft}\0" in command_line and not command_line.startswith("/bin/sh\0-c\0"):
                     pids.append(int(pid))
     return pids
-
-
-def _kill_tree(pid: int) -> None:
-    children = []
-    with contextlib.suppress(OSError):
-        os.kill(pid, signal.SIGSTOP)  # so that it neither forks nor reaps
-        for thread in os.listdir(f"/proc/{pid}/task"):
-            children += Path(f"/proc/{pid}/task/{thread}/children").read_text().split()
-    for child in children:
-        _kill_tree(int(child))
-    with contextlib.suppress(OSError):
-        os.kill(pid, signal.SIGKILL)
