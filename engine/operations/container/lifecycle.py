@@ -333,6 +333,11 @@ class ContainerOperations:
         with prefixed(NEW_NAME_REFUSED, NameInUseError):
             await self._store.log.execute(*commands, cause=cause)
 
+    def network_owner(self, container_id: str) -> str:
+        """Return the id of the container whose network namespace this one uses; "" if there is no such container."""
+        state = self._store.views.containers.get(container_id)
+        return self._store.views.containers.network_owner(state) if state else ""
+
     async def update(
         self,
         state: ContainerState,

@@ -17,6 +17,8 @@ pytestmark = pytest.mark.root
 RULES = [
     {"users": ["*"], "allow": ["*"]},
     {"containers": ["trusted*"], "allow": ["volume.create"]},
+    {"containers": ["job*"], "allow": ["container.update", "container.kill", "container.egress"]},
+    {"containers": ["harness*"], "allow": ["container.set-egress"]},
 ]
 DENIED = "authorization denied: no rule allows volume.create"
 UNIDENTIFIED = "authorization denied: the client cannot be identified"
@@ -91,3 +93,22 @@ def test_root_on_the_host_is_exempt_also_with_mounts_of_its_own(engine: Engine) 
     if len(paths) == 1 and Path("/sys/fs/cgroup/memory").exists():
         pytest.skip("with cgroup v1, such a process is unidentified if it is in no cgroup")
     subprocess.run(["unshare", "--mount", tool("docker"), "volume", "create"], env=engine.environment, check=True)
+
+
+def test_a_container_changes_lists_only_with_the_right_and_never_its_own(engine: Engine) -> None:
+    """WIN-48: the rights to update and to kill containers include neither egress lists nor execs."""
+
+    def ask(client: str, request: str) -> str:
+        return run_client(engine, engine.socket, f"plain {request}", "--rm", f"--name={client}", *listed)
+
+    listed = ("--security-opt=egress=none",)
+    engine.cli("run", "-d", "--name=other", *listed, "busybox", "sleep", "1000")
+    widen = "PUT /containers/{}/egress?list=example.com:80"
+    assert "no rule allows container.set-egress" in ask("job", widen.format("job"))
+    assert "no rule allows exec.kill" in ask("job2", f"POST /exec/{engine.create_exec('other', 'true')}/kill")
+    assert "cannot change its own egress list" in ask("harness1", widen.format("harness1"))
+    sharing = ("--rm", "--name=harness2", "--network=container:other")
+    assert "its own egress list" in run_client(engine, engine.socket, f"plain {widen.format('other')}", *sharing)
+    ask("harness", widen.format("other"))
+    engine.request("POST", "/containers/other/update", {"SecurityOpt": ["egress=example.org:80"], "CpuShares": 512})
+    assert engine.json("/containers/other/egress") == {"Entries": ["example.com:80"]}

@@ -28,4 +28,5 @@ def run_client(engine: Engine, socket: Path, request: str, *options: str) -> str
     """
     mounts = (*HOST_PROGRAMS, "-v", f"{SCRIPT}:/client.py:ro", "-v", f"{socket}:/var/run/docker.sock")
     command = ("/usr/bin/python3", "-S", "/client.py", *request.split())
-    return engine.out("run", "--network=none", *mounts, *options, "busybox", *command).strip()
+    network = () if any(option.startswith("--network=") for option in options) else ("--network=none",)
+    return engine.out("run", *network, *mounts, *options, "busybox", *command).strip()

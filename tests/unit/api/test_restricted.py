@@ -35,6 +35,8 @@ from tests.unit.projections.test_events_feed import CID, Story, created
     [
         ({"allow": ["container.create"]}, "cannot allow container.create"),
         ({"allow": ["read-only", "container.exec", "build.run"]}, "cannot allow build.run, container.exec"),
+        ({"allow": ["container.*egress"]}, "cannot allow container.egress, container.set-egress"),
+        ({"allow": ["*.kill"]}, "cannot allow exec.kill"),
         ({"allow": ["*"]}, "cannot allow build.cancel"),
         ({"deny": ["volume.lits"]}, "no action matches volume.lits"),
         ({"path": "docker.sock"}, "must be absolute"),

@@ -53,7 +53,10 @@ def blueprint(containers: ContainerOperations, settings: LiveSettings) -> Bluepr
     async def set_egress(name: str) -> Response:
         if not (entries := Query.of(request).text("list")):
             raise Rejected(Reason.INVALID, "the list is missing; `none` allows nothing")
-        await containers.update(containers.find(name), None, None, cause_of(request), egress=entries)
+        state = containers.find(name)
+        if containers.network_owner(request.peer.origin.container_id) == state.container_id:
+            raise Rejected(Reason.FORBIDDEN, "a container cannot change its own egress list")
+        await containers.update(state, None, None, cause_of(request), egress=entries)
         return empty(204)
 
     return routes
