@@ -270,11 +270,11 @@ def test_it_is_managed_like_any_container_and_leaves_nothing(engine: Engine, tmp
     freeze = f"echo 1 > {FREEZER}/a/cgroup.freeze" if IS_V2 else f"echo FROZEN > {FREEZER}/a/freezer.state"
     script = f"""{AS_AN_ENGINE}
         mkdir -p {FREEZER}/a/b; sleep 2000 < /dev/null > /dev/null 2>&1 &
-        until grep -q 2000 /proc/$!/cmdline; do :; done
+        until grep -qx sleep /proc/$!/comm; do :; done
         echo $! > {FREEZER}/a/b/cgroup.procs; {freeze}; echo result > /result
     """
     inside(engine, "job", script)
-    assert "sleep 2000" in engine.out("top", "job")
+    assert "sleep 2000" in [row[-1] for row in engine.json("/containers/job/top")["Processes"]]
     engine.cli("cp", "job:/result", str(tmp_path))
     engine.cli("cp", str(tmp_path / "result"), "job:/copy")
     for command in (("update", "--memory=96m"), ("pause",), ("unpause",)):
@@ -286,6 +286,63 @@ def test_it_is_managed_like_any_container_and_leaves_nothing(engine: Engine, tmp
     inside(engine, "job", script)
     engine.cli("rm", "-f", "job")
     engine.wait_for(lambda: not cgroups_of(container_id))
+
+
+@pytest.mark.parametrize("command", [("kill",), ("restart", "-t", "0"), ("exec", "job", "touch")])
+def test_its_cgroups_are_no_work_for_the_supervisor(engine: Engine, command: tuple[str, ...]) -> None:
+    """The supervisor has one thread for all containers. It would thaw each cgroup by a write, and then remove it."""
+    count = 500
+    engine.cli("run", "-d", "--name=job", *SANDBOX, "busybox", "sh", "-c", "until rm /job; do sleep 0.1; done")
+    container_id = engine.json("/containers/job/json")["Id"]
+    inside(engine, "job", f"cd {FREEZER}; seq {count} | xargs mkdir")
+    supervisor, _ = engine.supervisor_and_copier()
+
+    def writes() -> int:
+        return int(Path(f"/proc/{supervisor}/task/{supervisor}/io").read_text().partition("syscw:")[2].split()[0])
+
+    before = writes()
+    engine.cli(*command, "job", check=command[0] != "exec")  # The exec may be killed by the exit that it causes.
+    if command[0] == "exec":
+        engine.cli("wait", "job")
+    engine.cli("rm", "-f", "job")
+    engine.wait_for(lambda: not cgroups_of(container_id))
+    assert writes() - before < count
+
+
+@pytest.mark.slow
+def test_the_number_of_its_cgroups_is_limited(engine: Engine) -> None:
+    """They take memory of the kernel that no limit covers. v2 refuses more, and on v1 the engine counts them."""
+    start(engine, "other")
+    inside(engine, "other", f"cd {FREEZER}; seq 100 | xargs mkdir")
+    start(engine, "job", "--restart=always")
+    result = engine.cli("exec", "job", "sh", "-c", f"cd {FREEZER}; seq 2001 | xargs mkdir", check=False)
+    if IS_V2:
+        assert "can't create directory" in result.stderr
+    else:
+        engine.wait_for(lambda: engine.json("/containers/job/json")["State"]["Status"] == "exited")
+        assert "because it had more than 2,000 cgroups" in " ".join(why(engine, "job").split())
+    assert engine.json("/containers/other/json")["State"]["Running"]
+
+
+def test_an_exec_that_has_frozen_itself_can_be_killed(engine: Engine) -> None:
+    """On v1 a frozen process ignores SIGKILL. The cgroup stays frozen."""
+    start(engine, "job")
+    state, frozen = ("cgroup.freeze", "1") if IS_V2 else ("freezer.state", "FROZEN")
+    script = f"cd {FREEZER}; mkdir a; echo $$ > a/cgroup.procs; sleep 2000 & echo {frozen} > a/{state}; wait"
+    exec_id = engine.create_exec("job", "sh", "-c", script)
+    engine.request("POST", f"/exec/{exec_id}/start", {"Detach": True})
+    engine.wait_for(lambda: inside(engine, "job", f"cat {FREEZER}/a/{state} || true") == [frozen])
+    assert engine.request("POST", f"/exec/{exec_id}/kill")[0] == 204
+    engine.wait_for(lambda: len(engine.json("/containers/job/top")["Processes"]) == 1)
+    assert inside(engine, "job", f"cat {FREEZER}/a/{state}") == [frozen]
+
+
+def test_an_old_client_can_create_one(engine: Engine) -> None:
+    """Before API 1.41, the default on v1 was the host's cgroup namespace. Other containers keep it."""
+    for name, options, mode in (("job", ["userns=auto"], "private"), ("plain", [], "private" if IS_V2 else "host")):
+        body = {"Image": "busybox", "Cmd": ["true"], "HostConfig": {"Privileged": True, "SecurityOpt": options}}
+        assert engine.request("POST", f"/v1.40/containers/create?name={name}", body)[0] == 201
+        assert engine.json(f"/containers/{name}/json")["HostConfig"]["CgroupnsMode"] == mode
 
 
 def test_what_would_give_it_the_host_is_refused(engine: Engine) -> None:
@@ -329,3 +386,8 @@ def test_the_hosts_user_namespace_has_a_right_of_its_own(tmp_path: Path) -> None
         assert '"Id"' in create("runner", '"Privileged":true')
         assert "no rule allows container.host-userns" in create("other", '"usernsMODE":"host"')
         assert '"Id"' in create("admin", '"UsernsMode":"host"')
+        mount = '"Mounts":[{"Type":"bind","Source":"/etc","Target":"/h","ReadOnly":true}]'
+        for bind in ('"Binds":["/etc:/h:ro,idmap"]', mount + ',"SecurityOpt":["idmap:/h"]'):  # They read as the owner.
+            assert "no rule allows container.host-userns" in create("other", bind)
+            assert '"Id"' in create("admin", bind)
+        assert '"Id"' in create("runner", mount + ',"Binds":["/etc:/idmap:ro"]')

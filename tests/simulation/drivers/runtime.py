@@ -171,6 +171,9 @@ class SimulatedRuntime:
 
         await self._ask("signal", send, may_lie=True)
 
+    async def clear(self, container_id: str) -> None:
+        """Simulated containers create no cgroups."""
+
     async def kill_exec(self, container_id: str, exec_id: str, pid: int) -> None:
         await self.signal(container_id, 9, exec_id=exec_id)
 
@@ -292,6 +295,9 @@ class SimulatedRuntime:
     async def processes(self, container_id: str) -> tuple[int, ...]:
         await trio.lowlevel.checkpoint()
         return tuple(sorted(p.pid for p in self._machine.processes.values() if p.group == container_id))
+
+    async def exceeded_cgroups_max(self, container_id: str) -> int:
+        return 0
 
     async def survivors(self, container_id: str) -> str:
         """Simulated processes never outlive SIGKILL."""
