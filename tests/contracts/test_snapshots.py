@@ -206,6 +206,6 @@ def small_disk(tmp_path: Path) -> Iterator[None]:
 
 
 async def test_an_archive_does_not_take_the_last_space_of_the_disk(small_disk: None, linux: SnapshotFiles) -> None:
-    assert await linux.unpack({".": "one"}, archive_with("file", 8 << 20)) == {".": 8 << 20}
+    assert await linux.unpack({".": "one"}, archive_with("file", 8 << 20)) == ({".": 8 << 20}, [])
     with pytest.raises(DriverError, match="no space left on device"):
         await linux.unpack({".": "two"}, archive_with("file", 16 << 20))

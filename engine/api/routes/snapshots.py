@@ -98,8 +98,8 @@ def _add_project_routes(routes: Blueprint, archives: ProjectArchives) -> None:
         query = Query.of(request)
         pairs = (folder.rpartition("=") for folder in query.all("folder"))
         places = {normalized(old): new and normalized(new) for old, _, new in pairs}
-        restored, images = await archives.import_archive(query.text("project"), places, request.body, cause_of(request))
-        return json_response({"Restored": restored, "Images": images}, 201)
+        result = await archives.import_archive(query.text("project"), places, request.body, cause_of(request))
+        return json_response(dict(zip(("Restored", "Images", "Warnings"), result, strict=True)), 201)
 
 
 def _full(reference: str) -> str:

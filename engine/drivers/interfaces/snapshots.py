@@ -77,13 +77,19 @@ class SnapshotFiles(SnapshotReader, Protocol):
         """
         ...
 
-    async def unpack(self, snapshot_ids: Mapping[str, str], archive: AsyncIterator[bytes]) -> Mapping[str, int]:
-        """Make new snapshots from a tar archive, which may be compressed. Return their sizes in bytes, by key.
+    async def unpack(
+        self, snapshot_ids: Mapping[str, str], archive: AsyncIterator[bytes], folders: Sequence[str] = ()
+    ) -> tuple[Mapping[str, int], Sequence[str]]:
+        """Make new snapshots from a tar archive, which may be compressed.
 
         Args:
             snapshot_ids: By `.` for the whole archive, or by the first two parts of the entries' names. The archive
                 must have exactly these. Those with the id "" are skipped.
             archive: Its chunks.
+            folders: The keys whose files are for the host. A device among them is refused as INVALID.
+
+        Returns:
+            The sizes in bytes, by key, and the first 100 files of `folders` that lost set-id bits or capabilities.
         """
         ...
 

@@ -16,6 +16,7 @@ import msgspec
 
 from engine.aggregates.decider import Cause
 from engine.aggregates.snapshot import CreateSnapshot, SnapshotSpec
+from engine.aggregates.values.container.compose import PROJECT_LABEL
 from engine.aggregates.values.labels import check_volume_labels
 from engine.aggregates.values.volume.folders import is_folder, overlap
 from engine.drivers.interfaces.snapshots import Progress
@@ -68,7 +69,10 @@ class ProjectArchives:
         }
         if any(state.spec.project != data for state in snapshots.values()):
             raise Rejected(Reason.CONFLICT, f"a part of the snapshot @{name} was replaced by another snapshot")
-        trees = {key: Tree(source=s.volume, labels=s.spec.labels, limit=s.spec.limit) for key, s in snapshots.items()}
+        trees = {
+            key: Tree(source=state.volume, labels=_own(state.spec.labels, project), limit=state.spec.limit)
+            for key, state in snapshots.items()
+        }
         index = Index(version=1, project=project, images=data.images, trees=trees)
         yield _entry(_INDEX, msgspec.json.format(msgspec.json.encode(index)))
         async with aclosing(self._snapshots.export(snapshots, _entry(_END, b""))) as chunks:
@@ -77,8 +81,8 @@ class ProjectArchives:
 
     async def import_archive(
         self, project: str, places: Mapping[str, str], archive: AsyncIterator[bytes], cause: Cause
-    ) -> tuple[list[str], Mapping[str, str]]:
-        """Create the volumes of an archive, and fill empty folders. Return their names, and the images.
+    ) -> tuple[list[str], Mapping[str, str], list[str]]:
+        """Create the volumes of an archive, and fill empty folders. Return their names, the images, and warnings.
 
         Args:
             project: The project that the archive must be of.
@@ -100,11 +104,12 @@ class ProjectArchives:
                 identity=(await snapshots.make_folder(target)).identity if is_folder(target) else "",
             )
             requests[key] = CreateSnapshot(reference=f"{target}@{name}", at=store.clock.now_ns(), spec=spec)
-        await snapshots.unpack(requests, rest, cause)
+        demoted = await snapshots.unpack(requests, rest, cause)
         imported = [store.views.snapshots.find(f"{target}@{name}") for target in targets.values()]
         await snapshots.restore(imported, Progress(), cause, terms=SnapshotTerms(TEMPORARY_NS))
         await snapshots.remove(imported, cause)
-        return list(targets.values()), index.images
+        warnings = [f"{path} was imported without its setuid bit, setgid bit or capabilities" for path in demoted]
+        return list(targets.values()), index.images, warnings
 
     def _targets(self, index: Index, project: str, places: Mapping[str, str]) -> dict[str, str]:
         """Return the volume or folder that each directory of the archive goes to, unless it is left out."""
@@ -116,6 +121,8 @@ class ProjectArchives:
             raise Rejected(Reason.INVALID, f"give one --folder OLD=NEW for each folder of the archive: {listed}")
         for tree in index.trees.values():
             check_volume_labels(tree.labels)
+            if tree.labels != _own(tree.labels, project):
+                raise Rejected(Reason.INVALID, f"volume {tree.source} has the label of another project")
             if not is_folder(tree.source):
                 check_snapshot_name(tree.source)
                 if self._store.views.volumes.get(tree.source) is not None:
@@ -125,6 +132,11 @@ class ProjectArchives:
         if not is_valid or not targets or any(overlap(*pair) for pair in combinations(targets.values(), 2)):
             raise Rejected(Reason.INVALID, "the import needs at least one volume or folder, and none may overlap")
         return targets
+
+
+def _own(labels: Mapping[str, str], project: str) -> dict[str, str]:
+    """Return a volume's labels without one that gives it to another project."""
+    return {key: value for key, value in labels.items() if key != PROJECT_LABEL or value == project}
 
 
 def _entry(name: str, content: bytes) -> bytes:

@@ -289,10 +289,10 @@ class SnapshotOperations:
 
     async def unpack(
         self, requests: Mapping[str, CreateSnapshot | None], archive: AsyncIterator[bytes], cause: Cause
-    ) -> None:
-        """Make snapshots from the directories of a tar archive, all or none. Those without a request are skipped."""
+    ) -> Sequence[str]:
+        """Make snapshots from the requested directories of an archive, all or none. Return files that lost rights."""
         async with self._begun(list(filter(None, requests.values())), cause):
-            await self._reactor.unpack(requests, archive, cause)
+            return await self._reactor.unpack(requests, archive, cause)
 
     async def make_folder(self, path: str) -> Folder:
         """Return an empty folder that can have snapshots. A missing one is created."""

@@ -21,7 +21,7 @@ from engine.aggregates.snapshot import (
     SnapshotStatus,
     volume_of,
 )
-from engine.aggregates.values.volume.folders import Folder
+from engine.aggregates.values.volume.folders import Folder, is_folder
 from engine.aggregates.volume import VolumeState
 from engine.drivers.interfaces.snapshots import Progress, SnapshotFiles, TreeCopy
 from engine.eventlog.store import StateStore, follow_states
@@ -90,16 +90,18 @@ class SnapshotReactor:
 
     async def unpack(
         self, requests: Mapping[str, CreateSnapshot | None], archive: AsyncIterator[bytes], cause: Cause
-    ) -> None:
-        """Give requested snapshots their directories of a tar archive, and record them as complete."""
+    ) -> Sequence[str]:
+        """Complete requested snapshots with their directories of a tar archive. Return the files that lost rights."""
         ids = {name: request.spec.snapshot_id if request else "" for name, request in requests.items()}
-        sizes = await self._files.unpack(ids, archive)
+        folders = [name for name, request in requests.items() if request and is_folder(request.reference)]
+        sizes, demoted = await self._files.unpack(ids, archive, folders)
         reports = (
             ReportSnapshotCreated(reference=request.reference, size_bytes=sizes[name])
             for name, request in requests.items()
             if request
         )
         await self._store.log.execute(*reports, cause=cause)
+        return demoted
 
     async def make_folder(self, path: str) -> Folder:
         return await self._files.make_folder(path)

@@ -6,6 +6,7 @@ import io
 import json
 import os
 import random
+import stat
 import subprocess
 import tarfile
 from pathlib import Path
@@ -113,3 +114,59 @@ def test_an_import_writes_only_a_whole_archive_and_only_where_it_is_told(engine:
     engine.request("DELETE", "/snapshots/data@one")
     assert "no such snapshot: data@one" in refusal(engine, "GET", "/snapshots/export?project=shop&name=one")
     settled_without_leaks(engine, besides=TRASH)
+
+
+def archive_of(trees: dict[str, object], *entries: tuple[str, bytes, int, dict[str, str]]) -> bytes:
+    """Return an archive of the project `shop`. An entry has its name, type, mode and PAX headers."""
+    index = json.dumps({"version": 1, "project": "shop", "images": {}, "trees": trees}).encode()
+    with tarfile.open(fileobj=(archive := io.BytesIO()), mode="w") as tar:
+        header = tarfile.TarInfo("project.json")
+        header.size = len(index)
+        tar.addfile(header, io.BytesIO(index))
+        for name, *fields in (*entries, ("end", tarfile.REGTYPE, 0o644, {})):
+            header = tarfile.TarInfo(name)
+            header.type, header.mode, header.pax_headers = fields
+            tar.addfile(header)
+    return archive.getvalue()
+
+
+@pytest.mark.parametrize("key", ["folders/1", "volumes/disguised"])
+def test_an_archive_plants_no_privileges_on_the_host(engine: Engine, tmp_path: Path, key: str) -> None:
+    trees, target = {key: {"source": "/old"}}, tmp_path / "target"
+    capability = {"SCHILY.xattr.security.capability": "\1\0\0\2" + "\2".ljust(16, "\0"), "SCHILY.xattr.user.a": "b"}
+    entries = [
+        (key, tarfile.DIRTYPE, 0o2775, {}),
+        (f"{key}/sh", tarfile.REGTYPE, 0o6755, {}),
+        (f"{key}/ping", tarfile.REGTYPE, 0o755, capability),
+    ]
+    for kind in (tarfile.BLKTYPE, tarfile.CHRTYPE):
+        archive = archive_of(trees, *entries, (f"{key}/disk", kind, 0o666, {}))
+        message = refusal(engine, "POST", f"/snapshots/import?project=shop&folder=/old={target}", archive)
+        assert f"{key}/disk is a device" in message
+        assert (list(target.glob("*")), engine.json("/snapshots")) == ([], [])
+
+    (tmp_path / "shop.tar").write_bytes(archive_of(trees, *entries))
+    options = ("-i", str(tmp_path / "shop.tar"), "--project", "shop", "--folder", f"/old={target}")
+    warnings = engine.cli("snapshot", "import", *options).stderr
+    assert f"{key}/sh " in warnings and f"{key}/ping " in warnings
+    assert [stat.S_IMODE(path.stat().st_mode) for path in (target, target / "sh")] == [0o2775, 0o755]
+    assert [name for name in os.listxattr(target / "ping") if name != "security.selinux"] == ["user.a"]
+
+
+def test_an_archive_creates_no_volume_for_another_project(engine: Engine) -> None:
+    route, foreign = "/snapshots/import?project=shop", {"com.docker.compose.project": "bank"}
+    trees = {"volumes/bank_db": {"source": "bank_db", "labels": foreign}}
+    archive = archive_of(trees, ("volumes/bank_db", tarfile.DIRTYPE, 0o755, {}))
+    assert "volume bank_db has the label of another project" in refusal(engine, "POST", route, archive)
+    assert engine.json("/volumes")["Volumes"] == []
+
+    engine.post("/volumes/create", {"Name": "bank_db", "Labels": foreign | {"note": "kept"}})
+    labels = {f"com.docker.compose.{key}": "shop" for key in ("project", "service", "config-hash")}
+    body = {"Image": "busybox", "Labels": labels, "HostConfig": {"Binds": ["bank_db:/data"]}}
+    engine.post("/containers/create?name=db", body)
+    engine.cli("snapshot", "create", "--project", "shop", "--name", "one")
+    archive = engine.request("GET", "/snapshots/export?project=shop&name=one")[1]
+    engine.request("DELETE", "/containers/db")
+    engine.request("DELETE", "/volumes/bank_db")
+    assert engine.request("POST", route, archive)[0] == 201, "a project's own backup may have an external volume"
+    assert engine.json("/volumes/bank_db")["Labels"] == {"note": "kept"}

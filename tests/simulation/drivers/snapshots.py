@@ -32,12 +32,14 @@ class SimulatedSnapshotFiles(Part):
                 await self.perform("copy changes", lambda: None, writes=True)
         return [sizes[copy.snapshot_id] for copy in copies]
 
-    async def unpack(self, snapshot_ids: Mapping[str, str], archive: AsyncIterator[bytes]) -> Mapping[str, int]:
+    async def unpack(
+        self, snapshot_ids: Mapping[str, str], archive: AsyncIterator[bytes], folders: Sequence[str] = ()
+    ) -> tuple[Mapping[str, int], Sequence[str]]:
         async for _ in archive:
             pass
         new = list(filter(None, snapshot_ids.values()))
         await self.perform("unpack snapshot", lambda: self.machine.snapshots.update(new), writes=True)
-        return dict.fromkeys(snapshot_ids, 0)
+        return dict.fromkeys(snapshot_ids, 0), []
 
     async def archive(self, snapshot_ids: Mapping[str, str]) -> AsyncGenerator[bytes, None]:
         await self.perform("archive snapshot", lambda: list(map(self._require, snapshot_ids.values())))

@@ -41,7 +41,7 @@ from engine.drivers.linux.storage.workers import (
     Workers,
     new_output_file,
 )
-from engine.drivers.linux.volume import folders
+from engine.drivers.linux.volume.folders import find_folder, make_folder
 from engine.drivers.linux.volume.local import make_directories
 
 RESERVE_BYTES = 64 << 20
@@ -80,11 +80,11 @@ class LinuxSnapshotFiles:
 
     async def find_folder(self, path: str) -> Folder:
         with as_driver_error("cannot open folder"):
-            return await user_paths.access(path, functools.partial(folders.find_folder, path, self._roots))
+            return await user_paths.access(path, functools.partial(find_folder, path, self._roots))
 
     async def make_folder(self, path: str) -> Folder:
         with as_driver_error("cannot create folder"):
-            return await user_paths.access(path, functools.partial(folders.make_folder, path, self._roots))
+            return await user_paths.access(path, functools.partial(make_folder, path, self._roots))
 
     async def real_path(self, path: str) -> str:
         return await user_paths.access(path, functools.partial(os.path.realpath, path))
@@ -115,13 +115,15 @@ class LinuxSnapshotFiles:
                         await worker.ready(on_progress)
                 return await worker.outcome(on_progress, on_found)
 
-    async def unpack(self, snapshot_ids: Mapping[str, str], archive: AsyncIterator[bytes]) -> Mapping[str, int]:
+    async def unpack(
+        self, snapshot_ids: Mapping[str, str], archive: AsyncIterator[bytes], folders: Sequence[str] = ()
+    ) -> tuple[Mapping[str, int], Sequence[str]]:
         with contextlib.ExitStack() as stack:
             trees: dict[str, Mounted | None] = dict.fromkeys(snapshot_ids)
             for name in filter(snapshot_ids.get, snapshot_ids):
                 path = stack.enter_context(self._new(snapshot_ids[name]))
                 trees[name] = Bind(path, writable=True, id_map=encode_id_map(self._id_map))
-            call = UNPACK_VOLUME(trees=trees, reserve_bytes=RESERVE_BYTES)
+            call = UNPACK_VOLUME(trees=trees, folders=list(folders), reserve_bytes=RESERVE_BYTES)
             async with self._workers.start(call, stdin=PIPE) as worker:
                 await worker.feed(archive)
                 return await worker.outcome()

@@ -502,10 +502,12 @@ class UnpackVolumeFields(TypedDict, Generic[Tree]):
 
     Attributes:
         trees: As for `SnapshotFiles.unpack`, with an empty directory for each snapshot.
+        folders: The trees that are for folders of the host.
         reserve_bytes: The disk space that must stay free.
     """
 
     trees: dict[str, Tree | None]
+    folders: list[str]
     reserve_bytes: int
 
 

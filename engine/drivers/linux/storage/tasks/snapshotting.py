@@ -5,6 +5,7 @@ from __future__ import annotations
 import io
 import json
 import os
+import stat
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
 from itertools import groupby
@@ -13,7 +14,7 @@ from typing import BinaryIO
 from engine.drivers.linux import libc
 from engine.drivers.linux.sandbox.protocol import SCRATCH, TaskError, report
 from engine.drivers.linux.storage.tar.decompress import CompressionError, decompressed
-from engine.drivers.linux.storage.tar.reader import LINK, Entry, TarError, TarReader
+from engine.drivers.linux.storage.tar.reader import BLOCK_DEVICE, CHARACTER, DIRECTORY, LINK, Entry, TarError, TarReader
 from engine.drivers.linux.storage.tar.unpack import Rules, Unpacker, UnpackError
 from engine.drivers.linux.storage.tar.writer import ExactWriter
 from engine.drivers.linux.storage.tasks.fields import (
@@ -26,6 +27,8 @@ from engine.drivers.linux.storage.tree.mirroring import Mirror, check_depth, ope
 from engine.drivers.linux.storage.tree.reverting import Reversion
 
 _PROGRESS_STEP_BYTES = 8 << 20
+_NAMED_FILES_MAX = 100
+_NAME_BYTES_MAX = 300
 
 
 def copy_volumes(fields: CopyVolumesFields[str]) -> list[int]:
@@ -111,9 +114,9 @@ def archive_volumes(fields: ArchiveVolumesFields[str]) -> None:
         writer.flush()
 
 
-def unpack_volumes(fields: UnpackVolumeFields[str]) -> dict[str, int]:
-    """Unpack the tar on stdin, sync the trees, and return the size of the files in each, in bytes."""
-    trees, sizes = fields["trees"], dict[str, int]()
+def unpack_volumes(fields: UnpackVolumeFields[str]) -> tuple[dict[str, int], list[str]]:
+    """Unpack the tar on stdin, and sync the trees. The result is that of `SnapshotFiles.unpack`."""
+    trees, sizes, demoted = fields["trees"], dict[str, int](), list[str]()
     disk = next(filter(None, trees.values()))
     try:
         reader = TarReader(_while_there_is_room(decompressed(io.FileIO(0, closefd=False)), disk, fields))
@@ -124,7 +127,8 @@ def unpack_volumes(fields: UnpackVolumeFields[str]) -> dict[str, int]:
             if directory := trees[name]:
                 with opened(directory) as root:
                     unpacker = Unpacker(root, Rules(layer=False, exact=True))
-                    unpacker.apply(reader, _relative(entries, name))
+                    allowed = _unprivileged(entries, demoted) if name in fields["folders"] else entries  # noqa: B031
+                    unpacker.apply(reader, _relative(allowed, name))
                 check_depth(directory)
                 sizes[name] = unpacker.size
         reader.drain()
@@ -133,7 +137,20 @@ def unpack_volumes(fields: UnpackVolumeFields[str]) -> dict[str, int]:
     if len(sizes) < len(trees):
         raise TaskError("invalid", "the archive was cut off" if sizes else "the archive is empty")
     libc.syncfs(disk)
-    return sizes
+    return sizes, demoted
+
+
+def _unprivileged(entries: Iterable[Entry], demoted: list[str]) -> Iterator[Entry]:
+    """Refuse devices, and take from files what would give a user of the host more rights. List the first of those."""
+    for entry in entries:
+        name = entry.name[:_NAME_BYTES_MAX].decode(errors="replace")
+        if entry.kind in (BLOCK_DEVICE, CHARACTER):
+            raise TaskError("invalid", f"{name} is a device, which an import does not create in a folder")
+        bits = 0 if entry.kind == DIRECTORY else entry.mode & (stat.S_ISUID | stat.S_ISGID)
+        entry.mode ^= bits
+        if ((entry.xattrs or {}).pop(b"security.capability", None) or bits) and len(demoted) < _NAMED_FILES_MAX:
+            demoted.append(name)
+        yield entry
 
 
 def _tree_of(name: bytes) -> str:
