@@ -5,7 +5,8 @@ that the snapshot is left with what the volume had before. Until the swap is req
 Afterwards the swap is always completed. Snapshots that belong together change in one transaction.
 
 A folder cannot be swapped in one step. Its present files are copied to the snapshot while it is held, and the swap then
-overwrites it from the source, as often as it takes.
+overwrites it from the source, also after a crash. After a failure somebody may repair it by hand, so it is not
+overwritten again. It stays held until a user gives the restore up or asks for another one.
 """
 
 from __future__ import annotations
@@ -122,10 +123,11 @@ class ReportSnapshotSwapped(SnapshotCommand, frozen=True, kw_only=True):
 
 
 class ReportSwapFailed(SnapshotCommand, frozen=True, kw_only=True):
-    """A folder could not be overwritten. With `give_up`, it stays as it is."""
-
     error: str
-    give_up: bool
+
+
+class AbandonSwap(SnapshotCommand, frozen=True, kw_only=True):
+    """Release the folder of a failed restore. Does nothing to other snapshots."""
 
 
 class RemoveSnapshot(SnapshotCommand, frozen=True, kw_only=True):
@@ -184,14 +186,14 @@ class SnapshotSwapped(Event, frozen=True, kw_only=True):
 
 
 class SnapshotSwapFailed(Event, frozen=True, kw_only=True):
-    """The folder may be half restored. The engine tries again, and until it succeeds no container starts on it."""
+    """The folder may be half restored. No container starts on it, and the snapshot has its former files."""
 
     NAME: ClassVar[str] = "snapshot.swap_failed"
     error: str
 
 
 class SnapshotSwapAbandoned(Event, frozen=True, kw_only=True):
-    """A user has removed the source of a restore that keeps failing. The snapshot has the folder's former files."""
+    """A failed restore no longer holds its folder, because its source was removed or another restore has begun."""
 
     NAME: ClassVar[str] = "snapshot.swap_abandoned"
 
@@ -227,6 +229,7 @@ SnapshotCommands = (
     | SwapSnapshotBack
     | ReportSnapshotSwapped
     | ReportSwapFailed
+    | AbandonSwap
     | RemoveSnapshot
     | ReportSnapshotRemoved
 )
@@ -256,8 +259,8 @@ TRANSITIONS: dict[tuple[SnapshotStatus, type[Event]], tuple[SnapshotStatus, str]
     (S.COPYING, SnapshotSwapRequested): (S.SWAPPING, "user"),
     (S.READY, SnapshotSwapRequested): (S.SWAPPING, "rollback workflow"),
     (S.SWAPPING, SnapshotSwapped): (S.READY, "snapshots reactor"),
-    (S.SWAPPING, SnapshotSwapFailed): (S.SWAPPING, "snapshots reactor"),
-    (S.SWAPPING, SnapshotSwapAbandoned): (S.READY, "snapshots reactor"),
+    (S.SWAPPING, SnapshotSwapFailed): (S.READY, "snapshots reactor"),
+    (S.READY, SnapshotSwapAbandoned): (S.READY, "user"),
     (S.READY, SnapshotRemoveRequested): (S.REMOVING, "user"),
     (S.REMOVING, SnapshotRemoved): (S.ABSENT, "snapshots reactor"),
 }
@@ -270,7 +273,7 @@ class SnapshotState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         reference: `VOLUME@NAME`.
         taken_at: The moment that its files show, in ns.
         paused: The containers to unpause when the source is released.
-        error: Why the restore of a folder is incomplete, or "".
+        error: Why the restore of a folder has failed, or "".
     """
 
     reference: str
@@ -282,6 +285,12 @@ class SnapshotState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     keep: bool = True
     is_swapped_back: bool = False
     error: str = ""
+    is_abandoned: bool = False
+
+    @property
+    def is_stuck(self) -> bool:
+        """Whether it is a failed restore that still holds its folder."""
+        return self.status is S.READY and bool(self.error) and not self.is_abandoned
 
     @property
     def expires_at(self) -> int | None:
@@ -303,7 +312,7 @@ class SnapshotState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     def held_volume(self) -> str:
         """The volume or folder on which no container may start now, or ""."""
         source = self.volume if self.folder else self.spec.source
-        return {S.HOLDING: source, S.SWAPPING: self.volume}.get(self.status, "")
+        return self.volume if self.is_stuck else {S.HOLDING: source, S.SWAPPING: self.volume}.get(self.status, "")
 
 
 def initial(key: str) -> SnapshotState:
@@ -331,9 +340,9 @@ def evolve(state: SnapshotState, event: SnapshotEvent) -> SnapshotState:
             return initial(state.reference)
         case SnapshotSwapFailed():
             return replace(state, error=event.error)
-        case SnapshotSwapped():
-            return replace(state, error="")
-        case SnapshotFailed() | SnapshotSwapAbandoned() | SnapshotRemoveRequested():
+        case SnapshotSwapAbandoned():
+            return replace(state, is_abandoned=True)
+        case SnapshotFailed() | SnapshotSwapped() | SnapshotRemoveRequested():
             return state
         case _:
             assert_never(event)
@@ -367,10 +376,9 @@ def decide(state: SnapshotState, command: SnapshotCommands) -> tuple[Event, ...]
                 return ()
             return (SnapshotSwapped(),) if state.keep else (SnapshotSwapped(), SnapshotRemoveRequested())
         case ReportSwapFailed():
-            if state.status is not S.SWAPPING:
-                return ()
-            failures = () if state.error else (SnapshotSwapFailed(error=command.error),)
-            return (*failures, SnapshotSwapAbandoned()) if command.give_up else failures
+            return (SnapshotSwapFailed(error=command.error),) if state.status is S.SWAPPING else ()
+        case AbandonSwap():
+            return (SnapshotSwapAbandoned(),) if state.is_stuck else ()
         case RemoveSnapshot():
             if state.status is not S.READY:
                 raise no_such_snapshot(state.reference)

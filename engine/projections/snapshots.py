@@ -26,9 +26,14 @@ class Snapshots(States[SnapshotState]):
         else:
             self._holding.pop(key, None)
 
-    def holding(self, volumes: Collection[str]) -> SnapshotState | None:
+    def holding(self, volumes: Collection[str], *, with_stuck: bool = True) -> SnapshotState | None:
         """Return a snapshot that keeps containers from starting on one of these volumes or folders."""
-        return next((s for s in self._holding.values() if any(overlap(s.held_volume, name) for name in volumes)), None)
+        states = (state for state in self._holding.values() if with_stuck or not state.is_stuck)
+        return next((state for state in states if any(overlap(state.held_volume, name) for name in volumes)), None)
+
+    def stuck(self) -> list[SnapshotState]:
+        """Return the failed restores that hold their folders."""
+        return [state for state in self._holding.values() if state.is_stuck]
 
     def ready(self, reference: str) -> SnapshotState | None:
         state = self.get(reference)

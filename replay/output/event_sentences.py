@@ -248,9 +248,9 @@ def _own_sentence(event: Event) -> str:
         case snapshot.SnapshotSwapped():
             return "exchanged its files with the volume"
         case snapshot.SnapshotSwapFailed():
-            return f"cannot overwrite its folder yet: {event.error}"
+            return f"could not overwrite its folder: {event.error}"
         case snapshot.SnapshotSwapAbandoned():
-            return "leaves its folder half restored"
+            return "no longer keeps containers from starting on its folder"
         # Deployments
         case deployment.DeploymentBegan(deployment=new):
             return f"deployment {new.number} began"

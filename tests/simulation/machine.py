@@ -170,6 +170,8 @@ class Machine:
         self.snapshots: set[str] = set()
         self.folder_identities: dict[str, str] = {}
         """The bind folders that a test has replaced, by path."""
+        self.failing_restores = 0
+        """How many of the next restores of folders fail halfway."""
         self.swapped: set[str] = set()
         """The snapshots whose files were exchanged with those of a volume."""
         self.volumes: dict[str, bool] = {}

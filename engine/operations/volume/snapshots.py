@@ -18,6 +18,7 @@ import trio
 from engine.aggregates.catalog import SNAPSHOT, VOLUME
 from engine.aggregates.decider import Cause, Command
 from engine.aggregates.snapshot import (
+    AbandonSwap,
     CreateSnapshot,
     ProjectData,
     RemoveSnapshot,
@@ -33,7 +34,7 @@ from engine.aggregates.snapshot import (
 )
 from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.values.volume.drivers import LOCAL
-from engine.aggregates.values.volume.folders import Folder, is_folder, overlap
+from engine.aggregates.values.volume.folders import Folder, is_folder, is_within, overlap
 from engine.aggregates.volume import CreateVolume, VolumeState, VolumeStatus
 from engine.drivers.interfaces.snapshots import Progress, SnapshotReader
 from engine.drivers.interfaces.volume import VolumeReader
@@ -78,7 +79,7 @@ _MANUAL = SnapshotTerms()
 class SnapshotOperations:
     """The life cycle of snapshots. Methods raise Rejected and DriverError, and have then changed nothing.
 
-    The exception is a folder that cannot be overwritten: its restore stays open, and the error says so.
+    The exception is a folder that cannot be overwritten: it stays held, and the error says so.
     """
 
     def __init__(
@@ -222,8 +223,10 @@ class SnapshotOperations:
                 self._check_unused(names)
                 new_volumes = [self.volume_for(snapshot) for snapshot in sources if snapshot.volume not in volumes]
                 releases = [ReportSourceReleased(reference=request.reference) for request in of_folders]
-                await self._swap(requests, new_volumes, sizes, cause, *releases, *terms.commands())
-            await self._wait_for_swaps(requests)
+                repaired = (s for s in store.views.snapshots.stuck() if any(is_within(s.volume, n) for n in names))
+                abandons = [AbandonSwap(reference=each.reference) for each in repaired]
+                await self._swap(requests, new_volumes, sizes, cause, *releases, *abandons, *terms.commands())
+            await self._wait_for_swaps(request.reference for request in requests)
         return {name: f"{name}@{keep_as}" for name in names if name in volumes or is_folder(name)}
 
     async def swap_back(self, references: Sequence[str], cause: Cause) -> None:
@@ -237,6 +240,7 @@ class SnapshotOperations:
             await self._wait_while(replaced, set(SnapshotStatus) - {SnapshotStatus.ABSENT, SnapshotStatus.READY})
             if not any(map(store.views.snapshots.ready, replaced)):
                 await self.restore(folders, Progress(), cause, keep_as=keep_as, terms=terms)
+            await self._wait_for_swaps(replaced)  # Those of an earlier call may have failed.
         sizes = await self._volumes.usages([snapshot.volume for snapshot in snapshots])
         self._check_unused(snapshot.volume for snapshot in snapshots if not snapshot.is_swapped_back)
         commands = [
@@ -261,7 +265,7 @@ class SnapshotOperations:
             await self._reactor.copy([request], [source], Progress(), cause, with_limits=True)
             self._check_sources([source])
             await self._swap([request], [volume], {}, cause)
-            await self._wait_for_swaps([request])
+            await self._wait_for_swaps([reference])
 
     async def export(self, snapshots: Mapping[str, SnapshotState], last: bytes = b"") -> AsyncGenerator[bytes, None]:
         """Yield a tar archive, with each snapshot as the directory that its key names, and then the entry `last`.
@@ -301,7 +305,10 @@ class SnapshotOperations:
     async def remove(self, snapshots: Sequence[SnapshotState], cause: Cause, *first: Command) -> None:
         """Remove snapshots in one transaction with the commands `first`, and wait until their names are free."""
         commands = [RemoveSnapshot(reference=snapshot.reference) for snapshot in snapshots]
-        await self._store.log.execute(*first, *commands, cause=cause)
+        references = {snapshot.reference for snapshot in snapshots}
+        given_up = (each for each in self._store.views.snapshots.stuck() if each.spec.source in references)
+        abandons = [AbandonSwap(reference=each.reference) for each in given_up]
+        await self._store.log.execute(*first, *abandons, *commands, cause=cause)
         await self._wait_while((command.key for command in commands), _ENDING)
 
     def new_name(self, prefix: str, volumes: Collection[str]) -> str:
@@ -409,12 +416,11 @@ class SnapshotOperations:
             )
         await store.log.execute(*commands, cause=cause)
 
-    async def _wait_for_swaps(self, requests: Iterable[CreateSnapshot]) -> None:
-        def has_ended(state: SnapshotState) -> bool:
-            return state.status is not SnapshotStatus.SWAPPING or bool(state.error)
-
-        for request in requests:
-            check_restored(await self._store.pump.until(SNAPSHOT, request.key, has_ended))
+    async def _wait_for_swaps(self, references: Iterable[str]) -> None:
+        for key in references:
+            check_restored(
+                await self._store.pump.until(SNAPSHOT, key, lambda s: s.status is not SnapshotStatus.SWAPPING)
+            )
 
     async def _wait_while(self, references: Iterable[str], statuses: Collection[SnapshotStatus]) -> None:
         for reference in references:

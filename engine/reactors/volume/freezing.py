@@ -81,7 +81,7 @@ class Freezer:
     async def holding(self, restores: Sequence[CreateSnapshot], cause: Cause) -> AsyncIterator[None]:
         """Let no container start on the folders of these restores. The caller releases them with the swap, or fails."""
         async with self._lock if restores else nullcontext():
-            await wait_for_snapshots(self._store, [volume_of(each.reference) for each in restores])
+            await wait_for_snapshots(self._store, [volume_of(each.reference) for each in restores], with_stuck=False)
             now_ns = self._store.clock.now_ns()
             holds = (HoldSource(reference=each.reference, at=now_ns, paused=()) for each in restores)
             await self._store.log.execute(*holds, cause=cause)
@@ -115,13 +115,13 @@ def _is_busy(state: ContainerState) -> bool:
     return state.starting or state.status in _CHANGING or (state.alive and state.status is Status.REMOVING)
 
 
-async def wait_for_snapshots(store: StateStore, volumes: Collection[str]) -> None:
+async def wait_for_snapshots(store: StateStore, volumes: Collection[str], *, with_stuck: bool = True) -> None:
     """Wait until none of the volumes or folders is in the last step of a snapshot, or is being given the files of one.
 
     Raises:
-        DriverError: The restore of a folder has failed, and is still incomplete.
+        DriverError: The restore of a folder has failed and still holds it; only `with_stuck`.
     """
-    while (snapshot := store.views.snapshots.holding(volumes)) is not None:
+    while (snapshot := store.views.snapshots.holding(volumes, with_stuck=with_stuck)) is not None:
         check_restored(snapshot)
         await store.pump.until(SNAPSHOT, snapshot.reference, lambda state: bool(state.error) or not state.held_volume)
 
@@ -129,9 +129,12 @@ async def wait_for_snapshots(store: StateStore, volumes: Collection[str]) -> Non
 def check_restored(state: SnapshotState) -> None:
     """Raise DriverError if the restore of a folder has failed."""
     if state.error:
-        remedy = f"the engine keeps trying, until `docker snapshot rm {state.spec.source}` gives it up"
-        message = f"the restore of {state.volume} is incomplete: {state.error}; {remedy}"
-        raise DriverError("restore folder", f"{message}; the former data is in {state.reference}", retriable=True)
+        message = f"the restore of {state.volume} is incomplete: {state.error}"
+        remedy = (
+            f"use `docker snapshot restore` with {state.spec.source} to try again, or with {state.reference} for the "
+            "former data; to keep the folder as it is, remove one of the two"
+        )
+        raise DriverError("restore folder", f"{message}; {remedy}", retriable=True)
 
 
 def users_of(store: StateStore, volumes: Iterable[str]) -> list[tuple[str, ContainerState]]:

@@ -141,13 +141,11 @@ class SnapshotReactor:
         try:
             await self._files.restore_folder(log.state(SNAPSHOT, state.spec.source).spec.snapshot_id, folder)
         except DriverError as error:
-            has_failed_before = bool(log.state(SNAPSHOT, state.reference).error)
-            give_up = has_failed_before and log.state(SNAPSHOT, state.spec.source).status is SnapshotStatus.REMOVING
-            await log.execute(
-                ReportSwapFailed(reference=state.reference, error=error.message, give_up=give_up), cause=cause
-            )
-            raise DriverError(error.operation, error.message, retriable=True) from error
-        await log.execute(ReportSnapshotSwapped(reference=state.reference), cause=cause)
+            # Unless the failure is recorded, the step is repeated, and overwrites what has been repaired meanwhile.
+            failure = ReportSwapFailed(reference=state.reference, error=error.message)
+            await self._store.report_with_retry(NAME, cause.correlation, failure)
+        else:
+            await log.execute(ReportSnapshotSwapped(reference=state.reference), cause=cause)
 
 
 def _step_of(state: SnapshotState) -> tuple[str, SnapshotStatus, bool]:

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from engine.lib.concurrency.keyed_tasks import RETRY_S_MAX
 from tests.e2e.volume.test_snapshots import COUNTING, data_of, plugins, refusal
 from tests.support.audit import TRASH, settled_without_leaks
 from tests.support.engine import Engine
@@ -85,7 +84,9 @@ def test_what_is_refused(engine: Engine, config: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("gives_up", [False, True])
-def test_no_container_starts_on_a_half_restored_folder(engine: Engine, config: Path, gives_up: bool) -> None:
+def test_a_failed_restore_holds_the_folder_and_waits_for_a_request(
+    engine: Engine, config: Path, gives_up: bool
+) -> None:
     (config / "page").write_text("old")
     engine.cli("create", "--name", "wiki", "-v", f"{config}:/config", "busybox", "cat", "/config/page")
     engine.cli("snapshot", "create", "--name", "one", str(config))
@@ -93,15 +94,21 @@ def test_no_container_starts_on_a_half_restored_folder(engine: Engine, config: P
     subprocess.run(["chattr", "+i", config / "page"], check=True)
     try:
         assert "is incomplete" in refusal(engine, "POST", "/snapshots/restore?snapshot=@one")
-        engine.kill()
-        engine.start()
-        assert "is incomplete" in engine.cli("start", "wiki", check=False).stderr
-        if gives_up:
-            engine.cli("snapshot", "rm", f"{config}@one")
+        assert "is incomplete" in refusal(engine, "POST", "/snapshots/restore?snapshot=@one")
     finally:
         subprocess.run(["chattr", "-i", config / "page"], check=True)
-    engine.wait_for(lambda: any(row["Name"].startswith("before-restore-") for row in engine.json("/snapshots")))
-    assert engine.out("start", "-a", "wiki") == ("new" if gives_up else "old")
+    (config / "page").write_text("repaired")
+    engine.kill()
+    engine.start()
+    assert "is incomplete" in engine.cli("start", "wiki", check=False).stderr
+    if gives_up:
+        engine.cli("snapshot", "rm", f"{config}@one")
+    else:
+        restored = result_of(engine, "/snapshots/restore?snapshot=@one")["aux"]
+        assert engine.out("start", "-a", "wiki") == "old"
+        assert isinstance(restored, list)
+        engine.cli("snapshot", "restore", restored[0]["FormerData"])
+    assert engine.out("start", "-a", "wiki") == "repaired"
 
 
 @pytest.mark.slow
@@ -125,7 +132,7 @@ def test_a_hostile_container_reaches_nothing_outside_the_folder(engine: Engine, 
         engine.wait_for((config.parent / "started").exists)
         for _ in range(20):  # Any of these may fail.
             result_of(engine, f"/snapshots/create?of={config}")
-        for _ in range(10):  # One that fails halfway is repeated in the background.
+        for _ in range(10):
             result_of(engine, f"/snapshots/restore?snapshot={config}@clean")
         engine.cli("rm", "-f", "hostile")
     finally:
@@ -133,7 +140,7 @@ def test_a_hostile_container_reaches_nothing_outside_the_folder(engine: Engine, 
     if config.with_name("real").exists():
         config.unlink(missing_ok=True)
         config.with_name("real").rename(config)
-    engine.wait_for(lambda: "aux" in result_of(engine, f"/snapshots/restore?snapshot={config}@clean"), 2 * RETRY_S_MAX)
+    assert "aux" in result_of(engine, f"/snapshots/restore?snapshot={config}@clean")
 
     assert describe_tree(config) == clean
     assert describe_tree(outside) == before

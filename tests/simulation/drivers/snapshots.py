@@ -10,6 +10,8 @@ from engine.drivers.interfaces.snapshots import Freeze, Progress, TreeCopy
 from engine.lib.errors import DriverError, ErrorKind
 from tests.simulation.drivers.storage import Part
 
+HALF_RESTORED = 555
+
 
 class SimulatedSnapshotFiles(Part):
     async def copy(self, copies: Sequence[TreeCopy], progress: Progress, freeze: Freeze | None = None) -> Sequence[int]:
@@ -63,6 +65,10 @@ class SimulatedSnapshotFiles(Part):
             self._require(snapshot_id)
             if self.machine.folder_identities.get(folder.name, "1") != folder.identity:
                 raise DriverError("restore folder", "the folder was replaced by another one", kind=ErrorKind.INVALID)
+            if self.machine.failing_restores:
+                self.machine.failing_restores -= 1
+                self.machine.file_bytes[folder.name] = HALF_RESTORED
+                raise DriverError("restore folder", "operation not permitted")
             self.machine.file_bytes[folder.name] = self.machine.file_bytes.get(snapshot_id, 0)
 
         await self.perform("restore folder", overwrite)

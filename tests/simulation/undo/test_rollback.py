@@ -28,9 +28,9 @@ def tell(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[..., None]
     """Play a story that begins with a good version 1, which has taken orders."""
     monkeypatch.setattr("tests.simulation.faults.SimulatedClock.set_by_ns", 0)
 
-    def tell(story: Story, *, is_marked: bool = True, **settings: Any) -> None:
+    def tell(story: Story, *, is_marked: bool = True, has_folder: bool = False, **settings: Any) -> None:
         async def main(world: World) -> None:
-            shop = Shop(world)
+            shop = Shop(world, has_folder=has_folder)
             if not is_marked:
                 shop.volume_labels.clear()
             await shop.up(ComposeFile())

@@ -1,0 +1,47 @@
+"""What follows when a folder cannot be overwritten (docs/guides/snapshots.md)."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+import trio
+
+from tests.simulation.drivers.snapshots import HALF_RESTORED
+from tests.simulation.undo.shop import Shop
+from tests.simulation.undo.test_rollback import DAY_S, ORDERS, roll_back, running, snapshot_sizes, tell
+from tests.support.rollback.machine import DAMAGED, ComposeFile
+
+__all__ = ["tell"]
+
+REPAIRED = 7
+
+
+def test_a_rollback_whose_restore_fails_returns_to_the_former_state(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.up(ComposeFile(2, "damage"))
+        shop.world.machine.failing_restores = 1
+        answer = await roll_back(shop, "with-data=1", status=500)
+        assert answer["message"].endswith("the former containers and data are back")
+        assert running(shop) == (2, DAMAGED)
+        assert HALF_RESTORED in await snapshot_sizes(shop)
+
+    tell(story, has_folder=True)
+
+
+@pytest.mark.slow
+def test_a_folder_is_held_and_left_alone_until_somebody_asks(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.up(ComposeFile(2, "damage"))
+        shop.world.machine.failing_restores = 2
+        assert "also failed" in (await roll_back(shop, "with-data=1", status=500))["message"]
+        shop.write(REPAIRED)
+        await shop.skip_time(30 * DAY_S)
+        await trio.sleep(60)
+        assert shop.data == REPAIRED
+        assert DAMAGED in await snapshot_sizes(shop)
+        await roll_back(shop, "with-data=1&to=1")
+        assert running(shop) == (1, ORDERS)
+        assert REPAIRED in await snapshot_sizes(shop)
+
+    tell(story, has_folder=True)
