@@ -74,7 +74,7 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         lineage: The places of the deployments before it, oldest first, and then its own. An update takes its number as
             a new place. A rollback takes the lineage of its target.
         by: The request that has started its first container, or the reactor that has noticed it.
-        is_update: It follows another deployment, and neither a rollback nor an undo has made it.
+        is_update: It adds a container to the deployment before, and neither a rollback nor an undo has made it.
         boot_id: The boot of the host in which an update began.
         failure: Why the verdict is `FAILED`.
         failed_role: The role of the container that has failed.

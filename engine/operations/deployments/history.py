@@ -179,8 +179,8 @@ class DeploymentHistory:
             by=Cause(actor=cause.actor, correlation=cause.correlation),
         )
         if history.deployments:  # A new member that has exited before was restored by an undo.
-            added = (member for member in members if member.container_id not in history.current.container_ids)
-            new = replace(new, is_update=not any(member.exits for member in added), boot_id=self.boot_id)
+            added = [member for member in members if member.container_id not in history.current.container_ids]
+            new = replace(new, is_update=bool(added) and not any(each.exits for each in added), boot_id=self.boot_id)
         for earlier in history.deployments:
             is_undo = new.container_ids == earlier.container_ids and new.container_ids - history.current.container_ids
             if is_undo:

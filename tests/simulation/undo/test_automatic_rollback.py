@@ -108,10 +108,11 @@ def test_a_later_change_by_a_client_cancels_it_for_good(tell: Any, method: str, 
     tell(story)
 
 
-def test_removing_the_failed_service_cancels_it(tell: Any) -> None:
+@pytest.mark.parametrize("name", ["shop-app-1", "shop-migrate-1"])
+def test_removing_a_container_cancels_it(tell: Any, name: str) -> None:
     async def story(shop: Shop) -> None:
         await shop.up(CRASHING)
-        await shop.world.ask("DELETE", "/containers/shop-app-1", status=204)
+        await shop.world.ask("DELETE", f"/containers/{name}", status=204)
         await trio.sleep(AMPLE_S)
         assert not events(shop, RollbackRequested)
 

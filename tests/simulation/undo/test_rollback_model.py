@@ -179,6 +179,16 @@ class SimulatedHistories(Histories):
         self.file, self.crash_in_response = replace(self.file, on_failure=label), events
         self.update(fault)
 
+    @rule(label=LABELS.filter(bool))
+    def remove_the_job_before_the_response(self, label: str) -> None:
+        self.file = replace(self.file, version=next(self.numbers), fault="crash", on_failure=label)
+        super().up()
+        self.write()
+        self.model.containers -= self.ids(service="migrate")
+        assert self.host.request("DELETE", "/containers/shop-migrate-1")[0] == 204
+        self.host.leave_alone(None)
+        self.model.deploy(fails=True)
+
     @rule()
     def wait_a_month(self) -> None:
         self.observe()

@@ -17,6 +17,7 @@ class Deployment:
     left_out: list[Deployment]  # Whose data rollbacks have not restored: the last and the first.
     data: int | None = None
     has_ended_long_ago: bool = False
+    is_update: bool = False  # A client has made it, and it has a new container.
 
 
 @dataclass(eq=False)
@@ -34,8 +35,10 @@ class Project:
     def deploy(self, *, fails: bool) -> None:
         """A command has changed the set of containers. It has not touched the data yet."""
         places = self.deployments[-1].places if self.deployments else []
+        is_update = any(self.containers - each.containers for each in self.deployments[-1:])
         self._end()
         self._begin("failed" if fails else "untried", [*places, self._next_number()], [])
+        self.deployments[-1].is_update = is_update
 
     def observe(self) -> None:
         """The observation period passes."""
@@ -50,10 +53,10 @@ class Project:
     def respond(self, label: str, removed_volume: Volume | None) -> bool:
         """Clients leave an update with this label alone. Return whether it is rolled back."""
         target, with_data = self.target(), label == "rollback-with-data"
-        if target is None or self.deployments[-1].verdict != "failed":
+        if target is None or self.deployments[-1].verdict != "failed" or not self.deployments[-1].is_update:
             return False
         later = (each for each in self.deployments if each.number > target.number)
-        are_attempts = all(each.verdict != "good" and each.places[-1] == each.number for each in later)
+        are_attempts = all(each.verdict != "good" and each.is_update for each in later)
         if with_data and (target.has_ended_long_ago or not are_attempts):
             return False
         return self.roll_back(target, with_data=with_data, removed_volume=removed_volume)
