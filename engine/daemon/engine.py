@@ -36,7 +36,7 @@ from engine.daemon.monitoring.conditions import checks
 from engine.daemon.monitoring.conditions.monitor import ConditionMonitor, Probe
 from engine.daemon.monitoring.conditions.services import ServiceCheck
 from engine.daemon.monitoring.conditions.swarm import swarm_conditions
-from engine.daemon.monitoring.conditions.updates import failed_updates
+from engine.daemon.monitoring.conditions.updates import failed_restores, failed_updates
 from engine.daemon.monitoring.network_diagnostics import diagnostic_app
 from engine.daemon.monitoring.startup import start_tracing, start_webhooks
 from engine.daemon.reactors import Loaders, Reactors
@@ -274,6 +274,7 @@ class Engine:
             self._reactors.disk_alarm.conditions,
             partial(checks.unkillable, views),
             partial(failed_updates, store),
+            partial(failed_restores, store),
             partial(checks.dropped_output, views, drivers.runtime, config.exec_root),
             partial(swarm_conditions, store, self._reactors.swarm),
             ServiceCheck(self._reactors.swarm),

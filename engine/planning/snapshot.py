@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from itertools import count
 
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.snapshot import ProjectData
+from engine.aggregates.snapshot import ProjectData, SnapshotState
 from engine.aggregates.values.container.compose import PROJECT_LABEL, SERVICE_LABEL
 from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.ids import RESTRICTED_NAME
@@ -64,6 +64,14 @@ def no_snapshots_of(volume: VolumeState) -> str:
         return f"volume {volume.name} is the folder {bound_folder(volume)}, which gets snapshots only if it is named"
     place = "on a device" if volume.driver == LOCAL.name else f"kept by the driver {volume.driver}"
     return f"volume {volume.name} cannot have snapshots: its data is {place}"
+
+
+def failure_of_restore(state: SnapshotState) -> tuple[str, str]:
+    """Return the cause and the remedy for a folder that could not be overwritten, without full stops."""
+    return f"the restore of {state.volume} is incomplete, so no container starts on it: {state.error}", (
+        f"Use `docker snapshot restore` with {state.spec.source} to try again, or with {state.reference} for the "
+        "former data. To keep the folder as it is, remove one of the two"
+    )
 
 
 def normalized(path: str) -> str:

@@ -22,7 +22,7 @@ from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.values.volume.folders import is_folder
 from engine.eventlog.store import StateStore
 from engine.lib.errors import DriverError, Reason, Rejected
-from engine.planning.snapshot import writes_to
+from engine.planning.snapshot import failure_of_restore, writes_to
 
 RELEASE_S = 10.0
 """How long a cancelled request still tries to unpause. After that, the reactor does it."""
@@ -129,12 +129,7 @@ async def wait_for_snapshots(store: StateStore, volumes: Collection[str], *, wit
 def check_restored(state: SnapshotState) -> None:
     """Raise DriverError if the restore of a folder has failed."""
     if state.error:
-        message = f"the restore of {state.volume} is incomplete: {state.error}"
-        remedy = (
-            f"use `docker snapshot restore` with {state.spec.source} to try again, or with {state.reference} for the "
-            "former data; to keep the folder as it is, remove one of the two"
-        )
-        raise DriverError("restore folder", f"{message}; {remedy}", retriable=True)
+        raise DriverError("restore folder", ". ".join(failure_of_restore(state)), retriable=True)
 
 
 def users_of(store: StateStore, volumes: Iterable[str]) -> list[tuple[str, ContainerState]]:

@@ -8,13 +8,19 @@ import pytest
 import trio
 
 from tests.simulation.drivers.snapshots import HALF_RESTORED
-from tests.simulation.undo.shop import Shop
+from tests.simulation.undo.shop import FOLDER, Shop
 from tests.simulation.undo.test_rollback import DAY_S, ORDERS, roll_back, running, snapshot_sizes, tell
 from tests.support.rollback.machine import DAMAGED, ComposeFile
 
 __all__ = ["tell"]
 
 REPAIRED = 7
+
+
+async def errors(shop: Shop) -> list[dict[str, str]]:
+    await trio.sleep(30)
+    conditions = (await shop.world.ask("GET", "/health")).json["Conditions"]
+    return [each for each in conditions if each["Severity"] == "error"]
 
 
 def test_a_rollback_whose_restore_fails_returns_to_the_former_state(tell: Any) -> None:
@@ -37,11 +43,14 @@ def test_a_folder_is_held_and_left_alone_until_somebody_asks(tell: Any) -> None:
         assert "also failed" in (await roll_back(shop, "with-data=1", status=500))["message"]
         shop.write(REPAIRED)
         await shop.skip_time(30 * DAY_S)
-        await trio.sleep(60)
+        (condition,) = await errors(shop)
+        assert (condition["Kind"], condition["Subject"]) == ("restore", FOLDER)
+        assert "operation not permitted" in condition["Cause"] and "docker snapshot restore" in condition["Remedy"]
         assert shop.data == REPAIRED
         assert DAMAGED in await snapshot_sizes(shop)
         await roll_back(shop, "with-data=1&to=1")
         assert running(shop) == (1, ORDERS)
         assert REPAIRED in await snapshot_sizes(shop)
+        assert await errors(shop) == []
 
     tell(story, has_folder=True)

@@ -1,4 +1,4 @@
-"""The conditions of failed updates that have the label `ishmael.on-failed-update`."""
+"""The conditions of failed restores, and of failed updates that have the label `ishmael.on-failed-update`."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from engine.aggregates.deployment import Verdict
 from engine.aggregates.values.condition import Condition, Severity
 from engine.eventlog.store import StateStore
 from engine.lib.clock import SECOND_NS
+from engine.planning.snapshot import failure_of_restore
 
 SHOWN_NS = 86_400 * SECOND_NS
 """How long an update that was rolled back is reported, unless a later one is good."""
@@ -38,3 +39,9 @@ def failed_updates(store: StateStore) -> Iterator[Condition]:
                 + ". The same image has failed before" * response.has_failed_before,
                 remedy=remedy,
             )
+
+
+def failed_restores(store: StateStore) -> Iterator[Condition]:
+    for state in store.views.snapshots.stuck():
+        cause, remedy = failure_of_restore(state)
+        yield Condition(kind="restore", subject=state.volume, cause=cause, remedy=f"{remedy}.")
