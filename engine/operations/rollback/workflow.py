@@ -33,6 +33,7 @@ from engine.aggregates.deployment import (
 )
 from engine.aggregates.network.network import NetworkStatus
 from engine.aggregates.snapshot import SnapshotStatus
+from engine.aggregates.values.volume.folders import is_folder
 from engine.drivers.interfaces.snapshots import Progress
 from engine.eventlog.store import StateStore, follow_states
 from engine.lib.clock import SECOND_NS
@@ -124,6 +125,9 @@ class RollbackWorkflow:
         for snapshot in store.views.snapshots:
             if snapshot.name == rollback.keep_as:  # The copy of an earlier attempt is being swapped or removed.
                 await store.pump.until(SNAPSHOT, snapshot.reference, lambda now: now.status in _SETTLED_SNAPSHOT)
+        for folder in filter(is_folder, rollback.restored_volumes if history.is_data_restored else ()):
+            if error_text := store.views.snapshots.find(f"{folder}@{rollback.keep_as}").error:
+                raise Rejected(Reason.SYSTEM, f"the restore of {folder} has failed: {error_text}")
         restart = () if history.is_data_restored else steps.to_restart(rollback, store.views)
         take_down = partial(self._take_down, history.scope, rollback, rollback.wanted, rollback.former, restart)
         if rollback.restore and not history.is_data_restored:

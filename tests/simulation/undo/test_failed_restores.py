@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any
 
 import pytest
 import trio
 
+from engine.aggregates.catalog import SNAPSHOT
+from engine.aggregates.deployment import RolledBack
 from tests.simulation.drivers.snapshots import HALF_RESTORED
+from tests.simulation.lives import EngineGoneError
 from tests.simulation.undo.shop import FOLDER, Shop
+from tests.simulation.undo.test_automatic_rollback import events
 from tests.simulation.undo.test_rollback import DAY_S, ORDERS, roll_back, running, snapshot_sizes, tell
 from tests.support.rollback.machine import DAMAGED, ComposeFile
 
@@ -52,5 +57,33 @@ def test_a_folder_is_held_and_left_alone_until_somebody_asks(tell: Any) -> None:
         assert running(shop) == (1, ORDERS)
         assert REPAIRED in await snapshot_sizes(shop)
         assert await errors(shop) == []
+
+    tell(story, has_folder=True)
+
+
+def test_a_restore_that_fails_after_a_crash_fails_the_rollback_even_if_it_is_given_up(tell: Any) -> None:
+    async def ask(shop: Shop) -> None:
+        with suppress(EngineGoneError):
+            await roll_back(shop, "with-data=1")
+
+    async def story(shop: Shop) -> None:
+        await shop.up(ComposeFile(2, "damage"))
+        shop.world.hold("restore folder")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(ask, shop)
+            await trio.sleep(30)
+            go_on = shop.world.hold("restore folder")
+            shop.world.machine.failing_restores = 1
+            shop.world.lives.die()
+        await shop.world.ask("GET", "/_ping")
+        store = shop.world.lives.engine.store
+        restore = store.views.snapshots.holding([FOLDER])
+        go_on.set()
+        await store.pump.until(SNAPSHOT, restore.reference, lambda state: state.error)
+        source = restore.spec.source.removeprefix(FOLDER)
+        await shop.world.ask("DELETE", f"/snapshots/{source}?folder={FOLDER}", status=200)
+        await trio.sleep(30)
+        assert not events(shop, RolledBack)
+        assert running(shop) == (2, DAMAGED)
 
     tell(story, has_folder=True)
