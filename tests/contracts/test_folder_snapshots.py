@@ -160,6 +160,24 @@ async def test_a_folder_that_is_too_large_is_refused_before_the_copy(linux: Snap
     assert not stored(config, "one").parent.exists()
 
 
+async def test_a_file_counts_once_wherever_its_other_names_are(linux: SnapshotFiles, config: Path) -> None:
+    (config / "film").write_bytes(bytes(LIMIT_BYTES * 2 // 3))
+    os.link(config / "film", config / "same")
+    await take(linux, config, "one")
+    (config / "other").write_bytes(bytes(LIMIT_BYTES * 2 // 3))
+    for number in range(30):
+        os.link(config / "other", config.parent / f"name{number}")
+    with pytest.raises(DriverError, match="folder-snapshot-limit"):
+        await take(linux, config, "two")
+
+
+async def test_a_folder_that_grows_too_large_during_the_copy_is_refused(linux: SnapshotFiles, config: Path) -> None:
+    grow = freeze_after(lambda: (config / "film").write_bytes(bytes(2 * LIMIT_BYTES)))
+    with pytest.raises(DriverError, match="folder-snapshot-limit"):
+        await linux.copy([TreeCopy("one", await linux.find_folder(str(config)))], Progress(), grow)
+    assert not stored(config, "one").parent.exists()
+
+
 @pytest.mark.parametrize(
     ("path", "reason"),
     [

@@ -209,3 +209,11 @@ async def test_an_archive_does_not_take_the_last_space_of_the_disk(small_disk: N
     assert await linux.unpack({".": "one"}, archive_with("file", 8 << 20)) == ({".": 8 << 20}, [])
     with pytest.raises(DriverError, match="no space left on device"):
         await linux.unpack({".": "two"}, archive_with("file", 16 << 20))
+
+
+async def test_a_growing_volume_does_not_take_the_last_space_of_the_disk(
+    small_disk: None, linux: SnapshotFiles, data: Path
+) -> None:
+    grow = freeze_after(lambda: (data / "film").write_bytes(bytes(12 << 20)))
+    with pytest.raises(DriverError, match="no space left on device"):
+        await linux.copy([TreeCopy("one", DB)], Progress(), grow)

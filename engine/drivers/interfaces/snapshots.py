@@ -72,8 +72,8 @@ class SnapshotFiles(SnapshotReader, Protocol):
             The size of each snapshot's files, in bytes.
 
         Raises:
-            DriverError: DISK_FULL before anything is copied, if the copies cannot fit. INVALID if a folder is
-                too large, or no longer has its identity.
+            DriverError: DISK_FULL if the copies cannot fit. INVALID if a folder is too large, or no longer has its
+                identity. Sizes are checked before and during the copy.
         """
         ...
 

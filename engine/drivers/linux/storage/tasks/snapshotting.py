@@ -8,6 +8,7 @@ import os
 import stat
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
+from functools import partial
 from itertools import groupby
 from typing import BinaryIO
 
@@ -20,6 +21,7 @@ from engine.drivers.linux.storage.tar.writer import ExactWriter
 from engine.drivers.linux.storage.tasks.fields import (
     ArchiveVolumesFields,
     CopyVolumesFields,
+    FolderFields,
     RevertFields,
     UnpackVolumeFields,
 )
@@ -53,17 +55,15 @@ def copy_volumes(fields: CopyVolumesFields[str]) -> list[int]:
                 _check_identity(source, folder["identity"])
                 if folder["previous"] and (lines := _read_versions(files, folder["previous"][1])):
                     previous = (folder["previous"][0], lines)
-            mirrors.append(Mirror(source, target, on_copied, previous))
+            takes_room = not fields["has_reflinks"] or os.stat(source).st_dev != os.stat(target).st_dev
+            reserve_bytes = _free_bytes(target) - fields["room_bytes"] if takes_room else None
+            check = partial(_check_limits, folder, target, reserve_bytes)
+            mirrors.append(Mirror(source, target, on_copied, previous, check))
             lists.append(files.enter_context(open(folder["versions"], "wb")) if folder else None)
             total_bytes, unshared_bytes = mirrors[-1].measure()
-            if folder is not None and total_bytes > folder["limit_bytes"]:
-                amounts = (
-                    f"{total_bytes / 2**20:.0f} MiB, and folder-snapshot-limit is {folder['limit_bytes'] >> 20} MiB"
-                )
-                raise TaskError("invalid", f"folder {folder['path']} is too large for a snapshot: it has {amounts}")
+            _check_limits(folder, target, None, total_bytes)
             new_bytes += unshared_bytes
-            if not fields["has_reflinks"] or os.stat(source).st_dev != os.stat(target).st_dev:
-                needed_bytes += unshared_bytes
+            needed_bytes += unshared_bytes if takes_room else 0
         if needed_bytes > (room_bytes := fields["room_bytes"]):
             amounts = f"the copy needs {needed_bytes / 1e6:.0f} MB, and there is room for {room_bytes / 1e6:.0f} MB"
             raise TaskError("disk full", f"no space left on device: {amounts}")
@@ -78,6 +78,19 @@ def copy_volumes(fields: CopyVolumesFields[str]) -> list[int]:
     report(ready=True)
     libc.syncfs(fields["trees"][0][1])
     return sizes
+
+
+def _check_limits(folder: FolderFields[str] | None, target: str, reserve_bytes: int | None, size_bytes: int) -> None:
+    if folder is not None and size_bytes > folder["limit_bytes"]:
+        amounts = f"{size_bytes >> 20} MiB or more, and folder-snapshot-limit is {folder['limit_bytes'] >> 20} MiB"
+        raise TaskError("invalid", f"folder {folder['path']} is too large for a snapshot: it has {amounts}")
+    if reserve_bytes is not None and _free_bytes(target) < reserve_bytes:
+        raise TaskError("disk full", "no space left on device: the copy no longer fits")
+
+
+def _free_bytes(directory: str) -> int:
+    disk = os.statvfs(directory)
+    return disk.f_bavail * disk.f_frsize
 
 
 def restore_folder(fields: RevertFields[str]) -> None:
@@ -173,8 +186,7 @@ def _while_there_is_room(
 
     def read() -> bytes:
         chunk = source()
-        disk = os.statvfs(directory)
-        if disk.f_bavail * disk.f_frsize - len(chunk) < fields["reserve_bytes"]:
+        if _free_bytes(directory) - len(chunk) < fields["reserve_bytes"]:
             raise TaskError("disk full", "no space left on device: the archive does not fit")
         return chunk
 

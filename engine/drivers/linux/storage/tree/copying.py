@@ -17,7 +17,7 @@ from engine.drivers.linux.storage.tree.removal import remove_tree
 from engine.drivers.linux.storage.tree.xattrs import OVERLAY_PREFIX, is_private
 from engine.drivers.linux.supervisor.confinement.plans import IdMaps, IdRanges
 
-_COPY_BYTES = 1 << 26
+_COPY_BYTES = 1 << 24
 _SMALL_BYTES = 32 << 10
 """A smaller file is read and written: two system calls instead of four, and few blocks that could be shared."""
 

@@ -68,14 +68,21 @@ class Mirror:
         target: The directory to fill.
         on_copied: Called with each number of bytes that were copied.
         previous: An earlier copy on the target's mount, with its versions. Unchanged files become hard links to it.
+        check: Called after each file and each 16 MiB with the bytes that the tree takes so far. It raises to stop.
     """
 
     def __init__(
-        self, source: str, target: str, on_copied: Callable[[int], None], previous: tuple[str, BinaryIO] | None = None
+        self,
+        source: str,
+        target: str,
+        on_copied: Callable[[int], None],
+        previous: tuple[str, BinaryIO] | None = None,
+        check: Callable[[int], None] = lambda _: None,
     ) -> None:
         self._source = source
         self._target = target
         self._on_copied = on_copied
+        self._check = check
         self._previous = previous[0] if previous else ""
         self._previous_lines = previous[1] if previous else None
         self._shared = self._copied = Versions()
@@ -86,14 +93,16 @@ class Mirror:
         """The path of each file with several names, by inode."""
         self._quiet_since_ns: int | None = None
         """During the first pass: files that have changed since are left to the final one."""
-        self._size_bytes = 0
+        self._size_bytes = self._disk_bytes = 0
 
     def measure(self) -> tuple[int, int]:
         """Return the disk space that the source's files take now, and how much of that the previous copy lacks."""
-        shared, total_bytes, new_bytes = Versions(self._previous_lines), 0, 0
+        shared, seen, total_bytes, new_bytes = Versions(self._previous_lines), Table(), 0, 0
         with opened(self._source) as source:
             for path, status in _walk(source, b""):
-                size = status.st_blocks * 512 // (1 if stat.S_ISDIR(status.st_mode) else max(status.st_nlink, 1))
+                size = status.st_blocks * 512 if seen.get(inode_of(status)) is None else 0
+                if status.st_nlink > 1 and not stat.S_ISDIR(status.st_mode):
+                    seen[inode_of(status)] = b""
                 total_bytes += size
                 new_bytes += 0 if version_of(path, status) in shared else size
         return total_bytes, new_bytes
@@ -113,7 +122,7 @@ class Mirror:
     def _pass(self, lines: BinaryIO | None) -> None:
         self._shared, self._copied, self._lines = Versions(self._previous_lines), Versions(self._lines), lines
         self._first_names = Table()
-        self._size_bytes = 0
+        self._size_bytes = self._disk_bytes = 0
         with opened(self._source) as source, opened(f"{self._target}/.") as target:
             self._directory(source, target, b"")
 
@@ -140,7 +149,10 @@ class Mirror:
         if status.st_nlink > 1 and (first_name := self._first_names.get(inode_of(status))) is not None:
             _link(os.fsencode(self._target) + first_name, target, name)
             return
+        listed_bytes = self._disk_bytes + status.st_blocks * 512
         self._update(source, target, name, path, status)
+        self._disk_bytes = max(self._disk_bytes, listed_bytes)  # It may have been shared, or have grown meanwhile.
+        self._check(self._disk_bytes)
         self._size_bytes += status.st_size
         if status.st_nlink > 1:
             self._first_names[inode_of(status)] = path
@@ -168,7 +180,7 @@ class Mirror:
             status = _same_kind(original, listed, name)
             if stat.S_ISREG(status.st_mode):
                 with opened(name, target, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC) as writer:
-                    copy_extents(original, writer, self._on_copied)
+                    copy_extents(original, writer, self._count)
                     self._set_attributes(original, writer, status)
                 return status
             if stat.S_ISLNK(status.st_mode):
@@ -179,6 +191,11 @@ class Mirror:
                 _same_kind(copy, status, name)
                 self._set_attributes(original, copy, status)
         return status
+
+    def _count(self, copied_bytes: int) -> None:
+        self._disk_bytes += copied_bytes
+        self._on_copied(copied_bytes)
+        self._check(self._disk_bytes)
 
     def _set_attributes(self, source: int, target: int, status: os.stat_result) -> None:
         copy_attributes(f"/proc/self/fd/{source}", f"/proc/self/fd/{target}", status, _EXACT, follow=True)
