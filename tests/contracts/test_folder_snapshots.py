@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import json
+import mmap
 import os
 import shutil
 import subprocess
 import sys
-from collections.abc import AsyncIterator
-from contextlib import nullcontext, suppress
+from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 
@@ -75,6 +76,15 @@ def rewrite(path: Path, text: str) -> None:
     before = path.stat()
     path.write_text(text)
     os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
+
+
+@contextmanager
+def mounted(kind: str, source: str, path: Path) -> Iterator[None]:
+    subprocess.run(["mount", "-t", kind, source, path], check=True)
+    try:
+        yield
+    finally:
+        subprocess.run(["umount", "--lazy", path], check=True)
 
 
 async def test_only_the_same_folder_is_restored(files: SnapshotFiles, config: Path) -> None:
@@ -151,6 +161,23 @@ async def test_a_snapshot_shares_only_what_is_unchanged(linux: SnapshotFiles, co
         assert (stored(config, "one") / name).samefile(stored(config, "three") / name)
     await linux.restore_folder("one", folder)
     assert describe_tree(config) == first
+
+
+@pytest.mark.parametrize("in_memory", [False, True])
+async def test_writes_through_a_mapping_are_noticed(linux: SnapshotFiles, config: Path, in_memory: bool) -> None:
+    """Only the first write to a dirty page changes the file's times, and on tmpfs a page never becomes clean."""
+    with mounted("tmpfs", "tmpfs", config) if in_memory else nullcontext():
+        (config / "db").write_text("old")
+        with (config / "db").open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
+            mapped[:] = b"one"
+            await trio.sleep(1.1)  # Younger files are never taken for unchanged.
+            folder = await take(linux, config, "one")
+            mapped[:] = b"two"
+            await take(linux, config, "two", previous="one")
+        assert (stored(config, "two") / "db").read_text() == "two"
+        assert await changes(linux, "one", folder) == ["C /db"]
+        await linux.restore_folder("one", folder)
+        assert (config / "db").read_text() == "one"
 
 
 async def test_a_folder_that_is_too_large_is_refused_before_the_copy(linux: SnapshotFiles, config: Path) -> None:

@@ -4,7 +4,8 @@ The first pass runs while containers write. It copies the files that have not ch
 and notes their inodes and change times. The final pass needs a tree at rest, and copies all other files.
 
 Writes through `mmap` update the change time only when they dirty a clean page. That is why the file system is flushed
-at that moment, and why a file that has changed since then is never taken for unchanged.
+at that moment, and why a file that has changed since then is never taken for unchanged. Where a flush does not
+clean pages, as on tmpfs, or where the times come from a server or a cache, no file is: the first pass does nothing.
 
 Nothing is changed by its name after it was created, only through a descriptor, and no existing file is written to. So
 whoever swaps entries meanwhile cannot direct a write, an owner or a mode to another file.
@@ -27,9 +28,12 @@ from engine.drivers.linux.sandbox.protocol import TaskError
 from engine.drivers.linux.storage.tree.copying import Copy, copy_attributes, copy_extents
 from engine.drivers.linux.storage.tree.removal import remove_tree
 from engine.drivers.linux.storage.tree.spilling import Table, inode_of, sorted_names
+from engine.drivers.linux.supervisor.kernel import filesystem_type
 
 DEPTH_MAX = 256
 _TIME_GRANULARITY_NS = 1_000_000_000
+_RELIABLE_TIMES = (0xEF53, 0x58465342, 0x9123683E, 0xF2F52010)
+"""The magic numbers of ext4, xfs, btrfs and f2fs."""
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 ENTRY = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 FILE = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
@@ -109,6 +113,9 @@ class Mirror:
 
     def first_pass(self, lines: BinaryIO) -> None:
         """Copy the files that are at rest, and list them in an empty file, which the final pass reads."""
+        with opened(self._source) as source:
+            if filesystem_type(source) not in _RELIABLE_TIMES:
+                return
         self._quiet_since_ns = time.time_ns() - _TIME_GRANULARITY_NS
         libc.syncfs(self._source)
         self._pass(lines)
