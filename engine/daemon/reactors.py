@@ -142,7 +142,7 @@ class Reactors:
         """Create the parts for what containers use: images, volumes, networks and plugins."""
         store, drivers, config, host = self._store, self._drivers, self._settings.config, self._settings.host
         self.images = ImageReactor(store, image_drivers(drivers), config, host.platform)
-        mounts = VolumeMounts(store, drivers.volumes)
+        mounts = VolumeMounts(store, drivers.volumes, drivers.snapshots)
         plugin_volumes = PluginVolumes(store, drivers.plugins)
         self.volumes = VolumeReactor(store, drivers.volumes, drivers.kept_files, mounts, plugin_volumes)
         self._snapshots = SnapshotReactor(store, drivers.snapshots, mounts, Freezer(store, can_pause=config.can_pause))

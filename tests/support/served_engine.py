@@ -428,7 +428,10 @@ async def running_engine(
             await prepare(engine)
         async with trio.open_nursery() as nursery:
             settings = LiveSettings(config, mock.Mock(platform=HOST, rules=RuleFacts(cpus=frozenset({0}))))
-            mounts, plugins = VolumeMounts(store, drivers.volumes), PluginVolumes(store, drivers.plugins)
+            mounts, plugins = (
+                VolumeMounts(store, drivers.volumes, drivers.snapshots),
+                PluginVolumes(store, drivers.plugins),
+            )
             volume_reactor = VolumeReactor(store, drivers.volumes, mock.sentinel.kept_files, mounts, plugins)
             sizes = Sizes(drivers.rootfs, drivers.volumes, drivers.layers, drivers.folders, views, nursery)
 

@@ -119,7 +119,7 @@ class SnapshotOperations:
     async def check_folders(self, snapshots: Iterable[SnapshotState], own: Collection[str] = ()) -> None:
         """Raise Rejected unless the folders of these snapshots can be restored once the containers `own` have stopped.
 
-        Unlike the checks during a restore, this also finds writers that reach a folder through a symbolic link.
+        Unlike `_check_unused`, this also finds writers that reach a folder through a symbolic link.
         """
         views = self._store.views
         for folder in filter(None, (snapshot.folder for snapshot in snapshots)):
@@ -213,8 +213,8 @@ class SnapshotOperations:
             sizes = dict(await self._volumes.usages(list(volumes)))
             if stop_users is not None:
                 await stop_users()
-                await self.check_folders(snapshots)
             async with self._reactor.freezer.holding(of_folders, cause):
+                await self.check_folders(snapshots)
                 self._check_unused(names)
                 sizes.update(
                     zip(filter(is_folder, names), await self._reactor.save_folders(of_folders, progress), strict=True)

@@ -19,7 +19,9 @@ import trio
 from engine.aggregates.catalog import VOLUME
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.ids import VolumeName
+from engine.aggregates.values.volume.folders import is_folder
 from engine.aggregates.volume import VolumeState, VolumeStatus
+from engine.drivers.interfaces.snapshots import SnapshotReader
 from engine.drivers.interfaces.volume import Volumes
 from engine.eventlog.store import StateStore
 from engine.lib.errors import DriverError
@@ -43,8 +45,9 @@ async def wait_for_restored_volumes(store: StateStore, state: ContainerState) ->
 class VolumeMounts:
     """Tracks the users of volumes, and unmounts volumes that have none."""
 
-    def __init__(self, store: StateStore, volumes: Volumes) -> None:
+    def __init__(self, store: StateStore, volumes: Volumes, files: SnapshotReader) -> None:
         self._store = store
+        self._files = files
         self._volumes = volumes
         self._temporary_users: Counter[VolumeName] = Counter()
 
@@ -95,11 +98,18 @@ class VolumeMounts:
         if timeout.cancelled_caught:
             logger.warning("volume %s stays mounted: unmounting it timed out", volume.name)
 
+    async def wait_for_data(self, state: ContainerState) -> None:
+        """Wait until no snapshot, restore or undo holds a container's volumes and folders. Raises DriverError."""
+        sources = sources_of(state, self._store.views)
+        if self._store.views.snapshots.holding(["/"]):  # A restore that holds its folder later finds this container.
+            sources += [await self._files.real_path(path) for path in filter(is_folder, sources)]
+        await wait_for_snapshots(self._store, sources)
+        await wait_for_restored_volumes(self._store, state)
+
     @asynccontextmanager
     async def mounted(self, state: ContainerState) -> AsyncIterator[None]:
         """Mount the volumes of a stopped container during the block. Raises DriverError."""
-        await wait_for_snapshots(self._store, sources_of(state, self._store.views))
-        await wait_for_restored_volumes(self._store, state)
+        await self.wait_for_data(state)
         names = self.needing_mount(state)
         self._temporary_users.update(names)
         try:

@@ -89,6 +89,8 @@ def test_a_failed_restore_holds_the_folder_and_waits_for_a_request(
 ) -> None:
     (config / "page").write_text("old")
     engine.cli("create", "--name", "wiki", "-v", f"{config}:/config", "busybox", "cat", "/config/page")
+    (config.parent / "link").symlink_to(config)
+    engine.cli("create", "--name", "linked", "-v", f"{config.parent}/link:/config", "busybox", "true")
     engine.cli("snapshot", "create", "--name", "one", str(config))
     (config / "page").write_text("new")
     subprocess.run(["chattr", "+i", config / "page"], check=True)
@@ -100,7 +102,9 @@ def test_a_failed_restore_holds_the_folder_and_waits_for_a_request(
     (config / "page").write_text("repaired")
     engine.kill()
     engine.start()
-    assert "is incomplete" in engine.cli("start", "wiki", check=False).stderr
+    for name in ("wiki", "linked"):
+        assert "is incomplete" in engine.cli("start", name, check=False).stderr
+        assert "is incomplete" in engine.cli("cp", f"{name}:/config/page", "-", check=False).stderr
     if gives_up:
         engine.cli("snapshot", "rm", f"{config}@one")
     else:

@@ -16,10 +16,8 @@ from engine.drivers.interfaces.runtime import RootFilesystem
 from engine.drivers.interfaces.storage import ContainerFolders, OutputFiles, RootFilesystems
 from engine.drivers.interfaces.volume import Fill, HostPaths, Volumes
 from engine.eventlog.store import StateStore
-from engine.planning.snapshot import sources_of
 from engine.planning.volume import mount_options
 from engine.reactors.container.output.log_spec import log_paths
-from engine.reactors.volume.freezing import wait_for_snapshots
 from engine.reactors.volume.mounts import VolumeMounts, wait_for_restored_volumes
 
 
@@ -52,8 +50,7 @@ class ContainerStorage:
 
     async def prepare_mounts(self, state: ContainerState) -> tuple[MountPoint, ...]:
         """Prepare every mount's source: mount volumes, and create missing bind sources."""
-        await wait_for_snapshots(self._store, sources_of(state, self._store.views))
-        await wait_for_restored_volumes(self._store, state)
+        await self.mounts.wait_for_data(state)
         for point in state.mounts:
             if point.type == "volume":
                 await self.mounts.mount(VolumeName(point.name))
