@@ -103,6 +103,18 @@ async def test_a_folder_that_is_created_again_is_another_one(linux: SnapshotFile
     assert await linux.find_folder(str(config)) != folder
 
 
+async def test_the_root_of_another_share_is_another_folder(linux: SnapshotFiles, config: Path) -> None:
+    """As with NFS, all roots of devpts have the same inode number, and no time of birth."""
+    with mounted("devpts", "server:/first", config):
+        folder = await take(linux, config, "one")
+    with mounted("devpts", "server:/first", config):
+        assert await linux.find_folder(str(config)) == folder
+    with mounted("devpts", "server:/second", config):
+        assert await linux.find_folder(str(config)) != folder
+        with pytest.raises(DriverError, match="replaced by another one"):
+            await linux.restore_folder("one", folder)
+
+
 async def test_a_restore_takes_back_every_change_and_touches_nothing_else(linux: SnapshotFiles, config: Path) -> None:
     fill(config)
     for name in ("same", "rewritten", "twin-1", "twin-2", "now-a-folder", "shared"):

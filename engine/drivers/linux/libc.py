@@ -115,7 +115,7 @@ def identity_of(path: str) -> str:
     status = ctypes.create_string_buffer(256)
     _check(_libc.statx(_AT_FDCWD, os.fsencode(path), _AT_SYMLINK_NOFOLLOW, _STATX_INO | _STATX_BTIME, status), path)
     mask, inode, seconds, nanoseconds = struct.unpack_from("=I28xQ40xqI", status)
-    return f"{inode} {seconds}.{nanoseconds:09}" if mask & _STATX_BTIME else str(inode)
+    return f"{inode} {seconds}.{nanoseconds:09}" if mask & _STATX_BTIME and seconds else str(inode)
 
 
 def exchange(first: str, second: str) -> None:

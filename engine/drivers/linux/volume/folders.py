@@ -37,7 +37,8 @@ def find_folder(path: str, roots: Sequence[str]) -> Folder:
                     raise _refusal(path, f"it is the same directory as {other}")
     if below := next((point for point in mount_points() if point != path and is_within(point, path)), None):
         raise _refusal(path, f"another file system is mounted at {below}")
-    return Folder(path, libc.identity_of(path))
+    identity = libc.identity_of(path)
+    return Folder(path, f"{identity} on {_file_system(path, status.st_dev)}" if identity.isdigit() else identity)
 
 
 def make_folder(path: str, roots: Sequence[str]) -> Folder:
@@ -64,6 +65,14 @@ def _check_place(path: str, roots: Sequence[str]) -> None:
         raise _refusal(path, f"its path has a symbolic link; if you mean {real_path}, use that path")
     if root := next((root for root in map(os.path.realpath, roots) if overlap(path, root)), None):
         raise _refusal(path, f"it overlaps the engine's directory {root}")
+
+
+def _file_system(path: str, device: int) -> str:
+    """Return a disk's id or a share's source. The names of disks can change with a boot, and so can ids of shares."""
+    number = f"{os.major(device)}:{os.minor(device)}"
+    with open("/proc/self/mountinfo", errors="replace") as table:
+        source = next((line.partition(" - ")[2].split(" ")[1] for line in table if line.split(" ")[2] == number), "")
+    return str((source.startswith("/dev/") and os.statvfs(path).f_fsid) or source)
 
 
 def _refusal(path: str, reason: str) -> DriverError:

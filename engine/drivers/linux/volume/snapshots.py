@@ -43,6 +43,7 @@ from engine.drivers.linux.storage.workers import (
 )
 from engine.drivers.linux.volume.folders import find_folder, make_folder
 from engine.drivers.linux.volume.local import make_directories
+from engine.lib.errors import DriverError, ErrorKind
 
 RESERVE_BYTES = 64 << 20
 """A copy must leave this much of the disk, for the log and for the containers."""
@@ -139,7 +140,8 @@ class LinuxSnapshotFiles:
         return self._output_of(COMPARE_SNAPSHOT(**self._comparison(snapshot_id, present)))
 
     async def restore_folder(self, snapshot_id: str, folder: Folder) -> None:
-        await self.find_folder(folder.name)  # After a crash, much can have changed since the request.
+        if await self.find_folder(folder.name) != folder:  # After a crash, much can have changed since the request.
+            raise DriverError("restore folder", "the folder was replaced by another one", kind=ErrorKind.INVALID)
         async with self._workers.limiter:
             await self._workers.run(RESTORE_FOLDER(**self._comparison(snapshot_id, folder, writable=True)))
 

@@ -453,7 +453,7 @@ class FolderFields(TypedDict, Generic[Tree]):
 
     Attributes:
         path: The folder's path on the host, for messages.
-        identity: What `libc.identity_of` must return for it.
+        identity: What `libc.identity_of` must return for it, possibly followed by ` on ` and its file system.
         limit_bytes: The disk space that its files may take.
         versions: An empty file, which gets the list of unchanged files for the next snapshot.
         previous: The previous snapshot, on the target's mount, and its list.

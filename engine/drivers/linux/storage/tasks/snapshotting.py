@@ -110,7 +110,7 @@ def list_changes(fields: RevertFields[str]) -> None:
 
 
 def _check_identity(path: str, expected: str) -> None:
-    if libc.identity_of(path) != expected:
+    if libc.identity_of(path) != expected.partition(" on ")[0]:  # Only the engine sees the host's mounts.
         raise TaskError("invalid", "the folder was replaced by another one, or its file system is not mounted")
 
 
