@@ -106,8 +106,7 @@ def _import(client: Client, arguments: Namespace) -> None:
         print(f"Restored {printable(name)}.")
     for service, image in result["Images"].items():
         print(printable(f"The service {service} ran {image}."))
-    for warning in result["Warnings"]:
-        print(f"WARNING: {printable(warning)}", file=sys.stderr)
+    print_warnings(result["Warnings"])
 
 
 def _place(option: str) -> str:

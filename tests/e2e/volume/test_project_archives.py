@@ -138,6 +138,7 @@ def test_an_archive_plants_no_privileges_on_the_host(engine: Engine, tmp_path: P
         (key, tarfile.DIRTYPE, 0o2775, {}),
         (f"{key}/sh", tarfile.REGTYPE, 0o6755, {}),
         (f"{key}/ping", tarfile.REGTYPE, 0o755, capability),
+        *((f"{key}/{number}{'é' * 120}", tarfile.REGTYPE, 0o4755, {}) for number in range(200)),
     ]
     for kind in (tarfile.BLKTYPE, tarfile.CHRTYPE):
         archive = archive_of(trees, *entries, (f"{key}/disk", kind, 0o666, {}))
@@ -148,7 +149,7 @@ def test_an_archive_plants_no_privileges_on_the_host(engine: Engine, tmp_path: P
     (tmp_path / "shop.tar").write_bytes(archive_of(trees, *entries))
     options = ("-i", str(tmp_path / "shop.tar"), "--project", "shop", "--folder", f"/old={target}")
     warnings = engine.cli("snapshot", "import", *options).stderr
-    assert f"{key}/sh " in warnings and f"{key}/ping " in warnings
+    assert f"{key}/sh " in warnings and f"{key}/ping " in warnings and len(warnings.splitlines()) == 100
     assert [stat.S_IMODE(path.stat().st_mode) for path in (target, target / "sh")] == [0o2775, 0o755]
     assert [name for name in os.listxattr(target / "ping") if name != "security.selinux"] == ["user.a"]
 

@@ -116,9 +116,8 @@ COMPARE_SNAPSHOT = _task("snapshotting:list_changes", f.RevertFields[Mounted], N
 ARCHIVE_VOLUME = _task(
     "snapshotting:archive_volumes", f.ArchiveVolumesFields[Mounted], NoneType, READ_LAYERS, *_SPILLING
 )
-_UNPACKED = tuple[dict[str, int], list[str]]
 UNPACK_VOLUME = _task(
-    "snapshotting:unpack_volumes", f.UnpackVolumeFields[Mounted], _UNPACKED, WRITE_LAYERS, *_SPILLING, *_CODECS
+    "snapshotting:unpack_volumes", f.UnpackVolumeFields[Mounted], f.UnpackedTrees, WRITE_LAYERS, *_SPILLING, *_CODECS
 )
 PROBE_OVERLAY = _task("probing:probe_overlay", f.ProbeFields[Mounted], NoneType, WRITE_LAYERS)
 EMPTY_TRASH = _task("sweeping:empty_trash", f.TrashFields[Mounted], f.Removal, DELETE_TREES)

@@ -511,6 +511,11 @@ class UnpackVolumeFields(TypedDict, Generic[Tree]):
     reserve_bytes: int
 
 
+class UnpackedTrees(NamedTuple):
+    sizes: dict[str, int]
+    demoted: list[str]
+
+
 class FillFields(TypedDict, Generic[Tree]):
     """Copy-ups from an image into volumes.
 

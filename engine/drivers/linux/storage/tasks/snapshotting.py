@@ -23,6 +23,7 @@ from engine.drivers.linux.storage.tasks.fields import (
     CopyVolumesFields,
     FolderFields,
     RevertFields,
+    UnpackedTrees,
     UnpackVolumeFields,
 )
 from engine.drivers.linux.storage.tree.mirroring import Mirror, check_depth, opened
@@ -127,7 +128,7 @@ def archive_volumes(fields: ArchiveVolumesFields[str]) -> None:
         writer.flush()
 
 
-def unpack_volumes(fields: UnpackVolumeFields[str]) -> tuple[dict[str, int], list[str]]:
+def unpack_volumes(fields: UnpackVolumeFields[str]) -> UnpackedTrees:
     """Unpack the tar on stdin, and sync the trees. The result is that of `SnapshotFiles.unpack`."""
     trees, sizes, demoted = fields["trees"], dict[str, int](), list[str]()
     disk = next(filter(None, trees.values()))
@@ -150,7 +151,7 @@ def unpack_volumes(fields: UnpackVolumeFields[str]) -> tuple[dict[str, int], lis
     if len(sizes) < len(trees):
         raise TaskError("invalid", "the archive was cut off" if sizes else "the archive is empty")
     libc.syncfs(disk)
-    return sizes, demoted
+    return UnpackedTrees(sizes, demoted)
 
 
 def _unprivileged(entries: Iterable[Entry], demoted: list[str]) -> Iterator[Entry]:
