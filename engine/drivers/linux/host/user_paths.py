@@ -19,6 +19,7 @@ from weakref import WeakValueDictionary
 
 import trio
 
+from engine.aggregates.values.volume.folders import overlap
 from engine.drivers.linux import libc
 from engine.lib.errors import DriverError, ErrorKind
 
@@ -69,7 +70,7 @@ async def unresponsive_mounts(paths: Collection[str], timeout_s: float) -> list[
     threads = _THREADS.get(WeakValueDictionary())
     suspects = {key for key, limiter in threads.items() if isinstance(key, str) and limiter.borrowed_tokens}
     for mount in _remote_mounts() if paths else ():
-        if any(_is_within(path, mount) or _is_within(mount, path) for path in paths):
+        if any(overlap(path, mount) for path in paths):
             suspects.add(mount)
     silent = set(suspects)
 
@@ -159,10 +160,6 @@ def _remote_mounts() -> list[str]:
     with open("/proc/self/mountinfo", "rb") as table:
         remote = (line for line in table if line.partition(b" - ")[2].startswith(_REMOTE_TYPES))
         return [_unescaped(line.split(b" ", 5)[4]) for line in remote]
-
-
-def _is_within(path: str, directory: str) -> bool:
-    return f"{path}/".startswith(f"{directory.rstrip('/')}/")
 
 
 def _unescaped(field: bytes) -> str:

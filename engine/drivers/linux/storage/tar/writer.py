@@ -7,12 +7,12 @@ their first name. The xattrs security.capability and user.* are kept. Standard l
 
 from __future__ import annotations
 
-import errno
 import os
 import stat
 import zlib
 from collections.abc import Collection, Mapping
 
+from engine.drivers.linux.storage.tree.copying import next_data
 from engine.drivers.linux.storage.tree.spilling import Table, inode_of
 from engine.drivers.linux.storage.tree.vanishing import skip_if_vanished
 from engine.drivers.linux.storage.tree.xattrs import is_data, is_private
@@ -276,11 +276,7 @@ def _segments(fd: int, size: int) -> list[tuple[int, int]]:
     segments: list[tuple[int, int]] = []
     end = 0
     while end < size:
-        try:
-            start = os.lseek(fd, end, os.SEEK_DATA)
-        except OSError as error:
-            if error.errno != errno.ENXIO:
-                raise
+        if (start := next_data(fd, end, size)) == size:
             return [*segments, (size, 0)]
         end = os.lseek(fd, start, os.SEEK_HOLE) if len(segments) < _SEGMENTS_MAX else size
         segments.append((start, end - start))

@@ -133,7 +133,8 @@ def unpack_volumes(fields: UnpackVolumeFields[str]) -> UnpackedTrees:
     trees, sizes, demoted = fields["trees"], dict[str, int](), list[str]()
     disk = next(filter(None, trees.values()))
     try:
-        reader = TarReader(_while_there_is_room(decompressed(io.FileIO(0, closefd=False)), disk, fields))
+        source = decompressed(io.FileIO(0, closefd=False))
+        reader = TarReader(partial(_read_if_it_fits, source, disk, fields["reserve_bytes"]))
         for name, entries in groupby(reader, lambda entry: "." if "." in trees else _tree_of(entry.name)):
             if name not in trees or name in sizes:
                 raise TaskError("invalid", f"the archive has an unexpected entry {name}")
@@ -180,15 +181,9 @@ def _relative(entries: Iterable[Entry], tree: str) -> Iterator[Entry]:
         yield entry
 
 
-def _while_there_is_room(
-    source: Callable[[], bytes], directory: str, fields: UnpackVolumeFields[str]
-) -> Callable[[], bytes]:
-    """Wrap the source of an archive, whose size is not known in advance, so that it fails before the disk is full."""
-
-    def read() -> bytes:
-        chunk = source()
-        if _free_bytes(directory) - len(chunk) < fields["reserve_bytes"]:
-            raise TaskError("disk full", "no space left on device: the archive does not fit")
-        return chunk
-
-    return read
+def _read_if_it_fits(source: Callable[[], bytes], directory: str, reserve_bytes: int) -> bytes:
+    """Read a chunk of an archive, whose size is not known in advance, and fail before the disk is full."""
+    chunk = source()
+    if _free_bytes(directory) - len(chunk) < reserve_bytes:
+        raise TaskError("disk full", "no space left on device: the archive does not fit")
+    return chunk

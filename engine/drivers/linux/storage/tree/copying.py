@@ -183,13 +183,7 @@ def copy_extents(reader: int, writer: int, on_copied: Callable[[int], None] | No
     """Copy the parts of a file that hold data. Holes stay holes, so a sparse file cannot fill the disk."""
     size = os.fstat(reader).st_size
     position = 0
-    while position < size:
-        try:
-            position = os.lseek(reader, position, os.SEEK_DATA)
-        except OSError as error:
-            if error.errno != errno.ENXIO:  # The rest is a hole.
-                raise
-            break
+    while (position := next_data(reader, position, size)) < size:
         end = os.lseek(reader, position, os.SEEK_HOLE)
         while position < end and (copied := _copy_range(reader, writer, position, min(end - position, _COPY_BYTES))):
             position += copied
@@ -197,6 +191,16 @@ def copy_extents(reader: int, writer: int, on_copied: Callable[[int], None] | No
                 on_copied(copied)
         position = end
     os.ftruncate(writer, size)
+
+
+def next_data(fd: int, offset: int, size: int) -> int:
+    """Return where a file's next data is from an offset on, or `size` if the rest is a hole."""
+    try:
+        return os.lseek(fd, offset, os.SEEK_DATA) if offset < size else size
+    except OSError as error:
+        if error.errno != errno.ENXIO:
+            raise
+        return size
 
 
 def _copy_range(reader: int, writer: int, offset: int, size: int) -> int:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import errno
 import os
 import stat
 from collections.abc import Iterator
 from typing import BinaryIO
 
+from engine.drivers.linux.storage.tree.copying import next_data
 from engine.drivers.linux.storage.tree.mirroring import (
     CHANGED_MEANWHILE,
     ENTRY,
@@ -86,22 +86,12 @@ def _are_equal(snapshot: int, present: int, name: bytes) -> bool:
     if not stat.S_ISREG(status.st_mode):
         return True
     with opened(name, snapshot, FILE) as before, opened(name, present, FILE) as now:
-        offset = 0
-        while (offset := min(_next_data(fd, offset, status.st_size) for fd in (before, now))) < status.st_size:
+        offset = 0  # Holes are skipped, because reading those of a huge sparse file would take hours.
+        while (offset := min(next_data(fd, offset, status.st_size) for fd in (before, now))) < status.st_size:
             if os.pread(before, _CHUNK_BYTES, offset) != os.pread(now, _CHUNK_BYTES, offset):
                 return False
             offset += _CHUNK_BYTES
     return True
-
-
-def _next_data(fd: int, offset: int, size: int) -> int:
-    """Skip a hole, because reading those of a huge sparse file would take hours."""
-    try:
-        return os.lseek(fd, offset, os.SEEK_DATA)
-    except OSError as error:
-        if error.errno != errno.ENXIO:
-            raise
-        return size
 
 
 def _attributes(fd: int) -> tuple[object, ...]:
