@@ -149,6 +149,7 @@ def test_a_hostile_container_reaches_nothing_outside_the_folder(engine: Engine, 
     assert describe_tree(config) == clean
     assert describe_tree(outside) == before
     assert [path.stat().st_ctime_ns for path in (outside, outside / "secret")] == changed_at
+    settled_without_leaks(engine, besides=TRASH)  # Failed snapshots are removed in the background.
     snapshots = engine.data_root / "snapshots"
     assert stat.S_IMODE(snapshots.stat().st_mode) == 0o700, "others could run its setuid files"
     for directory, _, names in os.walk(snapshots):
