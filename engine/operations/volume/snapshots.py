@@ -223,9 +223,7 @@ class SnapshotOperations:
                 self._check_unused(names)
                 new_volumes = [self.volume_for(snapshot) for snapshot in sources if snapshot.volume not in volumes]
                 releases = [ReportSourceReleased(reference=request.reference) for request in of_folders]
-                repaired = (s for s in store.views.snapshots.stuck() if any(is_within(s.volume, n) for n in names))
-                abandons = [AbandonSwap(reference=each.reference) for each in repaired]
-                await self._swap(requests, new_volumes, sizes, cause, *releases, *abandons, *terms.commands())
+                await self._swap(requests, new_volumes, sizes, cause, *releases, *terms.commands())
             await self._wait_for_swaps(request.reference for request in requests)
         return {name: f"{name}@{keep_as}" for name in names if name in volumes or is_folder(name)}
 
@@ -411,6 +409,8 @@ class SnapshotOperations:
         for request in requests:
             name = volume_of(request.reference)
             size = sizes.get(name, 0)
+            repaired = (each for each in store.views.snapshots.stuck() if is_within(each.volume, name))
+            commands += (AbandonSwap(reference=each.reference) for each in repaired)
             commands.append(
                 SwapSnapshot(reference=request.reference, at=now_ns, size_bytes=size, keep=name not in created)
             )
