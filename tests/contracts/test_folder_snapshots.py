@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import json
+import mmap
 import os
 import shutil
 import subprocess
 import sys
-from collections.abc import AsyncIterator
-from contextlib import nullcontext, suppress
+from collections.abc import AsyncIterator, Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 
@@ -77,6 +78,15 @@ def rewrite(path: Path, text: str) -> None:
     os.utime(path, ns=(before.st_atime_ns, before.st_mtime_ns))
 
 
+@contextmanager
+def mounted(kind: str, source: str, path: Path) -> Iterator[None]:
+    subprocess.run(["mount", "-t", kind, source, path], check=True)
+    try:
+        yield
+    finally:
+        subprocess.run(["umount", "--lazy", path], check=True)
+
+
 async def test_only_the_same_folder_is_restored(files: SnapshotFiles, config: Path) -> None:
     folder = await take(files, config, "one")
     for _ in range(2):
@@ -91,6 +101,18 @@ async def test_a_folder_that_is_created_again_is_another_one(linux: SnapshotFile
     config.rmdir()
     config.mkdir()  # ext4 gives it the same inode.
     assert await linux.find_folder(str(config)) != folder
+
+
+async def test_the_root_of_another_share_is_another_folder(linux: SnapshotFiles, config: Path) -> None:
+    """As with NFS, all roots of devpts have the same inode number, and no time of birth."""
+    with mounted("devpts", "server:/first", config):
+        folder = await take(linux, config, "one")
+    with mounted("devpts", "server:/first", config):
+        assert await linux.find_folder(str(config)) == folder
+    with mounted("devpts", "server:/second", config):
+        assert await linux.find_folder(str(config)) != folder
+        with pytest.raises(DriverError, match="replaced by another one"):
+            await linux.restore_folder("one", folder)
 
 
 async def test_a_restore_takes_back_every_change_and_touches_nothing_else(linux: SnapshotFiles, config: Path) -> None:
@@ -153,10 +175,45 @@ async def test_a_snapshot_shares_only_what_is_unchanged(linux: SnapshotFiles, co
     assert describe_tree(config) == first
 
 
+@pytest.mark.parametrize("in_memory", [False, True])
+async def test_writes_through_a_mapping_are_noticed(linux: SnapshotFiles, config: Path, in_memory: bool) -> None:
+    """Only the first write to a dirty page changes the file's times, and on tmpfs a page never becomes clean."""
+    with mounted("tmpfs", "tmpfs", config) if in_memory else nullcontext():
+        (config / "db").write_text("old")
+        with (config / "db").open("r+b") as file, mmap.mmap(file.fileno(), 0) as mapped:
+            mapped[:] = b"one"
+            await trio.sleep(1.1)  # Younger files are never taken for unchanged.
+            folder = await take(linux, config, "one")
+            mapped[:] = b"two"
+            await take(linux, config, "two", previous="one")
+        assert (stored(config, "two") / "db").read_text() == "two"
+        assert await changes(linux, "one", folder) == ["C /db"]
+        await linux.restore_folder("one", folder)
+        assert (config / "db").read_text() == "one"
+
+
 async def test_a_folder_that_is_too_large_is_refused_before_the_copy(linux: SnapshotFiles, config: Path) -> None:
     (config / "film").write_bytes(bytes(2 * LIMIT_BYTES))
     with pytest.raises(DriverError, match="folder-snapshot-limit is 1 MiB"):
         await take(linux, config, "one")
+    assert not stored(config, "one").parent.exists()
+
+
+async def test_a_file_counts_once_wherever_its_other_names_are(linux: SnapshotFiles, config: Path) -> None:
+    (config / "film").write_bytes(bytes(LIMIT_BYTES * 2 // 3))
+    os.link(config / "film", config / "same")
+    await take(linux, config, "one")
+    (config / "other").write_bytes(bytes(LIMIT_BYTES * 2 // 3))
+    for number in range(30):
+        os.link(config / "other", config.parent / f"name{number}")
+    with pytest.raises(DriverError, match="folder-snapshot-limit"):
+        await take(linux, config, "two")
+
+
+async def test_a_folder_that_grows_too_large_during_the_copy_is_refused(linux: SnapshotFiles, config: Path) -> None:
+    grow = freeze_after(lambda: (config / "film").write_bytes(bytes(2 * LIMIT_BYTES)))
+    with pytest.raises(DriverError, match="folder-snapshot-limit"):
+        await linux.copy([TreeCopy("one", await linux.find_folder(str(config)))], Progress(), grow)
     assert not stored(config, "one").parent.exists()
 
 

@@ -106,6 +106,7 @@ def _import(client: Client, arguments: Namespace) -> None:
         print(f"Restored {printable(name)}.")
     for service, image in result["Images"].items():
         print(printable(f"The service {service} ran {image}."))
+    print_warnings(result["Warnings"])
 
 
 def _place(option: str) -> str:

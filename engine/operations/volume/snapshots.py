@@ -18,6 +18,7 @@ import trio
 from engine.aggregates.catalog import SNAPSHOT, VOLUME
 from engine.aggregates.decider import Cause, Command
 from engine.aggregates.snapshot import (
+    AbandonSwap,
     CreateSnapshot,
     ProjectData,
     RemoveSnapshot,
@@ -33,7 +34,7 @@ from engine.aggregates.snapshot import (
 )
 from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.values.volume.drivers import LOCAL
-from engine.aggregates.values.volume.folders import Folder, is_folder, overlap
+from engine.aggregates.values.volume.folders import Folder, is_folder, is_within, overlap
 from engine.aggregates.volume import CreateVolume, VolumeState, VolumeStatus
 from engine.drivers.interfaces.snapshots import Progress, SnapshotReader
 from engine.drivers.interfaces.volume import VolumeReader
@@ -78,7 +79,7 @@ _MANUAL = SnapshotTerms()
 class SnapshotOperations:
     """The life cycle of snapshots. Methods raise Rejected and DriverError, and have then changed nothing.
 
-    The exception is a folder that cannot be overwritten: its restore stays open, and the error says so.
+    The exception is a folder that cannot be overwritten: it stays held, and the error says so.
     """
 
     def __init__(
@@ -118,7 +119,7 @@ class SnapshotOperations:
     async def check_folders(self, snapshots: Iterable[SnapshotState], own: Collection[str] = ()) -> None:
         """Raise Rejected unless the folders of these snapshots can be restored once the containers `own` have stopped.
 
-        Unlike the checks during a restore, this also finds writers that reach a folder through a symbolic link.
+        Unlike `_check_unused`, this also finds writers that reach a folder through a symbolic link.
         """
         views = self._store.views
         for folder in filter(None, (snapshot.folder for snapshot in snapshots)):
@@ -212,8 +213,8 @@ class SnapshotOperations:
             sizes = dict(await self._volumes.usages(list(volumes)))
             if stop_users is not None:
                 await stop_users()
-                await self.check_folders(snapshots)
             async with self._reactor.freezer.holding(of_folders, cause):
+                await self.check_folders(snapshots)
                 self._check_unused(names)
                 sizes.update(
                     zip(filter(is_folder, names), await self._reactor.save_folders(of_folders, progress), strict=True)
@@ -223,7 +224,7 @@ class SnapshotOperations:
                 new_volumes = [self.volume_for(snapshot) for snapshot in sources if snapshot.volume not in volumes]
                 releases = [ReportSourceReleased(reference=request.reference) for request in of_folders]
                 await self._swap(requests, new_volumes, sizes, cause, *releases, *terms.commands())
-            await self._wait_for_swaps(requests)
+            await self._wait_for_swaps(request.reference for request in requests)
         return {name: f"{name}@{keep_as}" for name in names if name in volumes or is_folder(name)}
 
     async def swap_back(self, references: Sequence[str], cause: Cause) -> None:
@@ -237,6 +238,7 @@ class SnapshotOperations:
             await self._wait_while(replaced, set(SnapshotStatus) - {SnapshotStatus.ABSENT, SnapshotStatus.READY})
             if not any(map(store.views.snapshots.ready, replaced)):
                 await self.restore(folders, Progress(), cause, keep_as=keep_as, terms=terms)
+            await self._wait_for_swaps(replaced)  # Those of an earlier call may have failed.
         sizes = await self._volumes.usages([snapshot.volume for snapshot in snapshots])
         self._check_unused(snapshot.volume for snapshot in snapshots if not snapshot.is_swapped_back)
         commands = [
@@ -261,7 +263,7 @@ class SnapshotOperations:
             await self._reactor.copy([request], [source], Progress(), cause, with_limits=True)
             self._check_sources([source])
             await self._swap([request], [volume], {}, cause)
-            await self._wait_for_swaps([request])
+            await self._wait_for_swaps([reference])
 
     async def export(self, snapshots: Mapping[str, SnapshotState], last: bytes = b"") -> AsyncGenerator[bytes, None]:
         """Yield a tar archive, with each snapshot as the directory that its key names, and then the entry `last`.
@@ -289,10 +291,10 @@ class SnapshotOperations:
 
     async def unpack(
         self, requests: Mapping[str, CreateSnapshot | None], archive: AsyncIterator[bytes], cause: Cause
-    ) -> None:
-        """Make snapshots from the directories of a tar archive, all or none. Those without a request are skipped."""
+    ) -> Sequence[str]:
+        """Make snapshots from the requested directories of an archive, all or none. Return files that lost rights."""
         async with self._begun(list(filter(None, requests.values())), cause):
-            await self._reactor.unpack(requests, archive, cause)
+            return await self._reactor.unpack(requests, archive, cause)
 
     async def make_folder(self, path: str) -> Folder:
         """Return an empty folder that can have snapshots. A missing one is created."""
@@ -301,7 +303,10 @@ class SnapshotOperations:
     async def remove(self, snapshots: Sequence[SnapshotState], cause: Cause, *first: Command) -> None:
         """Remove snapshots in one transaction with the commands `first`, and wait until their names are free."""
         commands = [RemoveSnapshot(reference=snapshot.reference) for snapshot in snapshots]
-        await self._store.log.execute(*first, *commands, cause=cause)
+        references = {snapshot.reference for snapshot in snapshots}
+        given_up = (each for each in self._store.views.snapshots.stuck() if each.spec.source in references)
+        abandons = [AbandonSwap(reference=each.reference) for each in given_up]
+        await self._store.log.execute(*first, *abandons, *commands, cause=cause)
         await self._wait_while((command.key for command in commands), _ENDING)
 
     def new_name(self, prefix: str, volumes: Collection[str]) -> str:
@@ -404,17 +409,18 @@ class SnapshotOperations:
         for request in requests:
             name = volume_of(request.reference)
             size = sizes.get(name, 0)
+            repaired = (each for each in store.views.snapshots.stuck() if is_within(each.volume, name))
+            commands += (AbandonSwap(reference=each.reference) for each in repaired)
             commands.append(
                 SwapSnapshot(reference=request.reference, at=now_ns, size_bytes=size, keep=name not in created)
             )
         await store.log.execute(*commands, cause=cause)
 
-    async def _wait_for_swaps(self, requests: Iterable[CreateSnapshot]) -> None:
-        def has_ended(state: SnapshotState) -> bool:
-            return state.status is not SnapshotStatus.SWAPPING or bool(state.error)
-
-        for request in requests:
-            check_restored(await self._store.pump.until(SNAPSHOT, request.key, has_ended))
+    async def _wait_for_swaps(self, references: Iterable[str]) -> None:
+        for key in references:
+            check_restored(
+                await self._store.pump.until(SNAPSHOT, key, lambda s: s.status is not SnapshotStatus.SWAPPING)
+            )
 
     async def _wait_while(self, references: Iterable[str], statuses: Collection[SnapshotStatus]) -> None:
         for reference in references:

@@ -21,7 +21,7 @@ from engine.aggregates.snapshot import (
     SnapshotStatus,
     volume_of,
 )
-from engine.aggregates.values.volume.folders import Folder
+from engine.aggregates.values.volume.folders import Folder, is_folder
 from engine.aggregates.volume import VolumeState
 from engine.drivers.interfaces.snapshots import Progress, SnapshotFiles, TreeCopy
 from engine.eventlog.store import StateStore, follow_states
@@ -90,16 +90,18 @@ class SnapshotReactor:
 
     async def unpack(
         self, requests: Mapping[str, CreateSnapshot | None], archive: AsyncIterator[bytes], cause: Cause
-    ) -> None:
-        """Give requested snapshots their directories of a tar archive, and record them as complete."""
+    ) -> Sequence[str]:
+        """Complete requested snapshots with their directories of a tar archive. Return the files that lost rights."""
         ids = {name: request.spec.snapshot_id if request else "" for name, request in requests.items()}
-        sizes = await self._files.unpack(ids, archive)
+        folders = [name for name, request in requests.items() if request and is_folder(request.reference)]
+        sizes, demoted = await self._files.unpack(ids, archive, folders)
         reports = (
             ReportSnapshotCreated(reference=request.reference, size_bytes=sizes[name])
             for name, request in requests.items()
             if request
         )
         await self._store.log.execute(*reports, cause=cause)
+        return demoted
 
     async def make_folder(self, path: str) -> Folder:
         return await self._files.make_folder(path)
@@ -139,13 +141,11 @@ class SnapshotReactor:
         try:
             await self._files.restore_folder(log.state(SNAPSHOT, state.spec.source).spec.snapshot_id, folder)
         except DriverError as error:
-            has_failed_before = bool(log.state(SNAPSHOT, state.reference).error)
-            give_up = has_failed_before and log.state(SNAPSHOT, state.spec.source).status is SnapshotStatus.REMOVING
-            await log.execute(
-                ReportSwapFailed(reference=state.reference, error=error.message, give_up=give_up), cause=cause
-            )
-            raise DriverError(error.operation, error.message, retriable=True) from error
-        await log.execute(ReportSnapshotSwapped(reference=state.reference), cause=cause)
+            # Unless the failure is recorded, the step is repeated, and overwrites what has been repaired meanwhile.
+            failure = ReportSwapFailed(reference=state.reference, error=error.message)
+            await self._store.report_with_retry(NAME, cause.correlation, failure)
+        else:
+            await log.execute(ReportSnapshotSwapped(reference=state.reference), cause=cause)
 
 
 def _step_of(state: SnapshotState) -> tuple[str, SnapshotStatus, bool]:

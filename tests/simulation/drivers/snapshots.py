@@ -10,6 +10,8 @@ from engine.drivers.interfaces.snapshots import Freeze, Progress, TreeCopy
 from engine.lib.errors import DriverError, ErrorKind
 from tests.simulation.drivers.storage import Part
 
+HALF_RESTORED = 555
+
 
 class SimulatedSnapshotFiles(Part):
     async def copy(self, copies: Sequence[TreeCopy], progress: Progress, freeze: Freeze | None = None) -> Sequence[int]:
@@ -32,12 +34,14 @@ class SimulatedSnapshotFiles(Part):
                 await self.perform("copy changes", lambda: None, writes=True)
         return [sizes[copy.snapshot_id] for copy in copies]
 
-    async def unpack(self, snapshot_ids: Mapping[str, str], archive: AsyncIterator[bytes]) -> Mapping[str, int]:
+    async def unpack(
+        self, snapshot_ids: Mapping[str, str], archive: AsyncIterator[bytes], folders: Sequence[str] = ()
+    ) -> tuple[Mapping[str, int], Sequence[str]]:
         async for _ in archive:
             pass
         new = list(filter(None, snapshot_ids.values()))
         await self.perform("unpack snapshot", lambda: self.machine.snapshots.update(new), writes=True)
-        return dict.fromkeys(snapshot_ids, 0)
+        return dict.fromkeys(snapshot_ids, 0), []
 
     async def archive(self, snapshot_ids: Mapping[str, str]) -> AsyncGenerator[bytes, None]:
         await self.perform("archive snapshot", lambda: list(map(self._require, snapshot_ids.values())))
@@ -61,6 +65,10 @@ class SimulatedSnapshotFiles(Part):
             self._require(snapshot_id)
             if self.machine.folder_identities.get(folder.name, "1") != folder.identity:
                 raise DriverError("restore folder", "the folder was replaced by another one", kind=ErrorKind.INVALID)
+            if self.machine.failing_restores:
+                self.machine.failing_restores -= 1
+                self.machine.file_bytes[folder.name] = HALF_RESTORED
+                raise DriverError("restore folder", "operation not permitted")
             self.machine.file_bytes[folder.name] = self.machine.file_bytes.get(snapshot_id, 0)
 
         await self.perform("restore folder", overwrite)

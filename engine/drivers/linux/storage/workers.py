@@ -117,7 +117,7 @@ ARCHIVE_VOLUME = _task(
     "snapshotting:archive_volumes", f.ArchiveVolumesFields[Mounted], NoneType, READ_LAYERS, *_SPILLING
 )
 UNPACK_VOLUME = _task(
-    "snapshotting:unpack_volumes", f.UnpackVolumeFields[Mounted], dict[str, int], WRITE_LAYERS, *_SPILLING, *_CODECS
+    "snapshotting:unpack_volumes", f.UnpackVolumeFields[Mounted], f.UnpackedTrees, WRITE_LAYERS, *_SPILLING, *_CODECS
 )
 PROBE_OVERLAY = _task("probing:probe_overlay", f.ProbeFields[Mounted], NoneType, WRITE_LAYERS)
 EMPTY_TRASH = _task("sweeping:empty_trash", f.TrashFields[Mounted], f.Removal, DELETE_TREES)

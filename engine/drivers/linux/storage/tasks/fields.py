@@ -453,7 +453,7 @@ class FolderFields(TypedDict, Generic[Tree]):
 
     Attributes:
         path: The folder's path on the host, for messages.
-        identity: What `libc.identity_of` must return for it.
+        identity: What `libc.identity_of` must return for it, possibly followed by ` on ` and its file system.
         limit_bytes: The disk space that its files may take.
         versions: An empty file, which gets the list of unchanged files for the next snapshot.
         previous: The previous snapshot, on the target's mount, and its list.
@@ -502,11 +502,18 @@ class UnpackVolumeFields(TypedDict, Generic[Tree]):
 
     Attributes:
         trees: As for `SnapshotFiles.unpack`, with an empty directory for each snapshot.
+        folders: The trees that are for folders of the host.
         reserve_bytes: The disk space that must stay free.
     """
 
     trees: dict[str, Tree | None]
+    folders: list[str]
     reserve_bytes: int
+
+
+class UnpackedTrees(NamedTuple):
+    sizes: dict[str, int]
+    demoted: list[str]
 
 
 class FillFields(TypedDict, Generic[Tree]):

@@ -5,27 +5,33 @@ from __future__ import annotations
 import io
 import json
 import os
+import stat
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack
+from functools import partial
 from itertools import groupby
 from typing import BinaryIO
 
 from engine.drivers.linux import libc
 from engine.drivers.linux.sandbox.protocol import SCRATCH, TaskError, report
 from engine.drivers.linux.storage.tar.decompress import CompressionError, decompressed
-from engine.drivers.linux.storage.tar.reader import LINK, Entry, TarError, TarReader
+from engine.drivers.linux.storage.tar.reader import BLOCK_DEVICE, CHARACTER, DIRECTORY, LINK, Entry, TarError, TarReader
 from engine.drivers.linux.storage.tar.unpack import Rules, Unpacker, UnpackError
 from engine.drivers.linux.storage.tar.writer import ExactWriter
 from engine.drivers.linux.storage.tasks.fields import (
     ArchiveVolumesFields,
     CopyVolumesFields,
+    FolderFields,
     RevertFields,
+    UnpackedTrees,
     UnpackVolumeFields,
 )
 from engine.drivers.linux.storage.tree.mirroring import Mirror, check_depth, opened
 from engine.drivers.linux.storage.tree.reverting import Reversion
 
 _PROGRESS_STEP_BYTES = 8 << 20
+_NAMED_FILES_MAX = 100
+_NAME_BYTES_MAX = 300
 
 
 def copy_volumes(fields: CopyVolumesFields[str]) -> list[int]:
@@ -50,17 +56,15 @@ def copy_volumes(fields: CopyVolumesFields[str]) -> list[int]:
                 _check_identity(source, folder["identity"])
                 if folder["previous"] and (lines := _read_versions(files, folder["previous"][1])):
                     previous = (folder["previous"][0], lines)
-            mirrors.append(Mirror(source, target, on_copied, previous))
+            takes_room = not fields["has_reflinks"] or os.stat(source).st_dev != os.stat(target).st_dev
+            reserve_bytes = _free_bytes(target) - fields["room_bytes"] if takes_room else None
+            check = partial(_check_limits, folder, target, reserve_bytes)
+            mirrors.append(Mirror(source, target, on_copied, previous, check))
             lists.append(files.enter_context(open(folder["versions"], "wb")) if folder else None)
             total_bytes, unshared_bytes = mirrors[-1].measure()
-            if folder is not None and total_bytes > folder["limit_bytes"]:
-                amounts = (
-                    f"{total_bytes / 2**20:.0f} MiB, and folder-snapshot-limit is {folder['limit_bytes'] >> 20} MiB"
-                )
-                raise TaskError("invalid", f"folder {folder['path']} is too large for a snapshot: it has {amounts}")
+            _check_limits(folder, target, None, total_bytes)
             new_bytes += unshared_bytes
-            if not fields["has_reflinks"] or os.stat(source).st_dev != os.stat(target).st_dev:
-                needed_bytes += unshared_bytes
+            needed_bytes += unshared_bytes if takes_room else 0
         if needed_bytes > (room_bytes := fields["room_bytes"]):
             amounts = f"the copy needs {needed_bytes / 1e6:.0f} MB, and there is room for {room_bytes / 1e6:.0f} MB"
             raise TaskError("disk full", f"no space left on device: {amounts}")
@@ -75,6 +79,19 @@ def copy_volumes(fields: CopyVolumesFields[str]) -> list[int]:
     report(ready=True)
     libc.syncfs(fields["trees"][0][1])
     return sizes
+
+
+def _check_limits(folder: FolderFields[str] | None, target: str, reserve_bytes: int | None, size_bytes: int) -> None:
+    if folder is not None and size_bytes > folder["limit_bytes"]:
+        amounts = f"{size_bytes >> 20} MiB or more, and folder-snapshot-limit is {folder['limit_bytes'] >> 20} MiB"
+        raise TaskError("invalid", f"folder {folder['path']} is too large for a snapshot: it has {amounts}")
+    if reserve_bytes is not None and _free_bytes(target) < reserve_bytes:
+        raise TaskError("disk full", "no space left on device: the copy no longer fits")
+
+
+def _free_bytes(directory: str) -> int:
+    disk = os.statvfs(directory)
+    return disk.f_bavail * disk.f_frsize
 
 
 def restore_folder(fields: RevertFields[str]) -> None:
@@ -94,7 +111,7 @@ def list_changes(fields: RevertFields[str]) -> None:
 
 
 def _check_identity(path: str, expected: str) -> None:
-    if libc.identity_of(path) != expected:
+    if libc.identity_of(path) != expected.partition(" on ")[0]:  # Only the engine sees the host's mounts.
         raise TaskError("invalid", "the folder was replaced by another one, or its file system is not mounted")
 
 
@@ -111,12 +128,13 @@ def archive_volumes(fields: ArchiveVolumesFields[str]) -> None:
         writer.flush()
 
 
-def unpack_volumes(fields: UnpackVolumeFields[str]) -> dict[str, int]:
-    """Unpack the tar on stdin, sync the trees, and return the size of the files in each, in bytes."""
-    trees, sizes = fields["trees"], dict[str, int]()
+def unpack_volumes(fields: UnpackVolumeFields[str]) -> UnpackedTrees:
+    """Unpack the tar on stdin, and sync the trees. The result is that of `SnapshotFiles.unpack`."""
+    trees, sizes, demoted = fields["trees"], dict[str, int](), list[str]()
     disk = next(filter(None, trees.values()))
     try:
-        reader = TarReader(_while_there_is_room(decompressed(io.FileIO(0, closefd=False)), disk, fields))
+        source = decompressed(io.FileIO(0, closefd=False))
+        reader = TarReader(partial(_read_if_it_fits, source, disk, fields["reserve_bytes"]))
         for name, entries in groupby(reader, lambda entry: "." if "." in trees else _tree_of(entry.name)):
             if name not in trees or name in sizes:
                 raise TaskError("invalid", f"the archive has an unexpected entry {name}")
@@ -124,7 +142,8 @@ def unpack_volumes(fields: UnpackVolumeFields[str]) -> dict[str, int]:
             if directory := trees[name]:
                 with opened(directory) as root:
                     unpacker = Unpacker(root, Rules(layer=False, exact=True))
-                    unpacker.apply(reader, _relative(entries, name))
+                    allowed = _unprivileged(entries, demoted) if name in fields["folders"] else entries  # noqa: B031
+                    unpacker.apply(reader, _relative(allowed, name))
                 check_depth(directory)
                 sizes[name] = unpacker.size
         reader.drain()
@@ -133,7 +152,20 @@ def unpack_volumes(fields: UnpackVolumeFields[str]) -> dict[str, int]:
     if len(sizes) < len(trees):
         raise TaskError("invalid", "the archive was cut off" if sizes else "the archive is empty")
     libc.syncfs(disk)
-    return sizes
+    return UnpackedTrees(sizes, demoted)
+
+
+def _unprivileged(entries: Iterable[Entry], demoted: list[str]) -> Iterator[Entry]:
+    """Refuse devices, and take from files what would give a user of the host more rights. List the first of those."""
+    for entry in entries:
+        name = entry.name[:_NAME_BYTES_MAX].decode(errors="replace")
+        if entry.kind in (BLOCK_DEVICE, CHARACTER):
+            raise TaskError("invalid", f"{name} is a device, which an import does not create in a folder")
+        bits = 0 if entry.kind == DIRECTORY else entry.mode & (stat.S_ISUID | stat.S_ISGID)
+        entry.mode ^= bits
+        if ((entry.xattrs or {}).pop(b"security.capability", None) or bits) and len(demoted) < _NAMED_FILES_MAX:
+            demoted.append(name)
+        yield entry
 
 
 def _tree_of(name: bytes) -> str:
@@ -149,16 +181,9 @@ def _relative(entries: Iterable[Entry], tree: str) -> Iterator[Entry]:
         yield entry
 
 
-def _while_there_is_room(
-    source: Callable[[], bytes], directory: str, fields: UnpackVolumeFields[str]
-) -> Callable[[], bytes]:
-    """Wrap the source of an archive, whose size is not known in advance, so that it fails before the disk is full."""
-
-    def read() -> bytes:
-        chunk = source()
-        disk = os.statvfs(directory)
-        if disk.f_bavail * disk.f_frsize - len(chunk) < fields["reserve_bytes"]:
-            raise TaskError("disk full", "no space left on device: the archive does not fit")
-        return chunk
-
-    return read
+def _read_if_it_fits(source: Callable[[], bytes], directory: str, reserve_bytes: int) -> bytes:
+    """Read a chunk of an archive, whose size is not known in advance, and fail before the disk is full."""
+    chunk = source()
+    if _free_bytes(directory) - len(chunk) < reserve_bytes:
+        raise TaskError("disk full", "no space left on device: the archive does not fit")
+    return chunk

@@ -1,0 +1,89 @@
+"""What follows when a folder cannot be overwritten (docs/guides/snapshots.md)."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+
+import pytest
+import trio
+
+from engine.aggregates.catalog import SNAPSHOT
+from engine.aggregates.deployment import RolledBack
+from tests.simulation.drivers.snapshots import HALF_RESTORED
+from tests.simulation.lives import EngineGoneError
+from tests.simulation.undo.shop import FOLDER, Shop
+from tests.simulation.undo.test_automatic_rollback import events
+from tests.simulation.undo.test_rollback import DAY_S, ORDERS, roll_back, running, snapshot_sizes, tell
+from tests.support.rollback.machine import DAMAGED, ComposeFile
+
+__all__ = ["tell"]
+
+REPAIRED = 7
+
+
+async def errors(shop: Shop) -> list[dict[str, str]]:
+    await trio.sleep(30)
+    conditions = (await shop.world.ask("GET", "/health")).json["Conditions"]
+    return [each for each in conditions if each["Severity"] == "error"]
+
+
+def test_a_rollback_whose_restore_fails_returns_to_the_former_state(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.up(ComposeFile(2, "damage"))
+        shop.world.machine.failing_restores = 1
+        answer = await roll_back(shop, "with-data=1", status=500)
+        assert answer["message"].endswith("the former containers and data are back")
+        assert running(shop) == (2, DAMAGED)
+        assert HALF_RESTORED in await snapshot_sizes(shop)
+
+    tell(story, has_folder=True)
+
+
+@pytest.mark.slow
+def test_a_folder_is_held_and_left_alone_until_somebody_asks(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.up(ComposeFile(2, "damage"))
+        shop.world.machine.failing_restores = 2
+        assert "also failed" in (await roll_back(shop, "with-data=1", status=500))["message"]
+        shop.write(REPAIRED)
+        await shop.skip_time(30 * DAY_S)
+        (condition,) = await errors(shop)
+        assert (condition["Kind"], condition["Subject"]) == ("restore", FOLDER)
+        assert "operation not permitted" in condition["Cause"] and "docker snapshot restore" in condition["Remedy"]
+        assert shop.data == REPAIRED
+        assert DAMAGED in await snapshot_sizes(shop)
+        await roll_back(shop, "with-data=1&to=1")
+        assert running(shop) == (1, ORDERS)
+        assert REPAIRED in await snapshot_sizes(shop)
+        assert await errors(shop) == []
+
+    tell(story, has_folder=True)
+
+
+def test_a_restore_that_fails_after_a_crash_fails_the_rollback_even_if_it_is_given_up(tell: Any) -> None:
+    async def ask(shop: Shop) -> None:
+        with suppress(EngineGoneError):
+            await roll_back(shop, "with-data=1")
+
+    async def story(shop: Shop) -> None:
+        await shop.up(ComposeFile(2, "damage"))
+        shop.world.hold("restore folder")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(ask, shop)
+            await trio.sleep(30)
+            go_on = shop.world.hold("restore folder")
+            shop.world.machine.failing_restores = 1
+            shop.world.lives.die()
+        await shop.world.ask("GET", "/_ping")
+        store = shop.world.lives.engine.store
+        restore = store.views.snapshots.holding([FOLDER])
+        go_on.set()
+        await store.pump.until(SNAPSHOT, restore.reference, lambda state: state.error)
+        source = restore.spec.source.removeprefix(FOLDER)
+        await shop.world.ask("DELETE", f"/snapshots/{source}?folder={FOLDER}", status=200)
+        await trio.sleep(30)
+        assert not events(shop, RolledBack)
+        assert running(shop) == (2, DAMAGED)
+
+    tell(story, has_folder=True)
