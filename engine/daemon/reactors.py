@@ -166,7 +166,7 @@ class Reactors:
         self.sizes = Sizes(drivers.rootfs, drivers.volumes, drivers.layers, drivers.folders, store.views, nursery)
         self.snapshot_operations = SnapshotOperations(store, self._snapshots, drivers.snapshots, drivers.volumes)
         self.deployments = DeploymentHistory(store, settings, self.snapshot_operations, drivers.host.facts().boot_id)
-        mounts = NewMounts(store, parts.storage, self.volumes.plugins)
+        mounts = NewMounts(store, parts.storage, self.volumes.plugins, drivers.snapshots)
         self.creator = ContainerCreator(
             store, settings, self.images, adjuster, parts.removal_delay, mounts, drivers.plugins
         )

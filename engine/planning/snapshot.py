@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from datetime import UTC, datetime
 from itertools import count
 
+from engine.aggregates.container.commands import CreateContainer
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.snapshot import ProjectData
 from engine.aggregates.values.container.compose import PROJECT_LABEL, SERVICE_LABEL
@@ -92,7 +93,7 @@ def writes_to(container: ContainerState, source: str, views: Views) -> bool:
     return any(overlap(name, source) for name in sources_of(container, views, writable=True))
 
 
-def marked_sources(container: ContainerState, views: Views) -> list[str]:
+def marked_sources(container: ContainerState | CreateContainer, views: Views) -> list[str]:
     """Return what gets a snapshot at each update. A folder may be a huge share, so only its path marks it."""
     paths, marked = marked_paths(container.config.labels or {}), []
     for point in container.mounts:

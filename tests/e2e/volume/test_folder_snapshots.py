@@ -13,6 +13,7 @@ import pytest
 from engine.lib.concurrency.keyed_tasks import RETRY_S_MAX
 from tests.e2e.volume.test_snapshots import COUNTING, data_of, plugins, refusal
 from tests.support.audit import TRASH, settled_without_leaks
+from tests.support.clients import compose
 from tests.support.engine import Engine
 from tests.support.trees import describe_tree
 
@@ -26,6 +27,16 @@ while :; do
   rm dir; ln -s ../../outside dir; rm dir; mv moved dir; rm -rf file fifo dir moved
   mv ../config ../real; ln -s $OUTSIDE ../config; rm ../config; mv ../real ../config
 done 2>/dev/null
+"""
+
+COMPOSE = """
+services:
+  app:
+    image: busybox
+    stop_signal: SIGKILL
+    command: sleep 1000
+    volumes: ["{source}:/data"]
+    labels: [ishmael.snapshot=/data]
 """
 
 
@@ -81,6 +92,28 @@ def test_what_is_refused(engine: Engine, config: Path) -> None:
     assert "is not the one of the snapshot" in refusal(engine, "POST", restore)
     assert [row["Name"] for row in engine.json("/snapshots")] == ["one"]
     settled_without_leaks(engine, besides=TRASH)
+
+
+@pytest.mark.slow
+def test_a_label_for_what_cannot_have_snapshots_is_refused_while_the_old_version_runs(
+    engine: Engine, config: Path
+) -> None:
+    (config.parent / "file").touch()
+    (config.parent / "link").symlink_to(config)
+    compose.install_plugin(engine)
+    project = compose.Project(engine, config.parent)
+    project.write(compose=COMPOSE.format(source="./missing"))("up", "-d")
+    running = project("ps", "-q")
+    for source, reason in (
+        ("./file", "it is not a directory"),
+        ("./link", f"if you mean {config}, use that path"),
+        ("./link/missing", f"if you mean {config}/missing, use that path"),
+        ("/etc/ssl", "it is a system directory"),
+    ):
+        error = project.write(compose=COMPOSE.format(source=source)).run("up", "-d").stderr
+        assert project("ps", "-q") == project("ps", "-aq") == running
+        assert reason in error and "the label ishmael.snapshot" in error
+    project("down")
 
 
 @pytest.mark.slow
