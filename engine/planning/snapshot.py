@@ -139,7 +139,7 @@ def chosen_sources(names: Iterable[str], views: Views) -> tuple[list[VolumeState
 
 
 def project_data(name: str, views: Views) -> tuple[ProjectData, list[VolumeState | Folder], list[str]]:
-    """Like `chosen_sources`, for the containers and volumes of a Compose project. Also warn of unmarked folders."""
+    """Like `chosen_sources`, for the containers and volumes of a Compose project. Also warn of what a move loses."""
     containers = views.containers.of_scope(f"project/{name}")
     if not containers:
         raise Rejected(Reason.NOT_FOUND, f"no such project: {name}")
@@ -154,6 +154,9 @@ def project_data(name: str, views: Views) -> tuple[ProjectData, list[VolumeState
             is_saved = any(is_within(source_of(point, views), source.name) for source in sources)
             if point.type == "bind" and point.rw and not is_saved:
                 warnings.append(f"{point.source} is left out: the label {SNAPSHOT_LABEL} of {state.name} lacks it")
+            elif is_saved and (volume := views.volumes.get(point.name)) is not None and volume.anonymous:
+                problem = "it is saved, but Compose will not find it after an import"
+                warnings.append(f"volume {volume.name} ({point.destination} in {state.name}) is anonymous: {problem}")
     return ProjectData(name=name, sources=tuple(source.name for source in sources), images=images), sources, warnings
 
 

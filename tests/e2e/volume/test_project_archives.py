@@ -32,6 +32,7 @@ services:
 volumes:
   data:
 """  # noqa: E501
+OF_SHOP = [f"--label=com.docker.compose.{key}=shop" for key in ("project", "service", "config-hash")]
 
 
 def shell(engine: Engine, folder: Path, command: str) -> subprocess.CompletedProcess[str]:
@@ -113,3 +114,9 @@ def test_an_import_writes_only_a_whole_archive_and_only_where_it_is_told(engine:
     engine.request("DELETE", "/snapshots/data@one")
     assert "no such snapshot: data@one" in refusal(engine, "GET", "/snapshots/export?project=shop&name=one")
     settled_without_leaks(engine, besides=TRASH)
+
+
+def test_a_backup_warns_of_a_volume_that_compose_would_not_find_again(engine: Engine) -> None:
+    engine.cli("create", "--name", "db", *OF_SHOP, "-v", "/var/lib/db", "-v", "data:/data", "busybox")
+    (warning,) = engine.cli("snapshot", "create", "--project", "shop").stderr.splitlines()
+    assert "(/var/lib/db in db) is anonymous" in warning
