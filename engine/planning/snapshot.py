@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from datetime import UTC, datetime
 from itertools import count
 
@@ -111,7 +111,7 @@ def outermost_folders(names: Collection[str]) -> list[Folder]:
     return [Folder(path) for path in paths if not any(is_within(path, other) for other in paths if other != path)]
 
 
-def chosen_sources(names: Iterable[str], views: Views) -> tuple[list[VolumeState | Folder], list[str]]:
+def chosen_sources(names: Collection[str], views: Views) -> tuple[list[VolumeState | Folder], list[str]]:
     """Return what names of volumes, folders or containers stand for, and a warning for each volume that is left out.
 
     Raises:
@@ -133,8 +133,11 @@ def chosen_sources(names: Iterable[str], views: Views) -> tuple[list[VolumeState
     volumes = [views.volumes.find(name) for name in sorted(chosen) if not is_folder(name)]
     warnings = [no_snapshots_of(each) for each in volumes if not (has_own_files(each) or bound_folder(each) in chosen)]
     sources: list[VolumeState | Folder] = [*outermost_folders(chosen), *filter(has_own_files, volumes)]
+    if not names:
+        raise Rejected(Reason.INVALID, "specify a volume, a folder, or a container that has one")
     if not sources:
-        raise Rejected(Reason.INVALID, "; ".join(warnings) or "specify a volume, a folder, or a container that has one")
+        problem = f"there is no volume, and no folder that the label {SNAPSHOT_LABEL} names"
+        raise Rejected(Reason.INVALID, "; ".join(warnings) or problem)
     return sources, warnings
 
 
@@ -142,7 +145,8 @@ def project_data(name: str, views: Views) -> tuple[ProjectData, list[VolumeState
     """Like `chosen_sources`, for the containers and volumes of a Compose project. Also warn of what a move loses."""
     containers = views.containers.of_scope(f"project/{name}")
     if not containers:
-        raise Rejected(Reason.NOT_FOUND, f"no such project: {name}")
+        remedy = "after `docker compose down`, run `docker compose create` first"
+        raise Rejected(Reason.NOT_FOUND, f"no container belongs to the project {name}; {remedy}")
     volumes = [each.name for each in views.volumes if each.labels.get(PROJECT_LABEL) == name and has_own_files(each)]
     sources, warnings = chosen_sources([*volumes, *(state.container_id for state in containers)], views)
     images = {}

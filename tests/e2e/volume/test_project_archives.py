@@ -120,3 +120,11 @@ def test_a_backup_warns_of_a_volume_that_compose_would_not_find_again(engine: En
     engine.cli("create", "--name", "db", *OF_SHOP, "-v", "/var/lib/db", "-v", "data:/data", "busybox")
     (warning,) = engine.cli("snapshot", "create", "--project", "shop").stderr.splitlines()
     assert "(/var/lib/db in db) is anonymous" in warning
+
+
+def test_a_project_without_data_to_save_is_told_why(engine: Engine, tmp_path: Path) -> None:
+    route = "/snapshots/create?project=shop"
+    assert "`docker compose create`" in refusal(engine, "POST", route)
+    engine.cli("create", "--name", "db", *OF_SHOP, "-v", f"{tmp_path}:/config", "busybox")
+    for path in (route, "/snapshots/create?of=db"):
+        assert "no volume, and no folder that the label ishmael.snapshot names" in refusal(engine, "POST", path)
