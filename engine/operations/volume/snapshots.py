@@ -365,9 +365,10 @@ class SnapshotOperations:
         return await self._files.find_folder(source.name) if isinstance(source, Folder) else source
 
     async def _check_same(self, folder: Folder) -> None:
-        if await self._files.find_folder(folder.name) != folder:
-            reason = "it was created again, or its file system is not mounted"
-            raise Rejected(Reason.CONFLICT, f"folder {folder.name} is not the one of the snapshot: {reason}")
+        if await self.existing([folder], required=[folder.name]) != [folder]:
+            reason = "it was removed or created again, or its file system is not mounted"
+            remedy = "Mount that, or unpack `docker snapshot export` of the snapshot in a new folder with `tar -x`"
+            raise Rejected(Reason.CONFLICT, f"folder {folder.name} is not the one of the snapshot: {reason}. {remedy}")
 
     def _check_sources(self, sources: Iterable[_Source]) -> None:
         """Raise Rejected if one was removed, because its files may have been deleted while they were read."""

@@ -88,8 +88,10 @@ def test_what_is_refused(engine: Engine, config: Path) -> None:
         assert refusal(engine, "POST", restore).endswith("stop container writer first")
         engine.cli("rm", "-f", "writer")
     config.rename(config.with_name("share"))
+    assert "unpack `docker snapshot export`" in refusal(engine, "POST", restore)
     config.mkdir()
     assert "is not the one of the snapshot" in refusal(engine, "POST", restore)
+    assert "unpack `docker snapshot export`" in refusal(engine, "POST", restore)
     assert [row["Name"] for row in engine.json("/snapshots")] == ["one"]
     settled_without_leaks(engine, besides=TRASH)
 
