@@ -170,5 +170,6 @@ def _data_of_container(name: str, views: Views) -> list[str]:
     except Rejected as error:
         if error.reason is not Reason.NOT_FOUND:
             raise
-        raise Rejected(Reason.NOT_FOUND, f"no such volume or container: {name}") from error
+        hint = f"a folder needs a slash, as in ./{name}, and a project needs --project"
+        raise Rejected(Reason.NOT_FOUND, f"no such volume or container: {name}; {hint}") from error
     return [*(point.name for point in container.mounts if point.type == "volume"), *marked_sources(container, views)]

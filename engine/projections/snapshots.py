@@ -6,6 +6,7 @@ from collections.abc import Collection
 
 from engine.aggregates.snapshot import DECIDER, SnapshotState, SnapshotStatus, no_such_snapshot
 from engine.aggregates.values.volume.folders import overlap
+from engine.lib.errors import Reason, Rejected
 from engine.projections.states import States
 
 
@@ -42,6 +43,8 @@ class Snapshots(States[SnapshotState]):
     def find(self, reference: str) -> SnapshotState:
         """Find a complete snapshot by `VOLUME@NAME`. Raises Rejected(NOT_FOUND)."""
         if (state := self.ready(reference)) is None:
+            if alike := ", ".join(each.reference for each in self.all_ready() if each.reference.endswith(reference)):
+                raise Rejected(Reason.NOT_FOUND, f"no such snapshot: {reference}; specify one of: {alike}")
             raise no_such_snapshot(reference)
         return state
 

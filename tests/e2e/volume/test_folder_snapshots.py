@@ -80,6 +80,10 @@ def test_what_is_refused(engine: Engine, config: Path) -> None:
     engine.cli("create", "--name", "user", "-v", "bound:/config", "-l", "ishmael.snapshot=all", "busybox")
     assert "only if it is named" in refusal(engine, "POST", "/snapshots/create?of=user")
     assert engine.out("snapshot", "create", "--name", "one", "bound") == f"{config}@one"
+    assert "as in ./config" in refusal(engine, "POST", "/snapshots/create?of=config")
+    for verb in ("diff", "export"):
+        assert refusal(engine, "GET", f"/snapshots/@one/{verb}").endswith(f"specify one of: {config}@one")
+    assert refusal(engine, "POST", "/snapshots/restore?snapshot=config@one").endswith(f"{config}@one")
 
     restore = "/snapshots/restore?snapshot=@one"
     (config.parent / "link").symlink_to(config)
