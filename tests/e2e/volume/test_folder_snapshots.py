@@ -123,6 +123,22 @@ def test_a_label_for_what_cannot_have_snapshots_is_refused_while_the_old_version
 
 
 @pytest.mark.slow
+def test_a_rollback_brings_back_a_service_whose_update_got_no_snapshot(engine: Engine, config: Path) -> None:
+    compose.install_plugin(engine)
+    project = compose.Project(engine, config.parent, "unsaved")
+    project.write(compose=COMPOSE.format(source="./config"))("up", "-d")
+    old = project("ps", "-q")
+    project("create", "--force-recreate")
+    config.rename(config.with_name("moved"))
+    config.symlink_to("moved")
+    assert "cannot take a snapshot before the update" in project.run("up", "-d").stderr
+    assert project("ps", "-q") == ""
+    engine.cli("rollback", "--detach", "unsaved")
+    engine.wait_for(lambda: project("ps", "-q") == old)
+    project("down")
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("gives_up", [False, True])
 def test_no_container_starts_on_a_half_restored_folder(engine: Engine, config: Path, gives_up: bool) -> None:
     (config / "page").write_text("old")
