@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Callable, Collection, Iterable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from datetime import UTC, datetime
 from itertools import count
 
+from engine.aggregates.container.commands import CreateContainer
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.snapshot import ProjectData, SnapshotState
 from engine.aggregates.values.container.compose import PROJECT_LABEL, SERVICE_LABEL
@@ -100,7 +101,7 @@ def writes_to(container: ContainerState, source: str, views: Views) -> bool:
     return any(overlap(name, source) for name in sources_of(container, views, writable=True))
 
 
-def marked_sources(container: ContainerState, views: Views) -> list[str]:
+def marked_sources(container: ContainerState | CreateContainer, views: Views) -> list[str]:
     """Return what gets a snapshot at each update. A folder may be a huge share, so only its path marks it."""
     paths, marked = marked_paths(container.config.labels or {}), []
     for point in container.mounts:
@@ -118,7 +119,7 @@ def outermost_folders(names: Collection[str]) -> list[Folder]:
     return [Folder(path) for path in paths if not any(is_within(path, other) for other in paths if other != path)]
 
 
-def chosen_sources(names: Iterable[str], views: Views) -> tuple[list[VolumeState | Folder], list[str]]:
+def chosen_sources(names: Collection[str], views: Views) -> tuple[list[VolumeState | Folder], list[str]]:
     """Return what names of volumes, folders or containers stand for, and a warning for each volume that is left out.
 
     Raises:
@@ -140,16 +141,20 @@ def chosen_sources(names: Iterable[str], views: Views) -> tuple[list[VolumeState
     volumes = [views.volumes.find(name) for name in sorted(chosen) if not is_folder(name)]
     warnings = [no_snapshots_of(each) for each in volumes if not (has_own_files(each) or bound_folder(each) in chosen)]
     sources: list[VolumeState | Folder] = [*outermost_folders(chosen), *filter(has_own_files, volumes)]
+    if not names:
+        raise Rejected(Reason.INVALID, "specify a volume, a folder, or a container that has one")
     if not sources:
-        raise Rejected(Reason.INVALID, "; ".join(warnings) or "specify a volume, a folder, or a container that has one")
+        problem = f"there is no volume, and no folder that the label {SNAPSHOT_LABEL} names"
+        raise Rejected(Reason.INVALID, "; ".join(warnings) or problem)
     return sources, warnings
 
 
 def project_data(name: str, views: Views) -> tuple[ProjectData, list[VolumeState | Folder], list[str]]:
-    """Like `chosen_sources`, for the containers and volumes of a Compose project. Also warn of unmarked folders."""
+    """Like `chosen_sources`, for the containers and volumes of a Compose project. Also warn of what a move loses."""
     containers = views.containers.of_scope(f"project/{name}")
     if not containers:
-        raise Rejected(Reason.NOT_FOUND, f"no such project: {name}")
+        remedy = "after `docker compose down`, run `docker compose create` first"
+        raise Rejected(Reason.NOT_FOUND, f"no container belongs to the project {name}; {remedy}")
     volumes = [each.name for each in views.volumes if each.labels.get(PROJECT_LABEL) == name and has_own_files(each)]
     sources, warnings = chosen_sources([*volumes, *(state.container_id for state in containers)], views)
     images = {}
@@ -161,6 +166,9 @@ def project_data(name: str, views: Views) -> tuple[ProjectData, list[VolumeState
             is_saved = any(is_within(source_of(point, views), source.name) for source in sources)
             if point.type == "bind" and point.rw and not is_saved:
                 warnings.append(f"{point.source} is left out: the label {SNAPSHOT_LABEL} of {state.name} lacks it")
+            elif is_saved and (volume := views.volumes.get(point.name)) is not None and volume.anonymous:
+                problem = "it is saved, but Compose will not find it after an import"
+                warnings.append(f"volume {volume.name} ({point.destination} in {state.name}) is anonymous: {problem}")
     return ProjectData(name=name, sources=tuple(source.name for source in sources), images=images), sources, warnings
 
 
@@ -170,5 +178,6 @@ def _data_of_container(name: str, views: Views) -> list[str]:
     except Rejected as error:
         if error.reason is not Reason.NOT_FOUND:
             raise
-        raise Rejected(Reason.NOT_FOUND, f"no such volume or container: {name}") from error
+        hint = f"a folder needs a slash, as in ./{name}, and a project needs --project"
+        raise Rejected(Reason.NOT_FOUND, f"no such volume or container: {name}; {hint}") from error
     return [*(point.name for point in container.mounts if point.type == "volume"), *marked_sources(container, views)]

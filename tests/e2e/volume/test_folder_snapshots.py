@@ -12,6 +12,7 @@ import pytest
 
 from tests.e2e.volume.test_snapshots import COUNTING, data_of, plugins, refusal
 from tests.support.audit import TRASH, settled_without_leaks
+from tests.support.clients import compose
 from tests.support.engine import Engine
 from tests.support.trees import describe_tree
 
@@ -25,6 +26,16 @@ while :; do
   rm dir; ln -s ../../outside dir; rm dir; mv moved dir; rm -rf file fifo dir moved
   mv ../config ../real; ln -s $OUTSIDE ../config; rm ../config; mv ../real ../config
 done 2>/dev/null
+"""
+
+COMPOSE = """
+services:
+  app:
+    image: busybox
+    stop_signal: SIGKILL
+    command: sleep 1000
+    volumes: ["{source}:/data"]
+    labels: [ishmael.snapshot=/data]
 """
 
 
@@ -68,6 +79,10 @@ def test_what_is_refused(engine: Engine, config: Path) -> None:
     engine.cli("create", "--name", "user", "-v", "bound:/config", "-l", "ishmael.snapshot=all", "busybox")
     assert "only if it is named" in refusal(engine, "POST", "/snapshots/create?of=user")
     assert engine.out("snapshot", "create", "--name", "one", "bound") == f"{config}@one"
+    assert "as in ./config" in refusal(engine, "POST", "/snapshots/create?of=config")
+    for verb in ("diff", "export"):
+        assert refusal(engine, "GET", f"/snapshots/@one/{verb}").endswith(f"specify one of: {config}@one")
+    assert refusal(engine, "POST", "/snapshots/restore?snapshot=config@one").endswith(f"{config}@one")
 
     restore = "/snapshots/restore?snapshot=@one"
     (config.parent / "link").symlink_to(config)
@@ -76,10 +91,50 @@ def test_what_is_refused(engine: Engine, config: Path) -> None:
         assert refusal(engine, "POST", restore).endswith("stop container writer first")
         engine.cli("rm", "-f", "writer")
     config.rename(config.with_name("share"))
+    assert "unpack `docker snapshot export`" in refusal(engine, "POST", restore)
     config.mkdir()
     assert "is not the one of the snapshot" in refusal(engine, "POST", restore)
+    assert "unpack `docker snapshot export`" in refusal(engine, "POST", restore)
     assert [row["Name"] for row in engine.json("/snapshots")] == ["one"]
     settled_without_leaks(engine, besides=TRASH)
+
+
+@pytest.mark.slow
+def test_a_label_for_what_cannot_have_snapshots_is_refused_while_the_old_version_runs(
+    engine: Engine, config: Path
+) -> None:
+    (config.parent / "file").touch()
+    (config.parent / "link").symlink_to(config)
+    compose.install_plugin(engine)
+    project = compose.Project(engine, config.parent)
+    project.write(compose=COMPOSE.format(source="./missing"))("up", "-d")
+    running = project("ps", "-q")
+    for source, reason in (
+        ("./file", "it is not a directory"),
+        ("./link", f"if you mean {config}, use that path"),
+        ("./link/missing", f"if you mean {config}/missing, use that path"),
+        ("/etc/ssl", "it is a system directory"),
+    ):
+        error = project.write(compose=COMPOSE.format(source=source)).run("up", "-d").stderr
+        assert project("ps", "-q") == project("ps", "-aq") == running
+        assert reason in error and "the label ishmael.snapshot" in error
+    project("down")
+
+
+@pytest.mark.slow
+def test_a_rollback_brings_back_a_service_whose_update_got_no_snapshot(engine: Engine, config: Path) -> None:
+    compose.install_plugin(engine)
+    project = compose.Project(engine, config.parent, "unsaved")
+    project.write(compose=COMPOSE.format(source="./config"))("up", "-d")
+    old = project("ps", "-q")
+    project("create", "--force-recreate")
+    config.rename(config.with_name("moved"))
+    config.symlink_to("moved")
+    assert "cannot take a snapshot before the update" in project.run("up", "-d").stderr
+    assert project("ps", "-q") == ""
+    engine.cli("rollback", "--detach", "unsaved")
+    engine.wait_for(lambda: project("ps", "-q") == old)
+    project("down")
 
 
 @pytest.mark.slow

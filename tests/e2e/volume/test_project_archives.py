@@ -33,6 +33,7 @@ services:
 volumes:
   data:
 """  # noqa: E501
+OF_SHOP = [f"--label=com.docker.compose.{key}=shop" for key in ("project", "service", "config-hash")]
 
 
 def shell(engine: Engine, folder: Path, command: str) -> subprocess.CompletedProcess[str]:
@@ -171,3 +172,17 @@ def test_an_archive_creates_no_volume_for_another_project(engine: Engine) -> Non
     engine.request("DELETE", "/volumes/bank_db")
     assert engine.request("POST", route, archive)[0] == 201, "a project's own backup may have an external volume"
     assert engine.json("/volumes/bank_db")["Labels"] == {"note": "kept"}
+
+
+def test_a_backup_warns_of_a_volume_that_compose_would_not_find_again(engine: Engine) -> None:
+    engine.cli("create", "--name", "db", *OF_SHOP, "-v", "/var/lib/db", "-v", "data:/data", "busybox")
+    (warning,) = engine.cli("snapshot", "create", "--project", "shop").stderr.splitlines()
+    assert "(/var/lib/db in db) is anonymous" in warning
+
+
+def test_a_project_without_data_to_save_is_told_why(engine: Engine, tmp_path: Path) -> None:
+    route = "/snapshots/create?project=shop"
+    assert "`docker compose create`" in refusal(engine, "POST", route)
+    engine.cli("create", "--name", "db", *OF_SHOP, "-v", f"{tmp_path}:/config", "busybox")
+    for path in (route, "/snapshots/create?of=db"):
+        assert "no volume, and no folder that the label ishmael.snapshot names" in refusal(engine, "POST", path)
