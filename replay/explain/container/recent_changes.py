@@ -123,6 +123,9 @@ def _container_changes(history: ContainerHistory, recorded: Recorded, network_na
     event = recorded.event
     who = person(recorded.cause.actor)
     match event:
+        case c.ContainerUpdateRequested() if _has_failed(history, recorded):
+            subject = "its egress list" if event.egress else "its limits"
+            yield Change(recorded.time_ns, f"{who} tried to change {subject}, which failed", 1)
         case c.ContainerUpdated(egress=entries) | c.ContainerUpdateRequested(egress=entries) if entries:
             if is_person(recorded.cause.actor):
                 yield Change(recorded.time_ns, f"{who} set its egress list to {entries}", 0)
@@ -147,6 +150,15 @@ def _container_changes(history: ContainerHistory, recorded: Recorded, network_na
             yield Change(recorded.time_ns, f"{who} imported it from Docker", 3)
         case c.ContainerRenamed():
             yield Change(recorded.time_ns, f"{who} renamed it from {event.old_name}", 3)
+
+
+def _has_failed(history: ContainerHistory, update: Recorded) -> bool:
+    """Whether the kernel has refused a requested update. A container has one update at a time."""
+    index = bisect_left(history.events, update.position, key=lambda recorded: recorded.position)
+    for later in islice(history.events, index + 1, None):
+        if isinstance(later.event, c.ContainerUpdateFailed | c.ContainerUpdated | c.ContainerUpdateRequested):
+            return isinstance(later.event, c.ContainerUpdateFailed)
+    return False
 
 
 def _connect_request(history: ContainerHistory, connected: Recorded, network_id: str) -> Recorded:

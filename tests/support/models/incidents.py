@@ -96,7 +96,7 @@ class Incident:
     def create(
         self, name: str = "web", by: str = ROOT, *, policy: str = "", retries: int = 0, memory: int = 0,
         image: str = "nginx:1", networks: tuple[str, ...] = ("shop",), rm: bool = False,
-        labels: dict[str, str] | None = None,
+        labels: dict[str, str] | None = None, egress: str = "",
     ) -> None:  # fmt: skip
         self.ids[name] = key = f"{0xA0 + self._created:02x}" * 32
         self._created += 1
@@ -105,6 +105,7 @@ class Incident:
             auto_remove=rm,
             restart_policy=RestartPolicy(name=policy, maximum_retry_count=retries),
             network_mode=networks[0],
+            security_opt=(f"egress={egress}",) if egress else None,
         )
         created = c.CreateContainer(
             container_id=key, at=self.now, name=name, image_id=_image_id(image), layers=(),
@@ -171,6 +172,15 @@ class Incident:
         resources = Resources(memory=memory, memory_swap=-1)
         self._tell(by, c.UpdateContainer(container_id=key, at=self.now, resources=resources, restart_policy=None))
         self._tell("reactor:lifecycle", c.ReportUpdated(container_id=key, update=self._state(name).updates))
+
+    def fail_update(self, by: str = CAROL, name: str = "web", *, memory: int = 0, egress: str = "") -> None:
+        key, resources = self.ids[name], Resources(memory=memory, memory_swap=-1) if memory else None
+        self._tell(
+            by,
+            c.UpdateContainer(container_id=key, at=self.now, resources=resources, restart_policy=None, egress=egress),
+        )
+        failure = c.ReportUpdateFailed(container_id=key, update=self._state(name).updates, error="busy")
+        self._tell("reactor:lifecycle", failure)
 
     def rename(self, name: str, new_name: str, by: str = ROOT) -> None:
         self.ids[new_name] = self.ids.pop(name)

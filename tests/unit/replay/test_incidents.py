@@ -503,6 +503,21 @@ def test_what_changed_while_it_ran_is_mentioned() -> None:
     assert changes(incident)[-1] == "carol (as root) changed its limits"
 
 
+def test_an_update_that_failed_is_not_reported_as_a_change() -> None:
+    incident = Incident()
+    incident.run(egress="example.com:80")
+    incident.fail_update(memory=32 * MIB)
+    incident.wait(1)
+    incident.limit(64 * MIB)
+    incident.wait(1)
+    incident.fail_update(egress="none")
+    assert changes(incident) == [
+        "carol (as root) tried to change its limits, which failed",
+        "carol (as root) changed its memory limit to 64 MiB",
+        "carol (as root) tried to change its egress list, which failed",
+    ]
+
+
 def test_the_end_of_a_neighbour_and_what_people_did_inside_are_mentioned() -> None:
     incident = Incident()
     incident.run("db")
