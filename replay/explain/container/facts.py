@@ -14,7 +14,7 @@ from pathlib import Path
 from engine.aggregates.container import events as c
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.ids import short
-from engine.aggregates.values.network.egress import Action, learned_list, summary
+from engine.aggregates.values.network.egress import Action, egress_policy, learned_list, summary
 from engine.lib.printable import printable
 from replay.explain.container.exit_sentences import Formatter
 from replay.explain.container.host_events import host_events_around
@@ -111,7 +111,8 @@ def _egress(state: ContainerState) -> Iterator[tuple[str, str]]:
         if attempts := [attempt for attempt in state.egress if attempt.action is action]:
             yield label, summary(attempts)
     if learned := learned_list(state.egress):
-        yield "its list", f"egress={learned}"
+        policy = egress_policy(state.host)
+        yield "its list" if policy is not None and policy.records else "learned list", f"egress={learned}"
 
 
 def _facts(log: Log, history: ContainerHistory, result: Verdict, times: LocalTime) -> Iterator[tuple[str, str]]:

@@ -18,6 +18,7 @@ from engine.aggregates.values.container.dependencies import Dependency, Need, Re
 from engine.aggregates.values.container.health import HealthResult, HealthStatus
 from engine.aggregates.values.container.usage import Usage
 from engine.aggregates.values.encrypted import EncryptedValue
+from engine.aggregates.values.network.egress import Action, Attempt
 from engine.aggregates.values.network.endpoints import Endpoint, NetworkAttachment
 from replay.explain.container.facts import why
 from replay.explain.explanation import Explanation
@@ -181,6 +182,18 @@ class Incident:
         )
         failure = c.ReportUpdateFailed(container_id=key, update=self._state(name).updates, error="busy")
         self._tell("reactor:lifecycle", failure)
+
+    def reach(self, target: str, name: str = "web") -> None:
+        attempts = (Attempt(action=Action.REACHED, target=target, count=1),)
+        report = c.ReportEgress(container_id=self.ids[name], run=self._state(name).run, attempts=attempts, final=True)
+        self._tell("reactor:egress", report)
+
+    def set_egress(self, entries: str, by: str = CAROL, name: str = "web") -> None:
+        key = self.ids[name]
+        self._tell(
+            by, c.UpdateContainer(container_id=key, at=self.now, resources=None, restart_policy=None, egress=entries)
+        )
+        self._tell("reactor:lifecycle", c.ReportUpdated(container_id=key, update=self._state(name).updates))
 
     def rename(self, name: str, new_name: str, by: str = ROOT) -> None:
         self.ids[new_name] = self.ids.pop(name)

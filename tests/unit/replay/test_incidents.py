@@ -518,6 +518,16 @@ def test_an_update_that_failed_is_not_reported_as_a_change() -> None:
     ]
 
 
+def test_a_recording_is_not_called_the_list_after_another_was_set() -> None:
+    incident = Incident()
+    incident.run(egress="record")
+    incident.reach("example.com:80")
+    assert dict(incident.why().facts)["its list"] == "egress=example.com:80"
+    incident.set_egress("none")
+    facts = dict(incident.why().facts)
+    assert (facts.get("its list"), facts["learned list"]) == (None, "egress=example.com:80")
+
+
 def test_the_end_of_a_neighbour_and_what_people_did_inside_are_mentioned() -> None:
     incident = Incident()
     incident.run("db")
