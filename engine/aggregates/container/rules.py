@@ -30,6 +30,8 @@ from engine.lib.errors import Reason, Rejected
 HEALTH_NS_MIN = 1_000_000
 MOUNTS_MAX = 2048
 """Including the volumes of its image, each of which is a directory and an event."""
+SIZE_BYTES_MIN = 4096
+"""One block of the usual file systems."""
 HOSTNAME_LENGTH_MAX = 64
 NETNS_SYSCTL = "net."
 IPC_SYSCTLS = frozenset(
@@ -173,9 +175,11 @@ def _check_storage(host: HostConfig) -> None:
         if key.lower() != "size":
             _invalid(f"Unknown option {key}")
     try:
-        _ = host.limit_bytes
+        limit_bytes = host.limit_bytes
     except ValueError as error:
         _invalid(str(error))
+    if 0 < limit_bytes < SIZE_BYTES_MIN:
+        _invalid(f"--storage-opt size={limit_bytes} is less than 4 KiB, so no file fits: give a unit, as in 10G")
 
 
 def check_restart_policy(policy: RestartPolicy) -> None:

@@ -15,10 +15,10 @@ def test_layer_and_volumes_count_together_also_if_the_free_space_stays(tmp_path:
 
     async def story(world: World) -> None:
         mounts = [{"Type": "volume", "Target": "/cache"}]
-        await world.create("job", StorageOpt={"size": "1000"}, Mounts=mounts, RestartPolicy={"Name": "always"})
+        await world.create("job", StorageOpt={"size": "10000"}, Mounts=mounts, RestartPolicy={"Name": "always"})
         await world.ask("POST", "/containers/job/start", status=204)
         state, sizes = world.state("job"), world.machine.file_bytes
-        sizes[state.container_id] = sizes[state.mounts[0].name] = 500
+        sizes[state.container_id] = sizes[state.mounts[0].name] = 5000
         await trio.sleep(2 * FULL_CHECK_S)
         await world.ask("POST", "/containers/job/pause", status=204)
         sizes[state.container_id] += 1

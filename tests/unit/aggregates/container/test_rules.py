@@ -244,6 +244,15 @@ def test_a_read_write_layer_can_be_limited_on_any_file_system() -> None:
             check(ContainerConfig(), HostConfig(storage_opt=options), FACTS)
 
 
+def test_a_size_in_which_no_file_fits_is_refused() -> None:
+    """Its unit was forgotten. 0 means no limit, as with Docker."""
+    for size in ("10", "2048", "4095"):
+        with pytest.raises(Rejected, match=f"size={size} is less than 4 KiB.*as in 10G"):
+            check(ContainerConfig(), HostConfig(storage_opt={"size": size}), FACTS)
+    for size in ("0", "4k"):
+        check(ContainerConfig(), HostConfig(storage_opt={"size": size}), FACTS)
+
+
 def test_a_huge_stop_timeout_has_no_deadline() -> None:
     """The same applies to a requested stop and to a stop at the engine's end."""
     assert stop_deadline(1, 10) == 10_000_000_001
