@@ -15,8 +15,6 @@ from engine.aggregates.values.container.security import OWN_RANGE, has_own_range
 from engine.aggregates.values.volume.drivers import PLUGIN
 from engine.lib.errors import Reason, Rejected
 
-EXEMPTION_HINT = " (hint: if it is the engine's default, --userns=host exempts a container)"
-
 
 def check_ids(host: HostConfig, mounts: Sequence[MountPoint], facts: RuleFacts, external_runtime: str) -> None:
     """Check `userns=auto` and `idmap`. `external_runtime` is "" for the native one.
@@ -33,8 +31,13 @@ def check_ids(host: HostConfig, mounts: Sequence[MountPoint], facts: RuleFacts, 
     if has_own_range(host):
         conflicts += _conflicts_of_range(host, mounts, facts)
     if conflicts:
-        hint = EXEMPTION_HINT if has_own_range(host) and host.userns_mode != "host" else ""
+        hint = _exemption_hint(host) if has_own_range(host) and host.userns_mode != "host" else ""
         raise Rejected(Reason.INVALID, f"conflicting options: {option} and {conflicts[0]}{hint}")
+
+
+def _exemption_hint(host: HostConfig) -> str:
+    warning = ", but a privileged one is then root on the host" if host.privileged else ""
+    return f" (hint: if it is the engine's default, --userns=host exempts a container{warning})"
 
 
 def _conflicts_of_range(host: HostConfig, mounts: Sequence[MountPoint], facts: RuleFacts) -> Iterator[str]:

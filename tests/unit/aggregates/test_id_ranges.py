@@ -105,6 +105,14 @@ def test_a_host_that_cannot_map_ids_refuses_both_options() -> None:
         check_ids(HostConfig(), (MountPoint(type="bind", destination="/src", idmap=True),), facts, "")
 
 
+@pytest.mark.parametrize("privileged", [False, True])
+def test_the_hint_at_an_exemption_warns_if_that_gives_the_host_away(privileged: bool) -> None:
+    host = HostConfig(security_opt=("userns=auto",), network_mode="host", privileged=privileged)
+    with pytest.raises(Rejected, match="--userns=host exempts") as refusal:
+        check_ids(host, (), RuleFacts(cpus=frozenset({0})), "")
+    assert ("root on the host" in refusal.value.message) == privileged
+
+
 def test_a_volume_of_a_plugin_is_refused() -> None:
     with pytest.raises(Rejected, match="belongs to a plugin"):
         check_volume("data", {"plugin": "sshfs"})
