@@ -58,9 +58,10 @@ def check_egress_network(host: HostConfig, name: str, driver: str) -> None:
 
 def check_new_list(host: HostConfig, entries: str, *, is_running: bool) -> None:
     """Raise Rejected(INVALID) unless a container's list can be replaced by these entries."""
-    if egress_policy(host) is None:
-        raise Rejected(Reason.INVALID, "only a container that was created with --security-opt egress can get a list")
     policy = egress_policy(with_egress(host, entries))
+    if egress_policy(host) is None:
+        remedy = f"create it again with --security-opt egress={entries}"
+        raise Rejected(Reason.INVALID, f"a container that was created without a list cannot get one: {remedy}")
     if is_running and policy is not None and policy.records:
         raise Rejected(Reason.INVALID, "a running container cannot begin to record: stop it first")
 
@@ -80,7 +81,9 @@ def _check_privileges(host: HostConfig, *, remapped: bool) -> None:
     if is_privileged_inside(host):  # Its capabilities count only in namespaces that it owns.
         return
     if host.privileged:
-        raise _unenforceable("without userns=auto a privileged container can leave its network namespace")
+        raise _unenforceable(
+            "a privileged container can leave its network namespace, unless it has --security-opt userns=auto"
+        )
     added = capabilities.normalize(host.cap_add or (), "CapAdd")
     for capability in _ESCAPING_CAPABILITIES:
         if capability in added:

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from engine.aggregates.container.egress_rules import check_egress, check_egress_network
+from engine.aggregates.container.egress_rules import check_egress, check_egress_network, check_new_list
 from engine.aggregates.values.container.config import HostConfig
 from engine.aggregates.values.network.egress import (
     TARGETS_MAX,
@@ -81,6 +81,13 @@ def test_a_wildcard_matches_only_names_below_its_domain() -> None:
 def test_ways_around_a_list_are_refused(changes: dict[str, Any]) -> None:
     with pytest.raises(Rejected, match="cannot be enforced"):
         check(replace(RESTRICTED, **changes), remapped=True)
+
+
+def test_a_refusal_names_the_option_that_is_missing() -> None:
+    with pytest.raises(Rejected, match="unless it has --security-opt userns=auto"):
+        check(replace(RESTRICTED, privileged=True))
+    with pytest.raises(Rejected, match=r"create it again with --security-opt egress=a\.com:443$"):
+        check_new_list(HostConfig(), "a.com:443", is_running=False)
 
 
 def test_what_stays_behind_the_list_is_accepted() -> None:
