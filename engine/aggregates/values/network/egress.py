@@ -188,9 +188,12 @@ def _parse_destination(entry: str) -> Destination:
     if len(name) <= _NAME_LENGTH_MAX and _NAME.fullmatch(name):
         return Destination(host=name, ports=ports)
     try:
-        return Destination(host=str(ipaddress.ip_network(ipv6 or host)), ports=ports)
+        address = ipaddress.ip_interface(ipv6 or host)
     except ValueError:
         raise ValueError(f'"{entry}" does not begin with a host name, an IP address or a subnet') from None
+    if address.ip != address.network.network_address:
+        raise ValueError(f'"{entry}" is ambiguous: write the subnet as {address.network}, or the address without a "/"')
+    return Destination(host=str(address.network), ports=ports)
 
 
 def increases(known: Sequence[Attempt], counted: Iterable[Attempt]) -> tuple[Attempt, ...]:

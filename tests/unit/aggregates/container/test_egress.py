@@ -55,6 +55,14 @@ def test_invalid_lists_are_refused(text: str) -> None:
         egress_policy(HostConfig(security_opt=(f"egress={text}",)))
 
 
+@pytest.mark.parametrize(
+    ("text", "subnet"), [("10.0.0.1/8:80", "10.0.0.0/8"), ("[2001:db8::1/32]:80", "2001:db8::/32")]
+)
+def test_a_subnet_with_the_address_of_a_host_is_explained(text: str, subnet: str) -> None:
+    with pytest.raises(ValueError, match=f"write the subnet as {subnet},"):
+        parse_policy((text,))
+
+
 def test_a_wildcard_matches_only_names_below_its_domain() -> None:
     (entry,) = parse_policy(("*.example.net:443",)).allowed
     names = ("a.example.net", "a.b.example.net", "example.net", "badexample.net", "a.example.net.org")
