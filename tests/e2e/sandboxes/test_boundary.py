@@ -18,13 +18,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.conftest import clear
 from tests.e2e.security.test_egress import LIST, Box, attack, why
 from tests.e2e.security.test_own_ids import BASE, HOST_PROGRAMS, OWN, refusal, shell
 from tests.e2e.security.test_user_namespaces import copy_of_etc
 from tests.support.engine import ROOT, Engine, running_engine
 from tests.support.images import busybox_layer, image_of
-from tests.support.network.internet import EVIL, Internet, engine_with_internet
+from tests.support.network.internet import EVIL, Internet
 
 pytestmark = pytest.mark.root
 SANDBOX = ("--privileged", *OWN)
@@ -40,20 +39,6 @@ if [ -e /sys/fs/cgroup/cgroup.controllers ]; then
 fi
 """
 """What an engine does first on cgroup v2."""
-
-
-@pytest.fixture(scope="module")
-def internet(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Internet]:
-    ids = f"ishmael:{BASE}:{1 << 20}\n"
-    with engine_with_internet(etc=copy_of_etc(tmp_path_factory.mktemp("ids") / "etc", subuid=ids, subgid=ids)) as net:
-        yield net
-
-
-@pytest.fixture
-def engine(internet: Internet) -> Iterator[Engine]:
-    yield internet.engine
-    clear(internet.engine)
-    assert "Traceback" not in internet.engine.log.read_text()
 
 
 def start(engine: Engine, name: str, *options: str) -> int:
@@ -241,19 +226,28 @@ def test_its_frames_and_links_do_not_get_past_the_list(engine: Engine, internet:
     assert "not permitted" in failure.value.stderr or "Permission denied" in failure.value.stderr
 
 
-def test_the_list_holds_for_a_network_inside_also_for_names(engine: Engine) -> None:
-    """WIN-47: an inner container gets the sandbox's name server, which therefore has no loopback address."""
-    box = Box(engine, "box", LIST, "bridge", *SANDBOX)
-    engine.cli("exec", "-d", "box", "unshare", "-n", "sh", "-c", "echo $$ > /inner; exec sleep 1000")
-    (inner,) = engine.wait_for(lambda: inside(engine, "box", "cat /inner || true"))
+def add_inner_network(engine: Engine, box: Box, name: str) -> str:
+    """Start a process in a masqueraded network inside a sandbox, as an engine would. Return its pid in the sandbox."""
+    engine.cli("exec", "-d", name, "unshare", "-n", "sh", "-c", "echo $$ > /inner; exec sleep 1000")
+    (inner,) = engine.wait_for(lambda: inside(engine, name, "cat /inner || true"))
     box.run("ip link add outer type veth peer name inner")
     box.run("nft add table nat ; add chain nat out { type nat hook postrouting priority 100 ; }")
     box.run("nft add rule nat out oifname eth0 masquerade")
     script = f"""
         echo 1 > /proc/sys/net/ipv4/ip_forward; ip link set inner netns {inner}
         ip address add 10.1.0.1/24 dev outer; ip link set outer up
+        nsenter -t {inner} -n sh -ec '
+            ip address add 10.1.0.2/24 dev inner; ip link set inner up; ip route add default via 10.1.0.1'
+    """
+    inside(engine, name, script)
+    return str(inner)
+
+
+def test_the_list_holds_for_a_network_inside_also_for_names(engine: Engine) -> None:
+    """WIN-47: an inner container gets the sandbox's name server, which therefore has no loopback address."""
+    inner = add_inner_network(engine, Box(engine, "box", LIST, "bridge", *SANDBOX), "box")
+    script = f"""
         nsenter -t {inner} -n sh -c '
-            ip address add 10.1.0.2/24 dev inner; ip link set inner up; ip route add default via 10.1.0.1
             for host in example.com example.org {EVIL}; do wget -qO- http://$host/ 2>&1; done; true'
     """
     output = " ".join(inside(engine, "box", script))
