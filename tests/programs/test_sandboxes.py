@@ -5,14 +5,17 @@ from __future__ import annotations
 import os
 import re
 import shutil
+import statistics
 import subprocess
 import sys
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
 
+from engine.aggregates.values.container import capabilities
 from tests.e2e.conftest import clear
 from tests.e2e.sandboxes.test_boundary import IS_V2, MEMORY, MEMORY_MAX, SANDBOX, cgroups_of
 from tests.e2e.security.test_egress import why
@@ -21,9 +24,10 @@ from tests.e2e.security.test_user_namespaces import copy_of_etc
 from tests.programs.test_dind import BUILD_S, CACHE, base_image, build_image, job, wait_for_service
 from tests.sampling import only_in_trial
 from tests.support.clients.cli_plugins import install_cli_plugins
-from tests.support.engine import Engine
+from tests.support.engine import Daemon, Engine, add_namespace, running_engine
 from tests.support.guides import Guide, config_flag
 from tests.support.network.internet import EVIL, engine_with_internet
+from tests.support.servers.dockerd import running_dockerd, version_of
 from tests.support.servers.registry import tool
 
 pytestmark = [pytest.mark.root, only_in_trial("sandboxes")]
@@ -47,6 +51,12 @@ ENGINES = {
     "ishmael": ("ishmael:dind", "dockerd"),
     "podman": ("-v", "/var/lib/containers", "engines", "sh", "-c", "ln -sf podman /usr/bin/docker; exec sleep 1d"),
 }
+FIRST_OUTPUT = f"""
+({DOCKERD}) > /dockerd.log 2>&1 &
+timeout 120 sh -c 'until [ -S /run/docker.sock ]; do sleep 0.02; done'
+docker load -qi /busybox.tar > /dev/null && docker run busybox echo first || cat /dockerd.log
+"""
+ROUNDS = 5
 COMPOSE_FILE = """
 services:
   web: {image: busybox, command: httpd -f -h /etc, init: false, stop_grace_period: 0s}
@@ -171,6 +181,52 @@ def test_systemd_boots_runs_dockerd_and_shuts_down(engine: Engine) -> None:
     assert inside(engine, "docker run --rm busybox wget -qO- http://example.com/") == "hello"
     engine.cli("stop", "-t", "100", "job", timeout_s=COMMAND_S)
     assert engine.json("/containers/job/json")["State"]["ExitCode"] != 137
+
+
+def time_first_output(daemon: Daemon, *options: str) -> float:
+    """Return the seconds from `docker run` until a container of the dockerd inside has printed."""
+    command = [tool("docker"), "run", "--rm", *options, "-v", "/var/lib/docker", "engines", "sh", "-c", FIRST_OUTPUT]
+    began = time.monotonic()
+    with subprocess.Popen(command, env=daemon.environment, stdout=subprocess.PIPE, text=True) as client:
+        assert client.stdout is not None
+        line = client.stdout.readline()
+        elapsed_s = time.monotonic() - began
+        assert line + client.stdout.read() == "first\n"
+    return elapsed_s
+
+
+def runtime_flags(folder: Path) -> list[str]:
+    """Return flags for dockerd 20, which cannot start a privileged container if the machine lacks a capability."""
+    held = int(Path("/proc/self/status").read_text().partition("CapBnd:")[2].split()[0], 16)
+    edits = [f's/,"{name}"//g' for number, name in enumerate(capabilities.ALL) if not held >> number & 1]
+    if not edits:
+        return []
+    runtime = folder / "runtime"
+    edit = f"""case "$*" in *" create "*) sed -i '{";".join(edits)}' config.json; esac"""
+    runtime.write_text(f'#!/bin/sh\n{edit}\nexec runc "$@"\n')
+    runtime.chmod(0o755)
+    return [f"--add-runtime=fewer={runtime}", "--default-runtime=fewer"]
+
+
+def test_the_time_to_the_first_output_beside_dockerd(tmp_path: Path) -> None:
+    """Prints the times of a sandbox, and of a privileged container on dockerd. The first round only warms caches."""
+    ids = f"ishmael:{BASE}:{1 << 20}\n"
+    with running_engine(etc=copy_of_etc(tmp_path / "etc", subuid=ids, subgid=ids)) as engine, ExitStack() as stack:
+        add_namespace(namespace := f"{engine.name}-peer")
+        stack.callback(subprocess.run, ["ip", "netns", "delete", namespace], check=True)
+        peer = running_dockerd(namespace, engine.root / "peer", *runtime_flags(tmp_path), has_network=True)
+        dockerd = stack.enter_context(peer)
+        for daemon in (engine, dockerd):
+            daemon.cli("import", str(base_image("engines", PACKAGES)), "engines", timeout_s=BUILD_S)
+        files = ("-v", f"{engine.root}/busybox.tar:/busybox.tar:ro")
+        rounds = [
+            (time_first_output(engine, *SANDBOX, *files), time_first_output(dockerd, "--privileged", *files))
+            for _ in range(1 + ROUNDS)
+        ]
+    own, theirs = zip(*rounds[1:], strict=True)
+    for name, times in (("a sandbox", own), (f"privileged on dockerd {version_of(dockerd.program)}", theirs)):
+        print(f"\n{name}: {', '.join(f'{time_s:.2f}' for time_s in times)} s")
+    print(f"ratio of the medians: {statistics.median(own) / statistics.median(theirs):.2f}")
 
 
 def test_the_guide(engine: Engine, tmp_path: Path) -> None:
