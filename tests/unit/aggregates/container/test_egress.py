@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from engine.aggregates.container.egress_rules import check_egress, check_egress_network
+from engine.aggregates.container.egress_rules import check_egress, check_egress_network, check_new_list
 from engine.aggregates.values.container.config import HostConfig
 from engine.aggregates.values.network.egress import (
     TARGETS_MAX,
@@ -55,6 +55,14 @@ def test_invalid_lists_are_refused(text: str) -> None:
         egress_policy(HostConfig(security_opt=(f"egress={text}",)))
 
 
+@pytest.mark.parametrize(
+    ("text", "subnet"), [("10.0.0.1/8:80", "10.0.0.0/8"), ("[2001:db8::1/32]:80", "2001:db8::/32")]
+)
+def test_a_subnet_with_the_address_of_a_host_is_explained(text: str, subnet: str) -> None:
+    with pytest.raises(ValueError, match=f"write the subnet as {subnet},"):
+        parse_policy((text,))
+
+
 def test_a_wildcard_matches_only_names_below_its_domain() -> None:
     (entry,) = parse_policy(("*.example.net:443",)).allowed
     names = ("a.example.net", "a.b.example.net", "example.net", "badexample.net", "a.example.net.org")
@@ -81,6 +89,13 @@ def test_a_wildcard_matches_only_names_below_its_domain() -> None:
 def test_ways_around_a_list_are_refused(changes: dict[str, Any]) -> None:
     with pytest.raises(Rejected, match="cannot be enforced"):
         check(replace(RESTRICTED, **changes), remapped=True)
+
+
+def test_a_refusal_names_the_option_that_is_missing() -> None:
+    with pytest.raises(Rejected, match="unless it has --security-opt userns=auto"):
+        check(replace(RESTRICTED, privileged=True))
+    with pytest.raises(Rejected, match=r"create it again with --security-opt egress=a\.com:443$"):
+        check_new_list(HostConfig(), "a.com:443", is_running=False)
 
 
 def test_what_stays_behind_the_list_is_accepted() -> None:
