@@ -105,18 +105,17 @@ class ContainerMonitor:
         request_engine(self._socket, f"/containers/{container_id}{verb}", ACTION_TIMEOUT_S, method, client=client)
         self.refresh(take_samples=False)
 
-    def removals(self) -> bytes:
-        """Return a JSON object with the engine's list of `removals`, and whether the page `controls` them."""
-        removals = msgspec.Raw(request_engine(self._socket, "/undo", READ_TIMEOUT_S))
-        return msgspec.json.encode({"removals": removals, "controls": self._controls})
+    def listing(self, target: str) -> dict[str, object]:
+        """Return one of the engine's lists as `items`, and whether the page `controls` them."""
+        return {"items": json.loads(request_engine(self._socket, target, READ_TIMEOUT_S)), "controls": self._controls}
 
-    def undo(self, removal_id: str, client: str) -> bytes:
+    def undo(self, removal_id: str, client: str) -> object:
         """Restore a removal on behalf of the browser at the address `client`, and return the engine's answer."""
         self._check_controls()
         if not removal_id:  # The engine would choose a removal itself.
             raise HttpStatusError(404, "no such removal")
         target = f"/undo/restore?{urlencode({'name': removal_id})}"
-        return request_engine(self._socket, target, ACTION_TIMEOUT_S, "POST", client=client)
+        return json.loads(request_engine(self._socket, target, ACTION_TIMEOUT_S, "POST", client=client))
 
     def _check_controls(self) -> None:
         if not self._controls:

@@ -2,6 +2,10 @@
 (() => {
   const NAMES_MAX = 12;
   const section = { id: "removed", title: "Removed", show: refresh };
+  let answer = null;
+
+  // An update removes only containers that have successors, and the networks that it creates again.
+  const isUpdate = ({ Objects, Superseded }) => Superseded.length > 0 && Objects.every((object) => object.Type === "network" || Superseded.includes(object.ID));
 
   async function restore(button, removal) {
     button.disabled = true;
@@ -12,29 +16,41 @@
     await refresh();
   }
 
-  function entry(removal, controls) {
+  function entry(removal, objects) {
     const who = removal.Program ? `${removal.User} with ${removal.Program}` : removal.User;
-    const objects = removal.Objects, isRestorable = objects.some((object) => object.Restorable);
-    const name = (object) => object.Name.replace(/^([0-9a-f]{12})[0-9a-f]{52}$/, "$1");
+    const action = removal.Superseded.length ? el("span", {}, "Replaced since: ", el("code", {}, `docker undo --replace ${removal.ID.slice(0, 12)}`))
+      : !answer.controls ? el("code", {}, `docker undo ${removal.ID.slice(0, 12)}`)
+      : el("button", { type: "button", ariaLabel: `undo the removal of ${shortName(removal.Objects[0].Name)}`, onclick() { restore(this, removal); } },
+        removal.Objects.length > 1 ? `Undo all ${removal.Objects.length}` : "Undo");
+    const shown = objects.slice(0, NAMES_MAX), others = removal.Objects.length - shown.length;
     return [
       el("h3", {}, `${dayAndClock(Date.parse(removal.RemovedAt))}, by ${who}`),
-      ...objects.slice(0, NAMES_MAX).map((object) => el("p", {}, `${object.Type} ${name(object)}`,
-        !object.Restorable && el("span.soft", {}, ` (not kept: ${object.NotKept})`))),
-      objects.length > NAMES_MAX && el("p", {}, `and ${objects.length - NAMES_MAX} more`),
-      isRestorable && el("p.soft", {}, `Kept until ${dayAndClock(Date.parse(removal.KeptUntil))}.`),
-      isRestorable && (controls
-        ? el("button", { type: "button", ariaLabel: `undo the removal of ${name(objects[0])}`, onclick() { restore(this, removal); } }, "Undo")
-        : el("code", {}, `docker undo ${removal.ID.slice(0, 12)}`)),
+      ...shown.map((object) => el("p.sized", {},
+        el("span", {}, el("span.soft", {}, object.Type), ` ${shortName(object.Name)}`, !object.Restorable && el("span.soft", {}, ` (not kept: ${object.NotKept})`)),
+        el("span", {}, object.NotKept || object.Type === "network" ? "" : object.Size < 0 ? "not measured yet" : size(object.Size)))),
+      others && el("p.soft", {}, `and ${others} more`),
+      removal.Objects.some((object) => object.Restorable)
+        && el("div.toolbar", {}, el("span.soft", {}, `Kept until ${dayAndClock(Date.parse(removal.KeptUntil))}`), action),
     ];
   }
 
-  async function refresh() {
-    const answer = await page.request("undo").catch(() => null), removals = answer?.removals ?? [];
-    reconcile($("removals"), removals, (removal) => removal.ID, () => el("li.panel"),
-      (item, removal) => fillIfChanged(item, removal, () => entry(removal, answer.controls)));
-    $("no-removals").textContent = !answer ? "The engine does not answer." : removals.length ? "" : "Nothing that was removed is kept.";
+  function draw() {
+    const word = $("removed-search").value.trim().toLowerCase(), removals = answer?.items ?? [];
+    const matching = (removal) => removal.Objects.filter((object) => `${object.Type} ${object.Name}\n${removal.User}`.toLowerCase().includes(word));
+    const shown = removals.filter((removal) => (word ? matching(removal).length : !isUpdate(removal)));
+    const hidden = word ? 0 : removals.filter(isUpdate).flatMap((removal) => removal.Superseded).length;
+    reconcile($("removals"), shown, (removal) => removal.ID, () => el("li.panel"),
+      (item, removal) => fillIfChanged(item, [removal, word], () => entry(removal, matching(removal))));
+    $("no-removals").textContent = !answer ? "The engine does not answer." : shown.length ? "" : word ? "No removal matches." : "There is nothing to undo.";
+    $("superseded").textContent = hidden ? `Only the search shows the ${counted(hidden, "container")} that updates have replaced.` : "";
   }
 
+  async function refresh() {
+    answer = await page.request("undo").catch(() => null);
+    draw();
+  }
+
+  $("removed-search").oninput = draw;
   if (!location.protocol.startsWith("http")) return;
   page.addSection(section);
   page.onChange(() => $("removed").classList.contains("current") && refresh());

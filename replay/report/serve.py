@@ -11,6 +11,7 @@ import contextlib
 import hmac
 import io
 import ipaddress
+import json
 import secrets
 import socket
 import ssl
@@ -26,6 +27,7 @@ from urllib.parse import parse_qsl, urlsplit
 import msgspec
 
 from engine.eventlog.codec import LogError
+from engine.lib.printable import printable, shown_in_json
 from replay.log.find_log import HttpStatusError
 from replay.log.log_set import Source, full_codec
 from replay.log.reader import LogReader
@@ -189,6 +191,11 @@ class _LimitedInput(io.RawIOBase):
         return size
 
 
+def _shown(answer: object) -> bytes:
+    """Return an answer of the engine as JSON, escaped so that a name cannot reverse a line."""
+    return shown_in_json(json.dumps(answer, ensure_ascii=False)).encode()
+
+
 class _Handler(BaseHTTPRequestHandler):
     server: PageServer
     timeout = CLIENT_S
@@ -205,14 +212,10 @@ class _Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         try:
             status, content_type, body = self._respond()
-        except HttpStatusError as error:
-            status = error.status
-            content_type = TEXT
-            body = str(error).encode()
         except (LogError, *ENGINE_ERRORS) as error:
-            status = 503
+            status = error.status if isinstance(error, HttpStatusError) else 503
             content_type = TEXT
-            body = str(error).encode()
+            body = printable(str(error)).encode()
         self.send_response(status)
         for name, value in {"Content-Type": content_type, "Content-Length": str(len(body)), **_HEADERS}.items():
             self.send_header(name, value)
@@ -250,9 +253,9 @@ class _Handler(BaseHTTPRequestHandler):
             case "GET", "output" if monitor:
                 return 200, JSON, msgspec.json.encode(monitor.output(query.get("id", "")))
             case "GET", "undo" if monitor:
-                return 200, JSON, monitor.removals()
+                return 200, JSON, _shown(monitor.listing("/undo"))
             case "POST", "undo" if monitor:
-                return 200, JSON, monitor.undo(query.get("id", ""), self.client_address[0])
+                return 200, JSON, _shown(monitor.undo(query.get("id", ""), self.client_address[0]))
             case "POST", action if monitor:
                 monitor.change(query.get("id", ""), action, self.client_address[0])
                 return 200, JSON, msgspec.json.encode(monitor.containers)

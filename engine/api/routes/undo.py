@@ -23,8 +23,8 @@ def blueprint(undo: UndoOperations, successors: SuccessorRemover) -> Blueprint:
 
     @routes.get("/undo")
     async def list_removals() -> Response:
-        sizes = undo.sizes()
-        return json_response([serializers.removal(removal, sizes) for removal in undo.removals()])
+        sizes, superseded = undo.sizes(), undo.superseded()
+        return json_response([serializers.listed(removal, sizes, superseded) for removal in undo.removals()])
 
     @routes.post("/undo/restore")
     async def restore() -> Response:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 
 from engine.aggregates.kept import KeptState
 from engine.api.serializers.times import rfc3339_nano
@@ -22,6 +22,11 @@ def removal(removed: Removal, sizes: Sizes) -> dict[str, object]:
         "KeptUntil": rfc3339_nano(min(record.until for record in removed.records)),
         "Objects": objects(removed.records, sizes),
     }
+
+
+def listed(removed: Removal, sizes: Sizes, superseded: Container[str]) -> dict[str, object]:
+    ids = (record.removed.key for record in removed.records)
+    return {**removal(removed, sizes), "Superseded": [key for key in ids if key in superseded]}
 
 
 def restored(outcome: Outcome) -> dict[str, object]:

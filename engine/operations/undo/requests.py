@@ -39,7 +39,7 @@ from engine.planning.undo.restore import (
     selection_of,
 )
 from engine.planning.undo.subnets import with_free_subnets
-from engine.planning.undo.successors import successors_of
+from engine.planning.undo.successors import successors_of, superseded
 from engine.reactors.container.start_stop import wait_until_settled
 from engine.reactors.image.reactor import ImageReactor
 from engine.reactors.kept_files import is_being_removed
@@ -103,6 +103,10 @@ class UndoOperations:
     def removals(self) -> list[Removal]:
         """Return all removals, the newest first."""
         return removals_of(self._store.views.kept.listed())
+
+    def superseded(self) -> set[str]:
+        """Return the ids of the removed containers that others have replaced, as in an update."""
+        return superseded(self._store.views)
 
     def sizes(self) -> limits.Sizes:
         views = self._store.views

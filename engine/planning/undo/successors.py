@@ -13,6 +13,7 @@ from engine.aggregates.image.image import ImageState
 from engine.aggregates.kept import KeepObject, KeptState, ObjectKind
 from engine.aggregates.network.network import NetworkState, RemoveNetwork, ReportNetworkRemoved
 from engine.aggregates.system.names import NameKind, ReleaseName
+from engine.aggregates.values.container.compose import replica_of
 from engine.aggregates.volume import RemoveVolume, ReportVolumeRemoved, VolumeState
 from engine.lib.errors import Reason, Rejected
 from engine.planning import transactions
@@ -58,6 +59,20 @@ def successors_of(records: Sequence[KeptState], views: Views) -> Successors:
         if (owner := views.images.get(views.images.owner(tag))) and owner.image_id != record.removed.key
     }
     return Successors(containers=containers, users=users, networks=networks, volumes=volumes, tags=tags)
+
+
+def superseded(views: Views) -> set[str]:
+    """Return the ids of the removed containers whose name, or place in a Compose project, a later one has taken."""
+    taken = {role for state in views.containers for role in state.roles}
+    ids = set()
+    for record in reversed(views.kept.listed()):
+        removed = record.removed
+        if removed.kind is ObjectKind.CONTAINER:
+            roles = {removed.name, replica_of(removed.container.config.labels) if removed.container else ""} - {""}
+            if roles & taken:
+                ids.add(removed.key)
+            taken |= roles
+    return ids
 
 
 def removal_of(successors: Successors, views: Views, new_terms: Callable[[], keeping.Terms]) -> Iterator[Command]:

@@ -13,6 +13,7 @@ from pathlib import Path
 import httpx
 import pytest
 
+from tests.deadlines import DEADLINE_S
 from tests.support.clients.browser import CHROMIUM, Browser
 from tests.support.engine import ROOT, Engine
 from tests.support.guides import Guide
@@ -23,6 +24,7 @@ pytestmark = [
     pytest.mark.root,
     pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed"),
 ]
+PHONE = 390
 
 
 @contextlib.contextmanager
@@ -130,6 +132,45 @@ def test_the_page_undoes_a_removal_with_control(engine: Engine, browser: Browser
         click_when_there(engine, browser, "[aria-label='undo the removal of orders']")
         engine.wait_for(lambda: "Restored 1 object." in browser.text("#removed"), 60)
     assert engine.json("/volumes/orders")
+
+
+def deploy(engine: Engine, project: str, version: int) -> str:
+    """Replace the container `app`, and wait until it has added its version to a volume that is marked for snapshots."""
+    engine.request("DELETE", "/containers/app?force=1")
+    labels = {"project": project, "service": "app", "container-number": "1", "oneoff": "False", "config-hash": version}
+    options = [f"-lcom.docker.compose.{key}={value}" for key, value in labels.items()]
+    options += ["-lishmael.snapshot=/data", "-vdata:/data", f"-eVERSION={version}", "--stop-timeout=0"]
+    script = "grep -qs $VERSION /data/versions || echo $VERSION >> /data/versions; echo ready; exec sleep 1000"
+    container_id = engine.out("run", "-d", "--name=app", *options, "busybox", "sh", "-c", script)
+    engine.wait_for(lambda: "ready" in engine.out("logs", "app"), DEADLINE_S)
+    return container_id
+
+
+def wait_for_text(engine: Engine, browser: Browser, selector: str, pattern: str) -> None:
+    engine.wait_for(lambda: re.search(pattern, browser.text(selector)), 3 * DEADLINE_S)
+    assert browser.run("document.documentElement.scrollWidth") <= PHONE
+
+
+def test_removed_has_sizes_and_a_search_and_does_not_offer_to_undo_updates(engine: Engine, browser: Browser) -> None:
+    for version in (1, 2, 3):
+        deploy(engine, "blog", version)
+    engine.cli("run", "--rm", "-vorders:/data", "busybox", "sh", "-c", "head -c 2048000 /dev/urandom > /data/all")
+    engine.cli("volume", "rm", "orders")
+    with serving(engine, "--control") as url:
+        browser.open(f"{url}#/removed", width=PHONE)
+        wait_for_text(engine, browser, "#removed", r"volume orders 2\.\d+MB")
+        assert "container app" not in browser.text("#removals")
+        assert "2 containers that updates have replaced" in browser.text("#removed")
+        browser.click("#removed-search")
+        browser.type("container APP")
+        assert "docker undo --replace" in browser.text("#removals")
+        assert "orders" not in browser.text("#removals")
+        assert browser.run("document.querySelectorAll('#removals button').length") == 0
+    last = engine.out("inspect", "-f{{.Id}}", "app")
+    engine.cli("rm", "-f", "app")
+    superseded = [key for removal in engine.json("/undo") for key in removal["Superseded"]]
+    assert len(superseded) == 2
+    assert last not in superseded
 
 
 def test_only_the_page_can_ask_for_a_change(engine: Engine, tmp_path: Path) -> None:
