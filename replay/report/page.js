@@ -19,6 +19,14 @@ const page = (() => {
       sections.push(section);
     },
 
+    // Adds a tab whose content comes from the engine, so that a report does not have it.
+    //   refresh()        is called every few seconds while the tab is shown (optional)
+    addEngineSection(section) {
+      if (!isServed) return;
+      page.addSection(section);
+      page.onChange(() => current === section && section.refresh?.());
+    },
+
     // Calls a function whenever page.data or page.live has changed.
     onChange(listener) { listeners.push(listener); },
 

@@ -20,6 +20,7 @@ SCRIPTS = (
     "page.failures.js",
     "page.chart.js",
     "page.history.js",
+    "page.deployments.js",
     "page.removed.js",
 )
 """They share one scope. A section's tab is placed in the order in which its script calls `page.addSection`."""

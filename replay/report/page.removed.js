@@ -1,7 +1,6 @@
-// The section "Removed": what `docker undo` can restore. The list comes from the engine, so a report does not have it.
+// The section "Removed": what `docker undo` can restore.
 (() => {
   const NAMES_MAX = 12;
-  const section = { id: "removed", title: "Removed", show: refresh };
   let answer = null;
 
   // An update removes only containers that have successors, and the networks that it creates again.
@@ -51,7 +50,5 @@
   }
 
   $("removed-search").oninput = draw;
-  if (!location.protocol.startsWith("http")) return;
-  page.addSection(section);
-  page.onChange(() => $("removed").classList.contains("current") && refresh());
+  page.addEngineSection({ id: "removed", title: "Removed", show: refresh, refresh });
 })();

@@ -22,7 +22,7 @@ from collections.abc import Mapping, Sequence
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from importlib.resources import files
 from typing import Any, NamedTuple
-from urllib.parse import parse_qsl, urlsplit
+from urllib.parse import parse_qsl, quote, urlsplit
 
 import msgspec
 
@@ -254,6 +254,9 @@ class _Handler(BaseHTTPRequestHandler):
                 return 200, JSON, msgspec.json.encode(monitor.output(query.get("id", "")))
             case "GET", "undo" if monitor:
                 return 200, JSON, _shown(monitor.listing("/undo"))
+            case "GET", "deployments" if monitor:
+                target = f"/deployments/{quote(query['id'], safe='')}" if "id" in query else "/deployments"
+                return 200, JSON, _shown(monitor.listing(target))
             case "POST", "undo" if monitor:
                 return 200, JSON, _shown(monitor.undo(query.get("id", ""), self.client_address[0]))
             case "POST", action if monitor:

@@ -45,6 +45,15 @@ def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
         assert opened.errors == []
 
 
+@pytest.fixture(autouse=True)
+def forget_deployments(engine: Engine) -> Iterator[None]:
+    yield
+    for name in engine.json("/deployments"):
+        engine.request("DELETE", f"/deployments/{name}")
+    for row in engine.json("/snapshots"):
+        engine.request("DELETE", f"/snapshots/{row['Volume']}@{row['Name']}")
+
+
 def click_when_there(engine: Engine, browser: Browser, selector: str) -> None:
     element = f"document.querySelector(`{selector}`)"
     engine.wait_for(lambda: browser.run(f"((element) => (element?.click(), !!element))({element})"), 60)
@@ -134,14 +143,14 @@ def test_the_page_undoes_a_removal_with_control(engine: Engine, browser: Browser
     assert engine.json("/volumes/orders")
 
 
-def deploy(engine: Engine, project: str, version: int) -> str:
+def deploy(engine: Engine, project: str, version: int, *more: str) -> str:
     """Replace the container `app`, and wait until it has added its version to a volume that is marked for snapshots."""
     engine.request("DELETE", "/containers/app?force=1")
     labels = {"project": project, "service": "app", "container-number": "1", "oneoff": "False", "config-hash": version}
     options = [f"-lcom.docker.compose.{key}={value}" for key, value in labels.items()]
     options += ["-lishmael.snapshot=/data", "-vdata:/data", f"-eVERSION={version}", "--stop-timeout=0"]
     script = "grep -qs $VERSION /data/versions || echo $VERSION >> /data/versions; echo ready; exec sleep 1000"
-    container_id = engine.out("run", "-d", "--name=app", *options, "busybox", "sh", "-c", script)
+    container_id = engine.out("run", "-d", "--name=app", *options, *more, "busybox", "sh", "-c", script)
     engine.wait_for(lambda: "ready" in engine.out("logs", "app"), DEADLINE_S)
     return container_id
 
@@ -171,6 +180,20 @@ def test_removed_has_sizes_and_a_search_and_does_not_offer_to_undo_updates(engin
     superseded = [key for removal in engine.json("/undo") for key in removal["Superseded"]]
     assert len(superseded) == 2
     assert last not in superseded
+
+
+def test_deployments_have_verdicts_changes_and_snapshots(engine: Engine, browser: Browser) -> None:
+    deploy(engine, "wiki", 1)
+    deploy(engine, "wiki", 2, "-e<i>\u202e=1")
+    with serving(engine) as url:
+        browser.open(f"{url}#/deployments", width=PHONE)
+        click_when_there(engine, browser, "#projects a[href*=wiki]")
+        wait_for_text(engine, browser, "#deployments", r"Deployment 1 \w+ rollback target .* Data volume data, as of")
+        assert browser.text("#projects [aria-current]") == "wiki"
+        assert r"app: environment (<i>\u202e, VERSION)" in browser.text("#deployment-list li")
+        deploy(engine, "wiki", 3, "--health-cmd=false", "--health-interval=100ms", "--health-retries=1")
+        wait_for_text(engine, browser, "#deployments", "Deployment 3 Failed current .* app has become unhealthy")
+        assert browser.run("document.querySelectorAll('#deployments button').length") == 0
 
 
 def test_only_the_page_can_ask_for_a_change(engine: Engine, tmp_path: Path) -> None:
