@@ -39,7 +39,7 @@ def add(commands: Commands) -> None:
     serve.add_argument("--host", default=HOST, help=f"address to listen on ({HOST}); the printed URL is the password")
     serve.add_argument("--port", type=int, default=PORT, help=f"port to listen on ({PORT}); 0 chooses one")
     serve.add_argument("--browse", action="store_true", help="open a browser")
-    text = "let the page start, stop, restart, pause and remove containers; needs TLS on a non-loopback address"
+    text = "let the page change containers, undo removals and roll back; needs TLS on a non-loopback address"
     serve.add_argument("--control", action="store_true", help=text)
     serve.add_argument("--tlscert", metavar="FILE", help="serve HTTPS with this certificate")
     serve.add_argument("--tlskey", metavar="FILE", help="the certificate's key, unless it is in the certificate's file")

@@ -187,7 +187,7 @@ _shtab_replay_serve_options=(
   "--host[address to listen on (127.0.0.1)\; the printed URL is the password]:host:"
   "--port[port to listen on (8421)\; 0 chooses one]:port:"
   "--browse[open a browser]"
-  "--control[let the page start, stop, restart, pause and remove containers\; needs TLS on a non-loopback address]"
+  "--control[let the page change containers, undo removals and roll back\; needs TLS on a non-loopback address]"
   "--tlscert[serve HTTPS with this certificate]:FILE:"
   "--tlskey[the certificate\'s key, unless it is in the certificate\'s file]:FILE:"
   "--events[the number of events of each log on the page (20000)\; 0 is all]:N:"

@@ -13,7 +13,7 @@ from collections import deque
 from contextlib import suppress
 from itertools import pairwise
 from typing import Any, NamedTuple
-from urllib.parse import urlencode
+from urllib.parse import quote, urlencode
 
 import msgspec
 
@@ -115,6 +115,15 @@ class ContainerMonitor:
         if not removal_id:  # The engine would choose a removal itself.
             raise HttpStatusError(404, "no such removal")
         target = f"/undo/restore?{urlencode({'name': removal_id})}"
+        return json.loads(request_engine(self._socket, target, ACTION_TIMEOUT_S, "POST", client=client))
+
+    def roll_back(self, name: str, number: str, client: str, *, with_data: bool, dry_run: bool) -> object:
+        """Return to a deployment on behalf of the browser at the address `client`, and return the engine's answer."""
+        self._check_controls()
+        if not number.isdecimal():  # The engine would choose a deployment itself.
+            raise HttpStatusError(404, "no such deployment")
+        query = urlencode({"to": number, "with-data": int(with_data), "dry-run": int(dry_run)})
+        target = f"/deployments/{quote(name, safe='')}/rollback?{query}"
         return json.loads(request_engine(self._socket, target, ACTION_TIMEOUT_S, "POST", client=client))
 
     def _check_controls(self) -> None:

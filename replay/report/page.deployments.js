@@ -1,20 +1,65 @@
-// The section "Deployments": what `docker rollback --list` shows, for one project or container at a time.
+// The section "Deployments": what `docker rollback --list` shows, for one project or container at a time, and the rollback.
 (() => {
   const VERDICT_TONES = { good: "running", untried: "waiting", failed: "failed" };
-  let chosen = "";
+  let chosen = "", isBusy = false;
 
   const data = (snapshot) => `${snapshot.Volume.startsWith("/") ? "folder" : "volume"} ${snapshot.Volume}`;
   const takenAt = (snapshot) => dayAndClock(Date.parse(snapshot.TakenAt));
 
-  function entry(deployment) {
+  const steps = (answer) => [
+    el("ul", {}, answer.Actions.map((action) => el("li", {}, `${action.Verb} ${action.Object}`)),
+      answer.Restored.map((each) => el("li", {}, el("b", {}, `replace all data in ${data(each)}`), ` with its state of ${takenAt(each)}`))),
+    ...answer.Warnings.map((warning) => el("p.warning", {}, `Warning: ${warning}`)),
+  ];
+
+  // Shows what a rollback would do, and resolves to whether the user agrees.
+  function confirmPlan(name, plan) {
+    const dialog = $("plan"), hasData = plan.Restored.length > 0;
+    fill(dialog, el("h2", { id: "plan-title" }, `Roll ${name} back to deployment ${plan.Deployment}?`), steps(plan),
+      el("p", {}, !hasData ? "Volumes and folders keep their present data." : plan.SavedAs && "The replaced data is kept in a snapshot for seven days."),
+      el("form.toolbar", { method: "dialog" }, el("button", { value: "no", autofocus: true }, "Cancel"),
+        el("button.error", { value: "yes", onclick: (event) => event.detail < 2 }, hasData ? "Roll back and replace the data" : "Roll back")));
+    dialog.returnValue = "";
+    dialog.showModal();
+    return new Promise((resolve) => { dialog.onclose = () => resolve(dialog.returnValue === "yes"); });
+  }
+
+  function setOutcome(busy, ...children) {
+    isBusy = busy;
+    for (const button of $("deployment-list").querySelectorAll("button")) button.disabled = busy;
+    fill($("rollback-outcome"), ...children);
+    $("rollback-outcome").className = children.length ? "panel" : "";
+    if (children.length) scrollTo(0, 0);
+  }
+
+  async function rollBack(name, number, withData) {
+    const path = `rollback?${new URLSearchParams({ id: name, to: number, "with-data": withData })}`;
+    try {
+      setOutcome(true);
+      if (!await confirmPlan(name, await page.request(`${path}&dry-run=1`, "POST"))) { setOutcome(false); return; }
+      setOutcome(true, `Rolling ${name} back, and waiting until its containers are up…`);
+      const result = await page.request(path, "POST");
+      setOutcome(false, el("h3", {}, `Rolled ${name} back to deployment ${result.Deployment}`), steps(result),
+        result.SavedAs && el("p", {}, `The replaced data is in the snapshot @${result.SavedAs}. To reverse this, roll back to deployment ${result.Ended} with data.`));
+    } catch (error) {
+      // After these statuses nothing has changed. The engine's own report of a failure has 500.
+      const isKnown = [400, 403, 404, 409, 500].includes(error.status);
+      setOutcome(false, el("p.error", {}, `${name}: ${error.message}`), !isKnown && "If the rollback has begun, it continues.");
+    }
+    await refresh();
+  }
+
+  function entry(name, deployment, controls) {
     const { Number: number, Place, Current, Target, Verdict, Failure, Changes, Snapshots } = deployment;
     const fact = (title, lines) => (lines.length ? [el("dt", {}, title), el("dd", {}, lines.map((line) => el("p", {}, line)))] : []);
+    const button = (text, withData) => el("button", { type: "button", disabled: isBusy, ariaLabel: `${text} to deployment ${number}`, onclick: () => rollBack(name, number, withData) }, text);
     return [
       el(`header.${VERDICT_TONES[Verdict]}`, {}, drawing(VERDICT_TONES[Verdict]), el("h3", {}, `Deployment ${number}`), el("span.status", {}, el("b", {}, Verdict)),
         (Target || Current) && el("span.badge", {}, Target ? "rollback target" : "current"), el("time", {}, dayAndClock(Date.parse(deployment.DeployedAt)))),
       el("dl", {}, fact("Failure", Failure ? [Failure] : []),
         fact("Changes", Place === number ? Changes : [`in place of deployment ${Place}`, ...Changes]),
         fact("Data", Snapshots.length || Current ? Snapshots.map((each) => `${data(each)}, as of ${takenAt(each)}`) : ["no snapshot"])),
+      controls && (Target || !Current) && el("div.toolbar", {}, button("Roll back", false), Snapshots.length && button("Roll back with data", true)),
     ];
   }
 
@@ -26,7 +71,7 @@
     fillIfChanged($("projects"), [names, name], () => (names?.items ?? []).map((each) =>
       el("a", { href: `#/deployments/${each}`, ariaCurrent: each === name ? "true" : null }, each)));
     reconcile($("deployment-list"), answer?.items?.toReversed() ?? [], (each) => `${name}/${each.Number}`, () => el("li.panel"),
-      (item, each) => fillIfChanged(item, each, () => entry(each)));
+      (item, each) => fillIfChanged(item, each, () => entry(name, each, answer.controls)));
     $("no-deployments").textContent = !names ? "The engine does not answer." : !name ? "No project or container has an earlier deployment." : answer.message ?? "";
   }
 

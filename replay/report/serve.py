@@ -243,6 +243,7 @@ class _Handler(BaseHTTPRequestHandler):
         live = self.server.live
         monitor = self.server.monitor
         after = query.get("after", "")
+        subject, client = query.get("id", ""), self.client_address[0]
         match self.command, path:
             case "GET", "":
                 return 200, HTML, live.page()
@@ -251,16 +252,19 @@ class _Handler(BaseHTTPRequestHandler):
             case "GET", "present":
                 return (200, JSON, msgspec.json.encode(monitor.containers)) if monitor else (204, JSON, b"")
             case "GET", "output" if monitor:
-                return 200, JSON, msgspec.json.encode(monitor.output(query.get("id", "")))
+                return 200, JSON, msgspec.json.encode(monitor.output(subject))
             case "GET", "undo" if monitor:
                 return 200, JSON, _shown(monitor.listing("/undo"))
             case "GET", "deployments" if monitor:
-                target = f"/deployments/{quote(query['id'], safe='')}" if "id" in query else "/deployments"
+                target = f"/deployments/{quote(subject, safe='')}" if subject else "/deployments"
                 return 200, JSON, _shown(monitor.listing(target))
             case "POST", "undo" if monitor:
-                return 200, JSON, _shown(monitor.undo(query.get("id", ""), self.client_address[0]))
+                return 200, JSON, _shown(monitor.undo(subject, client))
+            case "POST", "rollback" if monitor:
+                flags = {"with_data": query.get("with-data") == "true", "dry_run": "dry-run" in query}
+                return 200, JSON, _shown(monitor.roll_back(subject, query.get("to", ""), client, **flags))
             case "POST", action if monitor:
-                monitor.change(query.get("id", ""), action, self.client_address[0])
+                monitor.change(subject, action, client)
                 return 200, JSON, msgspec.json.encode(monitor.containers)
         raise HttpStatusError(404, "page not found")
 

@@ -194,6 +194,40 @@ def test_deployments_have_verdicts_changes_and_snapshots(engine: Engine, browser
         deploy(engine, "wiki", 3, "--health-cmd=false", "--health-interval=100ms", "--health-retries=1")
         wait_for_text(engine, browser, "#deployments", "Deployment 3 Failed current .* app has become unhealthy")
         assert browser.run("document.querySelectorAll('#deployments button').length") == 0
+        assert browser.run("fetch('rollback?id=wiki&to=1', {method: 'POST'}).then((answer) => answer.status)") == 403
+
+
+def test_a_rollback_says_what_it_replaces_and_asks_first(engine: Engine, browser: Browser) -> None:
+    first, second = deploy(engine, "forum", 1), deploy(engine, "forum", 2)
+
+    def running() -> tuple[str, list[str]]:
+        return engine.out("inspect", "-f{{.Id}}", "app"), engine.out("exec", "app", "cat", "/data/versions").split()
+
+    def ask(label: str, plan: str) -> None:
+        click_when_there(engine, browser, f"[aria-label='{label}']:enabled")
+        engine.wait_for(lambda: browser.run("document.querySelector('#plan').open"), 3 * DEADLINE_S)
+        assert re.search(plan, browser.text("#plan"))
+
+    with serving(engine, "--control") as url:
+        browser.open(f"{url}#/deployments/forum", width=PHONE)
+        for key in ("Enter", "Escape"):
+            ask("Roll back with data to deployment 1", "replace app: .* replace all data in volume data with its state")
+            browser.press(key)
+        ask("Roll back to deployment 1", "keep their present data")
+        browser.click("#plan [value=no]")
+        assert running() == (second, ["1", "2"])
+
+        ask("Roll back with data to deployment 1", "replace all data")
+        browser.click("#plan [value=yes]")
+        wait_for_text(engine, browser, "#rollback-outcome", "Rolled forum back to deployment 1 .* snapshot @rollback-")
+        assert running() == (first, ["1"])
+
+        ask("Roll back to deployment 2", "keep their present data")
+        assert engine.request("DELETE", "/deployments/forum")[0] == 200
+        browser.click("#plan [value=yes]")
+        wait_for_text(engine, browser, "#rollback-outcome", "no earlier deployment of forum matches 2")
+        assert running() == (first, ["1"])
+    assert "for a client at 127.0.0.1" in " ".join(engine.replay("why", "forum").stdout.split())
 
 
 def test_only_the_page_can_ask_for_a_change(engine: Engine, tmp_path: Path) -> None:
@@ -209,6 +243,7 @@ def test_only_the_page_can_ask_for_a_change(engine: Engine, tmp_path: Path) -> N
             (403, "POST", url + remove, {}),
             (403, "POST", url + remove, {"Origin": "https://127.0.0.1:1"}),
             (403, "POST", url + remove, {"Origin": "https://evil.example", "Host": "evil.example"}),
+            (403, "POST", f"{url}rollback?id=shop&to=1", {"Origin": "https://evil.example"}),
             (404, "GET", url + remove, same_origin),
             (404, "POST", f"{url}exec?id={target}", same_origin),
             (404, "POST", f"{url}{remove}%3Fforce=1", same_origin),
