@@ -18,6 +18,7 @@ from urllib.parse import quote, urlencode
 import msgspec
 
 from replay.log.find_log import HttpStatusError, request_engine
+from replay.report.disk_usage import disk_usage
 from replay.report.output_lines import OutputLine, parse_logs
 
 INTERVAL_S = 5.0
@@ -108,6 +109,10 @@ class ContainerMonitor:
     def listing(self, target: str) -> dict[str, object]:
         """Return one of the engine's lists as `items`, and whether the page `controls` them."""
         return {"items": json.loads(request_engine(self._socket, target, READ_TIMEOUT_S)), "controls": self._controls}
+
+    def disk_usage(self) -> dict[str, object]:
+        """Return what uses the disk. That takes as long as the engine needs to walk through all volumes."""
+        return disk_usage(lambda target: json.loads(request_engine(self._socket, target, ACTION_TIMEOUT_S)))
 
     def undo(self, removal_id: str, client: str) -> object:
         """Restore a removal on behalf of the browser at the address `client`, and return the engine's answer."""

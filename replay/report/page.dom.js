@@ -45,7 +45,7 @@ function size(bytes) {
   const rounded = Number(bytes.toPrecision(3)), power = Math.min(4, Math.floor(Math.log10(rounded || 1) / 3));
   return `${rounded / 1000 ** power}${["B", "kB", "MB", "GB", "TB"][power]}`;
 }
-const shortName = (name) => name.replace(/^([0-9a-f]{12})[0-9a-f]{52}$/, "$1"); // of an anonymous volume
+const shortName = (name) => name.replace(/\b([0-9a-f]{12})[0-9a-f]{52}$/, "$1"); // of an anonymous volume
 const isPhone = () => matchMedia("(max-width: 700px)").matches;
 
 // Formats a time in the user's zone: 17 Dec and 03:12:04.

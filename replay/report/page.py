@@ -22,6 +22,7 @@ SCRIPTS = (
     "page.history.js",
     "page.deployments.js",
     "page.removed.js",
+    "page.disk.js",
 )
 """They share one scope. A section's tab is placed in the order in which its script calls `page.addSection`."""
 

@@ -258,6 +258,8 @@ class _Handler(BaseHTTPRequestHandler):
             case "GET", "deployments" if monitor:
                 target = f"/deployments/{quote(subject, safe='')}" if subject else "/deployments"
                 return 200, JSON, _shown(monitor.listing(target))
+            case "GET", "disk" if monitor:
+                return 200, JSON, _shown(monitor.disk_usage())
             case "POST", "undo" if monitor:
                 return 200, JSON, _shown(monitor.undo(subject, client))
             case "POST", "rollback" if monitor:

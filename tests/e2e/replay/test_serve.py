@@ -230,6 +230,24 @@ def test_a_rollback_says_what_it_replaces_and_asks_first(engine: Engine, browser
     assert "for a client at 127.0.0.1" in " ".join(engine.replay("why", "forum").stdout.split())
 
 
+def test_disk_names_what_takes_the_space(engine: Engine, browser: Browser) -> None:
+    script = "head -c 30000000 /dev/urandom > /data/all; head -c 2048000 /dev/urandom > /own"
+    engine.cli("run", "--name=writer", "-vphotos:/data", "busybox", "sh", "-c", script)
+    engine.request("POST", "/snapshots/create?of=photos&name=monday")
+    options = {"type": "cifs", "device": "//nas/share", "o": "password=hunter2"}
+    engine.post("/volumes/create", {"Name": "nas", "DriverOpts": options})
+    with serving(engine) as url:
+        browser.open(f"{url}#/disk", width=PHONE)
+        wait_for_text(engine, browser, "#disk", r"B of \S+B free .* Volumes 2 objects 30MB photos 30MB")
+        for row in (r"photos@monday 30(\.\d)?MB", r"writer 2\.\d+MB", r"busybox:latest \d"):
+            assert re.search(row, browser.text("#disk"))
+        assert "hunter2" not in browser.run("fetch('disk').then((answer) => answer.text())")
+        engine.cli("rm", "writer")
+        engine.wait_for(lambda: engine.json("/undo")[0]["Objects"][0]["Size"] > 0, DEADLINE_S)
+        browser.click("#measure")
+        wait_for_text(engine, browser, "#disk", r"Kept for undo .* container writer 2\.\d+MB")
+
+
 def test_only_the_page_can_ask_for_a_change(engine: Engine, tmp_path: Path) -> None:
     assert "needs --tlscert" in engine.replay("serve", "--control", "--host=0.0.0.0", "--port=0").stderr
     target, cert = engine.out("create", "busybox", "true"), certificate(tmp_path)[0]
