@@ -39,7 +39,7 @@
       if (!await confirmPlan(name, await page.request(`${path}&dry-run=1`, "POST"))) { setOutcome(false); return; }
       setOutcome(true, `Rolling ${name} back, and waiting until its containers are up…`);
       const result = await page.request(path, "POST");
-      setOutcome(false, el("h3", {}, `Rolled ${name} back to deployment ${result.Deployment}`), steps(result),
+      setOutcome(false, el("h3", {}, `Rolled ${name} back to deployment ${result.Deployment} in these steps:`), steps(result),
         result.SavedAs && el("p", {}, `The replaced data is in the snapshot @${result.SavedAs}. To reverse this, roll back to deployment ${result.Ended} with data.`));
     } catch (error) {
       // After these statuses nothing has changed. The engine's own report of a failure has 500.
@@ -54,7 +54,7 @@
     const fact = (title, lines) => (lines.length ? [el("dt", {}, title), el("dd", {}, lines.map((line) => el("p", {}, line)))] : []);
     const button = (text, withData) => el("button", { type: "button", disabled: isBusy, ariaLabel: `${text} to deployment ${number}`, onclick: () => rollBack(name, number, withData) }, text);
     return [
-      el(`header.${VERDICT_TONES[Verdict]}`, {}, drawing(VERDICT_TONES[Verdict]), el("h3", {}, `Deployment ${number}`), el("span.status", {}, el("b", {}, Verdict)),
+      el(`header.${VERDICT_TONES[Verdict]}`, {}, el("h3", {}, `Deployment ${number}`), el("span.status", {}, el("b", {}, Verdict)),
         (Target || Current) && el("span.badge", {}, Target ? "rollback target" : "current"), el("time", {}, dayAndClock(Date.parse(deployment.DeployedAt)))),
       el("dl", {}, fact("Failure", Failure ? [Failure] : []),
         fact("Changes", Place === number ? Changes : [`in place of deployment ${Place}`, ...Changes]),

@@ -158,6 +158,7 @@ def deploy(engine: Engine, project: str, version: int, *more: str) -> str:
 def wait_for_text(engine: Engine, browser: Browser, selector: str, pattern: str) -> None:
     engine.wait_for(lambda: re.search(pattern, browser.text(selector)), 3 * DEADLINE_S)
     assert browser.run("document.documentElement.scrollWidth") <= PHONE
+    assert browser.run("tabs.scrollWidth <= tabs.clientWidth"), "a tab is cut off"
 
 
 def test_removed_has_sizes_and_a_search_and_does_not_offer_to_undo_updates(engine: Engine, browser: Browser) -> None:
