@@ -13,11 +13,12 @@ from collections import deque
 from contextlib import suppress
 from itertools import pairwise
 from typing import Any, NamedTuple
-from urllib.parse import urlencode
+from urllib.parse import quote, urlencode
 
 import msgspec
 
 from replay.log.find_log import HttpStatusError, request_engine
+from replay.report.disk_usage import disk_usage
 from replay.report.output_lines import OutputLine, parse_logs
 
 INTERVAL_S = 5.0
@@ -105,18 +106,30 @@ class ContainerMonitor:
         request_engine(self._socket, f"/containers/{container_id}{verb}", ACTION_TIMEOUT_S, method, client=client)
         self.refresh(take_samples=False)
 
-    def removals(self) -> bytes:
-        """Return a JSON object with the engine's list of `removals`, and whether the page `controls` them."""
-        removals = msgspec.Raw(request_engine(self._socket, "/undo", READ_TIMEOUT_S))
-        return msgspec.json.encode({"removals": removals, "controls": self._controls})
+    def listing(self, target: str) -> dict[str, object]:
+        """Return one of the engine's lists as `items`, and whether the page `controls` them."""
+        return {"items": json.loads(request_engine(self._socket, target, READ_TIMEOUT_S)), "controls": self._controls}
 
-    def undo(self, removal_id: str, client: str) -> bytes:
+    def disk_usage(self) -> dict[str, object]:
+        """Return what uses the disk. That takes as long as the engine needs to walk through all volumes."""
+        return disk_usage(lambda target: json.loads(request_engine(self._socket, target, ACTION_TIMEOUT_S)))
+
+    def undo(self, removal_id: str, client: str) -> object:
         """Restore a removal on behalf of the browser at the address `client`, and return the engine's answer."""
         self._check_controls()
         if not removal_id:  # The engine would choose a removal itself.
             raise HttpStatusError(404, "no such removal")
         target = f"/undo/restore?{urlencode({'name': removal_id})}"
-        return request_engine(self._socket, target, ACTION_TIMEOUT_S, "POST", client=client)
+        return json.loads(request_engine(self._socket, target, ACTION_TIMEOUT_S, "POST", client=client))
+
+    def roll_back(self, name: str, number: str, client: str, *, with_data: bool, dry_run: bool) -> object:
+        """Return to a deployment on behalf of the browser at the address `client`, and return the engine's answer."""
+        self._check_controls()
+        if not number.isdecimal():  # The engine would choose a deployment itself.
+            raise HttpStatusError(404, "no such deployment")
+        query = urlencode({"to": number, "with-data": int(with_data), "dry-run": int(dry_run)})
+        target = f"/deployments/{quote(name, safe='')}/rollback?{query}"
+        return json.loads(request_engine(self._socket, target, ACTION_TIMEOUT_S, "POST", client=client))
 
     def _check_controls(self) -> None:
         if not self._controls:

@@ -20,7 +20,9 @@ SCRIPTS = (
     "page.failures.js",
     "page.chart.js",
     "page.history.js",
+    "page.deployments.js",
     "page.removed.js",
+    "page.disk.js",
 )
 """They share one scope. A section's tab is placed in the order in which its script calls `page.addSection`."""
 

@@ -11,6 +11,7 @@ import contextlib
 import hmac
 import io
 import ipaddress
+import json
 import secrets
 import socket
 import ssl
@@ -21,11 +22,12 @@ from collections.abc import Mapping, Sequence
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from importlib.resources import files
 from typing import Any, NamedTuple
-from urllib.parse import parse_qsl, urlsplit
+from urllib.parse import parse_qsl, quote, urlsplit
 
 import msgspec
 
 from engine.eventlog.codec import LogError
+from engine.lib.printable import printable, shown_in_json
 from replay.log.find_log import HttpStatusError
 from replay.log.log_set import Source, full_codec
 from replay.log.reader import LogReader
@@ -189,6 +191,11 @@ class _LimitedInput(io.RawIOBase):
         return size
 
 
+def _shown(answer: object) -> bytes:
+    """Return an answer of the engine as JSON, escaped so that a name cannot reverse a line."""
+    return shown_in_json(json.dumps(answer, ensure_ascii=False)).encode()
+
+
 class _Handler(BaseHTTPRequestHandler):
     server: PageServer
     timeout = CLIENT_S
@@ -205,14 +212,10 @@ class _Handler(BaseHTTPRequestHandler):
     def do_GET(self) -> None:
         try:
             status, content_type, body = self._respond()
-        except HttpStatusError as error:
-            status = error.status
-            content_type = TEXT
-            body = str(error).encode()
         except (LogError, *ENGINE_ERRORS) as error:
-            status = 503
+            status = error.status if isinstance(error, HttpStatusError) else 503
             content_type = TEXT
-            body = str(error).encode()
+            body = printable(str(error)).encode()
         self.send_response(status)
         for name, value in {"Content-Type": content_type, "Content-Length": str(len(body)), **_HEADERS}.items():
             self.send_header(name, value)
@@ -240,6 +243,7 @@ class _Handler(BaseHTTPRequestHandler):
         live = self.server.live
         monitor = self.server.monitor
         after = query.get("after", "")
+        subject, client = query.get("id", ""), self.client_address[0]
         match self.command, path:
             case "GET", "":
                 return 200, HTML, live.page()
@@ -248,13 +252,21 @@ class _Handler(BaseHTTPRequestHandler):
             case "GET", "present":
                 return (200, JSON, msgspec.json.encode(monitor.containers)) if monitor else (204, JSON, b"")
             case "GET", "output" if monitor:
-                return 200, JSON, msgspec.json.encode(monitor.output(query.get("id", "")))
+                return 200, JSON, msgspec.json.encode(monitor.output(subject))
             case "GET", "undo" if monitor:
-                return 200, JSON, monitor.removals()
+                return 200, JSON, _shown(monitor.listing("/undo"))
+            case "GET", "deployments" if monitor:
+                target = f"/deployments/{quote(subject, safe='')}" if subject else "/deployments"
+                return 200, JSON, _shown(monitor.listing(target))
+            case "GET", "disk" if monitor:
+                return 200, JSON, _shown(monitor.disk_usage())
             case "POST", "undo" if monitor:
-                return 200, JSON, monitor.undo(query.get("id", ""), self.client_address[0])
+                return 200, JSON, _shown(monitor.undo(subject, client))
+            case "POST", "rollback" if monitor:
+                flags = {"with_data": query.get("with-data") == "true", "dry_run": "dry-run" in query}
+                return 200, JSON, _shown(monitor.roll_back(subject, query.get("to", ""), client, **flags))
             case "POST", action if monitor:
-                monitor.change(query.get("id", ""), action, self.client_address[0])
+                monitor.change(subject, action, client)
                 return 200, JSON, msgspec.json.encode(monitor.containers)
         raise HttpStatusError(404, "page not found")
 

@@ -13,6 +13,7 @@ from pathlib import Path
 import httpx
 import pytest
 
+from tests.deadlines import DEADLINE_S
 from tests.support.clients.browser import CHROMIUM, Browser
 from tests.support.engine import ROOT, Engine
 from tests.support.guides import Guide
@@ -23,6 +24,7 @@ pytestmark = [
     pytest.mark.root,
     pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed"),
 ]
+PHONE = 390
 
 
 @contextlib.contextmanager
@@ -41,6 +43,15 @@ def browser(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Browser]:
     with Browser(tmp_path_factory.mktemp("profile")) as opened:
         yield opened
         assert opened.errors == []
+
+
+@pytest.fixture(autouse=True)
+def forget_deployments(engine: Engine) -> Iterator[None]:
+    yield
+    for name in engine.json("/deployments"):
+        engine.request("DELETE", f"/deployments/{name}")
+    for row in engine.json("/snapshots"):
+        engine.request("DELETE", f"/snapshots/{row['Volume']}@{row['Name']}")
 
 
 def click_when_there(engine: Engine, browser: Browser, selector: str) -> None:
@@ -132,6 +143,112 @@ def test_the_page_undoes_a_removal_with_control(engine: Engine, browser: Browser
     assert engine.json("/volumes/orders")
 
 
+def deploy(engine: Engine, project: str, version: int, *more: str) -> str:
+    """Replace the container `app`, and wait until it has added its version to a volume that is marked for snapshots."""
+    engine.request("DELETE", "/containers/app?force=1")
+    labels = {"project": project, "service": "app", "container-number": "1", "oneoff": "False", "config-hash": version}
+    options = [f"-lcom.docker.compose.{key}={value}" for key, value in labels.items()]
+    options += ["-lishmael.snapshot=/data", "-vdata:/data", f"-eVERSION={version}", "--stop-timeout=0"]
+    script = "grep -qs $VERSION /data/versions || echo $VERSION >> /data/versions; echo ready; exec sleep 1000"
+    container_id = engine.out("run", "-d", "--name=app", *options, *more, "busybox", "sh", "-c", script)
+    engine.wait_for(lambda: "ready" in engine.out("logs", "app"), DEADLINE_S)
+    return container_id
+
+
+def wait_for_text(engine: Engine, browser: Browser, selector: str, pattern: str) -> None:
+    engine.wait_for(lambda: re.search(pattern, browser.text(selector)), 3 * DEADLINE_S)
+    assert browser.run("document.documentElement.scrollWidth") <= PHONE
+    assert browser.run("tabs.scrollWidth <= tabs.clientWidth"), "a tab is cut off"
+
+
+def test_removed_has_sizes_and_a_search_and_does_not_offer_to_undo_updates(engine: Engine, browser: Browser) -> None:
+    for version in (1, 2, 3):
+        deploy(engine, "blog", version)
+    engine.cli("run", "--rm", "-vorders:/data", "busybox", "sh", "-c", "head -c 2048000 /dev/urandom > /data/all")
+    engine.cli("volume", "rm", "orders")
+    with serving(engine, "--control") as url:
+        browser.open(f"{url}#/removed", width=PHONE)
+        wait_for_text(engine, browser, "#removed", r"volume orders 2\.\d+MB")
+        assert "container app" not in browser.text("#removals")
+        assert "2 containers that updates have replaced" in browser.text("#removed")
+        browser.click("#removed-search")
+        browser.type("container APP")
+        assert "docker undo --replace" in browser.text("#removals")
+        assert "orders" not in browser.text("#removals")
+        assert browser.run("document.querySelectorAll('#removals button').length") == 0
+    last = engine.out("inspect", "-f{{.Id}}", "app")
+    engine.cli("rm", "-f", "app")
+    superseded = [key for removal in engine.json("/undo") for key in removal["Superseded"]]
+    assert len(superseded) == 2
+    assert last not in superseded
+
+
+def test_deployments_have_verdicts_changes_and_snapshots(engine: Engine, browser: Browser) -> None:
+    deploy(engine, "wiki", 1)
+    deploy(engine, "wiki", 2, "-e<i>\u202e=1")
+    with serving(engine) as url:
+        browser.open(f"{url}#/deployments", width=PHONE)
+        click_when_there(engine, browser, "#projects a[href*=wiki]")
+        wait_for_text(engine, browser, "#deployments", r"Deployment 1 \w+ rollback target .* Data volume data, as of")
+        assert browser.text("#projects [aria-current]") == "wiki"
+        assert r"app: environment (<i>\u202e, VERSION)" in browser.text("#deployment-list li")
+        deploy(engine, "wiki", 3, "--health-cmd=false", "--health-interval=100ms", "--health-retries=1")
+        wait_for_text(engine, browser, "#deployments", "Deployment 3 Failed current .* app has become unhealthy")
+        assert browser.run("document.querySelectorAll('#deployments button').length") == 0
+        assert browser.run("fetch('rollback?id=wiki&to=1', {method: 'POST'}).then((answer) => answer.status)") == 403
+
+
+def test_a_rollback_says_what_it_replaces_and_asks_first(engine: Engine, browser: Browser) -> None:
+    first, second = deploy(engine, "forum", 1), deploy(engine, "forum", 2)
+
+    def running() -> tuple[str, list[str]]:
+        return engine.out("inspect", "-f{{.Id}}", "app"), engine.out("exec", "app", "cat", "/data/versions").split()
+
+    def ask(label: str, plan: str) -> None:
+        click_when_there(engine, browser, f"[aria-label='{label}']:enabled")
+        engine.wait_for(lambda: browser.run("document.querySelector('#plan').open"), 3 * DEADLINE_S)
+        assert re.search(plan, browser.text("#plan"))
+
+    with serving(engine, "--control") as url:
+        browser.open(f"{url}#/deployments/forum", width=PHONE)
+        for key in ("Enter", "Escape"):
+            ask("Roll back with data to deployment 1", "replace app: .* replace all data in volume data with its state")
+            browser.press(key)
+        ask("Roll back to deployment 1", "keep their present data")
+        browser.click("#plan [value=no]")
+        assert running() == (second, ["1", "2"])
+
+        ask("Roll back with data to deployment 1", "replace all data")
+        browser.click("#plan [value=yes]")
+        wait_for_text(engine, browser, "#rollback-outcome", "Rolled forum back to deployment 1 .* snapshot @rollback-")
+        assert running() == (first, ["1"])
+
+        ask("Roll back to deployment 2", "keep their present data")
+        assert engine.request("DELETE", "/deployments/forum")[0] == 200
+        browser.click("#plan [value=yes]")
+        wait_for_text(engine, browser, "#rollback-outcome", "no earlier deployment of forum matches 2")
+        assert running() == (first, ["1"])
+    assert "for a client at 127.0.0.1" in " ".join(engine.replay("why", "forum").stdout.split())
+
+
+def test_disk_names_what_takes_the_space(engine: Engine, browser: Browser) -> None:
+    script = "head -c 30000000 /dev/urandom > /data/all; head -c 2048000 /dev/urandom > /own"
+    engine.cli("run", "--name=writer", "-vphotos:/data", "busybox", "sh", "-c", script)
+    engine.request("POST", "/snapshots/create?of=photos&name=monday")
+    options = {"type": "cifs", "device": "//nas/share", "o": "password=hunter2"}
+    engine.post("/volumes/create", {"Name": "nas", "DriverOpts": options})
+    with serving(engine) as url:
+        browser.open(f"{url}#/disk", width=PHONE)
+        wait_for_text(engine, browser, "#disk", r"B of \S+B free .* Volumes 2 objects 30MB photos 30MB")
+        for row in (r"photos@monday 30(\.\d)?MB", r"writer 2\.\d+MB", r"busybox:latest \d"):
+            assert re.search(row, browser.text("#disk"))
+        assert "hunter2" not in browser.run("fetch('disk').then((answer) => answer.text())")
+        engine.cli("rm", "writer")
+        engine.wait_for(lambda: engine.json("/undo")[0]["Objects"][0]["Size"] > 0, DEADLINE_S)
+        browser.click("#measure")
+        wait_for_text(engine, browser, "#disk", r"Kept for undo .* container writer 2\.\d+MB")
+
+
 def test_only_the_page_can_ask_for_a_change(engine: Engine, tmp_path: Path) -> None:
     assert "needs --tlscert" in engine.replay("serve", "--control", "--host=0.0.0.0", "--port=0").stderr
     target, cert = engine.out("create", "busybox", "true"), certificate(tmp_path)[0]
@@ -145,6 +262,7 @@ def test_only_the_page_can_ask_for_a_change(engine: Engine, tmp_path: Path) -> N
             (403, "POST", url + remove, {}),
             (403, "POST", url + remove, {"Origin": "https://127.0.0.1:1"}),
             (403, "POST", url + remove, {"Origin": "https://evil.example", "Host": "evil.example"}),
+            (403, "POST", f"{url}rollback?id=shop&to=1", {"Origin": "https://evil.example"}),
             (404, "GET", url + remove, same_origin),
             (404, "POST", f"{url}exec?id={target}", same_origin),
             (404, "POST", f"{url}{remove}%3Fforce=1", same_origin),
