@@ -406,6 +406,7 @@ async def running_engine(
         dockerfiles=InProcessDockerfiles,
         repositories=None,
         signatures=None,
+        snapshots=None,
         egress=None,
         host=None,
     )

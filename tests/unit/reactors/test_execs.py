@@ -48,8 +48,10 @@ async def test_a_sweep_is_repeated_after_a_full_disk(autojump_clock: object) -> 
         await trio.sleep_forever()
         yield
 
+    old = exec_of("old", ExecStatus.EXITED, ended_s=300)
     store = SimpleNamespace(
-        views=SimpleNamespace(containers=[], execs=[exec_of("old", ExecStatus.EXITED, ended_s=300)]),
+        views=SimpleNamespace(containers=[], execs=[old]),
+        log=SimpleNamespace(state=lambda *_: old),
         clock=SimpleNamespace(now_ns=lambda: NOW),
         pump=SimpleNamespace(subscribe=nothing),
         report=report,
