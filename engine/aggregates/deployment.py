@@ -236,6 +236,13 @@ class DeploymentBegan(Event, frozen=True, kw_only=True):
     snapshots: tuple[str, ...] = ()
 
 
+class UpdateBlocked(Event, frozen=True, kw_only=True):
+    """An update has failed before it could begin, because there is no snapshot. The current deployment does not end."""
+
+    NAME: ClassVar[str] = "deployment.blocked"
+    deployment: Deployment
+
+
 class DeploymentMembersChanged(Event, frozen=True, kw_only=True):
     """Members of the current deployment have changed, or the command that began it has added or replaced more."""
 
@@ -314,6 +321,7 @@ class DeploymentSnapshotsSettled(Event, frozen=True, kw_only=True):
 
 DeploymentEvent = (
     DeploymentBegan
+    | UpdateBlocked
     | DeploymentMembersChanged
     | DeploymentJudged
     | DeploymentDropped
@@ -349,6 +357,7 @@ S = HistoryStatus
 TRANSITIONS: dict[tuple[HistoryStatus, type[Event]], tuple[HistoryStatus, str]] = {
     (S.ABSENT, DeploymentBegan): (S.DEPLOYED, "user or deployments reactor"),
     (S.DEPLOYED, DeploymentBegan): (S.DEPLOYED, "user or deployments reactor"),
+    (S.DEPLOYED, UpdateBlocked): (S.DEPLOYED, "user or deployments reactor"),
     (S.DEPLOYED, DeploymentMembersChanged): (S.DEPLOYED, "user or deployments reactor"),
     (S.DEPLOYED, DeploymentJudged): (S.DEPLOYED, "deployments reactor"),
     (S.DEPLOYED, DeploymentDropped): (S.DEPLOYED, "user or deployments reactor"),
@@ -370,6 +379,7 @@ class HistoryState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
     Attributes:
         deployments: The deployments, oldest first. Unless the status is ABSENT, the last one is the current one.
+        blocked: The last update since then that could not begin. It has used up a number.
         is_data_restored: The last rollback has exchanged the volumes.
         error: Why the last rollback failed, or "".
         responses: The last `RESPONSES_KEPT` decisions about automatic rollbacks, oldest first.
@@ -378,6 +388,7 @@ class HistoryState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     scope: str
     status: HistoryStatus = HistoryStatus.ABSENT
     deployments: tuple[Deployment, ...] = ()
+    blocked: Deployment | None = None
     rollback: Rollback | None = None
     is_data_restored: bool = False
     error: str = ""
@@ -392,15 +403,20 @@ class HistoryState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         return self.deployments[-1]
 
     @property
+    def attempted(self) -> HistoryState:
+        """This history with a blocked update as its current deployment."""
+        return replace(self, deployments=(*self.deployments, self.blocked), blocked=None) if self.blocked else self
+
+    @property
     def next_number(self) -> int:
-        return self.current.number + 1 if self.deployments else 1
+        return self.attempted.current.number + 1 if self.deployments else 1
 
     @property
     def awaits_response(self) -> bool:
-        """Whether the current deployment is an update that the engine may still roll back by itself."""
-        if self.status is not S.DEPLOYED or any(each.number == self.current.number for each in self.responses):
+        """Whether the current or blocked deployment is an update that the engine may still roll back by itself."""
+        if self.status is not S.DEPLOYED or any(each.number == self.next_number - 1 for each in self.responses):
             return False
-        current = self.current
+        current = self.attempted.current
         return (
             current.is_update and current.verdict is not Verdict.GOOD and current.on_failure is not OnFailedUpdate.NONE
         )
@@ -428,7 +444,9 @@ def evolve(state: HistoryState, event: DeploymentEvent) -> HistoryState:
         case DeploymentBegan():
             if state.deployments:
                 state = _with_current(state, ended_at=event.deployment.began_at, snapshots=event.snapshots)
-            return replace(state, deployments=(*state.deployments, event.deployment))
+            return replace(state, deployments=(*state.deployments, event.deployment), blocked=None)
+        case UpdateBlocked():
+            return replace(state, blocked=event.deployment)
         case DeploymentMembersChanged():
             members = {member.container_id: member for member in (*state.current.members, *event.changed)}
             return _with_current(state, members=tuple(members[key] for key in members if key not in event.removed))
@@ -466,6 +484,8 @@ def decide(state: HistoryState, command: DeploymentCommands) -> tuple[Event, ...
         case BeginDeployment():
             if command.deployment.number != state.next_number or state.status is S.COMPENSATING:
                 raise Rejected(Reason.CONFLICT, f"the deployments of {state.name} have changed: try again")
+            if command.deployment.verdict is Verdict.FAILED:
+                return (UpdateBlocked(deployment=command.deployment),)
             return (DeploymentBegan(deployment=command.deployment, snapshots=command.snapshots),)
         case ReportMembers():
             return _changes(state.current, command.members) if state.status is S.DEPLOYED else ()
@@ -483,7 +503,7 @@ def decide(state: HistoryState, command: DeploymentCommands) -> tuple[Event, ...
             dropped = DeploymentDropped(number=command.number, reason=command.reason)
             return (dropped,) if len(state.deployments) > 1 else (dropped, DeploymentsEnded())
         case RespondToUpdate():
-            if not state.awaits_response or command.response.number != state.current.number:
+            if not state.awaits_response or command.response.number != state.attempted.current.number:
                 raise Rejected(Reason.CONFLICT, f"the deployments of {state.name} have changed")
             return (UpdateRespondedTo(response=command.response),)
         case RequestRollback():

@@ -15,12 +15,13 @@ from replay.output.local_time import LocalTime
 from replay.output.people import as_sentences, is_person, person
 
 CHANGES_SHOWN = 10
+_UPDATES = (deployment.DeploymentBegan, deployment.UpdateBlocked)
 
 
 def why_deployment(log: Log, stream: str, times: LocalTime) -> Explanation:
     events = [each for each in log.history(stream) if not isinstance(each.event, deployment.DeploymentMembersChanged)]
-    state = state_of(log, deployment.DECIDER, events[0].key)
-    changes = (deployment.DeploymentBegan, deployment.DeploymentRecorded, deployment.RollbackRequested)
+    state = state_of(log, deployment.DECIDER, events[0].key).attempted
+    changes = (*_UPDATES, deployment.DeploymentRecorded, deployment.RollbackRequested)
     last = next(r for r in reversed(events) if isinstance(r.event, changes) and r.cause.actor != ROLLBACK_ACTOR)
     failure = False
     if last.cause.actor == deployment.AUTOMATIC_ACTOR:
@@ -36,7 +37,8 @@ def why_deployment(log: Log, stream: str, times: LocalTime) -> Explanation:
     if state.deployments and state.current.failure:
         responses = [each for each in state.responses if each.number == state.current.number]
         if not responses or last.cause.actor != deployment.AUTOMATIC_ACTOR:
-            failure, text = True, f"{text} The current deployment has failed: {state.current.failure}."
+            what = "update" if isinstance(last.event, deployment.UpdateBlocked) else "current deployment"
+            failure, text = True, f"{text} The {what} has failed: {state.current.failure}."
         text += "".join(f" It was not rolled back: {each.refusal}." for each in responses if each.refusal)
     numbers = ", ".join(f"{each.number} ({each.verdict.value})" for each in state.deployments) or "none"
     return Explanation(
@@ -54,7 +56,7 @@ def _automatic_rollback(events: Sequence[Recorded], request: Recorded, times: Lo
     """Describe a failed update, and its rollback unless that has failed too."""
     assert isinstance(request.event, deployment.RollbackRequested)
     rollback, index = request.event.rollback, events.index(request)
-    began = next(each for each in reversed(events[:index]) if isinstance(each.event, deployment.DeploymentBegan))
+    began = next(each for each in reversed(events[:index]) if isinstance(each.event, _UPDATES))
     response = next(
         r.event.response for r in reversed(events[:index]) if isinstance(r.event, deployment.UpdateRespondedTo)
     )

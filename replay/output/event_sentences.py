@@ -260,6 +260,8 @@ def _own_sentence(event: Event) -> str:
         # Deployments
         case deployment.DeploymentBegan(deployment=new):
             return f"deployment {new.number} began"
+        case deployment.UpdateBlocked(deployment=new):
+            return f"update {new.number} failed: {new.failure}"
         case deployment.DeploymentJudged():
             return f"deployment {event.number} " + (f"failed: {event.failure}" if event.failure else "is good")
         case deployment.DeploymentDropped():

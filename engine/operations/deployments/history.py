@@ -7,8 +7,8 @@ runs. See docs/internals/decisions/0037-deployments-are-recorded-when-they-begin
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
 from itertools import islice
 
 from msgspec.structs import replace
@@ -119,7 +119,7 @@ class DeploymentHistory:
                 return
             await self._judge(scope)
             members = members_of(self._containers(scope), known, views)
-            if history.deployments and self._continues(history, members, cause):
+            if history.deployments and not history.blocked and self._continues(history, members, cause):
                 by_id = {member.container_id: member for member in known}
                 report = ReportMembers(scope=scope, members=tuple(by_id.get(m.container_id, m) for m in members))
                 await self._store.log.execute(report, cause=cause)
@@ -186,7 +186,7 @@ class DeploymentHistory:
             if is_undo:
                 new = replace(new, lineage=earlier.lineage, verdict=earlier.inherited_verdict, is_update=False)
         volumes = data_of(history.current, new.marked, store.views) if history.deployments and with_data else []
-        with _before_update():
+        async with self._before_update(scope, new, cause):
             volumes = await self._snapshots.existing(volumes, required=new.marked)
         if not volumes:
             await store.log.execute(BeginDeployment(scope=scope, deployment=new), cause=cause)
@@ -198,8 +198,20 @@ class DeploymentHistory:
             deployment = replace(new, began_at=store.clock.now_ns())
             return (BeginDeployment(scope=scope, deployment=deployment, snapshots=references),)
 
-        with _before_update():
+        async with self._before_update(scope, new, cause):
             await self._snapshots.create(volumes, name, Progress(), cause, SnapshotTerms(keep_for_ns=0, commands=begin))
+
+    @asynccontextmanager
+    async def _before_update(self, scope: str, new: Deployment, cause: Cause) -> AsyncIterator[None]:
+        try:
+            yield
+        except (Rejected, DriverError) as error:
+            failure = f"cannot take a snapshot before the update: {error.message}"
+            if new.is_update:
+                failed = replace(new, began_at=self._store.clock.now_ns(), verdict=Verdict.FAILED, failure=failure)
+                await self._store.log.execute(BeginDeployment(scope=scope, deployment=failed), cause=cause)
+            remedy = f"to start without one, give the container the label {SNAPSHOT_LABEL}={SKIP}"
+            raise Rejected(Reason.SYSTEM, f"{failure}; {remedy}") from error
 
     def _containers(self, scope: str) -> list[ContainerState]:
         """Return the containers of a scope, without those whose removal is decided, even if it is not committed."""
@@ -283,15 +295,6 @@ class DeploymentHistory:
             scope, staying, replace(last.by, actor=OBSERVER.actor), with_data=not any(map(_skips_snapshot, containers))
         )
         return None
-
-
-@contextmanager
-def _before_update() -> Iterator[None]:
-    try:
-        yield
-    except (Rejected, DriverError) as error:
-        remedy = f"to start without one, give the container the label {SNAPSHOT_LABEL}={SKIP}"
-        raise Rejected(Reason.SYSTEM, f"cannot take a snapshot before the update: {error.message}; {remedy}") from error
 
 
 def _skips_snapshot(state: ContainerState) -> bool:

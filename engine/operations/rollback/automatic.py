@@ -9,7 +9,6 @@ from msgspec.structs import replace
 
 from engine.aggregates.decider import Cause
 from engine.aggregates.deployment import AUTOMATIC_ACTOR, RespondToUpdate
-from engine.aggregates.values.labels import OnFailedUpdate
 from engine.eventlog.store import StateStore
 from engine.lib.errors import Rejected
 from engine.operations.deployments.history import DeploymentHistory
@@ -42,18 +41,18 @@ class AutomaticRollback:
         """
         if self._history.state(scope).awaits_response:
             await self._booted.wait()
-        store, history, now_ns = self._store, self._history.state(scope), self._store.clock.now_ns()
+        store, history, now_ns = self._store, self._history.state(scope).attempted, self._store.clock.now_ns()
         due_at = None if self.is_shutting_down else response_due_at(history, store.views)
         if due_at is None or now_ns < due_at:
             return due_at
         command = RespondToUpdate(scope=scope, response=response_to(history, now_ns))
         cause = Cause(actor=AUTOMATIC_ACTOR, correlation=f"{scope}/{history.current.number}")
-        options = RollbackOptions(with_data=history.current.on_failure is OnFailedUpdate.ROLLBACK_WITH_DATA)
         try:
-            if target := target_of(
-                history, store.views, self._history.boot_id, self._history.periods.timeout_s, now_ns
-            ):
-                await self._rollbacks.request(history, target, "", options, cause, {}, command)
+            if found := target_of(history, store.views, self._history.boot_id, self._history.periods.timeout_s, now_ns):
+                target, with_data = found
+                await self._rollbacks.request(
+                    history, target, "", RollbackOptions(with_data=with_data), cause, {}, command
+                )
         except Rejected as error:
             refusal = replace(command, response=replace(command.response, refusal=error.message))
             with suppress(Rejected):  # The deployment has ended or recovered meanwhile.

@@ -18,6 +18,8 @@ QUIET_NS = 10 * SECOND_NS
 """How long clients must have left a project alone, so that the command that updates it has ended."""
 RETRIES_NS = 3600 * SECOND_NS
 """How long the attempts at one update may take, besides the wait for its containers."""
+Target = tuple[Deployment, bool]
+"""A deployment, and whether its data is restored."""
 
 
 def response_due_at(history: HistoryState, views: Views) -> int | None:
@@ -37,7 +39,7 @@ def response_due_at(history: HistoryState, views: Views) -> int | None:
     return max(changes) + QUIET_NS
 
 
-def target_of(history: HistoryState, views: Views, boot_id: str, timeout_s: int, now_ns: int) -> Deployment | None:
+def target_of(history: HistoryState, views: Views, boot_id: str, timeout_s: int, now_ns: int) -> Target | None:
     """Return the deployment to go back to once a response is due; None while the update has not failed.
 
     Args:
@@ -63,12 +65,16 @@ def target_of(history: HistoryState, views: Views, boot_id: str, timeout_s: int,
         return None
     if (target := best(predecessors(history))) is None:
         raise Rejected(Reason.NOT_FOUND, "all earlier deployments have failed too")
+    previous, unstarted = predecessors(history)[0], {s.container_id for s in containers if not s.has_been_started}
+    is_untouched = current.container_ids - previous.container_ids <= unstarted
+    if is_untouched and previous.lineage[-1] == current.lineage[-2] and previous.verdict is not Verdict.FAILED:
+        return previous, False
     later = (each for each in history.deployments if each.number > target.number)
     are_attempts = all(each.is_update and each.verdict is not Verdict.GOOD for each in later)
     is_recent = now_ns - target.ended_at <= RETRIES_NS + timeout_s * SECOND_NS
     if current.on_failure is OnFailedUpdate.ROLLBACK_WITH_DATA and not (are_attempts and is_recent):
         raise Rejected(Reason.CONFLICT, f"the data of deployment {target.number} is older than this update")
-    return target
+    return target, current.on_failure is OnFailedUpdate.ROLLBACK_WITH_DATA
 
 
 def response_to(history: HistoryState, now_ns: int) -> Response:

@@ -30,6 +30,8 @@ class Shop:
         self.volume_labels = {"ishmael.snapshot": "on-replace"}
         self.app_labels: dict[str, str] = {}
         self.app_image = IMAGE
+        self.start_errors: list[str] | None = None
+        """If it is a list, a start may fail, which ends `up`."""
 
     @property
     def data(self) -> int | None:
@@ -72,6 +74,9 @@ class Shop:
                 await ask("POST", f"/containers/new_{name}/rename?name={name}", status=204)
         for name in wanted if start else ():
             answer = await ask("POST", f"/containers/{name}/start")
+            if answer.status >= 400 and self.start_errors is not None:
+                self.start_errors.append(answer.json["message"])
+                break
             assert answer.status in (204, 304), answer
             if name == "shop-migrate-1":
                 if file.damages and self.world.state(name).run == 1:

@@ -63,6 +63,59 @@ def test_a_failed_update_goes_back_and_is_reported_until_a_later_one_is_good(tel
     tell(story)
 
 
+async def up_without_a_snapshot(shop: Shop, file: ComposeFile) -> None:
+    shop.start_errors = []
+    shop.world.refuse("copy volumes")
+    await shop.up(file)
+    assert "cannot take a snapshot" in shop.start_errors[0]
+
+
+@pytest.mark.parametrize("label", ["rollback", "rollback-with-data"])
+def test_an_update_whose_snapshot_fails_goes_back_to_the_containers_before_it(tell: Any, label: str) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.up(ComposeFile(2))
+        shop.write(7)
+        await up_without_a_snapshot(shop, replace(BAD, version=3, on_failure=label))
+        shop.world.refuse("copy volumes")
+        shop.world.lives.die()
+        (cause,) = await reports(shop)
+        assert "has failed: cannot take a snapshot" in cause and cause.endswith("It was rolled back")
+        assert running(shop) == (2, 7)
+
+    tell(story)
+
+
+def test_a_retry_after_a_failed_snapshot_takes_it_and_gets_its_own_response(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await up_without_a_snapshot(shop, BAD)
+        await shop.world.ask("DELETE", "/containers/shop-migrate-1", status=204)
+        assert await refusal(shop) == "a client has created or removed containers since the update"
+        await shop.up(BAD)
+        assert "has exited with code 1. It was rolled back" in (await reports(shop))[0]
+        assert running(shop) == (1, ORDERS)
+
+    tell(story)
+
+
+def test_an_undo_of_an_update_without_a_snapshot_ends_its_condition(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await up_without_a_snapshot(shop, BAD)
+        await shop.world.ask("POST", "/undo/restore?replace=1", status=200)
+        assert await reports(shop) == []
+        assert running(shop) == (1, ORDERS)
+
+    tell(story)
+
+
+def test_an_update_that_is_only_created_is_left_alone(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.up(BAD, start=False)
+        assert await reports(shop) == []
+        assert not events(shop, RollbackRequested)
+
+    tell(story)
+
+
 def test_the_label_of_the_failed_deployment_counts(tell: Any) -> None:
     async def story(shop: Shop) -> None:
         await shop.up(replace(BAD, fault=""))

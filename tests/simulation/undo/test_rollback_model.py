@@ -16,7 +16,7 @@ import pytest
 import trio
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
-from hypothesis.stateful import initialize, rule, run_state_machine_as_test
+from hypothesis.stateful import initialize, precondition, rule, run_state_machine_as_test
 
 from engine.aggregates.deployment import RollbackRequested
 from engine.config.disk import DiskConfig
@@ -27,6 +27,7 @@ from tests.simulation.lives import EngineGoneError
 from tests.simulation.simulation import MEMORY
 from tests.simulation.test_regressions import World, play
 from tests.simulation.undo.shop import PAUSE_S, Shop
+from tests.simulation.undo.test_automatic_rollback import up_without_a_snapshot
 from tests.support.rollback.machine import ComposeFile, Histories
 
 OBSERVATION_S = 4500
@@ -78,6 +79,10 @@ class SimulatedHost:
 
     def up(self, file: ComposeFile, *, recreate: bool, start: bool) -> None:
         self._run(lambda: self._shop.up(file, recreate=recreate, start=start))
+
+    def up_without_a_snapshot(self, file: ComposeFile) -> None:
+        self._run(lambda: up_without_a_snapshot(self._shop, file))
+        self._shop.start_errors = None
 
     def down(self, *, volumes: bool) -> None:
         self._run(lambda: self._shop.down(volumes=volumes))
@@ -188,6 +193,23 @@ class SimulatedHistories(Histories):
         assert self.host.request("DELETE", "/containers/shop-migrate-1")[0] == 204
         self.host.leave_alone(None)
         self.model.deploy(fails=True)
+
+    def is_running_well(self) -> bool:
+        model = self.model
+        return any(
+            (each.containers, each.volume) == (model.containers, model.volume) and each.verdict != "failed"
+            for each in model.deployments[-1:]
+        )
+
+    @precondition(is_running_well)
+    @rule(label=LABELS, events=st.none() | st.integers(0, 120))
+    def fail_to_take_the_snapshot(self, label: str, events: int | None) -> None:
+        self.file = replace(self.file, version=next(self.numbers), fault="damage", on_failure=label)
+        self.host.up_without_a_snapshot(self.file)
+        self.model.containers = self.ids()
+        self.host.leave_alone(events)
+        if self.model.block(has_label=bool(label)):
+            assert self.ids(other_than="running") == self.ids(service="migrate")
 
     @rule()
     def wait_a_month(self) -> None:

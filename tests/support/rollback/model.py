@@ -31,6 +31,7 @@ class Project:
     volume: Volume | None = None
     deployments: list[Deployment] = field(default_factory=list)
     lost: set[str] = field(default_factory=set)
+    blocked_number: int = 0  # Of the last update whose snapshot has failed, until a deployment begins.
 
     def deploy(self, *, fails: bool) -> None:
         """A command has changed the set of containers. It has not touched the data yet."""
@@ -39,6 +40,11 @@ class Project:
         self._end()
         self._begin("failed" if fails else "untried", [*places, self._next_number()], [])
         self.deployments[-1].is_update = is_update
+
+    def block(self, *, has_label: bool) -> bool:
+        """The snapshot before an update fails, and clients leave it alone. Return whether it is rolled back."""
+        self.blocked_number = self._next_number()
+        return has_label and self.roll_back(self.deployments[-1], with_data=False, removed_volume=None)
 
     def observe(self) -> None:
         """The observation period passes."""
@@ -98,14 +104,14 @@ class Project:
         return pair + [other for each in pair for other in each.left_out if other in self.deployments]
 
     def _next_number(self) -> int:
-        return self.deployments[-1].number + 1 if self.deployments else 1
+        return max(self.deployments[-1].number, self.blocked_number) + 1 if self.deployments else 1
 
     def _end(self) -> None:
         if self.deployments and self.volume and self.deployments[-1].volume is self.volume:
             self.deployments[-1].data = self.volume.data
 
     def _begin(self, verdict: str, places: list[int], left_out: list[Deployment]) -> None:
-        number = self._next_number()
+        number, self.blocked_number = self._next_number(), 0
         self.deployments.append(Deployment(number, self.containers, verdict, places, self.volume, left_out))
         self._drop_surplus()
 

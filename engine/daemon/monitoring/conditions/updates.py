@@ -19,9 +19,11 @@ def failed_updates(store: StateStore) -> Iterator[Condition]:
     for history in store.views.deployments:
         if not history.responses or history.is_responding or not store.views.containers.of_scope(history.scope):
             continue
-        response, current, name = history.responses[-1], history.current, history.name
+        response, current, name = history.responses[-1], history.attempted.current, history.name
         if response.refusal:
-            holds = current.number == response.number and current.verdict is Verdict.FAILED
+            present = (state.container_id for state in store.views.containers.of_scope(history.scope))
+            is_undone = history.blocked and history.current.consists_of(present)
+            holds = current.number == response.number and current.verdict is Verdict.FAILED and not is_undone
             cause = f"{current.failure}. It was not rolled back: {response.refusal}"
             remedy = f"Deploy a version that works, or see `docker rollback --list {name}`."
         else:
