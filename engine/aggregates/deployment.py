@@ -80,6 +80,7 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         failed_role: The role of the container that has failed.
         left_out: The numbers of the last and the first deployment whose data rollbacks to this place did not restore.
         snapshots: The snapshots of its data at its end, as `VOLUME@NAME`.
+        missing: The marked folders that got none, because they were missing or could not have snapshots.
     """
 
     number: int
@@ -95,6 +96,7 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     failed_role: str = ""
     left_out: tuple[int, ...] = ()
     snapshots: tuple[str, ...] = ()
+    missing: tuple[str, ...] = ()
 
     @property
     def container_ids(self) -> set[ContainerID]:
@@ -187,6 +189,7 @@ class DeploymentCommand(Command, frozen=True, kw_only=True):
 class BeginDeployment(DeploymentCommand, frozen=True, kw_only=True):
     deployment: Deployment
     snapshots: tuple[str, ...] = ()
+    missing: tuple[str, ...] = ()
 
 
 class ReportMembers(DeploymentCommand, frozen=True, kw_only=True):
@@ -234,6 +237,7 @@ class DeploymentBegan(Event, frozen=True, kw_only=True):
     NAME: ClassVar[str] = "deployment.began"
     deployment: Deployment
     snapshots: tuple[str, ...] = ()
+    missing: tuple[str, ...] = ()
 
 
 class UpdateBlocked(Event, frozen=True, kw_only=True):
@@ -443,7 +447,8 @@ def evolve(state: HistoryState, event: DeploymentEvent) -> HistoryState:
     match event:
         case DeploymentBegan():
             if state.deployments:
-                state = _with_current(state, ended_at=event.deployment.began_at, snapshots=event.snapshots)
+                ended_at = event.deployment.began_at
+                state = _with_current(state, ended_at=ended_at, snapshots=event.snapshots, missing=event.missing)
             return replace(state, deployments=(*state.deployments, event.deployment), blocked=None)
         case UpdateBlocked():
             return replace(state, blocked=event.deployment)
@@ -486,7 +491,9 @@ def decide(state: HistoryState, command: DeploymentCommands) -> tuple[Event, ...
                 raise Rejected(Reason.CONFLICT, f"the deployments of {state.name} have changed: try again")
             if command.deployment.verdict is Verdict.FAILED:
                 return (UpdateBlocked(deployment=command.deployment),)
-            return (DeploymentBegan(deployment=command.deployment, snapshots=command.snapshots),)
+            return (
+                DeploymentBegan(deployment=command.deployment, snapshots=command.snapshots, missing=command.missing),
+            )
         case ReportMembers():
             return _changes(state.current, command.members) if state.status is S.DEPLOYED else ()
         case JudgeDeployment(verdict=verdict):

@@ -259,7 +259,8 @@ def _own_sentence(event: Event) -> str:
             return "no longer keeps containers from starting on its folder"
         # Deployments
         case deployment.DeploymentBegan(deployment=new):
-            return f"deployment {new.number} began"
+            missing = (f"; {path} was missing or could not have snapshots" for path in event.missing)
+            return f"deployment {new.number} began{''.join(missing)}"
         case deployment.UpdateBlocked(deployment=new):
             return f"update {new.number} failed: {new.failure}"
         case deployment.DeploymentJudged():

@@ -185,18 +185,19 @@ class DeploymentHistory:
             is_undo = new.container_ids == earlier.container_ids and new.container_ids - history.current.container_ids
             if is_undo:
                 new = replace(new, lineage=earlier.lineage, verdict=earlier.inherited_verdict, is_update=False)
-        volumes = data_of(history.current, new.marked, store.views) if history.deployments and with_data else []
+        marked = data_of(history.current, new.marked, store.views) if history.deployments and with_data else []
         async with self._before_update(scope, new, cause):
-            volumes = await self._snapshots.existing(volumes, required=new.marked)
+            volumes = await self._snapshots.existing(marked, required=new.marked)
+        missing = tuple(sorted({each.name for each in marked} - {each.name for each in volumes}))
         if not volumes:
-            await store.log.execute(BeginDeployment(scope=scope, deployment=new), cause=cause)
+            await store.log.execute(BeginDeployment(scope=scope, deployment=new, missing=missing), cause=cause)
             return
         name = self._snapshots.new_name(f"deployment-{history.current.number}-", [each.name for each in volumes])
         references = tuple(f"{volume.name}@{name}" for volume in volumes)
 
         def begin() -> tuple[BeginDeployment]:
             deployment = replace(new, began_at=store.clock.now_ns())
-            return (BeginDeployment(scope=scope, deployment=deployment, snapshots=references),)
+            return (BeginDeployment(scope=scope, deployment=deployment, snapshots=references, missing=missing),)
 
         async with self._before_update(scope, new, cause):
             await self._snapshots.create(volumes, name, Progress(), cause, SnapshotTerms(keep_for_ns=0, commands=begin))

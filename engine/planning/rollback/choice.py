@@ -75,7 +75,9 @@ def rollback_to(
     mounted = sources_of(last, views) if (last := last_state(chosen[0].container_id, views)) else []
     restore = tuple(each for each in target.snapshots if not role or volume_of(each) in (*mounted, *chosen[0].volumes))
     if with_data and not restore:
-        if not any(member.marked for member in chosen):
+        if target.missing:
+            reason = f"{', '.join(target.missing)} was missing or could not have snapshots at the update"
+        elif not any(member.marked for member in chosen):
             reason = f"the label {SNAPSHOT_LABEL} marked none of its volumes or folders"
         elif target.ended_at:
             reason = "its snapshot was skipped, or its volumes were removed first (see `docker undo --list`)"

@@ -210,3 +210,16 @@ def test_a_hostile_container_reaches_nothing_outside_the_folder(engine: Engine, 
     for directory, _, names in os.walk(snapshots):
         for path in (Path(directory, name) for name in names):
             assert not stat.S_ISREG(path.lstat().st_mode) or b"host's secret" not in path.read_bytes()
+
+
+def test_a_marked_folder_that_is_missing_at_an_update_is_named(engine: Engine, tmp_path: Path) -> None:
+    folder = tmp_path / "gone"
+    options = ("-d", "--name", "wiki", "-l", "ishmael.snapshot=/config", "-v", f"{folder}:/config", "busybox")
+    engine.cli("run", *options, "sleep", "1000")
+    engine.cli("rm", "-f", "wiki")
+    folder.rmdir()
+    engine.cli("run", *options, "sleep", "1000")
+    reason = f"{folder} was missing or could not have snapshots"
+    assert reason in refusal(engine, "POST", "/deployments/wiki/rollback?with-data=1")
+    assert reason in engine.cli("why", "deployment:container/wiki", check=False).stdout
+    engine.cli("rm", "-f", "wiki")
