@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import io
 import json
 import os
@@ -186,3 +187,14 @@ def test_a_project_without_data_to_save_is_told_why(engine: Engine, tmp_path: Pa
     engine.cli("create", "--name", "db", *OF_SHOP, "-v", f"{tmp_path}:/config", "busybox")
     for path in (route, "/snapshots/create?of=db"):
         assert "no volume, and no folder that the label ishmael.snapshot names" in refusal(engine, "POST", path)
+
+
+def test_the_archive_of_a_project_is_not_imported_as_one_volume(engine: Engine) -> None:
+    engine.cli("create", "--name", "db", *OF_SHOP, "-v", "data:/data", "busybox")
+    (data_of(engine, "data") / "project.json").write_text("{}")
+    engine.cli("snapshot", "create", "--project", "shop", "--name", "one")
+    archive, route = engine.request("GET", "/snapshots/export?project=shop&name=one")[1], "/snapshots/copy@one/import"
+    for content in (archive, gzip.compress(archive)):
+        assert "--project" in refusal(engine, "POST", route, content)
+    own = subprocess.check_output(["tar", "-cC", data_of(engine, "data"), "project.json"])
+    assert engine.request("POST", route, own)[0] == 201

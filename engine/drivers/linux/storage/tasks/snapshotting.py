@@ -173,8 +173,10 @@ def _tree_of(name: bytes) -> str:
 
 
 def _relative(entries: Iterable[Entry], tree: str) -> Iterator[Entry]:
-    """Remove the name of their tree from entries."""
-    for entry in entries:
+    """Remove the name of their tree from entries. A project's index is told from a user's file by having no time."""
+    for number, entry in enumerate(entries):
+        if (tree, number, entry.name, entry.mtime_ns) == (".", 0, b"project.json", 0):
+            raise TaskError("invalid", "this is the archive of a project: import it with --project")
         if tree != ".":
             entry.name = b"".join(entry.name.split(b"/", 2)[2:])
             entry.link = b"".join(entry.link.split(b"/", 2)[2:]) if entry.kind == LINK else entry.link
