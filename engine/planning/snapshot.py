@@ -165,7 +165,8 @@ def project_data(name: str, views: Views) -> tuple[ProjectData, list[VolumeState
         for point in state.mounts:
             is_saved = any(is_within(source_of(point, views), source.name) for source in sources)
             if point.type == "bind" and point.rw and not is_saved:
-                warnings.append(f"{point.source} is left out: the label {SNAPSHOT_LABEL} of {state.name} lacks it")
+                remedy = f"name a folder in the label {SNAPSHOT_LABEL} of {state.name}; single files cannot be saved"
+                warnings.append(f"{point.source} is left out: {remedy}")
             elif is_saved and (volume := views.volumes.get(point.name)) is not None and volume.anonymous:
                 problem = "it is saved, but Compose will not find it after an import"
                 warnings.append(f"volume {volume.name} ({point.destination} in {state.name}) is anonymous: {problem}")

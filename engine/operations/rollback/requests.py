@@ -18,6 +18,7 @@ from engine.aggregates.kept import DiscardKept, KeptState, KeptStatus, ObjectKin
 from engine.aggregates.snapshot import SnapshotState
 from engine.aggregates.values.container.compose import replica_of
 from engine.aggregates.values.ids import short
+from engine.aggregates.values.volume.folders import is_folder
 from engine.drivers.interfaces.registry import Credentials
 from engine.eventlog.store import StateStore
 from engine.lib.errors import Reason, Rejected, prefixed
@@ -172,7 +173,7 @@ class RollbackOperations:
         if after.error:
             raise Rejected(Reason.SYSTEM, f"the rollback of {name} has failed: {after.error}")
         unsaved = (
-            f"deployment {history.current.number} has no snapshot of volume {volume.name}; the engine's log says why"
+            f"deployment {history.current.number} has no snapshot of {volume.name}; the engine's log says why"
             for volume in data_of(history.current, (), store.views)
             if store.views.snapshots.ready(f"{volume.name}@{keep_as}") is None
         )
@@ -310,7 +311,8 @@ class RollbackOperations:
         own = {member.container_id for member in (*rollback.wanted, *rollback.former)}
         for volume, user in users_of(self._store, rollback.restored_volumes):
             if user.container_id not in own and not is_stopped(user):
-                raise Rejected(Reason.CONFLICT, f"container {user.name} uses volume {volume}")
+                kind = "folder" if is_folder(volume) else "volume"
+                raise Rejected(Reason.CONFLICT, f"container {user.name} uses {kind} {volume}")
         available = {state.container_id for state in running}
         for state in running:
             for other in map(self._store.container, set(shared_namespaces.dependencies(state)) - available):

@@ -104,6 +104,7 @@ def test_an_import_writes_only_a_whole_archive_and_only_where_it_is_told(engine:
         ("/snapshots/import?project=wiki", archive, "is of the project shop"),
         (f"{route}{config}={config}", archive, "is not empty"),
         (f"{route}{config}=/etc/new", archive, "system directory"),
+        (f"{route}{config}={tmp_path}/no/parent", archive, f"{tmp_path}/no/parent: cannot create folder"),
         (f"{route}{config}={target}", without_end, "cut off"),
         (f"{route}{config}={target}", b"junk" * 1000, "not an uncompressed archive of a project"),
         (f"{route}{config}={target}", archive.replace(b'"source": "data"', b'"source": "../x"'), "invalid name"),
@@ -198,3 +199,9 @@ def test_the_archive_of_a_project_is_not_imported_as_one_volume(engine: Engine) 
         assert "--project" in refusal(engine, "POST", route, content)
     own = subprocess.check_output(["tar", "-cC", data_of(engine, "data"), "project.json"])
     assert engine.request("POST", route, own)[0] == 201
+
+
+def test_a_backup_does_not_suggest_a_label_for_a_single_file(engine: Engine, tmp_path: Path) -> None:
+    (tmp_path / "file").touch()
+    engine.cli("create", "--name", "db", *OF_SHOP, "-v", f"{tmp_path}/file:/file", "-v", "data:/data", "busybox")
+    assert "single files cannot be saved" in engine.cli("snapshot", "create", "--project", "shop").stderr

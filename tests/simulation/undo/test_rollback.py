@@ -315,3 +315,15 @@ def test_an_engine_that_cannot_pause_takes_the_snapshot_before_the_database_star
         assert running(shop) == (1, ORDERS)
 
     tell(story, cgroup_driver="none")
+
+
+def test_messages_do_not_call_a_folder_a_volume(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.up(ComposeFile(2))
+        await shop.world.create("backup", Binds=[f"{shop.source}:/data"])
+        await shop.world.ask("POST", "/containers/backup/start", status=204)
+        assert f"folder {shop.source}" in (await roll_back(shop, "with-data=1", 409))["message"]
+        shop.world.refuse("copy volumes")
+        assert f"has no snapshot of {shop.source}" in (await roll_back(shop))["Warnings"][-1]
+
+    tell(story, has_folder=True)

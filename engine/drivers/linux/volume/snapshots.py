@@ -84,7 +84,7 @@ class LinuxSnapshotFiles:
             return await user_paths.access(path, functools.partial(find_folder, path, self._roots))
 
     async def make_folder(self, path: str) -> Folder:
-        with as_driver_error("cannot create folder"):
+        with as_driver_error(f"{path}: cannot create folder"):
             return await user_paths.access(path, functools.partial(make_folder, path, self._roots))
 
     async def real_path(self, path: str) -> str:
