@@ -1,6 +1,6 @@
 """Ten unattended updates of an application under requests, with PostgreSQL in a bind folder: `make trial NAME=updates`.
 
-Most of them are bad, and the engine is killed during some (WIN-45).
+Most of them are bad, and the engine is killed during some (WIN-45). Then the project moves through restic (WIN-46).
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ from engine.aggregates.deployment import (
 )
 from tests.crash.bank import POSTGRES, WAIT_S
 from tests.crash.stack import image_archive
+from tests.e2e.volume.test_project_archives import shell
 from tests.support.audit import events_of
 from tests.support.clients import compose
 from tests.support.clients.cli_plugins import install_cli_plugins
@@ -99,6 +100,10 @@ class Customer(threading.Thread):
 class Shop:
     def __init__(self, engine: Engine, folder: Path) -> None:
         self.engine = engine
+        install_cli_plugins(engine)
+        compose.install_plugin(engine)
+        engine.post("/images/load?quiet=1", image_archive())
+        folder.mkdir()
         self.compose = compose.Project(engine, folder).write(order=ORDER)
         (folder / "order").chmod(0o755)
         (folder / "db").mkdir()
@@ -165,28 +170,41 @@ class Shop:
         served_at = next(at for _, served_by, at in orders if served_by == self.version and at > verdict.time_ns)
         return f"served {(served_at - verdict.time_ns) / 1e9:.1f} s after the verdict; {len(later)} orders in {saved}"
 
+    def move_to(self, other: Shop) -> int:
+        """Move the running project through restic, and return the number of orders that both serve."""
+        old, new = self.compose.folder, other.compose.folder
+        backup = "docker snapshot export --project shop | restic backup --stdin --stdin-filename shop.tar"
+        shell(self.engine, old, f"restic init && {backup}")
+        restore = f"restic dump latest shop.tar | docker snapshot import --project shop --folder {old}/db=./db"
+        shell(other.engine, new, restore)
+        other.write(self.version, "good")
+        other.compose("up", "-d", "--wait")
+        orders = other.orders_in("shop-db-1")
+        assert self.committed <= orders == self.orders_in("shop-db-1"), "the second engine has other orders"
+        return len(orders)
+
 
 def main() -> None:
-    image = image_archive()
+    image_archive()  # An engine's network namespace cannot download its packages.
     with (
         tempfile.TemporaryDirectory(dir="/var/tmp") as folder,
         running_engine("--deployment-observation=15") as engine,
         standing_in(engine.name),
     ):
-        install_cli_plugins(engine)
-        compose.install_plugin(engine)
-        engine.post("/images/load?quiet=1", image)
-        shop = Shop(engine, Path(folder))
+        shop = Shop(engine, Path(folder, "old"))
         shop.customer.start()
         for version, (behaviour, kill_after) in enumerate((("good", None), *UPDATES), 1):
             killed = f", killed after {kill_after.__name__}" if kill_after else ""
             print(f"{version} ({behaviour}{killed}): {shop.update(version, behaviour, kill_after)}", flush=True)
         shop.customer.done.set()
+        shop.customer.join()
         requests = [each for each in events_of(engine) if isinstance(each.event, RollbackRequested)]
         assert len(requests) == sum(behaviour != "good" for behaviour, _ in UPDATES)
         assert engine.replay("verify").returncode == 0
         assert "Traceback" not in engine.log.read_text()
         print(f"all {len(shop.committed)} orders of good versions are there")
+        with running_engine() as second:
+            print(f"a second engine serves the same {shop.move_to(Shop(second, Path(folder, 'new')))} orders")
 
 
 if __name__ == "__main__":
