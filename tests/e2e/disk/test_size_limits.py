@@ -29,6 +29,7 @@ def test_a_container_that_fills_the_disk_does_not_disturb_another() -> None:
             assert engine.json(f"/containers/{name}/json")["State"]["Status"] == "exited"
         assert "layer" in engine.replay("why").stdout
         engine.cli("exec", "modest", "sh", "-c", "head -c 4000000 /dev/zero > /more")
+        engine.cli("rm", "-f", "modest")
 
 
 def test_the_generated_files_in_etc_count() -> None:
@@ -41,3 +42,4 @@ def test_the_generated_files_in_etc_count() -> None:
             options = (f"--name={name}", f"--network={network}", "--storage-opt=size=8M")
             engine.cli("run", "-d", *options, "busybox", "sh", "-c", script)
         assert engine.out("wait", "own", "shared").split() == ["137", "137"]
+        engine.cli("rm", "-f", "owner")
