@@ -65,10 +65,9 @@ def target_of(history: HistoryState, views: Views, boot_id: str, timeout_s: int,
         return None
     if (target := best(predecessors(history))) is None:
         raise Rejected(Reason.NOT_FOUND, "all earlier deployments have failed too")
-    previous, unstarted = predecessors(history)[0], {s.container_id for s in containers if not s.has_been_started}
-    is_untouched = current.container_ids - previous.container_ids <= unstarted
-    if is_untouched and previous.lineage[-1] == current.lineage[-2] and previous.verdict is not Verdict.FAILED:
-        return previous, False
+    unstarted = {state.container_id for state in containers if not state.has_been_started}
+    if target.lineage[-1] == current.lineage[-2] and current.container_ids - target.container_ids <= unstarted:
+        return target, False  # Nothing but the target has run on the data.
     later = (each for each in history.deployments if each.number > target.number)
     are_attempts = all(each.is_update and each.verdict is not Verdict.GOOD for each in later)
     is_recent = now_ns - target.ended_at <= RETRIES_NS + timeout_s * SECOND_NS

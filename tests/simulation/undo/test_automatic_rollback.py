@@ -74,6 +74,7 @@ async def up_without_a_snapshot(shop: Shop, file: ComposeFile) -> None:
 def test_an_update_whose_snapshot_fails_goes_back_to_the_containers_before_it(tell: Any, label: str) -> None:
     async def story(shop: Shop) -> None:
         await shop.up(ComposeFile(2))
+        await trio.sleep(60)
         shop.write(7)
         await up_without_a_snapshot(shop, replace(BAD, version=3, on_failure=label))
         shop.world.refuse("copy volumes")
@@ -81,6 +82,17 @@ def test_an_update_whose_snapshot_fails_goes_back_to_the_containers_before_it(te
         (cause,) = await reports(shop)
         assert "has failed: cannot take a snapshot" in cause and cause.endswith("It was rolled back")
         assert running(shop) == (2, 7)
+
+    tell(story)
+
+
+def test_an_update_that_never_starts_does_not_go_back_to_an_untried_migration(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.up(replace(BAD, fault=""))
+        shop.write(DAMAGED)
+        await up_without_a_snapshot(shop, replace(BAD, version=3))
+        assert "It was rolled back" in (await reports(shop))[0]
+        assert running(shop) == (1, ORDERS)
 
     tell(story)
 

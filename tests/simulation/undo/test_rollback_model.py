@@ -208,7 +208,7 @@ class SimulatedHistories(Histories):
         self.host.up_without_a_snapshot(self.file)
         self.model.containers = self.ids()
         self.host.leave_alone(events)
-        if self.model.block(has_label=bool(label)):
+        if self.model.block(label):
             assert self.ids(other_than="running") == self.ids(service="migrate")
 
     @rule()

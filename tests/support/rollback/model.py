@@ -41,10 +41,12 @@ class Project:
         self._begin("failed" if fails else "untried", [*places, self._next_number()], [])
         self.deployments[-1].is_update = is_update
 
-    def block(self, *, has_label: bool) -> bool:
+    def block(self, label: str) -> bool:
         """The snapshot before an update fails, and clients leave it alone. Return whether it is rolled back."""
         self.blocked_number = self._next_number()
-        return has_label and self.roll_back(self.deployments[-1], with_data=False, removed_volume=None)
+        if (target := self.target()) is self.deployments[-1]:
+            return bool(label) and self.roll_back(target, with_data=False, removed_volume=None)
+        return bool(label) and self._roll_back_as_labelled(label, None)
 
     def observe(self) -> None:
         """The observation period passes."""
@@ -58,8 +60,13 @@ class Project:
 
     def respond(self, label: str, removed_volume: Volume | None) -> bool:
         """Clients leave an update with this label alone. Return whether it is rolled back."""
+        if not any(each.verdict == "failed" and each.is_update for each in self.deployments[-1:]):
+            return False
+        return self._roll_back_as_labelled(label, removed_volume)
+
+    def _roll_back_as_labelled(self, label: str, removed_volume: Volume | None) -> bool:
         target, with_data = self.target(), label == "rollback-with-data"
-        if target is None or self.deployments[-1].verdict != "failed" or not self.deployments[-1].is_update:
+        if target is None:
             return False
         later = (each for each in self.deployments if each.number > target.number)
         are_attempts = all(each.verdict != "good" and each.is_update for each in later)
