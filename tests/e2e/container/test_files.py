@@ -281,12 +281,17 @@ def test_the_export_of_a_running_container_worries_no_kernel(engine: Engine, tmp
     script = "echo new > /new; sleep 1000"
     container = engine.out("run", "-d", "-v", "/inner", "--tmpfs", "/scratch", "busybox", "sh", "-c", script)
     engine.wait_for(lambda: "A /new" in engine.out("diff", container))
-    mark = f"before-{container}"
-    Path("/dev/kmsg").write_text(mark)
-    engine.cli("export", "-o", str(tmp_path / "root.tar"), container)
-    kernel_log = subprocess.run(["dmesg"], capture_output=True, text=True, check=True).stdout.rpartition(mark)[2]
+
+    def exports_without_a_warning() -> bool:
+        mark = f"before-{container}"
+        Path("/dev/kmsg").write_text(mark)
+        engine.cli("export", "-o", str(tmp_path / "root.tar"), container)
+        kernel_log = subprocess.run(["dmesg"], capture_output=True, text=True, check=True).stdout.rpartition(mark)[2]
+        return not any("overlayfs" in line and "in-use" in line for line in kernel_log.splitlines())
+
+    # The whole machine shares the kernel's log. A warning that the export causes would come each time.
+    assert any(exports_without_a_warning() for _ in range(5))
     engine.cli("rm", "-f", "-v", container)
-    assert not [line for line in kernel_log.splitlines() if "overlayfs" in line and "in-use" in line]
     with tarfile.open(tmp_path / "root.tar") as archive:
         names = archive.getnames()
     assert {"new", "inner", "scratch", "bin/busybox"} <= set(names)
