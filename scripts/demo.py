@@ -154,7 +154,12 @@ def open_the_shop(host: Host) -> None:
 
 def explain_a_failure(host: Host) -> None:
     heading("1. A container fails. One command says why.")
-    script = "echo reading the orders; exec dd if=/dev/zero of=/dev/null bs=64M"
+    if host.run("docker info --format '{{.MemoryLimit}}'").stdout.strip() != b"true":
+        show("This host cannot limit memory, so this container fails for a simpler reason than the one in the guide.")
+        host.type("docker run --name report busybox cat /data/orders", status=1)
+        host.type("docker why report", "exit code 1")
+        return
+    script = "echo reading the orders; exec dd if=/dev/zero of=/dev/null bs=64M count=1"
     limits = "--memory 16m --memory-swap 16m"
     host.type(f"docker run --name report {limits} busybox \\\n    sh -c '{script}'", status=137)
     host.type("docker why report", "report ran out of memory")

@@ -13,6 +13,7 @@ from scripts.demo import COMPOSE_FILE
 from tests.support.engine import ROOT
 
 pytestmark = pytest.mark.root
+MEMORY_CONTROLLER = Path("/sys/fs/cgroup/memory")
 
 
 @pytest.mark.slow
@@ -32,6 +33,19 @@ def test_the_demo_tells_its_story_and_cleans_up(tmp_path_factory: pytest.TempPat
     assert str(scratch) not in output
     assert list(scratch.iterdir()) == []
     assert not Path(f"/run/netns/ishmael-demo-{demo.pid}").exists()
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(not MEMORY_CONTROLLER.is_mount(), reason="needs cgroup v1")
+def test_the_demo_explains_a_failure_on_a_host_without_memory_limits() -> None:
+    chapter = "from scripts import demo\nwith demo.temporary_host() as host: demo.explain_a_failure(host)"
+    script = f'umount {MEMORY_CONTROLLER} && exec "$0" -c "$1"'
+    command = ["unshare", "--mount", "sh", "-c", script, sys.executable, chapter]
+    output = subprocess.check_output(command, cwd=ROOT, text=True)
+
+    assert "This host cannot limit memory" in output
+    assert "report failed" in output
+    assert "No such file or directory" in output.partition("docker why report")[2]
 
 
 def test_the_demo_and_the_first_steps_have_the_same_project() -> None:
