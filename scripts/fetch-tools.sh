@@ -57,27 +57,25 @@ with_release() ( # release, command
 
 candidate() { LC_ALL=C apt-cache policy "$1" 2>/dev/null | sed -n 's/ *Candidate: *//p'; }
 
-# The tests use flags that older versions lack, such as `--mount type=image`.
-oldest_cli=28
 major_version() { # a CLI, which may be missing or unable to run
     major=$("$1" --version 2>/dev/null | sed -n 's/^Docker version \([0-9]*\).*/\1/p')
     echo "${major:-0}"
 }
-is_new_enough() { [ "$(major_version "$1")" -ge $oldest_cli ]; }
+is_at_least() { [ "$(major_version "$2")" -ge "$1" ]; } # version, CLI
 
-# Ubuntu has a current CLI. Debian 12 and 13 take that of Debian 14, which needs only the C library. It has its own
-# folder, because usr/bin/docker comes with dockerd, and some tests need that older one.
-fetch_cli() (
+# The CLI needs only the C library. It has its own folder, because usr/bin/docker comes with dockerd, and some tests
+# need that older one.
+fetch_cli() ( # the oldest version that will do, and a release of Debian that has it
     tools=$tools/cli
-    is_new_enough "$tools/usr/bin/docker" && return 0
+    is_at_least "$1" "$tools/usr/bin/docker" && return 0
     rm -rf "$tools"
-    [ "$(major_version docker)" -eq $oldest_cli ] && return 0
-    if dpkg --compare-versions "$(candidate docker.io | grep '^[0-9]')" ge $oldest_cli; then
+    [ "$(major_version docker)" -eq 28 ] && return 0
+    if dpkg --compare-versions "$(candidate docker.io | grep '^[0-9]')" ge "$1"; then
         fetch docker-cli usr/bin/docker 2>/dev/null || fetch docker.io usr/bin/docker
     else
-        with_release forky fetch docker-cli usr/bin/docker
+        with_release "$2" fetch docker-cli usr/bin/docker
     fi
-    is_new_enough "$tools/usr/bin/docker" || { rm -rf "$tools"; return 1; }
+    is_at_least "$1" "$tools/usr/bin/docker" || { rm -rf "$tools"; is_at_least "$1" docker; }
 )
 
 # Debian 12 has only compose 1, which is another program, and no buildx. There these plugins of the CLI come from the
@@ -113,7 +111,12 @@ fetch_own() { # plugin, packages that may bring it: where the machine's own rele
     return 1
 }
 
-fetch_cli || is_new_enough docker || { echo "a docker CLI of version $oldest_cli or later is needed: put one on PATH" >&2; exit 1; }
+# A few tests use flags of version 28, such as `--mount type=image`. Debian 12 and 13 can take it only from Debian's
+# testing release, which a mirror may lack or have let expire. Nothing else depends on that release.
+if [ "${1:-}" = clients ] || ! fetch_cli 28 forky; then
+    fetch_cli 26 trixie || { echo "a docker CLI of version 26 or later is needed: put one on PATH" >&2; exit 1; }
+    [ "${1:-}" = clients ] || echo "no docker CLI of version 28: the tests that need one will be skipped" >&2
+fi
 fetch_plugins || echo "no docker compose or buildx: their tests will use the CLI's own, or be skipped" >&2
 [ "${1:-}" != clients ] || exit 0
 
