@@ -249,6 +249,22 @@ def test_disk_names_what_takes_the_space(engine: Engine, browser: Browser) -> No
         wait_for_text(engine, browser, "#disk", r"Kept for undo .* container writer 2\.\d+MB")
 
 
+def test_a_rollback_asks_again_if_its_plan_has_changed(engine: Engine, browser: Browser) -> None:
+    first, _ = deploy(engine, "mail", 1), deploy(engine, "mail", 2)
+    with serving(engine, "--control") as url:
+        browser.open(f"{url}#/deployments/mail", width=PHONE)
+        click_when_there(engine, browser, "[aria-label='Roll back with data to deployment 1']")
+        wait_for_text(engine, browser, "#plan", r"environment \(VERSION\)")
+        third = deploy(engine, "mail", 3, "-eHOTFIX=1")
+        browser.click("#plan [value=yes]")
+        wait_for_text(engine, browser, "body", "The plan has changed|Rolled mail back")
+        assert engine.out("inspect", "-f{{.Id}}", "app") == third
+        assert "environment (HOTFIX, VERSION)" in browser.text("#plan")
+        browser.click("#plan [value=yes]")
+        wait_for_text(engine, browser, "#rollback-outcome", "Rolled mail back to deployment 1")
+    assert engine.out("inspect", "-f{{.Id}}", "app") == first
+
+
 def test_only_the_page_can_ask_for_a_change(engine: Engine, tmp_path: Path) -> None:
     assert "needs --tlscert" in engine.replay("serve", "--control", "--host=0.0.0.0", "--port=0").stderr
     target, cert = engine.out("create", "busybox", "true"), certificate(tmp_path)[0]
