@@ -6,7 +6,8 @@
   // An update removes only containers that have successors, and the networks that it creates again.
   const isUpdate = ({ Objects, Superseded }) => Superseded.length > 0 && Objects.every((object) => object.Type === "network" || Superseded.includes(object.ID));
 
-  async function restore(button, removal) {
+  async function restore({ target: button, detail: clicks }, removal) {
+    if (clicks > 1) return; // the second click of a double click hits the removal that has moved up
     button.disabled = true;
     $("undo-outcome").textContent = await page.request(`undo?id=${removal.ID}`, "POST").then(
       (answer) => [`Restored ${counted(answer.Objects.length, "object")}`, ...answer.Warnings, ...answer.Errors].join("; ") + ".",
@@ -19,7 +20,7 @@
     const who = removal.Program ? `${removal.User} with ${removal.Program}` : removal.User;
     const action = removal.Superseded.length ? el("span", {}, "Replaced since: ", el("code", {}, `docker undo --replace ${removal.ID.slice(0, 12)}`))
       : !answer.controls ? el("code", {}, `docker undo ${removal.ID.slice(0, 12)}`)
-      : el("button", { type: "button", ariaLabel: `undo the removal of ${shortName(removal.Objects[0].Name)}`, onclick() { restore(this, removal); } },
+      : el("button", { type: "button", ariaLabel: `undo the removal of ${shortName(removal.Objects[0].Name)}`, onclick: (event) => restore(event, removal) },
         removal.Objects.length > 1 ? `Undo all ${removal.Objects.length}` : "Undo");
     const shown = objects.slice(0, NAMES_MAX), others = removal.Objects.length - shown.length;
     return [

@@ -265,6 +265,20 @@ def test_a_rollback_asks_again_if_its_plan_has_changed(engine: Engine, browser: 
     assert engine.out("inspect", "-f{{.Id}}", "app") == first
 
 
+def test_a_double_click_undoes_one_removal(engine: Engine, browser: Browser) -> None:
+    for name in ("older", "newer"):
+        engine.cli("volume", "create", name)
+        engine.cli("volume", "rm", name)
+    with serving(engine, "--control") as url:
+        browser.open(f"{url}#/removed", width=PHONE)
+        wait_for_text(engine, browser, "#removals", "volume newer")
+        browser.click("#removals button")
+        engine.wait_for(lambda: "volume newer" not in browser.text("#removals"), DEADLINE_S)
+        browser.click("#removals button", count=2)
+        assert browser.run("!!document.querySelector(`[aria-label='undo the removal of older']:enabled`)")
+    assert engine.out("volume", "ls", "-q") == "newer"
+
+
 def test_only_the_page_can_ask_for_a_change(engine: Engine, tmp_path: Path) -> None:
     assert "needs --tlscert" in engine.replay("serve", "--control", "--host=0.0.0.0", "--port=0").stderr
     target, cert = engine.out("create", "busybox", "true"), certificate(tmp_path)[0]

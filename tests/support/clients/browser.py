@@ -99,15 +99,15 @@ class Browser:
         """The visible text of an element."""
         return " ".join(str(self.run(f"document.querySelector({json.dumps(selector)}).innerText")).split())
 
-    def click(self, selector: str) -> None:
-        """Scroll to an element and click its centre."""
+    def click(self, selector: str, count: int = 1) -> None:
+        """Scroll to an element and click its centre. With `count` 2, this is the second half of a double click."""
         place = self.run(
             f"(() => {{ const one = document.querySelector({json.dumps(selector)});"
             "one.scrollIntoView({block: 'center'}); const box = one.getBoundingClientRect();"
             "return [box.x + box.width / 2, box.y + box.height / 2]; })()"
         )
         for kind in ("mousePressed", "mouseReleased"):
-            self._ask("Input.dispatchMouseEvent", type=kind, x=place[0], y=place[1], button="left", clickCount=1)
+            self._ask("Input.dispatchMouseEvent", type=kind, x=place[0], y=place[1], button="left", clickCount=count)
         self.settle()
 
     def type(self, text: str) -> None:
