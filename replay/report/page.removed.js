@@ -12,6 +12,7 @@
     $("undo-outcome").textContent = await page.request(`undo?id=${removal.ID}`, "POST").then(
       (answer) => [`Restored ${counted(answer.Objects.length, "object")}`, ...answer.Warnings, ...answer.Errors].join("; ") + ".",
       (error) => `Cannot undo it: ${error.message}`);
+    scrollTo(0, 0);
     button.disabled = false;
     await refresh();
   }

@@ -279,6 +279,19 @@ def test_a_double_click_undoes_one_removal(engine: Engine, browser: Browser) -> 
     assert engine.out("volume", "ls", "-q") == "newer"
 
 
+def test_a_refused_undo_is_seen_from_the_end_of_a_long_list(engine: Engine, browser: Browser) -> None:
+    for name in ("taken", "b1", "b2", "b3"):
+        engine.cli("volume", "create", name)
+        engine.cli("volume", "rm", name)
+    engine.cli("volume", "create", "taken")
+    with serving(engine, "--control") as url:
+        browser.open(f"{url}#/removed", width=PHONE, height=300)
+        wait_for_text(engine, browser, "#removals", "volume taken")
+        browser.click("[aria-label='undo the removal of taken']")
+        wait_for_text(engine, browser, "#undo-outcome", "Cannot undo it")
+        assert browser.run("$('undo-outcome').getBoundingClientRect().top >= $('top').getBoundingClientRect().bottom")
+
+
 def test_only_the_page_can_ask_for_a_change(engine: Engine, tmp_path: Path) -> None:
     assert "needs --tlscert" in engine.replay("serve", "--control", "--host=0.0.0.0", "--port=0").stderr
     target, cert = engine.out("create", "busybox", "true"), certificate(tmp_path)[0]
