@@ -24,7 +24,8 @@ const page = (() => {
     addEngineSection(section) {
       if (!isServed) return;
       page.addSection(section);
-      page.onChange(() => current === section && section.refresh?.());
+      let pending = null; // an engine that hangs would collect a request for each poll
+      page.onChange(() => { if (current === section) pending ??= section.refresh?.().finally(() => { pending = null; }); });
     },
 
     // Calls a function whenever page.data or page.live has changed.

@@ -292,6 +292,15 @@ def test_a_refused_undo_is_seen_from_the_end_of_a_long_list(engine: Engine, brow
         assert browser.run("$('undo-outcome').getBoundingClientRect().top >= $('top').getBoundingClientRect().bottom")
 
 
+def test_requests_do_not_pile_up_while_the_engine_hangs(engine: Engine, browser: Browser) -> None:
+    hang = "window.asked = []; page.request = (path) => new Promise(() => asked.push(path))"
+    with serving(engine) as url:
+        for tab, path in (("removed", "undo"), ("deployments", "deployments")):
+            browser.open(f"{url}#/{tab}")
+            browser.run(f"{hang}; for (let poll = 0; poll < 10; poll++) page.setLive([])")
+            assert browser.run("asked").count(path) <= 1
+
+
 def test_only_the_page_can_ask_for_a_change(engine: Engine, tmp_path: Path) -> None:
     assert "needs --tlscert" in engine.replay("serve", "--control", "--host=0.0.0.0", "--port=0").stderr
     target, cert = engine.out("create", "busybox", "true"), certificate(tmp_path)[0]
