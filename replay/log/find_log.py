@@ -78,6 +78,8 @@ def request_engine(path: str, target: str, timeout_s: float, method: str = "GET"
         with suppress(ValueError, LookupError, TypeError):
             message = json.loads(body)["message"]
         raise HttpStatusError(response.status, message)
+    except OSError as error:
+        raise ConnectionError(f"the engine does not answer ({error.strerror or error})") from error
     finally:
         connection.close()
 

@@ -301,6 +301,17 @@ def test_requests_do_not_pile_up_while_the_engine_hangs(engine: Engine, browser:
             assert browser.run("asked").count(path) <= 1
 
 
+def test_disk_says_that_the_engine_is_stopped(engine: Engine, browser: Browser) -> None:
+    with serving(engine) as url:
+        engine.stop()
+        try:
+            browser.open(f"{url}#/disk", width=PHONE)
+            wait_for_text(engine, browser, "#disk", "Cannot measure")
+            assert "the engine does not answer" in browser.text("#disk")
+        finally:
+            engine.start()
+
+
 def test_only_the_page_can_ask_for_a_change(engine: Engine, tmp_path: Path) -> None:
     assert "needs --tlscert" in engine.replay("serve", "--control", "--host=0.0.0.0", "--port=0").stderr
     target, cert = engine.out("create", "busybox", "true"), certificate(tmp_path)[0]
