@@ -25,6 +25,7 @@ BUSYBOX = Path("/bin/busybox")
 TOOLS = Path(__file__).resolve().parents[1] / ".tools"
 NAMESPACE = f"ishmael-demo-{os.getpid()}"
 WAIT_S = 120.0
+ENDING_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 COMPOSE_FILE = """\
 name: shop
 services:
@@ -121,11 +122,24 @@ class Host:
 def main() -> None:
     if os.geteuid() != 0:
         raise SystemExit("make demo needs root, because it creates namespaces, mounts and cgroups.")
+    for signum in ENDING_SIGNALS:
+        signal.signal(signum, end_early)
     with temporary_host() as host:
         for chapter in (open_the_shop, explain_a_failure, take_back_an_update, undo_a_removal, survive_a_kill):
             chapter(host)
     heading("The demo has removed its engine, containers and files. What to type next:")
     print(NEXT_STEPS)
+
+
+def end_early(signum: int, _frame: object) -> None:
+    ignore_signals()
+    raise SystemExit(128 + signum)
+
+
+def ignore_signals() -> None:
+    """Let the clean-up finish: half of it would leave containers and mounts behind."""
+    for signum in ENDING_SIGNALS:
+        signal.signal(signum, signal.SIG_IGN)
 
 
 @contextlib.contextmanager
@@ -139,6 +153,7 @@ def temporary_host() -> Iterator[Host]:
         host = Host(root)
         cleanup.callback(subprocess.run, host.ishmaeld("teardown"), check=True)
         cleanup.callback(host.stop_engine)
+        cleanup.callback(ignore_signals)
         host.start_engine()
         host.run("docker load", busybox_archive()).check_returncode()
         yield host

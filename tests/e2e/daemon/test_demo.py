@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -30,6 +31,20 @@ def test_the_demo_tells_its_story_and_cleans_up(tmp_path_factory: pytest.TempPat
     assert output.count("/orders\n  order 1: a harpoon\n") == 4
     assert "make install" in output
     assert str(scratch) not in output
+    assert list(scratch.iterdir()) == []
+    assert not Path(f"/run/netns/ishmael-demo-{demo.pid}").exists()
+
+
+@pytest.mark.slow
+def test_the_demo_cleans_up_when_its_terminal_is_closed(tmp_path_factory: pytest.TempPathFactory) -> None:
+    scratch = tmp_path_factory.mktemp("demo")
+    environment = os.environ | {"TMPDIR": str(scratch)}
+    command = [sys.executable, "scripts/demo.py"]
+    with subprocess.Popen(command, cwd=ROOT, env=environment, stdout=subprocess.PIPE, process_group=0) as demo:
+        assert any(line.startswith(b"1. A container fails") for line in demo.stdout)
+        os.killpg(demo.pid, signal.SIGHUP)
+        demo.wait()
+
     assert list(scratch.iterdir()) == []
     assert not Path(f"/run/netns/ishmael-demo-{demo.pid}").exists()
 
