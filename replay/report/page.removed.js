@@ -27,7 +27,7 @@
     return [
       el("h3", {}, `${dayAndClock(Date.parse(removal.RemovedAt))}, by ${who}`),
       ...shown.map((object) => el("p.sized", {},
-        el("span", {}, el("span.soft", {}, object.Type), ` ${shortName(object.Name)}`, !object.Restorable && el("span.soft", {}, ` (not kept: ${object.NotKept})`)),
+        el("span", {}, el("span.soft", {}, object.Type), ` ${shortName(object.Name)}`, object.NotKept && el("span.soft", {}, object.Restorable ? " (needs a pull)" : ` (not kept: ${object.NotKept})`)),
         el("span", {}, object.NotKept || object.Type === "network" ? "" : object.Size < 0 ? "not measured yet" : size(object.Size)))),
       others && el("p.soft", {}, `and ${others} more`),
       removal.Objects.some((object) => object.Restorable)

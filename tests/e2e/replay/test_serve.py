@@ -17,7 +17,10 @@ from tests.deadlines import DEADLINE_S
 from tests.support.clients.browser import CHROMIUM, Browser
 from tests.support.engine import ROOT, Engine
 from tests.support.guides import Guide
+from tests.support.images import image_of, layer_of
+from tests.support.network.neighbour_host import standing_in
 from tests.support.servers.log_servers import certificate
+from tests.support.servers.registry import running_registry
 
 pytestmark = [
     pytest.mark.slow,
@@ -310,6 +313,18 @@ def test_disk_says_that_the_engine_is_stopped(engine: Engine, browser: Browser) 
             assert "the engine does not answer" in browser.text("#disk")
         finally:
             engine.start()
+
+
+def test_removed_says_that_a_pruned_image_needs_a_pull(engine: Engine, browser: Browser, tmp_path: Path) -> None:
+    engine.cli("create", "busybox")
+    with standing_in(engine.name), running_registry(tmp_path) as registry:
+        registry.push("app", "1", image_of(layer_of({"a": b"a" * 1000})))
+        engine.cli("pull", f"{registry.address}/app:1")
+    engine.cli("image", "prune", "-af")
+    with serving(engine) as url:
+        browser.open(f"{url}#/removed", width=PHONE)
+        wait_for_text(engine, browser, "#removals", "app:1")
+        assert "app:1 (needs a pull)" in browser.text("#removals")
 
 
 def test_only_the_page_can_ask_for_a_change(engine: Engine, tmp_path: Path) -> None:
