@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -46,6 +47,20 @@ def test_the_demo_explains_a_failure_on_a_host_without_memory_limits() -> None:
     assert "This host cannot limit memory" in output
     assert "report failed" in output
     assert "No such file or directory" in output.partition("docker why report")[2]
+
+
+@pytest.mark.slow
+def test_the_demo_cleans_up_when_its_terminal_is_closed(tmp_path_factory: pytest.TempPathFactory) -> None:
+    scratch = tmp_path_factory.mktemp("demo")
+    environment = os.environ | {"TMPDIR": str(scratch)}
+    command = [sys.executable, "scripts/demo.py"]
+    with subprocess.Popen(command, cwd=ROOT, env=environment, stdout=subprocess.PIPE, process_group=0) as demo:
+        assert any(line.startswith(b"1. A container fails") for line in demo.stdout)
+        os.killpg(demo.pid, signal.SIGHUP)
+        demo.wait()
+
+    assert list(scratch.iterdir()) == []
+    assert not Path(f"/run/netns/ishmael-demo-{demo.pid}").exists()
 
 
 def test_the_demo_and_the_first_steps_have_the_same_project() -> None:

@@ -17,7 +17,10 @@ from tests.deadlines import DEADLINE_S
 from tests.support.clients.browser import CHROMIUM, Browser
 from tests.support.engine import ROOT, Engine
 from tests.support.guides import Guide
+from tests.support.images import image_of, layer_of
+from tests.support.network.neighbour_host import standing_in
 from tests.support.servers.log_servers import certificate
+from tests.support.servers.registry import running_registry
 
 pytestmark = [
     pytest.mark.slow,
@@ -247,6 +250,81 @@ def test_disk_names_what_takes_the_space(engine: Engine, browser: Browser) -> No
         engine.wait_for(lambda: engine.json("/undo")[0]["Objects"][0]["Size"] > 0, DEADLINE_S)
         browser.click("#measure")
         wait_for_text(engine, browser, "#disk", r"Kept for undo .* container writer 2\.\d+MB")
+
+
+def test_a_rollback_asks_again_if_its_plan_has_changed(engine: Engine, browser: Browser) -> None:
+    first, _ = deploy(engine, "mail", 1), deploy(engine, "mail", 2)
+    with serving(engine, "--control") as url:
+        browser.open(f"{url}#/deployments/mail", width=PHONE)
+        click_when_there(engine, browser, "[aria-label='Roll back with data to deployment 1']")
+        wait_for_text(engine, browser, "#plan", r"environment \(VERSION\)")
+        third = deploy(engine, "mail", 3, "-eHOTFIX=1")
+        browser.click("#plan [value=yes]")
+        wait_for_text(engine, browser, "body", "The plan has changed|Rolled mail back")
+        assert engine.out("inspect", "-f{{.Id}}", "app") == third
+        assert "environment (HOTFIX, VERSION)" in browser.text("#plan")
+        browser.click("#plan [value=yes]")
+        wait_for_text(engine, browser, "#rollback-outcome", "Rolled mail back to deployment 1")
+    assert engine.out("inspect", "-f{{.Id}}", "app") == first
+
+
+def test_a_double_click_undoes_one_removal(engine: Engine, browser: Browser) -> None:
+    for name in ("older", "newer"):
+        engine.cli("volume", "create", name)
+        engine.cli("volume", "rm", name)
+    with serving(engine, "--control") as url:
+        browser.open(f"{url}#/removed", width=PHONE)
+        wait_for_text(engine, browser, "#removals", "volume newer")
+        browser.click("#removals button")
+        engine.wait_for(lambda: "volume newer" not in browser.text("#removals"), DEADLINE_S)
+        browser.click("#removals button", count=2)
+        assert browser.run("!!document.querySelector(`[aria-label='undo the removal of older']:enabled`)")
+    assert engine.out("volume", "ls", "-q") == "newer"
+
+
+def test_a_refused_undo_is_seen_from_the_end_of_a_long_list(engine: Engine, browser: Browser) -> None:
+    for name in ("taken", "b1", "b2", "b3"):
+        engine.cli("volume", "create", name)
+        engine.cli("volume", "rm", name)
+    engine.cli("volume", "create", "taken")
+    with serving(engine, "--control") as url:
+        browser.open(f"{url}#/removed", width=PHONE, height=300)
+        wait_for_text(engine, browser, "#removals", "volume taken")
+        browser.click("[aria-label='undo the removal of taken']")
+        wait_for_text(engine, browser, "#undo-outcome", "Cannot undo it")
+        assert browser.run("$('undo-outcome').getBoundingClientRect().top >= $('top').getBoundingClientRect().bottom")
+
+
+def test_requests_do_not_pile_up_while_the_engine_hangs(engine: Engine, browser: Browser) -> None:
+    hang = "window.asked = []; page.request = (path) => new Promise(() => asked.push(path))"
+    with serving(engine) as url:
+        for tab, path in (("removed", "undo"), ("deployments", "deployments")):
+            browser.open(f"{url}#/{tab}")
+            browser.run(f"{hang}; for (let poll = 0; poll < 10; poll++) page.setLive([])")
+            assert browser.run("asked").count(path) <= 1
+
+
+def test_disk_says_that_the_engine_is_stopped(engine: Engine, browser: Browser) -> None:
+    with serving(engine) as url:
+        engine.stop()
+        try:
+            browser.open(f"{url}#/disk", width=PHONE)
+            wait_for_text(engine, browser, "#disk", "Cannot measure")
+            assert "the engine does not answer" in browser.text("#disk")
+        finally:
+            engine.start()
+
+
+def test_removed_says_that_a_pruned_image_needs_a_pull(engine: Engine, browser: Browser, tmp_path: Path) -> None:
+    engine.cli("create", "busybox")
+    with standing_in(engine.name), running_registry(tmp_path) as registry:
+        registry.push("app", "1", image_of(layer_of({"a": b"a" * 1000})))
+        engine.cli("pull", f"{registry.address}/app:1")
+    engine.cli("image", "prune", "-af")
+    with serving(engine) as url:
+        browser.open(f"{url}#/removed", width=PHONE)
+        wait_for_text(engine, browser, "#removals", "app:1")
+        assert "app:1 (needs a pull)" in browser.text("#removals")
 
 
 def test_only_the_page_can_ask_for_a_change(engine: Engine, tmp_path: Path) -> None:
