@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+import pytest
+
+from engine.aggregates.system.conditions import ReportConditions
+from engine.aggregates.values.condition import Condition
+from replay.explain.failures.conditions import condition_failures
 from replay.explain.failures.host import failures
 from tests.support.models.incidents import NETWORKS, Incident, MemoryLog
 
@@ -75,3 +80,17 @@ def test_failures_before_the_part_that_is_reported_are_left_out() -> None:
     incident.wait(1)
     incident.exit(2)
     assert told(incident, first) == ["web failed at 03:01:11 UTC: its own program ended with exit code 2."]
+
+
+@pytest.mark.parametrize(("kind", "times"), [("rollback", 1), ("disk", 2)])
+def test_a_condition_that_returns_is_a_new_failure_unless_it_is_about_the_same_update(kind: str, times: int) -> None:
+    """The condition of an update is cleared by `docker compose down`, and raised again by `docker undo`."""
+    incident = Incident()
+    condition = Condition(kind=kind, subject="shop/2", cause="it has failed", remedy="Repair it.")
+    for conditions in ((condition,), (), (condition,)):
+        incident.memory.execute(ReportConditions(conditions=conditions))
+        incident.wait(10)
+    log = MemoryLog(incident.memory.log)
+    texts = [failure.text for failure in condition_failures(log, 1, log.head)]
+    assert len(texts) == times
+    assert texts[-1] == "It has failed. This has not ended. Repair it."
