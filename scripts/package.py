@@ -276,6 +276,8 @@ def main() -> None:
     parser.add_argument("--version", nargs="+", default=[ENGINE_VERSION], help="of the package")
     parser.add_argument("--output", type=Path, default=ROOT / "dist")
     arguments = parser.parse_args()
+    if arguments.verb != "deb" and not arguments.destdir and os.geteuid() != 0:
+        raise SystemExit(f"This needs root, because it changes a service of the system: sudo make {arguments.verb}")
     os.umask(0o022)
     with tempfile.TemporaryDirectory(prefix="ishmael-package-") as scratch:
         if arguments.verb == "deb":

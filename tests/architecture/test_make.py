@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 import subprocess
 import sys
@@ -49,3 +50,12 @@ def test_only_a_listed_skip_passes_in_ci(reason: str, status: int, tmp_path: Pat
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == status, done.stdout + done.stderr
     assert f"1  {reason} (" in done.stdout
+
+
+@pytest.mark.parametrize("verb", ["install", "uninstall"])
+def test_an_installation_without_root_says_so_at_once(verb: str, tmp_path: Path) -> None:
+    as_user = ["unshare", "--map-user=1000"] if os.geteuid() == 0 else []
+    command = [*as_user, sys.executable, "-m", "scripts.package", verb, "--prefix", str(tmp_path)]
+    done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
+    assert (done.returncode, done.stdout) == (1, "")
+    assert done.stderr.endswith(f"sudo make {verb}\n")
