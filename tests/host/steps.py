@@ -28,7 +28,7 @@ def follow(host: SystemdHost, page: str, *sections: str, user: str = "root") -> 
         if step.file:
             host.out(f"cat >{step.file} <<'FILE'\n{step.text}FILE", user)
         elif "apt install" not in step.text:
-            assert not missing_line(step.output, host.out(step.text, user))
+            assert not missing_line(step.expected, host.out(step.text, user))
 
 
 def recorder(name: str, signal: str, stop_s: int = 1) -> str:

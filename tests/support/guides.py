@@ -4,8 +4,9 @@ What a page can contain:
 
 - A `sh` block is run as a script, and must succeed.
 - In a `console` block, `$ ` begins a command, and the lines after it are its output. They must appear in the real
-  output, in that order, apart from numbers, ids, times and spacing; `...` stands for any text. A command may fail only
-  if its output on the page has the word "error".
+  output, in that order, apart from numbers, ids, times and spacing. A line `...` tells the reader that lines are left
+  out. A command may fail only if its output on the page has the word "error".
+- `<!-- varies: TEXT -->` before such a block lets the real output have anything in the place of TEXT, such as a path.
 - A block with `title="FILE"` is written to that file.
 - `<!-- not run: REASON -->` before a block leaves it out. tests/architecture/docs/test_guides.py still checks its
 options.
@@ -36,9 +37,11 @@ from tests.support.engine import COMMAND_S, ROOT, Engine
 from tests.support.servers.registry import tool
 
 DOCS = ROOT / "docs"
+ANY_TEXT = "<any text>"
 _PARTS = re.compile(
     r"^#+ (?P<heading>[^\n]+)"
     r"|^ *<!-- wait until: (?P<condition>[^\n]+) -->"
+    r"|^ *<!-- varies: (?P<varying>[^\n]+) -->"
     r"|^(?P<marker> *<!-- not run: [^\n]+ -->\n+)?"
     r" *```(?P<language>\w*)(?: title=\"(?P<file>[^\"]+)\")?[^\n]*\n(?P<text>.*?)^ *```",
     re.MULTILINE | re.DOTALL,
@@ -60,6 +63,7 @@ class Step:
         section: The nearest heading above it.
         text: The shell's input, or the file's content.
         output: What the page shows as its output.
+        varying: The texts that the page marks as varying in the step's block.
         file: The path to write to; "" for a command.
         is_run: False if the page marks it as not run.
     """
@@ -67,13 +71,23 @@ class Step:
     section: str
     text: str
     output: str = ""
+    varying: tuple[str, ...] = ()
     file: str = ""
     is_run: bool = True
+
+    @property
+    def expected(self) -> str:
+        """The output with ANY_TEXT in the place of each varying text."""
+        output = self.output
+        for text in self.varying:
+            output = output.replace(text, ANY_TEXT)
+        return output
 
 
 def read_steps(page: Path) -> Iterator[Step]:
     """Yield the steps of a page, including those that are marked as not run."""
     section = ""
+    varying: tuple[str, ...] = ()
     for part in _PARTS.finditer(page.read_text()):
         text = textwrap.dedent(part["text"] or "")
         is_run = not part["marker"]
@@ -81,14 +95,18 @@ def read_steps(page: Path) -> Iterator[Step]:
             section = part["heading"]
         elif part["condition"]:
             yield Step(section, f"until {part['condition']}; do sleep 0.1; done >/dev/null 2>&1")
+        elif part["varying"]:
+            varying += (part["varying"],)
         elif part["file"]:
             yield Step(section, text, file=part["file"], is_run=is_run)
         elif part["language"] in ("sh", "bash", "shell"):
             yield Step(section, text, is_run=is_run)
         elif part["language"] == "console" or text.startswith("$ "):
+            assert all(piece in text for piece in varying), f"{page.name}: the block lacks one of {varying}"
             _, *pieces = _PROMPT.split(text)
             for command, output in zip(pieces[::2], pieces[1::2], strict=True):
-                yield Step(section, command, output, is_run=is_run)
+                yield Step(section, command, output, varying, is_run=is_run)
+            varying = ()
 
 
 def missing_line(shown: str, printed: str) -> str:
@@ -100,7 +118,7 @@ def missing_line(shown: str, printed: str) -> str:
     printed_lines = map(normalized, _LINE_END.split(printed))
     for line in _LINE_END.split(shown):
         if line.strip(" ."):
-            pattern = ".*".join(re.escape(piece.strip()) for piece in normalized(line).split("..."))
+            pattern = ".*".join(re.escape(piece.strip()) for piece in normalized(line).split(ANY_TEXT))
             if not any(re.fullmatch(pattern, candidate) for candidate in printed_lines):
                 return line
     return ""
@@ -158,7 +176,7 @@ class Guide:
         for step, output in zip(steps, printed, strict=False):
             print(f"$ {step.text}\n{output}", end="")
         assert status == 0, f"the last command ended with {status}"
-        missing = [missing_line(step.output, output) for step, output in zip(steps, printed, strict=True)]
+        missing = [missing_line(step.expected, output) for step, output in zip(steps, printed, strict=True)]
         assert not any(missing), "shown on the page, but not printed:\n" + "\n".join(filter(None, missing))
         return "".join(printed)
 

@@ -17,7 +17,7 @@ from engine.config import options
 from replay.cli.main import parser as replay_parser
 from tests.support.certificates import Authority
 from tests.support.engine import ROOT
-from tests.support.guides import DOCS, missing_line, read_steps
+from tests.support.guides import ANY_TEXT, DOCS, missing_line, read_steps
 
 PAGES = sorted(
     str(path.relative_to(DOCS)) for kind in ("getting-started", "guides") for path in DOCS.glob(f"{kind}/*.md")
@@ -61,13 +61,28 @@ def test_what_is_not_run_has_valid_options(page: str, tmp_path: Path) -> None:
                 (options.parser() if arguments[0].startswith("-") else subcommands.parser()).parse_args(arguments)
 
 
+@pytest.mark.parametrize("page", ["../README.md", "index.md", *PAGES])
+def test_samples_show_no_wildcards(page: str) -> None:
+    outputs = [step.output for step in read_steps(DOCS / page)]
+    outputs += re.findall(r"(?ms)^ *```text\n(.*?)^ *```", (DOCS / page).read_text())
+    lines = [line for output in outputs for line in output.splitlines() if "..." in line and line.strip() != "..."]
+    assert lines == [], "show real output, and mark what differs between runs with <!-- varies: TEXT -->"
+
+
+def test_a_varying_text_applies_to_the_next_block_only(tmp_path: Path) -> None:
+    block = "```console\n$ which docker\nit is /usr/bin/docker\n```\n"
+    (page := tmp_path / "page.md").write_text(f"<!-- varies: /usr/bin -->\n{block}{block}")
+    missing = [missing_line(step.expected, "it is /opt/docker") for step in read_steps(page)]
+    assert missing == ["", "it is /usr/bin/docker"]
+
+
 @pytest.mark.parametrize(
     ("shown", "missing"),
     [
         ("web   exited (137) at 03:12\n...\nimage 4f5e2a01bc9d", ""),
-        ("web exited ...", ""),
+        (f"web exited {ANY_TEXT}", ""),
         ("web exited", "web exited"),
-        ("image 4f5e2a01bc9d\nweb ...", "web ..."),
+        (f"image 4f5e2a01bc9d\nweb {ANY_TEXT}", f"web {ANY_TEXT}"),
     ],
 )
 def test_output_is_compared_without_numbers_and_ids(shown: str, missing: str) -> None:
