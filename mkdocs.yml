@@ -51,7 +51,6 @@ nav:
           - guides/backup.md
       - Run a server:
           - guides/unattended.md
-          - guides/startup.md
           - guides/networking.md
           - guides/registries.md
           - guides/logs.md

@@ -54,22 +54,14 @@ def test_a_project_comes_up_after_a_power_cut_and_its_hung_process_is_replaced()
 
 
 @pytest.mark.slow
-def test_the_guide(tmp_path: Path) -> None:
+def test_the_guide_to_an_unattended_host(tmp_path: Path) -> None:
     """WIN-32, WIN-33."""
-    with running_engine() as engine, Guide("guides/startup.md", tmp_path) as guide:
+    with running_engine(config_flag(tmp_path)) as engine, Guide("guides/unattended.md", tmp_path) as guide:
         install_plugin(engine)
         install_cli_plugins(engine)
         guide.run(engine)
         refused = engine.cli("create", "--label", "ishmael.on-unhealthy=reboot", "busybox", check=False)
         assert "invalid value for the label ishmael.on-unhealthy" in refused.stderr
-
-
-@pytest.mark.slow
-def test_the_guide_to_an_unattended_host(tmp_path: Path) -> None:
-    with running_engine(config_flag(tmp_path)) as engine, Guide("guides/unattended.md", tmp_path) as guide:
-        install_plugin(engine)
-        install_cli_plugins(engine)
-        guide.run(engine)
         mistyped = engine.post("/containers/create", {"Image": "busybox", "Labels": {"ishmael.hold-port": "true"}})
         assert "The label ishmael.hold-port has no effect" in mistyped["Warnings"][0]
         assert engine.request("POST", "/volumes/create", {"Labels": {"ishmael.kep": "true"}})[0] == 400
