@@ -65,7 +65,6 @@ nav:
           - guides/resource-usage.md
           - guides/what-if.md
           - guides/auditing.md
-          - guides/verify.md
           - guides/following-the-log.md
       - Build and test:
           - guides/building.md

@@ -1,4 +1,4 @@
-"""The pages for users work as they are written. Swarms, SQL and rootless engines are tested in other folders."""
+"""The pages for users work as they are written. Swarms, queries and rootless engines are tested elsewhere."""
 
 from __future__ import annotations
 
@@ -93,9 +93,9 @@ def test_what_if(engine: Engine, tmp_path: Path) -> None:
         guide.run(engine)
 
 
-def test_verify(engine: Engine, tmp_path: Path) -> None:
-    with Guide("guides/verify.md", tmp_path) as guide:
-        guide.run(engine)
+def test_auditing(own_engine: Engine, tmp_path: Path) -> None:
+    with Guide("guides/auditing.md", tmp_path) as guide:
+        guide.run(own_engine)
 
 
 def test_building(engine: Engine, tmp_path: Path) -> None:

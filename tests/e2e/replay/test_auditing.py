@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 from tests.support.engine import Engine
-from tests.support.guides import Guide
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 GUIDE = Path(__file__).parents[3] / "docs/guides/auditing.md"
@@ -39,8 +38,6 @@ def test_every_query_of_the_guide_finds_rows(engine: Engine, tmp_path: Path) -> 
     built = query(engine, "select i.names, b.status from images i join builds b on b.id = i.build_id")
     assert built == [{"names": '["audited:latest"]', "status": "finished"}]
     assert query(engine, "pragma foreign_key_check") == []
-    with Guide("guides/auditing.md", tmp_path) as guide:
-        guide.run(engine)
     engine.cli("swarm", "leave", "--force")
     engine.cli("rm", "-f", "stays", "goes")
     engine.cli("rmi", "audited")

@@ -151,6 +151,7 @@ def test_the_file_stays_empty_until_all_tables_are_complete(
 
 
 def test_the_guide_lists_every_column() -> None:
-    table_rows = [re.findall(r"`(\w+)`", line) for line in GUIDE.read_text().splitlines() if line.startswith("| `")]
+    section = GUIDE.read_text().partition("### Tables")[2]
+    table_rows = [re.findall(r"`(\w+)`", line) for line in section.splitlines() if line.startswith("| `")]
     documented = {name: tuple(columns) for name, *columns in table_rows}
     assert documented == {name: row_type.__struct_fields__ for name, row_type in ROW_TYPES.items()}
