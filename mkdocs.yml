@@ -69,8 +69,6 @@ nav:
       - Build and test:
           - guides/building.md
           - guides/ci.md
-          - guides/dind.md
-          - guides/ci-runner.md
           - guides/test-databases.md
       - Limit what code can do:
           - guides/untrusted-code.md

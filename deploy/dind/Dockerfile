@@ -1,4 +1,4 @@
-# An image that takes the place of docker:dind (docs/guides/dind.md). In the root of the repository:
+# An image that takes the place of docker:dind (docs/guides/sandboxes.md). In the root of the repository:
 #   make package FOR_PYTHON=3.13
 #   docker build -t ishmael:dind --build-context dist=dist deploy/dind
 FROM debian:trixie-slim

@@ -229,16 +229,9 @@ def test_the_time_to_the_first_output_beside_dockerd(tmp_path: Path) -> None:
     print(f"ratio of the medians: {statistics.median(own) / statistics.median(theirs):.2f}")
 
 
-def test_the_guide(engine: Engine, tmp_path: Path) -> None:
-    with Guide("guides/sandboxes.md", tmp_path) as guide:
-        guide.run(engine)
-
-
-def test_the_guide_for_a_runner_and_an_unchanged_job_of_gitlab(engine: Engine, etc: Path, tmp_path: Path) -> None:
+def test_the_guide_and_an_unchanged_job_of_gitlab(engine: Engine, tmp_path: Path) -> None:
     """This is the last test, because it changes the engine's default."""
-    for name in ("subuid", "subgid"):
-        (etc / name).write_text("")
-    with Guide("guides/ci-runner.md", tmp_path, {"/etc/sub": f"{etc}/sub"}) as guide:
+    with Guide("guides/sandboxes.md", tmp_path) as guide:
         guide.run(engine)
     assert (engine.json("/containers/json?all=1"), engine.json("/volumes")["Volumes"] or []) == ([], [])
     engine.cli("network", "create", "job")
