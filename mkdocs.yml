@@ -82,7 +82,6 @@ nav:
           - guides/rootless.md
       - Use several hosts:
           - guides/swarm.md
-          - guides/three-managers.md
           - guides/swarm-in-trouble.md
           - guides/kubernetes.md
           - guides/nomad.md

@@ -27,7 +27,7 @@ import subprocess
 import sys
 import tempfile
 import textwrap
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Self
@@ -138,10 +138,18 @@ class Guide:
         page: Its path below docs/.
         folder: The working directory of its commands.
         replace: Texts in its commands and files, each with what the test uses instead.
+        follows: Selects sections by their headings, for a page that two tests share.
     """
 
-    def __init__(self, page: str, folder: Path, replace: Mapping[str, object] | None = None) -> None:
-        self._pending = [step for step in read_steps(DOCS / page) if step.is_run]
+    def __init__(
+        self,
+        page: str,
+        folder: Path,
+        replace: Mapping[str, object] | None = None,
+        *,
+        follows: Callable[[str], bool] = lambda _: True,
+    ) -> None:
+        self._pending = [step for step in read_steps(DOCS / page) if step.is_run and follows(step.section)]
         self._folder = folder
         self._replace = {text: str(replacement) for text, replacement in (replace or {}).items()}
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.e2e.swarm.test_tutorial import PRACTICE
 from tests.support.guides import Guide
 from tests.support.swarm import node_id, nodes, running_hosts
 
@@ -17,7 +18,10 @@ pytestmark = pytest.mark.root
 def test_the_guide_works_as_it_is_written(tmp_path: Path) -> None:
     """SWM-09, SWM-22, WIN-13."""
     backup = str(tmp_path / "backup")
-    with running_hosts(5) as hosts, Guide("guides/swarm-in-trouble.md", tmp_path) as guide:
+    with (
+        running_hosts(5) as hosts,
+        Guide("guides/swarm-in-trouble.md", tmp_path, follows=lambda section: section != PRACTICE) as guide,
+    ):
         first, second, third, promoted, worker = hosts.engines
         hosts.make_swarm(3)
         first.cli("secret", "create", "saved", "-", data="hush")

@@ -1,4 +1,4 @@
-"""Follows the tutorial docs/guides/three-managers.md step by step."""
+"""Follows the exercise with three managers in docs/guides/swarm-in-trouble.md."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from tests.support.guides import Guide
 from tests.support.processes import everybody
 
 pytestmark = pytest.mark.root
+PRACTICE = "Practice on one machine"
 NAMESPACES = ("host1", "host2", "host3", "switch")
 
 
@@ -38,7 +39,7 @@ def folder() -> Iterator[Path]:
 @pytest.mark.slow
 def test_the_page_works_as_it_is_written(folder: Path) -> None:
     """SWM-01, SWM-02, SWM-19."""
-    with Guide("guides/three-managers.md", folder) as guide:
+    with Guide("guides/swarm-in-trouble.md", folder, follows=lambda section: section == PRACTICE) as guide:
         output = guide.run(None, TMPDIR=str(folder), DOCKER_CONFIG=str(folder))
     assert "now a manager" in output
     assert output.count("joined a swarm as a manager") == 2
