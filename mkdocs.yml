@@ -31,7 +31,8 @@ validation:
 markdown_extensions:
   - admonition
   - attr_list
-  - pymdownx.highlight
+  - pymdownx.highlight:
+      pygments_lang_class: true  # for site.css
   - pymdownx.superfences
   - toc:
       permalink: true

@@ -11,3 +11,8 @@ def on_page_markdown(markdown: str, **_: object) -> str:
     The theme would load a script from another host for them. Each of them repeats the table that follows it.
     """
     return re.sub(r"^```mermaid\n.*?^```\n", "", markdown, flags=re.MULTILINE | re.DOTALL)
+
+
+def on_page_content(html: str, **_: object) -> str:
+    """Mark inline code that is one short word with a dash, so that site.css can keep it on one line."""
+    return re.sub(r"<code>(?=[^<]*-)([^<\s]{1,30})</code>", r'<code class="word">\1</code>', html)
