@@ -31,7 +31,8 @@ validation:
 markdown_extensions:
   - admonition
   - attr_list
-  - pymdownx.highlight
+  - pymdownx.highlight:
+      pygments_lang_class: true  # for site.css
   - pymdownx.superfences
   - toc:
       permalink: true
@@ -51,7 +52,6 @@ nav:
           - guides/backup.md
       - Run a server:
           - guides/unattended.md
-          - guides/startup.md
           - guides/networking.md
           - guides/registries.md
           - guides/logs.md
@@ -66,13 +66,10 @@ nav:
           - guides/resource-usage.md
           - guides/what-if.md
           - guides/auditing.md
-          - guides/verify.md
           - guides/following-the-log.md
       - Build and test:
           - guides/building.md
           - guides/ci.md
-          - guides/dind.md
-          - guides/ci-runner.md
           - guides/test-databases.md
       - Limit what code can do:
           - guides/untrusted-code.md
@@ -86,7 +83,6 @@ nav:
           - guides/rootless.md
       - Use several hosts:
           - guides/swarm.md
-          - guides/three-managers.md
           - guides/swarm-in-trouble.md
           - guides/kubernetes.md
           - guides/nomad.md
