@@ -14,6 +14,7 @@ import pytest
 from engine.daemon import stalls
 from engine.version import ENGINE_VERSION
 from tests.programs.host import Host, wait_for
+from tests.support.clients.cli_plugins import write_cli_plugins
 from tests.support.engine import ROOT
 from tests.support.images import busybox_layer, image_of, layer_of
 from tests.support.servers.registry import TOOLS, find_tool, tool
@@ -21,7 +22,7 @@ from tests.support.servers.registry import TOOLS, find_tool, tool
 REGISTRY = "127.0.0.1:5000"
 PAUSE_IMAGE = f"{REGISTRY}/pause:1"
 WEB_IMAGE = f"{REGISTRY}/web"
-"""Its tags `1` and `2` serve `version 1` and `version 2` on port 8080."""
+"""Its tags `1` and `2` serve `version 1` and `version 2` on port 8080, and their host name at `/name`."""
 CNI_FOLDERS = "/opt/cni/bin:/usr/lib/cni"
 _UNTIL_STOPPED = "trap 'exit 0' TERM INT; {} & wait"
 _REGISTRY_CONFIG = f"""
@@ -86,7 +87,7 @@ class Daemon:
         images = {PAUSE_IMAGE: image_of(base, Cmd=["/bin/sh", "-c", _UNTIL_STOPPED.format("sleep 1000000")])}
         for version in (1, 2):
             page = layer_of({"www": None, "www/index.html": b"version %d" % version})
-            server = _UNTIL_STOPPED.format("echo listening; httpd -f -p 8080 -h /www")
+            server = _UNTIL_STOPPED.format("hostname > /www/name; echo listening; httpd -f -p 8080 -h /www")
             images[f"{WEB_IMAGE}:{version}"] = image_of(base, page, Cmd=["/bin/sh", "-c", server], Env=["PATH=/bin"])
         self.host.wait_for(lambda: self.host.attempt("curl", REGISTRY).returncode == 0, "the registry answers")
         for name, image in images.items():
@@ -116,9 +117,11 @@ class Daemon:
 
 
 class Ishmael(Daemon):
-    """The engine. It begins as a former version, and `upgrade` changes to the working tree.
+    """The engine. It runs from the working tree, and the host's docker CLI has its plugins.
 
-    The former version is a copy of the source tree that ISHMAEL_FORMER names, or else of this one.
+    Args:
+        is_former: Begin as a former version, from which `upgrade` changes to the working tree. That version is a copy
+            of the source tree that ISHMAEL_FORMER names, or else of this one.
     """
 
     folders_of_containers = (
@@ -126,13 +129,17 @@ class Ishmael(Daemon):
         "/run/ishmael/groups",
     )
 
-    def __init__(self, host: Host) -> None:
+    def __init__(self, host: Host, *, is_former: bool = False) -> None:
         super().__init__(host)
         host.write("/etc/ishmael/daemon.json", '{"ip-forward-no-drop": true}')
-        self._source = host.folder / "former"
-        shutil.copytree(Path(os.environ.get("ISHMAEL_FORMER") or ROOT) / "engine", self._source / "engine")
-        with (self._source / "engine/version.py").open("a") as module:
-            module.write('ENGINE_VERSION += "+former"\n')
+        write_cli_plugins(host.folder / ".docker")
+        self._source = ROOT
+        if is_former:
+            self._source = host.folder / "former"
+            for package in ("engine", "replay"):
+                shutil.copytree(Path(os.environ.get("ISHMAEL_FORMER") or ROOT) / package, self._source / package)
+            with (self._source / "engine/version.py").open("a") as module:
+                module.write('ENGINE_VERSION += "+former"\n')
 
     def launch(self) -> None:
         self.host.start("daemon", sys.executable, "-m", "engine", cwd=self._source)
@@ -146,16 +153,13 @@ class Ishmael(Daemon):
         versions = self.docker("version")
         assert ENGINE_VERSION in versions and "+former" not in versions
 
-    def replay(self, *arguments: str) -> str:
-        return self.host.run(sys.executable, "-m", "replay", *arguments)
-
     def assert_clean(self) -> None:
         """Wait until nothing is left of any container. Then check the log, and what the engine has printed."""
         try:
             wait_for(lambda: not self.leftovers(), "the containers are gone")
         except AssertionError:
             pytest.fail("left behind:\n" + "\n".join(self.leftovers()))
-        self.replay("verify")
+        self.host.run(sys.executable, "-m", "replay", "verify")
         for log in (self.host.folder / "daemon.log", self.host.path("/run/ishmael/supervisor.log")):
             text = log.read_text(errors="replace") if log.exists() else ""
             assert "Traceback" not in text and stalls.MESSAGE not in text, text

@@ -200,7 +200,7 @@ def network() -> Iterator[Network]:
 @pytest.fixture(scope="module")
 def engine(network: Network, request: pytest.FixtureRequest) -> Iterator[Ishmael]:
     with running_host("first", network) as host:
-        yield Ishmael(host)
+        yield Ishmael(host, is_former=True)
         if request.session.testsfailed:
             print(host.log_tails())
 
@@ -224,21 +224,6 @@ def test_a_job_is_deployed_updated_and_removed(cluster: Cluster, engine: Ishmael
     engine.assert_clean()
 
 
-def test_replay_explains_an_allocation_that_nomad_has_forgotten(cluster: Cluster, engine: Ishmael) -> None:
-    cluster.nomad("job", "run", "-detach", "-", data=HUNGRY % {"image": f"{WEB_IMAGE}:1"})
-    (allocation,) = cluster.host.wait_for(
-        lambda: [found for found in cluster.get("job/hungry/allocations") if found["ClientStatus"] == "failed"],
-        "the job has failed",
-    )
-    assert any(event["Details"].get("oom_killed") == "true" for event in allocation["TaskStates"]["eat"]["Events"])
-    cluster.purge("hungry")
-    engine.assert_clean()
-    explanation = engine.replay("why", allocation["ID"][:8])
-    print(explanation)
-    assert f"eat in allocation {allocation['ID'][:8]} ran out of memory" in explanation
-    assert "failed 2 times" in explanation
-
-
 def test_tasks_fare_no_worse_than_on_dockerd(cluster: Cluster, engine: Ishmael, network: Network) -> None:
     def trial(cluster: Cluster, daemon: Daemon) -> list[Damage]:
         cluster.deploy(1, cluster.host)
@@ -257,6 +242,21 @@ def test_tasks_fare_no_worse_than_on_dockerd(cluster: Cluster, engine: Ishmael, 
     for ours, theirs in zip(on_engine, on_dockerd, strict=True):
         assert ours.restarted_tasks <= theirs.restarted_tasks
         assert ours.replaced_allocations <= theirs.replaced_allocations
+
+
+def test_docker_why_explains_an_allocation_that_nomad_has_forgotten(cluster: Cluster, engine: Ishmael) -> None:
+    cluster.nomad("job", "run", "-detach", "-", data=HUNGRY % {"image": f"{WEB_IMAGE}:1"})
+    (allocation,) = cluster.host.wait_for(
+        lambda: [found for found in cluster.get("job/hungry/allocations") if found["ClientStatus"] == "failed"],
+        "the job has failed",
+    )
+    assert any(event["Details"].get("oom_killed") == "true" for event in allocation["TaskStates"]["eat"]["Events"])
+    cluster.purge("hungry")
+    engine.assert_clean()
+    explanation = engine.docker("why", allocation["ID"][:8])
+    print(explanation, engine.docker("why"), sep="\n\n")
+    assert f"eat in allocation {allocation['ID'][:8]} ran out of memory" in explanation
+    assert "failed 2 times" in explanation
 
 
 def test_a_job_moves_when_its_node_is_lost(cluster: Cluster, engine: Ishmael, network: Network) -> None:

@@ -14,8 +14,13 @@ def install_cli_plugins(engine: Engine) -> None:
 
     It is not the default, because `docker info` and `docker help` start every plugin.
     """
-    folder = Path(engine.environment["DOCKER_CONFIG"]) / "cli-plugins"
-    folder.mkdir(exist_ok=True)
+    write_cli_plugins(Path(engine.environment["DOCKER_CONFIG"]))
+
+
+def write_cli_plugins(config: Path) -> None:
+    """Put the plugins of the working tree into a configuration folder of the CLI."""
+    folder = config / "cli-plugins"
+    folder.mkdir(parents=True, exist_ok=True)
     for command, entry in tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["scripts"].items():
         if command.startswith("docker-"):
             module, _, function = entry.partition(":")
