@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import shutil
 from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple
 
@@ -19,6 +20,7 @@ pytestmark = [
     only_in_trial("nomad"),
 ]
 
+CNI_PLUGINS = ("bridge", "firewall", "host-local", "loopback", "portmap")
 AGENT = """
 data_dir             = "/var/lib/nomad"
 disable_update_check = true
@@ -117,11 +119,15 @@ class Cluster:
         daemon.start()
         host.run("iptables", "--policy", "FORWARD", "DROP")
         daemon.publish_images()
+        # Nomad runs every program in its folder of plugins, and a folder on PATH holds others too.
+        (plugins := host.folder / "cni").mkdir()
+        for name in CNI_PLUGINS:
+            shutil.copy(f"{cni_folder()}/{name}", plugins)
         settings = {
             "address": host.address,
             "server": self.host.address,
             "is_server": json.dumps(host is self.host),
-            "cni": cni_folder(),
+            "cni": plugins,
             "pause": PAUSE_IMAGE,
         }
         host.write("/etc/nomad.hcl", AGENT % settings)
