@@ -8,7 +8,6 @@ with a retriable DriverError, and `open` makes a new one.
 from __future__ import annotations
 
 import contextlib
-import errno
 import logging
 import math
 import os
@@ -330,7 +329,11 @@ class Connection:
         try:
             while True:
                 await trio.lowlevel.wait_readable(raw)  # trio's `recvmsg` would begin with a call that fails
-                if (received := wire.receive(raw)) is None:
+                try:
+                    received = wire.receive(raw)
+                except ConnectionResetError:  # It has ended with unread requests. Its last replies follow this error.
+                    continue
+                if received is None:
                     return
                 (sequence, ok, value), _ = received
                 if sequence:
@@ -340,9 +343,8 @@ class Connection:
                         pending.done.set()
                 else:
                     on_notification(value)
-        except OSError as error:
-            if error.errno not in (errno.ECONNRESET, errno.EPIPE):
-                raise
+        except BrokenPipeError:
+            pass
         finally:
             self._disconnect()
             sock.close()
