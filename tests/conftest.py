@@ -16,6 +16,7 @@ from tests.sampling import IS_LONG_RUN, SEED
 from tests.support import shared_mounts
 from tests.support.containers import RuntimeFixture, make_busybox, runtime_fixture
 from tests.support.engine import ROOT, Engine
+from tests.support.servers.registry import cli_version
 
 pytest_plugins = ["tests.plugins.durations", "tests.plugins.skips"]
 
@@ -54,6 +55,8 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker(pytest.mark.root)
     if item.get_closest_marker("long") and not IS_LONG_RUN:
         item.add_marker(pytest.mark.skip(reason="only `make trial NAME=long` runs it, or ISHMAEL_LONG=1"))
+    if item.get_closest_marker("current_cli") and cli_version() < 28:
+        item.add_marker(pytest.mark.skip(reason="needs a docker CLI of version 28 or later"))
 
 
 @pytest.hookimpl(tryfirst=True)

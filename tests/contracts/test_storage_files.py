@@ -64,7 +64,8 @@ def running(rootfs: RootFilesystem, place: Path) -> Iterator[int]:
     overlay = f"-t overlay overlay -o lowerdir={':'.join(rootfs.lowers)},upperdir={rootfs.upper},workdir={rootfs.work}"
     what = overlay if rootfs.lowers else f"--bind {rootfs.upper}"
     script = f"mount {what} {place} && exec chroot {place} /bin/sh -c 'echo up; exec /bin/cat'"
-    command = ["unshare", "--mount", "sh", "-c", script]
+    # With the kernel's newer interface, which `mount` prefers since util-linux 2.39, an option has at most 256 bytes.
+    command = ["env", "LIBMOUNT_FORCE_MOUNT2=always", "unshare", "--mount", "sh", "-c", script]
     process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
     try:
         assert process.stdout is not None

@@ -5,11 +5,13 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
 
 from engine.drivers.linux.diagnostics.requirements import advice, missing_kernel, missing_right
+from tests.support.checkout import python_as_nobody
 
 EVERYTHING = (1 << 41) - 1
 
@@ -32,11 +34,11 @@ def test_an_apparmor_without_its_parser_is_worth_a_line(tmp_path: Path) -> None:
     assert advice(tmp_path) == []
 
 
-def start(tmp_path: Path, prefix: tuple[str, ...]) -> tuple[int, list[str]]:
+def start(tmp_path: Path, prefix: tuple[str, ...], python: Sequence[str] = (sys.executable,)) -> tuple[int, list[str]]:
     """Return exit status and output lines of an engine that cannot start."""
     flags = ["-H", f"unix://{tmp_path}/sock", "--pidfile", f"{tmp_path}/pid"]
     roots = ["--data-root", f"{tmp_path}/data", "--exec-root", f"{tmp_path}/exec"]
-    command = [*prefix, sys.executable, "-m", "engine", *flags, *roots]
+    command = [*prefix, *python, "-m", "engine", *flags, *roots]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     return done.returncode, done.stderr.splitlines()
 
@@ -59,6 +61,6 @@ def test_an_engine_without_rights_says_which(tmp_path: Path) -> None:
     status, lines = start(tmp_path, ("setpriv", "--bounding-set=-sys_admin", "--inh-caps=-all"))
     assert (status, len(lines)) == (1, 1), lines
     assert "CAP_SYS_ADMIN" in lines[0]
-    status, lines = start(tmp_path, ("setpriv", "--reuid=65534", "--clear-groups"))
+    status, lines = start(tmp_path, (), python_as_nobody())
     assert (status, len(lines)) == (1, 1), lines
     assert "root privileges" in lines[0]

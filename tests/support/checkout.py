@@ -1,10 +1,11 @@
-"""A temporary copy of the checkout, for tools that change the code before they run the tests."""
+"""The checkout: a temporary copy for tools that change the code before they test it, and a view for other users."""
 
 from __future__ import annotations
 
 import contextlib
 import os
 import shutil
+import sys
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -33,6 +34,17 @@ def environment_for(copy: Path) -> dict[str, str]:
     environment = {**os.environ, "PYTHONPATH": str(copy)}
     environment.pop("PYTHONDONTWRITEBYTECODE", None)
     return environment
+
+
+def python_as_nobody() -> list[str]:
+    """Return a command with which root runs Python as the user nobody, in the checkout.
+
+    That user may not reach the checkout, as in /root, so it is mounted at /mnt in a namespace of the command's own.
+    """
+    python = Path(sys.executable)
+    mounted = Path("/mnt", python.relative_to(ROOT)) if python.is_relative_to(ROOT) else python
+    script = 'mount --bind "$0" /mnt && cd /mnt && exec setpriv --reuid=65534 --regid=65534 --clear-groups "$@"'
+    return ["unshare", "--mount", "sh", "-c", script, str(ROOT), str(mounted)]
 
 
 def _generated(folder: str, names: list[str]) -> list[str]:

@@ -113,7 +113,7 @@ def missing_line(shown: str, printed: str) -> str:
     """Return the first line of a page's output that the real output lacks, or ""."""
 
     def normalized(line: str) -> str:
-        return " ".join(_VARYING.sub("0", line).split())
+        return " ".join(_VARYING.sub("0", line).split()).removesuffix(".")  # Older CLIs add one to errors.
 
     printed_lines = map(normalized, _LINE_END.split(printed))
     for line in _LINE_END.split(shown):

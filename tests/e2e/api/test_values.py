@@ -10,6 +10,7 @@ import pytest
 from tests.support.engine import Engine
 
 
+@pytest.mark.current_cli
 def test_an_image_that_a_container_has_mounted_stays(engine: Engine) -> None:
     engine.cli("run", "--name", "made", "busybox", "touch", "/tmp/file")
     engine.cli("commit", "made", "files")

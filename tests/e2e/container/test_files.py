@@ -173,7 +173,7 @@ def test_cp_into_a_read_only_container_is_refused(engine: Engine, tmp_path: Path
 
 @pytest.mark.parametrize(
     "mount", ["type=bind,source={},target=/a/b,readonly", "type=volume,source=vol,target=/a/b,readonly",
-              "type=image,source=busybox,target=/a/b"],
+              pytest.param("type=image,source=busybox,target=/a/b", marks=pytest.mark.current_cli)],
 )  # fmt: skip
 def test_cp_writes_nothing_below_a_read_only_mount(engine: Engine, tmp_path: Path, mount: str) -> None:
     """CTR-31: an archive for the directory above it, and one that goes through a link of the container's."""

@@ -111,6 +111,7 @@ def test_processes_and_oom_score(engine: Engine) -> None:
     assert engine.json("/containers/free/json")["HostConfig"]["PidsLimit"] is None
 
 
+@pytest.mark.current_cli
 def test_block_io_by_device(engine: Engine) -> None:
     """RES-05: bytes and operations per second, by device number in the kernel and by path in inspect."""
     if not has("blkio/blkio.throttle.read_bps_device", "io"):
@@ -141,6 +142,7 @@ def test_block_io_by_device(engine: Engine) -> None:
         assert [read(engine, "io", "blkio", file, "") for file in files] == [f"{number} 4194304", "", f"{number} 100"]
 
 
+@pytest.mark.current_cli
 def test_a_device_that_is_not_there_fails_the_start(engine: Engine) -> None:
     """RES-05: with the message of moby's stat."""
     if not has("blkio/blkio.throttle.read_bps_device", "io"):

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.clients.in_container import run_client
+from tests.support.clients.in_container import docker_cli_options, run_client
 from tests.support.engine import Engine, running_engine
 from tests.support.servers.registry import tool
 
@@ -77,7 +77,7 @@ def test_a_process_without_its_first_thread_is_not_taken_for_the_host(engine: En
 
 
 def test_an_exec_is_named_after_a_restart_and_a_rename(engine: Engine) -> None:
-    mounts = ("-v", f"{engine.root}:/engine", "-v", f"{tool('docker')}:/bin/docker:ro")
+    mounts = ("-v", f"{engine.root}:/engine", *docker_cli_options())
     engine.cli("run", "-d", "--network=none", "--name=plain", *mounts, "busybox", "sleep", "1000")
     engine.kill()
     engine.start()

@@ -9,6 +9,7 @@ import contextlib
 import itertools
 import json
 import os
+import re
 import signal
 import socket
 import struct
@@ -421,10 +422,11 @@ def test_net_admin_in_a_user_namespace_does_not_help(internet: Internet) -> None
     escape = f"ip link add link if{uplink} name escape link-netnsid 0 type macvlan"
     with pytest.raises(subprocess.CalledProcessError) as refusal:
         box.run(f"nsenter --user=/proc/{box.pid}/ns/user {escape}")
-    assert "not permitted" in refusal.value.stderr
+    assert re.search("not permitted|Permission denied", refusal.value.stderr)  # by the version of iproute2
     box.run(escape)  # This is why NET_ADMIN is refused without a user namespace.
 
 
+@pytest.mark.current_cli
 def test_there_is_no_moment_without_the_list(engine: Engine, internet: Internet) -> None:
     """WIN-39: neither at the start, nor while `network connect` adds an interface."""
     engine.cli("network", "create", "second")

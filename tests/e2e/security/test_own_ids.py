@@ -152,6 +152,7 @@ def test_the_guide(restartable: Engine, etc: Path, tmp_path: Path) -> None:
 # -- a range of its own
 
 
+@pytest.mark.current_cli
 def test_a_container_with_a_range_has_everything_that_others_have(engine: Engine) -> None:
     """WIN-40: its files, a terminal, an init, names, health checks and execs."""
     engine.cli("network", "create", "sea")

@@ -16,10 +16,9 @@ from engine.api.actions import action_of
 from engine.api.restricted.grants import READ_ONLY_ACTIONS
 from engine.api.restricted.guard import LIMITS
 from scripts.outline import outline
-from tests.support.clients.in_container import run_client
+from tests.support.clients.in_container import docker_cli_options, run_client
 from tests.support.engine import Engine, running_engine
 from tests.support.images import busybox_image
-from tests.support.servers.registry import tool
 
 pytestmark = pytest.mark.root
 SECRET = "hunter2"
@@ -215,7 +214,7 @@ def test_the_mount_works_after_restarts_of_the_engine_and_the_supervisor(engine:
     """WIN-38: a running container keeps its mounted socket."""
 
     def start_proxy(name: str) -> None:
-        mounts = ("-v", f"{read_only.socket}:/var/run/docker.sock", "-v", f"{tool('docker')}:/bin/docker:ro")
+        mounts = ("-v", f"{read_only.socket}:/var/run/docker.sock", *docker_cli_options())
         engine.cli("run", "-d", "--network=none", f"--name={name}", *mounts, "busybox", "sleep", "1000")
 
     def check(name: str) -> None:

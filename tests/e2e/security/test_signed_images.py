@@ -176,6 +176,7 @@ def test_a_rollback_to_an_unsigned_image_changes_nothing(shop: Shop, engine: Eng
     assert engine.out("ps", "-aq") == before
 
 
+@pytest.mark.current_cli
 def test_a_rollback_to_a_mount_of_a_refused_or_removed_image_changes_nothing(shop: Shop, engine: Engine) -> None:
     set_policy(engine, None)
     mounted = shop.publish("assets", small("assets"))
@@ -324,6 +325,7 @@ def test_a_hostile_registry(shop: Shop, engine: Engine) -> None:
         assert "image policy" in refusal(engine, "pull", name)
 
 
+@pytest.mark.current_cli
 def test_a_name_does_not_make_an_image_signed(shop: Shop, engine: Engine, tmp_path: Path) -> None:
     name = shop.name("web")
     same_id = TestImage(layers=small("evil").layers, config=small("genuine").config).build()

@@ -230,7 +230,11 @@ def test_an_image_made_of_it_has_the_containers_owners(engine: Engine) -> None:
         (("--pid", "host"), "cannot share the host PID namespace when user namespaces are enabled"),
         (("--userns", "nonsense"), "invalid USER mode"),
         (("--security-opt", "userns=auto"), "conflicting options: userns=auto and userns-remap"),
-        (("--mount", "type=image,src=busybox,dst=/i"), "not implemented with user namespaces"),
+        pytest.param(
+            ("--mount", "type=image,src=busybox,dst=/i"),
+            "not implemented with user namespaces",
+            marks=pytest.mark.current_cli,
+        ),
     ],
 )
 def test_what_does_not_go_together_is_refused(engine: Engine, options: tuple[str, ...], message: str) -> None:

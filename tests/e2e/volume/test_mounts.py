@@ -62,6 +62,7 @@ def test_a_subpath_never_leads_out_of_its_volume(engine: Engine, tmp_path: Path)
     assert (status, message) == (400, "VolumeOptions.Subpath needs API v1.45 or newer")
 
 
+@pytest.mark.current_cli
 def test_an_image_as_a_mount(engine: Engine) -> None:
     """CTR-39, IMG-28: its files, read-only, as a whole or in part, with one or several layers; kept while a container
     uses it."""

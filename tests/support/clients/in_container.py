@@ -16,6 +16,11 @@ def docker_cli_mounts() -> list[str]:
     return [*HOST_PROGRAMS[1::2], f"{tool('docker')}:/bin/docker:ro"]
 
 
+def docker_cli_options() -> list[str]:
+    """Return these mounts as options of `docker run`."""
+    return [f"--volume={mount}" for mount in docker_cli_mounts()]
+
+
 def docker_cli_image() -> str:
     """Return options of `docker run` and an image that stand for `docker:cli`."""
     return f"-v {' -v '.join(docker_cli_mounts())} busybox"

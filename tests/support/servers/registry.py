@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import ctypes
+import functools
 import http.client
 import json
 import os
@@ -51,6 +52,13 @@ def tool(name: str) -> str:
     if path is None:
         pytest.skip(f"no {name}: run scripts/fetch-tools.sh")
     return path
+
+
+@functools.cache
+def cli_version() -> int:
+    """Return the major version of the docker CLI that tests use; 0 without one."""
+    cli = find_tool("docker")
+    return int(subprocess.check_output((cli, "-v")).split()[2].partition(b".")[0]) if cli else 0
 
 
 def old_cli() -> str:

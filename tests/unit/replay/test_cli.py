@@ -25,6 +25,7 @@ from replay.cli.main import main
 from replay.log.reader import LogReader
 from replay.output.to_plain import rfc3339
 from tests.deadlines import DEADLINE_S
+from tests.support.checkout import ROOT, python_as_nobody
 from tests.support.models.counter import CAUSE, COUNTER, Add, SteppingClock, counters
 from tests.support.models.story import BACKEND, JOB, LONE, SECRET, WEB, Teller
 from tests.unit.replay.conftest import Replay
@@ -192,13 +193,12 @@ def test_nothing_is_left_beside_the_log_and_a_read_only_directory_is_enough(repl
     path.chmod(0o444)
     path.parent.chmod(0o555)
     environment = {**os.environ, "COLUMNS": "200"}
-    command = [sys.executable, "-m", "replay", "--log", str(path), "at", "now", "ps"]
-    root = Path(__file__).parents[3]
-    unprivileged = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"] if os.getuid() == 0 else []
+    python = python_as_nobody() if os.getuid() == 0 else [sys.executable]
+    command = [*python, "-m", "replay", "--log", str(path), "at", "now", "ps"]
     for parent in (tmp_path, *tmp_path.parents):
-        if unprivileged and str(parent).startswith("/tmp/pytest"):
+        if os.getuid() == 0 and str(parent).startswith("/tmp/pytest"):
             parent.chmod(0o755)
-    result = subprocess.run([*unprivileged, *command], cwd=root, env=environment, capture_output=True, text=True)
+    result = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True)
     assert (result.returncode, result.stderr.count("\n")) == (0, 1)
     assert "the log ends on 14 November 2023" in result.stderr
     assert "lone" in result.stdout
@@ -210,10 +210,8 @@ def test_a_user_who_may_not_read_the_log_gets_one_line(tmp_path: Path) -> None:
     path = tmp_path / "closed" / "events.db"
     path.parent.mkdir(mode=0o700)
     path.touch()
-    command = [sys.executable, "-m", "replay", "--log", str(path), "why", "web"]
-    unprivileged = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"]
-    root = Path(__file__).parents[3]
-    result = subprocess.run([*unprivileged, *command], cwd=root, capture_output=True, text=True, check=False)
+    command = [*python_as_nobody(), "-m", "replay", "--log", str(path), "why", "web"]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
     assert result.returncode == 2
     assert result.stderr == f"replay: {path} is readable only by root: use sudo, or --log with a copy\n"
 
