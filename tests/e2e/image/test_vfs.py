@@ -70,6 +70,7 @@ def test_images_of_many_layers_come_whole(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.current_cli
 def test_files_volumes_and_limits_are_as_over_an_overlay(inside: Engine, tmp_path: Path) -> None:
     """IMG-24: docker cp, copy-up, image mounts, read-only roots, and nothing is left behind."""
     engine = inside
