@@ -420,10 +420,15 @@ def test_net_admin_in_a_user_namespace_does_not_help(internet: Internet) -> None
     uplink = internet.engine.in_namespace("ip", "link", "show", "cable0").stdout.partition(":")[0]
     assert "link-netns" in box.run("ip link show eth0")  # The listing gives the host's namespace an id.
     escape = f"ip link add link if{uplink} name escape link-netnsid 0 type macvlan"
+    try:
+        box.run(escape)  # This is why NET_ADMIN is refused without a user namespace.
+    except subprocess.CalledProcessError:  # A newer `ip` wants the name that the interface has on the host.
+        escape = escape.replace(f"if{uplink}", "cable0")
+        box.run(escape)
+    box.run("ip link delete escape")
     with pytest.raises(subprocess.CalledProcessError) as refusal:
         box.run(f"nsenter --user=/proc/{box.pid}/ns/user {escape}")
-    assert re.search("not permitted|Permission denied", refusal.value.stderr)  # by the version of iproute2
-    box.run(escape)  # This is why NET_ADMIN is refused without a user namespace.
+    assert re.search("not permitted|Permission denied", refusal.value.stderr)
 
 
 @pytest.mark.current_cli
