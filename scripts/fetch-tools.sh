@@ -66,16 +66,21 @@ is_at_least() { [ "$(major_version "$2")" -ge "$1" ]; } # version, CLI
 # The CLI needs only the C library. It has its own folder, because usr/bin/docker comes with dockerd, and some tests
 # need that older one.
 fetch_cli() ( # the oldest version that will do, and a release of Debian that has it
-    tools=$tools/cli
-    is_at_least "$1" "$tools/usr/bin/docker" && return 0
-    rm -rf "$tools"
-    [ "$(major_version docker)" -eq 28 ] && return 0
+    cli=$tools/cli
+    is_at_least "$1" "$cli/usr/bin/docker" && return 0
+    [ "$(major_version docker)" -eq 28 ] && rm -rf "$cli" && return 0
+    tools=$(mktemp -d "$cli.XXXXXX") # An older CLI stays until there is a better one.
     if dpkg --compare-versions "$(candidate docker.io | grep '^[0-9]')" ge "$1"; then
         fetch docker-cli usr/bin/docker 2>/dev/null || fetch docker.io usr/bin/docker
     else
         with_release "$2" fetch docker-cli usr/bin/docker
     fi
-    is_at_least "$1" "$tools/usr/bin/docker" || { rm -rf "$tools"; is_at_least "$1" docker; }
+    if is_at_least "$1" "$tools/usr/bin/docker"; then
+        chmod 755 "$tools" && rm -rf "$cli" && mv "$tools" "$cli"
+    else
+        rm -rf "$tools"
+        is_at_least "$1" docker && rm -rf "$cli"
+    fi
 )
 
 # Debian 12 has only compose 1, which is another program, and no buildx. There these plugins of the CLI come from the
