@@ -59,6 +59,7 @@ def test_the_demo_cleans_up_when_its_terminal_is_closed(tmp_path_factory: pytest
         os.killpg(demo.pid, signal.SIGHUP)
         demo.wait()
 
+    assert demo.returncode == 128 + signal.SIGHUP
     assert list(scratch.iterdir()) == []
     assert not Path(f"/run/netns/ishmael-demo-{demo.pid}").exists()
 

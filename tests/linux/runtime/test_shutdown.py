@@ -14,7 +14,7 @@ import trio.testing
 from engine.drivers.linux.runtime.driver import LinuxRuntime
 from engine.lib.errors import DriverError
 from tests.deadlines import DEADLINE_S
-from tests.support.processes import everybody
+from tests.support.processes import content, everybody
 
 pytestmark = pytest.mark.root
 
@@ -40,7 +40,8 @@ async def test_a_shutdown_is_answered_although_the_supervisor_leaves_a_request_u
     runtime = LinuxRuntime(str(tmp_path / "exec"), str(tmp_path / "data"))
     async with trio.open_nursery() as nursery:
         await nursery.start(runtime.run)
-        (pid,) = (pid for pid, title in everybody("cmdline") if f"{tmp_path}/exec\0".encode() in title)
+        started = (pid for pid, title in everybody("cmdline") if f"{tmp_path}/exec\0".encode() in title)
+        (pid,) = (pid for pid in started if content(pid, "comm") == b"supervisor\n")
         with open(os.pidfd_open(pid)) as process:
             os.kill(pid, signal.SIGSTOP)
             async with trio.open_nursery() as requests:
