@@ -131,7 +131,7 @@ def test_a_crash_of_the_engine_is_mentioned(engine: Engine) -> None:
 def test_the_default_log_is_that_of_the_running_engine(engine: Engine) -> None:
     command = [sys.executable, "-m", "replay", "log", "-n", "1", "--json"]
     output = subprocess.run(command, env=engine.environment, capture_output=True, text=True, check=True).stdout
-    assert output == engine.replay("log", "-n", "1", "--json").stdout
+    assert output in engine.replay("log", "-n", "1000", "--json").stdout.splitlines(keepends=True)  # It may have grown.
 
 
 @pytest.mark.slow
