@@ -2,7 +2,7 @@
 # Fetch programs for the tests into .tools/. They are not installed, because their packages would start services.
 #   docker-registry   a registry on loopback
 #   runc, crun        foreign OCI runtimes
-#   docker            the CLI, unless one of version 28 is on PATH
+#   docker            the CLI, unless one of version 28 is on PATH; version 26 if no newer one can be fetched
 #   docker compose    version 2, as a plugin of the CLI; docker buildx, too
 #   cosign            signs images
 #   restic            backs up the data of a project
