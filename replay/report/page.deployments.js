@@ -13,27 +13,15 @@
   ];
 
   // Shows what a rollback would do, and resolves to whether the user agrees.
-  function confirmPlan(name, plan, hasChanged) {
+  function confirmPlan(name, plan) {
     const dialog = $("plan"), hasData = plan.Restored.length > 0;
-    fill(dialog, el("h2", { id: "plan-title" }, `Roll ${name} back to deployment ${plan.Deployment}?`),
-      hasChanged && el("p.error", {}, "The plan has changed while it was shown. Nothing was rolled back yet."), steps(plan),
+    fill(dialog, el("h2", { id: "plan-title" }, `Roll ${name} back to deployment ${plan.Deployment}?`), steps(plan),
       el("p", {}, !hasData ? "Volumes and folders keep their present data." : plan.SavedAs && "The replaced data is kept in a snapshot for seven days."),
       el("form.toolbar", { method: "dialog" }, el("button", { value: "no", autofocus: true }, "Cancel"),
         el("button.error", { value: "yes", onclick: (event) => event.detail < 2 }, hasData ? "Roll back and replace the data" : "Roll back")));
     dialog.returnValue = "";
     dialog.showModal();
     return new Promise((resolve) => { dialog.onclose = () => resolve(dialog.returnValue === "yes"); });
-  }
-
-  // Asks until the user has agreed to the plan that still holds: the project may be updated while the dialog is open.
-  async function agree(name, path) {
-    for (let agreed = ""; ;) {
-      const plan = await page.request(`${path}&dry-run=1`, "POST");
-      const effects = JSON.stringify({ ...plan, SavedAs: Boolean(plan.SavedAs) }); // the name has the present time
-      if (effects === agreed) return true;
-      if (!await confirmPlan(name, plan, agreed !== "")) return false;
-      agreed = effects;
-    }
   }
 
   function setOutcome(busy, ...children) {
@@ -48,9 +36,10 @@
     const path = `rollback?${new URLSearchParams({ id: name, to: number, "with-data": withData })}`;
     try {
       setOutcome(true);
-      if (!await agree(name, path)) { setOutcome(false); return; }
+      const plan = await page.request(`${path}&dry-run=1`, "POST");
+      if (!await confirmPlan(name, plan)) { setOutcome(false); return; }
       setOutcome(true, `Rolling ${name} back, and waiting until its containers are up…`);
-      const result = await page.request(path, "POST");
+      const result = await page.request(`${path}&current=${plan.Ended}`, "POST");
       setOutcome(false, el("h3", {}, `Rolled ${name} back to deployment ${result.Deployment} in these steps:`), steps(result),
         result.SavedAs && el("p", {}, `The replaced data is in the snapshot @${result.SavedAs}. To reverse this, roll back to deployment ${result.Ended} with data.`));
     } catch (error) {

@@ -45,6 +45,7 @@ def blueprint(rollbacks: RollbackOperations, swarm: SwarmAccess) -> Blueprint:
         query = Query.of(request)
         options = RollbackOptions(
             to=query.text("to"),
+            current=query.integer("current"),
             with_data=query.flag("with-data"),
             detach=query.flag("detach"),
             dry_run=query.flag("dry-run"),

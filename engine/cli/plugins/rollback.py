@@ -63,7 +63,8 @@ def _roll_back(client: Client, path: str, arguments: Namespace) -> None:
         print("Are you sure you want to continue? [y/N] ", end="", file=sys.stderr, flush=True)
         if sys.stdin.readline().strip().lower() not in ("y", "yes"):
             raise CommandError("The rollback was cancelled.")
-        query["to"] = str(plan["Deployment"])  # The target may have changed while the user was reading.
+        # An update or a new verdict may have come while the user was reading.
+        query |= {"to": str(plan["Deployment"]), "current": str(plan["Ended"])}
     try:
         result = client.post_with_credentials(path, query)
     except KeyboardInterrupt:

@@ -50,9 +50,15 @@ class DeploymentRow(NamedTuple):
 
 
 class RollbackOptions(msgspec.Struct, frozen=True, kw_only=True):
-    """The options of `docker rollback`. `to` is a deployment's number, a time, a position such as `@412`, or ""."""
+    """The options of `docker rollback`.
+
+    Attributes:
+        to: A deployment's number, a time, a position such as `@412`, or "".
+        current: The number that the current deployment had when a user confirmed the plan; None to accept any.
+    """
 
     to: str = ""
+    current: int | None = None
     with_data: bool = False
     detach: bool = False
     dry_run: bool = False
@@ -160,6 +166,9 @@ class RollbackOperations:
         store = self._store
         await self._history.before_change(self._find(name)[0].scope, cause)
         history, role = self._find(name)
+        if options.current not in (None, history.current.number):
+            problem = f"{name} is now at deployment {history.current.number}, not {options.current}"
+            raise Rejected(Reason.CONFLICT, f"{problem}, so nothing was rolled back; try again to see the new plan")
         present = store.views.containers.of_scope(history.scope)
         if options.to:
             target, skipped = self._deployment_at(history, options.to), list[Deployment]()

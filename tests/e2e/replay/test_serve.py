@@ -252,7 +252,7 @@ def test_disk_names_what_takes_the_space(engine: Engine, browser: Browser) -> No
         wait_for_text(engine, browser, "#disk", r"Kept for undo .* container writer 2\.\d+MB")
 
 
-def test_a_rollback_asks_again_if_its_plan_has_changed(engine: Engine, browser: Browser) -> None:
+def test_a_rollback_is_refused_if_an_update_came_while_its_plan_was_shown(engine: Engine, browser: Browser) -> None:
     first, _ = deploy(engine, "mail", 1), deploy(engine, "mail", 2)
     with serving(engine, "--control") as url:
         browser.open(f"{url}#/deployments/mail", width=PHONE)
@@ -260,9 +260,10 @@ def test_a_rollback_asks_again_if_its_plan_has_changed(engine: Engine, browser: 
         wait_for_text(engine, browser, "#plan", r"environment \(VERSION\)")
         third = deploy(engine, "mail", 3, "-eHOTFIX=1")
         browser.click("#plan [value=yes]")
-        wait_for_text(engine, browser, "body", "The plan has changed|Rolled mail back")
+        wait_for_text(engine, browser, "body", "mail is now at deployment 3, not 2|Rolled mail back")
         assert engine.out("inspect", "-f{{.Id}}", "app") == third
-        assert "environment (HOTFIX, VERSION)" in browser.text("#plan")
+        click_when_there(engine, browser, "[aria-label='Roll back with data to deployment 1']:enabled")
+        wait_for_text(engine, browser, "#plan", r"environment \(HOTFIX, VERSION\)")
         browser.click("#plan [value=yes]")
         wait_for_text(engine, browser, "#rollback-outcome", "Rolled mail back to deployment 1")
     assert engine.out("inspect", "-f{{.Id}}", "app") == first

@@ -558,6 +558,25 @@ def test_a_rollback_with_data_asks_on_a_terminal_and_names_what_it_leaves_out(en
         assert done.returncode == status and f"TOKEN={token}" in inspect(engine, "web")["Config"]["Env"]
 
 
+def test_an_answer_to_the_prompt_does_not_take_back_an_update_that_came_meanwhile(engine: Engine) -> None:
+    engine.post("/volumes/create", {"Name": "data", "Labels": {"ishmael.snapshot": "on-replace"}})
+    for secret in ("one", "two"):
+        run_web(engine, secret, Binds=["data:/data"])
+    command = [tool("docker"), "rollback", "--with-data", "--detach", "web"]
+    keyboard, terminal = os.openpty()
+    with subprocess.Popen(command, env=engine.environment, stdin=terminal, stderr=subprocess.PIPE) as rollback:
+        shown = b""
+        while b"[y/N]" not in shown and (chunk := rollback.stderr.read1()):
+            shown += chunk
+        run_web(engine, "hotfix", Binds=["data:/data"])
+        os.write(keyboard, b"y\n")
+        complaint = rollback.stderr.read().decode()
+    os.close(keyboard)
+    os.close(terminal)
+    assert "TOKEN=hotfix" in inspect(engine, "web")["Config"]["Env"]
+    assert rollback.returncode == 1 and "web is now at deployment 3, not 2" in complaint
+
+
 @pytest.fixture
 def small_engine() -> Iterator[Engine]:
     """An engine on a disk that has room for one copy of 40 MiB, but not for a second."""
