@@ -24,6 +24,8 @@ from replay.report.output_lines import OutputLine, parse_logs
 INTERVAL_S = 5.0
 SAMPLES_MAX = 120
 LINES = 1000
+SILENCE_MAX_S = 2 * INTERVAL_S
+"""After this time without an answer to a poll, the page says that the engine does not answer."""
 READ_TIMEOUT_S = 30.0
 ACTION_TIMEOUT_S = 600.0
 ACTIONS = {
@@ -74,8 +76,13 @@ class ContainerMonitor:
         self._controls = controls
         self._samples: dict[str, deque[_Sample]] = {}
         self._lock = threading.Lock()
-        self.containers: list[LiveContainer] | None = None
+        self._containers: list[LiveContainer] | None = None
+        self._answered_at = 0.0
+
+    @property
+    def containers(self) -> list[LiveContainer] | None:
         """None while the engine does not answer."""
+        return self._containers if time.monotonic() - self._answered_at < SILENCE_MAX_S else None
 
     def poll_forever(self) -> None:
         while True:
@@ -85,9 +92,9 @@ class ContainerMonitor:
     def refresh(self, *, take_samples: bool = True) -> None:
         with self._lock:
             try:
-                rows = json.loads(request_engine(self._socket, "/containers/json?all=1", READ_TIMEOUT_S))
+                rows = self._poll("/containers/json?all=1")
             except ENGINE_ERRORS:
-                self.containers = None
+                self._containers = None
                 return
             self._samples = {row["Id"]: self._samples.get(row["Id"]) or deque(maxlen=SAMPLES_MAX) for row in rows}
             for row in rows:
@@ -95,7 +102,7 @@ class ContainerMonitor:
                     self._samples[row["Id"]].clear()
                 elif take_samples:
                     self._measure(row["Id"])
-            self.containers = [self._live_container(row) for row in rows]
+            self._containers = [self._live_container(row) for row in rows]
 
     def change(self, container_id: str, action: str, client: str) -> None:
         """Ask the engine for one of ACTIONS on behalf of the browser at the address `client`, and wait."""
@@ -138,6 +145,11 @@ class ContainerMonitor:
         if not self._controls:
             raise HttpStatusError(403, "the page is read-only; `replay serve --control` allows changes")
 
+    def _poll(self, target: str) -> Any:
+        answer = json.loads(request_engine(self._socket, target, READ_TIMEOUT_S))
+        self._answered_at = time.monotonic()
+        return answer
+
     def _live_container(self, row: dict[str, Any]) -> LiveContainer:
         samples = self._samples[row["Id"]]
         return LiveContainer(
@@ -150,9 +162,7 @@ class ContainerMonitor:
     def _measure(self, container_id: str) -> None:
         samples = self._samples[container_id]
         with suppress(*ENGINE_ERRORS):  # it has ended meanwhile
-            stats = json.loads(
-                request_engine(self._socket, f"/containers/{container_id}/stats?stream=0&one-shot=1", READ_TIMEOUT_S)
-            )
+            stats = self._poll(f"/containers/{container_id}/stats?stream=0&one-shot=1")
             memory = stats["memory_stats"]
             used = memory["usage"] - memory["stats"].get("inactive_file", 0)  # as in `docker stats`
             samples.append(_Sample(time.monotonic_ns(), stats["cpu_stats"]["cpu_usage"]["total_usage"], used))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import re
+import signal
 import ssl
 import subprocess
 import sys
@@ -13,6 +14,7 @@ from pathlib import Path
 import httpx
 import pytest
 
+from replay.report.container_monitor import READ_TIMEOUT_S
 from tests.deadlines import DEADLINE_S
 from tests.support.clients.browser import CHROMIUM, Browser
 from tests.support.engine import ROOT, Engine
@@ -303,6 +305,18 @@ def test_requests_do_not_pile_up_while_the_engine_hangs(engine: Engine, browser:
             browser.open(f"{url}#/{tab}")
             browser.run(f"{hang}; for (let poll = 0; poll < 10; poll++) page.setLive([])")
             assert browser.run("asked").count(path) <= 1
+
+
+def test_the_page_says_that_the_engine_hangs_before_its_requests_time_out(engine: Engine, browser: Browser) -> None:
+    with serving(engine) as url:
+        browser.open(url, width=PHONE)
+        wait_for_text(engine, browser, "#connection", "Live")
+        engine.process.send_signal(signal.SIGSTOP)
+        try:
+            engine.wait_for(lambda: browser.text("#connection") == "Offline", READ_TIMEOUT_S)
+        finally:
+            engine.process.send_signal(signal.SIGCONT)
+        wait_for_text(engine, browser, "#connection", "Live")
 
 
 def test_disk_says_that_the_engine_is_stopped(engine: Engine, browser: Browser) -> None:
