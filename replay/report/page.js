@@ -95,6 +95,10 @@ const page = (() => {
       isConnected = Boolean(fresh);
       drawConnection();
       if (!fresh || fresh.head === page.data.head) continue;
+      if (fresh.generation !== page.data.generation) {
+        if (!$("plan").open) location.reload();
+        continue;
+      }
       page.data = { ...fresh, marks: page.data.marks.concat(fresh.marks), cut: page.data.cut };
       draw();
     }

@@ -141,6 +141,7 @@ class PageData(msgspec.Struct, frozen=True, kw_only=True):
         host: The host's name, or "" if the log does not have it.
         failures: The failures, newest first.
         cards: The containers that exist at `head`.
+        generation: Under `replay serve`, it changes when the server has dropped old events and numbered the rows anew.
     """
 
     lanes: tuple[Lane, ...]
@@ -151,6 +152,7 @@ class PageData(msgspec.Struct, frozen=True, kw_only=True):
     host: str = ""
     failures: tuple[FailureEntry, ...] = ()
     cards: tuple[Card, ...] = ()
+    generation: int = 0
 
 
 class LaneBuilder:

@@ -25,6 +25,7 @@ from typing import Any, NamedTuple
 from urllib.parse import parse_qsl, quote, urlsplit
 
 import msgspec
+from msgspec.structs import replace
 
 from engine.eventlog.codec import LogError
 from engine.lib.printable import printable, shown_in_json
@@ -52,15 +53,19 @@ _HEADERS = {
 
 
 class LivePage:
-    """Builds the page for several browsers at once."""
+    """Builds the page for several browsers at once.
+
+    It begins with the last `events_max` events of each log, or with all for 0. When a log has twice as many on the
+    page, it begins again as a new generation, which bounds the memory of the server and of the browsers.
+    """
 
     def __init__(self, sources: Sequence[Source], events_max: int) -> None:
-        after = [max(0, source.reader.head - events_max) if events_max else 0 for source in sources]
-        self._builder = PageBuilder(sources, after, events_max)
         self._sources = sources
         self._codec = full_codec()
         self._events_max = events_max
         self._lock = threading.Lock()
+        self._generation = 0
+        self._begin(sources)
 
     def page(self) -> bytes:
         return page(self._picture(events_max=self._events_max)).encode()
@@ -73,10 +78,23 @@ class LivePage:
             # The swarm's log goes when its node leaves.
             existing = [source for source in self._sources if source is self._sources[0] or source.reader.path.exists()]
             readers = [stack.enter_context(LogReader(source.reader.path, self._codec)) for source in existing]
-            self._builder.read(
-                [source._replace(reader=reader) for source, reader in zip(existing, readers, strict=True)]
-            )
-            return self._builder.page_data(after=after, events_max=events_max)
+            sources = [source._replace(reader=reader) for source, reader in zip(existing, readers, strict=True)]
+            if any(map(self._is_full, sources)):
+                self._begin(sources)
+            self._builder.read(sources)
+            return replace(self._builder.page_data(after=after, events_max=events_max), generation=self._generation)
+
+    def _begin(self, sources: Sequence[Source]) -> None:
+        self._after = {
+            source.name: max(0, source.reader.head - self._events_max) if self._events_max else 0 for source in sources
+        }
+        self._builder = PageBuilder(sources, list(self._after.values()), self._events_max)
+        self._generation += 1
+
+    def _is_full(self, source: Source) -> bool:
+        return (
+            source.name not in self._after or 0 < 2 * self._events_max < source.reader.head - self._after[source.name]
+        )
 
 
 class _AnonymousClient(NamedTuple):

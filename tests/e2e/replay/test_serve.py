@@ -319,6 +319,17 @@ def test_the_page_says_that_the_engine_hangs_before_its_requests_time_out(engine
         wait_for_text(engine, browser, "#connection", "Live")
 
 
+def test_the_server_forgets_its_oldest_events(engine: Engine) -> None:
+    with serving(engine, "--events=10") as url:
+        first = httpx.get(f"{url}data").json()
+        for number in range(30):
+            engine.post("/volumes/create", {"Name": f"volume{number}"})
+            latest = httpx.get(f"{url}data").json()
+            assert len(latest["marks"]) <= 20
+    assert sum(lane["label"].startswith("volume") for lane in latest["lanes"]) == 30
+    assert latest["generation"] > first["generation"], "an open page would keep them"
+
+
 def test_disk_says_that_the_engine_is_stopped(engine: Engine, browser: Browser) -> None:
     with serving(engine) as url:
         engine.stop()
