@@ -10,6 +10,7 @@ from __future__ import annotations
 import datetime
 import json
 import logging
+from collections.abc import Sequence
 from typing import Any
 
 from engine.lib.gocompat import regexp
@@ -42,6 +43,12 @@ def shown_in_json(document: str) -> str:
     if document.isprintable():
         return document
     return "".join(character if character.isprintable() else f"\\{_escaped(character)}" for character in document)
+
+
+def abridged(names: Sequence[str], count_max: int) -> str:
+    """Return the first `count_max` names, separated by commas, and how many more there are."""
+    more = f" and {len(names) - count_max} more" if len(names) > count_max else ""
+    return ", ".join(names[:count_max]) + more
 
 
 def without_password(url: str) -> str:

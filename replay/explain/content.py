@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence, Set
 
 from engine.aggregates.decider import Event, Recorded
 from engine.aggregates.image import content, image, transfer
+from engine.lib.printable import abridged
 from replay.explain.explanation import Explanation, steps
 from replay.log.reader import LogReader
 from replay.log.state import AmbiguousNameError, StateAt, UnknownNameError, familiar
@@ -85,8 +86,7 @@ def _verdict(engine_state: StateAt, digest: str, related: Sequence[Recorded], al
     """Write the verdict. `aliases` are the content's own digest, and the ChainIDs of a layer given by its DiffID."""
     users = list(_users(engine_state, digest))
     if users:
-        more = f" and {len(users) - USERS_MAX} more" if len(users) > USERS_MAX else ""
-        return f"It is kept by {', '.join(users[:USERS_MAX])}{more}."
+        return f"It is kept by {abridged(users, USERS_MAX)}."
     discard = next((recorded for recorded in reversed(related) if aliases & _discarded(recorded.event)), None)
     discard_text = f"It was discarded @{discard.position}" if discard is not None else ""
     if discard is not None and isinstance(discard.event, content.ContentDiscarded):

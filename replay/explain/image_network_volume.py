@@ -13,6 +13,7 @@ from engine.aggregates.image import image
 from engine.aggregates.network import network
 from engine.aggregates.values.ids import short
 from engine.lib.gocompat.duration import human_duration
+from engine.lib.printable import abridged
 from replay.explain.explanation import CHANGES_MAX, Change, Explanation
 from replay.explain.snapshot import snapshot_changes
 from replay.log.names import container_name
@@ -148,8 +149,7 @@ def _members(log: Log, container_ids: Iterable[str]) -> list[str]:
 def _users_sentence(names: Sequence[str], singular: str, plural: str) -> str:
     if not names:
         return f"No container {singular}."
-    more = f" and {len(names) - MEMBERS_MAX} more" if len(names) > MEMBERS_MAX else ""
-    return f"{', '.join(names[:MEMBERS_MAX])}{more} {singular if len(names) == 1 else plural}."
+    return f"{abridged(names, MEMBERS_MAX)} {singular if len(names) == 1 else plural}."
 
 
 def _member_changes(log: Log, events: Sequence[Recorded]) -> tuple[Change, ...]:

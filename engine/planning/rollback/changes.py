@@ -15,6 +15,7 @@ from engine.aggregates.values.ids import ANONYMOUS_VOLUME, short
 from engine.aggregates.values.protection import KEEP_LABEL, is_protected
 from engine.aggregates.values.volume.folders import is_within
 from engine.lib.errors import Rejected
+from engine.lib.printable import abridged
 from engine.planning.container.status import is_stopped
 from engine.planning.rollback.members import last_state
 from engine.planning.rollback.steps import Removals, changed_networks
@@ -22,6 +23,8 @@ from engine.planning.snapshot import has_own_files, no_snapshots_of, source_of
 from engine.projections.views import Views
 
 ADDED, REMOVED = "added", "removed"
+_VARIABLES_MAX = 10
+_NAME_LENGTH_MAX = 80
 
 
 def changes(old: Iterable[Member], new: Iterable[Member], views: Views, decrypt: Decrypt) -> dict[str, str]:
@@ -43,7 +46,7 @@ def _differences(old: ContainerState, new: ContainerState, decrypt: Decrypt) -> 
         found.append(f"image ({old.config.image} {_image(old)} -> {new.config.image} {_image(new)})")
     before, after = (set(msgspec.json.decode((each.env and decrypt(each.env)) or b"[]")) for each in (old, new))
     if variables := sorted({variable.partition("=")[0] for variable in before ^ after}):
-        found.append(f"environment ({', '.join(variables)})")
+        found.append(f"environment ({abridged([name[:_NAME_LENGTH_MAX] for name in variables], _VARIABLES_MAX)})")
     found += [name for (name, first), (_, second) in zip(_aspects(old), _aspects(new), strict=True) if first != second]
     return ", ".join(found) or ("configuration" if _config_hash(old) != _config_hash(new) else "")
 

@@ -11,6 +11,7 @@ from engine.aggregates.volume import VolumeState
 from engine.config.disk import limit_bytes
 from engine.drivers.interfaces.storage import DiskSpace
 from engine.lib.gocompat.units import human_size
+from engine.lib.printable import abridged
 from engine.planning.prune import is_protected_without
 from engine.planning.undo.limits import no_room
 from engine.projections.views import Views
@@ -49,7 +50,7 @@ def unkept_volume_warnings(
     }
     for reason, names in reasons.items():
         if names:
-            listed = ", ".join(names[:NAMES_MAX]) + (f" and {len(names) - NAMES_MAX} more" if names[NAMES_MAX:] else "")
+            listed = abridged(names, NAMES_MAX)
             yield (
                 f"`docker undo` could not restore the volume{'s' * (len(names) > 1)} {listed} after a removal: "
                 f"{reason}. The label {KEEP_LABEL} prevents a removal."

@@ -16,6 +16,7 @@ from engine.aggregates.decider import Recorded
 from engine.aggregates.image import transfer
 from engine.aggregates.system import daemon
 from engine.lib.gocompat.units import human_size
+from engine.lib.printable import abridged
 from replay.explain.container.exit_sentences import Formatter
 from replay.explain.container.host_events import host_events_among
 from replay.explain.container.orchestrated import name_in_sentences, orchestrated_group
@@ -173,8 +174,7 @@ def _most_relevant_error(history: ContainerHistory, result: Verdict) -> int:
 def _casualties_sentence(names: Sequence[str]) -> str:
     if not names:
         return ""
-    more = f" and {len(names) - NAMES_MAX} more" if len(names) > NAMES_MAX else ""
-    return f" {', '.join(sorted(names)[:NAMES_MAX])}{more} ended with it."
+    return f" {abridged(sorted(names), NAMES_MAX)} ended with it."
 
 
 def _is_bad(recorded: Recorded) -> bool:

@@ -577,6 +577,15 @@ def test_an_answer_to_the_prompt_does_not_take_back_an_update_that_came_meanwhil
     assert rollback.returncode == 1 and "web is now at deployment 3, not 2" in complaint
 
 
+def test_many_changed_variables_are_abridged(engine: Engine) -> None:
+    variables = [f"V{number:03}{'x' * 1000}=1" for number in range(100)]
+    for options in ((), [f"-e{variable}" for variable in variables]):
+        engine.cli("rm", "-f", "web")
+        engine.cli("run", "-d", "--name=web", *options, "busybox", "sleep", "1000")
+    (change,) = engine.json("/deployments/web")[-1]["Changes"]
+    assert re.fullmatch(r"web: environment \(V000x.* and 90 more\)", change) and len(change) < 1000
+
+
 @pytest.fixture
 def small_engine() -> Iterator[Engine]:
     """An engine on a disk that has room for one copy of 40 MiB, but not for a second."""

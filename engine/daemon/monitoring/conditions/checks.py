@@ -17,6 +17,7 @@ from engine.drivers.interfaces.plugins import PluginReader
 from engine.drivers.interfaces.runtime import Runtime
 from engine.drivers.interfaces.volume import HostPaths
 from engine.eventlog.store import StateStore
+from engine.lib.printable import abridged
 from engine.projections.views import Views
 
 ANSWER_TIMEOUT_S = 4.0
@@ -34,8 +35,7 @@ def is_near_expiry(starts_at: int, expires_at: int, now: int) -> bool:
 
 def listed(names: Collection[str]) -> str:
     """Return the first few names, and how many more there are."""
-    more = f" and {len(names) - _NAMES_MAX} more" if len(names) > _NAMES_MAX else ""
-    return ", ".join(sorted(names)[:_NAMES_MAX]) + more
+    return abridged(sorted(names), _NAMES_MAX)
 
 
 def damage(store: StateStore, data_root: str, log_damage: Callable[[], str]) -> Iterator[Condition]:
