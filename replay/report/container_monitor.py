@@ -129,15 +129,17 @@ class ContainerMonitor:
         target = f"/undo/restore?{urlencode({'name': removal_id})}"
         return json.loads(request_engine(self._socket, target, ACTION_TIMEOUT_S, "POST", client=client))
 
-    def roll_back(self, name: str, number: str, current: str, client: str, *, with_data: bool, dry_run: bool) -> object:
+    def roll_back(
+        self, name: str, number: str, revision: str, client: str, *, with_data: bool, dry_run: bool
+    ) -> object:
         """Return to a deployment on behalf of the browser at the address `client`, and return the engine's answer.
 
-        The engine refuses if `current` is neither "" nor the number of the current deployment.
+        The engine refuses if the project has changed since the dry run that returned `revision`, unless that is "".
         """
         self._check_controls()
         if not number.isdecimal():  # The engine would choose a deployment itself.
             raise HttpStatusError(404, "no such deployment")
-        query = urlencode({"to": number, "current": current, "with-data": int(with_data), "dry-run": int(dry_run)})
+        query = urlencode({"to": number, "revision": revision, "with-data": int(with_data), "dry-run": int(dry_run)})
         target = f"/deployments/{quote(name, safe='')}/rollback?{query}"
         return json.loads(request_engine(self._socket, target, ACTION_TIMEOUT_S, "POST", client=client))
 

@@ -39,7 +39,7 @@
       const plan = await page.request(`${path}&dry-run=1`, "POST");
       if (!await confirmPlan(name, plan)) { setOutcome(false); return; }
       setOutcome(true, `Rolling ${name} back, and waiting until its containers are up…`);
-      const result = await page.request(`${path}&current=${plan.Ended}`, "POST");
+      const result = await page.request(`${path}&revision=${plan.Revision}`, "POST");
       setOutcome(false, el("h3", {}, `Rolled ${name} back to deployment ${result.Deployment} in these steps:`), steps(result),
         result.SavedAs && el("p", {}, `The replaced data is in the snapshot @${result.SavedAs}. To reverse this, roll back to deployment ${result.Ended} with data.`));
     } catch (error) {

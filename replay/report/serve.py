@@ -282,8 +282,8 @@ class _Handler(BaseHTTPRequestHandler):
                 return 200, JSON, _shown(monitor.undo(subject, client))
             case "POST", "rollback" if monitor:
                 flags = {"with_data": query.get("with-data") == "true", "dry_run": "dry-run" in query}
-                number, current = query.get("to", ""), query.get("current", "")
-                return 200, JSON, _shown(monitor.roll_back(subject, number, current, client, **flags))
+                number, revision = query.get("to", ""), query.get("revision", "")
+                return 200, JSON, _shown(monitor.roll_back(subject, number, revision, client, **flags))
             case "POST", action if monitor:
                 monitor.change(subject, action, client)
                 return 200, JSON, msgspec.json.encode(monitor.containers)

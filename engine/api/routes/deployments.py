@@ -45,7 +45,7 @@ def blueprint(rollbacks: RollbackOperations, swarm: SwarmAccess) -> Blueprint:
         query = Query.of(request)
         options = RollbackOptions(
             to=query.text("to"),
-            current=query.integer("current"),
+            revision=query.text("revision"),
             with_data=query.flag("with-data"),
             detach=query.flag("detach"),
             dry_run=query.flag("dry-run"),
@@ -62,6 +62,7 @@ def blueprint(rollbacks: RollbackOperations, swarm: SwarmAccess) -> Blueprint:
                 "SavedAs": outcome.saved_as,
                 "Warnings": outcome.warnings,
                 "Registries": outcome.registries,
+                "Revision": outcome.revision,
             }
         )
 

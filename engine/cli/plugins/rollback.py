@@ -64,7 +64,7 @@ def _roll_back(client: Client, path: str, arguments: Namespace) -> None:
         if sys.stdin.readline().strip().lower() not in ("y", "yes"):
             raise CommandError("The rollback was cancelled.")
         # An update or a new verdict may have come while the user was reading.
-        query |= {"to": str(plan["Deployment"]), "current": str(plan["Ended"])}
+        query |= {"to": str(plan["Deployment"]), "revision": plan["Revision"]}
     try:
         result = client.post_with_credentials(path, query)
     except KeyboardInterrupt:

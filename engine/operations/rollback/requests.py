@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
@@ -54,11 +55,11 @@ class RollbackOptions(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         to: A deployment's number, a time, a position such as `@412`, or "".
-        current: The number that the current deployment had when a user confirmed the plan; None to accept any.
+        revision: That of a dry run which a user has confirmed, or "" to accept any.
     """
 
     to: str = ""
-    current: int | None = None
+    revision: str = ""
     with_data: bool = False
     detach: bool = False
     dry_run: bool = False
@@ -74,6 +75,7 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
         restored: The snapshots that volumes go back to.
         saved_as: The name of the snapshots with the replaced data, or "".
         registries: The host names of the registries from which images are pulled.
+        revision: Identifies the deployments and containers for which it was planned.
     """
 
     target: Deployment
@@ -84,6 +86,13 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     saved_as: str
     warnings: Sequence[str]
     registries: Sequence[str] = ()
+    revision: str = ""
+
+
+def _revision(history: HistoryState, present: Sequence[ContainerState]) -> str:
+    """Return a digest that changes with each new deployment, and with each container that is created or removed."""
+    facts = (history.next_number, [state.container_id for state in present])
+    return short(hashlib.sha256(msgspec.json.encode(facts)).hexdigest())
 
 
 class RollbackOperations:
@@ -166,16 +175,16 @@ class RollbackOperations:
         store = self._store
         await self._history.before_change(self._find(name)[0].scope, cause)
         history, role = self._find(name)
-        if options.current not in (None, history.current.number):
-            problem = f"{name} is now at deployment {history.current.number}, not {options.current}"
-            raise Rejected(Reason.CONFLICT, f"{problem}, so nothing was rolled back; try again to see the new plan")
         present = store.views.containers.of_scope(history.scope)
+        if options.revision not in ("", _revision(history, present)):
+            problem = f"the containers of {history.name} have changed since the plan was shown"
+            raise Rejected(Reason.CONFLICT, f"{problem}, so nothing was rolled back; try again to see the new plan")
         if options.to:
             target, skipped = self._deployment_at(history, options.to), list[Deployment]()
         else:
             target, skipped = choose_target(history, present, role, with_data=options.with_data)
         outcome, keep_as = await self.request(history, target, role, options, cause, credentials)
-        outcome = replace(outcome, skipped=skipped)
+        outcome = replace(outcome, skipped=skipped, revision=_revision(history, present))
         if options.dry_run:
             return outcome
         after = await store.pump.until(DEPLOYMENT, history.scope, lambda state: state.rollback is None)
@@ -215,8 +224,7 @@ class RollbackOperations:
             await self._undo.restore_records(images, cause, credentials)
             async with self._history.locks.hold(history.scope):
                 now = store.views.containers.of_scope(history.scope)
-                is_same = [state.container_id for state in now] == [state.container_id for state in present]
-                if not is_same or self._history.state(history.scope).next_number != history.next_number:
+                if _revision(self._history.state(history.scope), now) != _revision(history, present):
                     raise Rejected(Reason.CONFLICT, f"the containers of {history.name} have changed: try again")
                 await store.log.execute(*also, RequestRollback(scope=history.scope, rollback=rollback), cause=cause)
         return outcome, keep_as

@@ -262,7 +262,7 @@ def test_a_rollback_is_refused_if_an_update_came_while_its_plan_was_shown(engine
         wait_for_text(engine, browser, "#plan", r"environment \(VERSION\)")
         third = deploy(engine, "mail", 3, "-eHOTFIX=1")
         browser.click("#plan [value=yes]")
-        wait_for_text(engine, browser, "body", "mail is now at deployment 3, not 2|Rolled mail back")
+        wait_for_text(engine, browser, "body", "have changed since the plan was shown|Rolled mail back")
         assert engine.out("inspect", "-f{{.Id}}", "app") == third
         click_when_there(engine, browser, "[aria-label='Roll back with data to deployment 1']:enabled")
         wait_for_text(engine, browser, "#plan", r"environment \(HOTFIX, VERSION\)")

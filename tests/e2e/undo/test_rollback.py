@@ -574,7 +574,20 @@ def test_an_answer_to_the_prompt_does_not_take_back_an_update_that_came_meanwhil
     os.close(keyboard)
     os.close(terminal)
     assert "TOKEN=hotfix" in inspect(engine, "web")["Config"]["Env"]
-    assert rollback.returncode == 1 and "web is now at deployment 3, not 2" in complaint
+    assert rollback.returncode == 1 and "have changed since the plan was shown" in complaint
+
+
+@pytest.mark.parametrize("change", ["removed", "created again"])
+def test_a_confirmed_plan_is_refused_after_a_change_that_is_no_deployment(engine: Engine, change: str) -> None:
+    for secret in ("one", "two"):
+        run_web(engine, secret)
+    path = "/deployments/web/rollback?to=1&detach=1"
+    revision = json.loads(engine.request("POST", f"{path}&dry-run=1")[1])["Revision"]
+    engine.cli("rm", "-f", "web")
+    if change == "created again":
+        engine.cli("create", "--name=web", "busybox")
+    status, answer = engine.request("POST", f"{path}&revision={revision}")
+    assert status == 409 and b"have changed since the plan was shown" in answer
 
 
 def test_many_changed_variables_are_abridged(engine: Engine) -> None:
