@@ -24,8 +24,8 @@ from replay.report.output_lines import OutputLine, parse_logs
 INTERVAL_S = 5.0
 SAMPLES_MAX = 120
 LINES = 1000
-SILENCE_MAX_S = 2 * INTERVAL_S
-"""After this time without an answer to a poll, the page says that the engine does not answer."""
+SILENCE_MAX_S = 3 * INTERVAL_S
+"""After this time without an answer, including the pause between polls, the page says that the engine is offline."""
 READ_TIMEOUT_S = 30.0
 ACTION_TIMEOUT_S = 600.0
 ACTIONS = {

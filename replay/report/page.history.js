@@ -7,7 +7,7 @@
   let shown = [], byPosition = new Map(), effects = new Map(), ofLane = [];
   let now = 0, chosen = null, timer = null;
   const toggled = new Map(); // by kind, the tables that the user has opened or closed
-  const chart = new Chart($("chart"), $("canvas"), $("space"));
+  const chart = new Chart($("chart"), $("canvas"), $("space")), hint = $("event").firstChild;
 
   const laneOf = (mark) => picture.lanes[mark.lane];
   const headline = (mark) => `${laneOf(mark).label} ${mark.sentence}`;
@@ -32,7 +32,7 @@
   // -- filters -----------------------------------------------------------------------------------------------------
   function drawFilters() {
     const actors = [["", "by everybody"], ...picture.actors.entries()];
-    reconcile($("actor"), actors, ([value]) => `${value}`, ([value, name]) => el("option", { value }, name), () => {});
+    reconcile($("actor"), actors, ([value]) => `${value}`, ([value]) => el("option", { value }), (option, [, name]) => { option.text = name; });
     const checkbox = (kind) => el("label", {}, el("input", { type: "checkbox", value: kind, checked: true }), kind === "engine" || kind === "swarm" ? kind : `${kind}s`);
     reconcile($("kinds"), KINDS.filter((kind) => picture.lanes.some((lane) => lane.kind === kind)), (kind) => kind, checkbox, () => {});
   }
@@ -157,6 +157,12 @@
   }
 
   function takeData() {
+    if (picture.generation !== page.data.generation) { // events, rows and actors have other numbers now
+      chosen = null; now = Infinity;
+      $("actor").value = "";
+      $("event").classList.remove("bad");
+      fill($("event"), hint);
+    }
     const atEnd = lastBy(marks, now) >= marks.length - 1 && !chosen;
     picture = page.data;
     marks = picture.marks;

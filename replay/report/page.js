@@ -86,20 +86,23 @@ const page = (() => {
 
   const sleep = (ms) => new Promise((done) => setTimeout(done, ms));
 
+  // Returns page.data itself if nothing is new.
+  async function newerData() {
+    const { head, generation, marks, cut } = page.data, later = await page.request(`data?after=${head}`);
+    if (later.generation !== generation) return page.request("data");
+    return later.head === head ? page.data : { ...later, marks: marks.concat(later.marks), cut };
+  }
+
   async function followLog() {
     for (;;) {
       await sleep(POLL_LOG_MS);
-      const fresh = await page.request(`data?after=${page.data.head}`).catch((error) => {
+      const fresh = await newerData().catch((error) => {
         if (error.status === 403) location.reload(); // a new server, with a new password
       });
       isConnected = Boolean(fresh);
       drawConnection();
-      if (!fresh || fresh.head === page.data.head) continue;
-      if (fresh.generation !== page.data.generation) {
-        if (!$("plan").open) location.reload();
-        continue;
-      }
-      page.data = { ...fresh, marks: page.data.marks.concat(fresh.marks), cut: page.data.cut };
+      if (!fresh || fresh === page.data) continue;
+      page.data = fresh;
       draw();
     }
   }

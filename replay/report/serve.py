@@ -79,22 +79,23 @@ class LivePage:
             existing = [source for source in self._sources if source is self._sources[0] or source.reader.path.exists()]
             readers = [stack.enter_context(LogReader(source.reader.path, self._codec)) for source in existing]
             sources = [source._replace(reader=reader) for source, reader in zip(existing, readers, strict=True)]
-            if any(map(self._is_full, sources)):
+            if not self._can_continue(sources):
                 self._begin(sources)
             self._builder.read(sources)
             return replace(self._builder.page_data(after=after, events_max=events_max), generation=self._generation)
 
     def _begin(self, sources: Sequence[Source]) -> None:
-        self._after = {
-            source.name: max(0, source.reader.head - self._events_max) if self._events_max else 0 for source in sources
-        }
-        self._builder = PageBuilder(sources, list(self._after.values()), self._events_max)
+        after = {each.name: max(0, each.reader.head - self._events_max) if self._events_max else 0 for each in sources}
+        self._builder = PageBuilder(sources, list(after.values()), self._events_max)
+        self._after = after
         self._generation += 1
 
-    def _is_full(self, source: Source) -> bool:
-        return (
-            source.name not in self._after or 0 < 2 * self._events_max < source.reader.head - self._after[source.name]
-        )
+    def _can_continue(self, sources: Sequence[Source]) -> bool:
+        """Return whether these are the logs with which the generation began, and the page has room for their events."""
+        if {source.name for source in sources} != self._after.keys():
+            return False
+        count = max(source.reader.head - self._after[source.name] for source in sources)
+        return not self._events_max or count <= 2 * self._events_max
 
 
 class _AnonymousClient(NamedTuple):

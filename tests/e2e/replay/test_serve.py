@@ -319,15 +319,17 @@ def test_the_page_says_that_the_engine_hangs_before_its_requests_time_out(engine
         wait_for_text(engine, browser, "#connection", "Live")
 
 
-def test_the_server_forgets_its_oldest_events(engine: Engine) -> None:
+def test_an_open_page_drops_its_oldest_events_and_keeps_what_the_user_sees(engine: Engine, browser: Browser) -> None:
     with serving(engine, "--events=10") as url:
-        first = httpx.get(f"{url}data").json()
+        browser.open(f"{url}#/history")
+        browser.press("End")
+        browser.run("$('rollback-outcome').textContent = 'Rolled back'")
         for number in range(30):
             engine.post("/volumes/create", {"Name": f"volume{number}"})
-            latest = httpx.get(f"{url}data").json()
-            assert len(latest["marks"]) <= 20
-    assert sum(lane["label"].startswith("volume") for lane in latest["lanes"]) == 30
-    assert latest["generation"] > first["generation"], "an open page would keep them"
+        engine.wait_for(lambda: "30 volumes" in browser.text("#tables"), DEADLINE_S)
+        assert browser.run("page.data.marks.length") <= 20
+        assert browser.run("$('rollback-outcome').textContent") == "Rolled back"
+        assert browser.text("#event").startswith("Select an event")
 
 
 def test_disk_says_that_the_engine_is_stopped(engine: Engine, browser: Browser) -> None:
