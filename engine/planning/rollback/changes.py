@@ -46,7 +46,8 @@ def _differences(old: ContainerState, new: ContainerState, decrypt: Decrypt) -> 
         found.append(f"image ({old.config.image} {_image(old)} -> {new.config.image} {_image(new)})")
     before, after = (set(msgspec.json.decode((each.env and decrypt(each.env)) or b"[]")) for each in (old, new))
     if variables := sorted({variable.partition("=")[0] for variable in before ^ after}):
-        found.append(f"environment ({abridged([name[:_NAME_LENGTH_MAX] for name in variables], _VARIABLES_MAX)})")
+        names = [f"{name[:_NAME_LENGTH_MAX]}..." if len(name) > _NAME_LENGTH_MAX else name for name in variables]
+        found.append(f"environment ({abridged(names, _VARIABLES_MAX)})")
     found += [name for (name, first), (_, second) in zip(_aspects(old), _aspects(new), strict=True) if first != second]
     return ", ".join(found) or ("configuration" if _config_hash(old) != _config_hash(new) else "")
 

@@ -596,7 +596,7 @@ def test_many_changed_variables_are_abridged(engine: Engine) -> None:
         engine.cli("rm", "-f", "web")
         engine.cli("run", "-d", "--name=web", *options, "busybox", "sleep", "1000")
     (change,) = engine.json("/deployments/web")[-1]["Changes"]
-    assert re.fullmatch(r"web: environment \(V000x.* and 90 more\)", change) and len(change) < 1000
+    assert re.fullmatch(r"web: environment \(V000x+\.\.\., .* and 90 more\)", change) and len(change) < 1000
 
 
 @pytest.fixture
