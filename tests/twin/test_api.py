@@ -218,6 +218,14 @@ def test_a_shared_network_cannot_be_combined_with_another(twins: Twins) -> None:
         assert twins.docker.request("POST", "/containers/xb/start")[0] >= 400
 
 
+@pytest.mark.parametrize("network", ["na", "nb"], ids=["existing", "missing"])
+def test_a_stopped_container_is_connected_twice(machine: ApiMachine, network: str) -> None:
+    machine.create_network("na", {})
+    machine.create("xb", {})
+    machine.connect(network, "xb", {"DriverOpts": {"k": "first"}})
+    machine.connect(network, "xb", {"DriverOpts": {"k": "second"}})
+
+
 @trial
 @pytest.mark.timeout(0)
 def test_random_histories(twins: Twins) -> None:

@@ -295,7 +295,8 @@ def _connect(state: ContainerState, command: c.ConnectContainer) -> Events:
     attachments = (*state.networks, *state.connecting)
     is_attached = any(_is_attachment_to(attached, attachment.network_id, attachment.name) for attached in attachments)
     if is_attached and state.status not in ALIVE:
-        return ()  # The attachment exists already: moby leaves it unchanged (updateNetworkSettings).
+        # moby keeps the first settings for a network that exists, and the last for a missing one (ConnectToNetwork).
+        return () if attachment.network_id else (e.ContainerConnected(attachment=attachment),)
     if is_attached:
         raise Rejected(
             Reason.FORBIDDEN,

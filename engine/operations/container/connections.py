@@ -62,8 +62,6 @@ class ContainerConnections:
         container = await wait_until_settled(store, container_id)
         if container.alive:
             raise Rejected(Reason.NOT_FOUND, f"network {name} not found")
-        if any(existing.name == name for existing in container.networks):
-            return
         connect = ConnectContainer(container_id=container_id, at=store.clock.now_ns(), attachment=attachment)
         await store.log.execute(connect, cause=cause)
 
