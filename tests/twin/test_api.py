@@ -226,6 +226,21 @@ def test_a_stopped_container_is_connected_twice(machine: ApiMachine, network: st
     machine.connect(network, "xb", {"DriverOpts": {"k": "second"}})
 
 
+def test_a_field_that_is_newer_than_the_client(machine: ApiMachine) -> None:
+    machine.use_version("1.32")
+    machine.create("xa", {"HostConfig": {}})
+    machine.update("xa", {"PidsLimit": 50})
+
+
+def test_the_health_after_a_pause(twins: Twins) -> None:
+    machine = ApiMachine(twins)
+    machine.create("xc", {"Healthcheck": {"Test": ["CMD", "true"], "Interval": 3600 * 10**9}, "HostConfig": {}})
+    machine.start("xc")
+    machine.pause("xc")
+    machine.unpause("xc")
+    assert twins.ishmael.json("/containers/xc/json")["State"]["Health"]["Status"] == "starting"
+
+
 @trial
 @pytest.mark.timeout(0)
 def test_random_histories(twins: Twins) -> None:
