@@ -221,6 +221,7 @@ def test_a_range_lasts_until_the_removal(restartable: Engine) -> None:
     engine.cli("restart", "-t0", "first")
     assert host_user(engine, "first") == 3_000_000_000
     assert engine.out("exec", "first", "sh", "-c", "stat -c %u /note; cat /note").split() == ["0", "mine"]
+    assert engine.out("exec", "-t", "first", "sh", "-c", "stat -c %u:%g $(tty)").strip() == "0:0"
     assert "the ids from 3000000000 leased to container" in engine.replay("log", "--all").stdout
 
 

@@ -44,6 +44,9 @@ if TYPE_CHECKING:
 
 LogDrivers = Mapping[str, LinuxLogDriver]
 
+DEVPTS_ID_MAX = 2**31 - 1
+"""Older kernels, such as Debian 13's 6.12, read the owners in the options of devpts as signed numbers."""
+
 NAMESPACES = {
     "mount": 0x20000,
     "cgroup": 0x02000000,
@@ -246,7 +249,10 @@ def _shifted(entry: MountPlan, user: UserNamespace) -> MountPlan:
     for option in entry["data"].split(","):
         name, _, value = option.partition("=")
         if name in ranges and value.isdecimal():
-            option = f"{name}={_host_id(ranges[name], int(value))}"
+            host_id = _host_id(ranges[name], int(value))
+            if entry["type"] == "devpts" and host_id > DEVPTS_ID_MAX:
+                continue  # A terminal then belongs to the process that opens it.
+            option = f"{name}={host_id}"
         options.append(option)
     return {**entry, "data": ",".join(options)}
 
