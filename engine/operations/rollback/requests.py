@@ -55,7 +55,7 @@ class RollbackOptions(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         to: A deployment's number, a time, a position such as `@412`, or "".
-        revision: That of a dry run which a user has confirmed, or "" to accept any.
+        revision: The revision of a dry run that a user has confirmed, or "" to accept any.
     """
 
     to: str = ""
