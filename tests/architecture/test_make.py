@@ -15,15 +15,19 @@ from tests.architecture.docs.test_docs import ROOT, SOURCE_PATH, pages
 
 
 def make(*arguments: str) -> str:
+    """Run make without the variables of an outer one, whose NAME would start a trial inside that trial."""
     command = ["make", "--no-print-directory", *arguments]
-    return subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=True).stdout
+    environment = {name: value for name, value in os.environ.items() if name not in ("NAME", "MAKEFLAGS")}
+    return subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True, check=True).stdout
 
 
 def test_make_alone_lists_the_targets() -> None:
     assert {"demo", "install", "test", "test-all", "trial"} <= set(re.findall(r"^make (\S+) +\w", make(), re.MULTILINE))
 
 
-def test_make_trial_lists_each_trial_with_its_time() -> None:
+def test_make_trial_lists_each_trial_with_its_time(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("NAME", "outer")
+    monkeypatch.setenv("MAKEFLAGS", "-- NAME=outer")
     assert re.findall(r"^(\S+) +.+\n +Takes ", make("trial"), re.MULTILINE) == list(trials())
 
 
