@@ -123,6 +123,7 @@ def crash(engine: Engine, chance: random.Random) -> None:
             assert engine.process is not None
             engine.process.kill()
             starting.join()
+            engine.process.wait()  # If it had started already, the thread has not waited for its end.
             engine.process = None
     engine.start()
 
