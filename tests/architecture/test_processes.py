@@ -53,6 +53,12 @@ def starts_process(tree: ast.AST) -> Iterator[bool]:
             yield node.attr != "fork" or ast.unparse(node) == "os.fork"
 
 
+def test_only_one_module_keeps_the_interpreter_lock_in_system_calls() -> None:
+    """An import contract keeps that module out of the engine, where one waiting call would stop every thread."""
+    keeping = {name for name, path in modules().items() if re.search(r"(?i)pydll|pythonapi", path.read_text())}
+    assert keeping == {f"{LINUX}.supervisor.clone"}
+
+
 def test_every_process_is_sandboxed_or_has_a_reason() -> None:
     words = STARTING | {name.rpartition(".")[0] for name in AMBIGUOUS}
     sources = {name: path.read_text() for name, path in modules().items()}

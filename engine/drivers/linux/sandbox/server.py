@@ -28,7 +28,7 @@ from typing import NoReturn
 from engine.drivers.linux.sandbox.cgroups import PREFIX, Cgroup, Hierarchies, remove_unused
 from engine.drivers.linux.sandbox.protocol import DESCRIPTORS_MAX, PACKET_BYTES_MAX, Exit, Launch
 from engine.drivers.linux.sandbox.worker import describe, run_task
-from engine.drivers.linux.supervisor import kernel
+from engine.drivers.linux.supervisor import clone, kernel
 from engine.drivers.linux.supervisor.confinement.privileges import clear_bounding_set
 
 _WITH_NETWORK, _WITHOUT_NETWORK = b"1", b"0"
@@ -149,7 +149,7 @@ class _Server:
             server_end, child_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
             on_error.enter_context(server_end)
             always.enter_context(child_end)
-            pid = kernel.clone3(kernel.CLONE_NEWPID, cgroup_fd)
+            pid = clone.clone3(kernel.CLONE_NEWPID, cgroup_fd)
             if pid == 0:
                 _become_worker(child_end, cgroup if cgroup_fd < 0 else None, self._empty_network)
             child = _Child(pid, cgroup, server_end, self._modules)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import os
 
-from . import kernel
+from . import clone, kernel
 
 TYPE_CHECKING = False
 if TYPE_CHECKING:
@@ -19,7 +19,7 @@ def new_user_namespace(uids: Iterable[tuple[int, int, int]], gids: Iterable[tupl
     """
     release_reader, release_writer = os.pipe()
     try:
-        child = kernel.clone3(kernel.CLONE_NEWUSER)
+        child = clone.clone3(kernel.CLONE_NEWUSER)
     except OSError:
         os.close(release_reader)
         os.close(release_writer)

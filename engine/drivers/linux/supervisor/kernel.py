@@ -1,8 +1,7 @@
 """System calls that the standard library does not offer, as functions that raise OSError.
 
-Owns libc through ctypes, and the numbers of system calls and flags. `PyDLL` keeps the interpreter lock during a call.
-This makes clone3 safe in this single-threaded process; with a normal call, releasing and taking the lock would also
-happen in the child.
+Owns libc through ctypes, and the numbers of system calls and flags. The engine uses this module too, so every call
+releases the interpreter lock. The calls that must keep it are in clone.py.
 """
 
 from __future__ import annotations
@@ -32,15 +31,11 @@ MAY_SET_GROUPS = True
 if UNPRIVILEGED:
     with open("/proc/self/setgroups", "rb") as _setting:
         MAY_SET_GROUPS = _setting.read() == b"allow\n"
-CLONE_INTO_CGROUP = 0x200000000
-SIGCHLD = 17
 
 RESOLVE_BENEATH = 0x08
-RESOLVE_CACHED = 0x20
 RESOLVE_IN_ROOT = 0x10
 RESOLVE_NO_MAGICLINKS = 0x02
 RESOLVE_NO_SYMLINKS = 0x04
-RESOLVE_NO_XDEV = 0x01
 AT_FDCWD = -100
 AT_EMPTY_PATH = 0x1000
 AT_RECURSIVE = 0x8000
@@ -97,7 +92,7 @@ NUMBERS = {name: both[MACHINES.index(os.uname().machine)] for name, both in NUMB
 CAPABILITY_HEADER = struct.pack("Ii", 0x20080522, 0)
 """_LINUX_CAPABILITY_VERSION_3, and the calling thread."""
 
-_libc = ctypes.PyDLL(None, use_errno=True)
+_libc = ctypes.CDLL(None, use_errno=True)
 _libc.mount.argtypes = [ctypes.c_char_p] * 3 + [ctypes.c_ulong, ctypes.c_char_p]
 _libc.syscall.restype = ctypes.c_long
 _libc.prctl.argtypes = [ctypes.c_int] + [ctypes.c_ulong] * 4
@@ -180,28 +175,6 @@ def pidfd_open(pid: int) -> int:
     return _call("pidfd_open", pid, 0)
 
 
-def clone3(flags: int, cgroup_fd: int = -1) -> int:
-    """Fork, and return the child's pid, or 0 in the child.
-
-    With `cgroup_fd` the child is created in that v2 cgroup, which avoids the wait for an RCU grace period when writing
-    cgroup.procs. With CLONE_PARENT it is a sibling, with the same exit signal as the caller.
-    """
-    if cgroup_fd >= 0:
-        flags |= CLONE_INTO_CGROUP
-    exit_signal = 0 if flags & CLONE_PARENT else SIGCHLD
-    arguments = struct.pack("11Q", flags, 0, 0, 0, exit_signal, 0, 0, 0, 0, 0, max(cgroup_fd, 0))
-    return _call("clone3", arguments, len(arguments))
-
-
-def clone_sibling(pid_address: int) -> int:
-    """Fork a child of this process's parent.
-
-    The kernel writes its pid to the address before it runs. This is the older system call, whose arguments seccomp
-    profiles can check, so that they may allow it.
-    """
-    return _call("clone", SIBLING_FLAGS, 0, pid_address, 0, 0)
-
-
 def map_shared(fd: int, size: int, *, inherited: bool = True) -> int:
     """Map a file, and return its address. Children see the mapping only if it is `inherited`."""
     address = _call("mmap", 0, size, PROT_READ_WRITE, MAP_SHARED, fd, 0)
@@ -251,7 +224,7 @@ def open_beneath(base_fd: int, path: bytes) -> int:
 def _openat2(directory: int, path: bytes, flags: int, resolve: int) -> int:
     """Call openat2, again after EAGAIN: `..` causes that while anything on the host is renamed or mounted."""
     how = struct.pack("3Q", flags | os.O_CLOEXEC, 0, resolve | RESOLVE_NO_MAGICLINKS)
-    for _ in range(0 if resolve & RESOLVE_CACHED else OPEN_RETRIES):
+    for _ in range(OPEN_RETRIES):
         try:
             return _call("openat2", directory, path, how, len(how))
         except BlockingIOError:

@@ -27,7 +27,7 @@ import signal
 import socket
 import sys
 
-from .. import kernel, remedies
+from .. import clone, kernel, remedies
 from ..protocol import wire
 from . import pre_exec, rootfs
 from .report import ChildFds, Reporter
@@ -339,7 +339,7 @@ def _enter(plan: ExecPlan, target: int, settings: Settings) -> None:
 
 def _fork_inside(report: Reporter) -> None:
     """Continue as a new process inside the pid namespace, as a child of the supervisor. This process exits."""
-    if kernel.clone_sibling(report.pid_address):
+    if clone.clone_sibling(report.pid_address):
         report.sock.close()  # the supervisor waits for the hang-up, which comes when the new process execs
         os._exit(0)
     kernel.prctl(kernel.PR_SET_PDEATHSIG, signal.SIGKILL)

@@ -12,7 +12,7 @@ import os
 import resource
 import socket
 
-from .. import kernel
+from .. import clone, kernel
 from ..init import pre_exec, rootfs
 from ..init.child import Settings, Stdio, install_stdio
 
@@ -150,7 +150,7 @@ def fork_runtime(
     netns_fd: int,
 ) -> int:
     """Fork and execute the runtime, and return its pid. Only a start has a `plan`, whose overlay is mounted."""
-    pid = kernel.clone3(kernel.CLONE_NEWNS)
+    pid = clone.clone3(kernel.CLONE_NEWNS)
     if pid == 0:
         _child(command, stdio, settings, bundle, plan, netns_fd)
     return pid

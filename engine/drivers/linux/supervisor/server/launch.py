@@ -8,7 +8,7 @@ import resource
 import signal
 import socket
 
-from .. import kernel, remedies
+from .. import clone, kernel, remedies
 from ..init import child, fresh
 from ..init.child import Settings, Stdio
 from ..init.report import ChildFds, Report
@@ -188,7 +188,7 @@ def _clone(flags: int, cgroup: str, pid_namespace: int = -1, *, user_namespace: 
         if pid_namespace >= 0:
             kernel.setns(pid_namespace, kernel.CLONE_NEWPID)
         try:
-            return kernel.clone3(flags, cgroup_fd)
+            return clone.clone3(flags, cgroup_fd)
         except OSError as error:
             if not flags:
                 raise
@@ -210,11 +210,11 @@ def _clone_in_user_namespace(flags: int, cgroup_fd: int, user_namespace: int) ->
     a child of the supervisor.
     """
     readable, writable = os.pipe2(os.O_CLOEXEC)
-    helper = kernel.clone3(0)
+    helper = clone.clone3(0)
     if helper == 0:
         try:
             kernel.setns(user_namespace, kernel.CLONE_NEWUSER)
-            pid = kernel.clone3(flags | kernel.CLONE_PARENT, cgroup_fd)
+            pid = clone.clone3(flags | kernel.CLONE_PARENT, cgroup_fd)
         except BaseException as error:
             os.write(writable, b"-%d" % (getattr(error, "errno", 0) or errno.EINVAL))
             os._exit(1)

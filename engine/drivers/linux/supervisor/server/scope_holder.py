@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 import sys
 
-from .. import cgroups, kernel
+from .. import cgroups, clone, kernel
 from ..init import pre_exec
 
 TYPE_CHECKING = False
@@ -35,7 +35,7 @@ def _start_sleep(directory: str, settings: Settings) -> None:
     """Run sleep(1) in a cgroup. A plain fork of the interpreter would use megabytes."""
     cgroup_fd = os.open(directory, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        if kernel.clone3(0, cgroup_fd) == 0:
+        if clone.clone3(0, cgroup_fd) == 0:
             try:
                 pre_exec.restore_signals(settings.ignored_signals)
                 kernel.close_all_but(set())
