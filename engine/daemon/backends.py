@@ -70,7 +70,7 @@ def create_backends(
         checkpoints=CheckpointOperations(store, settings, containers.checkpoints, retention),
         connections=ContainerConnections(store, networks, swarm),
         console=ContainerConsole(store, consoles, drivers.meter, drivers.process_table),
-        execs=ExecOperations(store, consoles, parts.network.legacy_links, drivers.identities),
+        execs=ExecOperations(store, consoles, parts.network.legacy_links, parts.specs),
         files=ContainerFiles(store, trees, drivers.files, drivers.rootfs, sizes),
         logs=ContainerLogs(store, drivers.logs, drivers.folders, containers.log_plugins, parts.removal_delay),
         stats=stats,

@@ -58,7 +58,7 @@ class ContainerParts:
         self.network = ContainerNetwork(store, settings, sandbox_drivers(drivers), plugin_networks)
         self.devices = ContainerDevices(drivers.devices, config.cdi_spec_dirs)
         self.specs = ProcessSpecs(
-            store, host, self.network.legacy_links, self.devices, drivers.identities, drivers.host_paths
+            store, host, self.network.legacy_links, self.devices, drivers.identities, drivers.host_paths, drivers.rootfs
         )
         self.removal_delay = RemovalDelay(store)
 

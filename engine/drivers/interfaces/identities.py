@@ -14,17 +14,26 @@ from engine.formats.oci.spec import Identity
 class Identities(Protocol):
     """Users and groups, from the container's own files."""
 
-    async def resolve(self, user: str, groups: Sequence[str], rootfs: RootFilesystem, *, pid: int = 0) -> Identity:
+    async def resolve(self, user: str, groups: Sequence[str], rootfs: RootFilesystem) -> Identity:
         """Look up a user and its groups.
 
         Args:
             user: Docker's `user[:group]`, by name or number.
             groups: Additional groups.
             rootfs: The root file system with the passwd and group files.
-            pid: A running container's process, whose root is used instead; or 0.
 
         Raises:
             DriverError: INVALID, such as `unable to find user x: no matching entries in passwd file`.
+        """
+        ...
+
+    async def resolve_running(
+        self, user: str, groups: Sequence[str], rootfs: RootFilesystem, container_id: str, pid: int
+    ) -> Identity:
+        """Like `resolve`, with the files that `pid`, the first process of a running container, sees.
+
+        Raises:
+            DriverError: Also if the container's file system does not answer in time.
         """
         ...
 

@@ -12,6 +12,7 @@ from typing import Any, Protocol
 import msgspec
 
 from engine.aggregates.values.container.checkpoint import Checkpoint
+from engine.aggregates.values.container.id_map import IdRange
 from engine.aggregates.values.container.usage import Usage
 from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.values.logging.subject import LogSubject
@@ -111,6 +112,8 @@ class ExecLaunch(msgspec.Struct, frozen=True, kw_only=True):
     stdio: Stdio
     container_pid: int = 0
     """The pid through which the user of `process` was looked up; 0 if none. The exec fails if that run has ended."""
+    is_probe: bool = False
+    """A health probe. It is refused while several killed execs of its container have not ended."""
 
 
 class Exit(msgspec.Struct, frozen=True, kw_only=True):
@@ -202,7 +205,11 @@ class Runtime(Protocol):
         ...
 
     async def execute(self, launch: ExecLaunch) -> int:
-        """Start an additional process in a running container and return its pid. Errors as `start`."""
+        """Start an additional process in a running container and return its pid.
+
+        Raises:
+            DriverError: As `start`, or the container's file system has not answered in time.
+        """
         ...
 
     async def signal(self, container_id: str, signal_number: int, *, exec_id: str = "") -> None:
@@ -211,6 +218,13 @@ class Runtime(Protocol):
 
     async def clear(self, container_id: str) -> None:
         """Remove the cgroups that an ended container has created. This can be slow, and must precede a start."""
+        ...
+
+    async def abort_fuse_connections(self, uids: IdRange) -> None:
+        """Make all calls fail that wait for a FUSE file system of these host users, even one that is detached.
+
+        `uids` must belong to one container alone, which has been killed or has ended.
+        """
         ...
 
     async def kill_exec(self, container_id: str, exec_id: str, pid: int) -> None:

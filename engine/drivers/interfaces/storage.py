@@ -164,6 +164,10 @@ class RootfsReader(Protocol):
         """Return the directories of layers, topmost first, for a chain that is lowest first. Does no I/O."""
         ...
 
+    def locate(self, container_id: ContainerID, chain: Sequence[ChainID]) -> RootFilesystem:
+        """Return the directories of a container's root, which need not exist. Does no I/O."""
+        ...
+
     def describe(self, container_id: ContainerID, chain: Sequence[ChainID]) -> Mapping[str, str]:
         """Return the directories of the layers as `GraphDriver.Data`. Reads nothing from disk."""
         ...

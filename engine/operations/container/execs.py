@@ -20,13 +20,12 @@ from engine.aggregates.decider import Cause
 from engine.aggregates.values.container import console
 from engine.aggregates.values.ids import ExecID
 from engine.aggregates.values.labels import ON_EXEC_DISCONNECT_LABEL
-from engine.drivers.interfaces.identities import Identities
-from engine.drivers.interfaces.runtime import RootFilesystem
 from engine.eventlog.store import StateStore
 from engine.lib.errors import Reason, Rejected
 from engine.operations.container.notes import note
 from engine.planning.container.detach_keys import parse_detach_keys
 from engine.reactors.container.networking.legacy_links import LegacyLinks
+from engine.reactors.container.oci_process import ProcessSpecs
 from engine.reactors.container.output.console import Consoles
 
 RESIZE_WAIT_S = 10.0
@@ -50,11 +49,11 @@ class ExecOperations:
     """Creates, starts and inspects execs. Methods raise Rejected and DriverError."""
 
     def __init__(
-        self, store: StateStore, consoles: Consoles, legacy_links: LegacyLinks, identities: Identities
+        self, store: StateStore, consoles: Consoles, legacy_links: LegacyLinks, processes: ProcessSpecs
     ) -> None:
         self._store = store
         self._consoles = consoles
-        self._identities = identities
+        self._processes = processes
         self._legacy_links = legacy_links
         self._accepted: set[ExecID] = set()
         """Execs with a request to start them in progress. Its client may have the 101 before the log has the start."""
@@ -84,8 +83,7 @@ class ExecOperations:
         parse_detach_keys(spec.detach_keys, "escape")
         self._legacy_links.check(state, state.endpoints)
         if spec.user:
-            no_rootfs = RootFilesystem(lowers=(), upper="", work="")
-            await self._identities.resolve(spec.user, (), no_rootfs, pid=state.pid)
+            await self._processes.identity_of_exec(state, spec)
         console.check_size((spec.height, spec.width))
         user = spec.user or state.config.user
         working_dir = spec.working_dir or state.config.working_dir

@@ -13,8 +13,10 @@ from engine.drivers.interfaces.identities import HostDevices
 from engine.formats.oci import cdi
 from engine.formats.oci.resources import DeviceNode, limited_devices
 
-HARMLESS_DEVICES = ("/dev/fuse", "/dev/net/tun")
-"""Distributions open these to all users."""
+SANDBOX_DEVICES = ("/dev/net/tun",)
+"""The devices of the host that every sandbox gets."""
+PUBLIC_DEVICES = ("/dev/fuse", "/dev/net/tun")
+"""Distributions open these to all users. A sandbox that has one may open it, whatever its mode is on this host."""
 
 
 class ContainerDevices:
@@ -64,10 +66,16 @@ class ContainerDevices:
         """Return the requested devices; privileged containers also get all devices of the host, or the harmless."""
         devices: list[DeviceNode] = list(await self._devices.all()) if state.host.privileged else []
         if is_privileged_inside(state.host):
-            devices = [msgspec.structs.replace(node, mode=0o666) for node in devices if node.path in HARMLESS_DEVICES]
+            devices = [_opened_to_all(node) for node in devices if node.path in SANDBOX_DEVICES]
         host_paths = {node.path for node in devices}
         for device in state.host.devices or ():
             access = "rwm" if is_privileged_on_host(state.host) else device.cgroup_permissions
             nodes = await self._devices.find(device.path_on_host, device.path_in_container, access)
+            if is_privileged_inside(state.host) and device.path_on_host in PUBLIC_DEVICES:
+                nodes = tuple(map(_opened_to_all, nodes))
             devices += [node for node in nodes if node.path not in host_paths]
         return tuple(devices)
+
+
+def _opened_to_all(node: DeviceNode) -> DeviceNode:
+    return msgspec.structs.replace(node, mode=0o666)

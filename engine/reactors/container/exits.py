@@ -24,6 +24,7 @@ from engine.drivers.interfaces.runtime import Exit, Meter, OutOfMemory, Runtime,
 from engine.eventlog.store import StateStore
 from engine.lib.concurrency.keyed_tasks import KeyedTasks
 from engine.planning import transactions
+from engine.reactors.container import ids
 from engine.reactors.container.exec import exec_exited
 from engine.reactors.container.exit_messages import Message, exit_message, out_of_memory_message
 from engine.reactors.container.networking.port_mover import may_publish
@@ -111,6 +112,7 @@ class ExitRecorder:
             # The supervisor died, and the exit status is lost. Its processes may continue without a parent.
             await self._runtime.forget(container_id, exited.run)
         if self._is_current_run(exited):
+            await ids.abort_own_fuse_connections(self._store, self._runtime, self._store.container(container_id))
             await self._runtime.clear(container_id)
             await self._leave_networks(self._store.container(container_id))
         if self._is_current_run(exited):

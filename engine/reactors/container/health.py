@@ -343,7 +343,12 @@ class HealthReactor:
         """Run the probe to its end, and write its output to `output`. Call `started` when its process runs."""
         process = await self._processes.of_exec(state, ExecSpec(), probe_command(state), ())
         launch = ExecLaunch(
-            exec_id=exec_id, container_id=state.container_id, container_pid=state.pid, process=process, stdio=Stdio()
+            exec_id=exec_id,
+            container_id=state.container_id,
+            container_pid=state.pid,
+            process=process,
+            stdio=Stdio(),
+            is_probe=True,
         )
 
         async def run() -> int:

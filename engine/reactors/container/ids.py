@@ -13,10 +13,11 @@ from engine.aggregates.container.commands import CreateContainer
 from engine.aggregates.container.id_rules import check_ids, check_volume
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.system.id_ranges import STREAM_KEY, LeaseIdRange
-from engine.aggregates.values.container.id_map import IdMap, IdPool, pool_of
+from engine.aggregates.values.container.id_map import IdMap, IdPool, own_range, pool_of
 from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.container.security import has_own_range
 from engine.aggregates.values.volume.drivers import VolumeDriver
+from engine.drivers.interfaces.runtime import Runtime
 from engine.drivers.interfaces.volume import HostPaths
 from engine.eventlog.store import StateStore
 from engine.formats.oci import id_mappings
@@ -86,6 +87,14 @@ async def add_to_spec(
     for point in state.mounts:
         if point.idmap:
             id_mappings.map_owner(spec, point, await paths.owner(point.source), id_map)
+
+
+async def abort_own_fuse_connections(store: StateStore, runtime: Runtime, state: ContainerState) -> None:
+    """Free the processes that wait for a FUSE mount of a killed or ended container with a range of its own."""
+    if not has_own_range(state.host):
+        return
+    if (first_id := store.log.state(ID_RANGES, STREAM_KEY).held.get(state.container_id)) is not None:
+        await runtime.abort_fuse_connections(own_range(first_id).uids[0])
 
 
 def is_managed(point: MountPoint) -> bool:

@@ -25,6 +25,7 @@ from engine.aggregates.values.container.selinux import SecurityLabels
 from engine.aggregates.values.ids import ContainerID
 from engine.drivers.interfaces.identities import Identities
 from engine.drivers.interfaces.runtime import RootFilesystem
+from engine.drivers.interfaces.storage import RootfsReader
 from engine.drivers.interfaces.volume import HostPaths
 from engine.eventlog.store import StateStore
 from engine.formats.oci import cdi
@@ -86,6 +87,7 @@ class ProcessSpecs:
         devices: ContainerDevices,
         identities: Identities,
         paths: HostPaths,
+        rootfs: RootfsReader,
     ) -> None:
         self._store = store
         self._host = host
@@ -93,6 +95,7 @@ class ProcessSpecs:
         self._devices = devices
         self._identities = identities
         self._paths = paths
+        self._rootfs = rootfs
         self._traits = host.traits
 
     async def of_process(self, process: ProcessInput) -> dict[str, Any]:
@@ -242,14 +245,17 @@ class ProcessSpecs:
             host = owner.host
         return {Kind.NETWORK: host.network_mode, Kind.PID: host.pid_mode, Kind.IPC: host.ipc_mode}[kind] == "host"
 
+    async def identity_of_exec(self, state: ContainerState, spec: ExecSpec) -> oci.Identity:
+        """Look up the user of an exec in a running container. Raises DriverError."""
+        user, groups = spec.user or state.config.user, tuple(state.host.group_add or ())
+        rootfs = self._rootfs.locate(state.container_id, state.layers)
+        return await self._identities.resolve_running(user, groups, rootfs, state.container_id, state.pid)
+
     async def of_exec(
         self, state: ContainerState, spec: ExecSpec, cmd: tuple[str, ...], env: tuple[str, ...]
     ) -> dict[str, Any]:
         """Return the `process` object of an exec: the container's settings, overridden by those of the exec."""
-        rootfs = RootFilesystem(lowers=(), upper="", work="")
-        identity = await self._identities.resolve(
-            spec.user or state.config.user, tuple(state.host.group_add or ()), rootfs, pid=state.pid
-        )
+        identity = await self.identity_of_exec(state, spec)
         names = oci.capability_set(state.host, privileged=True if spec.privileged else None)
         process: dict[str, Any] = {
             "args": list(cmd),

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import math
 
 import trio
 
@@ -17,6 +16,7 @@ from engine.aggregates.values.container.signals import SIGKILL
 from engine.aggregates.values.ids import ContainerID
 from engine.drivers.interfaces.runtime import Meter, Runtime
 from engine.eventlog.store import StateStore
+from engine.reactors.container import ids
 from engine.reactors.container import plan as effects
 from engine.reactors.container.networking.port_holder import PortHolder
 from engine.reactors.container.pause import PauseHandler
@@ -71,14 +71,24 @@ class StopHandler:
     async def _kill_until_ended(self, container_id: ContainerID, run: int, signal: int) -> None:
         """Send the signal, and wait for the exit. Only SIGKILL is repeated: a process may survive any other."""
         await self._signal_end(container_id, run, signal)
+        if signal != SIGKILL:
+            await self._wait_for_exit(container_id, run)
+            return
+        await self._unblock(container_id, run)
         while True:
-            if signal == SIGKILL and self._store.container(container_id).status in (Status.PAUSED, Status.REMOVING):
-                await self._pause_handler.thaw_killed(container_id, run)
-            with trio.move_on_after(KILL_AGAIN_S if signal == SIGKILL else math.inf):
+            with trio.move_on_after(KILL_AGAIN_S):
                 await self._wait_for_exit(container_id, run)
                 return
-            await self._report_survivors(container_id, run)
             await self._runtime.signal(container_id, signal)
+            await self._unblock(container_id, run)
+            await self._report_survivors(container_id, run)
+
+    async def _unblock(self, container_id: ContainerID, run: int) -> None:
+        """End the waits that SIGKILL does not end: in the freezer, and for the container's own FUSE mounts."""
+        if self._store.container(container_id).status in (Status.PAUSED, Status.REMOVING):
+            await self._pause_handler.thaw_killed(container_id, run)
+        if (state := self._store.container(container_id)).run == run:
+            await ids.abort_own_fuse_connections(self._store, self._runtime, state)
 
     async def _signal_end(self, container_id: ContainerID, run: int, signal: int) -> None:
         """Send a signal that should end this run, with its ports held."""

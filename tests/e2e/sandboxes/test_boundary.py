@@ -95,10 +95,10 @@ def test_it_has_only_harmless_devices(engine: Engine) -> None:
         mkdir /host; mount -t devtmpfs none /host && echo devtmpfs
         for file in /sys/fs/cgroup/devices/devices.allow; do echo a > $file && echo allowed; done
         for node in /disk /kmsg; do (: < $node) && echo $node; done
-        for node in /dev/fuse /dev/net/tun; do [ ! -e $node ] || (: <> $node) || echo closed; done
+        for node in /dev/net/tun; do [ ! -e $node ] || (: <> $node) || echo closed; done
     """
     usual = {f"/dev/{name}" for name in ("null", "zero", "full", "random", "urandom", "tty", "pts/ptmx")}
-    harmless = set(filter(os.path.exists, ("/dev/fuse", "/dev/net/tun")))
+    harmless = set(filter(os.path.exists, ("/dev/net/tun",)))
     assert set(engine.out("run", "--rm", *SANDBOX, "nodes", "sh", "-c", script).split()) == usual | harmless
     engine.cli("rmi", "nodes")
 

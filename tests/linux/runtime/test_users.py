@@ -2,32 +2,27 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import tracemalloc
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 import trio
 from msgspec.structs import replace
 
-from engine.drivers.interfaces.runtime import RootFilesystem
+from engine.drivers.interfaces.runtime import Launch, RootFilesystem
 from engine.drivers.linux.runtime.users import MIN_FILE_AGE_NS, LinuxIdentities
 from engine.drivers.linux.sandbox.launcher import Launcher
+from engine.formats.oci.spec import Identity
 from engine.lib.errors import DriverError
 from tests.support.containers import RuntimeFixture
 from tests.support.processes import children
 
 pytestmark = pytest.mark.root
-NOWHERE = RootFilesystem(lowers=(), upper="", work="")
 
 
-@contextlib.contextmanager
-def exhausted(limiter: trio.CapacityLimiter) -> Iterator[None]:
-    limiter.acquire_on_behalf_of_nowait("the test")
-    yield
-    limiter.release_on_behalf_of("the test")
+async def look_up(identities: LinuxIdentities, user: str, launch: Launch, pid: int) -> Identity:
+    return await identities.resolve_running(user, (), launch.rootfs, launch.container_id, pid)
 
 
 def write_passwd(pid: int, uid: int) -> None:
@@ -39,28 +34,27 @@ def write_passwd(pid: int, uid: int) -> None:
 @pytest.mark.slow
 async def test_a_user_is_read_again_only_when_the_files_have_changed(port: RuntimeFixture) -> None:
     """EXE-03: a change is noticed immediately."""
-    limiter = trio.CapacityLimiter(1)
-    identities = LinuxIdentities(Launcher(), limiter)
-    pid = await port.runtime.start(port.launch("sleep", "60"))
+    launcher = Launcher()
+    identities = LinuxIdentities(launcher, trio.CapacityLimiter(1))
+    launch = port.launch("sleep", "60")
+    pid = await port.runtime.start(launch)
     write_passwd(pid, 11)
-    assert (await identities.resolve("ahab", (), NOWHERE, pid=pid)).uid == 11
+    assert (await look_up(identities, "ahab", launch, pid)).uid == 11
     write_passwd(pid, 22)  # with the same size, and perhaps within the same clock tick
-    assert (await identities.resolve("ahab", (), NOWHERE, pid=pid)).uid == 22
+    assert (await look_up(identities, "ahab", launch, pid)).uid == 22
     await trio.sleep(1.1 * MIN_FILE_AGE_NS / 1e9)
-    assert (await identities.resolve("ahab", (), NOWHERE, pid=pid)).uid == 22
-    with exhausted(limiter):  # no worker can start now
-        assert (await identities.resolve("ahab", (), NOWHERE, pid=pid)).home == "/home/22"
-        write_passwd(pid, 33)
-        with trio.move_on_after(0.1) as waiting:
-            await identities.resolve("ahab", (), NOWHERE, pid=pid)
-        assert waiting.cancelled_caught
-    assert (await identities.resolve("ahab", (), NOWHERE, pid=pid)).uid == 33
+    assert (await look_up(identities, "ahab", launch, pid)).uid == 22
+    await launcher.retire(idle_s=0)
+    before = children()
+    assert (await look_up(identities, "ahab", launch, pid)).home == "/home/22"
+    assert not children() - before, "no worker was needed"
+    write_passwd(pid, 33)
+    assert (await look_up(identities, "ahab", launch, pid)).uid == 33
 
 
 async def test_files_that_are_mounted_are_read_each_time(port: RuntimeFixture, tmp_path: Path) -> None:
     """Their file system may be a server that does not respond."""
-    limiter = trio.CapacityLimiter(1)
-    identities = LinuxIdentities(Launcher(), limiter)
+    identities = LinuxIdentities(Launcher(), trio.CapacityLimiter(1))
     passwd = tmp_path / "passwd"
     passwd.write_text("ahab:x:11:7::/:/bin/sh\n")
     launch = port.launch("sleep", "60")
@@ -68,40 +62,41 @@ async def test_files_that_are_mounted_are_read_each_time(port: RuntimeFixture, t
     launch = replace(launch, spec={**launch.spec, "mounts": [*launch.spec["mounts"], mount]})
     pid = await port.runtime.start(launch)
     await trio.sleep(1.1 * MIN_FILE_AGE_NS / 1e9)
-    assert (await identities.resolve("ahab", (), NOWHERE, pid=pid)).uid == 11
+    assert (await look_up(identities, "ahab", launch, pid)).uid == 11
     passwd.write_text("ahab:x:12:7::/:/bin/sh\n")
-    with exhausted(limiter):  # which other containers need
-        assert (await identities.resolve("ahab", (), NOWHERE, pid=pid)).uid == 12
+    assert (await look_up(identities, "ahab", launch, pid)).uid == 12
 
 
 @pytest.mark.parametrize("kind", ["directory", "fifo", "device"])
 async def test_what_is_no_file_of_users_is_not_opened(port: RuntimeFixture, kind: str) -> None:
     """The container can create any kind of file there, and health checks read it repeatedly: no descriptor may leak."""
     identities = LinuxIdentities(Launcher(), trio.CapacityLimiter(1))
-    pid = await port.runtime.start(port.launch("sleep", "60"))
+    launch = port.launch("sleep", "60")
+    pid = await port.runtime.start(launch)
     path = f"/proc/{pid}/root/etc/passwd"
     Path(path).unlink(missing_ok=True)
     if kind == "directory":
         os.mkdir(path)
     else:
         os.mknod(path, 0o010644 if kind == "fifo" else 0o020644, os.makedev(1, 8))
-    await identities.resolve("0", (), NOWHERE, pid=pid)
+    await look_up(identities, "0", launch, pid)
     before = len(os.listdir("/proc/self/fd"))
     for _ in range(5):
-        identity = await identities.resolve("0", (), NOWHERE, pid=pid)
+        identity = await look_up(identities, "0", launch, pid)
         assert (identity.uid, identity.gid, identity.home) == (0, 0, "/")
     assert len(os.listdir("/proc/self/fd")) <= before
 
 
 async def test_a_number_that_no_id_can_be_hurts_only_who_asks_for_it(port: RuntimeFixture) -> None:
     identities = LinuxIdentities(Launcher(), trio.CapacityLimiter(1))
-    pid = await port.runtime.start(port.launch("sleep", "60"))
+    launch = port.launch("sleep", "60")
+    pid = await port.runtime.start(launch)
     lines = (f"long:x:{'9' * 23}:7::/:/bin/sh", f"longer:x:{'9' * 5000}:7::/:/bin/sh", "ahab:x:11:7::/:/bin/sh")
     Path(f"/proc/{pid}/root/etc/passwd").write_text("\n".join(lines))
     for name in ("long", "longer"):
         with pytest.raises(DriverError, match="must be in range 0-2147483647"):
-            await identities.resolve(name, (), NOWHERE, pid=pid)
-    assert (await identities.resolve("ahab", (), NOWHERE, pid=pid)).uid == 11
+            await look_up(identities, name, launch, pid)
+    assert (await look_up(identities, "ahab", launch, pid)).uid == 11
 
 
 async def test_a_container_that_has_written_its_users_does_not_get_those_of_its_image(tmp_path: Path) -> None:

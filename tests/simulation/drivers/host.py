@@ -82,9 +82,14 @@ class SimulatedFileWatcher:
 
 
 class SimulatedIdentities:
-    async def resolve(self, user: str, groups: Sequence[str], rootfs: RootFilesystem, *, pid: int = 0) -> Identity:
+    async def resolve(self, user: str, groups: Sequence[str], rootfs: RootFilesystem) -> Identity:
         await trio.lowlevel.checkpoint()
         return Identity()
+
+    async def resolve_running(
+        self, user: str, groups: Sequence[str], rootfs: RootFilesystem, container_id: str, pid: int
+    ) -> Identity:
+        return await self.resolve(user, groups, rootfs)
 
 
 class NoDevices:

@@ -13,6 +13,7 @@ from typing import Any, TypeVar
 
 import trio
 
+from engine.aggregates.values.container.id_map import IdRange
 from engine.aggregates.values.container.usage import Usage
 from engine.drivers.interfaces.runtime import (
     ExecLaunch,
@@ -173,6 +174,9 @@ class SimulatedRuntime:
 
     async def clear(self, container_id: str) -> None:
         """Simulated containers create no cgroups."""
+
+    async def abort_fuse_connections(self, uids: IdRange) -> None:
+        """Simulated containers mount nothing."""
 
     async def kill_exec(self, container_id: str, exec_id: str, pid: int) -> None:
         await self.signal(container_id, 9, exec_id=exec_id)

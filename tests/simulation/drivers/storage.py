@@ -85,6 +85,9 @@ class SimulatedRootFilesystems(Part):
         self, container_id: ContainerID, chain: Sequence[ChainID], *, volatile: bool, limit_bytes: int = 0
     ) -> RootFilesystem:
         await self.perform("prepare rootfs", lambda: self.machine.rootfs.add(container_id), writes=True)
+        return self.locate(container_id, chain)
+
+    def locate(self, container_id: ContainerID, chain: Sequence[ChainID]) -> RootFilesystem:
         return RootFilesystem(lowers=(), upper=f"/rootfs/{container_id}/upper", work=f"/rootfs/{container_id}/work")
 
     async def discard_rootfs(self, container_id: ContainerID) -> None:

@@ -12,7 +12,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-from collections.abc import Callable, Collection, Hashable
+from collections.abc import Callable, Collection, Hashable, Iterator
 from functools import partial
 from typing import NamedTuple, TypeVar
 from weakref import WeakValueDictionary
@@ -60,6 +60,27 @@ async def run_apart(subject: str, work: Callable[[], T], timeout_s: float) -> T:
     with trio.move_on_after(timeout_s):
         return await _in_thread(_Subject(subject), work)
     raise _no_answer(subject)
+
+
+@contextlib.contextmanager
+def container_deadline(operation: str) -> Iterator[None]:
+    """Limit the wait for another process that uses the files of a running container.
+
+    A container can mount a file system that never answers, so no thread of the engine may use those files: the engine
+    could not even be killed then.
+
+    Raises:
+        DriverError: The block has not ended within TIMEOUT_S.
+    """
+    with trio.move_on_after(TIMEOUT_S) as deadline:
+        yield
+    if deadline.cancelled_caught:
+        raise container_does_not_answer(operation)
+
+
+def container_does_not_answer(operation: str) -> DriverError:
+    """Return the error for a container with a file system that does not answer."""
+    return DriverError(operation, "a file system of the container does not answer", errno=errno.ETIMEDOUT)
 
 
 async def unresponsive_mounts(paths: Collection[str], timeout_s: float) -> list[str]:

@@ -24,6 +24,7 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
+from engine.aggregates.values.container.id_map import IdRange
 from engine.aggregates.values.container.security import APPARMOR_DEFAULT
 from engine.aggregates.values.container.usage import Usage
 from engine.aggregates.values.ids import ContainerID
@@ -39,10 +40,11 @@ from engine.drivers.interfaces.runtime import (
 )
 from engine.drivers.linux.host.apparmor import AppArmor
 from engine.drivers.linux.host.cgroups import HostFacts, discover
+from engine.drivers.linux.host.user_paths import container_deadline
 from engine.drivers.linux.logging.connect import LogServerError, connect_to_log
 from engine.drivers.linux.logging.log_driver import LinuxLogDriver
 from engine.drivers.linux.logging.table import LOG_DRIVERS
-from engine.drivers.linux.runtime import cgroup_plan, descendants, gate, plan, scope_plan, systemd
+from engine.drivers.linux.runtime import cgroup_plan, descendants, fuse, gate, plan, scope_plan, systemd
 from engine.drivers.linux.runtime.connection import Connection, SupervisorError
 from engine.drivers.linux.runtime.container_groups import ContainerGroups
 from engine.drivers.linux.runtime.start_errors import (
@@ -370,9 +372,14 @@ class LinuxRuntime:
         plan.check_user(launch.process, self.facts)
         prepared = plan.exec_plan(launch)
         try:
-            pid = await self._connection.request(messages.EXECUTE, prepared)
+            with container_deadline("execute"):
+                pid = await self._connection.request(messages.EXECUTE, prepared)
         except SupervisorError as failure:
             raise start_error("execute", EXEC_PREFIX, failure) from failure
+        except DriverError as error:
+            if error.errno == errno.ETIMEDOUT:  # Otherwise the program could still run after this error.
+                await self.signal(launch.container_id, SIGKILL, exec_id=launch.exec_id)
+            raise
         runs = [run for container_id, run, exec_id in self._running if container_id == launch.container_id]
         key = (launch.container_id, max(runs, default=0), launch.exec_id)
         if key not in self._exits:
@@ -399,6 +406,9 @@ class LinuxRuntime:
 
     async def clear(self, container_id: str) -> None:
         await self._groups.clear_delegated(container_id)
+
+    async def abort_fuse_connections(self, uids: IdRange) -> None:
+        await trio.to_thread.run_sync(fuse.abort_connections, uids)
 
     async def kill_exec(self, container_id: str, exec_id: str, pid: int) -> None:
         # The supervisor knows whether the pid is still the exec's, and a stopped process keeps it.

@@ -211,6 +211,7 @@ def exec_plan(launch: ExecLaunch) -> ExecPlan:
         "exec_id": launch.exec_id,
         "run": 0,
         "container_pid": launch.container_pid,
+        "is_probe": launch.is_probe,
         "document": msgspec.json.encode({**launch.process, "terminal": launch.stdio.tty}),
         "keyring": keyring(launch.container_id),
         "oom_score_adj": launch.process.get("oomScoreAdj"),

@@ -1,7 +1,8 @@
 """Implements `Identities`: looks users up in a worker (storage/tasks/users.py), and caches the results.
 
 The engine never reads a container's passwd or group file. It only compares their inodes and times with those of the
-cached results, so that most starts and execs need no worker.
+cached results, so that most starts and execs need no worker. It finds them in the layers in the data root, and never
+below /proc/PID/root, where the container decides what is mounted.
 """
 
 from __future__ import annotations
@@ -11,20 +12,18 @@ import os
 import stat
 import time
 from collections.abc import Iterator, Sequence
-from functools import partial
 from typing import NamedTuple
 from weakref import WeakValueDictionary
 
 import trio
 
 from engine.drivers.interfaces.runtime import RootFilesystem
-from engine.drivers.linux.host import user_paths
+from engine.drivers.linux.host.user_paths import container_deadline
 from engine.drivers.linux.sandbox.launcher import Call, Launcher, Task
 from engine.drivers.linux.sandbox.trees import OpenFile, Overlay
 from engine.drivers.linux.storage.tasks.fields import RunningUserFields, User, UserFields
 from engine.drivers.linux.storage.tree.overlay_view import is_opaque, is_whiteout
 from engine.drivers.linux.storage.workers import ENTER_CONTAINER, READ_TREES
-from engine.drivers.linux.supervisor import kernel
 from engine.formats.oci.spec import Identity
 from engine.lib.concurrency.caches import Cache
 from engine.lib.errors import DriverError
@@ -35,8 +34,10 @@ LOOK_UP_IN_RUNNING = Task(_FUNCTION, RunningUserFields[OpenFile], User, READ_TRE
 CACHED_BYTES_MAX = 1 << 20
 MIN_FILE_AGE_NS = 1_000_000_000
 """After this time, another change of a file would have a different time."""
-TIMEOUT_S = 60.0
-"""A container can put its files on a file system that never answers."""
+WORKERS_PER_CONTAINER = 2
+_MOUNT_TABLE_BYTES_MAX = 256 << 10
+_COVERING_MOUNTS = (b"/", b"/etc", b"/etc/passwd", b"/etc/group")
+_OPERATION = "resolve user"
 _FILES = ("passwd", "group")
 _DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
 
@@ -66,7 +67,7 @@ class _Key(NamedTuple):
     query: _Query
     layers: tuple[str, ...] | None = None
     image_files: Stamps | None = None
-    container_files: tuple[int, Stamps | None] | None = None
+    container_files: tuple[str, Stamps | None] | None = None
 
 
 class LinuxIdentities:
@@ -77,45 +78,44 @@ class LinuxIdentities:
 
     Args:
         launcher: Starts the workers.
-        limiter: Limits the threads that wait for the disk, and the workers.
+        limiter: Limits the threads that wait for the disk, and the workers that read layers.
     """
 
     def __init__(self, launcher: Launcher, limiter: trio.CapacityLimiter) -> None:
         self._launcher = launcher
         self._limiter = limiter
         self._cache = Cache[_Key, Identity](CACHED_BYTES_MAX)
-        self._own_limiters = WeakValueDictionary[int, trio.CapacityLimiter]()
+        self._own_limiters = WeakValueDictionary[str, trio.CapacityLimiter]()
 
-    async def resolve(self, user: str, groups: Sequence[str], rootfs: RootFilesystem, *, pid: int = 0) -> Identity:
+    async def resolve(self, user: str, groups: Sequence[str], rootfs: RootFilesystem) -> Identity:
+        with _as_driver_error():
+            return await self._in_layers((user, tuple(groups)), rootfs)
+
+    async def resolve_running(
+        self, user: str, groups: Sequence[str], rootfs: RootFilesystem, container_id: str, pid: int
+    ) -> Identity:
         query = (user, tuple(groups))
-        try:
-            with trio.move_on_after(TIMEOUT_S):
-                return await (self._in_running(query, pid) if pid else self._in_layers(query, rootfs))
-        except OSError as error:
-            raise DriverError("resolve user", str(error), errno=error.errno or 0) from error
-        raise DriverError(
-            "resolve user", f"/etc/passwd and /etc/group could not be read within {TIMEOUT_S:.0f} seconds"
-        )
+        with _as_driver_error():
+            stamps = await trio.to_thread.run_sync(_stamps_of_running, pid, rootfs, limiter=self._limiter)
+            own_key = _Key(query, container_files=(container_id, stamps))
+            if identity := self._cache.get(_Key(query, image_files=stamps)) or self._cache.get(own_key):
+                return identity
+            is_cacheable = _are_old_enough(stamps)
+            identity = await self._in_running(query, container_id, pid)
+        if is_cacheable:
+            self._cache.add(own_key, identity)
+        return identity
 
-    async def _in_running(self, query: _Query, pid: int) -> Identity:
-        # In the container's own thread, because its root may be a share that does not answer.
-        stamps = await user_paths.run_apart(f"/proc/{pid}/root", partial(_stamps_in_root, pid), TIMEOUT_S)
-        if identity := self._cache.get(_Key(query, image_files=stamps)) or self._cache.get(
-            _Key(query, container_files=(pid, stamps))
-        ):
-            return identity
-        is_cacheable = _are_old_enough(stamps)
-        with _opened(os.open(f"/proc/{pid}", _DIRECTORY)) as process:
-            user, groups = query
+    async def _in_running(self, query: _Query, container_id: str, pid: int) -> Identity:
+        user, groups = query
+        # The container's file system may never answer. That must delay only this container.
+        limiter = self._own_limiters.setdefault(container_id, trio.CapacityLimiter(WORKERS_PER_CONTAINER))
+        with _opened(os.open(f"/proc/{pid}", _DIRECTORY)) as process, container_deadline(_OPERATION):
             call = LOOK_UP_IN_RUNNING(
                 root="/", user=user, groups=groups, process=OpenFile(process), with_mounts=True, writable=False
             )
-            # Files on another mount may be on a share that does not answer. That must delay only this container.
-            limiter = self._own_limiters.setdefault(pid, trio.CapacityLimiter(2)) if stamps is None else None
-            identity = await self._look_up(call, limiter)
-        if is_cacheable:
-            self._cache.add(_Key(query, container_files=(pid, stamps)), identity)
-        return identity
+            async with limiter:
+                return _identity(await self._launcher.run(call, container_id=container_id))
 
     async def _in_layers(self, query: _Query, rootfs: RootFilesystem) -> Identity:
         is_unchanged = _is_empty(rootfs.upper)
@@ -136,10 +136,13 @@ class LinuxIdentities:
         self._cache.add(_Key(query, layers=rootfs.lowers), identity)
         return identity
 
-    async def _look_up(self, call: Call[User], limiter: trio.CapacityLimiter | None = None) -> Identity:
-        async with limiter or self._limiter:
-            uid, gid, additional_gids, home = await self._launcher.run(call)
-        return Identity(uid=uid, gid=gid, additional_gids=additional_gids, home=home)
+    async def _look_up(self, call: Call[User]) -> Identity:
+        async with self._limiter:
+            return _identity(await self._launcher.run(call))
+
+
+def _identity(user: User) -> Identity:
+    return Identity(uid=user.uid, gid=user.gid, additional_gids=user.additional_gids, home=user.home)
 
 
 def _is_empty(directory: str) -> bool:
@@ -151,23 +154,30 @@ def _are_old_enough(stamps: Stamps | None) -> bool:
     return stamps is not None and all(stamp.changed_ns < time.time_ns() - MIN_FILE_AGE_NS for stamp in stamps)
 
 
-def _stamps_in_root(pid: int) -> Stamps | None:
-    """Return the stamps in a running process's root; None if the files are not on the root's own file system."""
-    stamps = []
+def _stamps_of_running(pid: int, rootfs: RootFilesystem) -> Stamps | None:
+    """Return the stamps of a running container's files; None if they may be other files than those in its layers."""
     try:
-        with _opened(os.open(f"/proc/{pid}/root", _DIRECTORY)) as root:
-            for name in _FILES:
-                try:
-                    path = f"/etc/{name}".encode()
-                    fd = kernel.open_in_root(root, path, os.O_PATH, resolve=kernel.RESOLVE_NO_XDEV)
-                except FileNotFoundError:
-                    stamps.append(Stamp())
-                    continue
-                with _opened(fd):
-                    stamps.append(Stamp.of(os.fstat(fd)))
-    except OSError:
+        return _stamps_in_layers((rootfs.upper, *rootfs.lowers)) if _sees_own_layers(pid, rootfs) else None
+    except OSError:  # The worker finds out why.
         return None
-    return tuple(stamps)
+
+
+def _sees_own_layers(pid: int, rootfs: RootFilesystem) -> bool:
+    """Whether a process still has the root that it was given, with no mount over its passwd and group files.
+
+    Reading the table of mounts asks no file system. A sandbox can forge its entries, and then gets the users that it
+    could as well have written to its own files. Source: proc_pid_mountinfo(5).
+    """
+    with open(f"/proc/{pid}/mountinfo", "rb") as file:
+        table = file.read(_MOUNT_TABLE_BYTES_MAX)
+    mounts = (line.split(b" ") for line in table.splitlines() if len(table) < _MOUNT_TABLE_BYTES_MAX)
+    covering = [fields for fields in mounts if fields[4] in _COVERING_MOUNTS]
+    if len(covering) != 1 or covering[0][4] != b"/":
+        return False
+    directory, options = covering[0][3], covering[0][-1]
+    # Only the end of the path, because layers with shifted owners are mounted from another place.
+    upper = os.fsencode("/".join(rootfs.upper.split("/")[-2:]))
+    return directory == b"/" and upper + b"," in options if rootfs.lowers else directory.endswith(upper)
 
 
 def _stamps_in_layers(layers: Sequence[str]) -> Stamps | None:
@@ -191,6 +201,14 @@ def _stamps_in_layers(layers: Sequence[str]) -> Stamps | None:
             if len(stamps) == len(_FILES) or is_opaque(b"/proc/self/fd/%d/." % etc):
                 break
     return tuple(stamps.get(name, Stamp()) for name in _FILES)
+
+
+@contextlib.contextmanager
+def _as_driver_error() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise DriverError(_OPERATION, str(error), errno=error.errno or 0) from error
 
 
 @contextlib.contextmanager

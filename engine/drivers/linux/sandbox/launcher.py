@@ -24,6 +24,7 @@ from trio.lowlevel import FdStream
 
 import engine
 from engine.drivers.linux.host.cgroups import discover
+from engine.drivers.linux.host.user_paths import container_does_not_answer
 from engine.drivers.linux.sandbox.cgroups import Hierarchies
 from engine.drivers.linux.sandbox.policy import Policy
 from engine.drivers.linux.sandbox.protocol import PACKET_BYTES_MAX, SCRATCH, Exit, Launch, Limit, Request
@@ -42,6 +43,8 @@ _CRASH_OUTPUT_BYTES = 2000
 _PIPE_BYTES = 1 << 20
 _KILL_TIMEOUT_S = 10.0
 """A killed process that waits for a dead network share does not exit."""
+STUCK_WORKERS_MAX = 4
+"""A container with so many workers that have outlived SIGKILL gets no further one."""
 _ENVIRONMENT = {"LC_ALL": "C.UTF-8", "SQLITE_TMPDIR": SCRATCH}
 
 P = ParamSpec("P")
@@ -186,6 +189,15 @@ class Worker(Generic[T]):
         with trio.move_on_after(_KILL_TIMEOUT_S, shield=True):
             await self._wait()
 
+    @property
+    def has_exited(self) -> bool:
+        """Whether its exit has been seen."""
+        return self._exit is not None
+
+    def exit_watch(self) -> trio.socket.SocketType:
+        """Return a socket that becomes readable at its exit. The caller closes it."""
+        return self._channel.dup()
+
     def _request_kill(self) -> None:
         with contextlib.suppress(OSError):
             self._channel.shutdown(socket.SHUT_WR)
@@ -276,15 +288,25 @@ class Launcher:
         self._sending = trio.Lock()
         self._running = 0
         self._idle_since = 0.0
+        self._stuck: dict[trio.socket.SocketType, str] = {}
+        """The container of each worker that has outlived SIGKILL, by its `exit_watch`."""
 
-    async def run(self, call: Call[T], *, trees: Sequence[Bind] = (), stdin: int | None = None) -> T:
+    async def run(
+        self, call: Call[T], *, trees: Sequence[Bind] = (), stdin: int | None = None, container_id: str = ""
+    ) -> T:
         """Run a task to its end and return its result. The arguments are those of `start`. Raises DriverError."""
-        async with self.start(call, trees=trees, stdin=stdin) as worker:
+        async with self.start(call, trees=trees, stdin=stdin, container_id=container_id) as worker:
             return await worker.outcome()
 
     @contextlib.asynccontextmanager
     async def start(
-        self, call: Call[T], *, trees: Sequence[Bind] = (), stdin: int | None = None, stdout: int | None = None
+        self,
+        call: Call[T],
+        *,
+        trees: Sequence[Bind] = (),
+        stdin: int | None = None,
+        stdout: int | None = None,
+        container_id: str = "",
     ) -> AsyncIterator[Worker[T]]:
         """Start a task. If it still runs at the end of the block, it is killed.
 
@@ -293,11 +315,14 @@ class Launcher:
             trees: Further trees, with their own targets.
             stdin: PIPE, a socket, a file that is read from its start, or None for no input.
             stdout: PIPE or None.
+            container_id: The running container whose files the task enters, and against which it counts if it is stuck.
 
         Raises:
-            SandboxError: The worker cannot be started.
+            DriverError: The worker cannot be started (SandboxError), or the container has too many that are stuck.
         """
         task = call.task
+        if self._containers_of_stuck_workers().count(container_id) >= STUCK_WORKERS_MAX:
+            raise container_does_not_answer(task.name)
         encoder = FieldEncoder()
         encoder.encode(trees)
         request = Request(
@@ -320,13 +345,15 @@ class Launcher:
                     yield worker
                 finally:
                     await worker.kill()
+                    if container_id and not worker.has_exited:
+                        self._stuck[worker.exit_watch()] = container_id
         finally:
             self._running -= 1
             self._idle_since = trio.current_time()
 
     async def retire(self, idle_s: float = IDLE_S) -> None:
         """Stop the fork server if no task has run for this time."""
-        if self._running or trio.current_time() - self._idle_since < idle_s:
+        if self._running or self._containers_of_stuck_workers() or trio.current_time() - self._idle_since < idle_s:
             return
         server = self._disconnect()
         with trio.move_on_after(_KILL_TIMEOUT_S, shield=True):
@@ -334,6 +361,13 @@ class Launcher:
                 with open(os.pidfd_open(server.pid), "rb", buffering=0) as pidfd:
                     await trio.lowlevel.wait_readable(pidfd)
                 server.poll()
+
+    def _containers_of_stuck_workers(self) -> list[str]:
+        """Return one id for each worker that is still stuck, and forget the others."""
+        for watch in [watch for watch in self._stuck if watch.is_readable()]:
+            del self._stuck[watch]
+            watch.close()
+        return list(self._stuck.values())
 
     async def _launch(
         self,

@@ -153,13 +153,15 @@ class Workers:
 
     @contextlib.asynccontextmanager
     async def start(
-        self, call: Call[T], *, stdin: int | None = None, stdout: int | None = None
+        self, call: Call[T], *, stdin: int | None = None, stdout: int | None = None, container_id: str = ""
     ) -> AsyncIterator[Worker[T]]:
         """Start one task, like `Launcher.start`."""
         self._running += 1
         try:
             with self._scratch(call.task) as trees:
-                async with self.launcher.start(call, trees=trees, stdin=stdin, stdout=stdout) as worker:
+                async with self.launcher.start(
+                    call, trees=trees, stdin=stdin, stdout=stdout, container_id=container_id
+                ) as worker:
                     yield worker
         finally:
             self._running -= 1

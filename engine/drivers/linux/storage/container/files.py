@@ -9,17 +9,21 @@ import contextlib
 import errno
 import os
 from collections.abc import AsyncGenerator, AsyncIterator
+from typing import TypeVar
 
 from engine.aggregates.values.container.id_map import IdMap
 from engine.drivers.interfaces.runtime import ConfirmPid
 from engine.drivers.interfaces.storage import FilesMount, FilesRoot, PathStat
-from engine.drivers.linux.sandbox.launcher import PIPE, Task
+from engine.drivers.linux.host.user_paths import container_deadline
+from engine.drivers.linux.sandbox.launcher import PIPE, Call, Task, Worker
 from engine.drivers.linux.sandbox.trees import Bind, Mounted, OpenFile, Overlay, encode_id_map
 from engine.drivers.linux.storage.tasks.fields import FilesFields
 from engine.drivers.linux.storage.workers import ARCHIVE_PATH, EXPORT_ROOT, EXTRACT_ARCHIVE, STAT_PATH, Workers
 from engine.lib.errors import DriverError, ErrorKind
 
 _CHUNK = 256 << 10
+
+T = TypeVar("T")
 
 
 class LinuxFiles:
@@ -39,7 +43,9 @@ class LinuxFiles:
 
     async def stat(self, root: FilesRoot, path: str) -> PathStat:
         async with self._fields(root, path, writable=False) as fields:
-            return PathStat(**await self._workers.run(STAT_PATH(**fields)))
+            async with self._start(root, STAT_PATH(**fields)) as worker:
+                with _deadline(root):
+                    return PathStat(**await worker.outcome())
 
     def archive(self, root: FilesRoot, path: str) -> AsyncGenerator[bytes, None]:
         return self._stream(ARCHIVE_PATH, root, path)
@@ -60,19 +66,26 @@ class LinuxFiles:
             call = EXTRACT_ARCHIVE(
                 **fields, keep_directories=no_overwrite_dir_non_dir, copy_uid_gid=copy_uid_gid, user=root.user
             )
-            async with self._workers.start(call, stdin=PIPE) as worker:
-                await worker.ready()
+            async with self._start(root, call, stdin=PIPE) as worker:
+                with _deadline(root):
+                    await worker.ready()
                 await worker.feed(archive)
                 await worker.outcome()
 
     async def _stream(self, task: Task[..., None], root: FilesRoot, path: str) -> AsyncGenerator[bytes, None]:
         async with self._fields(root, path, writable=False) as fields:
-            async with self._workers.start(task(**fields), stdout=PIPE) as worker:
-                await worker.ready()
-                assert worker.stdout is not None, "PIPE was requested"
-                while chunk := await worker.stdout.receive_some(_CHUNK):
-                    yield bytes(chunk)
+            async with self._start(root, task(**fields), stdout=PIPE) as worker:
+                with _deadline(root):
+                    await worker.ready()
+                while chunk := await _next_chunk(root, worker):
+                    yield chunk
                 await worker.outcome()
+
+    def _start(
+        self, root: FilesRoot, call: Call[T], *, stdin: int | None = None, stdout: int | None = None
+    ) -> contextlib.AbstractAsyncContextManager[Worker[T]]:
+        container_id = root.container_id if root.pid or root.running else ""
+        return self._workers.start(call, stdin=stdin, stdout=stdout, container_id=container_id)
 
     @contextlib.asynccontextmanager
     async def _fields(
@@ -127,6 +140,17 @@ class LinuxFiles:
             needs_id_map=mount.id_map is not None,
             exact_source=mount.maps_owner,
         )
+
+
+def _deadline(root: FilesRoot) -> contextlib.AbstractContextManager[None]:
+    """Limit a step in a running container. In a stopped one, a worker's unmount takes as long as the disk needs."""
+    return container_deadline("copy") if root.pid or root.running else contextlib.nullcontext()
+
+
+async def _next_chunk(root: FilesRoot, worker: Worker[None]) -> bytes:
+    assert worker.stdout is not None, "PIPE was requested"
+    with _deadline(root):
+        return bytes(await worker.stdout.receive_some(_CHUNK))
 
 
 def _overlay(root: FilesRoot, *, writable: bool) -> Overlay:

@@ -87,13 +87,14 @@ class LinuxRootFilesystems(Roots):
         add_mount_id(self._layout, "overlay2", container_id)
         return RootFilesystem(lowers=lowers, upper=f"{directory}/upper", work=f"{directory}/work", volatile=volatile)
 
-    def describe(self, container_id: ContainerID, chain: Sequence[ChainID]) -> Mapping[str, str]:
+    def locate(self, container_id: ContainerID, chain: Sequence[ChainID]) -> RootFilesystem:
         directory = self._layout.container(container_id)
-        return {
-            "LowerDir": ":".join((f"{self._init_layer(chain)}/diff", *self._layers.lowers(chain))),
-            "UpperDir": f"{directory}/upper",
-            "WorkDir": f"{directory}/work",
-        }
+        lowers = (f"{self._init_layer(chain)}/diff", *self._layers.lowers(chain))
+        return RootFilesystem(lowers=lowers, upper=f"{directory}/upper", work=f"{directory}/work")
+
+    def describe(self, container_id: ContainerID, chain: Sequence[ChainID]) -> Mapping[str, str]:
+        rootfs = self.locate(container_id, chain)
+        return {"LowerDir": ":".join(rootfs.lowers), "UpperDir": rootfs.upper, "WorkDir": rootfs.work}
 
     async def usages(
         self, container_ids: Sequence[ContainerID], *, allocated: bool = False

@@ -36,6 +36,9 @@ class VfsRootFilesystems(Roots):
         add_mount_id(self._layout, "vfs", container_id)
         return RootFilesystem(lowers=(), upper=f"{directory}/upper", work="", volatile=volatile)
 
+    def locate(self, container_id: ContainerID, chain: Sequence[ChainID]) -> RootFilesystem:
+        return RootFilesystem(lowers=(), upper=f"{self._layout.container(container_id)}/upper", work="")
+
     def describe(self, container_id: ContainerID, chain: Sequence[ChainID]) -> Mapping[str, str]:
         return {}
 

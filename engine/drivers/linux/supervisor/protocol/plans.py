@@ -249,12 +249,16 @@ class CheckpointPlan(TypedDict):
 
 
 class ExecPlan(TypedDict):
-    """An additional process. The supervisor adds the last four, which are the container's."""
+    """An additional process. The supervisor adds the last four, which are the container's.
+
+    Engines up to 0.3.0 do not send `is_probe`, and their supervisors ignore it.
+    """
 
     container_id: str
     exec_id: str
     run: int
     container_pid: int
+    is_probe: NotRequired[bool]
     document: bytes
     keyring: bytes
     oom_score_adj: int | None

@@ -94,6 +94,23 @@ class ProcessTable:
         """The number of containers whose first process has not executed its program yet."""
         return sum(not process.exec_id for process in self._starting)
 
+    def killed_execs(self, container_id: str) -> int:
+        """Return how many execs of a container have got SIGKILL, and have not ended."""
+        return sum(process.is_killed for process in self._by_key.values() if process.id == container_id)
+
+    def send_signal(self, process: Process, number: int) -> bool:
+        """Send a signal, and return whether there was a process. SIGKILL also ends the start of an exec."""
+        if number == signal.SIGKILL and process.exec_id:
+            process.is_killed = True
+            if not process.started:
+                self._kill_helpers(process)
+                self._learn_pid(process)
+        if not process.pid:  # pid 0 would mean the supervisor's own process group
+            return False
+        # The pid cannot be in use by another process: a dead child keeps it until this process has reaped it.
+        os.kill(process.pid, number)
+        return True
+
     def ooms(self, process: Process) -> int:
         return self._ooms.count(process)
 

@@ -40,6 +40,8 @@ if TYPE_CHECKING:
 IDLE_S = 60.0
 SWEEP_S = 0.2
 SHUTDOWN_S = 5.0
+KILLED_EXECS_MAX = 2
+"""Health probes repeat for ever, so those that cannot be killed would pile up."""
 
 
 class Supervisor:
@@ -274,6 +276,8 @@ class Supervisor:
         if (container_id, plan["exec_id"], target.run) in self._table.exits:
             return 0
         self._table.require_first_processes({plan["container_pid"] or target.pid: container_id})
+        if plan.get("is_probe") and self._table.killed_execs(container_id) >= KILLED_EXECS_MAX:
+            raise TimeoutError(errno.ETIMEDOUT, "earlier processes were killed, but still wait in the kernel")
         if target.bundle is not None:
             self._external.execute(call, target, plan)
         else:
@@ -308,11 +312,7 @@ class Supervisor:
     def _on_signal(self, request: messages.SignalRequest, call: Call) -> bool:
         """Send a signal, and reply whether there was a process."""
         process = self._table.find(request["container_id"], request["exec_id"])
-        if process is None or not process.pid:  # pid 0 would mean the supervisor's own process group
-            return False
-        # The pid cannot be in use by another process: a dead child keeps it until this process has reaped it.
-        os.kill(process.pid, request["number"])
-        return True
+        return process is not None and self._table.send_signal(process, request["number"])
 
     def _on_forget(self, request: messages.ForgetRequest, call: Call) -> None:
         """Drop an exit and the container's cgroup, or disconnect the clients of an exec that will not run."""

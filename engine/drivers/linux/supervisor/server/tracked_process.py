@@ -60,6 +60,7 @@ class Process:
         "helpers",
         "id",
         "interfaces_fd",
+        "is_killed",
         "kills_group",
         "log_fd",
         "master",
@@ -88,6 +89,8 @@ class Process:
         self.report: Report | None = None
         self.callers: list[Call] = []
         self.started = False
+        self.is_killed = False
+        """Whether it is an exec that has been sent SIGKILL."""
         self.master = self.log_fd = self.spool_fd = self.interfaces_fd = -1
         self.fds: dict[str, int] = {}
         self.group: GroupPlan = NO_GROUP

@@ -1,0 +1,40 @@
+"""Aborts the FUSE connections of a container that has its own range of ids.
+
+A process that waits for an answer of its own FUSE server cannot be killed. The container's table of mounts does not say
+which connections are its own: it lacks those that are detached or in an inner namespace, and it has those of the host
+that are bound into it. But every connection has an owner, the mount's `user_id`, which must be mapped in the user
+namespace of the process that mounts. Source: Linux Documentation/filesystems/fuse.rst, "Control filesystem".
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import logging
+import os
+
+from engine.aggregates.values.container.id_map import IdRange
+from engine.drivers.linux.supervisor import kernel
+
+_logger = logging.getLogger(__name__)
+
+
+def abort_connections(uids: IdRange) -> None:
+    """Abort the connections whose owner is one of these users of the host. Blocking; errors are only logged."""
+    try:
+        control = kernel.make_filesystem(b"fusectl", [])  # The host need not have mounted it.
+        try:
+            _abort_owned(f"/proc/self/fd/{control}", uids)
+        finally:
+            os.close(control)
+    except OSError as error:
+        if error.errno != errno.ENODEV:  # The kernel has no FUSE.
+            _logger.warning("cannot abort the FUSE connections of a container: %s", error)
+
+
+def _abort_owned(control: str, uids: IdRange) -> None:
+    for name in os.listdir(control):
+        # The owner is that of the open file, because the number may go to another connection at any time.
+        with contextlib.suppress(FileNotFoundError), open(f"{control}/{name}/abort", "wb", buffering=0) as abort:
+            if uids.outside <= os.fstat(abort.fileno()).st_uid < uids.outside + uids.size:
+                abort.write(b"1")
