@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import time
 from typing import Any
 
@@ -91,3 +92,16 @@ def test_a_probe_that_fails_each_millisecond_does_not_fill_the_log(engine: Engin
     engine.cli("rm", "-f", "hasty")
     events = engine.replay("export").stdout.splitlines()
     assert 0 < sum("container.health_reported" in event and container_id in event for event in events) < 25
+
+
+def test_passing_probes_leave_the_journal_of_exits_alone(engine: Engine) -> None:
+    """It is in the data root, whose disk may sleep. The exit of an exec still goes there."""
+    engine.cli("run", "-d", "--name=probed", "--health-cmd=true", "--health-interval=10ms", "busybox", "sleep", "1000")
+    journal = engine.data_root / "supervisor/exits"
+    engine.wait_for(lambda: health(engine, "probed")["Status"] == "healthy" and not any(journal.iterdir()))
+    os.utime(journal, ns=(0, 0))
+    last_start = health(engine, "probed")["Log"][-1]["Start"]
+    engine.wait_for(lambda: last_start not in [result["Start"] for result in health(engine, "probed")["Log"]])
+    assert journal.stat().st_mtime_ns == 0
+    engine.cli("exec", "probed", "true")
+    engine.wait_for(lambda: journal.stat().st_mtime_ns)

@@ -23,10 +23,13 @@ class Journal:
     def __init__(self, directory: str) -> None:
         self.directory = directory
         self._waiting: dict[str, tuple[bytes, bool]] = {}
+        self._paths: set[str] = set()
+        """The files of the exits that were recorded or read. Forgetting any other does not touch the disk."""
 
     def record(self, exit_: ExitRecord, *, durable: bool) -> None:
         path = self._path(exit_["container_id"], exit_["run"], exit_["exec_id"])
         text = b"%d %d %d\n" % (exit_["exit_code"], exit_["oom_killed"], exit_["finished_at_ns"])
+        self._paths.add(path)
         self._waiting[path] = _with_checksum(text), durable
         self.write()
 
@@ -61,12 +64,15 @@ class Journal:
 
     def forget(self, container_id: str, run: int, exec_id: str) -> None:
         path = self._path(container_id, run, exec_id)
+        if path not in self._paths:
+            return
         unwritten = self._waiting.pop(path, None)
         for name in (path, path + ".new") if unwritten else (path,):
             try:
                 os.unlink(name)
             except FileNotFoundError:
                 continue
+        self._paths.remove(path)
 
     def read(self) -> list[ExitRecord]:
         """Return all exits, oldest first.
@@ -85,6 +91,7 @@ class Journal:
                     raise ValueError(name)
                 if name.endswith(".new"):  # complete, but the supervisor died before it could rename the file
                     os.rename(os.path.join(self.directory, name), os.path.join(self.directory, name[: -len(".new")]))
+                self._paths.add(f"{self.directory}/{name.removesuffix('.new')}")
                 records.append(
                     {
                         "container_id": parts[0],

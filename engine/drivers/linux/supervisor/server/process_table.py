@@ -310,7 +310,8 @@ class ProcessTable:
         durable = not self._engines
         # Sent before the write to disk, because a client waits for it, and a disk error cannot prevent it
         self._engines.broadcast(("exit", exit_, used))
-        self._journal.record(exit_, durable=durable)
+        if not process.is_probe:  # Only the engine that has started it waits for it, and the disk may be asleep.
+            self._journal.record(exit_, durable=durable)
         self._copier.exited(process)
         if process.bundle is not None and not process.exec_id:
             self._clean(process.bundle)

@@ -61,6 +61,7 @@ class Process:
         "id",
         "interfaces_fd",
         "is_killed",
+        "is_probe",
         "kills_group",
         "log_fd",
         "master",
@@ -91,6 +92,8 @@ class Process:
         self.started = False
         self.is_killed = False
         """Whether it is an exec that has been sent SIGKILL."""
+        self.is_probe = False
+        """Whether it is a health probe, whose exit is not written to the journal."""
         self.master = self.log_fd = self.spool_fd = self.interfaces_fd = -1
         self.fds: dict[str, int] = {}
         self.group: GroupPlan = NO_GROUP
