@@ -113,7 +113,7 @@ class ExecLaunch(msgspec.Struct, frozen=True, kw_only=True):
     container_pid: int = 0
     """The pid through which the user of `process` was looked up; 0 if none. The exec fails if that run has ended."""
     is_probe: bool = False
-    """A health probe. It is refused while several killed execs of its container have not ended."""
+    """A health probe. Its exit is not written to disk, and it is refused while killed execs of its container remain."""
 
 
 class Exit(msgspec.Struct, frozen=True, kw_only=True):
@@ -393,5 +393,10 @@ class Meter(Protocol):
         ...
 
     async def survivors(self, container_id: str) -> str:
-        """Describe the processes that are left after SIGKILL, and what they wait for; "" if there are none."""
+        """Describe the processes that are stuck after SIGKILL, and what they wait for.
+
+        Returns:
+            "" if none is left, or if they only wait for the disk of the data root. Finding that out takes as long as
+            that disk needs.
+        """
         ...

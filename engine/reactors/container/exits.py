@@ -36,6 +36,8 @@ logger = logging.getLogger("ishmael.containers")
 NAME = "lifecycle"
 DRAIN_S = 2.0
 """How long an exit waits for the last output, because a grandchild may keep the pipe open. Source: moby monitor.go."""
+OTHERS_WAIT_S, OTHERS_POLL_S = 1.0, 0.02
+"""After the first time, processes that have outlived a container's first one are suspected to be stuck."""
 
 
 class ExitRecorder:
@@ -114,10 +116,23 @@ class ExitRecorder:
         if self._is_current_run(exited):
             await ids.abort_own_fuse_connections(self._store, self._runtime, self._store.container(container_id))
             await self._runtime.clear(container_id)
+            if self._store.container(container_id).host.pid_mode:
+                await self._wait_for_other_processes(container_id)
             await self._leave_networks(self._store.container(container_id))
         if self._is_current_run(exited):
             await self._report_exit(exited, self._store.newest(container_id), holds)
         await self._runtime.forget(container_id, exited.run)
+
+    async def _wait_for_other_processes(self, container_id: ContainerID) -> None:
+        """Wait until the killed processes of a container without a PID namespace of its own have ended, or are stuck.
+
+        The last one unmounts the overlay, which waits for the disk. No new run may mount its layer before.
+        """
+        patient_until = trio.current_time() + OTHERS_WAIT_S
+        while await self._meter.processes(container_id):
+            if trio.current_time() > patient_until and await self._meter.survivors(container_id):
+                return
+            await trio.sleep(OTHERS_POLL_S)
 
     def _is_current_run(self, exited: Exit) -> bool:
         state = self._store.container(exited.container_id)

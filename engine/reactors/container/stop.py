@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from functools import partial
 
 import trio
 
@@ -16,6 +17,7 @@ from engine.aggregates.values.container.signals import SIGKILL
 from engine.aggregates.values.ids import ContainerID
 from engine.drivers.interfaces.runtime import Meter, Runtime
 from engine.eventlog.store import StateStore
+from engine.lib.concurrency.waiting import until_first
 from engine.reactors.container import ids
 from engine.reactors.container import plan as effects
 from engine.reactors.container.networking.port_holder import PortHolder
@@ -81,7 +83,9 @@ class StopHandler:
                 return
             await self._runtime.signal(container_id, signal)
             await self._unblock(container_id, run)
-            await self._report_survivors(container_id, run)
+            await until_first(
+                partial(self._report_survivors, container_id, run), partial(self._wait_for_exit, container_id, run)
+            )
 
     async def _unblock(self, container_id: ContainerID, run: int) -> None:
         """End the waits that SIGKILL does not end: in the freezer, and for the container's own FUSE mounts."""

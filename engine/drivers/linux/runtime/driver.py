@@ -101,6 +101,7 @@ class LinuxRuntime:
         self._was_dismissed = False
         """Whether the last supervisor was dismissed, so that the next one has nothing to tell."""
         self._exec_root = exec_root
+        self.data_root = data_root
         self._apparmor = apparmor
         self._connection = Connection(exec_root, data_root, listener_fds)
         self._groups_or_none: ContainerGroups | None = None

@@ -19,7 +19,7 @@ from engine.drivers.interfaces.runtime import Sample
 from engine.drivers.linux.host.cgroups import HostFacts
 from engine.drivers.linux.runtime.cgroup_plan import DESCENDANTS_MAX, group_plan, uncapped_directories
 from engine.drivers.linux.runtime.driver import LinuxRuntime
-from engine.drivers.linux.runtime.survivors import describe_survivors
+from engine.drivers.linux.runtime.survivors import Thread, describe_stuck, threads_of
 from engine.drivers.linux.supervisor import cgroups
 from engine.drivers.linux.supervisor.kernel import status_fields
 from engine.drivers.linux.supervisor.usage import of_cgroup
@@ -128,8 +128,11 @@ class LinuxMeter:
         return DESCENDANTS_MAX if most > DESCENDANTS_MAX else 0
 
     async def survivors(self, container_id: str) -> str:
-        pids = await self.processes(container_id)
-        return await trio.to_thread.run_sync(describe_survivors, pids, limiter=self._limiter)
+        async def list_threads() -> list[Thread]:
+            pids = await self.processes(container_id)
+            return await trio.to_thread.run_sync(threads_of, pids, limiter=self._limiter)
+
+        return await describe_stuck(list_threads, self._runtime.data_root)
 
 
 def members(directory: str) -> tuple[int, ...]:

@@ -1,27 +1,73 @@
-"""Describes processes that SIGKILL has not ended. Source: proc_pid_status(5), proc_pid_wchan(5)."""
+"""Finds out whether processes that SIGKILL has not ended are stuck, or only wait for a slow disk.
+
+The last unmount of a container's overlay syncs the data root's whole file system, inside the exit of the container's
+last process. That takes as long as the disk needs for all that any program has written. No time limit can tell it from
+a wait for a dead network share, so the engine waits for the same disk, and then looks again.
+
+Source: proc_pid_status(5), proc_pid_wchan(5).
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import math
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
+from typing import NamedTuple
+
+import trio
+
+from engine.drivers.linux import libc
+from engine.drivers.linux.host import user_paths
 
 DESCRIBED_MAX = 3
+SETTLE_S = 1.0
+"""The time in which a process ends once the disk is idle. A sync that takes longer shows that the disk is busy."""
 
 
-def describe_survivors(pids: Sequence[int]) -> str:
-    """Return `cat (pid 412) waits in the kernel in request_wait_answer (state D)`; "" if all have ended. Blocking.
+class Thread(NamedTuple):
+    """A thread that has not ended.
 
-    Threads in state D are the cause, if there are any: the first process of a container only waits for the others.
+    Attributes:
+        state: The kernel's letter, such as `D`.
+        description: For example `cat (pid 412) waits in the kernel in request_wait_answer (state D)`.
+        waits: How often it has begun to wait. It has made progress if this changes.
     """
-    threads = [thread for pid in pids for thread in _threads(pid)]
-    causes = [text for state, text in threads if state == "D"] or [text for _, text in threads]
+
+    state: str
+    description: str
+    waits: int
+
+
+async def describe_stuck(list_threads: Callable[[], Awaitable[list[Thread]]], data_root: str) -> str:
+    """Describe the threads that are stuck; "" if all have ended, or if they make progress while the disk is busy.
+
+    It takes as long as a sync of the data root. Threads in state D are the cause, if there are any: the first process
+    of a container only waits for the others.
+    """
+    before = await list_threads()
+    if not before:
+        return ""
+    began = trio.current_time()
+    with suppress(OSError):  # The disk has answered.
+        await user_paths.run_apart(f"sync {data_root}", partial(libc.syncfs, data_root), math.inf)
+    is_disk_busy = trio.current_time() - began > SETTLE_S
+    await trio.sleep(SETTLE_S)
+    threads = await list_threads()
+    if is_disk_busy and threads != before:
+        return ""
+    causes = [thread.description for thread in [each for each in threads if each.state == "D"] or threads]
     more = f"; and {len(causes) - DESCRIBED_MAX} more" if len(causes) > DESCRIBED_MAX else ""
     return "; ".join(causes[:DESCRIBED_MAX]) + more
 
 
-def _threads(pid: int) -> Iterator[tuple[str, str]]:
-    """Yield the state and a description of each thread that has not ended."""
+def threads_of(pids: Sequence[int]) -> list[Thread]:
+    """Return the threads of these processes that have not ended. Blocking."""
+    return [thread for pid in pids for thread in _threads(pid)]
+
+
+def _threads(pid: int) -> Iterator[Thread]:
     with suppress(OSError):
         for task in Path(f"/proc/{pid}/task").iterdir():
             with suppress(OSError):
@@ -33,4 +79,5 @@ def _threads(pid: int) -> Iterator[tuple[str, str]]:
                 name = "".join(character for character in status.get("Name", "") if character.isprintable())
                 function = (task / "wchan").read_text()
                 place = f"waits in the kernel in {function}" if function not in ("", "0") else "is in the kernel"
-                yield state, f"{name} (pid {pid}) {place} (state {state})"
+                waits = int(status.get("voluntary_ctxt_switches", 0))
+                yield Thread(state, f"{name} (pid {pid}) {place} (state {state})", waits)
