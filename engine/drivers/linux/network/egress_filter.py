@@ -142,7 +142,7 @@ class LinuxEgressFilter:
                 break
         # A peer could keep such a flow open from outside. An allowed one begins anew with its next datagram.
         ports = self._tables.containers[key].ports.values()
-        conntrack.forget_addresses([address for port in ports for address in port.addresses], udp_only=True)
+        conntrack.find_and_forget([address for port in ports for address in port.addresses], udp_only=True)
 
     def _resolved(self, key: str) -> list[tuple[str, str]]:
         return [(entry.name, entry.address) for entry in self._lookups(key) if entry.address]

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import functools
 import ipaddress
 import socket
 from collections.abc import Callable, Collection, Iterable
@@ -24,6 +25,8 @@ from engine.drivers.linux.network.netlink import transport
 
 _SUBSYSTEM = NFNL_SUBSYS_CTNETLINK << 8
 _QUERIES_MAX = 2
+_FLUSHES_MAX = 8
+"""For more addresses, one query is quicker than two flushes for each."""
 _SEEN_REPLY = 1 << 1
 _COUNT = Path("/proc/sys/net/netfilter/nf_conntrack_count")
 _FLOWS_MAX = 10_000
@@ -81,8 +84,40 @@ def forget_unanswered(version: int, is_wrong: Callable[[str, int, str], bool]) -
                     _delete(deletions, family, entry)
 
 
-def forget_addresses(addresses: Collection[str], *, udp_only: bool = False) -> None:
-    """Delete the flows from and to these addresses, in the calling thread's namespace."""
+def forget_addresses(addresses: Collection[str]) -> None:
+    """Delete the flows from and to these addresses, in the calling thread's namespace.
+
+    The start of a container waits for this. A flush with a filter (Linux 6.12) passes over the table's empty buckets,
+    while a query locks each one, which takes about 8 ms instead of 1.
+    """
+    # The kernel's filter for IPv6 addresses selects the flows that do not have the address.
+    if len(addresses) <= _FLUSHES_MAX and not any(":" in address for address in addresses):
+        with contextlib.suppress(OSError), transport.open_socket(transport.NETFILTER) as netfilter:
+            transport.transact(netfilter, [request for address in addresses for request in _flush_requests(address)])
+            return
+    find_and_forget(addresses)
+
+
+@functools.lru_cache(maxsize=256)
+def _flush_requests(address: str) -> tuple[bytes, ...]:
+    """Return the requests that delete the flows from and to an IPv4 address.
+
+    An older kernel ignores the filter, and refuses the tuple because it is incomplete.
+    """
+    requests = []
+    for way in ("ORIG", "REPLY"):
+        request = _message(socket.AF_INET)
+        request["version"] = 1  # With 0, a flush ignores the family.
+        request["attrs"] = [
+            (f"CTA_TUPLE_{way}", {"attrs": [("CTA_TUPLE_IP", {"attrs": [("CTA_IP_V4_SRC", address)]})]}),
+            ("CTA_FILTER", {"attrs": [(f"CTA_FILTER_{way}_FLAGS", nfctsocket.FILTER_FLAG_CTA_IP_SRC)]}),
+        ]
+        requests.append(transport.encoded(request, _SUBSYSTEM | nfctsocket.IPCTNL_MSG_CT_DELETE))
+    return tuple(requests)
+
+
+def find_and_forget(addresses: Collection[str], *, udp_only: bool = False) -> None:
+    """Like `forget_addresses`, with one query for all flows. That works with every kernel and for both families."""
     packed = [ipaddress.ip_address(address).packed for address in addresses]
     with contextlib.suppress(OSError), transport.open_socket(transport.NETFILTER) as netfilter:
         if not int(_COUNT.read_text()):  # The kernel would search even an empty table.
