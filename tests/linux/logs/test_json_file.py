@@ -8,6 +8,7 @@ import json
 from collections.abc import Callable
 from contextlib import aclosing
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -16,6 +17,8 @@ from engine.aggregates.values.logging.files import LogFile
 from engine.api.serializers.log_lines import LogRenderer
 from engine.drivers.interfaces.logs import LogEntry, LogQuery
 from engine.drivers.linux.host.inotify import watches
+from engine.drivers.linux.logging.files import LogSource
+from engine.drivers.linux.logging.json_file import JsonFileFormat
 from engine.drivers.linux.logging.reading import FileLogs
 from engine.drivers.linux.supervisor.loop import Loop
 from engine.lib.clock import SystemClock
@@ -174,6 +177,26 @@ async def test_following_goes_on_after_a_truncation(tmp_path: Path) -> None:
                 file.write(line(7))
             await second.wait()
         nursery.cancel_scope.cancel()
+
+
+async def test_a_followed_line_costs_at_most_one_trip_to_a_thread(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It costs none if the file system can read from its page cache without waiting, as ext4 and xfs can."""
+    path = tmp_path / "x-json.log"
+    path.write_bytes(line(0))
+    with path.open("rb", buffering=0) as file:
+        is_cached = bool(LogSource(file, (0, 0), JsonFileFormat(), compressed=False).read_cached(4096))
+    async with watches() as instance:
+        logs = FileLogs(instance, clock=SystemClock(), limiter=trio.CapacityLimiter(2))
+        async with aclosing(logs.read(log_at(path), LogQuery(follow=True), render=texts)) as batches:
+            assert [await anext(batches), await anext(batches)] == [[], ["line 0"]]
+            monkeypatch.setattr(trio.to_thread, "run_sync", trips := Mock(wraps=trio.to_thread.run_sync))
+            for number in range(1, 11):
+                with path.open("ab") as file:
+                    file.write(line(number))
+                assert await anext(batches) == [f"line {number}"]
+    assert trips.call_count == (0 if is_cached else 10)
 
 
 async def test_following_stops_at_until(tmp_path: Path) -> None:

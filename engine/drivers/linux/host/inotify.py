@@ -10,13 +10,13 @@ import contextlib
 import errno
 import os
 import struct
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 
 import trio
 
 from engine.drivers.linux import libc
 from engine.lib.concurrency.background import cancelled_at_exit
-from engine.lib.concurrency.bulkhead import run_forever
+from engine.lib.concurrency.bulkhead import Bulkhead, run_forever
 
 IN_MODIFY = 0x2
 IN_MOVED_FROM = 0x40
@@ -35,21 +35,31 @@ class Watch:
 
     def __init__(self) -> None:
         self._event = trio.Event()
+        self._has_renames = False
+        self.is_finished = False
+        """See `Watches.finishing`."""
 
     async def changed(self) -> None:
         """Return when something has happened since the last return, possibly at once. Cancel-safe."""
         await self._event.wait()
         self._event = trio.Event()
 
-    def notify(self) -> None:
+    def take_renames(self) -> bool:
+        """Return whether a file may have been renamed, created or deleted since the last call."""
+        has_renames, self._has_renames = self._has_renames, False
+        return has_renames
+
+    def notify(self, mask: int) -> None:
+        self._has_renames |= mask != IN_MODIFY
         self._event.set()
 
 
 class Watches:
     """All watches of the engine. Created by `watches()`."""
 
-    def __init__(self, fd: int) -> None:
+    def __init__(self, fd: int, nursery: trio.Nursery) -> None:
         self._fd = fd
+        self._nursery = nursery
         self._waiters: dict[int, list[Watch]] = {}
 
     @contextlib.contextmanager
@@ -71,6 +81,26 @@ class Watches:
                 del self._waiters[number]
                 libc.inotify_rm_watch(self._fd, number)
 
+    @contextlib.contextmanager
+    def finishing(self, watch: Watch, wait_for_end: Callable[[], Awaitable[object]]) -> Iterator[None]:
+        """If `wait_for_end` returns during the block, mark a watch as finished and wake its task.
+
+        It runs in a task of this object, because a generator must not yield inside a nursery of its own.
+        """
+        scope = trio.CancelScope()
+
+        async def finish() -> None:
+            with scope, Bulkhead("end of a watch").contain():
+                await wait_for_end()
+            watch.is_finished = True
+            watch.notify(IN_MODIFY)
+
+        self._nursery.start_soon(finish, name="end of a watch")
+        try:
+            yield
+        finally:
+            scope.cancel()
+
     async def run(self) -> None:
         """Wake waiting tasks until cancelled."""
         while True:
@@ -84,24 +114,25 @@ class Watches:
             self._dispatch(data)
 
     def _dispatch(self, data: bytes) -> None:
-        numbers: set[int] = set()
+        masks: dict[int, int] = {}
         position = 0
         while position < len(data):
             number, mask, _, length = _EVENT.unpack_from(data, position)
-            numbers |= set(self._waiters) if mask & IN_Q_OVERFLOW else {number}
+            for changed in self._waiters if mask & IN_Q_OVERFLOW else (number,):
+                masks[changed] = masks.get(changed, 0) | mask
             position += _EVENT.size + length
-        for number in numbers:
+        for number, mask in masks.items():
             for watch in self._waiters.get(number, ()):
-                watch.notify()
+                watch.notify(mask)
 
 
 @contextlib.asynccontextmanager
 async def watches() -> AsyncIterator[Watches]:
     """Yield the engine's inotify instance. Raises OSError (EMFILE)."""
     fd = libc.inotify_init()
-    instance = Watches(fd)
     try:
         async with cancelled_at_exit() as nursery:
+            instance = Watches(fd, nursery)
             run_forever(nursery, "inotify", instance.run)
             yield instance
     finally:

@@ -1,12 +1,13 @@
 """The files of one log: opens them during rotation, finds the last entries, and continues with the next file.
 
-Blocking; reading.py calls it in a thread. The format decodes entries. The copier (another process) renames `x` to `x.1`
+Blocking, except for `read_cached`. The format decodes entries. The copier (another process) renames `x` to `x.1`
 and `x.1` to `x.2`, and may compress them; with only one file it truncates. Files are opened from newest to oldest, so a
 rotation meanwhile can only make a file appear twice, which its inode shows.
 """
 
 from __future__ import annotations
 
+import contextlib
 import gzip
 import os
 import shutil
@@ -61,6 +62,19 @@ class LogSource:
             self.file.seek(0)
             data = self.file.read(size)
         return data
+
+    def read_cached(self, size_max: int) -> bytes:
+        """Return the rest of the file without waiting for the disk; b"" if it is longer, or not in the page cache."""
+        fd = self.file.fileno()
+        size = 0 if self.compressed else os.fstat(fd).st_size - self.file.tell()
+        if not 0 < size <= size_max:
+            return b""
+        data = bytearray(size)
+        with contextlib.suppress(OSError):  # Some file systems do not support the flag.
+            if os.preadv(fd, [data], self.file.tell(), os.RWF_NOWAIT) == size:
+                self.file.seek(size, os.SEEK_CUR)
+                return bytes(data)
+        return b""
 
     def skip_all_but(self, lines: int) -> int:
         """Go to the start of the last `lines` complete entries. Returns how many there are, at most `lines`."""

@@ -3,8 +3,9 @@
 Owns: the selection by time and stream, following across rotation and truncation, and the table of readable formats.
 files.py finds the files, json_file.py and local.py decode entries, and api/serializers/log_lines.py formats lines.
 
-A worker thread reads, decodes, selects and formats a batch in one call, so the event loop never handles single lines.
-Batches are small enough that the interpreter's lock is released every few milliseconds.
+A worker thread reads, decodes, selects and formats a batch in one call, so the event loop never handles many lines.
+Batches are small enough that the interpreter's lock is released every few milliseconds. Only a few lines
+that a follower finds in the page cache are read on the event loop, because a trip to a thread costs more than they do.
 """
 
 from __future__ import annotations
@@ -12,6 +13,7 @@ from __future__ import annotations
 import math
 import os
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import aclosing
 from typing import TypeVar
 
 import trio
@@ -23,7 +25,7 @@ from engine.drivers.linux.logging.files import Format, LogSource, next_source, o
 from engine.drivers.linux.logging.json_file import JsonFileFormat
 from engine.drivers.linux.logging.local import LocalFormat
 from engine.lib.clock import SECOND_NS, Clock
-from engine.lib.concurrency.quotas import Charge
+from engine.lib.concurrency.quotas import FREE_BYTES, Charge
 from engine.lib.errors import DriverError
 from engine.lib.gocompat.rfc3339 import fixed_time, fixed_time_of
 
@@ -69,7 +71,7 @@ class EntryFilter:
 
 
 class History:
-    """The blocking part: the files of one read."""
+    """The files of one read. Its methods block, except for `cached_batch`."""
 
     def __init__(self, log: LogFile, query: LogQuery, charge: Charge | None) -> None:
         self.charge = charge
@@ -100,18 +102,26 @@ class History:
             data = self._sources[0].read(size)
             if data:
                 entries = self.filter.select(self._format.entries(data))
-                return True, render(entries) if entries else None
+                more = len(data) == size or len(self._sources) > 1 or self._advance()
+                return more, render(entries) if entries else None
             if len(self._sources) == 1:
-                return False, None
+                break
             self._sources.pop(0).close()
             self._format.begin()
-        return False, None
+        return self._advance(), None
 
-    def advance(self) -> bool:
-        """At the end of the data, return whether there is a newer file.
+    def cached_batch(self, render: Callable[[list[LogEntry]], T]) -> T | None:
+        """Return the few lines that were appended to the newest file; None if that needs `batch`. Never blocks."""
+        data = self._sources[0].read_cached(FREE_BYTES) if len(self._sources) == 1 else b""
+        return render(self.filter.select(self._format.entries(data))) if data else None
+
+    def _advance(self) -> bool:
+        """At the end of the data, return whether there is a newer file to follow.
 
         It is read after the last lines of this one, which were complete before the newer file was created.
         """
+        if not self._query.follow:
+            return False
         if not self._sources:
             self._sources = open_sources(self._path, self._format, since_ns=0)
             return bool(self._sources)
@@ -158,8 +168,9 @@ class FileLogs:
                 return
             # The watch starts before the first read, so that no write in between is missed.
             with self._watches.watch(directory) as watch:
-                async for batch in self._follow(history, query, render, watch, ended):
-                    yield batch
+                async with aclosing(self._follow(history, query, render, watch, ended)) as batches:
+                    async for batch in batches:
+                        yield batch
         except OSError as error:
             raise DriverError("read log", f"error reading logs: {error.strerror}", errno=error.errno or 0) from error
         finally:
@@ -180,23 +191,30 @@ class FileLogs:
         render: Callable[[list[LogEntry]], T],
         watch: Watch,
         ended: Callable[[], Awaitable[object]] | None,
-    ) -> AsyncIterator[T]:
+    ) -> AsyncGenerator[T, None]:
         await self._in_thread(history.open)
         yield render([])
-        finished = False
         # Measured with trio's clock, because the host's clock can be set while a client follows.
         remaining_s = (query.until_ns - self._clock.now_ns()) / SECOND_NS if query.until_ns else math.inf
         deadline = trio.current_time() + remaining_s
-        while True:
-            async for batch in self._available(history, render):
-                yield batch
-            if history.filter.done:
-                return
-            if await self._in_thread(history.advance):
-                continue
-            if finished:
-                return
-            finished = await self._wait(watch, deadline, ended)
+
+        async def wait_for_end() -> None:
+            with trio.move_on_at(deadline):
+                await (ended or trio.sleep_forever)()
+
+        with self._watches.finishing(watch, wait_for_end):
+            is_only_appended = False
+            while True:
+                is_last_read = watch.is_finished
+                if is_only_appended and not is_last_read and (lines := history.cached_batch(render)) is not None:
+                    yield lines
+                else:
+                    async for batch in self._available(history, render):
+                        yield batch
+                if history.filter.done or is_last_read:
+                    return
+                await watch.changed()
+                is_only_appended = not watch.take_renames()
 
     async def _available(self, history: History, render: Callable[[list[LogEntry]], T]) -> AsyncIterator[T]:
         charge = history.charge
@@ -210,23 +228,6 @@ class FileLogs:
         if charge is not None:
             yield render([])
             charge.resize(0)
-
-    async def _wait(self, watch: Watch, deadline: float, ended: Callable[[], Awaitable[object]] | None) -> bool:
-        """Wait until something was written. Returns True when no more will be written; one last read is needed then."""
-        finished = False
-
-        async def first(wait: Callable[[], Awaitable[object]], *, ends: bool) -> None:
-            nonlocal finished
-            await wait()
-            finished = finished or ends
-            nursery.cancel_scope.cancel()
-
-        async with trio.open_nursery() as nursery:
-            nursery.cancel_scope.deadline = deadline
-            nursery.start_soon(lambda: first(watch.changed, ends=False))
-            if ended is not None:
-                nursery.start_soon(lambda: first(ended, ends=True))
-        return finished or trio.current_time() >= deadline
 
     async def _in_thread(self, work: Callable[[], T]) -> T:
         return await trio.to_thread.run_sync(work, limiter=self._limiter)
