@@ -22,7 +22,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from benchmarks.comparison import pages
-from benchmarks.comparison.engines import ROOT, Contestant, Engine, find_peers, ishmael, running_engine
+from benchmarks.comparison.engines import ROOT, Contestant, Engine, find_cli, find_peers, ishmael, running_engine
 from benchmarks.comparison.host import STOP_SIGNALS, BenchmarkError, cgroup_hierarchies
 from benchmarks.comparison.measures import MEASURES, growth, wait_until_idle
 from benchmarks.comparison.results import GROWTH, ISHMAEL, EngineResults, Machine, Results
@@ -63,6 +63,7 @@ class Comparison:
                 "docker": engine.docker("version", "--format", "{{.Client.Version}}"),
                 "compose": engine.docker("compose", "version", "--short"),
             }
+            self.results.cli_start_ms = round(find_cli().start_ms)
 
     def take_turns(self, name: str) -> None:
         """Run a measure on new engines. Their order changes, because one engine's work can slow down the next."""

@@ -13,6 +13,7 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple
 
 from benchmarks.comparison.client import IMAGE, TIMEOUT_S, Client
 from benchmarks.comparison.host import BenchmarkError, Host, running_host
@@ -22,6 +23,7 @@ from tests.support.servers.registry import TOOLS, find_plugins, find_tool
 
 ROOT = Path(__file__).parents[2]
 SOCKET = "api.sock"
+SLOW_START_FACTOR = 2
 
 PODMAN_CONFIG = """[containers]
 log_driver = "k8s-file"
@@ -96,6 +98,33 @@ def find_peers() -> list[Contestant]:
     return list({peer.name: peer for peer in peers}.values())
 
 
+class Cli(NamedTuple):
+    """A docker CLI, and the CPU time of its own start."""
+
+    program: str
+    start_ms: float
+
+
+@functools.cache
+def find_cli() -> Cli:
+    """Return the first docker CLI that starts normally: that of the tests, the one on PATH, or the distribution's.
+
+    The start counts in every measure of the CLI, and some builds need three times as long for it as others.
+    """
+    programs = (find_tool("docker"), shutil.which("docker"), shutil.which("docker", path=TOOLS))
+    found = [Cli(program, min(_start_ms(program) for _ in range(5))) for program in dict.fromkeys(programs) if program]
+    if not found:
+        raise BenchmarkError("no docker CLI: run `make tools`")
+    quickest_ms = min(cli.start_ms for cli in found)
+    return next(cli for cli in found if cli.start_ms <= SLOW_START_FACTOR * quickest_ms)
+
+
+def _start_ms(program: str) -> float:
+    output = [(os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0)]
+    _, _, usage = os.wait4(os.posix_spawn(program, [program, "--version"], {}, file_actions=output), 0)
+    return 1000 * (usage.ru_utime + usage.ru_stime)
+
+
 class Engine:
     """A contestant in its host."""
 
@@ -127,7 +156,7 @@ class Engine:
 
     def docker(self, *arguments: str) -> str:
         """Run the docker CLI, and return its output."""
-        command = [find_tool("docker"), f"--config={self._cli_config}", f"--host=unix://{self.api.socket_path}"]
+        command = [find_cli().program, f"--config={self._cli_config}", f"--host=unix://{self.api.socket_path}"]
         done = subprocess.run(
             [*command, *arguments], env={"PATH": os.environ["PATH"]}, stdin=subprocess.DEVNULL, capture_output=True,
             text=True, timeout=TIMEOUT_S, check=False,

@@ -106,6 +106,16 @@ def caveat(results: Results) -> str:
     return "**These figures come from a shortened trial run, and are not reliable.** " if results.rounds < 1 else ""
 
 
+def clients_note(results: Results) -> str:
+    """Return a sentence that names the clients, after a space; "" if no engine has started."""
+    if not results.clients:
+        return ""
+    start = f", whose own start takes {results.cli_start_ms} ms of CPU time," if results.cli_start_ms else ""
+    return (
+        f" The clients are the docker CLI {results.clients['docker']}{start} and Compose {results.clients['compose']}."
+    )
+
+
 def full_table(results: Results) -> str:
     body = table(results, measured_lines(results, ROWS) + growth_lines(results))
     machine = results.machine
@@ -116,13 +126,15 @@ def full_table(results: Results) -> str:
         f"Measured on {results.date} with {ISHMAEL} {results.engines[ISHMAEL].versions.get(ISHMAEL, '')} on "
         f"{machine.cores} cores ({machine.processor}), {machine.memory_gib} GiB, {machine.system}, Linux "
         f"{machine.kernel.partition('-')[0]}, cgroup v{machine.cgroup_version} and {machine.filesystem}."
+        f"{clients_note(results)}"
     )
     return f"{body}\n\n{textwrap.fill(note, 120)}"
 
 
 def small_table(results: Results) -> str:
     body = table(results, measured_lines(results, [row for row in ROWS if row.is_in_readme]))
-    return f"{body}\n\n{caveat(results)}Medians on {results.machine.cores} cores; the best of each line is bold."
+    note = f"{caveat(results)}Medians on {results.machine.cores} cores; the best of each line is bold."
+    return f"{body}\n\n{textwrap.fill(note + clients_note(results), 120)}"
 
 
 def with_figures(page: Path, figures: str) -> str:

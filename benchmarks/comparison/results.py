@@ -40,7 +40,12 @@ class EngineResults(msgspec.Struct):
 
 
 class Results(msgspec.Struct):
-    """One run. `rounds`, `containers` and `growth_seconds` are its options of those names."""
+    """One run. `rounds`, `containers` and `growth_seconds` are its options of those names.
+
+    Attributes:
+        clients: The versions of the docker CLI and of Compose.
+        cli_start_ms: The CPU time of that CLI's own start; 0 if it was not measured.
+    """
 
     date: str
     commit: str
@@ -50,6 +55,7 @@ class Results(msgspec.Struct):
     growth_seconds: float
     engines: dict[str, EngineResults]
     clients: dict[str, str] = {}
+    cli_start_ms: int = 0
 
     @staticmethod
     def read(path: Path) -> Results:

@@ -53,6 +53,13 @@ def test_the_table_shows_losses_failures_and_counts_that_were_not_reached() -> N
     assert "Did not reach 1,000 containers in 60 s." in table.replace("\n", " ")
 
 
+def test_both_tables_name_the_client() -> None:
+    results = Results.read(pages.RESULTS)
+    results.clients, results.cli_start_ms = {"docker": "28.2.2", "compose": "2.26.1"}, 30
+    for table in (pages.full_table(results), pages.small_table(results)):
+        assert "docker CLI 28.2.2, whose own start takes 30 ms" in table.replace("\n", " ")
+
+
 def test_the_soak_test_tells_a_leak_from_a_cache_that_fills() -> None:
     importlib.import_module("benchmarks.soak.__main__")
     samples = [
