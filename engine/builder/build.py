@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 
@@ -14,6 +15,7 @@ from engine.aggregates.image.image import ImageLayer
 from engine.aggregates.values.ids import ChainID, Digest, ImageID
 from engine.aggregates.values.image.platform import Platform as ImagePlatform
 from engine.builder.concurrency import Future
+from engine.builder.documents.cache_format import mount_key
 from engine.builder.progress import Progress, VertexProgress, VertexState
 from engine.builder.results import Deferred, ImportedStep, Pin, Result, SolvedStep
 from engine.drivers.interfaces.build_trees import Tree
@@ -79,12 +81,17 @@ class Build:
         self.cause = cause
         self.settings = settings
         self.progress = progress or Progress()
-        self.cache_hits: list[Step] = []
-        """Steps from the cache that are not in the log yet."""
+        self.cache_hits: dict[Digest, Step] = {}
+        """Steps from the cache that are not in the log yet, by vertex."""
         self.changed: list[ChangedFiles] = []
         """Changed files of the client that are not in the log yet."""
         self.bases = Bases()
         self.vertices: dict[Digest, Future[Result]] = {}
+        self.vertex_count = 0
+        """How many vertices it has started to solve; those that were withdrawn count again."""
+        self.dependents: defaultdict[Digest, set[Digest]] = defaultdict(set)
+        """For each vertex, those that use its result."""
+        self.withdrawals = 0
         self.keys: dict[Digest, str] = {}
         """The keys of solved steps."""
         self.selections: dict[Input, set[Selection]] = {}
@@ -97,8 +104,11 @@ class Build:
         """Snapshots of the results that this build uses. They are not discarded before it ends."""
         self.imported_caches: set[str] = set()
         """The caches of `--cache-from` that were read."""
-        self.imported: dict[str, ImportedStep] = {}
-        """The steps of those caches, by key."""
+        self.imported: dict[str, list[ImportedStep]] = {}
+        """All results in those caches, by key."""
+        self.unavailable: set[str] = set()
+        """The keys whose imported result was chosen, and then had no files."""
+        self.has_met_old_record = False
         self.imported_readings: dict[str, str] = {}
         """The digests of the files that their steps have read."""
         self.cache_mounts: dict[str, bool] = {}
@@ -146,6 +156,22 @@ class Build:
             raise
         finally:
             self.progress.show(replace(vertex, completed_at=clock.now_ns(), error=error))
+
+    def imported_mount(self, name: str) -> ImportedStep | None:
+        """Return a cache mount from the first imported cache that has it."""
+        return next((entry for entry in self.imported.get(mount_key(name), ()) if entry.step.layers), None)
+
+    def withdraw(self, digest: Digest) -> None:
+        """Forget the result of a vertex, and of all that depend on it, so that they are solved again."""
+        self.withdrawals += 1
+        waiting = [digest]
+        while waiting:
+            vertex = waiting.pop()
+            if self.vertices.pop(vertex, None) is not None:
+                self.solved.pop(vertex, None)
+                self.cache_hits.pop(vertex, None)
+                self.executed.discard(vertex)
+                waiting += self.dependents[vertex]
 
     def finished(self, at: int) -> ReportBuildFinished:
         """Return the report of its success at a time, in ns."""

@@ -18,6 +18,10 @@ from engine.formats.llb.keys import Key
 from engine.lib.errors import Reason, Rejected
 
 
+class ResultWithdrawnError(Exception):
+    """A result has been withdrawn from the build (`Build.withdraw`), so whatever needs it must be solved again."""
+
+
 class Result(msgspec.Struct, frozen=True, kw_only=True):
     """The result of a source or a step.
 
@@ -38,7 +42,13 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     is_volatile: bool = False
 
     async def tree(self, output: int) -> Tree:
-        """Return an output, whose files then exist. Raises Rejected(INVALID), and SolveError if it is deferred."""
+        """Return an output, whose files then exist.
+
+        Raises:
+            Rejected: There is no such output.
+            SolveError: It is deferred, and making its files has failed.
+            ResultWithdrawnError: It is deferred, and its files are unavailable.
+        """
         deferred = self.deferred_outputs.get(output, self.deferred)
         outputs = (await deferred.get() if deferred else self).outputs
         if not 0 <= output < len(outputs):
@@ -66,10 +76,12 @@ class SolvedStep(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         step: The step, which has no outputs while it is deferred.
         readings: See `CachedStep`.
+        imported: If it is deferred, its result's entries in the imported caches.
     """
 
     step: Step
     readings: Mapping[str, str]
+    imported: tuple[ImportedStep, ...] = ()
 
 
 class ImportedStep(msgspec.Struct, frozen=True, kw_only=True):

@@ -13,5 +13,12 @@ from typing import Any
 Upcaster = Callable[[dict[str, Any]], dict[str, Any]]
 Upcasters = Mapping[tuple[str, int], Upcaster]
 
-UPCASTERS: Upcasters = {}
-"""No event has changed its fields yet."""
+
+def _step_done_1(event: dict[str, Any]) -> dict[str, Any]:
+    """In version 1, only a step with `--no-cache` had a `run`, and only an imported one had a time."""
+    step = event["step"]
+    flags = {"ignores_cache": bool(step.get("run")), "is_imported": bool(step.get("made_at"))}
+    return event | {"step": step | flags | {"made_at": 0}}
+
+
+UPCASTERS: Upcasters = {("build.step_done", 1): _step_done_1}

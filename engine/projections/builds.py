@@ -76,7 +76,7 @@ class Builds:
             return
         match event:
             case BuildStepDone():
-                cache_hits = build.found + bool(event.found or event.step.made_at)
+                cache_hits = build.found + (event.found or event.step.is_imported)
                 self._builds[recorded.key] = replace(build, steps=build.steps + 1, found=cache_hits)
                 return
             case BuildFinished():

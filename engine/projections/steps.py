@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 import msgspec
+from msgspec.structs import replace
 
 from engine.aggregates.builder.build import BuildCancelled, BuildFailed, BuildFinished, BuildStepDone, Step
 from engine.aggregates.builder.cache import ResultsDiscarded
@@ -51,11 +52,7 @@ class Steps:
         event = recorded.event
         if isinstance(event, BuildStepDone):
             self._of_build.setdefault(recorded.key, set()).add(event.step.key)
-            before = self._by_key.get(event.step.key)
-            if before is not None and event.found:
-                self._put(msgspec.structs.replace(before, used_at=event.at, uses=before.uses + 1))
-            elif not event.found:
-                self._put(KeptStep(step=event.step, created_at=event.at, used_at=event.at))
+            self._apply_step(event)
         elif isinstance(event, ResultsDiscarded):
             for part in event.parts:
                 self._by_key.pop(self._by_part.pop(part, ""), None)
@@ -69,6 +66,25 @@ class Steps:
                 self._of_image |= dict.fromkeys(event.images, keys)
         elif isinstance(event, ImageRemoved):
             self._of_image.pop(recorded.key, None)
+
+    def _apply_step(self, event: BuildStepDone) -> None:
+        """Keep a new result, or count the use of one.
+
+        A key keeps the latest `not_before` that a build has seen. So a result goes out of date even if the newer one
+        was imported without its files, and a slow import cannot bring an old result back.
+        """
+        before = self._by_key.get(event.step.key)
+        if not event.found:
+            kept = KeptStep(step=event.step, created_at=event.at, used_at=event.at)
+        elif before is None:
+            return
+        elif before.step.run == event.step.run:
+            kept = replace(before, used_at=event.at, uses=before.uses + 1)
+        else:
+            kept = before
+        limits = (event.step.not_before, before.step.not_before if before is not None else 0)
+        not_before = max((limit for limit in limits if limit <= event.at), default=0)
+        self._put(replace(kept, step=replace(kept.step, not_before=not_before)))
 
     def _put(self, cached: KeptStep) -> None:
         """Store a result. The snapshots of an older one with the same key then have no key, and can be discarded."""

@@ -91,7 +91,7 @@ class _History:
                 case BuildFailed(error=error) | BuildCancelled(why=error):
                     builds[recorded.key].error = error
                 case BuildStepDone() as event:
-                    builds[recorded.key].steps.append((event.step, event.found or bool(event.step.made_at)))
+                    builds[recorded.key].steps.append((event.step, event.found or event.step.is_imported))
                     builds[recorded.key].last_step_at = event.at
                     lost.pop(event.step.key, None)
                     key_of |= dict.fromkeys(event.step.parts, event.step.key)
@@ -148,7 +148,7 @@ def why_rebuilt(reader: LogReader, reference: str = "", step: str = "") -> Rebui
 
 
 def _why(step: Step, build: _Build, earlier: Sequence[_Build]) -> str:
-    if step.run:
+    if step.ignores_cache:
         return "--no-cache was given"
     if build.lost.get(step.key):
         return build.lost[step.key]

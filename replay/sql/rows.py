@@ -141,7 +141,7 @@ class RowCollector:
         match event:
             case build.BuildStepDone():
                 row.steps += 1
-                row.cached_steps += event.found or bool(event.step.made_at)
+                row.cached_steps += event.found or event.step.is_imported
             case build.BuildFinished():
                 row.status = "finished"
                 row.ended_at = time

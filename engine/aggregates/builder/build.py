@@ -27,16 +27,20 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
     """A step that has a result.
 
     Attributes:
-        key: Identifies everything that the result depends on.
+        key: Identifies the operation, and the very results and files that it was applied to.
         operation: The digest of the operation, which is one ingredient of the key.
         inputs: The other ingredients. That of an input covers only what the step read of it.
         files: The paths that the step read of each input; "" for one that was used as a whole.
         parts: The snapshots that the step wrote itself. The first has the id of its process.
         outputs: A tree for each result.
         duration_ns: 0 if the result was found in the cache.
-        run: Set for a step that was executed although its key was known (`--no-cache`), so that results based on the
-            old one are not used for the new one.
-        made_at: When the builder of an imported result made it, as a Unix time in ns.
+        run: Identifies the execution that made the result, on whichever engine. "" for a merge or a difference, whose
+            result follows from its inputs.
+        made_at: When that execution ended, as a Unix time in ns. 0 in records of 0.3.0 and earlier, which are not used.
+        not_before: Results with this key that were made before this time are out of date. It is `made_at`, unless the
+            step ran only because the files of another result were unavailable: then it is taken from that result.
+        is_imported: The files came from an imported cache.
+        ignores_cache: The step ran because of `--no-cache`.
         settings: See `settings` in engine/formats/llb/keys.py.
     """
 
@@ -50,6 +54,9 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
     duration_ns: int = 0
     run: str = ""
     made_at: int = 0
+    not_before: int = 0
+    is_imported: bool = False
+    ignores_cache: bool = False
     settings: Mapping[str, str] = {}
 
 
@@ -177,6 +184,7 @@ class BuildStepDone(Event, frozen=True, kw_only=True):
     """A step has its result. `found` is set if it came from the cache."""
 
     NAME: ClassVar[str] = "build.step_done"
+    SCHEMA: ClassVar[int] = 2
     at: int
     step: Step
     found: bool = False

@@ -2,12 +2,12 @@
 
 An import reads only the list of steps (engine/builder/documents/cache_format.py). The solver fetches the layers of a
 step when it needs its files. An export lists all steps, with the layers of the result (`mode=min`) or of all stages
-(`mode=max`).
+(`mode=max`). Neither chooses between the results of a step: step_cache.py does.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 
@@ -29,6 +29,8 @@ from engine.builder.documents.cache_format import (
     CacheConfig,
     CachedStep,
     RootFilesystem,
+    bounded,
+    distinct,
     mount_key,
     outputs_in_result,
     parse_cache,
@@ -51,6 +53,7 @@ INLINE = "inline"
 BACKENDS = {"registry": "registry", "local": "client directory", "gha": "GitHub Actions Cache"}
 """The types of separate caches, with their names in the progress."""
 MANIFESTS_MAX = 32
+OLD_EXPORT = "WARNING: ignoring a cache that Ishmael 0.3.0 or earlier has exported, whose layers may not fit together\n"
 
 
 def check_cache_output(output: CacheOutput) -> None:
@@ -102,36 +105,54 @@ class CacheTransfers:
 
     # -- importing -----------------------------------------------------------------------------------------------------
 
-    async def load(self, build: Build, backends: Iterable[Exporter]) -> None:
-        """Import the steps of caches. If one cannot be read, the client sees why, and the build goes on."""
+    async def load(self, build: Build, backends: Iterable[Exporter]) -> bool:
+        """Import the steps of caches. If one cannot be read, the client sees why, and the build goes on.
+
+        Returns:
+            Whether one was ignored because it has the old format.
+        """
+        has_old_cache = False
         for backend in backends:
             attributes = backend.attributes
             name = attributes.get("ref") or f"{backend.type}:{attributes.get('digest') or attributes.get('scope', '')}"
             if repr(backend) not in build.imported_caches:
                 build.imported_caches.add(repr(backend))
+                title = f"importing cache manifest from {name}"
                 with suppress(Rejected, DriverError):
-                    async with build.vertex_progress(f"importing cache manifest from {name}", self._store.clock):
-                        await self._load(build, backend)
+                    async with build.vertex_progress(title, self._store.clock) as progress:
+                        if any([config.old_steps async for config in self._load(build, backend, progress)]):
+                            has_old_cache = True
+                            progress.write(2, OLD_EXPORT.encode())
+        return has_old_cache
 
-    async def _load(self, build: Build, backend: Exporter) -> None:
-        """Import one cache.
+    async def _load(self, build: Build, backend: Exporter, progress: VertexProgress) -> AsyncIterator[CacheConfig]:
+        """Import one cache, and yield its configurations.
 
-        As in dockerd, a local image with a cache makes the registry unnecessary. The classic builder, which has no
-        session, never asks the registry.
+        A name stands for a local image and for the one in the registry, which may be newer. If the local one has a
+        cache, the registry may fail, and is not asked for a name such as `app`, which only Docker can publish. The
+        classic builder, which has no session, never asks it.
         """
-        if backend.type == "registry":
-            self._enforcer.check_cache(parse(backend.attributes.get("ref", "")))
+        reference = parse(backend.attributes.get("ref", "")) if backend.type == "registry" else None
+        if reference is not None:
+            self._enforcer.check_cache(reference)
         remote = await self._open_remote(build, backend)
-        has_cache = False
-        for image in self._images_named(backend.attributes["ref"]) if backend.type == "registry" else ():
+        has_local_cache = False
+        for image in self._images_named(backend.attributes["ref"]) if reference is not None else ():
             await build.hold.add(image.blobs)
             config = parse_cache(await self._content.blobs.read(Digest(image.image_id)))
             _add_steps(build, self._steps_of(build, remote, config, [layer.blob for layer in image.layers]))
-            has_cache = has_cache or bool(config.steps) or not build.session
-        if has_cache:
+            has_local_cache = has_local_cache or bool(config.steps or config.old_steps) or not build.session
+            yield config
+        if reference is not None and has_local_cache and (not build.session or "/" not in reference.familiar_name):
             return
-        async for steps in self._read(build, remote):
-            _add_steps(build, steps)
+        try:
+            async for config, steps in self._read(build, remote):
+                _add_steps(build, steps)
+                yield config
+        except (Rejected, DriverError) as error:
+            if not has_local_cache:
+                raise
+            progress.write(2, f"using only the local image: {error.message}\n".encode())
 
     def _images_named(self, name: str) -> Sequence[ImageState]:
         """Return the local images of all platforms that a name stands for."""
@@ -142,17 +163,16 @@ class CacheTransfers:
     def _steps_of(
         self, build: Build, remote: Store, config: CacheConfig, layers: Sequence[Descriptor]
     ) -> list[ImportedStep]:
-        """Return the steps of a cache, except those whose blobs it lacks."""
+        """Return the steps of a cache."""
         blobs = dict(zip(config.rootfs.diff_ids, layers, strict=False))
         fetch = partial(self._content.fetch, remote, hold=build.hold)
-        steps = (step for step in config.steps if all(diff_id in blobs for diff_id in step.diff_ids))
-        return [ImportedStep(step=step, blobs=blobs, fetch=fetch) for step in steps]
+        return [ImportedStep(step=_limited_to(step, blobs), blobs=blobs, fetch=fetch) for step in bounded(config.steps)]
 
-    async def _read(self, build: Build, remote: Store) -> AsyncIterator[list[ImportedStep]]:
-        """Yield the steps in a store, for each of its platforms."""
+    async def _read(self, build: Build, remote: Store) -> AsyncIterator[tuple[CacheConfig, list[ImportedStep]]]:
+        """Yield the configuration and the steps in a store, for each of its platforms."""
         for manifest in await _manifests(remote):
             config = parse_cache(await read_document(remote, manifest.config.digest))
-            yield self._steps_of(build, remote, config, manifest.layers)
+            yield config, self._steps_of(build, remote, config, manifest.layers)
 
     # -- exporting -----------------------------------------------------------------------------------------------------
 
@@ -189,7 +209,7 @@ class CacheTransfers:
     async def save_unfinished(self, build: Build, output: CacheOutput, graphs: Iterable[Graph]) -> None:
         """Add the finished steps of a failed build to a cache. Only the progress shows an error.
 
-        The cache keeps its other steps, which the build has not reached. `mode=min` exports only the layers that the
+        The cache keeps all results that it has. `mode=min` exports only the layers that the
         results of the graphs would have had. A client updates the index of a folder only after a success, so such a
         cache is left out.
         """
@@ -206,7 +226,7 @@ class CacheTransfers:
     async def _earlier_steps(self, build: Build, remote: Store) -> list[ImportedStep]:
         """Return the steps in a store; none if it has no cache, or a damaged one."""
         try:
-            return [imported async for steps in self._read(build, remote) for imported in steps]
+            return [imported async for _, steps in self._read(build, remote) for imported in steps]
         except Rejected:
             return []
         except DriverError as error:
@@ -223,27 +243,25 @@ class CacheTransfers:
         earlier: Sequence[ImportedStep],
         progress: VertexProgress,
     ) -> bytes:
-        """Write the blobs. Return their manifest, without the steps of other builds whose blobs are unavailable."""
+        """Write the blobs. Return their manifest, without the layers of other builds whose blobs are unavailable."""
         all_trees = (tree for solved in build.solved.values() for tree in solved.step.outputs)
         trees = list(all_trees if output.is_max_mode else results)
         packed = await self._packer.pack(build, (snapshot for tree in trees for snapshot in tree))
         local_layers = {layer.diff_id: layer for layer in packed.values()}
-        origins = {diff_id: origin for origin in build.imported.values() for diff_id in origin.step.diff_ids}
+        imported = (entry for entries in build.imported.values() for entry in entries)
+        origins = {diff_id: origin for origin in imported for diff_id in origin.step.diff_ids}
         imported_layers = origins.keys() if output.is_max_mode else ()
-        steps = {step.key: step for step in self._packer.cached_steps(build, build.solved, packed, imported_layers)}
+        own_steps = list(self._packer.cached_steps(build, build.solved, packed, imported_layers))
         for name in sorted(build.cache_mounts) if output.has_mounts else ():
-            key = mount_key(name)
-            is_unchanged = key in build.imported and not build.cache_mounts[name]
+            mount = build.imported_mount(name)
+            is_unchanged = mount is not None and not build.cache_mounts[name]
             if not is_unchanged and (layer := await self._packed_mount(build, name)):
                 local_layers[layer.diff_id] = layer
-                steps[key] = CachedStep(key=key, layers=((layer.diff_id,),))
-            elif key in build.imported:
-                steps[key] = build.imported[key].step
-        for origin in earlier:
-            step = steps.get(origin.step.key)
-            if step is None or (not step.diff_ids and step.run == origin.step.run):
-                steps[origin.step.key] = origin.step
-                origins |= dict.fromkeys(origin.step.diff_ids, origin)
+                own_steps.append(CachedStep(key=mount_key(name), layers=((layer.diff_id,),)))
+            elif mount is not None:
+                own_steps.append(mount.step)
+        origins |= {diff_id: origin for origin in earlier for diff_id in origin.step.diff_ids}
+        steps = distinct([*own_steps, *(origin.step for origin in earlier)])
 
         async def send(diff_id: DiffID) -> Descriptor | None:
             """Store a layer's blob, and return its descriptor.
@@ -265,9 +283,9 @@ class CacheTransfers:
             await self._content.send(remote, blob)
             return blob
 
-        wanted = tuple(dict.fromkeys(diff_id for step in steps.values() for diff_id in step.diff_ids))
+        wanted = tuple(dict.fromkeys(diff_id for step in steps for diff_id in step.diff_ids))
         sent = {diff_id: blob for diff_id, blob in zip(wanted, await together(send, wanted), strict=True) if blob}
-        cached_steps = tuple(step for step in steps.values() if all(diff_id in sent for diff_id in step.diff_ids))
+        cached_steps = tuple(_limited_to(step, sent.keys()) for step in steps)
         layers = [layer_entry(blob, is_oci=True) for blob in sent.values()]
         document = msgspec.json.encode(CacheConfig(steps=cached_steps, rootfs=RootFilesystem(tuple(sent))))
         config = await self._content.add(document, CONFIG_TYPE, build.hold)
@@ -286,12 +304,14 @@ class CacheTransfers:
 
 
 def _add_steps(build: Build, steps: Iterable[ImportedStep]) -> None:
-    # The first cache that has the files of a step is its source.
     for imported in steps:
-        earlier = build.imported.get(imported.step.key)
-        if earlier is None or not earlier.step.diff_ids:
-            build.imported[imported.step.key] = imported
-            build.imported_readings |= imported.step.readings
+        build.imported.setdefault(imported.step.key, []).append(imported)
+        build.imported_readings |= imported.step.readings
+
+
+def _limited_to(step: CachedStep, available: Container[DiffID]) -> CachedStep:
+    """Return the step, without its files if one of its layers is missing. It still tells that older ones are stale."""
+    return step if all(diff_id in available for diff_id in step.diff_ids) else replace(step, layers=(), some_layers={})
 
 
 async def _manifests(remote: Store) -> list[Manifest]:

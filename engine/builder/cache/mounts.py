@@ -112,7 +112,7 @@ def with_cache_names(operation: Exec, inputs: Sequence[str]) -> Exec:
 
     Args:
         operation: The operation of a step.
-        inputs: `Step.inputs`, which are the same on every engine.
+        inputs: `Step.inputs`, which are the same on all engines that have the same results.
     """
     sharings: dict[str, int] = {}
 

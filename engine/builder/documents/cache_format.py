@@ -7,10 +7,13 @@ written, because its keys are computed differently.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator, Mapping
+from operator import attrgetter
 from typing import Annotated
 
 import msgspec
+from msgspec.structs import replace
 
 from engine.aggregates.values import bounded_json
 from engine.aggregates.values.ids import DiffID, Digest
@@ -18,21 +21,27 @@ from engine.formats.llb.graph import Graph, Vertex
 from engine.formats.llb.operations import NONE, Exec, File, Input, Merge
 from engine.lib.errors import Reason, Rejected
 
-FIELD = "ishmael.cache.v1"
+FIELD = "ishmael.cache.v2"
+OLD_FIELD = "ishmael.cache.v1"
+"""The field of 0.3.0 and earlier, whose steps do not say on which layers they were made."""
 CONFIG_TYPE = "application/vnd.buildkit.cacheconfig.v0"
 """Registries that check the types of configurations know this one for caches."""
 _DiffID = Annotated[DiffID, msgspec.Meta(pattern=r"^sha256:[0-9a-f]{64}\Z")]
 _Layers = Annotated[tuple[_DiffID, ...], msgspec.Meta(max_length=500)]
+RESULTS_MAX = 16
+"""The limit for one key in one cache. Each failed build may add a result."""
+_TIME_MAX = (1 << 63) - 1
 _VALUES_MAX = 1_000_000
 """A cache has some dozen values for each step of all stages and platforms."""
 
 
 class CachedStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """A step in an exported cache.
+    """A result of a step in an exported cache, which may have several for one key.
 
     Attributes:
         run: See `Step.run`.
-        made_at: When the step was made, as a Unix time in ns.
+        made_at: See `Step.made_at`.
+        not_before: See `Step.not_before`.
         layers: For each output, what the step wrote on top of its input; empty if the cache lacks its files.
         some_layers: Instead of `layers` if the cache has the files of only some outputs, by their numbers.
         readings: Digests of the files that it read from other steps, so that its key is known without these files.
@@ -40,7 +49,8 @@ class CachedStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     key: str
     run: Annotated[str, msgspec.Meta(max_length=64)] = ""
-    made_at: Annotated[int, msgspec.Meta(ge=1, le=(1 << 63) - 1)] = 1
+    made_at: Annotated[int, msgspec.Meta(ge=1, le=_TIME_MAX)] = 1
+    not_before: Annotated[int, msgspec.Meta(ge=0, le=_TIME_MAX)] = 0
     layers: tuple[_Layers, ...] = ()
     some_layers: Mapping[int, _Layers] = {}
     readings: Mapping[str, Annotated[str, msgspec.Meta(max_length=1 << 16)]] = {}
@@ -56,11 +66,35 @@ class RootFilesystem(msgspec.Struct, frozen=True):
     diff_ids: tuple[_DiffID, ...] = ()
 
 
-class CacheConfig(msgspec.Struct, frozen=True, kw_only=True):
-    """The fields of a configuration blob that describe a cache."""
+class CacheConfig(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The fields of a configuration blob that describe a cache. `old_steps` is read only to tell the user."""
 
     steps: tuple[CachedStep, ...] = msgspec.field(name=FIELD, default=())
+    old_steps: msgspec.Raw = msgspec.field(name=OLD_FIELD, default=msgspec.Raw())
     rootfs: RootFilesystem = RootFilesystem()
+
+
+def bounded(steps: Iterable[CachedStep]) -> Iterator[CachedStep]:
+    """Yield at most RESULTS_MAX results for each key, the latest first."""
+    counts: Counter[str] = Counter()
+    for step in sorted(steps, key=attrgetter("made_at"), reverse=True):
+        counts[step.key] += 1
+        if counts[step.key] <= RESULTS_MAX:
+            yield step
+
+
+def distinct(steps: Iterable[CachedStep]) -> tuple[CachedStep, ...]:
+    """Return one entry for each result, sorted: the first that has files, with the readings of all."""
+    entries: defaultdict[tuple[str, str], list[CachedStep]] = defaultdict(list)
+    for step in steps:
+        entries[step.key, step.run].append(step)
+    return tuple(
+        replace(
+            max(same, key=lambda step: (bool(step.layers), bool(step.some_layers))),
+            readings={name: digest for step in same for name, digest in step.readings.items()},
+        )
+        for _, same in sorted(entries.items())
+    )
 
 
 def mount_key(name: str) -> str:

@@ -15,7 +15,6 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from engine.aggregates.builder.build import Step
 from engine.aggregates.image.image import AddImage, ImageLayer
 from engine.aggregates.values.ids import ChainID, DiffID, Digest, ImageID
 from engine.aggregates.values.image.descriptor import DOCKER_CONFIG, Descriptor
@@ -25,7 +24,7 @@ from engine.aggregates.values.image.reference import Reference
 from engine.builder.build import Build
 from engine.builder.concurrency import together
 from engine.builder.content.stores import Content
-from engine.builder.documents.cache_format import FIELD, CachedStep
+from engine.builder.documents.cache_format import FIELD, CachedStep, distinct
 from engine.builder.exporters.image_document import LayerInfo, with_layers
 from engine.drivers.interfaces.build_trees import BuildTrees, SnapshotID, Tree, is_layer
 from engine.drivers.interfaces.storage import ImportedLayer
@@ -193,8 +192,6 @@ class ImagePacker:
         steps = self.cached_steps(build, image.graph.vertices, written) if product.cache else ()
         if product.cache == "layers":
             steps = tuple(replace(step, readings={}) for step in steps if step.layers)
-        if image.epoch_s is not None:
-            steps = tuple(replace(step, made_at=min(step.made_at, image.epoch_s * SECOND_NS) or 1) for step in steps)
         body = with_layers(image.config, layer_infos, image.epoch_s, image.base_config, {FIELD: steps} if steps else {})
         parsed = parse_image_config(body)
         config = await self._content.add(body, DOCKER_CONFIG, build.hold)
@@ -233,35 +230,35 @@ class ImagePacker:
             imported_layers: The layers of imported caches that are exported with them.
         """
         available = {layer.diff_id for layer in packed.values()}.union(imported_layers)
-        cached_steps: dict[str, CachedStep] = {}
+        cached_steps = []
         for solved in filter(None, map(build.solved.get, vertices)):
             step = solved.step
-            cached = CachedStep(key=step.key, run=step.run, readings=solved.readings)
+            cached = CachedStep(
+                key=step.key, run=step.run, made_at=step.made_at, not_before=step.not_before, readings=solved.readings
+            )
             written = [[snapshot for snapshot in tree if snapshot in step.parts] for tree in step.outputs]
-            imported = build.imported.get(step.key)
             layers = {
                 output: tuple(packed[snapshot].diff_id for snapshot in snapshots)
                 for output, snapshots in enumerate(written)
                 if all(snapshot in packed for snapshot in snapshots)
             }
             if any(layers.values()) and len(layers) == len(written):
-                cached = replace(cached, layers=tuple(layers.values()), made_at=self._made_at(step))
+                cached = replace(cached, layers=tuple(layers.values()))
             elif any(layers.values()):
-                cached = replace(cached, some_layers=layers, made_at=self._made_at(step))
-            elif not step.outputs and imported is not None and available.issuperset(imported.step.diff_ids):
-                cached = imported.step
-            cached_steps[step.key] = cached
-        return tuple(cached_steps[key] for key in sorted(cached_steps))
+                cached = replace(cached, some_layers=layers)
+            cached_steps.append(cached)
+            cached_steps += (
+                replace(cached, layers=imported.step.layers, some_layers=imported.step.some_layers)
+                for imported in solved.imported
+                if not step.outputs and available.issuperset(imported.step.diff_ids)
+            )
+        return distinct(cached_steps)
 
     def _layer_info(self, snapshot: SnapshotID, diff_id: DiffID) -> LayerInfo:
         entry = self._store.views.steps.of_part(snapshot)
         if entry is None:
             return LayerInfo(diff_id=diff_id, created_at=0 if is_layer(snapshot) else self._store.clock.now_ns())
-        return LayerInfo(diff_id=diff_id, created_at=self._made_at(entry.step), name=entry.step.name)
-
-    def _made_at(self, step: Step) -> int:
-        entry = self._store.views.steps.get(step.key)
-        return step.made_at or (entry.created_at if entry is not None else self._store.clock.now_ns())
+        return LayerInfo(diff_id=diff_id, created_at=entry.step.made_at, name=entry.step.name)
 
     async def _source_layer(self, build: Build, snapshot: ChainID) -> ImportedLayer:
         """Return a layer of one of the build's sources. A result from an earlier version may lie on any image."""

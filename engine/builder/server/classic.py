@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from engine.aggregates.decider import Cause
 from engine.aggregates.values.ids import ImageID
 from engine.builder.build import Build, Settings
-from engine.builder.cache.import_export import CacheTransfers
+from engine.builder.cache.import_export import OLD_EXPORT, CacheTransfers
 from engine.builder.documents.outputs import Exporter
 from engine.builder.exporters.image import ImagePacker, Product
 from engine.builder.frontends.builtin import FrontendRunner
@@ -81,13 +81,15 @@ class ClassicBuilds:
                 for name in request.cache_from
                 if self._store.views.images.lookup(name)
             ]
-            await self._caches.load(build, imports)
+            has_old_cache = await self._caches.load(build, imports)
             if not request.remote:
                 snapshot = build.temporary_snapshot(self._store.entropy.hex_id())
                 await self._trees.receive(snapshot, context, preload=_frontend_files(request.options["filename"]))
                 build.contexts = {"context": (snapshot,), "dockerfile": (snapshot,)}
                 await self._check_dockerfile(snapshot, request.options["filename"])
             image = await self._convert(build, request, emit)
+            if has_old_cache and not request.quiet:
+                await emit({"stream": OLD_EXPORT})
             try:
                 tree = await self._solve(build, image, request, emit)
             except SolveError as failed:

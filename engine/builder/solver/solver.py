@@ -1,12 +1,14 @@
 """The solver executes a build's graph: each step once, and only if its result is not in the cache.
 
 All vertices of a graph start together, and each waits for its inputs. With their results a step has a cache key. If the
-cache has a result with this key (engine/builder/cache/step_cache.py), that is the step's result. Otherwise the step
-runs (executor.py). A running step is shared by all builds that need the same key at the same time, and is cancelled
-when none of them waits for it.
+caches have results with this key, engine/builder/cache/step_cache.py chooses one. Otherwise the step runs
+(executor.py). A running step is shared by all builds that need the same key at the same time, and is cancelled when
+none of them waits for it.
 
-A step that only an imported cache knows is *deferred*: its key is enough for the keys of later steps. Its files are
-fetched, or made, when a running step or the build's result needs them.
+A result that only an imported cache has is *deferred*: its identity is enough for the keys of later steps. Its files
+are fetched when a running step or the build's result needs them. If they are unavailable, running the step in its place
+would put other files below the results that were chosen since. So the result is *withdrawn* with everything that
+depends on it, and those vertices are solved again. All others go on.
 """
 
 from __future__ import annotations
@@ -25,13 +27,13 @@ from engine.aggregates.values.ids import Digest
 from engine.builder.build import Build
 from engine.builder.cache.input_digests import announce_readings
 from engine.builder.cache.mounts import caches_of, with_cache_names
-from engine.builder.cache.step_cache import StepCache
+from engine.builder.cache.step_cache import StepCache, has_runs
 from engine.builder.concurrency import Future, together
 from engine.builder.decoding import read_graph
-from engine.builder.documents.cache_format import bases, mount_key
+from engine.builder.documents.cache_format import bases
 from engine.builder.documents.redaction import shortened, without_arguments
 from engine.builder.progress import OUTPUT_BYTES_MAX, VertexOutput, VertexState
-from engine.builder.results import Deferred, ImportedStep, Result, SolvedStep
+from engine.builder.results import Deferred, ImportedStep, Result, ResultWithdrawnError, SolvedStep
 from engine.builder.solver.entitlements import check_entitlements
 from engine.builder.solver.executor import (
     ProcessFailedError,
@@ -58,6 +60,8 @@ DEFINITION = "buildkit.llb.definition"
 DEFINITION_BYTES_MAX = 16 << 20
 VERTICES_MAX = 200_000
 """The limit for all graphs of one build."""
+RUN_LENGTH = 32
+"""Hexadecimal digits of the id of a run."""
 EXCERPTS_MAX = 8
 """The limit for one error. Each has a copy of its file."""
 
@@ -95,10 +99,20 @@ class _PendingStep(msgspec.Struct, frozen=True):
     vertex: Vertex
     inputs: Sequence[Result]
     state: VertexState
+    outcome: Future[Result]
+
+    def check_not_withdrawn(self) -> None:
+        """Raise ResultWithdrawnError if the build has withdrawn the vertex, or one of its inputs."""
+        if self.build.vertices.get(self.vertex.digest) is not self.outcome:
+            raise ResultWithdrawnError
 
     async def tree(self, number: int) -> Tree:
         """Return the files of an input; none for NONE."""
         return () if number == NONE else await self.inputs[number].tree(self.vertex.inputs[number].index)
+
+    async def trees(self) -> list[Tree]:
+        """Return the files of all inputs."""
+        return await together(self.tree, range(len(self.inputs)))
 
 
 class _RunningStep:
@@ -162,7 +176,7 @@ class Solver:
         self._executor = executor
         self._processes = processes
         self._nursery = nursery
-        self._running: dict[tuple[str, bool], _RunningStep] = {}
+        self._running: dict[tuple[str, str, bool], _RunningStep] = {}
         self._cache = StepCache(store, trees)
         self.writing: set[str] = set()
         """Snapshots that steps are writing."""
@@ -182,29 +196,38 @@ class Solver:
         """
         if graph.result is None:
             return ()
-        if len(build.vertices) > VERTICES_MAX:
-            raise Rejected(Reason.INVALID, f"the build has more than {VERTICES_MAX} vertexes")
-        new_vertices = [vertex for vertex in graph.vertices.values() if vertex.digest not in build.vertices]
-        announce_readings(build, new_vertices)
-        # Before any task runs, because they look for their inputs there
-        outcomes = {digest: build.vertices.setdefault(digest, Future()) for digest in graph.vertices}
+        result_digest = Digest(graph.result.digest)
         below_result = _below_result(graph) if on_layer else {}
 
-        async def solve_one(vertex: Vertex) -> None:
-            await self._solve_vertex(build, graph, outcomes, vertex)
-            if on_layer and vertex.digest in below_result and vertex.digest in build.executed:
-                await on_layer(await (await outcomes[vertex.digest].get()).tree(below_result[vertex.digest]))
+        async def solve_missing() -> Future[Result]:
+            new_vertices = _add_vertices(build, graph)
+            outcomes = {digest: build.vertices[digest] for digest in graph.vertices}
+            await together(partial(solve_one, outcomes), new_vertices)
+            return outcomes[result_digest]
+
+        async def solve_one(outcomes: dict[Digest, Future[Result]], vertex: Vertex) -> None:
+            try:
+                await self._solve_vertex(build, graph, outcomes, vertex)
+                if on_layer and vertex.digest in below_result and vertex.digest in build.executed:
+                    await on_layer(await (await outcomes[vertex.digest].get()).tree(below_result[vertex.digest]))
+            except ResultWithdrawnError:
+                if vertex.digest not in build.vertices:  # at once, instead of after the steps that still run
+                    await solve_missing()
 
         try:
-            await together(solve_one, new_vertices)
-            return await (await outcomes[Digest(graph.result.digest)].get()).tree(graph.result.index)
+            while True:
+                outcome = await solve_missing()
+                with suppress(ResultWithdrawnError):
+                    tree = await (await outcome.get()).tree(graph.result.index)
+                    if build.vertices.get(result_digest) is outcome:
+                        return tree
         finally:
             with trio.CancelScope(shield=True):
                 await self._report_cache_hits(build)
 
     async def _report_cache_hits(self, build: Build) -> None:
         """Record steps from the cache, and received contexts, in one transaction instead of one for each."""
-        cache_hits = tuple(build.cache_hits)
+        cache_hits = tuple(build.cache_hits.values())
         changed = tuple(build.changed)
         build.cache_hits.clear()
         build.changed.clear()
@@ -227,8 +250,8 @@ class Solver:
         build.progress.show(state)
         try:
             inputs = [await outcomes[Digest(edge.digest)].get() for edge in vertex.inputs]
-            future.settle(await self._source_or_step(_PendingStep(build, graph, vertex, inputs, state)))
-        except SolveError as failed:
+            future.settle(await self._source_or_step(_PendingStep(build, graph, vertex, inputs, state, future)))
+        except (SolveError, ResultWithdrawnError) as failed:
             future.settle(None, failed)
             raise
         except Exception as bug:  # Settled too, because other vertices and requests wait for this one.
@@ -237,7 +260,8 @@ class Solver:
             future.settle(None, failure)
             raise failure from bug
         except trio.Cancelled:
-            del build.vertices[vertex.digest]  # the next build that needs it starts again
+            if build.vertices.get(vertex.digest) is future:
+                del build.vertices[vertex.digest]  # the next build that needs it starts again
             future.settle(None, SolveError(DriverError("build", "context canceled"), graph, vertex.digest))
             raise
 
@@ -248,6 +272,9 @@ class Solver:
         pending.build.progress.show(started)
         try:
             yield started
+        except ResultWithdrawnError:
+            pending.build.progress.show(replace(started, completed_at=self._store.clock.now_ns()))
+            raise
         except BaseException as error:
             pending.build.progress.show(
                 replace(started, completed_at=self._store.clock.now_ns(), error=_error_message(error))
@@ -265,7 +292,7 @@ class Solver:
                 case Nested() as operation:
                     result = await self._nested(pending, operation)
                 case Passthrough(outputs=outputs):
-                    trees = await together(pending.tree, range(len(pending.inputs)))
+                    trees = await pending.trees()
                     selected = tuple(() if index == NONE else trees[index] for index in outputs)
                     result = Result(outputs=selected)
                 case _:
@@ -301,6 +328,8 @@ class Solver:
         graph = await read_graph(files[name])
         if pending.vertex.digest in graph.vertices:
             raise Rejected(Reason.INVALID, "a nested build contains itself")
+        if graph.result is not None:
+            pending.build.dependents[Digest(graph.result.digest)].add(pending.vertex.digest)
         return Result(outputs=(await self.solve(pending.build, graph),))
 
     async def _lookup_or_produce(self, pending: _PendingStep) -> tuple[Result, bool]:
@@ -311,7 +340,14 @@ class Solver:
             check_entitlements(pending.vertex.operation, build.settings.entitlements)
         elif isinstance(pending.vertex.operation, File):
             check_owners(pending.vertex.operation)
-        solved = await self._cache.describe(build, pending.graph, pending.vertex, pending.inputs)
+        described = await self._cache.describe(build, pending.graph, pending.vertex, pending.inputs)
+        solved, is_cached = await self._cache.choose(build, pending.vertex, described)
+        trees: Sequence[Tree] = ()
+        if not is_cached:
+            trees = await pending.trees()
+            # Another build may have finished the step meanwhile. A second run would not share the steps after it.
+            solved, is_cached = await self._cache.choose(build, pending.vertex, described)
+        pending.check_not_withdrawn()
         step = solved.step
         build.keys[digest] = step.key
         if isinstance(pending.vertex.operation, Exec):
@@ -319,29 +355,27 @@ class Solver:
             pending = replace(pending, vertex=replace(pending.vertex, operation=operation))
             for cache in caches_of(operation):
                 build.cache_mounts.setdefault(cache.id, False)
-        cached = None if step.run else await self._cache.lookup(build, step.key)
-        if cached is not None:
-            build.cache_hits.append(replace(cached, name=step.name))
-            return _record_result(pending, solved, cached), True
-        imported = None if step.run else build.imported.get(step.key)
-        if imported is None:
-            return await self._produce(pending, solved), False
-        solved = replace(solved, step=replace(step, run=imported.step.run))
-        build.cache_hits.append(solved.step)
-        deferred = Deferred(partial(self._fetch_or_produce, pending, solved, imported))
+        if not is_cached:
+            return await self._produce(pending, solved, trees), False
+        build.cache_hits[digest] = step
+        result = _record_result(pending, solved, step)
+        if not solved.imported:
+            return result, True
+        deferred = Deferred(partial(self._fetch, pending, solved))
         outputs = {
-            output: Deferred(partial(self._fetch_output, pending, solved.step, imported, output, deferred))
+            output: Deferred(partial(self._fetch_output, pending, step, imported, output, deferred))
+            for imported in solved.imported
             for output in imported.step.some_layers.keys() & range(len(bases(pending.vertex)))
         }
-        return replace(_record_result(pending, solved, solved.step), deferred=deferred, deferred_outputs=outputs), True
+        return replace(result, deferred=deferred, deferred_outputs=outputs), True
 
-    async def _produce(self, pending: _PendingStep, solved: SolvedStep) -> Result:
+    async def _produce(self, pending: _PendingStep, solved: SolvedStep, inputs: Sequence[Tree]) -> Result:
         """Get the result of a step that is not cached, by running it or by waiting for another build's."""
         build = pending.build
         metadata = pending.graph.metadata.get(pending.vertex.digest)
         request = StepRequest(
             build=build,
-            inputs=tuple(await together(pending.tree, range(len(pending.inputs)))),
+            inputs=tuple(inputs),
             new_snapshot=self._store.entropy.hex_id,
             network=build.settings.network,
             resources=metadata.resources if metadata is not None else None,
@@ -349,9 +383,7 @@ class Solver:
         build.executed.add(pending.vertex.digest)
         build.progress.show(replace(pending.state, missed=True))
         if isinstance(pending.vertex.operation, Exec):
-            await self._prepare_caches(
-                build, pending.vertex.operation, is_uncached=bool(metadata and metadata.ignore_cache)
-            )
+            await self._prepare_caches(build, pending.vertex.operation, is_uncached=solved.step.ignores_cache)
         return _record_result(
             pending, solved, await self._await_running_step(build, pending.vertex, solved.step, request)
         )
@@ -364,26 +396,41 @@ class Solver:
             if is_uncached and name not in build.cleared_mounts:
                 build.cleared_mounts.add(name)
                 await self._executor.caches.clear(name)
-            imported = None if name in build.cleared_mounts else build.imported.get(mount_key(name))
+            imported = None if name in build.cleared_mounts else build.imported_mount(name)
             if imported is not None and not await self._trees.has_cache(name):
                 with suppress(DriverError):  # the step then starts with a new mount
                     outputs = await self._sources.cached_layers(build, imported, f"the cache mount {name}")
                     tree = tuple(layer.chain_id for layers in outputs for layer in layers)
                     await self._trees.cache_directory(name, tree, CACHE_PATH)
 
-    async def _fetch_or_produce(self, pending: _PendingStep, solved: SolvedStep, imported: ImportedStep) -> Result:
-        """Make the files of a deferred step. It runs after all if the cache lacks them, or cannot deliver them."""
+    async def _fetch(self, pending: _PendingStep, solved: SolvedStep) -> Result:
+        """Get the files of a deferred step, or withdraw it if no cache can deliver them."""
         build = pending.build
+        if local := await self._cache.local_copy(build, solved.step):
+            return _record_result(pending, solved, local)
+        if not has_runs(pending.vertex):
+            return await self._combine(pending, solved)
         below = bases(pending.vertex)
-        with suppress(ValueError):
-            build.cache_hits.remove(solved.step)  # the running step records it
-        if below and len(below) == len(imported.step.layers):
-            with suppress(DriverError):
-                return _record_result(pending, solved, await self._restore(pending, solved.step, imported, below))
-        await together(pending.tree, range(len(pending.inputs)))
+        await together(pending.tree, below)  # first, so that a whole stage without files is withdrawn at once
+        pending.check_not_withdrawn()
+        build.cache_hits.pop(pending.vertex.digest, None)  # the running step records it
+        for imported in solved.imported:
+            if below and len(below) == len(imported.step.layers):
+                with suppress(DriverError):
+                    return _record_result(pending, solved, await self._restore(pending, solved.step, imported, below))
+        pending.check_not_withdrawn()
+        build.unavailable.add(solved.step.key)
+        build.withdraw(pending.vertex.digest)
+        raise ResultWithdrawnError
+
+    async def _combine(self, pending: _PendingStep, solved: SolvedStep) -> Result:
+        """Make a deferred merge or difference from the files of its inputs."""
+        trees = await pending.trees()
+        pending.check_not_withdrawn()
+        pending.build.cache_hits.pop(pending.vertex.digest, None)  # the running step records it
         with self._reporting_progress(pending) as started:
-            result = await self._produce(replace(pending, state=started), solved)
-        build.progress.show(replace(started, completed_at=self._store.clock.now_ns()))
+            result = await self._produce(replace(pending, state=started), solved, trees)
+        pending.build.progress.show(replace(started, completed_at=self._store.clock.now_ns()))
         return result
 
     async def _fetch_output(
@@ -398,21 +445,19 @@ class Solver:
         below = (*[NONE] * output, bases(pending.vertex)[output])
         with suppress(DriverError):
             alone = replace(imported, step=replace(imported.step, layers=layers))
-            cached = await self._cache.lookup(pending.build, step.key)
+            cached = await self._cache.local_copy(pending.build, step)
             return Result(outputs=(cached or await self._restore(pending, step, alone, below)).outputs)
         return await whole.get()
 
     async def _restore(self, pending: _PendingStep, step: Step, imported: ImportedStep, below: Sequence[int]) -> Step:
         """Put the layers of each output of an imported step on the input that `below` names. Raises DriverError."""
         build = pending.build
-        layers = await self._sources.cached_layers(build, imported, pending.state.name)
         inputs = tuple(await together(pending.tree, below))
+        layers = await self._sources.cached_layers(build, imported, pending.state.name)
         request = StepRequest(
             build=build, inputs=inputs, new_snapshot=self._store.entropy.hex_id, restore=Restore(layers)
         )
-        return await self._await_running_step(
-            build, pending.vertex, replace(step, made_at=imported.step.made_at), request
-        )
+        return await self._await_running_step(build, pending.vertex, replace(step, is_imported=True), request)
 
     # -- running steps -------------------------------------------------------------------------------------------------
 
@@ -420,9 +465,9 @@ class Solver:
         """Wait for the running step with this key, and start it if there is none.
 
         If it has lost its inputs or secrets with another build, it is started again. `--no-cache` shares only with
-        `--no-cache`.
+        `--no-cache`, and the import of a result only with that of the same result.
         """
-        name = (step.key, bool(step.run))
+        name = _running_name(step)
         while True:
             running = self._running.get(name)
             if running is None or running.scope.cancel_called:
@@ -442,7 +487,7 @@ class Solver:
             else:
                 build.snapshots |= {snapshot for tree in result.outputs for snapshot in tree}
                 if running.recorded_for not in ("", build.build_id):
-                    build.cache_hits.append(replace(result, name=step.name))
+                    build.cache_hits[vertex.digest] = replace(result, name=step.name)
                 return result
             finally:
                 running.builds.remove((build, vertex.digest))
@@ -468,7 +513,7 @@ class Solver:
             except Exception as failure:
                 error = failure
         running.has_ended = True
-        if self._running.get(name := (step.key, bool(step.run))) is running:
+        if self._running.get(name := _running_name(step)) is running:
             del self._running[name]
         if result is None and error is None:
             error = DriverError("build", "context canceled")
@@ -513,6 +558,10 @@ class Solver:
             raise
         ended = self._store.clock.now_ns()
         completed = replace(step, parts=tuple(snapshots.issued), outputs=outputs, duration_ns=ended - started_at)
+        completed = replace(completed, made_at=step.made_at or ended)  # what was deferred keeps its time
+        if has_runs(vertex) and not step.is_imported:
+            run = self._store.entropy.hex_id()[:RUN_LENGTH]
+            completed = replace(completed, run=run, not_before=step.not_before or ended)
         running.recorded_for = running.owner(build)
         report = ReportStepDone(build_id=running.recorded_for, at=ended, step=completed)
         try:
@@ -530,6 +579,24 @@ class Solver:
         # The report itself is not repeated: the step fails with this error, and its snapshots are discarded.
         with self._store.backlog.on_failure(*releases, cause=build.cause):
             await self._store.log.execute(report, *releases, cause=build.cause)
+
+
+def _add_vertices(build: Build, graph: Graph) -> list[Vertex]:
+    """Return the vertices that the build does not have, and give each a future in which the others find its result."""
+    if build.vertex_count > VERTICES_MAX:
+        raise Rejected(Reason.INVALID, f"the build has more than {VERTICES_MAX} vertexes")
+    new_vertices = [vertex for vertex in graph.vertices.values() if vertex.digest not in build.vertices]
+    build.vertex_count += len(new_vertices)
+    announce_readings(build, new_vertices)
+    for vertex in new_vertices:
+        build.vertices[vertex.digest] = Future()
+        for edge in vertex.inputs:
+            build.dependents[Digest(edge.digest)].add(vertex.digest)
+    return new_vertices
+
+
+def _running_name(step: Step) -> tuple[str, str, bool]:
+    return step.key, step.run, step.ignores_cache
 
 
 def _below_result(graph: Graph) -> dict[str, int]:
@@ -554,6 +621,7 @@ def _error_message(error: BaseException) -> str:
 
 def _record_result(pending: _PendingStep, solved: SolvedStep, step: Step) -> Result:
     """Return the result of a step, which the build keeps for the export of its cache."""
+    pending.check_not_withdrawn()
     pending.build.solved[pending.vertex.digest] = replace(solved, step=step)
     return Result(outputs=step.outputs, key=Key(step.key), run=step.run)
 

@@ -1,10 +1,11 @@
 """The key of a step: a digest of the operation and of what the step reads from its inputs.
 
-Two steps with the same key have the same result, so the second need not run:
+A step may give another result each time it runs, as `apt-get install` does. So one key can have several results, and
+the key of a later step names the one on which that step is made:
 
     key      = SHA-256(operation without fields that do not affect the result, for each input its digest)
     digest   = of the files that are read (`Reading.selections`), else the identity of the whole result
-    identity = key and output of the step that created it
+    identity = key, output and run of the step that created it
 
 If a step runs again and creates the same files, steps that copy them therefore use the cache. Owns which files an
 operation reads, and which of its fields count. Does not know how digests of files are computed, and where results are.
@@ -92,10 +93,7 @@ class Ingredients(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def identity(key: Key, output: int, run: str = "") -> str:
-    """Return the name of a result.
-
-    `run` is a value that is never used again, for a step that ran although its key was known (`--no-cache`).
-    """
+    """Return the name of a result. `run` identifies the execution that made it; "" if the key has only one result."""
     return _digest(key, str(output), run)
 
 

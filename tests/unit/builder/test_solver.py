@@ -15,7 +15,7 @@ from engine.builder.solver.slots import StepSlots
 from engine.builder.solver.solver import SolveError, Solver
 from tests.deadlines import DEADLINE_S
 
-STEP: Any = SimpleNamespace(key="k" * 20, run="")
+STEP: Any = SimpleNamespace(key="k" * 20, run="", ignores_cache=False)
 REQUEST: Any = SimpleNamespace(inputs=(), restore=None)
 VERTEX: Any = SimpleNamespace(digest="sha256:" + "1" * 64, inputs=(), operation=None)
 CONTEXT: Any = SimpleNamespace(clock=SimpleNamespace(now_ns=lambda: 0))
@@ -28,7 +28,8 @@ def build(build_id: str) -> Any:
         snapshots=set(),
         progress=progress,
         vertices={},
-        cache_hits=[],
+        vertex_count=0,
+        cache_hits={},
         changed=[],
     )
 

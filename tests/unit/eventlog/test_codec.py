@@ -10,6 +10,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from engine.aggregates.builder.build import BuildStepDone
 from engine.aggregates.decider import Cause, Event
 from engine.aggregates.swarm_catalog import EVERY_DECIDER
 from engine.eventlog.codec import EventCodec, LogError, UnknownEventError
@@ -83,6 +84,12 @@ def test_a_stored_sample_of_every_version_is_lifted_to_the_newest(version: int) 
         CAUSE,
         Renamed(words=("old", "name")),
     )
+
+
+def test_a_build_step_of_version_1_keeps_its_origin_and_has_no_time() -> None:
+    *_, event = READER.decode("build.step_done@1", (SAMPLES / "build.step_done@1.msgpack").read_bytes())
+    assert isinstance(event, BuildStepDone)
+    assert (event.step.ignores_cache, event.step.is_imported, event.step.made_at) == (True, True, 0)
 
 
 def test_a_version_from_the_future_or_without_an_upcaster_is_refused() -> None:

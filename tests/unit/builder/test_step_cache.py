@@ -1,0 +1,119 @@
+"""Which of the local and imported results a step gets."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from msgspec.structs import replace
+
+from engine.aggregates.builder.build import BuildStepDone, Step
+from engine.builder.build import Build, Settings
+from engine.builder.cache.step_cache import StepCache
+from engine.builder.documents.cache_format import RESULTS_MAX, CachedStep, bounded, distinct
+from engine.builder.results import ImportedStep, SolvedStep
+from engine.formats.llb.graph import vertex
+from engine.formats.llb.operations import Exec, Process
+from engine.projections.steps import Steps
+
+NOW = 100
+STEP = Step(key="key", name="RUN make", operation="make")
+VERTEX = vertex(Exec(process=Process()))
+
+
+def result(made_at: int, not_before: int | None = None) -> CachedStep:
+    return CachedStep(key=STEP.key, run=f"run {made_at}", made_at=made_at, not_before=not_before or made_at)
+
+
+class Runner:
+    """An engine whose cache has the results of one step."""
+
+    def __init__(self) -> None:
+        self.steps = Steps()
+        store: Any = SimpleNamespace(views=SimpleNamespace(steps=self.steps), clock=SimpleNamespace(now_ns=lambda: NOW))
+        self._cache = StepCache(store, AsyncMock())
+        self.progress = Mock()
+
+    def keep(self, kept: CachedStep) -> None:
+        step = replace(STEP, run=kept.run, made_at=kept.made_at, not_before=kept.not_before, parts=(kept.run,))
+        self._record(BuildStepDone(at=NOW, step=step))
+
+    def _record(self, event: BuildStepDone) -> None:
+        self.steps.apply(Mock(key="build", event=event))
+
+    async def choose(self, *imported: CachedStep, has_files: bool = True) -> int | None:
+        """Return the time of the result that a new build gets, or None if the step has to run."""
+        build = Build("build", Mock(), Settings(), Mock(), self.progress)
+        build.imported[STEP.key] = [ImportedStep(step=step, blobs={}, fetch=AsyncMock()) for step in imported]
+        build.unavailable |= set() if has_files else {STEP.key}
+        solved, is_cached = await self._cache.choose(build, VERTEX, SolvedStep(step=STEP, readings={}))
+        if not is_cached:
+            return None
+        self._record(BuildStepDone(at=NOW, step=solved.step, found=True))
+        return solved.step.made_at
+
+
+@pytest.mark.parametrize(
+    ("local", "imported", "chosen"),
+    [(20, (10,), 20), (20, (10, 30), 30), (20, (30, 10), 30), (20, (NOW + 1,), 20), (NOW + 1, (10,), 10)],
+)
+async def test_the_newest_result_that_is_not_from_the_future_wins(
+    local: int, imported: tuple[int, ...], chosen: int
+) -> None:
+    runner = Runner()
+    runner.keep(result(local))
+    assert await runner.choose(*map(result, imported)) == chosen
+
+
+async def test_a_limit_in_the_future_puts_no_result_out_of_date() -> None:
+    runner = Runner()
+    runner.keep(result(20))
+    assert await runner.choose(result(10, not_before=NOW + 1)) == 20
+    assert await runner.choose() == 20
+
+
+async def test_a_result_without_a_run_is_not_used_for_a_process() -> None:
+    assert await Runner().choose(replace(result(10), run="")) is None
+
+
+@pytest.mark.parametrize(("not_before", "chosen"), [(30, None), (20, 20)])
+async def test_the_local_result_replaces_one_without_files_unless_that_is_a_refresh(
+    not_before: int, chosen: int | None
+) -> None:
+    runner = Runner()
+    runner.keep(result(20))
+    assert await runner.choose(result(30, not_before), has_files=False) == chosen
+
+
+async def test_the_local_result_stays_out_of_date_after_a_refresh_was_imported() -> None:
+    runner = Runner()
+    runner.keep(result(20))
+    assert await runner.choose(result(30)) == 30
+    assert await runner.choose() is None
+
+
+async def test_an_import_that_ends_after_a_refresh_does_not_undo_it() -> None:
+    runner = Runner()
+    runner.keep(result(30))
+    runner.keep(result(20))
+    assert await runner.choose() is None
+
+
+async def test_a_record_of_an_earlier_version_is_kept_and_not_used() -> None:
+    runner = Runner()
+    runner.keep(result(0))
+    assert await runner.choose() is None
+    assert runner.progress.show.call_args.args[0].data.startswith(b"WARNING: ignoring the build cache")
+    assert len(runner.steps.all()) == 1
+
+
+def test_an_export_keeps_each_result_once_with_its_files() -> None:
+    with_files = replace(result(10), layers=(("sha256:1",),), readings={"a": "1"})
+    steps = distinct([replace(result(10), readings={"b": "2"}), result(20), with_files])
+    assert steps == (replace(with_files, readings={"a": "1", "b": "2"}), result(20))
+
+
+def test_only_the_latest_results_of_a_key_are_imported() -> None:
+    assert [step.made_at for step in bounded(map(result, range(1, 1001)))] == [1000 - n for n in range(RESULTS_MAX)]
