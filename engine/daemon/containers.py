@@ -97,7 +97,7 @@ class ContainerReactors:
             update=UpdateHandler(store, runtime, parts.devices, network),
             checkpoint=self.checkpoints,
             connections=NetworkConnections(store, network),
-            remove=RemoveHandler(store, storage, parts.removal_delay, retention),
+            remove=RemoveHandler(store, storage, drivers.volumes, parts.removal_delay, retention),
         )
         exits = ExitRecorder(store, runtime, drivers.streams, drivers.meter, network, self._exec_ended, other_ended)
         lifecycle = ContainerReactor(store, settings.config, handlers, network, exits)

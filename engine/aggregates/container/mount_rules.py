@@ -360,7 +360,14 @@ def _volumes_from(spec: str, mounts_of: FindMounts) -> Iterable[MountPoint]:
     for point in mounts_of(name):
         if point.type == "tmpfs" or point.is_task_file:
             continue
-        yield replace(point, mode="", rw=point.rw and "ro" not in mode.split(","), copy_up=False, anonymous=False)
+        is_of_binds_or_mounts = point.is_attached_at_start or bool(point.mode)  # A VOLUME has no mode.
+        yield replace(
+            point,
+            mode="",
+            rw=point.rw and "ro" not in mode.split(","),
+            copy_up=False,
+            is_attached_at_start=point.anonymous and is_of_binds_or_mounts,
+        )
 
 
 def _tmpfs_options(text: str) -> tuple[str, ...]:

@@ -18,7 +18,7 @@ from engine.aggregates.values.container.links import Link
 from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.container.selinux import SecurityLabels
 from engine.aggregates.values.encrypted import Decrypt, EncryptedValue
-from engine.aggregates.values.ids import ChainID, ContainerID, ImageID, short
+from engine.aggregates.values.ids import ChainID, ContainerID, ImageID, VolumeName, short
 from engine.aggregates.values.network.egress import Attempt, merged, with_egress
 from engine.aggregates.values.network.endpoints import Endpoint, NetworkAttachment, PublishedPort
 from engine.aggregates.values.protection import is_protected
@@ -192,6 +192,12 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     @property
     def listed_mounts(self) -> tuple[MountPoint, ...]:
         return tuple(point for point in self.mounts if not point.is_task_file)
+
+    @property
+    def anonymous_volumes(self) -> tuple[VolumeName, ...]:
+        """The volumes that `rm -v` and `--rm` remove with the container. Source: moby `removeMountPoints`."""
+        attached = (point for point in self.mounts if self.has_been_started or not point.is_attached_at_start)
+        return tuple(dict.fromkeys(VolumeName(point.name) for point in attached if point.anonymous))
 
     def in_data_root(self, data_root: str) -> ContainerState:
         """Return this state with the current paths of its volumes."""

@@ -197,7 +197,7 @@ class VolumeOperations:
         raise DriverError("remove volume", f"remove {state.name}: still in progress")
 
     async def prune(self, filters: Filters, cause: Cause, *, include_named: bool) -> tuple[list[str], int]:
-        """Remove the unused volumes that match the label filters.
+        """Remove the unused local volumes that have no options and match the label filters.
 
         Returns:
             The names of the removed volumes, and the bytes in them.
@@ -213,6 +213,8 @@ class VolumeOperations:
                 is_used = any(map(containers.get, state.references))
                 if state.status is not VolumeStatus.READY or is_used or driver is None or not driver.pruned:
                     continue
+                if state.local_options and PROTECTED not in filters:
+                    continue  # As in moby, a volume with options, such as a share or a size, is never pruned.
                 if not (include_named or state.anonymous) or not matches_label_filters(filters, state.labels):
                     continue
                 users = filter(None, map(self._store.views.containers.get, state.references))  # in a dry run

@@ -4,15 +4,18 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+import trio
 from msgspec.structs import replace
 
-from engine.aggregates.catalog import VOLUME
+from engine.aggregates.catalog import CONTAINER, VOLUME
 from engine.aggregates.container.exec import RemoveExec
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.kept import ObjectKind
+from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.volume import RemoveVolume, VolumeStatus
+from engine.drivers.interfaces.volume import VolumeReader
 from engine.eventlog.store import StateStore
-from engine.lib.errors import Rejected
+from engine.lib.errors import DriverError, Rejected
 from engine.planning import transactions
 from engine.planning.undo import keeping
 from engine.reactors.container import plan as effects
@@ -27,10 +30,16 @@ class RemoveHandler:
     """Performs the `Remove` effect."""
 
     def __init__(
-        self, store: StateStore, storage: ContainerStorage, delay: RemovalDelay, retention: RetentionPolicy
+        self,
+        store: StateStore,
+        storage: ContainerStorage,
+        volumes: VolumeReader,
+        delay: RemovalDelay,
+        retention: RetentionPolicy,
     ) -> None:
         self._store = store
         self._storage = storage
+        self._volumes = volumes
         self._delay = delay
         self._retention = retention
 
@@ -48,26 +57,48 @@ class RemoveHandler:
         self._delay.forget(effect.container_id)
 
     async def _remove_volumes(self, state: ContainerState, correlation: str) -> None:
-        """Remove anonymous volumes that no other container uses.
+        """Remove the volumes of anonymous mounts, unless another container uses them.
 
         This precedes the report, because clients expect the volumes of a removed container to be gone, too. After a
         crash in between, the removal starts again and finds the remaining volumes.
         """
-        volumes = [self._store.views.volumes.get(name) for name in transactions.volume_names(state.mounts)]
-        only_this = frozenset({state.container_id})
-        unshared = [volume.name for volume in volumes if volume and volume.anonymous and volume.references <= only_this]
-        for name in unshared:
-            release = transactions.release_volume(state, name)
-            terms = await self._terms(state, name)
-            kept = keeping.volume(terms, self._store.log.newest(VOLUME, name))
+        volumes = filter(None, map(self._store.views.volumes.get, state.anonymous_volumes))
+        unshared = [volume for volume in volumes if volume.references <= {state.container_id}]
+        for volume in unshared:
+            # The transaction that creates a container gives its new volumes the same time.
+            existed_before = volume.created_at != state.created_at
+            terms = await self._terms(state, volume.name, existed_before=existed_before)
+            fits = not existed_before or await self._fits_into_undo(volume.name)
+            kept = keeping.volume(terms, self._store.log.newest(VOLUME, volume.name))
+            kept_id = keeping.folder_of(kept)
+            if existed_before and not (kept_id and fits):
+                continue  # Its data is older than this container, and could not be brought back.
+            release = transactions.release_volume(state, volume.name)
+            remove = RemoveVolume(name=volume.name, at=self._store.clock.now_ns(), kept_id=kept_id)
             with suppress(Rejected):  # another container uses it now, it is protected, or it is already being removed
-                remove = RemoveVolume(name=name, at=self._store.clock.now_ns(), kept_id=keeping.folder_of(kept))
                 await self._store.report(NAME, correlation, release, *kept, remove)
-        for name in unshared:
-            await self._store.pump.until(VOLUME, name, lambda now: now.status is not VolumeStatus.REMOVING)
+        for volume in unshared:
+            await self._store.pump.until(VOLUME, volume.name, lambda now: now.status is not VolumeStatus.REMOVING)
 
-    async def _terms(self, state: ContainerState, volume: str) -> keeping.Terms | None:
-        """Return the terms for an anonymous volume. It is kept with its container, as a part of the same removal."""
+    async def _terms(self, state: ContainerState, volume: str, *, existed_before: bool) -> keeping.Terms | None:
+        """Return the terms under which undo keeps a volume; None if it does not.
+
+        A volume is kept with its container, as a part of the same removal. One that existed before its container is
+        also kept without it, as under `--rm`. It then counts as removed by the user who created the container.
+        """
+        key = (ObjectKind.VOLUME, volume)
         record = self._store.views.kept.of_container(state.container_id)
-        terms = await self._retention.terms_for(record.by, (ObjectKind.VOLUME, volume)) if record is not None else None
-        return replace(terms, at=record.at, until=record.until) if terms and record else None
+        if record is not None:
+            terms = await self._retention.terms_for(record.by, key)
+            return terms and replace(terms, at=record.at, until=record.until)
+        if not existed_before:
+            return None
+        creation = await trio.to_thread.run_sync(next, self._store.log.history(CONTAINER.stream(state.container_id)))
+        return await self._retention.terms_for(creation.cause, key)
+
+    async def _fits_into_undo(self, name: VolumeName) -> bool:
+        """Return whether a volume is within undo's `max-size`. False if it cannot be measured."""
+        with suppress(DriverError):
+            sizes = await self._volumes.usages([name], allocated=True)
+            return name in sizes and sizes[name] <= await self._retention.max_bytes()
+        return False

@@ -26,7 +26,10 @@ class MountPoint(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         driver: The volume's driver.
         mode: The options for relabelling and consistency, for inspect.
         propagation: The propagation mode of a bind; `rprivate` by default.
-        anonymous: `rm -v` removes the volume.
+        anonymous: The mount named no source, so `rm -v` removes its volume. A mount that names a volume is never
+            anonymous, even if the engine once chose that name. `--volumes-from` passes this on.
+        is_attached_at_start: `--volumes-from` has copied a mount of `Binds` or `Mounts`. dockerd attaches the volume
+            of such a copy at the first start, and until then `rm -v` leaves it.
         copy_up: Copy the image's files into the volume if it is empty.
         read_only_non_recursive: Mounts below a read-only bind stay writable.
         idmap: The owner of a bind's source is mapped to the container's user.
@@ -45,6 +48,7 @@ class MountPoint(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     rw: bool = True
     propagation: str = ""
     anonymous: bool = False
+    is_attached_at_start: bool = False
     copy_up: bool = False
     create_source: bool = False
     non_recursive: bool = False
