@@ -1,13 +1,12 @@
 """Decodes JSON bodies to typed values, as tolerantly as Go's decoder.
 
-Go ignores the case of keys, ignores unknown keys, and treats `null` as missing (docker-py sends many). msgspec does
-only the second. Therefore a body is first decoded to plain values, then matched with the fields of the requested
+Go ignores the case of keys, ignores unknown keys, and takes `null` for a zero value (docker-py sends many). msgspec
+does only the second. Therefore a body is first decoded to plain values, then matched with the fields of the requested
 Struct, and converted. Error messages are moby's (daemon/server/httputils/httputils.go ReadJSON).
 """
 
 from __future__ import annotations
 
-import typing
 from itertools import islice, repeat
 from typing import Any, TypeVar
 
@@ -82,13 +81,12 @@ def decode_json(body: bytes, body_type: type[T], ignored_fields: list[str] | Non
             raise Rejected(Reason.INVALID, "unexpected content after JSON") from error
         raise Rejected(Reason.INVALID, f"invalid JSON: {_as_go_error(str(error), body)}") from error
     _check_bounds(document, DEPTH_MAX)
-    empty: object = [] if typing.get_origin(body_type) is list else {}
     if b"\\u0000" in body:
         _check_texts(document)
     if ignored_fields is not None:
         ignored_fields += islice(unknown_fields(document, body_type), ENTRIES_MAX)
     try:
-        return msgspec.convert(empty if document is None else fold(document, body_type), body_type)
+        return msgspec.convert(fold(document, body_type), body_type)
     except msgspec.ValidationError as error:
         raise Rejected(Reason.INVALID, f"invalid JSON: {error}") from error
 

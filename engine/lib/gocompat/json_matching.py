@@ -1,4 +1,4 @@
-"""Matches decoded JSON with a Struct as Go's decoder does: keys in any case, and `null` as a missing key. Pure."""
+"""Matches decoded JSON with a Struct as Go's decoder does: keys in any case, and `null` as a zero value. Pure."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple, Union
 
 import msgspec
+import msgspec.inspect
 
 _STRING_OR_LIST = frozenset({"Cmd", "Entrypoint", "CapAdd", "CapDrop"})
 """Fields for which Go's strslice also accepts a plain string."""
@@ -22,7 +23,12 @@ class Field(NamedTuple):
 
 
 def fold(value: Any, target_type: Any) -> Any:
-    """Rename keys to the fields of `target_type`, and remove nulls and unknown keys from Structs."""
+    """Rename keys to the fields of `target_type`, and remove unknown keys from Structs.
+
+    A field that is `null` is removed too. In a list or a map, `null` becomes the zero value of the items' type.
+    """
+    if value is None:
+        return _zero_value(target_type)
     if isinstance(value, dict):
         if struct := struct_type(target_type):
             return _fold_struct(value, struct)
@@ -31,6 +37,23 @@ def fold(value: Any, target_type: Any) -> Any:
     elif isinstance(value, list) and (inner_type := item_type(target_type)):
         return [fold(inner, inner_type) for inner in value]
     return value
+
+
+@functools.cache
+def _zero_value(annotation: Any) -> Any:
+    """Return "", 0, False, () or {} for a type that does not allow None; else None. Callers must not change it."""
+    match msgspec.inspect.type_info(annotation):
+        case msgspec.inspect.StrType():
+            return ""
+        case msgspec.inspect.IntType() | msgspec.inspect.FloatType():
+            return 0
+        case msgspec.inspect.BoolType():
+            return False
+        case msgspec.inspect.ListType() | msgspec.inspect.VarTupleType():
+            return ()
+        case msgspec.inspect.DictType() | msgspec.inspect.StructType():
+            return {}
+    return None
 
 
 def _fold_struct(value: dict[str, Any], struct: type[msgspec.Struct]) -> dict[str, Any]:

@@ -13,7 +13,8 @@ import pytest
 import trio
 from quart import Response
 
-from engine.aggregates.values.container.config import ContainerConfig, HealthConfig, HostConfig
+from engine.aggregates.values.container.config import ContainerConfig, HealthConfig, HostConfig, Mount
+from engine.api.create_request import CreateBody
 from engine.api.http.app import EngineApp
 from engine.api.http.json_bodies import decode_body, decode_json
 from engine.api.http.request import request
@@ -354,3 +355,10 @@ def test_the_searches_of_a_filter_share_one_budget() -> None:
     parsed = filters.parse(json.dumps({"name": ["a[ab]{1000}c"]}))
     with pytest.raises(Rejected, match="too large for this much text"):
         any(parsed.match_name("x" * 200) for _ in range(1000))
+
+
+def test_null_in_a_list_or_a_map_is_the_zero_value() -> None:
+    body = b'{"ExposedPorts": {"80/tcp": null}, "Labels": {"k": null}, "Cmd": [null], "HostConfig": {"Mounts": [null]}}'
+    decoded = decode_json(body, CreateBody)
+    assert (decoded.exposed_ports, decoded.labels, decoded.cmd) == ({"80/tcp": {}}, {"k": ""}, ("",))
+    assert decoded.host_config.mounts == (Mount(),)
