@@ -100,7 +100,7 @@ class EngineApp(QuartTrio):
     def __init__(self) -> None:
         super().__init__("engine.api", static_folder=None)
         self.config.update(MAX_CONTENT_LENGTH=None, BODY_TIMEOUT=None, RESPONSE_TIMEOUT=None)
-        # `/networks/` is the same as `/networks`, and an image can be named `a//b`. Neither is redirected.
+        # `/networks/` is the same as `/networks`. Redirects are those of `targets.clean_target`, not werkzeug's.
         self.url_map.strict_slashes = self.url_map.merge_slashes = False
         self.before_request(self._admit)
         self.after_request(_with_common_headers)
@@ -109,6 +109,8 @@ class EngineApp(QuartTrio):
 
     async def full_dispatch_request(self, request_context: RequestContext | None = None) -> ResponseTypes:
         state = current_request().state
+        if location := state.get("clean_target"):
+            return await _with_common_headers(Response(b"", 301, {"Location": location}))
         restriction = cast("Restriction | None", state.get("restriction"))
         if restriction is None and (excess := state.get("excess")):  # A restriction paces the client before it refuses.
             return await _with_common_headers(await errors.render(Rejected(Reason.INVALID, excess)))
@@ -137,10 +139,12 @@ class EngineApp(QuartTrio):
             if excess:
                 scope = {**scope, "path": "/", "raw_path": b"/", "query_string": b""}
             path = scope["path"] if scope["path"].startswith("/") else urlsplit(scope["path"]).path or "/"
+            clean_target = targets.clean_target(path, scope["query_string"])
             version, path = versions.split(path)
             state = {**scope.get("state", {}), "version": version, "api_version": API_VERSION_MAX}
             state["correlation"] = correlation_of(scope["headers"])
             state["excess"] = excess
+            state["clean_target"] = clean_target
             scope = {**scope, "path": path, "state": state}
         await super().asgi_app(scope, receive, send)
 

@@ -1,9 +1,13 @@
-"""Limits for the path and the parameters of a request. They are checked before anything is decoded or routed.
+"""The limits and the clean form of a request's path and parameters. They are checked before anything is routed.
 
 Lengths count bytes as they were sent, with their escapes.
 """
 
 from __future__ import annotations
+
+from urllib.parse import quote
+
+from engine.lib.gocompat import slash_paths
 
 PATH_BYTES_MAX = 16 << 10
 PARAMETERS_MAX = 4096
@@ -38,3 +42,19 @@ def excess_of(path: bytes, query: bytes) -> str:
         if lengths[name] > limit:
             return f"the parameter {name[:_SHOWN_NAME_BYTES].decode(errors='replace')} is longer than {limit} bytes"
     return ""
+
+
+def clean_target(path: str, query: bytes) -> str:
+    """Return where a request is redirected if its decoded path has `//`, `.` or `..`; "" if the path is clean.
+
+    docker-py relies on this for a name as the API returns it: `/containers//web/json`. The request is not served under
+    the clean path, so that a proxy that filters paths sees the one that is served. Source: gorilla/mux `cleanPath`.
+    """
+    if "//" not in path and "/." not in path:
+        return ""
+    clean = slash_paths.clean(path)
+    if path.endswith("/") and clean != "/":
+        clean += "/"
+    if clean == path:
+        return ""
+    return quote(clean, safe="/:@") + (f"?{quote(query, safe='%&=+')}" if query else "")
