@@ -315,7 +315,8 @@ def test_the_cache_is_listed_and_pruned(engine: Engine, tmp_path: Path) -> None:
         50_000,
         False,
     )
-    pruned = engine.post("/build/prune")
+    assert engine.post('/build/prune?filters={"label":["keep"]}')["CachesDeleted"] == []
+    pruned = engine.post('/build/prune?filters={"label!":["keep"]}')
     assert loose["ID"] in pruned["CachesDeleted"]
     assert kept_record["ID"] not in pruned["CachesDeleted"]
     assert pruned["SpaceReclaimed"] >= 50_000

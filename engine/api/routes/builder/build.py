@@ -22,7 +22,7 @@ from engine.builder.loader import BuilderLoader
 from engine.eventlog.store import StateStore
 from engine.lib.errors import Reason, Rejected
 from engine.lib.gocompat import timestamps
-from engine.operations.prune import is_dry_run, record_prune
+from engine.operations.prune import is_dry_run, matches_label_filters, record_prune
 from engine.planning.builder.cache_policy import AGES, Prune, terms_of
 from engine.planning.builder.requests import CLIENT, UPLOAD, ArchiveBuild, BuildOutput
 from engine.reactors.retention import RetentionPolicy
@@ -71,11 +71,11 @@ def blueprint(
 
     @routes.post("/build/prune")
     async def prune() -> Response:
-
         request = current_request()
         query = Query.of(request)
         options = replace(_parse_prune(query, request, store.clock.now_ns()), dry_run=is_dry_run(query.filters()))
-        removed = await (await load_builder(builder)).prune(options, cause_of(request))
+        has_match = matches_label_filters(query.filters(), None)  # The records have no labels.
+        removed = await (await load_builder(builder)).prune(options, cause_of(request)) if has_match else ()
         reclaimed = sum(record.size for record in removed)
         if not options.dry_run:
             await record_prune(store, "builder", reclaimed, cause_of(request))
@@ -88,7 +88,7 @@ def blueprint(
 
 def _parse_prune(query: Query, request: EngineRequest, now_ns: int) -> Prune:
     """Parse the parameters of `/build/prune`. Raises Rejected."""
-    all_filters = query.filters().validate(_CACHE_FILTERS | {"dry-run"})
+    all_filters = query.filters().validate(_CACHE_FILTERS | {"dry-run", "label", "label!"})
     until = [value for name in AGES for value in all_filters.get(name)]
     if len(until) > 1:
         raise Rejected(Reason.INVALID, "more than one until filter specified")
