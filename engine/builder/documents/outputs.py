@@ -124,6 +124,7 @@ def output_of(exporter: Exporter, number: int) -> Output:
     if by_digest and (tagged := [name for name in names if name.tag]):
         raise invalid(f"can't push tagged ref {tagged[0]} by digest")
     inline = flag(attributes, "attestation-inline")
+    oci_types = flag(attributes, "oci-mediatypes")
     return Output(
         kind=exporter.type,
         number=number,
@@ -131,7 +132,7 @@ def output_of(exporter: Exporter, number: int) -> Output:
         push=push,
         by_digest=by_digest,
         as_tar=flag(attributes, "tar") is not False,
-        oci_types=flag(attributes, "oci-mediatypes"),
+        oci_types=True if push and oci_types is None else oci_types,  # BuildKit's default since 0.31
         as_artifact=bool(flag(attributes, "oci-artifact")),
         with_provenance=push if inline is None else inline,
         codec=_codec(attributes),

@@ -356,6 +356,17 @@ def test_an_image_is_pushed_as_it_is_built_and_serves_as_a_cache(engine: Engine,
         assert engine.out("run", "--rm", name, "cat", "/f") == "built"
 
 
+@pytest.mark.slow
+def test_a_push_without_provenance_has_an_oci_manifest(engine: Engine, tmp_path: Path) -> None:
+    folder = write(tmp_path / "context", {"Dockerfile": "FROM busybox\nRUN echo built > /f\n"})
+    with standing_in(engine.name), running_registry(tmp_path) as registry:
+        name = f"{registry.address}/app:1"
+        build(engine, folder, "-t", name, "--push", "--provenance=false")
+        descriptor = engine.json(f"/distribution/{name}/json")["Descriptor"]
+        assert descriptor["mediaType"] == "application/vnd.oci.image.manifest.v1+json"
+        assert descriptor["digest"] in engine.out("push", name), "a later push gives the same digest"
+
+
 def test_labels_are_sorted_so_that_the_image_stays_the_same(engine: Engine, tmp_path: Path) -> None:
     """BLD-07: the client sends them in a random order. Compose would create its containers again."""
     write(tmp_path, {"Dockerfile": "FROM busybox\nLABEL z=1"})
