@@ -75,7 +75,7 @@ def turn_until(loop: Loop, fact: Callable[[], object]) -> None:
 
 def outlet(loop: Loop, to: dict, fd: int = -1, on_room: Callable[[], None] = lambda: None, **rules: object) -> Outlet:
     merged = {"patience": 0, "wait_s": 0.02, "wait_max_s": 0.1, **rules}
-    limits = {name: merged.pop(name) for name in ("limit", "lossy") if name in merged}
+    limits = {name: merged.pop(name) for name in ("limit", "lossy", "entries_max") if name in merged}
     return Outlet(served({"server": to, "queue": {**queue({}, **merged), **limits}}, loop), fd, loop, on_room)  # type: ignore[arg-type]
 
 
@@ -145,6 +145,13 @@ def test_a_ring_drops_the_oldest(loop: Loop, listening: Listening) -> None:
     with again.accept() as connection:
         assert connection.recv(10) == b"000000400\n"
     again.close()
+
+
+def test_a_ring_can_be_limited_to_a_number_of_entries(loop: Loop, listening: Listening) -> None:
+    listening.close()
+    sender = outlet(loop, listening.server, lossy=True, entries_max=20)
+    sender.enqueue([bytes(1000)] * 50)
+    assert sender.lost == 30
 
 
 def test_patience_ends_and_output_flows_again(loop: Loop, listening: Listening) -> None:

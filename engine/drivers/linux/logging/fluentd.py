@@ -14,8 +14,10 @@ from engine.lib.gocompat import strconv
 from engine.lib.gocompat.duration import parse_duration
 from engine.lib.gocompat.units import binary_bytes
 
-ASYNC_LIMIT = "1m"
-"""The default of `fluentd-buffer-limit`, in bytes; moby counts entries."""
+ASYNC_BYTES = 1 << 20
+"""The buffer of `fluentd-async` without `fluentd-buffer-limit`."""
+ASYNC_BYTES_MAX = 64 << 20
+"""`fluentd-buffer-limit` counts entries, as in moby. This bounds their size, because containers share the copier."""
 
 
 def plan(log: LogSpec) -> dict[str, Any]:
@@ -29,7 +31,8 @@ def plan(log: LogSpec) -> dict[str, Any]:
         return parse_duration(options[name]) / 1e9 if options.get(name) else default_s
 
     is_async = flag("fluentd-async")
-    limit = binary_bytes(options.get("fluentd-buffer-limit") or ASYNC_LIMIT)
+    entries_max = binary_bytes(options.get("fluentd-buffer-limit") or "0")  # moby reads `8k` as 8,192
+    buffer = {"lossy": True, "limit": ASYNC_BYTES_MAX if entries_max else ASYNC_BYTES, "entries_max": entries_max}
     policy = queue(
         options,
         # moby's default is 2^31 - 1 attempts
@@ -45,7 +48,7 @@ def plan(log: LogSpec) -> dict[str, Any]:
     return {
         "driver": "fluentd",
         "server": server(fluentd_server(options.get("fluentd-address", "")), tls={"verify": True}),
-        "queue": {**policy, "lossy": True, "limit": limit} if is_async else policy,
+        "queue": policy | buffer if is_async else policy,
         "awaited": not is_async,
         "tag": tag(subject),
         "record": {

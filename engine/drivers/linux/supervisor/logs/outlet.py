@@ -94,7 +94,11 @@ class Outlet:
 
     @property
     def full(self) -> bool:
-        return self._size > self._policy["limit"] and not self._may_drop()
+        return self._is_over_limit() and not self._may_drop()
+
+    def _is_over_limit(self) -> bool:
+        """Return whether the queue has more bytes than `limit`, or more entries than `entries_max` unless that is 0."""
+        return bool(self._size > self._policy["limit"] or 0 < self._policy.get("entries_max", 0) < len(self._queue))
 
     def _may_drop(self) -> bool:
         patience = self._policy["patience"]
@@ -123,7 +127,7 @@ class Outlet:
 
     def _trim(self) -> None:
         dropped = 0
-        while self._size > self._policy["limit"] and len(self._queue) > 1:
+        while self._is_over_limit() and len(self._queue) > 1:
             self._size -= len(self._queue.popleft())
             dropped += 1
         self.lost += dropped
@@ -165,7 +169,7 @@ class Outlet:
 
     def _after_change(self) -> None:
         """Update the state after a change that may have made space or removed the last entry."""
-        if self._size > self._policy["limit"] and self._may_drop():
+        if self._is_over_limit() and self._may_drop():
             self._trim()
         if self._size <= self._policy["limit"] // 2 or self._may_drop():
             self._on_room()
