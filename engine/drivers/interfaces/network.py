@@ -311,6 +311,7 @@ class Resolver(Protocol):
         *,
         inside: bool = False,
         address: str = RESOLVER_ADDRESS,
+        shows_rules: bool = False,
     ) -> None:
         """Answer DNS queries in a sandbox. A second call for a container updates its networks, links and upstreams.
 
@@ -323,6 +324,7 @@ class Resolver(Protocol):
             inside: Query the upstreams from the container's namespace instead of the engine's.
             address: The IPv4 address to answer at; the same in every call. Unless it is a loopback address, it is
                 added to the namespace, and also answers the packets that are routed there.
+            shows_rules: Also give the namespace Docker's rules for that address, which `iptables-save` shows.
         """
         ...
 

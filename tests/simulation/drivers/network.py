@@ -288,6 +288,7 @@ class SimulatedResolver:
         *,
         inside: bool = False,
         address: str = RESOLVER_ADDRESS,
+        shows_rules: bool = False,
     ) -> None:
         def begin() -> None:
             self.served[container_id] = tuple(networks)

@@ -9,6 +9,7 @@ from engine.aggregates.catalog import NETWORK
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Recorded
 from engine.aggregates.network.network import NetworkState
+from engine.aggregates.values.container import capabilities
 from engine.aggregates.values.container.etc_files import NESTED_RESOLVER_ADDRESS, RESOLVER_ADDRESS
 from engine.aggregates.values.container.links import parse_link
 from engine.aggregates.values.container.security import is_privileged_inside
@@ -147,6 +148,8 @@ class DnsNames:
             configured = ()  # They would be queried from the host, which is a way out of an internal network.
         names = self.private_names(state, networks)
         upstreams = configured or self.upstreams(endpoints)
+        added = capabilities.normalize(state.host.cap_add or (), "CapAdd")
+        may_run_iptables = state.host.privileged or "ALL" in added or "CAP_NET_ADMIN" in added
         await self._resolver.serve(
             state.container_id,
             netns_fd,
@@ -155,4 +158,5 @@ class DnsNames:
             names,
             inside=bool(configured),
             address=self.address(state),
+            shows_rules=may_run_iptables and self.address(state) == RESOLVER_ADDRESS,
         )

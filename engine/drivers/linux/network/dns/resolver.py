@@ -13,6 +13,7 @@ import ipaddress
 import logging
 import os
 import socket
+import zlib
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -27,7 +28,7 @@ from engine.aggregates.values.ids import ContainerID, NetworkID
 from engine.drivers.interfaces.network import NO_NAMES, LinkAliases, NameRecord
 from engine.drivers.linux.network.dns import resolver_process
 from engine.drivers.linux.network.dns import resolver_protocol as protocol
-from engine.drivers.linux.network.dns.redirect import redirect
+from engine.drivers.linux.network.dns.redirect import add_iptables_rules, redirect
 from engine.drivers.linux.network.dns.resolver_process import CONNECTION_ERRORS, ResolverProcess, SandboxSockets
 from engine.drivers.linux.network.egress_filter import LinuxEgressFilter
 from engine.drivers.linux.network.kernel import Kernel
@@ -43,6 +44,7 @@ IDLE_S = 60.0
 _RESTART_DELAY_S_MIN, _RESTART_DELAY_S_MAX = 0.05, 5.0
 _MISSED_PINGS_MAX = 3
 _PORT = 53
+_EPHEMERAL_PORTS = range(32768, 61000)
 _UPSTREAMS_MAX = 3
 _UPSTREAM_SOCKETS = (socket.SOCK_DGRAM,) * 32 + (socket.SOCK_STREAM,) * 4
 """The sockets for each upstream that is queried from inside a sandbox, where the resolver may not open any."""
@@ -103,6 +105,7 @@ class LinuxResolver:
         *,
         inside: bool = False,
         address: str = RESOLVER_ADDRESS,
+        shows_rules: bool = False,
     ) -> None:
         policy = self._egress.policy_of(container_id)
         inside = inside and policy is None  # The container itself must not reach a name server.
@@ -118,7 +121,7 @@ class LinuxResolver:
             )
             sandbox = self._sandboxes.get(container_id)
             if sandbox is None:
-                sockets = self._claim(request) or await self._open(request, netns_fd, address)
+                sockets = self._claim(request) or await self._open(request, netns_fd, address, shows_rules=shows_rules)
                 sandbox = self._sandboxes[container_id] = _Sandbox(sockets, request)
             if inside and sandbox.netns_fd is None:
                 sandbox.netns_fd = os.dup(netns_fd)
@@ -293,9 +296,14 @@ class LinuxResolver:
             return None
         return sockets
 
-    async def _open(self, request: protocol.Serve, netns_fd: int, address: str) -> SandboxSockets:
-        udp, tcp = await self._kernel.links.call(partial(_open_sockets, address, self._ports), netns_fd=netns_fd)
-        self._ports = _Ports(udp.getsockname()[1], tcp.getsockname()[1])
+    async def _open(self, request: protocol.Serve, netns_fd: int, address: str, *, shows_rules: bool) -> SandboxSockets:
+        # The container may keep a copy of rules that it sees, so a later engine must choose the same ports.
+        own_port = _EPHEMERAL_PORTS[zlib.crc32(request.container_id.encode()) % len(_EPHEMERAL_PORTS)]
+        ports = _Ports(own_port, own_port) if shows_rules else self._ports
+        open_sockets = partial(_open_sockets, address, ports, shows_rules=shows_rules)
+        udp, tcp = await self._kernel.links.call(open_sockets, netns_fd=netns_fd)
+        if not shows_rules:
+            self._ports = _Ports(udp.getsockname()[1], tcp.getsockname()[1])
         return SandboxSockets(request.netns_inode, udp.detach(), tcp.detach())
 
     async def _send_everything(self) -> None:
@@ -354,7 +362,7 @@ def _open_upstream_sockets(upstreams: Sequence[str], stack: contextlib.ExitStack
     ]
 
 
-def _open_sockets(address: str, ports: _Ports) -> tuple[socket.socket, socket.socket]:
+def _open_sockets(address: str, ports: _Ports, *, shows_rules: bool) -> tuple[socket.socket, socket.socket]:
     """Open the sockets inside the namespace, on the link thread. `ports` are used if they are free; 0 means any."""
     if not ipaddress.ip_address(address).is_loopback:
         with transport.open_socket(transport.ROUTE) as route:
@@ -376,6 +384,13 @@ def _open_sockets(address: str, ports: _Ports) -> tuple[socket.socket, socket.so
         tcp.listen(64)
         with transport.open_socket(transport.NETFILTER) as netfilter:
             redirect(netfilter, address, _PORT, udp=udp.getsockname()[1], tcp=tcp.getsockname()[1])
+            try:
+                if shows_rules:
+                    add_iptables_rules(netfilter, address, _PORT, udp=udp.getsockname()[1], tcp=tcp.getsockname()[1])
+            except transport.NetlinkError as error:
+                logger.warning(
+                    "nodes of kind and k3d will have no DNS: the kernel lacks nft_compat or xt_nat: %s", error
+                )
     except OSError:
         udp.close()
         tcp.close()
