@@ -68,8 +68,8 @@ class TestImage:
         ).encode()
         return self
 
-    def docker_archive(self, *tags: str) -> bytes:
-        """Return the tar that `docker save` wrote before OCI layouts."""
+    def docker_archive(self, *tags: str, left_out: int = 0) -> bytes:
+        """Return the tar that `docker save` wrote before OCI layouts, without the `left_out` lowest layers."""
         out = io.BytesIO()
         name = self.image_id[7:] + ".json"
         with tarfile.open(fileobj=out, mode="w", format=tarfile.USTAR_FORMAT) as tar:
@@ -77,7 +77,8 @@ class TestImage:
             paths = []
             for number, layer in enumerate(self.layers):
                 paths.append(f"{number}/layer.tar")
-                add(tar, paths[-1], layer)
+                if number >= left_out:
+                    add(tar, paths[-1], layer)
             entry = {"Config": name, "RepoTags": list(tags) or None, "Layers": paths}
             add(tar, "manifest.json", json.dumps([entry]).encode())
         return out.getvalue()

@@ -357,6 +357,10 @@ class SavedIndex(msgspec.Struct, frozen=True, kw_only=True):
     annotations: Mapping[str, str] = {}
 
 
+FindLayer = Callable[[ChainID], Descriptor | None]
+"""Returns the blob of a layer that an image in the store has, or None."""
+
+
 class ImageArchives(Protocol):
     """Reads and writes images as tar archives. Blobs are claimed before they are stored."""
 
@@ -366,11 +370,13 @@ class ImageArchives(Protocol):
         claim: Claim,
         platforms: Sequence[Platform] = (),
         progress: Progress | None = None,
+        find_layer: FindLayer = lambda _: None,
     ) -> AbstractAsyncContextManager[tuple[LoadedImage, ...]]:
         """Load a docker-archive or an OCI layout, compressed or not.
 
         The caller must call `LayerStore.unpack` for the layers within the block. That is fast, because they are
         unpacked while the archive arrives. `platforms` selects among the images of an index; by default all are loaded.
+        An archive may leave out the layers that `find_layer` finds, as those of docker-squash do.
 
         Raises:
             DriverError: INVALID for a malformed archive. Nothing is stored then.

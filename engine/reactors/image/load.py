@@ -81,10 +81,14 @@ class ImageLoader:
         """
 
         async def work(hold: Hold, transfer: Transfer) -> tuple[ImageID, ...]:
-            async with self._archives.load(archive, hold.add, request.platforms) as loaded:
+            async with self._archives.load(archive, hold.add, request.platforms, find_layer=self._blob_of) as loaded:
                 return await self._add_all(loaded, request, emit, hold, transfer)
 
         return await self._transfer("load", "", work, cause)
+
+    def _blob_of(self, chain_id: ChainID) -> Descriptor | None:
+        layers = (layer for image in self._store.views.images for layer in image.layers)
+        return next((layer.blob for layer in layers if layer.chain_id == chain_id), None)
 
     async def import_image(self, archive: AsyncIterator[bytes], request: ImportRequest, cause: Cause) -> ImageID:
         """Create an image with one layer from a tar of a root file system.

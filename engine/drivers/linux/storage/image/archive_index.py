@@ -44,10 +44,10 @@ _LAYER_KINDS = {"1f8b": ".gzip", "28b52ffd": ".zstd"}
 
 
 class FoundLayer(msgspec.Struct, frozen=True, kw_only=True):
-    """A layer's blob in an archive, and the DiffID that its image expects."""
+    """A layer's blob in an archive, or None if the archive leaves it out, and the DiffID that its image expects."""
 
     diff_id: DiffID
-    blob: Descriptor
+    blob: Descriptor | None
 
 
 class FoundImage(msgspec.Struct, frozen=True, kw_only=True):
@@ -224,7 +224,8 @@ def _image_by_manifest(
     return FoundImage(
         config=manifest.config,
         layers=tuple(
-            FoundLayer(diff_id=diff_id, blob=blob) for diff_id, blob in zip(diff_ids, manifest.layers, strict=True)
+            FoundLayer(diff_id=diff_id, blob=blob if archive.has(blob.digest) else None)
+            for diff_id, blob in zip(diff_ids, manifest.layers, strict=True)
         ),
         manifest_body=body,
         manifest_media_type=manifest.media_type,
@@ -257,14 +258,14 @@ def _list(entry: dict[str, Any], field: str) -> list[str]:
 
 def _docker_image(archive: Archive, entry: dict[str, Any]) -> FoundImage:
     config = _named(archive, entry.get("Config"))
-    layers = [_named(archive, path) for path in _list(entry, "Layers")]
+    layers = [archive.member(path) for path in _list(entry, "Layers")]
     diff_ids = _diff_ids(archive, config["digest"])
     if len(diff_ids) != len(layers):
         raise _invalid(f"invalid manifest, layers length mismatch: expected {len(diff_ids)}, got {len(layers)}")
     return FoundImage(
         config=Descriptor(media_type=DOCKER_CONFIG, digest=config["digest"], size=config["size"]),
         layers=tuple(
-            FoundLayer(diff_id=diff_id, blob=_layer_descriptor(layer))
+            FoundLayer(diff_id=diff_id, blob=_layer_descriptor(layer) if layer else None)
             for diff_id, layer in zip(diff_ids, layers, strict=True)
         ),
         references=tuple(str(parse_reference(text).with_default_tag()) for text in _list(entry, "RepoTags") if text),

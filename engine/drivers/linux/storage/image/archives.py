@@ -18,6 +18,7 @@ from typing import Any, cast
 
 import msgspec
 import trio
+from msgspec.structs import replace
 
 from engine.aggregates.values.ids import DiffID, Digest
 from engine.aggregates.values.image.descriptor import (
@@ -29,12 +30,14 @@ from engine.aggregates.values.image.descriptor import (
     Descriptor,
     descriptor_of,
 )
+from engine.aggregates.values.image.layers import chain_ids
 from engine.aggregates.values.image.manifest import Manifest, parse_manifest, render_manifest
 from engine.aggregates.values.image.platform import Platform
 from engine.aggregates.values.image.reference import parse as parse_reference
 from engine.drivers.interfaces.storage import (
     BlobStore,
     Claim,
+    FindLayer,
     ImportedLayer,
     LoadedImage,
     LoadedLayer,
@@ -84,10 +87,11 @@ class LinuxImageArchives:
         claim: Claim,
         platforms: Sequence[Platform] = (),
         progress: Progress | None = None,
+        find_layer: FindLayer = lambda _: None,
     ) -> AsyncIterator[tuple[LoadedImage, ...]]:
         async with self._speculative.of_archive() as speculate:
             # With a choice of platforms, it is not known yet which layers are needed.
-            images = await self._load(source, claim, platforms, progress, None if platforms else speculate)
+            images = await self._load(source, claim, platforms, progress, find_layer, None if platforms else speculate)
             yield images
 
     async def _load(
@@ -96,6 +100,7 @@ class LinuxImageArchives:
         claim: Claim,
         platforms: Sequence[Platform],
         progress: Progress | None,
+        find_layer: FindLayer,
         speculate: Speculate | None,
     ) -> tuple[LoadedImage, ...]:
         def on_layer(member: dict[str, Any]) -> None:
@@ -113,7 +118,8 @@ class LinuxImageArchives:
                 images = await trio.to_thread.run_sync(find_images, archive, platforms, limiter=self._limiter)
             except Rejected as error:
                 raise DriverError("load", error.message, kind=ErrorKind.INVALID) from error
-            return tuple([await self._store_image(image, archive, claim) for image in images])
+            layers = [await self._complete_layers(image, claim, find_layer) for image in images]
+            return tuple([await self._store_image(*each, archive, claim) for each in zip(images, layers, strict=True)])
 
     async def import_layer(
         self, source: AsyncIterator[bytes], claim: Claim, progress: Progress | None = None
@@ -168,10 +174,29 @@ class LinuxImageArchives:
             yield _tar_entry(name, body)
         yield RECORD_END
 
-    async def _store_image(self, image: FoundImage, archive: Archive, claim: Claim) -> LoadedImage:
+    async def _complete_layers(self, image: FoundImage, claim: Claim, find_layer: FindLayer) -> tuple[LoadedLayer, ...]:
+        """Return an image's layers, with stored blobs for those that the archive leaves out. Raises DriverError."""
+        layers = []
+        for layer, chain_id in zip(image.layers, chain_ids(layer.diff_id for layer in image.layers), strict=True):
+            blob = layer.blob
+            if blob is None and (stored := find_layer(chain_id)) is not None:
+                await claim([stored.digest])
+                blob = stored if await self._blobs.has(stored.digest) else None
+            if blob is None:
+                message = f"invalid archive: layer {layer.diff_id} is missing, and no image of the engine has it"
+                raise DriverError("load", message, kind=ErrorKind.INVALID)
+            layers.append(LoadedLayer(diff_id=layer.diff_id, blob=blob))
+        return tuple(layers)
+
+    async def _store_image(
+        self, image: FoundImage, layers: tuple[LoadedLayer, ...], archive: Archive, claim: Claim
+    ) -> LoadedImage:
         """Store the members of one image as blobs, unless they are stored already."""
-        body = image.manifest_body or render_manifest(image.config, [layer.blob for layer in image.layers])
-        members = [image.config.digest, *(layer.blob.digest for layer in image.layers)]
+        included = [layer.blob.digest for layer in image.layers if layer.blob is not None]
+        if len(included) < len(layers):  # Its manifest may name other blobs than the stored ones.
+            image = replace(image, manifest_body=b"")
+        body = image.manifest_body or render_manifest(image.config, [layer.blob for layer in layers])
+        members = [image.config.digest, *included]
         if image.index is not None:
             members += [blob.digest for blob in (image.index, *image.attestations)]
         manifest = descriptor_of(body, image.manifest_media_type if image.manifest_body else DOCKER_MANIFEST)
@@ -182,7 +207,7 @@ class LinuxImageArchives:
         return LoadedImage(
             config=image.config,
             manifest=manifest,
-            layers=tuple(LoadedLayer(diff_id=layer.diff_id, blob=layer.blob) for layer in image.layers),
+            layers=layers,
             references=image.references,
             index=image.index,
             attestations=image.attestations,
