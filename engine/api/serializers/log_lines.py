@@ -52,7 +52,7 @@ class LogRenderer:
             self._unfinished.discard(entry.stream)
         else:
             self._unfinished.add(entry.stream)
-        return text.encode()
+        return text.encode(errors="surrogateescape")
 
 
 def attributes(attrs: Mapping[str, str] | None) -> str:
@@ -61,4 +61,4 @@ def attributes(attrs: Mapping[str, str] | None) -> str:
 
 
 def _undecorated(entry: LogEntry) -> bytes:
-    return entry.log.encode()
+    return entry.log.encode(errors="surrogateescape")

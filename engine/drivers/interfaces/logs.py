@@ -20,7 +20,7 @@ class LogEntry(msgspec.Struct, frozen=True, gc=False):
 
     Attributes:
         log: The line with its newline. A part of a line longer than 16 KiB has none, and continues in the next entry of
-            its stream.
+            its stream. If the driver stores bytes that are not UTF-8, they are escaped with `surrogateescape`.
         time: The entry's time in RFC 3339, as stored.
     """
 

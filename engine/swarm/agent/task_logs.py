@@ -125,6 +125,11 @@ def _batches(task_id: TaskID, entries: list[LogEntry]) -> list[LogLines]:
     ends = itertools.accumulate(len(entry.log) + len(entry.time) + len(str(entry.attrs)) for entry in entries)
     groups = itertools.groupby(zip(ends, entries, strict=True), lambda pair: pair[0] // BATCH_LENGTH)
     return [
-        LogLines(task_id, tuple((entry.log, entry.stream, entry.time, entry.attrs) for _, entry in group))
+        LogLines(task_id, tuple((_as_utf8(entry.log), entry.stream, entry.time, entry.attrs) for _, entry in group))
         for _, group in groups
     ]
+
+
+def _as_utf8(line: str) -> str:
+    """Replace escaped bytes by U+FFFD, because nodes exchange lines as text."""
+    return line if line.isascii() else line.encode(errors="surrogateescape").decode(errors="replace")

@@ -138,7 +138,7 @@ class LocalFormat:
             return None
         stream, timestamp = self._last_stream_and_time
         return LogEntry(
-            data[position : position + size].decode(errors="replace") + "\n",
+            data[position : position + size].decode(errors="surrogateescape") + "\n",
             stream,
             timestamp,
             self._attrs_by_suffix[suffix],
@@ -179,7 +179,7 @@ class LocalFormat:
             self._last_prefix = prefix
             self._last_stream_and_time = (stream, timestamp)
             self._attrs_by_suffix = {b"": None, suffix: attrs or None}
-        text = line.decode(errors="replace")
+        text = line.decode(errors="surrogateescape")
         return LogEntry(text if partial and not last else text + "\n", stream, timestamp, attrs or None)
 
     @staticmethod
