@@ -124,12 +124,18 @@ def add_gateway(
 
 
 def default_route_network(networks: Iterable[tuple[NetworkAttachment, NetworkState]]) -> NetworkState | None:
-    """Return the network that has a container's default route and published ports: by priority, then by name.
+    """Return the network that has a container's default route and published ports.
 
-    An internal or overlay network is never chosen.
+    The highest priority wins, then a network with both address families, then the first name. An internal or overlay
+    network is never chosen. Source: moby libnetwork `Endpoint.Less`.
     """
+
+    def rank(attachment: NetworkAttachment, settings: NetworkSettings) -> tuple[int, bool, str]:
+        is_dual_stack = settings.enable_ipv4 and settings.enable_ipv6
+        return -attachment.config.gw_priority, not is_dual_stack, settings.name
+
     candidates = {
-        (-attachment.config.gw_priority, network.settings.name): network
+        rank(attachment, network.settings): network
         for attachment, network in networks
         if not network.settings.internal and network.settings.driver != OVERLAY.name
     }
