@@ -2,13 +2,14 @@
 
     scripts/spec_table.py engine-api-v1.53.yaml > tests/unit/api/operations-v1.53.json
 
-Prints one operation per line (parameters, documented statuses, body), then one definition per line (only types and
+Prints one operation per line (parameters, filters, statuses, body), then one definition per line (only types and
 fields). Managed plugins are left out.
 """
 
 from __future__ import annotations
 
 import json
+import re
 import sys
 from typing import Any
 
@@ -47,6 +48,8 @@ def operation(method: str, path: str, details: dict[str, Any]) -> dict[str, Any]
         },
         "statuses": sorted(int(status) for status in details["responses"]),
     }
+    if filters := next((each["description"] for each in parameters if each["name"] == "filters"), ""):
+        entry["filters"] = sorted({*re.findall(r"(?m)^- `([\w.-]+)", filters), *re.findall(r"`(label!)=", filters)})
     bodies = [parameter for parameter in parameters if parameter["in"] == "body"]
     if bodies:
         entry["body"] = compact(bodies[0]["schema"])

@@ -193,6 +193,13 @@ class Daemon:
         """Run a command in the engine's network namespace."""
         return _run("nsenter", f"--net=/run/netns/{self.name}", *command, check=check)
 
+    def add_uplink(self, address: str = "192.0.2.2/24") -> None:
+        """Give the daemon's host an interface with an address, which a node of a swarm needs."""
+        self.in_namespace("ip", "link", "add", "eth0", "type", "veth", "peer", "name", "far")
+        self.in_namespace("ip", "address", "add", address, "dev", "eth0")
+        for end in ("eth0", "far"):
+            self.in_namespace("ip", "link", "set", end, "up")
+
     def wait_for(self, fact: Any, timeout_s: float = 20.0) -> Any:
         """Repeat a check until its result is truthy.
 
@@ -249,13 +256,6 @@ class Engine(Daemon):
         self.made.append(self)
         if not self._is_guest:
             add_namespace(self.name)
-
-    def add_uplink(self, address: str = "192.0.2.2/24") -> None:
-        """Give the engine's host an interface with an address, which a node of a swarm needs."""
-        self.in_namespace("ip", "link", "add", "eth0", "type", "veth", "peer", "name", "far")
-        self.in_namespace("ip", "address", "add", address, "dev", "eth0")
-        for end in ("eth0", "far"):
-            self.in_namespace("ip", "link", "set", end, "up")
 
     @property
     def arguments(self) -> list[str]:

@@ -29,6 +29,7 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         query: The type of each parameter.
         statuses: The documented ones.
+        filters: The names of its filters.
         body: Its schema.
     """
 
@@ -36,6 +37,7 @@ class Operation(msgspec.Struct, frozen=True, kw_only=True):
     path: str
     query: dict[str, str]
     statuses: tuple[int, ...]
+    filters: tuple[str, ...] = ()
     body: dict[str, Any] | None = None
 
     @property

@@ -2,143 +2,37 @@
 
 from __future__ import annotations
 
-import json
 import shutil
 import time
-from collections.abc import Callable
-from http.client import RemoteDisconnected
 from typing import Any
-from urllib.parse import urlencode
 
 from hypothesis import strategies as st
 from hypothesis.stateful import initialize, precondition, rule
 
 from tests.support.engine import Daemon
-from tests.support.images import layer_of
+from tests.support.images import busybox_layer, image_of, layer_of
 from tests.twin import requests
-from tests.twin.machine import TwinMachine, step
-from tests.twin.observations import attached_run, comparable, events, is_at_rest, response, shape, unordered
+from tests.twin.comparison import RequestMachine
+from tests.twin.machine import step
+from tests.twin.observations import attached_run, response, shape, unordered
 from tests.twin.requests import CONTAINER, NETWORK, REMOTE, VOLUME, one_of
 from tests.twin.twins import Twins
 
 FLAG = st.booleans()
 ARCHIVE = layer_of({"copied": None, "copied/file": b"content"})
-UNORDERED_EVENTS = ("container stop", "container unpause")
-"""In dockerd, `stop` races with `die`, and the `unpause` that a signal causes races with `kill`."""
 
 
-class ApiMachine(TwinMachine):
+class ApiMachine(RequestMachine):
     """Containers, networks, volumes and images with a few names, so that requests often meet each other's objects.
 
-    Topics are `<step>.status`, `<step>.body`, `state.containers.<name>` and the like, and `events.<step>`. If both
-    requests fail, they are `events.failed_<step>` and `<step>.error`, or `<step>.error_status` for equal messages.
-    Each daemon needs a registry at `requests.REGISTRY_PORT`, in the folder `registry` of its root.
+    It needs `running_registries`.
     """
 
     def __init__(self, twins: Twins) -> None:
         super().__init__(twins)
-        self.prefix = f"/v{twins.api_version}"
         self.may_restart = False
         self.has_resized = False
-        self.exec_ids: set[str] = set()
         twins.both(lambda daemon: shutil.rmtree(daemon.root / "registry/data", ignore_errors=True))
-
-    # -- comparing -----------------------------------------------------------------------------------------------------
-
-    def send(self, topic: str, method: str, path: str, body: object = None, /, **query: object) -> bool:
-        """Send a request to both daemons, and compare the responses. Return whether it succeeded."""
-        url = self._url(path, query)
-        docker, ishmael = self.twins.both(lambda daemon: self._response(daemon, method, url, body))
-        self._compare(topic, docker, ishmael)
-        return docker["status"] < 400
-
-    def read(self, topic: str, path: str, extract: Callable[[Any], object], /, **query: object) -> None:
-        """Send a GET request, and compare what `extract` returns for the body of a successful response."""
-
-        def observe(daemon: Daemon) -> dict[str, Any]:
-            result = self._response(daemon, "GET", self._url(path, query))
-            return result | {"body": extract(result["body"])} if result["status"] == 200 else result
-
-        self._compare(topic, *self.twins.both(observe))
-
-    def _compare(self, topic: str, *responses: dict[str, Any]) -> None:
-        """Compare two responses. Status and message of an error are one value, so that a match can name both."""
-        failures = sum(each["status"] >= 400 for each in responses)
-        if not failures:
-            self.twins.compare(topic, *responses)
-            return
-        bodies = [each["body"] if each["status"] >= 400 else "" for each in responses]
-        messages = [body["message"] if isinstance(body, dict) else body and repr(body) for body in bodies]
-        lines = [f"{each['status']} {message}".strip() for each, message in zip(responses, messages, strict=True)]
-        aspect = "status" if failures == 1 else "error_status" if messages[0] == messages[1] else "error"
-        self.twins.compare(f"{topic}.{aspect}", *lines)
-
-    def change(self, topic: str, method: str, path: str, body: object = None, /, **query: object) -> None:
-        """Send a request that may change something. Compare the responses, the states at rest, and the events."""
-        since = time.time()
-        outcome = "" if self.send(topic, method, path, body, **query) else "failed_"
-        self.compare_states()
-        self.compare_events(outcome + topic, since)
-
-    def compare_events(self, topic: str, since: float) -> None:
-        self.twins.eventually_same(f"events.{topic}", lambda daemon: self._events(daemon, since))
-
-    def compare_states(self) -> None:
-        self.twins.both(lambda daemon: daemon.wait_for(lambda: is_at_rest(daemon)))
-        self.twins.eventually_same("state", self._state)
-
-    def _url(self, path: str, query: dict[str, object]) -> str:
-        values = {
-            name: json.dumps(value) if isinstance(value, dict | bool) else value
-            for name, value in query.items()
-            if value is not None
-        }
-        return f"{self.prefix}{path}?{urlencode(values)}"
-
-    def _response(self, daemon: Daemon, method: str, url: str, body: object = None) -> dict[str, Any]:
-        if daemon is self.twins.ishmael:
-            self.twins.counts["requests"] += 1
-        try:
-            return comparable(response(daemon, method, url, body), daemon)
-        except RemoteDisconnected:  # A handler of dockerd has panicked.
-            return {"status": 500, "body": {"message": "<no response>"}}
-
-    def _state(self, daemon: Daemon) -> dict[str, Any]:
-        def get(path: str) -> Any:
-            return self._response(daemon, "GET", self.prefix + path)["body"]
-
-        rows = {min(row["Names"], key=len)[1:]: row for row in get("/containers/json?all=1") if row["Names"]}
-        return {
-            "rows": rows,
-            "containers": {name: get(f"/containers/{name}/json") for name in rows},
-            "networks": {
-                row["Name"]: get(f"/networks/{row['Name']}")
-                for row in get("/networks")
-                if row["Name"] in requests.NETWORKS
-            },
-            "volumes": get("/volumes"),
-            "images": sorted(row["RepoTags"] or [] for row in get("/images/json")),
-        }
-
-    def _events(self, daemon: Daemon, since: float) -> dict[str, Any]:
-        """Return the events by type and action, and their order.
-
-        Probes run at any time, so their execs are left out. The order is left out if several containers have
-        events, because dockerd handles them concurrently.
-        """
-        messages = [
-            message
-            for message in events(daemon, self.prefix, since, time.time())
-            if not message["Action"].startswith("exec_") or message["Actor"]["Attributes"]["execID"] in self.exec_ids
-        ]
-        actions = [f"{message['Type']} {message['Action'].partition(':')[0]}" for message in messages]
-        by_action: dict[str, Any] = {
-            action: unordered([each for each, its in zip(messages, actions, strict=True) if its == action], daemon)
-            for action in actions
-        }
-        containers = {message["Actor"]["ID"] for message in messages if message["Type"] == "container"}
-        ordered = [action for action in actions if action not in UNORDERED_EVENTS]
-        return by_action | {"order": ", ".join(ordered if len(containers) < 2 else sorted(ordered))}
 
     # -- the beginning -------------------------------------------------------------------------------------------------
 
@@ -166,6 +60,7 @@ class ApiMachine(TwinMachine):
     def restart_daemon(self) -> None:
         self.may_restart = False  # It takes seconds.
         self.twins.both(lambda daemon: daemon.restart())
+        self.exchange("GET", "/_ping")
         self.compare_states()
 
     # -- containers ----------------------------------------------------------------------------------------------------
@@ -174,6 +69,13 @@ class ApiMachine(TwinMachine):
     def create(self, name: str, body: dict[str, Any]) -> None:
         defaults = {"Image": "busybox", "Cmd": requests.IDLES, "StopTimeout": 0}
         self.change("create", "POST", "/containers/create", defaults | body, name=name)
+
+    @precondition(lambda self: self.aliases.of(self.twins.docker))
+    @rule(name=CONTAINER, body=requests.CONTAINER_BODY)
+    def create_with_last_anonymous_volume(self, name: str, body: dict[str, Any]) -> None:
+        bind = f"{self.aliases.of(self.twins.docker)[-1]}:/found"
+        self.remove(name, force=True, volumes=False)
+        self.create(name, body | {"HostConfig": body["HostConfig"] | {"Binds": [bind]}})
 
     @rule(name=CONTAINER, body=requests.CONTAINER_BODY)
     def replace(self, name: str, body: dict[str, Any]) -> None:
@@ -233,9 +135,9 @@ class ApiMachine(TwinMachine):
 
     @step(name=CONTAINER, query=requests.LOGS_QUERY)
     def logs(self, name: str, query: dict[str, Any]) -> None:
-        url = self._url(f"/containers/{name}/logs", query)
+        url = self.url(f"/containers/{name}/logs", query)
         if response(self.twins.docker, "GET", url)["status"] == 200:  # The last lines may be on their way.
-            self.twins.eventually_same("logs", lambda daemon: self._response(daemon, "GET", url))
+            self.twins.eventually_same("logs", lambda daemon: self.response(daemon, "GET", url))
         else:
             self.send("logs", "GET", f"/containers/{name}/logs", **query)
 
@@ -243,19 +145,19 @@ class ApiMachine(TwinMachine):
     def exec(self, name: str, body: dict[str, Any]) -> None:
         def run(daemon: Daemon) -> dict[str, Any]:
             attached = {"AttachStdout": True, "AttachStderr": True} | body
-            created = self._response(daemon, "POST", f"{self.prefix}/containers/{name}/exec", attached)
+            created = self.response(daemon, "POST", f"{self.prefix}/containers/{name}/exec", attached)
             if created["status"] != 201:
                 return {"create": created}
             self.exec_ids.add(created["body"]["Id"])
             url = f"{self.prefix}/exec/{created['body']['Id']}"
-            started = self._response(daemon, "POST", f"{url}/start", {"Tty": body.get("Tty", False)})
+            started = self.response(daemon, "POST", f"{url}/start", {"Tty": body.get("Tty", False)})
             daemon.wait_for(lambda: not daemon.json(f"{url}/json")["Running"])
-            return {"create": created, "start": started, "inspect": self._response(daemon, "GET", f"{url}/json")}
+            return {"create": created, "start": started, "inspect": self.response(daemon, "GET", f"{url}/json")}
 
         since = time.time()
         docker, ishmael = self.twins.both(run)
         for request in docker:
-            self._compare(f"exec_{request}", docker[request], ishmael[request])
+            self.compare(f"exec_{request}", docker[request], ishmael[request])
         self.compare_events("exec", since)
 
     @step(name=CONTAINER, stdout=FLAG, stderr=FLAG)
@@ -271,7 +173,7 @@ class ApiMachine(TwinMachine):
         body = {"Cmd": requests.COPIES, "OpenStdin": has_input, "StdinOnce": has_input}
         self.remove("xc", force=True, volumes=False)
         self.create("xc", body | {"HostConfig": {"AutoRemove": is_removed}})
-        url = self._url("/containers/xc/attach", dict.fromkeys(("stream", *streams), True))
+        url = self.url("/containers/xc/attach", dict.fromkeys(("stream", *streams), True))
         since = time.time()
         self.twins.same("run_attached", lambda daemon: attached_run(daemon, url, "xc", b"input\n" * has_input))
         self.compare_states()
@@ -330,7 +232,7 @@ class ApiMachine(TwinMachine):
             targets |= {"/sbin", "/sbin/docker-init"}
 
         def with_mount_points_apart(daemon: Daemon) -> object:
-            changes = by_path(self._response(daemon, "GET", self.prefix + path)["body"]) or {}
+            changes = by_path(self.response(daemon, "GET", self.prefix + path)["body"]) or {}
             others = {path: kind for path, kind in changes.items() if path not in targets}
             return {"mount_points": sorted(targets & {*changes}), "others": others}
 
@@ -356,6 +258,14 @@ class ApiMachine(TwinMachine):
     @step(tag=one_of("latest", "other"))
     def pull(self, tag: str) -> None:
         self.change("pull", "POST", "/images/create", fromImage=REMOTE, tag=tag)
+
+    @step(image=one_of(*requests.IMAGES), left_out=st.integers(0, 2))
+    def load(self, image: str, left_out: int) -> None:
+        """Load busybox with one more layer. Like docker-squash, the archive may leave out the lowest layers."""
+        archive = image_of(busybox_layer(), ARCHIVE).docker_archive(f"{image}:latest", left_out=left_out)
+        responses = self.exchange("POST", "/images/load", archive, quiet=True)
+        self.twins.compare("load.loaded", *("Loaded image" in str(each["body"]) for each in responses))
+        self.compare_states()
 
     @step(image=one_of(*requests.IMAGES, REMOTE), force=FLAG)
     def remove_image(self, image: str, force: bool) -> None:
@@ -397,24 +307,42 @@ class ApiMachine(TwinMachine):
     @step(request=requests.PRUNE)
     def prune(self, request: tuple[str, dict[str, list[str]]]) -> None:
         kind, filters = request
-        self.change(f"prune_{kind}", "POST", f"/{kind}/prune", filters=_filters(filters))
+        if kind == "networks":  # Those of stopped containers are compared apart, so that they excuse no others.
+            used = self._networks_of_containers()
+            responses = self.exchange("POST", "/networks/prune", filters=_filters(filters))
+            if all(each["status"] == 200 for each in responses):
+                pruned = [set(each["body"]["NetworksDeleted"] or ()) for each in responses]
+                self.twins.compare("prune_networks.unused", *(sorted(names - used) for names in pruned))
+                self.twins.compare("prune_networks.of stopped containers", *(sorted(names & used) for names in pruned))
+            self.compare("prune_networks", *responses)
+            self.compare_states()
+        else:
+            self.change(f"prune_{kind}", "POST", f"/{kind}/prune", filters=_filters(filters))
+
+    def _networks_of_containers(self) -> set[str]:
+        rows = self.twins.docker.json("/containers/json?all=1")
+        return {name for row in rows for name in row["NetworkSettings"]["Networks"]}
 
     @step(request=requests.LIST)
     def select(self, request: tuple[str, dict[str, list[str]]]) -> None:
         """Compare which objects a filter selects. `compare_states` compares their documents."""
         kind, filters = request
         path = f"/{kind}/json" if kind in ("containers", "images") else f"/{kind}"
-        url = self._url(path, {"all": kind == "containers" or None, "filters": _filters(filters)})
+        url = self.url(path, {"all": kind == "containers" or None, "filters": _filters(filters)})
+        used = self._networks_of_containers() if kind == "networks" and "dangling" in filters else set()
 
         def observe(daemon: Daemon) -> dict[str, Any]:
-            result = self._response(daemon, "GET", url)
+            result = self.response(daemon, "GET", url)
             if result["status"] == 200:
                 rows = result["body"]["Volumes"] if kind == "volumes" else result["body"]
                 names = [row.get("Name") or row.get("Names") or row.get("RepoTags") for row in rows or ()]
+                if used:
+                    result["of containers"] = sorted(used.intersection(names))
+                    names = [name for name in names if name not in used]
                 result["body"] = names if kind == "containers" else unordered(names, daemon)
             return result
 
-        self.twins.same(f"list_{kind}" + ("_by_use" if "dangling" in filters else ""), observe)
+        self.twins.same(f"list_{kind}", observe)
 
 
 def _filters(filters: dict[str, list[str]]) -> dict[str, dict[str, bool]]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import enum
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from functools import cache
 from pathlib import Path
 from typing import Literal, NamedTuple
@@ -14,6 +14,8 @@ import msgspec
 
 ABSENT = "<absent>"
 """Stands for the value of a key that only the other engine has."""
+OBJECTS = "objects"
+"""The key, in any observation, of the objects and the files of volumes that a daemon has (inventory.py)."""
 
 
 class Difference(NamedTuple):
@@ -21,11 +23,18 @@ class Difference(NamedTuple):
 
     Attributes:
         at: The topic of the observation and the keys that lead to the value, such as `container.a.State.Status`.
+        beside: The dictionary of dockerd that has the value; None if it is not known.
     """
 
     at: str
     docker: object
     ishmael: object
+    beside: object = None
+
+    @property
+    def is_loss(self) -> bool:
+        """Whether an object or a file that dockerd has is missing in the engine. No pattern accepts that."""
+        return f".{OBJECTS}." in self.at and self.ishmael == ABSENT
 
     def __str__(self) -> str:
         return f"{self.at}\n    dockerd: {as_text(self.docker):.1500}\n    ishmael: {as_text(self.ishmael):.1500}"
@@ -35,11 +44,11 @@ def as_text(value: object) -> str:
     return value if isinstance(value, str) else json.dumps(value, sort_keys=True, default=repr)
 
 
-def differences(at: str, docker: object, ishmael: object) -> Iterator[Difference]:
+def differences(at: str, docker: object, ishmael: object, beside: object = "") -> Iterator[Difference]:
     """Compare dictionaries by key, and lists of equally many dictionaries by index. Other values must be equal."""
     if isinstance(docker, dict) and isinstance(ishmael, dict):
         for key in sorted({*docker, *ishmael}):
-            yield from differences(f"{at}.{key}", docker.get(key, ABSENT), ishmael.get(key, ABSENT))
+            yield from differences(f"{at}.{key}", docker.get(key, ABSENT), ishmael.get(key, ABSENT), docker)
     elif (
         isinstance(docker, list)
         and isinstance(ishmael, list)
@@ -48,7 +57,7 @@ def differences(at: str, docker: object, ishmael: object) -> Iterator[Difference
     ):
         yield from differences(at, dict(enumerate(docker)), dict(enumerate(ishmael)))
     elif docker != ishmael:
-        yield Difference(at, docker, ishmael)
+        yield Difference(at, docker, ishmael, beside)
 
 
 class Reason(enum.Enum):
@@ -66,27 +75,56 @@ class Reason(enum.Enum):
     """It follows from having no containerd, BuildKit daemon or gossip."""
 
 
+class Fault(msgspec.Struct, frozen=True, array_like=True):
+    """An invented difference that looks like an accepted one, and must be reported.
+
+    Attributes:
+        step: The whole history. If it is missing, every condition on steps counts as met.
+        beside: See `Difference`. If it is missing, every condition on it counts as met.
+    """
+
+    at: str
+    docker: str
+    ishmael: str
+    step: str | None = None
+    beside: str | None = None
+
+
 class Match(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """How a difference shows in the test.
+    """How a difference shows in the test, and under which conditions.
+
+    All but `at` are regular expressions that are searched: in a string as it is, and in anything else as JSON.
 
     Attributes:
         at: A regular expression for the whole of `Difference.at`.
-        docker: A regular expression that is searched in dockerd's value: a string as it is, anything else as JSON.
-        ishmael: The same for the engine's value.
+        fault: A difference at the same place that no pattern may accept.
+        docker: For dockerd's value.
+        ishmael: For the engine's value.
+        step: For the last step, such as `machine.start('xa')`.
+        history: For all steps so far, on one line.
+        beside: For `Difference.beside`.
         diverges: The engines are in different states afterwards, so the rest of the history is not compared.
     """
 
     at: str
+    fault: Fault
     docker: str = ""
     ishmael: str = ""
+    step: str = ""
+    history: str = ""
+    beside: str = ""
     diverges: bool = False
 
-    def covers(self, difference: Difference) -> bool:
-        return bool(
-            re.fullmatch(self.at, difference.at)
-            and re.search(self.docker, as_text(difference.docker))
-            and re.search(self.ishmael, as_text(difference.ishmael))
-        )
+    def covers(self, difference: Difference, steps: Sequence[str] | None) -> bool:
+        """Return whether this pattern accepts a difference after some steps; with None, after any."""
+        if difference.is_loss or not re.fullmatch(self.at, difference.at):
+            return False
+        conditions = [(self.docker, difference.docker), (self.ishmael, difference.ishmael)]
+        if difference.beside is not None:
+            conditions.append((self.beside, difference.beside))
+        if steps is not None:
+            conditions += [(self.step, "".join(steps[-1:])), (self.history, " ".join(steps))]
+        return all(re.search(pattern, as_text(value)) for pattern, value in conditions if pattern)
 
 
 class Accepted(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

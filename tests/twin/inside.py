@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from tests.support.engine import Daemon
 from tests.twin.machine import TwinMachine, step
-from tests.twin.observations import IDLE
+from tests.twin.observations import IDLE, response
 from tests.twin.requests import one_of
 from tests.twin.twins import Twins
 
@@ -59,6 +59,19 @@ OPTION_LISTS = st.lists(one_of(*OPTIONS), max_size=5, unique=True).filter(
     lambda options: not {"--uts=host", "--domainname=example.org"} <= set(options)  # Neither can start that.
 )
 NETWORK = one_of("bridge", "na", "internal", "dual", "none", "host", "container:other")
+BRIDGE = one_of("bridge", "na", "internal", "dual")
+LOG_DRIVERS = {
+    "json-file": [],
+    "local": [],
+    "syslog": ["syslog-address=udp://127.0.0.1:9"],
+    "gelf": ["gelf-address=udp://127.0.0.1:9"],
+    "fluentd": ["fluentd-address=127.0.0.1:9", "fluentd-async=true", "fluentd-max-retries=1"],
+}
+"""The drivers that need no server, with their options. All but the first two are read from the cache."""
+OUTPUTS = (
+    "echo text", "echo", "printf unfinished", r"printf 'a\377b\n'", r"printf '\303\274\303\n'", r"printf 'a\0b\r\n'",
+    "seq -s, 5000",
+)  # fmt: skip
 EXEC_OPTIONS = st.lists(one_of("--user=nobody", "--privileged", "--env=B=2", "--workdir=/tmp", "--tty"), unique=True)
 _NETWORKS = {
     "na": ["--subnet=10.77.0.0/24", "--opt=com.docker.network.driver.mtu=1400"],
@@ -69,7 +82,7 @@ _OWN_ADDRESS = re.compile(r"(\b172\.17\.0\.|\b10\.77\.\d\.|fd77::)(?![01]\b|100\
 
 
 class InsideMachine(TwinMachine):
-    """Topics are `run.<probe>` and `exec.<probe>`. The container `other` runs on the network `na`."""
+    """Topics are `run.<probe>`, `exec.<probe>`, `connect` and `logs`. The container `other` runs on `na`."""
 
     def __init__(self, twins: Twins) -> None:
         super().__init__(twins)
@@ -96,6 +109,26 @@ class InsideMachine(TwinMachine):
             return _probe(daemon, network, ["exec", *exec_options, started.stdout.strip()])
 
         self.twins.same("exec", observe)
+
+    @step(first=BRIDGE, second=BRIDGE, leaves_first=st.booleans())
+    def connect(self, first: str, second: str, leaves_first: bool) -> None:
+        def observe(daemon: Daemon) -> dict[str, Any]:
+            container = daemon.out("run", "-d", f"--network={first}", "busybox", *IDLE.split())
+            status = daemon.cli("network", "connect", second, container, check=False).returncode
+            if leaves_first:
+                daemon.cli("network", "disconnect", first, container)
+            return {"connect": status, "routes": _probe(daemon, first, ["exec", container])["routes"]}
+
+        self.twins.same("connect", observe)
+
+    @step(driver=one_of(*LOG_DRIVERS), output=st.lists(one_of(*OUTPUTS), min_size=1, max_size=4), tty=st.booleans())
+    def logs(self, driver: str, output: list[str], tty: bool) -> None:
+        """Write to the log, and read it back."""
+        options = [f"--log-driver={driver}", *(f"--log-opt={option}" for option in LOG_DRIVERS[driver])]
+        name = f"writer{len(self.twins.history)}"
+        command = ["run", "-d", f"--name={name}", f"--tty={tty}", *options, "busybox", "sh", "-c", "; ".join(output)]
+        self.twins.both(lambda daemon: (daemon.cli(*command), daemon.cli("wait", name)))
+        self.twins.eventually_same("logs", lambda daemon: response(daemon, "GET", f"/containers/{name}/logs?stdout=1"))
 
 
 def _probe(daemon: Daemon, network: str, command: list[str]) -> dict[str, Any]:

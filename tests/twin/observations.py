@@ -36,15 +36,22 @@ _LIMITS = frozenset({"limit", "online_cpus", "num_procs"})
 """The numbers in statistics that are the same in each run."""
 
 
-def response(daemon: Daemon, method: str, path: str, body: object = None) -> dict[str, Any]:
-    """Send a request. Return its `status`, its decoded `body`, and the `stat` of a path in a container."""
+def response(daemon: Daemon, method: str, path: str, body: object = None, *, wait: bool = True) -> dict[str, Any]:
+    """Send a request. Return its `status`, its decoded `body`, and the `stat` of a path in a container.
+
+    A lone surrogate in the body, such as U+DCFF, is sent as a byte that is not valid UTF-8. Without `wait`, the
+    body of a successful response is not read, because it may never end.
+    """
     is_json = body is not None and not isinstance(body, bytes)
-    payload = json.dumps(body).encode() if is_json else body
+    payload = json.dumps(body, ensure_ascii=False).encode(errors="surrogateescape") if is_json else body
     with contextlib.closing(UnixConnection(str(daemon.socket))) as connection:
         headers = ANONYMOUS | ({"Content-Type": "application/json"} if is_json else {})
         connection.request(method, path, payload, headers)
         answer = connection.getresponse()
-        result = {"status": answer.status, "body": _decode(answer.getheader("Content-Type", ""), answer.read())}
+        data = answer.read() if wait or answer.status >= 400 else b""
+        result = {"status": answer.status, "body": _decode(answer.getheader("Content-Type", ""), data)}
+        if location := answer.getheader("Location"):
+            result["location"] = location
         if stat := answer.getheader("X-Docker-Container-Path-Stat"):
             result["stat"] = {key: value for key, value in json.loads(base64.b64decode(stat)).items() if key != "mtime"}
     return result
@@ -67,7 +74,7 @@ def _decode(content_type: str, data: bytes) -> object:
     if content_type == "application/x-tar" and data:
         with tarfile.open(fileobj=io.BytesIO(data)) as archive:
             return {
-                entry.name: f"{entry.type!r} {entry.mode:o} {entry.uid}:{entry.gid} {entry.size} {entry.linkname}"
+                entry.name: f"{entry.type!r} {entry.mode & 0o7777:o} {entry.uid}:{entry.gid} {entry.size} {entry.linkname}"
                 for entry in archive
             }
     if data[:4] in (b"\1\0\0\0", b"\2\0\0\0"):
@@ -77,7 +84,7 @@ def _decode(content_type: str, data: bytes) -> object:
     if content_type == "application/json":
         with contextlib.suppress(ValueError):
             return json.loads(data)
-    return data.decode(errors="replace")
+    return data.decode(errors="backslashreplace")
 
 
 def _progress(data: bytes) -> list[object]:
@@ -90,7 +97,7 @@ def _demultiplex(data: bytes) -> dict[str, str]:
     streams = {"stdout": "", "stderr": ""}
     while data:
         stream, size = struct.unpack(">BxxxI", data[:8])
-        streams["stdout" if stream == 1 else "stderr"] += data[8 : 8 + size].decode(errors="replace")
+        streams["stdout" if stream == 1 else "stderr"] += data[8 : 8 + size].decode(errors="backslashreplace")
         data = data[8 + size :]
     return streams
 

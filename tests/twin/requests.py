@@ -7,12 +7,12 @@ from typing import Any
 from hypothesis import strategies as st
 
 from tests.twin.observations import IDLE, PROBE_INTERVAL_NS
+from tests.twin.twins import REGISTRY_PORT
 
 CONTAINERS = ("xa", "xb", "xc")
 NETWORKS = {"na": "10.77.0.0/24", "nb": "10.77.1.0/24"}
 VOLUMES = ("va", "vb")
 IMAGES = ("ia", "ib")
-REGISTRY_PORT = 5000
 REMOTE = f"127.0.0.1:{REGISTRY_PORT}/remote"
 STABLE_COLUMNS = ("UID", "USER", "CMD", "COMMAND")
 """The columns of `ps` that are the same in each run."""

@@ -2,29 +2,23 @@
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Iterator
 
 import pytest
 
 from tests.support.engine import Daemon
-from tests.support.network.neighbour_host import standing_in
-from tests.support.servers.registry import running_registry
 from tests.twin.api import ApiMachine
 from tests.twin.machine import explore, trial
 from tests.twin.observations import response
-from tests.twin.requests import FAILS, REGISTRY_PORT, TRAPS
-from tests.twin.twins import CURRENT_VERSION, Twins
+from tests.twin.requests import FAILS, TRAPS
+from tests.twin.twins import CURRENT_VERSION, Twins, running_registries
 
 pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.usefixtures("registries")]
 
 
 @pytest.fixture(scope="module")
 def registries(twins: Twins) -> Iterator[None]:
-    with contextlib.ExitStack() as stack:
-        for daemon in (twins.docker, twins.ishmael):
-            with standing_in(daemon.name):
-                stack.enter_context(running_registry(daemon.root / "registry", port=REGISTRY_PORT))
+    with running_registries(twins):
         yield
 
 
@@ -87,6 +81,14 @@ def test_a_push_and_a_pull(machine: ApiMachine) -> None:
     machine.push("busybox", "latest", is_kept=False)
     machine.pull("latest")
     machine.pull("latest")
+
+
+def test_an_archive_that_leaves_out_layers(machine: ApiMachine) -> None:
+    machine.load("ia", left_out=2)
+    machine.load("ia", left_out=1)
+    machine.create("xa", {"Image": "ia"})
+    machine.copy_out("xa", "GET", "/copied/file")
+    machine.push("ia", "latest", is_kept=True)
 
 
 def test_a_committed_image(machine: ApiMachine) -> None:

@@ -19,15 +19,27 @@ import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import initialize
 
+from engine.aggregates.values.image import descriptor as types
 from tests.support.clients.buildx import install_buildx
 from tests.support.engine import Daemon
 from tests.twin import dockerfiles
 from tests.twin.machine import TwinMachine, explore, step, trial
-from tests.twin.twins import CURRENT_VERSION, IS_SURVEY, Twins, find_peer, major_version, running_twins
+from tests.twin.requests import REMOTE
+from tests.twin.twins import (
+    CURRENT_VERSION,
+    IS_SURVEY,
+    REGISTRY_PORT,
+    Twins,
+    find_peer,
+    major_version,
+    running_registries,
+    running_twins,
+)
 
 pytestmark = pytest.mark.root
 RECENT_S = 1_600_000_000
 """A later time is that of a build, and differs."""
+PUSH_OPTIONS = ("--provenance=false", "--provenance=true", "--annotation=k=v", "--cache-to=type=inline")
 _STEP = re.compile(r"^(#\d+) (\[(?!internal)[^]]*\d+/\d+\] .*)$", re.MULTILINE)
 
 
@@ -82,6 +94,16 @@ def saved_image(daemon: Daemon) -> dict[str, Any]:
             with tarfile.open(fileobj=archive.extractfile(path)) as layer:
                 apply_layer(files, layer)
     return {"layers": len(config.pop("rootfs")["diff_ids"]), "config": config, "files": files}
+
+
+def pushed_media_types(daemon: Daemon, reference: str) -> dict[str, object]:
+    """Return the media type of a document of REMOTE, and those of the manifest's layers or of the index's image."""
+    accepted = ", ".join((types.OCI_INDEX, types.OCI_MANIFEST, types.DOCKER_MANIFEST_LIST, types.DOCKER_MANIFEST))
+    url = f"http://127.0.0.1:{REGISTRY_PORT}/v2/remote/manifests/{reference}"
+    document = json.loads(daemon.in_namespace("curl", "-sf", "--noproxy", "*", "-H", f"Accept: {accepted}", url).stdout)
+    if manifests := document.get("manifests"):
+        return {"type": document["mediaType"], "image": pushed_media_types(daemon, manifests[0]["digest"])}
+    return {"type": document["mediaType"], "top layer": document["layers"][-1]["mediaType"]}
 
 
 def load_odd_images(daemon: Daemon) -> None:
@@ -164,6 +186,18 @@ class BuildMachine(TwinMachine):
         self._write(".dockerignore", "\n".join(patterns))
         self._build(*options)
 
+    @step(options=st.lists(st.sampled_from(PUSH_OPTIONS), max_size=2, unique=True))
+    def push(self, options: Sequence[str]) -> None:
+        """Push a small image, and compare the kinds of its documents in the registry."""
+        (self.folder / "pushed").mkdir(exist_ok=True)
+        (self.folder / "pushed/Dockerfile").write_text("FROM busybox\nRUN touch /file\n")
+
+        def observe(daemon: Daemon) -> object:
+            command = ("buildx", "build", "--push", "-t", REMOTE, *options, str(self.folder / "pushed"))
+            return daemon.cli(*command, check=False).returncode or pushed_media_types(daemon, "latest")
+
+        self.twins.same("push", observe)
+
     def _write(self, name: str, text: str) -> None:
         path = self.context / name
         if not path.exists() or path.read_text() != text:
@@ -222,7 +256,7 @@ class BuildMachine(TwinMachine):
 def builders() -> Iterator[Twins]:
     """Only with the containerd image store does dockerd's BuildKit have all features, such as `COPY --link`."""
     is_current = major_version(find_peer()) >= CURRENT_VERSION
-    with running_twins("overlayfs" if is_current else "overlay2") as twins:
+    with running_twins("overlayfs" if is_current else "overlay2") as twins, running_registries(twins):
         twins.both(install_buildx)
         yield twins
 

@@ -2,11 +2,25 @@
 
 from __future__ import annotations
 
+import re
+
 import pytest
 
 from scripts.reference.differences import PAGE, differences_page
-from tests.twin.differences import ABSENT, Difference, DifferenceList, Match, OldPeer, difference_list, differences
+from tests.twin.differences import (
+    ABSENT,
+    OBJECTS,
+    Difference,
+    DifferenceList,
+    Fault,
+    Match,
+    OldPeer,
+    difference_list,
+    differences,
+)
 from tests.twin.twins import Twins
+
+ANY_FAULT = Fault("", "", "")
 
 
 @pytest.mark.slow
@@ -18,30 +32,45 @@ def test_the_page_opens_with_ten_differences() -> None:
     assert sum(bool(row.consequence) for table in difference_list().accepted.values() for row in table) == 10
 
 
-@pytest.mark.slow
 def test_a_difference_names_the_value() -> None:
     docker = {"Mounts": [{"RW": True}], "Env": ["A", "B"], "Same": 1}
     ishmael = {"Mounts": [{"RW": False}], "Env": ["B", "A"], "Same": 1, "New": None}
     assert list(differences("c", docker, ishmael)) == [
-        ("c.Env", ["A", "B"], ["B", "A"]),
-        ("c.Mounts.0.RW", True, False),
-        ("c.New", ABSENT, None),
+        ("c.Env", ["A", "B"], ["B", "A"], docker),
+        ("c.Mounts.0.RW", True, False, {"RW": True}),
+        ("c.New", ABSENT, None, docker),
     ]
 
 
-@pytest.mark.slow
-def test_a_match_needs_the_place_and_both_values() -> None:
-    match = Match(at=r"start\.status", docker="^500$", ishmael="^400$")
-    assert match.covers(Difference("start.status", 500, 400))
-    assert not match.covers(Difference("restart.status", 500, 400))
-    assert not match.covers(Difference("start.status", 204, 400))
-    assert not match.covers(Difference("start.status", 500, 204))
+def test_a_match_needs_the_place_both_values_and_its_conditions() -> None:
+    match = Match(r"start\.status", ANY_FAULT, docker="^500$", ishmael="^400$", step="xa", history="stop", beside="a")
+    difference, steps = Difference("start.status", 500, 400, {"a": 1}), ["stop()", "start('xa')"]
+    assert match.covers(difference, steps)
+    for changes in ({"at": "restart.status"}, {"docker": 204}, {"ishmael": 204}, {"beside": {"b": 1}}):
+        assert not match.covers(difference._replace(**changes), steps)
+    assert not match.covers(difference, steps[1:])
+    assert not match.covers(difference, steps[::-1])
 
 
-@pytest.mark.slow
+def test_no_match_can_accept_a_loss() -> None:
+    (lost,) = differences("state", {OBJECTS: {"volume va": ""}}, {OBJECTS: {}})
+    assert not Match(".*", ANY_FAULT).covers(lost, [])
+
+
+def test_every_invented_fault_is_reported() -> None:
+    matches = difference_list().matches({"dockerd": 0, "runc": 0})
+    for match in matches:
+        fault = match.fault
+        assert re.fullmatch(match.at, fault.at), f"{fault} is at another place than its pattern"
+        difference = Difference(fault.at, fault.docker, fault.ishmael, fault.beside)
+        steps = None if fault.step is None else [fault.step]
+        assert [other for other in matches if other.covers(difference, steps)] == [], fault
+
+
 def test_a_current_peer_is_not_excused_for_old_behaviour() -> None:
-    listed = DifferenceList({}, (OldPeer("a message", before=25, match=(Match("x"),)),))
-    assert [listed.matches({"dockerd": version}) for version in (24, 25)] == [[Match("x")], []]
+    match = Match("x", ANY_FAULT)
+    listed = DifferenceList({}, (OldPeer("a message", before=25, match=(match,)),))
+    assert [listed.matches({"dockerd": version}) for version in (24, 25)] == [[match], []]
 
 
 @pytest.mark.slow

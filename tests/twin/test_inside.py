@@ -24,6 +24,15 @@ def test_fixed_containers(twins: Twins) -> None:
     assert not machine.has_diverged
 
 
+def test_a_dual_stack_network_takes_the_default_route(twins: Twins) -> None:
+    InsideMachine(twins).connect("bridge", "dual", leaves_first=False)
+
+
+@pytest.mark.parametrize("driver", ["json-file", "local", "syslog"])
+def test_output_that_is_not_utf8(twins: Twins, driver: str) -> None:
+    InsideMachine(twins).logs(driver, [r"printf 'a\377b\n'"], tty=False)
+
+
 @pytest.mark.parametrize(
     "paths", [("etc/hosts", "etc/hostname", "etc/resolv.conf", "etc/mtab", ".dockerenv"), ("dev", "proc", "sys")]
 )
@@ -47,4 +56,4 @@ def test_links_of_an_image_do_not_move_the_mounts(twins: Twins, paths: tuple[str
 @trial
 @pytest.mark.timeout(0)
 def test_random_containers(twins: Twins) -> None:
-    explore(InsideMachine, twins, histories=30, steps=10)
+    explore(InsideMachine, twins, histories=40, steps=10)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import os
 import re
 import shutil
@@ -10,14 +11,16 @@ import subprocess
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any, TypeVar
+from urllib.parse import quote
 
 from tests.support.engine import PATIENCE, Daemon, Engine, add_namespace, running_engine
+from tests.support.network.neighbour_host import standing_in
 from tests.support.servers.dockerd import Dockerd, running_dockerd, version_of
-from tests.support.servers.registry import tool
+from tests.support.servers.registry import running_registry, tool
 from tests.twin.differences import Difference, difference_list, differences
 
 T = TypeVar("T")
@@ -29,8 +32,9 @@ SETTLE_S = 20.0 * PATIENCE
 IS_SURVEY = os.environ.get("ISHMAEL_TWIN_SURVEY") == "1"
 """Go on after a difference, and list all of them at the end. Nothing is shrunk."""
 SURVEY_SETTLE_S = 3.0
-BUILT_IN_NETWORKS = ("bridge", "host", "none")
-_ID = re.compile(r"(?<![0-9a-f])(?:[0-9a-f]{64}|[0-9a-f]{12})(?![0-9a-f])")
+REGISTRY_PORT = 5000
+BUILT_IN_NETWORKS = ("bridge", "host", "none", "ingress", "docker_gwbridge")
+_ID = re.compile(r"(?<![0-9a-f])(?:[0-9a-f]{64}|[0-9a-f]{12})(?![0-9a-f])|\b[0-9a-z]{25}\b")
 _TIME = re.compile(r"2\d{3}-\d\d-\d\dT[\d:.]+(?:Z|[+-]\d\d:\d\d)")
 
 
@@ -52,7 +56,7 @@ def plain(value: Any, daemon: Daemon) -> Any:
 def _kind(difference: Difference) -> str:
     """Return what differences with one cause probably have in common."""
     words = difference.at.split(".")
-    return re.sub(r"\d+", "0", f"{words[0]} {words[-1]} {difference.docker!s:.50} {difference.ishmael!s:.50}")
+    return re.sub(r"\d{4,}", "0", f"{words[0]} {words[-1]} {difference.docker!s:.99} {difference.ishmael!s:.99}")
 
 
 class Twins:
@@ -105,7 +109,7 @@ class Twins:
         """Return whether two observations differ only in ways that are accepted, and let the history go on."""
         return all(
             _kind(difference) in self.unlisted
-            or any(match.covers(difference) and not match.diverges for match in self._matches)
+            or any(match.covers(difference, self.history) and not match.diverges for match in self._matches)
             for difference in self._differences(topic, docker, ishmael)
         )
 
@@ -116,9 +120,10 @@ class Twins:
             DivergedError: An accepted difference, or in a survey another status, ends the history.
             AssertionError: A difference is not on the list.
         """
+        found = list(self._differences(topic, docker, ishmael))
         unlisted = []
-        for difference in self._differences(topic, docker, ishmael):
-            matches = [match for match in self._matches if match.covers(difference)]
+        for difference in [each for each in found if each.is_loss] or found:  # No divergence may hide a loss.
+            matches = [match for match in self._matches if match.covers(difference, self.history)]
             if not matches:
                 unlisted.append(difference)
             elif all(match.diverges for match in matches):
@@ -139,28 +144,41 @@ class Twins:
         return differences(topic, plain(docker, self.docker), plain(ishmael, self.ishmael))
 
     def clear(self) -> None:
-        """Remove all containers, networks, volumes and images but `busybox`, and begin a new history."""
-        self.both(self._clear)
+        """Remove all objects but the image `busybox`, and begin a new history."""
+        self.both(self.remove_objects)
         self.history.clear()
 
-    def _clear(self, daemon: Daemon) -> None:
+    def remove_objects(self, daemon: Daemon, but: Collection[str] = ()) -> None:
+        """Remove all objects but the image `busybox`, the built-in networks, and those with these names."""
+
         def remove_containers() -> bool:
-            containers = daemon.json("/containers/json?all=1")
+            rows = daemon.json("/containers/json?all=1")
+            containers = [row for row in rows if not any(name[1:] in but for name in row["Names"] or ())]
             for container in containers:
                 daemon.request("DELETE", f"/containers/{container['Id']}?force=1&v=1")
             return not containers
 
+        for kind in ("services", "secrets", "configs"):
+            status, body = daemon.request("GET", f"/{kind}")
+            for each in json.loads(body) if status == 200 else ():
+                if each["Spec"]["Name"] not in but:
+                    daemon.request("DELETE", f"/{kind}/{each['ID']}")
         daemon.wait_for(remove_containers)
         for network in daemon.json("/networks"):
-            if network["Name"] not in BUILT_IN_NETWORKS:
+            if network["Name"] not in (*BUILT_IN_NETWORKS, *but):
                 daemon.request("DELETE", f"/networks/{network['Id']}")
         for volume in daemon.json("/volumes")["Volumes"] or ():
-            daemon.request("DELETE", f"/volumes/{volume['Name']}")
+            if volume["Name"] not in but:
+                daemon.request("DELETE", f"/volumes/{quote(volume['Name'])}")
         for image in daemon.json("/images/json"):
+            if image["Id"] in self._images and "busybox:latest" not in (image["RepoTags"] or ()):
+                daemon.post(f"/images/{image['Id']}/tag?repo=busybox")
             for tag in set(image["RepoTags"] or ()) - {"busybox:latest", "<none>:<none>"}:
                 daemon.request("DELETE", f"/images/{tag}")
             if image["Id"] not in self._images:
                 daemon.request("DELETE", f"/images/{image['Id']}?force=1")
+        if daemon.request("GET", "/images/busybox/json")[0] == 404:
+            daemon.load_busybox()
 
 
 def major_version(program: str) -> int:
@@ -179,9 +197,13 @@ def find_peer() -> str:
     return on_path if on_path and major_version(on_path) >= CURRENT_VERSION else tool("dockerd")
 
 
-def _peer_flags(program: str, storage_driver: str) -> list[str]:
+def _peer_flags(program: str, storage_driver: str, *, live_restore: bool) -> list[str]:
     """Return the options with which dockerd has the engine's defaults, and finds its helpers."""
-    flags = [f"--storage-driver={storage_driver}", "--live-restore", f"--init-path={tool('tini-static')}"]
+    flags = [
+        f"--storage-driver={storage_driver}",
+        f"--live-restore={live_restore}",
+        f"--init-path={tool('tini-static')}",
+    ]
     if major_version(program) >= CURRENT_VERSION:
         flags.append("--feature=time-namespaces=false")  # The engine has none, and runc 1.1 refuses them.
         if not shutil.which("containerd"):
@@ -190,8 +212,13 @@ def _peer_flags(program: str, storage_driver: str) -> list[str]:
 
 
 @contextlib.contextmanager
-def running_twins(storage_driver: str = "overlay2") -> Iterator[Twins]:
-    """Run both daemons during the block. With `overlayfs`, dockerd uses the containerd image store."""
+def running_twins(storage_driver: str = "overlay2", *, in_swarm: bool = False) -> Iterator[Twins]:
+    """Run both daemons during the block.
+
+    Args:
+        storage_driver: With `overlayfs`, dockerd uses the containerd image store.
+        in_swarm: Make each daemon a swarm of one node. dockerd then runs without live-restore.
+    """
     program = find_peer()
     with contextlib.ExitStack() as stack:
         ishmael = stack.enter_context(running_engine())
@@ -199,10 +226,24 @@ def running_twins(storage_driver: str = "overlay2") -> Iterator[Twins]:
         add_namespace(namespace)
         stack.callback(subprocess.run, ["ip", "netns", "delete", namespace], check=True)
         root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dockerd-test-")))
-        docker = stack.enter_context(
-            running_dockerd(namespace, root, *_peer_flags(program, storage_driver), program=program, has_network=True)
-        )
+        flags = _peer_flags(program, storage_driver, live_restore=not in_swarm)
+        docker = stack.enter_context(running_dockerd(namespace, root, *flags, program=program, has_network=True))
         docker.load_busybox()
+        for daemon in (docker, ishmael) if in_swarm else ():
+            daemon.add_uplink()
+            daemon.cli("network", "create", "--subnet=10.78.0.0/24", "docker_gwbridge")  # as operators may do
+            daemon.cli("swarm", "init", "--advertise-addr=eth0")
+            stack.callback(daemon.cli, "swarm", "leave", "--force")
         twins = Twins(docker, ishmael, stack.enter_context(ThreadPoolExecutor(2)))
         stack.callback(twins.clear)  # Containers would outlive dockerd.
         yield twins
+
+
+@contextlib.contextmanager
+def running_registries(twins: Twins) -> Iterator[None]:
+    """Give each daemon a registry at REGISTRY_PORT of its loopback, in the folder `registry` of its root."""
+    with contextlib.ExitStack() as stack:
+        for daemon in (twins.docker, twins.ishmael):
+            with standing_in(daemon.name):
+                stack.enter_context(running_registry(daemon.root / "registry", port=REGISTRY_PORT))
+        yield
