@@ -14,13 +14,13 @@ from __future__ import annotations
 
 import contextlib
 from collections import deque
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Sequence
 from typing import Any, TypeVar, cast
 
 import trio
 
 from engine.aggregates.decider import Decider, Recorded
-from engine.eventlog.derived.folds import Fold
+from engine.eventlog.derived.folds import Folds
 
 S = TypeVar("S")
 RING_EVENTS = 2048
@@ -73,22 +73,22 @@ class Pump:
 
     Args:
         read: Returns events that have left the ring.
-        fold: Returns a stream's committed fold.
-        ended: Returns whether a state is the last one of its stream.
+        folds: The committed states of streams.
+        load: Makes `folds` remember a stream that ended long ago.
     """
 
     def __init__(
         self,
         *,
         read: Read,
-        fold: Callable[[str], Fold],
-        ended: Callable[[str, Any], bool],
+        folds: Folds,
+        load: Callable[[str], Awaitable[None]],
         limiter: trio.CapacityLimiter,
         ring_events: int = RING_EVENTS,
     ) -> None:
         self._read = read
-        self._fold = fold
-        self._ended = ended
+        self._folds = folds
+        self._load = load
         self._limiter = limiter
         self._ring: deque[Recorded] = deque(maxlen=ring_events)
         self._groups: deque[tuple[int, int]] = deque()
@@ -114,7 +114,7 @@ class Pump:
             self.position = recorded.position
             waiters = self._waiters.get(recorded.stream)
             if waiters:
-                ended = self._ended(recorded.stream, state)
+                ended = self._folds.is_ended(recorded.stream, state)
                 for waiter in waiters:
                     waiter.check(state, ended=ended)
         self._trim_ring(size)
@@ -174,12 +174,14 @@ class Pump:
         has not ended. Cancel-safe; the caller sets deadlines.
         """
         stream = decider.stream(key)
-        fold = self._fold(stream)
         waiter = _Waiter(predicate)
-        waiter.check(fold.state, ended=fold.version > 0 and self._ended(stream, fold.state))
         waiters = self._waiters.setdefault(stream, [])
         waiters.append(waiter)
         try:
+            if self._folds.find(stream) is None:
+                await self._load(stream)
+            found = self._folds.find(stream)
+            waiter.check(self._folds.get(stream), ended=found is not None and self._folds.is_ended(stream, found))
             await waiter.arrived.wait()
         finally:
             waiters.remove(waiter)

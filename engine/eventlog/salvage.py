@@ -15,15 +15,16 @@ from urllib.parse import quote
 
 import msgspec
 import trio
+import trio.lowlevel
 
 from engine.aggregates.catalog import ALL_DECIDERS
 from engine.aggregates.decider import Cause, Command, Decider, Recorded
 from engine.eventlog import chain
 from engine.eventlog.archive.segment import Commit, SegmentError, leaf_of
+from engine.eventlog.archive.states import LiveStates
 from engine.eventlog.archive.store import FOLDER, Archive
 from engine.eventlog.codec import EventCodec, LogError, UnknownEventError
-from engine.eventlog.derived.folds import Fold, key_of, kind_of
-from engine.eventlog.derived.snapshots import LiveStreams
+from engine.eventlog.derived.folds import Folds
 from engine.eventlog.mapper import EventMapper, to_notifications
 from engine.eventlog.notifications import PAGE_BYTES, ReadOnlyRecorder
 from engine.eventlog.pump import Pump, position_before
@@ -60,14 +61,15 @@ def salvage(
     `open_error` is the message with which the log was refused.
     """
     mapper = EventMapper(EventCodec(event for decider in deciders for event in decider.events))
-    views = (*projections, LiveStreams({decider.name: decider for decider in deciders}))
+    live_states = LiveStates(deciders)  # Finds events that cannot have followed each other.
     position = 0
     problem = open_error
     try:
         for commit in _commits(folder):
             for notification in to_notifications(commit.rows):
                 recorded = mapper.to_domain_event(notification)
-                for view in views:
+                live_states.take(recorded.stream, recorded.event)
+                for view in projections:
                     view.apply(recorded)
             position = commit.last
     except UnknownEventError as error:
@@ -137,7 +139,6 @@ class ReadOnlyLog:
 
     def __init__(self, folder: Path, salvaged: Salvaged) -> None:
         self._statement = salvaged.statement
-        self._deciders = {decider.name: decider for decider in ALL_DECIDERS}
         self._mapper = EventMapper(EventCodec(event for decider in ALL_DECIDERS for event in decider.events))
         self.commits = Commits()
         self.position = salvaged.position
@@ -146,9 +147,11 @@ class ReadOnlyLog:
         with contextlib.suppress(DriverError):
             self._recorder.load_manifest()
         self.pump = Pump(
-            read=lambda after, limit: (), fold=self._fold, ended=lambda stream, state: False,
+            read=lambda after, limit: (),
+            folds=Folds({decider.name: decider for decider in ALL_DECIDERS}, {}, capacity=0),
+            load=self._load,
             limiter=trio.CapacityLimiter(1),
-        )  # fmt: skip
+        )
 
     def close(self) -> None:
         self._recorder.close()
@@ -175,14 +178,17 @@ class ReadOnlyLog:
     def state(self, decider: Decider[S], key: str) -> S:
         return decider.initial(key)
 
+    async def load(self, decider: Decider[S], key: str) -> S:
+        return decider.initial(key)
+
     def newest(self, decider: Decider[S], key: str) -> S:
         return decider.initial(key)
 
     def live(self, decider: Decider[Any]) -> tuple[str, ...]:
         return ()
 
-    def _fold(self, stream: str) -> Fold:
-        return Fold(self._deciders[kind_of(stream)].initial(key_of(stream)), 0)
+    async def _load(self, stream: str) -> None:
+        await trio.lowlevel.checkpoint()
 
     def _refusal(self) -> DriverError:
         return DriverError("read or write the log", self._statement, kind=ErrorKind.UNAVAILABLE)

@@ -2,7 +2,7 @@
 
 Owns: keys.db, with one 256-bit key per owner (a stream), for AES-256-GCM. A key is on disk before it is used; otherwise
 a crash could leave values in the log that can never be decrypted. Erasing a key makes its values unreadable in all
-copies of the log.
+copies of the log. All keys are also in memory, so that decrypting never waits for the disk.
 Does not know: which values are secret, and when a key is erased (a reactor decides).
 """
 
@@ -11,10 +11,8 @@ from __future__ import annotations
 import contextlib
 import logging
 import sqlite3
-import time
 from collections.abc import AsyncIterator, Iterable
 from pathlib import Path
-from typing import Any
 
 import msgspec
 import trio
@@ -29,10 +27,8 @@ from engine.eventlog.sqlite import SMALL_CACHE, create_private, translated
 from engine.lib.entropy import Entropy
 from engine.lib.errors import DriverError, ErrorKind
 
-CACHED_KEYS_MAX = 4096
 STOCK = 32
 """How many keys of future containers are written together."""
-INLINE_S_MAX = 0.003
 
 _LOGGER = logging.getLogger("ishmael.keys")
 
@@ -49,13 +45,9 @@ class Vault:
         self._unsaved: dict[str, bytes] = {}
         self._to_erase: set[str] = set()
         self._stock: list[str] = []
-        self._save_s = 0.0
         self._connection: sqlite3.Connection | None = None
         self.damage = ""
         """Describes the lost keys, as long as the damaged file that was set aside exists; else ""."""
-        # The event loop reads with a connection of its own. If it read with one on which a thread erases keys, the
-        # erasure would fail as locked.
-        self._reader: sqlite3.Connection | None = None
 
     @contextlib.asynccontextmanager
     async def running(self) -> AsyncIterator[Vault]:
@@ -64,10 +56,9 @@ class Vault:
         try:
             yield self
         finally:
-            for connection in (self._reader, self._connection):
-                if connection is not None:
-                    connection.close()
-            self._reader = self._connection = None
+            with trio.CancelScope(shield=True):
+                await trio.to_thread.run_sync(self._opened.close, limiter=self._limiter)
+            self._connection = None
 
     async def encrypt(self, owner: str, value: bytes) -> EncryptedValue:
         """Encrypt with the owner's key, which is created on first use. Concurrent callers share one write.
@@ -75,7 +66,7 @@ class Vault:
         Raises:
             DriverError: A new key cannot be stored.
         """
-        while (key := self._key(owner)) is None:
+        while (key := self._keys.get(owner)) is None:
             await self._make_keys(owner)
         return encryption.encrypt(key, self._entropy.token(NONCE_BYTES), owner, value)
 
@@ -114,7 +105,7 @@ class Vault:
         Raises:
             DriverError: NOT_FOUND if the key was erased, SYSTEM if the value was changed.
         """
-        key = self._key(encrypted.owner)
+        key = self._keys.get(encrypted.owner)
         if key is None:
             raise DriverError(
                 "open a sealed value", f"the key of {encrypted.owner} is erased", kind=ErrorKind.NOT_FOUND
@@ -126,7 +117,7 @@ class Vault:
 
     def decrypt_if_possible(self, encrypted: EncryptedValue) -> bytes | None:
         """Like `decrypt`, but return None if the key was erased or lost. For values that are only displayed."""
-        return None if self._key(encrypted.owner) is None else self.decrypt(encrypted)
+        return self.decrypt(encrypted) if encrypted.owner in self._keys else None
 
     async def erase(self, *owners: str) -> None:
         """Destroy the owners' keys, also in the file. Idempotent; concurrent callers share one write."""
@@ -146,38 +137,16 @@ class Vault:
                 self._keys.pop(owner, None)
 
     def owners(self) -> tuple[str, ...]:
-        """Return all owners that have a key, in no particular order. The stock has no owners yet."""
-        return tuple(row[0] for row in self._read("SELECT owner FROM keys") if row[0] not in self._stock)
-
-    def _key(self, owner: str) -> bytes | None:
-        key = self._keys.get(owner)
-        if key is None and owner not in self._to_erase:
-            rows = self._read("SELECT key FROM keys WHERE owner=?", owner)
-            if rows:
-                key = rows[0][0]
-                self._cache({owner: key})
-        return key
-
-    def _cache(self, keys: dict[str, bytes]) -> None:
-        while len(self._keys) + len(keys) > CACHED_KEYS_MAX and self._keys:
-            del self._keys[next(iter(self._keys))]
-        self._keys.update(keys)
+        """Return all owners that have a key on disk, in no particular order. The stock has no owners yet."""
+        return tuple(owner for owner in self._keys | dict.fromkeys(self._to_erase) if owner not in self._stock)
 
     async def _save_new_keys(self) -> None:
-        """Write the unsaved keys; on the event loop while the disk is fast, as the log does.
-
-        If the write fails, each caller tries again with its own key, and gets its own error.
-        """
+        """Write the unsaved keys. If that fails, each caller tries again with its own key, and gets its own error."""
         new_keys = dict(self._unsaved)
-        began = time.monotonic()
-        if self._save_s < INLINE_S_MAX:
-            self._insert(new_keys)
-        else:
-            await trio.to_thread.run_sync(self._insert, new_keys, limiter=self._limiter)
-        self._save_s += (time.monotonic() - began - self._save_s) / 8
+        await trio.to_thread.run_sync(self._insert, new_keys, limiter=self._limiter)
         for owner in new_keys:
             self._unsaved.pop(owner, None)
-        self._cache(new_keys)
+        self._keys.update(new_keys)
 
     def _insert(self, keys: dict[str, bytes]) -> None:
         with translated("store a key"), self._opened as transaction:
@@ -189,11 +158,6 @@ class Vault:
                 transaction.executemany("DELETE FROM keys WHERE owner=?", [(owner,) for owner in owners])
             # secure_delete overwrites the page, but the write-ahead log has the old one until it is truncated.
             transaction.execute("PRAGMA wal_checkpoint(TRUNCATE)")
-
-    def _read(self, statement: str, *parameters: str) -> list[tuple[Any, ...]]:
-        assert self._reader is not None, "the vault is not open"
-        with translated("read a key"):
-            return self._reader.execute(statement, parameters).fetchall()
 
     @property
     def _opened(self) -> sqlite3.Connection:
@@ -241,11 +205,11 @@ class Vault:
             connection.execute("CREATE TABLE IF NOT EXISTS keys (owner TEXT PRIMARY KEY, key BLOB NOT NULL)")
             connection.execute(SMALL_CACHE)
             _check_integrity(connection)
+            self._keys = dict(connection.execute("SELECT owner, key FROM keys").fetchall())
         except BaseException:
             connection.close()
             raise
         self._connection = connection
-        self._reader = sqlite3.connect(self._path, check_same_thread=False)
 
 
 def _check_integrity(connection: sqlite3.Connection) -> None:

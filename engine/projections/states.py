@@ -59,7 +59,7 @@ class States(Generic[S]):
     def deciders(self) -> Mapping[str, Decider[S]]:
         return {self._decider.name: self._decider}
 
-    def before(self, stream: str, _version: int) -> S:
+    def before(self, stream: str) -> S:
         key = stream.partition(":")[2]
         return self._states.get(key) or self._decider.initial(key)
 

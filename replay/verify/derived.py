@@ -22,6 +22,7 @@ from engine.eventlog.archive.segment import Row
 from engine.eventlog.archive.store import SegmentEntry
 from engine.eventlog.codec import EventCodec, LogError, UnknownEventError
 from engine.eventlog.derived.catch_up import catch_up
+from engine.eventlog.derived.snapshots import LiveStreams, fingerprint_of_view
 from engine.eventlog.fingerprint import fingerprint_of
 from engine.eventlog.mapper import EventMapper, to_notifications
 from engine.projections.base import Projection
@@ -35,17 +36,14 @@ from replay.verify.feed import FeedComparison
 Find = Callable[[int, str, str], None]
 Note = Callable[[str], None]
 
-LIVE_STREAMS = "live-streams"
-
 
 class SavedView(NamedTuple):
-    """A row of views.db: a projection's state, or with `version` a stream's."""
+    """A row of views.db: a projection's state."""
 
     name: str
     position: int
     fingerprint: str
     data: bytes
-    version: int = 0
 
 
 class SavedViews(NamedTuple):
@@ -53,7 +51,6 @@ class SavedViews(NamedTuple):
 
     position: int = 0
     views: Sequence[SavedView] = ()
-    streams: Sequence[SavedView] = ()
 
 
 def feed_of(path: Path, saved: SavedViews, stack: contextlib.ExitStack) -> FeedComparison | None:
@@ -79,15 +76,7 @@ def read_views(path: Path) -> SavedViews:
         head = connection.execute("SELECT position FROM head").fetchone()
         position = int(head[0]) if head is not None else 0
         views = connection.execute("SELECT name, position, fingerprint, data FROM views").fetchall()
-        streams = connection.execute("SELECT stream, fingerprint, data, version FROM state_snapshots").fetchall()
-        return SavedViews(
-            position=position,
-            views=[SavedView(*row) for row in views],
-            streams=[
-                SavedView(stream, position, fingerprint, data, version)
-                for stream, fingerprint, data, version in streams
-            ],
-        )
+        return SavedViews(position=position, views=[SavedView(*row) for row in views])
     return SavedViews()
 
 
@@ -113,7 +102,7 @@ class _AllStates:
         self.deciders: Mapping[str, Decider[Any]] = {decider.name: decider for decider in EVERY_DECIDER}
         self.states: dict[str, dict[str, Any]] = {kind: {} for kind in self.deciders}
 
-    def before(self, stream: str, _version: int) -> Any:
+    def before(self, stream: str) -> Any:
         kind, _, key = stream.partition(":")
         state = self.states[kind].get(key)
         return self.deciders[kind].initial(key) if state is None else state
@@ -224,42 +213,13 @@ class _Comparison:
             return
         self._advance(saved.position)
         views = SwarmViews.empty() if self._reader.is_of_cluster else Views.empty(EventsFeed())
-        views_by_name = {view.name: view for view in views.all() if isinstance(view, States)}
+        projections = (*views.all(), *map(LiveStreams, EVERY_DECIDER))
+        views_by_name = {view.name: view for view in projections if isinstance(view, States)}
         for row in saved.views:
             view = views_by_name.get(row.name)
-            if view is None or row.position != saved.position or row.fingerprint != fingerprint_of(type(view)):
+            if view is None or row.position != saved.position or row.fingerprint != fingerprint_of_view(view):
                 continue
             (kind,) = view.kinds
             with contextlib.suppress(msgspec.MsgspecError):  # unreadable data would not be used
                 data = msgspec.msgpack.decode(row.data, type=list[tuple[str, msgspec.Raw]])
                 self._compare(kind, dict(data), "views", f"views.db ({row.name})")
-        for row in saved.views:
-            if row.name == LIVE_STREAMS and row.position == saved.position:
-                self._compare_live(row)
-        for row in saved.streams:
-            self._compare_stream(row)
-
-    def _compare_live(self, row: SavedView) -> None:
-        with contextlib.suppress(msgspec.MsgspecError):
-            for kind, keys in msgspec.msgpack.decode(row.data, type=dict[str, list[str]]).items():
-                if kind in self._all_states.states and set(keys) != self._all_states.states[kind].keys():
-                    self._find(
-                        self._position, "views", f"views.db ({row.name}) and the log differ in their {kind} objects"
-                    )
-
-    def _compare_stream(self, row: SavedView) -> None:
-        """Compare the state of one stream, which was stored at its last event or earlier."""
-        kind, _, key = row.name.partition(":")
-        if row.fingerprint != self._fingerprints.get(kind):
-            return
-        decider = self._all_states.deciders[kind]
-        with contextlib.suppress(msgspec.MsgspecError):
-            saved_state = msgspec.msgpack.decode(row.data, type=type(decider.initial("")))
-            if saved_state == self._all_states.states[kind].get(key):
-                return
-            state = decider.initial(key)
-            for recorded in self._reader.history(row.name, upto=self._position):
-                if recorded.version <= row.version:
-                    state = decider.evolve(state, recorded.event)
-            if saved_state != state:
-                self._find(self._position, "views", f"views.db differs from the log in {row.name}")

@@ -13,10 +13,8 @@ Does not know: which segments exist (store.py), what may be removed (retention.p
 from __future__ import annotations
 
 import contextlib
-import functools
 import itertools
 import struct
-from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager
 from pathlib import Path
@@ -223,6 +221,31 @@ class SegmentFile:
         with self._decoded(place, _Names) as names:
             return names.stream_names
 
+    def last_versions(self, place: BlockPlace) -> dict[str, int]:
+        """Return the version of the last event of each stream in a block. Much quicker than its rows."""
+        with self._columns(place) as columns:
+            return dict(zip(map(columns.stream_names.__getitem__, columns.streams), columns.versions, strict=True))
+
+    def rows_of(self, place: BlockPlace, stream: str) -> list[Row]:
+        """Return the rows of one stream in a block, in order. Much quicker than all its rows."""
+        with self._columns(place) as columns:
+            if stream not in columns.stream_names:
+                return []
+            number = columns.stream_names.index(stream)
+            positions = list(itertools.accumulate(columns.present, initial=columns.first - 1))
+            starts = list(itertools.accumulate(columns.lengths, initial=0))
+            return [
+                (
+                    positions[index + 1],
+                    stream,
+                    columns.versions[index],
+                    columns.topic_names[columns.topics[index]],
+                    columns.states[starts[index] : starts[index + 1]],
+                )
+                for index, stream_number in enumerate(columns.streams)
+                if stream_number == number
+            ]
+
     def _columns(self, place: BlockPlace) -> AbstractContextManager[_Columns]:
         return self._decoded(place, _Columns)
 
@@ -250,8 +273,8 @@ def leaf_of(row: Row) -> bytes:
 
 
 def has_stream(place: BlockPlace, stream: str) -> bool:
-    """Whether a block may have events of a stream. One hash in a few million gives a false yes."""
-    return _hash(stream) in _hashes(place.streams)
+    """Whether a block may have events of a stream. About one hash in a million gives a false yes."""
+    return _hash(stream).to_bytes(4, "big") in place.streams
 
 
 def time_of(state: bytes) -> int:
@@ -404,22 +427,6 @@ def _rows(columns: _Columns) -> list[Row]:
 
 def _hash(stream: str) -> int:
     return crc32(stream.encode())
-
-
-class _Hashes:
-    """A container over sorted 32-bit numbers in bytes."""
-
-    def __init__(self, packed: bytes) -> None:
-        self._numbers = struct.unpack(f">{len(packed) // 4}I", packed)
-
-    def __contains__(self, number: int) -> bool:
-        index = bisect_left(self._numbers, number)
-        return index < len(self._numbers) and self._numbers[index] == number
-
-
-@functools.lru_cache(maxsize=1024)
-def _hashes(packed: bytes) -> _Hashes:
-    return _Hashes(packed)
 
 
 def _compressed(data: bytes) -> bytes:

@@ -15,7 +15,7 @@ import sqlite3
 import threading
 from bisect import bisect_left
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 
 import msgspec
@@ -237,13 +237,28 @@ class Archive:
         """Yield the rows of a stream between two positions, in order."""
         for file, place in self.places(first, min(last, self.floor)):
             if has_stream(place, stream):
-                yield from (row for row in self._rows(file, place) if row[1] == stream and first <= row[0] <= last)
+                yield from (row for row in file.rows_of(place, stream) if first <= row[0] <= last)
 
     def stream_backwards(self, stream: str, last: int) -> Iterator[Row]:
         """Yield the rows of a stream up to a position, the newest first."""
         for file, place in reversed(list(self.places(1, min(last, self.floor)))):
             if has_stream(place, stream):
-                yield from (row for row in reversed(self._rows(file, place)) if row[1] == stream and row[0] <= last)
+                yield from (row for row in reversed(file.rows_of(place, stream)) if row[0] <= last)
+
+    def last_versions(self, streams: Collection[str]) -> dict[str, int]:
+        """Return the last archived version of each stream that has one. Reads at most one block for a stream."""
+        versions: dict[str, int] = {}
+        missing = set(streams)
+        for segment in reversed(self.segments):
+            if not missing:
+                break
+            file = self.file(segment)
+            for place in reversed(file.index.blocks):
+                if any(has_stream(place, stream) for stream in missing):
+                    in_block = file.last_versions(place)
+                    versions |= {stream: in_block[stream] for stream in missing & in_block.keys()}
+                    missing -= in_block.keys()
+        return versions
 
     def splits_thinned_segment(self, position: int) -> bool:
         """Whether retention may have removed both the beginning of a stream up to a position, and its end after it.

@@ -36,8 +36,8 @@ class StateProjection(Protocol):
         """The aggregates whose streams the projection consists of."""
         ...
 
-    def before(self, stream: str, version: int) -> Any:
-        """Return a stream's state before its event `version`; None if the projection computes the state itself."""
+    def before(self, stream: str) -> Any:
+        """Return the state of a stream at the projection's position."""
         ...
 
     def settle(self, stream: str, state: Any) -> None:
@@ -150,16 +150,12 @@ class _StreamBuffer:
     def _fold(self, stream: str, buffered: list[Notification]) -> None:
         kind, _, key = stream.partition(":")
         decider = self._projection.deciders[kind]
-        if stream in self._folded:
-            state = self._folded[stream]
-        else:
-            state = self._projection.before(stream, buffered[0].originator_version)
-        if state is not None or stream in self._folded:
-            for notification in buffered:
-                event = self._mapper.to_domain_event(notification).event
-                after = decider.evolve(decider.initial(key) if state is None else state, event)
-                state = None if decider.terminal(after) else after
-            self._folded[stream] = state
+        state = self._folded[stream] if stream in self._folded else self._projection.before(stream)
+        for notification in buffered:
+            event = self._mapper.to_domain_event(notification).event
+            after = decider.evolve(decider.initial(key) if state is None else state, event)
+            state = None if decider.terminal(after) else after
+        self._folded[stream] = state
         buffered.clear()
 
 

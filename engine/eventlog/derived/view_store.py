@@ -1,4 +1,4 @@
-"""views.db: snapshots of projections and of streams, and where the log ended when they were saved.
+"""views.db: snapshots of projections, and where the log ended when they were saved.
 
 A snapshot only saves time. It is used if the same code made it, if it belongs to this log (the chain hash at its
 position is compared), and if its digest is right. Everything else is folded again from the log, so views.db may be
@@ -19,13 +19,11 @@ from typing import Any, NamedTuple
 
 import msgspec
 from sqlite_utils import Database
-from sqlite_utils.utils import chunks
 
 from engine.projections.base import Projection
 from engine.projections.database import open_derived, remove_derived
 
 KEY_BYTES = 32
-_DELETE_BATCH = 500
 
 
 class ProjectionSnapshot(msgspec.Struct, frozen=True, kw_only=True):
@@ -51,37 +49,15 @@ class Head(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SavedState(NamedTuple):
-    """A state to save in views.db.
+    """The state of a projection, and the fingerprint of the code that made it."""
 
-    Attributes:
-        version: The stream's version; 0 for a projection.
-        fingerprint: The fingerprint of the code that made the state.
-    """
-
-    version: int
     fingerprint: str
     state: object
 
 
-class Snapshots(msgspec.Struct, frozen=True, kw_only=True):
-    """Everything to save in views.db, as of `head`.
-
-    Attributes:
-        views: The states of projections, by name.
-        streams: The states of long streams, by stream.
-        ended: The streams whose snapshots are no longer needed.
-    """
-
-    head: Head
-    views: Mapping[str, SavedState]
-    streams: Mapping[str, SavedState]
-    ended: tuple[str, ...]
-
-
 _VIEWS = {"name": str, "position": int, "seal": bytes, "fingerprint": str, "data": bytes, "digest": bytes}
-_SNAPSHOTS = {"stream": str, "version": int, "fingerprint": str, "data": bytes, "digest": bytes}
 _HEAD = {"id": int, "position": int, "seal": bytes}
-_TABLES = {"views": _VIEWS, "state_snapshots": _SNAPSHOTS, "head": _HEAD}
+_TABLES = {"views": _VIEWS, "head": _HEAD}
 """The first column of each is its key."""
 
 
@@ -92,9 +68,6 @@ class ViewStore:
         self._path = path
         self._key = b""
         self._database: Database | None = None
-        self._reader: Database | None = None
-        self._snapshotted: set[str] = set()
-        """Streams that have a snapshot. Most have none, and this set avoids a query for each new stream."""
 
     def open(self) -> None:
         """Open the file or create it. Idempotent."""
@@ -105,10 +78,9 @@ class ViewStore:
             self._open()
 
     def close(self) -> None:
-        for database in (self._database, self._reader):
-            if database is not None:
-                database.close()
-        self._database = self._reader = None
+        if self._database is not None:
+            self._database.close()
+            self._database = None
 
     def views(self) -> dict[str, ProjectionSnapshot]:
         """Return all undamaged snapshots by name."""
@@ -125,48 +97,25 @@ class ViewStore:
             if _is_complete(row, _VIEWS) and self._digest(row["name"], row["position"], row["data"]) == row["digest"]
         }
 
-    def snapshot(self, stream: str, fingerprint: str) -> tuple[int, bytes] | None:
-        """Return (version, state bytes) of a stream's snapshot, or None if there is none from the same code."""
-        if stream not in self._snapshotted:
-            return None
-        rows = self._select("state_snapshots", "stream = ? AND fingerprint = ?", stream, fingerprint)
-        for row in rows:
-            if _is_complete(row, _SNAPSHOTS) and self._digest(stream, row["version"], row["data"]) == row["digest"]:
-                return row["version"], row["data"]
-        return None
-
     def head(self) -> Head | None:
         for row in self._select("head"):
             if _is_complete(row, _HEAD):
                 return Head(position=row["position"], chain_hash=row["seal"])
         return None
 
-    def save(self, snapshots: Snapshots) -> None:
+    def save(self, head: Head, views: Mapping[str, SavedState]) -> None:
         """Encode and store everything in one transaction. Blocking, to be run in a thread. Raises sqlite3.Error."""
-        encode = msgspec.msgpack.Encoder().encode
-        head = snapshots.head
-        views = []
-        for name, view in snapshots.views.items():
-            data = encode(view.state)
-            digest = self._digest(name, head.position, data)
-            views.append((name, head.position, head.chain_hash, view.fingerprint, data, digest))
-        stream_rows = []
-        for stream, fold in snapshots.streams.items():
-            data = encode(fold.state)
-            stream_rows.append((stream, fold.version, fold.fingerprint, data, self._digest(stream, fold.version, data)))
-        self._snapshotted.update(snapshots.streams)
         with self._opened.atomic():
-            self._replace("views", views)
-            self._replace("state_snapshots", stream_rows)
-            for batch in chunks(snapshots.ended, _DELETE_BATCH):
-                streams = list(batch)
-                placeholders = ", ".join("?" * len(streams))
-                self._opened.table("state_snapshots").delete_where(f"stream IN ({placeholders})", streams)
-            self._replace("head", [(1, head.position, head.chain_hash)])
+            for name, view in views.items():
+                data = msgspec.msgpack.encode(view.state)
+                digest = self._digest(name, head.position, data)
+                self._update("views", name, head.position, head.chain_hash, view.fingerprint, data, digest)
+            self._update("head", 1, head.position, head.chain_hash)
 
-    def _replace(self, table: str, rows: Sequence[tuple[object, ...]]) -> None:
-        records = (dict(zip(_TABLES[table], row, strict=True)) for row in rows)
-        self._opened.table(table).insert_all(records, replace=True)
+    def _update(self, table: str, *row: object) -> None:
+        # If an updated row keeps its size, SQLite writes only the pages that differ. A replaced row is written whole.
+        record = dict(zip(_TABLES[table], row, strict=True))
+        self._opened.table(table).upsert(record, pk=next(iter(record)))
 
     def clear(self) -> None:
         """Delete everything, because the log is not the one that these snapshots belong to."""
@@ -187,13 +136,11 @@ class ViewStore:
         try:
             for name, columns in _TABLES.items():
                 database.table(name).create(columns, pk=next(iter(columns)), if_not_exists=True)
-            # The event loop reads snapshots while a thread writes. Each has its own connection, so neither waits.
-            self._reader = open_derived(self._path)
+            database.table("state_snapshots").drop(ignore=True)  # Versions up to 0.3 have written it.
         except BaseException:
             database.close()
             raise
         self._database = database
-        self._snapshotted = {row["stream"] for row in self._select("state_snapshots", columns="stream")}
 
     def _digest(self, name: str, position: int, data: bytes) -> bytes:
         return hmac.digest(self._key, b"%s\0%d\0" % (name.encode(), position) + data, "sha256")
@@ -202,14 +149,10 @@ class ViewStore:
         self.close()
         remove_derived(self._path)
 
-    def _select(
-        self, table: str, where: str | None = None, *parameters: object, columns: str = ""
-    ) -> list[dict[str, Any]]:
-        """Return the matching rows. A damaged file is replaced by an empty one."""
-        assert self._reader is not None, "the view store is not open"
-        select = columns or ", ".join(_TABLES[table])
+    def _select(self, table: str) -> list[dict[str, Any]]:
+        """Return all rows. A damaged file is replaced by an empty one."""
         try:
-            return list(self._reader.table(table).rows_where(where, parameters, select=select))
+            return list(self._opened.table(table).rows_where(select=", ".join(_TABLES[table])))
         except sqlite3.DatabaseError:
             self.clear()
             return []

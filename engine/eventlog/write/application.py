@@ -3,9 +3,11 @@
 Owns: deciding, the order of updates after a commit, reading the log, and snapshots of derived state.
 Does not know: what a command means, how events become durable (committer.py), the kernel, HTTP.
 
-`execute` decides at once, without awaiting, on *pending* folds: the committed ones, overlaid with those of calls that
-wait for their commit (writer.py). `follow` takes events that another node decided. Everything after the commit is
-synchronous and in order: folds, projections, pump, callers.
+`execute` decides at once, without awaiting and without reading a file, on *pending* states: the committed ones
+(derived/folds.py), overlaid with those of calls that wait for their commit (writer.py). A decision needs no version.
+Events get theirs just before the commit, where the last version of a stream can be looked up in a thread. `follow`
+takes events that another node decided. Everything after the commit is synchronous and in order: folds, projections,
+pump, callers.
 """
 
 from __future__ import annotations
@@ -13,7 +15,6 @@ from __future__ import annotations
 import contextlib
 import logging
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
-from operator import itemgetter
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -25,11 +26,11 @@ from engine.aggregates.system import segment
 from engine.eventlog.archive import records
 from engine.eventlog.archive.store import Archive, SegmentEntry
 from engine.eventlog.codec import EventCodec
-from engine.eventlog.derived.folds import Fold, Folds, kind_of
+from engine.eventlog.derived.folds import Folds, key_of, kind_of
 from engine.eventlog.derived.snapshots import DerivedState
-from engine.eventlog.derived.view_store import Head, Snapshots
+from engine.eventlog.derived.view_store import Head, SavedState
 from engine.eventlog.disk_space import require_room
-from engine.eventlog.mapper import EventMapper, to_notifications
+from engine.eventlog.mapper import EventMapper, Stored, to_notifications
 from engine.eventlog.pump import Pump, position_before
 from engine.eventlog.sqlite import create_private
 from engine.eventlog.upcasters import UPCASTERS, Upcasters
@@ -38,7 +39,7 @@ from engine.eventlog.write.housekeeper import Housekeeper
 from engine.eventlog.write.log_file import LogFile
 from engine.eventlog.write.recorder import LogRecorder
 from engine.eventlog.write.store import LogStore, damage_reported
-from engine.eventlog.write.writer import Call, Commits, Group, GroupWriter
+from engine.eventlog.write.writer import Call, Commits, Decided, Group, GroupWriter
 from engine.lib.clock import Clock
 from engine.lib.concurrency.bulkhead import run_forever
 from engine.lib.errors import DriverError, Rejected
@@ -47,7 +48,6 @@ from engine.projections.dispatcher import ProjectionDispatcher
 
 S = TypeVar("S")
 _LOGGER = logging.getLogger("ishmael.log")
-_FIRST = itemgetter(0)
 _ARCHIVER_CAUSE = Cause(actor="reactor:archive", correlation="archive")
 MakeCommitter = Callable[[LogRecorder, LogFile], Committer]
 
@@ -56,24 +56,18 @@ class LogOptions(msgspec.Struct, frozen=True, kw_only=True):
     """Sizes and limits of the log.
 
     Attributes:
-        folds: The number of committed states that are cached.
-        snapshot_from: The state of a stream with this many events is saved with the projections.
+        folds: The number of ended streams whose last state is remembered, and of cached versions.
         snapshot_events: Snapshots are due after this many events.
-        snapshot_s: Snapshots are due this long after the first unsaved event.
+        snapshot_bytes: Snapshots are also due after events with this many bytes.
         queue_calls: This many calls may wait for the disk; further calls wait before they decide.
         queue_bytes: A group with this many bytes takes no more calls; 0 for no limit.
-        inline_events: A group of at most this many events is written on the event loop.
-        inline_s: All groups are written in a thread while commits take longer than this.
     """
 
     folds: int = 2048
-    snapshot_from: int = 32
     snapshot_events: int = 4096
-    snapshot_s: float = 60.0
+    snapshot_bytes: int = 32 << 20
     queue_calls: int = 1024
     queue_bytes: int = 8 << 20
-    inline_events: int = 64
-    inline_s: float = 0.003
 
 
 class LogStorage(msgspec.Struct, frozen=True, kw_only=True):
@@ -118,16 +112,11 @@ class Application:
         self._deciders = {decider.name: decider for decider in (segment.DECIDER, *deciders)}
         self._by_command = {command: decider for decider in self._deciders.values() for command in decider.commands}
         self._clock = clock
-        self._dispatcher = ProjectionDispatcher(projections)
         self._options = options
         codec = EventCodec((event for decider in self._deciders.values() for event in decider.events), upcasters)
         self._mapper = EventMapper(codec)
-        self._derived = DerivedState(
-            directory / "views.db",
-            deciders=self._deciders,
-            projections=projections,
-            snapshot_from=options.snapshot_from,
-        )
+        self._derived = DerivedState(directory / "views.db", deciders=self._deciders, projections=projections)
+        self._dispatcher = ProjectionDispatcher(self._derived.projections)
         self._cleanup = contextlib.ExitStack()
         self._storage = storage
         self._store: LogStore  # set by _open, like the next five
@@ -138,18 +127,11 @@ class Application:
         self._housekeeper: Housekeeper
         self._opened = False
         self._limiter = trio.CapacityLimiter(2)
-        self._folds = Folds(
-            self._deciders,
-            capacity=options.folds,
-            load_current=self._projected_fold,
-            load_snapshot=self._derived.load_snapshot,
-            load_tail=self.history,
-            on_long_load=self._derived.remember,
-        )
-        self.pump = Pump(read=self.read, fold=self._folds.get, ended=self._folds.ended, limiter=self._limiter)
+        self._version_limiter = trio.CapacityLimiter(1)  # Commits never wait for a snapshot or a long read.
+        self._folds = Folds(self._deciders, self._derived.live, capacity=options.folds)
+        self.pump = Pump(read=self.read, folds=self._folds, load=self._load, limiter=self._limiter)
         """Follows committed events: `subscribe(after)`, `until(decider, key, predicate)`."""
-        self._pending: dict[str, Fold] = {}
-        self._decided = 0  # the position of the last event that was decided
+        self._pending: dict[str, Call] = {}  # the last waiting call that appends to each stream
         self._closing = False
 
     # -- opening and closing -------------------------------------------------------------------------------------------
@@ -195,20 +177,20 @@ class Application:
             self._recorder.open()
             head = self._recorder.max_notification_id() or 0
             self._derived.open(
-                self._folds,
                 self._recorder.archive,
                 head=head,
                 mapper=self._mapper,
                 batches=self._store.batches,
                 chain_hash_at=self._recorder.chain_hash_at,
             )
-        self.pump.position = self._decided = head
+        self.pump.position = head
         options = self._options
-        self._file = LogFile(self._recorder, inline_events=options.inline_events, inline_s=options.inline_s)
+        self._file = LogFile(self._recorder)
         self._committer = self._storage.make_committer(self._recorder, self._file)
         self._writer = GroupWriter(
             self._committer,
-            publish=self._publish,
+            number=self._number,
+            publish=self._publish_group,
             undo=self._forget_pending,
             calls_max=options.queue_calls,
             bytes_max=options.queue_bytes,
@@ -217,7 +199,7 @@ class Application:
             self._file,
             self._derived,
             events_max=options.snapshot_events,
-            delay_s=options.snapshot_s,
+            bytes_max=options.snapshot_bytes,
             save_snapshots=self.save_snapshots,
             limiter=self._limiter,
         )
@@ -228,8 +210,8 @@ class Application:
         try:
             # A projection that failed during a commit must not be saved.
             settled = self._opened and self._recorder.position == self.position
-            if settled and (self.position != self._derived.position or self._derived.has_due):
-                self._save(self._take_snapshots())
+            if settled and self.position != self._derived.position:
+                self._save(self.position, self._derived.take(self.position))
         finally:
             self._derived.close()
             self._cleanup.close()
@@ -267,19 +249,18 @@ class Application:
                 if await self._refusal_stands(commands):
                     raise
         call.segments = segments
-        if call.events:
-            self._decided += len(call.events)
-            self._pending.update(call.written)
+        if call.decided:
+            self._pending.update(dict.fromkeys(call.written, call))
             group: Group | None = self._writer.add(call)
         else:
-            group = self._writer.latest_on(call.folds)
+            group = self._writer.latest_on(call.states)
         if group is None:
             await trio.lowlevel.checkpoint()
         else:
             await group.done.wait()
             if group.error is not None:
                 raise group.error.again() from group.error
-        recorded = tuple(map(_FIRST, call.events))
+        recorded = tuple(call.recorded)
         return Committed(recorded=recorded, position=recorded[-1].position if recorded else self.position)
 
     async def flush(self) -> None:
@@ -295,31 +276,64 @@ class Application:
         return group is None or group.error is None
 
     def _decide(self, commands: Sequence[Command], cause: Cause) -> Call:
-        """Return the events of all commands. Works on its own copies of the folds, so Rejected changes nothing."""
+        """Return the events of all commands. Works on its own copies of the states, so Rejected changes nothing."""
         assert not self._closing, "the application is closed"
-        call = Call()
-        time_ns = self._clock.now_ns()
-        position = self._decided
+        call = Call(cause, self._clock.now_ns())
         for command in commands:
             decider = self._by_command[type(command)]
             stream = decider.stream(command.key)
-            fold = call.folds.get(stream) or self._newest(stream, begins=command.BEGINS)
-            for event in decider.decide(fold.state, command):
+            state = call.states.get(stream) or self._newest(stream)
+            if command.BEGINS:
+                call.begun.add(stream)
+            for event in decider.decide(state, command):
                 if self._storage.check_event is not None:
                     self._storage.check_event(event)
-                fold = call.written[stream] = Fold(decider.evolve(fold.state, event), fold.version + 1)
-                position += 1
-                recorded = Recorded(
-                    position=position, stream=stream, version=fold.version, time_ns=time_ns, cause=cause, event=event
-                )
-                call.events.append((recorded, fold.state))
+                state = call.written[stream] = decider.evolve(state, event)
                 # Encoded before the call is queued, so that an event that cannot be stored fails only its own call.
-                call.stored.append(self._mapper.to_stored_event(recorded))
-            call.folds[stream] = fold
+                topic, data = self._mapper.codec.encode(call.time_ns, cause, event)
+                call.decided.append(Decided(stream, event, state, topic, data))
+            call.states[stream] = state
         return call
 
-    def _newest(self, stream: str, *, begins: bool = False) -> Fold:
-        return self._pending.get(stream) or self._folds.get(stream, begins=begins)
+    def _newest(self, stream: str) -> Any:
+        call = self._pending.get(stream)
+        return self._folds.get(stream) if call is None else call.written[stream]
+
+    async def _number(self, group: Group) -> list[Stored]:
+        """Give the events of the next group their positions and versions. Raises DriverError."""
+        versions: dict[str, int] = {}
+        while unknown := self._take_known_versions(group, versions):
+            look_up = self._recorder.last_versions
+            versions |= await trio.to_thread.run_sync(look_up, unknown, limiter=self._version_limiter)
+        stored: list[Stored] = []
+        for call in group.calls:
+            for stream, event, _, topic, data in call.decided:
+                version = versions[stream] = versions[stream] + 1
+                stored.append(Stored(stream, version, topic, data))
+                position = self.position + len(stored)
+                call.recorded.append(
+                    Recorded(
+                        position=position,
+                        stream=stream,
+                        version=version,
+                        time_ns=call.time_ns,
+                        cause=call.cause,
+                        event=event,
+                    )
+                )
+        return stored
+
+    def _take_known_versions(self, group: Group, versions: dict[str, int]) -> set[str]:
+        """Add the versions of the group's streams that memory has to `versions`, and return the other streams."""
+        unknown = set()
+        for call in group.calls:
+            for stream in call.written:
+                version = self._folds.version(stream)
+                if version is not None or stream in call.begun:
+                    versions.setdefault(stream, version or 0)
+                elif stream not in versions:
+                    unknown.add(stream)
+        return unknown
 
     # -- reading -------------------------------------------------------------------------------------------------------
 
@@ -333,8 +347,37 @@ class Application:
         return self.pump.position
 
     def state(self, decider: Decider[S], key: str) -> S:
-        """Return the committed state of a stream; the initial state for an unknown key."""
-        state: S = self._folds.get(decider.stream(key)).state
+        """Return the committed state of a stream, from memory.
+
+        An unknown stream has its initial state. So has one that ended long ago or before this start; see `load`.
+        """
+        state: S = self._folds.get(decider.stream(key))
+        return state
+
+    async def load(self, decider: Decider[S], key: str) -> S:
+        """Like `state`, but read an ended stream from the log if memory lacks it, and remember it for a while.
+
+        Raises:
+            DriverError: The log cannot be read.
+        """
+        await self._load(decider.stream(key))
+        return self.state(decider, key)
+
+    async def _load(self, stream: str) -> None:
+        if self._folds.find(stream) is None:
+            state = await trio.to_thread.run_sync(self._fold_history, stream, limiter=self._limiter)
+            # The stream may have begun again meanwhile, and the file may have events that are not published yet.
+            is_unchanged = self._folds.find(stream) is None and stream not in self._pending
+            if state is not None and is_unchanged and self._folds.is_ended(stream, state):
+                self._folds.remember_end(stream, state)
+
+    def _fold_history(self, stream: str) -> Any:
+        """Return the state after all events of a stream; None if it has none. Blocks."""
+        decider = self._deciders[kind_of(stream)]
+        state = None
+        for recorded in self.history(stream):
+            begins = state is None or decider.terminal(state)
+            state = decider.evolve(decider.initial(key_of(stream)) if begins else state, recorded.event)
         return state
 
     def newest(self, decider: Decider[S], key: str) -> S:
@@ -343,12 +386,12 @@ class Application:
         Used to compose transactions: commands that are passed to `execute` without an `await` in between are decided on
         the same state.
         """
-        state: S = self._newest(decider.stream(key)).state
+        state: S = self._newest(decider.stream(key))
         return state
 
     def live(self, decider: Decider[Any]) -> tuple[str, ...]:
         """Return the keys of all streams of an aggregate that have begun and not ended, sorted."""
-        return self._derived.live(decider.name)
+        return tuple(sorted(self._derived.live[decider.name].keys()))
 
     @property
     def restored(self) -> Mapping[str, int]:
@@ -393,11 +436,6 @@ class Application:
         """
         return position_before(self.read, self.position, time_ns)
 
-    def _projected_fold(self, stream: str) -> Fold | None:
-        """Return the fold of a stream whose state a projection has. Only the version is read from the log."""
-        state = self._derived.projected_state(stream)
-        return Fold(state, self._store.last_version(stream)) if state is not None else None
-
     # -- after a commit ------------------------------------------------------------------------------------------------
 
     def follow(self, rows: Sequence[tuple[str, int, str, bytes]], mark_applied: Callable[[], None]) -> None:
@@ -405,74 +443,61 @@ class Application:
 
         Args:
             rows: (stream, version, topic, state) of each event, in order.
-            mark_applied: Makes the events visible to readers of the log. Called after the folds that they change are
-                loaded.
+            mark_applied: Makes the events visible to readers of the log. Called after they are folded.
         """
-        call = Call()
+        states: dict[str, Any] = {}
+        events = []
         for notification in to_notifications((position, *row) for position, row in enumerate(rows, self.position + 1)):
             recorded = self._mapper.to_domain_event(notification)
-            stream, version = recorded.stream, recorded.version
-            fold = call.written.get(stream) or self._folds.get(stream, begins=version == 1)
-            assert version == fold.version + 1, f"{stream} has version {fold.version}, and its next event {version}"
-            decider = self._deciders[recorded.kind]
-            fold = call.written[stream] = Fold(decider.evolve(fold.state, recorded.event), version)
-            call.events.append((recorded, fold.state))
+            before = states.get(recorded.stream) or self._folds.get(recorded.stream)
+            after = states[recorded.stream] = self._deciders[recorded.kind].evolve(before, recorded.event)
+            events.append((recorded, after))
         mark_applied()
-        self._publish(Group(call, size=sum(len(state) for *_, state in rows)))
+        self._publish(events, sum(len(state) for *_, state in rows))
 
     def abandon_queue(self, error: DriverError) -> None:
         """Fail the calls that were decided but not passed to the committer, because this node may no longer decide."""
         self._writer.refuse_queue(error)
-        self._decided = self.position
         self._pending.clear()
 
-    def _publish(self, group: Group) -> None:
-        """All steps after the commit, in order, without awaiting."""
-        events = [event for call in group.calls for event in call.events]
+    def _publish_group(self, group: Group) -> None:
+        events: list[tuple[Recorded, Any]] = []
+        for call in group.calls:
+            events += zip(call.recorded, (decided.state for decided in call.decided), strict=True)
+            for stream in call.written:
+                if self._pending.get(stream) is call:
+                    del self._pending[stream]
+        self._publish(events, group.size)
+
+    def _publish(self, events: Sequence[tuple[Recorded, Any]], size: int) -> None:
+        """All steps after the commit, in order, without awaiting. Each event comes with the state after it."""
         position = events[-1][0].position
         assert position == self._recorder.position, "events are not where they were decided to be"
-        if self._decided < position:
-            self._decided = position
-        for call in group.calls:
-            for stream, fold in call.written.items():
-                self._commit_fold(stream, fold)
         for recorded, state in events:
+            self._folds.put(recorded.stream, state, recorded.version)
             self._dispatcher.dispatch(recorded, state)
-        self.pump.publish(events, group.size)
-        self._housekeeper.note(position)
-
-    def _commit_fold(self, stream: str, fold: Fold) -> None:
-        # A pending fold is now committed.
-        kind = kind_of(stream)
-        ended = self._deciders[kind].terminal(fold.state)
-        self._folds.put(stream, fold, ended=ended)
-        if self._pending.get(stream) is fold:
-            del self._pending[stream]
-        self._derived.note(kind, stream, fold, ended=ended)
+        self.pump.publish(events, size)
+        self._housekeeper.note(position, size)
 
     def _forget_pending(self) -> None:
         # The waiting events were not appended, so the next command must be decided on the committed state.
         assert self._recorder.position == self.position, "a commit that failed may be in the log: restart the engine"
-        self._decided = self.position
         self._pending.clear()
-        self._folds.clear()
 
     # -- derived state -------------------------------------------------------------------------------------------------
 
     async def save_snapshots(self) -> None:
-        """Save projections and state snapshots to views.db now. If that fails, only the next start takes longer."""
-        await trio.to_thread.run_sync(self._save, self._take_snapshots(), limiter=self._limiter)
+        """Save the projections to views.db now. If that fails, only the next start takes longer."""
+        views = self._derived.take(self.position)
+        await trio.to_thread.run_sync(self._save, self.position, views, limiter=self._limiter)
 
-    def _take_snapshots(self) -> Snapshots:
-        chain_hash = self._recorder.chain_hash_at(self.position)
-        assert chain_hash is not None, "the log's head is not the end of a commit"
-        return self._derived.take(Head(position=self.position, chain_hash=chain_hash))
-
-    def _save(self, snapshots: Snapshots) -> None:
+    def _save(self, position: int, views: Mapping[str, SavedState]) -> None:
         try:
-            self._recorder.confirm(snapshots.head.position)
+            self._recorder.confirm(position)
+            chain_hash = self._recorder.chain_hash_at(position)
         except DriverError as error:
             _LOGGER.warning("derived state is not checkpointed, the next start takes longer: %s", error)
             return
-        self._derived.save(snapshots)
+        assert chain_hash is not None, "the log's head is not the end of a commit"
+        self._derived.save(Head(position=position, chain_hash=chain_hash), views)
         self._file.wal_checkpoint()

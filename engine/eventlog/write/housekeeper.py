@@ -16,9 +16,12 @@ from engine.eventlog.write.log_file import LogFile
 class Housekeeper:
     """The task that saves snapshots and checkpoints the write-ahead log when either is due.
 
+    Only the amount of events counts, never time: an idle engine writes nothing, and a start after a crash folds a tail
+    of bounded size.
+
     Args:
         events_max: Snapshots are due after this many events.
-        delay_s: Snapshots are due this long after the first unsaved event.
+        bytes_max: Snapshots are also due after events with this many bytes.
         save_snapshots: Saves them, and also checkpoints the write-ahead log.
     """
 
@@ -28,45 +31,46 @@ class Housekeeper:
         derived: DerivedState,
         *,
         events_max: int,
-        delay_s: float,
+        bytes_max: int,
         save_snapshots: Callable[[], Awaitable[None]],
         limiter: trio.CapacityLimiter,
     ) -> None:
         self._file = file
         self._events_max = events_max
-        self._delay_s = delay_s
+        self._bytes_max = bytes_max
         self._derived = derived
         self._position = 0
+        self._unsaved_bytes = 0
         self._save_snapshots = save_snapshots
         self._limiter = limiter
-        self._dirty = trio.Event()
-        self._urgent = trio.Event()
+        self._due = trio.Event()
         self._closing = False
 
-    def note(self, position: int) -> None:
-        """Events up to this position were published."""
+    def note(self, position: int, size: int = 0) -> None:
+        """Events of `size` bytes were published, up to this position."""
         self._position = position
-        self._dirty.set()
-        if position - self._derived.position >= self._events_max or self._file.wal_checkpoint_due:
-            self._urgent.set()
+        self._unsaved_bytes += size
+        if self._are_snapshots_due or self._file.wal_checkpoint_due:
+            self._due.set()
+
+    @property
+    def _are_snapshots_due(self) -> bool:
+        return self._position - self._derived.position >= self._events_max or self._unsaved_bytes >= self._bytes_max
 
     def close(self) -> None:
         self._closing = True
-        self._dirty.set()
-        self._urgent.set()
+        self._due.set()
 
     async def run(self) -> None:
         """Run until `close`."""
         while not self._closing:
-            await self._dirty.wait()
-            self._dirty = trio.Event()
-            with trio.move_on_after(self._delay_s) as waiting:
-                await self._urgent.wait()
-            self._urgent = trio.Event()
+            await self._due.wait()
+            self._due = trio.Event()
             self._file.note_wal_checkpoint()
             if self._closing:
                 return
-            if self._position - self._derived.position >= self._events_max or waiting.cancelled_caught:
+            if self._are_snapshots_due:
+                self._unsaved_bytes = 0
                 await self._save_snapshots()
             else:
                 await trio.to_thread.run_sync(self._file.wal_checkpoint, limiter=self._limiter)

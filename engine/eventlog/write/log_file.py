@@ -2,15 +2,12 @@
 
 From time to time the pages of the write-ahead log are copied to the main file, and SQLite writes it from its beginning
 again. Does not know: what is written.
-
-A small group is written on the event loop while the disk is fast (0.38 ms, instead of 0.56 ms through a thread).
 """
 
 from __future__ import annotations
 
 import contextlib
 import logging
-import time
 from collections.abc import AsyncIterator, Callable
 from typing import Any, TypeVar
 
@@ -31,19 +28,16 @@ T = TypeVar("T")
 
 
 class LogFile:
-    """Runs one write at a time, on the event loop or in a thread. `LogOptions` describes the limits."""
+    """Runs one write at a time, in a thread."""
 
-    def __init__(self, recorder: LogRecorder, *, inline_events: int, inline_s: float) -> None:
+    def __init__(self, recorder: LogRecorder) -> None:
         self._recorder = recorder
-        self._inline_events = inline_events
-        self._inline_s = inline_s
         # A limiter of its own, so that the writer never waits for a checkpoint or a long read.
         self._limiter = trio.CapacityLimiter(1)
         # Not a trio.Lock, which would make a commit 5 % slower.
         self._busy = False
         self._waiting = 0
         self._free = trio.Event()
-        self._write_s = 0.0
         self._commits = 0  # since the write-ahead log was restarted
         self._checkpointed = 0  # how many of these commits had their pages copied
         self._restart_at = 2 * WAL_COMMITS
@@ -55,13 +49,7 @@ class LogFile:
             await self._wait()
         self._busy = True
         try:
-            began = time.monotonic()
-            if events <= self._inline_events and self._write_s < self._inline_s:
-                append(group)
-            else:
-                await trio.to_thread.run_sync(append, group, limiter=self._limiter)
-            # A moving average decides where the next group is written, so that one slow fsync changes little.
-            self._write_s += (time.monotonic() - began - self._write_s) / 8
+            await trio.to_thread.run_sync(append, group, limiter=self._limiter)
         finally:
             self._busy = False
             if self._waiting:

@@ -17,7 +17,7 @@ import logging
 import sqlite3
 import sys
 import threading
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import Any
 from uuid import UUID
@@ -52,6 +52,10 @@ _SELECT_STREAM = (
     " WHERE originator_id=? AND originator_version BETWEEN ? AND ? AND +rowid BETWEEN ? AND ?"
     " ORDER BY originator_version DESC LIMIT ?"
 )
+_SELECT_VERSION = (
+    "SELECT originator_version FROM stored_events WHERE originator_id=? AND +rowid BETWEEN ? AND ?"
+    " ORDER BY originator_version DESC LIMIT 1"
+)
 _SELECT_BYTES = (
     "SELECT CAST(originator_id AS BLOB), originator_version, CAST(topic AS BLOB), CAST(state AS BLOB)"
     " FROM stored_events"
@@ -75,6 +79,7 @@ class LogRecorder(ArchiveAwareRecorder):
         self._path = datastore.pool.db_name
         super().__init__(datastore, Archive(Path(self._path).parent / store.FOLDER))
         self._append_lock = threading.Lock()
+        self._reader_lock = threading.Lock()
         self._stack = contextlib.ExitStack()
         self._writer: sqlite3.Cursor | None = None
         self._reader: sqlite3.Cursor | None = None
@@ -243,14 +248,28 @@ class LogRecorder(ArchiveAwareRecorder):
         events = [StoredEvent(stream, version, topic, state) for version, topic, state in rows if version >= lowest]
         return events if desc else events[::-1][:limit]
 
+    def last_versions(self, streams: Collection[str]) -> dict[str, int]:
+        """Return the version of each stream's newest committed event; 0 for a stream without events."""
+        while True:
+            floor = self.archive.floor
+            rows = {stream: self._lookup(_SELECT_VERSION, stream, floor + 1, self.position) for stream in streams}
+            # If a segment was added meanwhile, its rows may have left the table before they were selected.
+            if self.archive.floor == floor:
+                break
+        with log_errors("read the log"):
+            archived = self.archive.last_versions({stream for stream in streams if not rows[stream]})
+        return {stream: rows[stream][0][0] if rows[stream] else archived.get(stream, 0) for stream in streams}
+
     def locate_events(self, stream: str, after_version: int) -> tuple[Iterable[StoredEvent], list[tuple[int, int]]]:
         """Find the committed events of a stream after a version, without loading them.
 
         Returns:
             An iterator over the events in the archive, and the version and size of each in the table. Both in order.
         """
-        floor = self.archive.floor
-        sizes = self._lookup(_SELECT_SIZES, stream, after_version, floor + 1, self.position)
+        floor = -1
+        while floor != self.archive.floor:  # see `last_versions`
+            floor = self.archive.floor
+            sizes = self._lookup(_SELECT_SIZES, stream, after_version, floor + 1, self.position)
         is_complete = not floor or (sizes and sizes[0][0] <= after_version + 1)
         archived = () if is_complete else self._archived_events(stream, after_version, min(floor, self.position))
         return archived, [(version, size) for version, size in sizes if version > after_version]
@@ -330,7 +349,8 @@ class LogRecorder(ArchiveAwareRecorder):
         reader = self._reader
         assert reader is not None, "the recorder is not open"
         try:
-            return reader.execute(statement, parameters).fetchall()
+            with self._reader_lock:
+                return reader.execute(statement, parameters).fetchall()
         except sqlite3.Error:
             with log_errors("read the log"):
                 raise

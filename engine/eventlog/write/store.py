@@ -72,11 +72,6 @@ class LogStore(Application[str]):
                 yield from cast("Iterator[Recorded]", self.events.get(stream, gt=first - 1, lte=version))
                 first = page_bytes = 0
 
-    def last_version(self, stream: str) -> int:
-        """Return the version of a stream's newest event; 0 if there is none."""
-        newest = self.recorder.select_events(stream, desc=True, limit=1)
-        return newest[0].originator_version if newest else 0
-
     def construct_env(self, name: str, env: EnvType | None = None) -> Environment:
         return Environment(name, dict(env or {}))
 

@@ -5,15 +5,14 @@ Does not know: how calls are decided, how a group becomes durable, what is publi
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, NamedTuple
 
 import trio
 
-from engine.aggregates.decider import Recorded
+from engine.aggregates.decider import Cause, Event, Recorded
 from engine.eventlog.archive.store import SegmentEntry
-from engine.eventlog.derived.folds import Fold
 from engine.eventlog.mapper import Stored
 from engine.eventlog.write.committer import Committer
 from engine.lib.errors import DriverError
@@ -21,17 +20,36 @@ from engine.lib.errors import DriverError
 STALLED_S = 30.0
 
 
+class Decided(NamedTuple):
+    """An event that has no position and no version yet.
+
+    Attributes:
+        state: The state of its stream after it.
+        topic: Its stored name.
+        data: Its stored bytes.
+    """
+
+    stream: str
+    event: Event
+    state: Any
+    topic: str
+    data: bytes
+
+
 class Call:
     """One `execute` between its decision and its commit."""
 
-    __slots__ = ("events", "folds", "segments", "stored", "written")
+    __slots__ = ("begun", "cause", "decided", "recorded", "segments", "states", "time_ns", "written")
 
-    def __init__(self) -> None:
-        self.events: list[tuple[Recorded, Any]] = []  # each event with the state of its stream after it
-        self.stored: list[Stored] = []
+    def __init__(self, cause: Cause, time_ns: int) -> None:
+        self.cause = cause
+        self.time_ns = time_ns
+        self.decided: list[Decided] = []
+        self.recorded: list[Recorded] = []  # the same events, once they are numbered
         self.segments: Sequence[SegmentEntry] = ()  # new entries of the archive's manifest
-        self.folds: dict[str, Fold] = {}  # the state after this call of each stream that it read
-        self.written: dict[str, Fold] = {}  # the state after this call of each stream that it appends to
+        self.states: dict[str, Any] = {}  # the state after this call of each stream that it read
+        self.written: dict[str, Any] = {}  # the state after this call of each stream that it appends to
+        self.begun: set[str] = set()  # the streams whose keys were generated for this call
 
 
 class Group:
@@ -39,9 +57,9 @@ class Group:
 
     __slots__ = ("calls", "done", "error", "size")
 
-    def __init__(self, *calls: Call, size: int = 0) -> None:
-        self.calls = list(calls)
-        self.size = size  # the stored bytes of its events
+    def __init__(self) -> None:
+        self.calls: list[Call] = []
+        self.size = 0  # the stored bytes of its events
         self.done = trio.Event()
         self.error: DriverError | None = None
 
@@ -80,6 +98,8 @@ class GroupWriter:
     """Collects calls while a commit is in progress, and commits them together.
 
     Args:
+        number: Returns the events of a group as they are stored. It may await, and must then include the calls that
+            have joined the group meanwhile. Raises DriverError.
         publish: Called for each durable group; must not await.
         undo: Called when a group was not appended, after the calls behind it have failed too.
         calls_max: A group with this many calls takes no more.
@@ -90,12 +110,14 @@ class GroupWriter:
         self,
         committer: Committer,
         *,
+        number: Callable[[Group], Awaitable[list[Stored]]],
         publish: Callable[[Group], None],
         undo: Callable[[], None],
         calls_max: int,
         bytes_max: int = 0,
     ) -> None:
         self._committer = committer
+        self._number = number
         self._publish = publish
         self._undo = undo
         self._calls_max = calls_max
@@ -126,7 +148,7 @@ class GroupWriter:
     def add(self, call: Call) -> Group:
         """Add a call. Returns the group that it is committed with."""
         self._queue.calls.append(call)
-        self._queue.size += sum(len(event.state) for event in call.stored)
+        self._queue.size += sum(len(decided.data) for decided in call.decided)
         if len(self._queue.calls) == 1:
             self._wake.set()
         return self._queue
@@ -158,8 +180,7 @@ class GroupWriter:
             while True:
                 await self._wake.wait()
                 self._wake = trio.Event()
-                # Let other tasks run first, because a commit on the event loop blocks all of them for as long as the
-                # disk takes.
+                # Tasks that are ready to run can still join the group.
                 await trio.lowlevel.cancel_shielded_checkpoint()
                 while self._queue.calls:
                     await self._commit_group()
@@ -167,14 +188,20 @@ class GroupWriter:
                     return
 
     async def _commit_group(self) -> None:
-        group, self._queue = self._queue, Group()
-        self._in_flight = group
-        self._make_room()
-        stored = [event for call in group.calls for event in call.stored]
-        segments = [segment for call in group.calls for segment in call.segments]
+        group = self._queue
         observers = tuple(self.commits.observers)
         began = self.commits.began_at = trio.current_time()
-        await self._committer.commit(stored, partial(self._settle, group), segments)
+        try:
+            stored = await self._number(group)
+        except DriverError as error:
+            self.refuse_queue(error)
+            self._undo()
+        else:
+            if group is self._queue:  # Otherwise it was refused meanwhile.
+                self._in_flight, self._queue = group, Group()
+                self._make_room()
+                segments = [segment for call in group.calls for segment in call.segments]
+                await self._committer.commit(stored, partial(self._settle, group), segments)
         self.commits.began_at = None
         self.commits.failure = "" if group.error is None else group.error.message
         for observe in observers:

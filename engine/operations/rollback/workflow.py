@@ -195,7 +195,7 @@ class RollbackWorkflow:
         removals = steps.removals(scope, wanted, others, restart, store.views)
         await self._containers.stop_in_order(removals.stop, cause)
         for state in removals.containers:
-            if store.newest(state.container_id).status in (Status.REMOVING, Status.REMOVED):
+            if store.newest(state.container_id).status in (Status.REMOVING, Status.REMOVED, Status.ABSENT):
                 await self._containers.wait(state, "removed")
             else:
                 await self._containers.remove(state, cause, force=True, volumes=False, requester=rollback.by)

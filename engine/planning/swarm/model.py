@@ -74,7 +74,7 @@ class SwarmModel:
             if (decider := self._deciders.get(type(command))) is None:
                 continue
             stream = decider.stream(command.key)
-            state = states.get(stream) or self._by_kind[decider.name].before(stream, 0)
+            state = states.get(stream) or self._by_kind[decider.name].before(stream)
             for event in decider.decide(state, command):
                 state = states[stream] = decider.evolve(state, event)
                 transaction.append(

@@ -1,11 +1,11 @@
-"""The numbers of all Raft members that a swarm has ever had, also those of nodes that were removed."""
+"""The numbers of all Raft members that a swarm has ever had, and the ids of the nodes that were removed."""
 
 from __future__ import annotations
 
 import msgspec
 
 from engine.aggregates.decider import Recorded
-from engine.aggregates.swarm.node import NodeAdmitted, NodeManagerChanged
+from engine.aggregates.swarm.node import NodeAdmitted, NodeManagerChanged, NodeRemoved
 
 
 class MemberHistory:
@@ -16,16 +16,20 @@ class MemberHistory:
 
     def __init__(self) -> None:
         self.peers: set[int] = set()
+        self.removed_nodes: set[str] = set()
 
     def apply(self, recorded: Recorded) -> None:
         if isinstance(recorded.event, NodeAdmitted | NodeManagerChanged) and recorded.event.peer:
             self.peers.add(recorded.event.peer)
+        elif isinstance(recorded.event, NodeRemoved):
+            self.removed_nodes.add(recorded.key)
 
     def dump(self) -> object:
-        return sorted(self.peers)
+        return sorted(self.peers), sorted(self.removed_nodes)
 
     def restore(self, dumped: bytes) -> None:
-        self.peers = msgspec.msgpack.decode(dumped, type=set[int])
+        self.peers, self.removed_nodes = msgspec.msgpack.decode(dumped, type=tuple[set[int], set[str]])
 
     def reset(self) -> None:
         self.peers = set()
+        self.removed_nodes = set()

@@ -62,7 +62,7 @@ def overdue(execs: Iterable[ExecState], containers: Container[ContainerID], now_
 
 def end_of_exec(store: StateStore, report: ReportExecExited, container_id: str) -> tuple[Command, ...]:
     """Return the commands for an exec's end. After the removal of its container, the exec is removed, too."""
-    if store.container(container_id).status is not Status.REMOVED:
+    if store.views.containers.get(container_id) is not None:
         return (report,)
     return (report, RemoveExec(exec_id=report.exec_id))
 

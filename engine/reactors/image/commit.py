@@ -146,7 +146,7 @@ class ImageCommitter:
             state.container_id, state.layers, volatile=state.host.auto_remove, limit_bytes=state.host.limit_bytes
         )
         layer = await self._rootfs.diff_layer(state.container_id, hold.add)
-        if self._store.container(state.container_id).status in (Status.REMOVING, Status.REMOVED):
+        if self._store.container(state.container_id).status in (Status.REMOVING, Status.REMOVED, Status.ABSENT):
             raise Rejected(Reason.CONFLICT, f"container {state.container_id} was removed while it was committed")
         at = self._store.clock.now_ns()
         body = msgspec.json.encode(child_config(inherited, state, config, request, layer.diff_id, at))

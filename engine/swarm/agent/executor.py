@@ -142,8 +142,9 @@ class Executor:
             self._keyed_tasks.start(task_id, partial(self._reconcile, task_id), lambda: True)
 
     async def _reconcile(self, task_id: TaskID) -> None:
+        # Loaded, because a task whose container was removed before this start must not get a new one.
+        container = await self._store.log.load(CONTAINER, container_of(task_id))
         assigned = self._assigned
-        container = self._store.container(container_of(task_id))
         item = assigned.get(TaskItem, task_id) if assigned is not None else None
         if assigned is None or item is None:
             self._rejections.pop(task_id, None)
@@ -153,7 +154,7 @@ class Executor:
             await remove_task(self._store, self._files, task_id)
             container = self._store.container(container.container_id)
         task = item.task
-        seen = self._observe(task, container)
+        seen = await self._observe(task, container)
         if seen.phase is Phase.RUNNING:
             warning = task.seen.error if task.is_running else await self._subnet_warning(task)
             seen = replace(
@@ -186,7 +187,7 @@ class Executor:
         await self._router.ready(())
         await trio.sleep(REQUESTS_S)
 
-    def _observe(self, task: TaskState, container: ContainerState) -> Observation:
+    async def _observe(self, task: TaskState, container: ContainerState) -> Observation:
         exists = container.status is not Status.ABSENT
         if task.id in self._rejections and not container.run:
             return Observation(phase=Phase.REJECTED, error=self._rejections[task.id], has_container=exists)
@@ -194,7 +195,8 @@ class Executor:
             return replace(task.seen, is_unhealthy=True)
         if exists:
             seen = observe(container, is_wanted=task.is_wanted)
-            if seen.phase is Phase.COMPLETE and not task.has_ended and self._was_interrupted(container):
+            has_just_completed = seen.phase is Phase.COMPLETE and not task.has_ended
+            if has_just_completed and await trio.to_thread.run_sync(self._was_interrupted, container):
                 return replace(seen, phase=Phase.FAILED, error="task: stopped by its node")
             return seen
         if not task.is_wanted:
@@ -209,7 +211,7 @@ class Executor:
         """Whether the engine has stopped a container, whose exit code 0 then does not mean that its work is done.
 
         The swarm may still want the task: the engine has shut down, or the swarm was restored from a backup that is
-        older than the order to stop.
+        older than the order to stop. Blocks.
         """
         return any(
             isinstance(recorded.event, ContainerStopRequested)

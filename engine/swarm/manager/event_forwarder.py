@@ -8,7 +8,7 @@ read. Source of the messages: moby daemon/events.go.
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Any, cast
 
 import trio
@@ -71,7 +71,7 @@ class SwarmEventForwarder:
             await trio.sleep(GATHER_S)
             events = await trio.to_thread.run_sync(log.read, after, EVENTS_AT_ONCE)
             events = [recorded for recorded in events if recorded.position <= log.position]
-            changes = [self._change(recorded) for recorded in events if type(recorded.event) in ACTIONS]
+            changes = await trio.to_thread.run_sync(self._changes, events)
             if changes:
                 await self._store.report_with_retry("cluster", "cluster news", *changes)
             after = events[-1].position
@@ -80,6 +80,10 @@ class SwarmEventForwarder:
         events = self._log.application.pump.subscribe(after, *(event.NAME for event in ACTIONS))
         async with contextlib.aclosing(cast(Any, events)) as subscription:
             return int((await anext(subscription)).position)
+
+    def _changes(self, events: Sequence[Recorded]) -> list[ReportSwarmChange]:
+        """Blocks, because it reads the earlier events of streams."""
+        return [self._change(recorded) for recorded in events if type(recorded.event) in ACTIONS]
 
     def _change(self, recorded: Recorded) -> ReportSwarmChange:
         kind, action = ACTIONS[type(recorded.event)]
@@ -109,10 +113,7 @@ class SwarmEventForwarder:
         return {"name": after.name} | changes
 
     def _states(self, recorded: Recorded) -> tuple[Any, Any]:
-        """Return the states of the event's stream before and after it.
-
-        Runs on the event loop, like all single look-ups in the log, because these streams are short.
-        """
+        """Return the states of the event's stream before and after it."""
         decider = DECIDERS[recorded.kind]
         before = after = decider.initial(recorded.key)
         for earlier in self._log.application.history(recorded.stream) if recorded.version > 1 else (recorded,):

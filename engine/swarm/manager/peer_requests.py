@@ -6,7 +6,6 @@ import msgspec
 import trio
 
 from engine.aggregates.catalog import NODE
-from engine.aggregates.swarm.node import NodeStatus
 from engine.drivers.interfaces.peers import PeerGone
 from engine.lib.errors import DriverError, ErrorKind, Rejected
 from engine.planning.swarm.membership import JOIN_S
@@ -166,7 +165,7 @@ class PeerRequests:
             raise _forbidden("this request needs the certificate of a node of this swarm")
         if identity.cluster_id != self._replica.membership.cluster_id:
             raise _forbidden("this certificate belongs to another swarm")
-        if self._log.application.state(NODE, identity.node_id).status is NodeStatus.REMOVED:
+        if identity.node_id in self._replica.member_history.removed_nodes:
             raise ExcludedError(Exclusion.REMOVED, REMOVED.format(identity.node_id))
         return identity
 

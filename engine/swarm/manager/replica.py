@@ -69,7 +69,7 @@ class Replica:
         self.membership = membership
         monotonic = trio.lowlevel.current_clock()
         self.views = SwarmViews.empty(lambda: round(monotonic.current_time() * 1e9))
-        self._member_history = MemberHistory()
+        self.member_history = MemberHistory()
         self._retired: tuple[int, ...] = ()
         self._retired_revision = -1
         self._unknown_manager_address = ""
@@ -96,7 +96,7 @@ class Replica:
             ),
             deciders=SWARM_DECIDERS,
             clock=store.clock,
-            projections=(*self.views.all(), self._member_history),
+            projections=(*self.views.all(), self.member_history),
         )
 
     def _compaction(self) -> Compaction:
@@ -173,9 +173,9 @@ class Replica:
         A leader that a majority confirms has all committed events, and so knows every member there has ever been,
         unless its disk went back in time and the swarm went on without it.
         """
-        if peer in self._member_history.peers or not (self.log.node.may_decide and await self.refresh()):
+        if peer in self.member_history.peers or not (self.log.node.may_decide and await self.refresh()):
             return
-        if peer not in self._member_history.peers:
+        if peer not in self.member_history.peers:
             if not self._is_split:
                 logger.error("%s", SPLIT.format(address))
             self._unknown_manager_address = address
@@ -217,6 +217,6 @@ class Replica:
         """The Raft ids of former managers. Cached, because every session reads them after every change."""
         nodes = self.views.nodes
         if self._retired_revision != nodes.revision:
-            self._retired = tuple(sorted(self._member_history.peers - {node.peer for node in nodes}))
+            self._retired = tuple(sorted(self.member_history.peers - {node.peer for node in nodes}))
             self._retired_revision = nodes.revision
         return self._retired

@@ -33,7 +33,6 @@ from engine.config.daemon import DaemonConfig
 from engine.daemon.engine import Engine
 from engine.daemon.reactors import Loaders
 from engine.eventlog.fingerprint import fingerprint_of
-from engine.eventlog.write.log_file import LogFile
 from engine.lib.errors import Rejected
 from engine.planning.swarm.membership import SwarmStatus
 from engine.raft.storage import ClusterRecorder
@@ -258,7 +257,7 @@ _fingerprint = functools.cache(fingerprint_of)
 @contextlib.contextmanager
 def on_hosts(random: Random) -> Iterator[None]:
     """Put the threads and the cluster logs of this process on their simulated machines during the block."""
-    transaction, write = ClusterRecorder._transaction, LogFile.write
+    transaction = ClusterRecorder._transaction
 
     @contextlib.contextmanager
     def faulty_transaction(self: ClusterRecorder, operation: str) -> Iterator[Any]:
@@ -268,10 +267,6 @@ def on_hosts(random: Random) -> Iterator[None]:
             host._faults.disk.check_room()
             host.reach("before")
         host.reach("after")
-
-    def slow_write(self: LogFile, *arguments: Any) -> Any:
-        self._write_s = CURRENT.get().disk_s  # instead of the real time, which would not repeat
-        return write(self, *arguments)
 
     async def in_thread(function: Any, *arguments: Any, **_: Any) -> Any:
         await trio.lowlevel.checkpoint_if_cancelled()
@@ -291,7 +286,6 @@ def on_hosts(random: Random) -> Iterator[None]:
     with (
         patch("engine.swarm.agent.host_watch._lacks_space", lacks_space),
         patch.object(ClusterRecorder, "_transaction", faulty_transaction),
-        patch.object(LogFile, "write", slow_write),
         patch("trio.to_thread.run_sync", in_thread),
         patch("engine.daemon.engine.create_app", lambda *_: _shared_app()),
         patch("engine.eventlog.derived.snapshots.fingerprint_of", _fingerprint),

@@ -7,10 +7,8 @@ import sqlite3
 import subprocess
 import sys
 import textwrap
-from contextlib import closing
 from functools import partial
 from pathlib import Path
-from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -168,7 +166,7 @@ async def test_a_restart_finds_folds_projections_and_live_streams_as_they_were(t
         await application.execute(End(name="b"), cause=CAUSE)
     totals = Totals()
     async with counters(tmp_path, totals=totals).running() as application:
-        assert application.restored == {"totals": 5, "live-streams": 5}
+        assert application.restored == {"totals": 5, "live-counter": 5}
         assert totals.told == 0
         assert totals.totals == {"a": 3, "b": 1}
         assert application.state(COUNTER, "a").total == 3
@@ -192,12 +190,11 @@ async def test_missing_or_damaged_views_are_rebuilt(tmp_path: Path, damage: str)
     else:  # the sectors of these rows were not written before the power failure
         with sqlite3.connect(views) as database:
             database.execute("UPDATE views SET position=NULL, seal=NULL, data=NULL, digest=NULL")
-            database.execute("INSERT INTO state_snapshots VALUES (NULL, NULL, NULL, NULL, NULL)")
             database.execute("UPDATE head SET position=NULL, seal=NULL")
         assert verify(tmp_path / "events.db", views=views).whole
     totals = Totals()
     async with counters(tmp_path, totals=totals).running() as application:
-        assert application.restored == {"totals": 0, "live-streams": 0}
+        assert application.restored == {"totals": 0, "live-counter": 0}
         assert totals.totals == {"a": 3}
         assert application.live(COUNTER) == ("a",)
 
@@ -226,23 +223,24 @@ async def test_only_the_tail_is_read_after_a_crash(tmp_path: Path) -> None:
         assert application.state(COUNTER, "a").total == 42
 
 
-async def test_a_long_stream_is_loaded_from_its_state_snapshot(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    async with counters(tmp_path).running() as application:
-        await application.execute(Add(name="long", amount=500), cause=CAUSE)
-    application = counters(tmp_path)
-    async with application.running():
-        locate_events = Mock(wraps=application._recorder.locate_events)
-        monkeypatch.setattr(application._recorder, "locate_events", locate_events)
-        assert application.state(COUNTER, "long").total == 500
-        assert [call.args[1] for call in locate_events.call_args_list] == [500]
+async def test_an_ended_stream_is_remembered_for_a_while_and_can_be_loaded_later(tmp_path: Path) -> None:
+    async with counters(tmp_path, options=LogOptions(folds=2)).running() as application:
+        for name in "abc":
+            await application.execute(Add(name=name, amount=3), End(name=name), cause=CAUSE)
+        assert [application.state(COUNTER, name).total for name in "abc"] == [0, 3, 3]
+        assert (await application.load(COUNTER, "a")).total == 3
+        assert (await application.pump.until(COUNTER, "b", lambda state: False)).ended
+        assert (await application.load(COUNTER, "unknown")).total == 0
 
 
-async def test_the_cache_of_folds_is_bounded_and_what_it_forgot_is_loaded_again(tmp_path: Path) -> None:
-    async with counters(tmp_path, options=LogOptions(folds=8)).running() as application:
-        for number in range(40):
-            await application.execute(Add(name=f"c{number}", amount=number), cause=CAUSE)
-        assert len(application._folds) <= 8
-        assert [application.state(COUNTER, f"c{number}").total for number in range(40)] == list(range(40))
+async def test_versions_continue_after_memory_has_dropped_them(tmp_path: Path) -> None:
+    async with counters(tmp_path, options=LogOptions(folds=2)).running() as application:
+        for _ in range(3):
+            async with trio.open_nursery() as nursery:
+                for name in "abcdeabcde":
+                    nursery.start_soon(partial(application.execute, Add(name=name), cause=CAUSE))
+        for name in "abcde":
+            assert [recorded.version for recorded in application.history(f"counter:{name}")] == [1, 2, 3, 4, 5, 6]
 
 
 async def test_positions_are_found_by_time(tmp_path: Path) -> None:
@@ -395,13 +393,5 @@ async def test_a_stream_that_ends_after_the_last_snapshots_is_not_live_after_a_c
         await application.execute(End(name="ends"), Add(name="stays"), cause=CAUSE)
     (tmp_path / "views.db").write_bytes(snapshots)
     async with counters(tmp_path).running() as application:
-        assert application.restored == {"live-streams": 2}
+        assert application.restored == {"live-counter": 2}
         assert application.live(COUNTER) == ("stays",)
-
-
-async def test_the_snapshot_of_a_stream_is_deleted_when_it_ends(tmp_path: Path) -> None:
-    for command, snapshots in ((Add(name="a", amount=40), [("counter:a",)]), (End(name="a"), [])):
-        async with counters(tmp_path).running() as application:
-            await application.execute(command, cause=CAUSE)
-        with closing(sqlite3.connect(tmp_path / "views.db")) as database:
-            assert database.execute("SELECT stream FROM state_snapshots").fetchall() == snapshots

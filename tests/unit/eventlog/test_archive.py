@@ -6,6 +6,7 @@ from __future__ import annotations
 import hashlib
 import shutil
 import sqlite3
+import threading
 from pathlib import Path
 from typing import Any
 
@@ -19,7 +20,6 @@ from engine.eventlog.archive.retention import Level
 from engine.eventlog.archive.segment import SegmentFile, encode
 from engine.eventlog.archive.store import FOLDER, SegmentEntry
 from engine.eventlog.codec import EventCodec, LogError
-from engine.eventlog.derived import folds
 from engine.eventlog.write import log_file as module
 from engine.eventlog.write import recorder
 from replay.log.reader import LogReader
@@ -102,17 +102,54 @@ async def test_an_idle_engine_keeps_no_archived_block_in_memory(tmp_path: Path) 
         assert not application.archive._blocks
 
 
-async def test_the_tail_of_a_stream_needs_the_archive_only_if_it_begins_there(tmp_path: Path) -> None:
+@pytest.fixture
+def blocks_read(monkeypatch: pytest.MonkeyPatch) -> list[threading.Thread]:
+    """The thread of each read of an archived block."""
+    threads: list[threading.Thread] = []
+    decoded = SegmentFile._decoded
+
+    def counted(*arguments: Any) -> Any:
+        threads.append(threading.current_thread())
+        return decoded(*arguments)
+
+    monkeypatch.setattr(SegmentFile, "_decoded", counted)
+    return threads
+
+
+async def test_the_tail_of_a_stream_needs_the_archive_only_if_it_begins_there(
+    tmp_path: Path, blocks_read: list[threading.Thread]
+) -> None:
     async with counters(tmp_path, totals=Totals()).running() as application:
         await fill(application)
         history = list(application.history("counter:c3"))
         await archiver(application, tmp_path).run_once()
         sealed = len(list(application.archive.stream_backwards("counter:c3", application.position)))
         assert 0 < sealed < len(history)
-        application.archive.drop_cache()
         for version in reversed(range(len(history) + 1)):
+            blocks_read.clear()
             assert list(application.history("counter:c3", version)) == history[version:]
-            assert bool(application.archive._blocks) == (version < sealed)
+            assert bool(blocks_read) == (version < sealed)
+
+
+async def test_using_an_archived_key_again_reads_one_block_in_a_thread(
+    tmp_path: Path, blocks_read: list[threading.Thread]
+) -> None:
+    reusable = msgspec.structs.replace(
+        COUNTER, evolve=lambda state, event: COUNTER.evolve(msgspec.structs.replace(state, ended=False), event),
+        decide=lambda state, command: COUNTER.decide(msgspec.structs.replace(state, ended=False), command),
+    )  # fmt: skip
+    async with counters(tmp_path, decider=reusable).running() as application:
+        for _ in range(20):
+            await application.execute(Add(name="nightly"), End(name="nightly"), Add(name="x", amount=30), cause=CAUSE)
+        await fill(application)
+        await archiver(application, tmp_path).run_once()
+        assert len({segment.first for segment in application.archive.segments if segment.first < 640}) > 2
+    async with counters(tmp_path, decider=reusable).running() as application:
+        blocks_read.clear()
+        committed = await application.execute(Add(name="nightly"), Add(name="new"), cause=CAUSE)
+        assert [recorded.version for recorded in committed.recorded] == [41, 1]
+        assert len(blocks_read) == 1
+        assert threading.current_thread() not in blocks_read
 
 
 async def test_views_are_rebuilt_through_the_archive(tmp_path: Path) -> None:
@@ -136,7 +173,7 @@ async def test_a_projection_without_a_snapshot_begins_with_the_states_of_archive
     for decider, begins_at in ((COUNTER, floor), (changed, 0)):
         (tmp_path / "views.db").unlink()
         async with counters(tmp_path, totals=Totals(), decider=decider).running() as application:
-            assert application.restored == {"totals": 0, "live-streams": begins_at}
+            assert application.restored == {"totals": 0, "live-counter": begins_at}
             assert application.live(COUNTER) == living
 
 
@@ -401,17 +438,3 @@ async def test_the_write_ahead_log_stays_small_while_archived_rows_are_deleted(
             await archiver(application, tmp_path).run_once()
         assert len(sizes) > 100
         assert max(sizes) < 1.2 * before, "as long as what 600 events had made it, and no longer"
-
-
-async def test_what_was_long_to_load_is_loaded_from_a_snapshot_by_the_next_engine(tmp_path: Path) -> None:
-    async with counters(tmp_path).running() as application:
-        for _ in range(folds.LONG_EVENTS // 4):
-            await application.execute(Add(name="old", amount=4), cause=CAUSE)
-            await application.execute(Add(name="other", amount=4), cause=CAUSE)
-        await archiver(application, tmp_path).run_once()
-    (tmp_path / "views.db").unlink()
-    async with counters(tmp_path).running() as application:
-        assert application.state(COUNTER, "old").total == folds.LONG_EVENTS
-    async with counters(tmp_path).running() as application:
-        assert application.state(COUNTER, "old").total == folds.LONG_EVENTS
-        assert not application.archive._blocks, "the archive was read in spite of the snapshot"

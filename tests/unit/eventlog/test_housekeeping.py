@@ -40,11 +40,33 @@ async def test_derived_state_is_saved_after_so_many_events(tmp_path: Path) -> No
         await eventually(lambda: checkpointed(tmp_path) == 110)
 
 
-async def test_derived_state_is_saved_some_time_after_a_change(tmp_path: Path) -> None:
-    options = LogOptions(snapshot_s=0.01)
-    async with counters(tmp_path, totals=Totals(), options=options).running() as application:
+async def test_derived_state_is_saved_after_so_many_bytes(tmp_path: Path) -> None:
+    async with counters(tmp_path, totals=Totals(), options=LogOptions(snapshot_bytes=1000)).running() as application:
+        await application.execute(Add(name="a", amount=40), cause=CAUSE)
+        await eventually(lambda: checkpointed(tmp_path) == 40)
+
+
+async def test_the_passing_of_time_saves_nothing(tmp_path: Path, mock_clock: trio.testing.MockClock) -> None:
+    async with counters(tmp_path, totals=Totals()).running() as application:
         await application.execute(Add(name="a"), cause=CAUSE)
-        await eventually(lambda: checkpointed(tmp_path) == 1)
+        await trio.testing.wait_all_tasks_blocked()
+        mock_clock.jump(86_400)
+        await trio.testing.wait_all_tasks_blocked(0.05)
+        assert checkpointed(tmp_path) == 0
+
+
+async def test_a_projection_that_has_not_changed_is_not_written_again(tmp_path: Path) -> None:
+    large = Totals()
+    large.kinds = frozenset({"image"})
+    async with counters(tmp_path, totals=large).running() as application:
+        large.totals = {f"image {number}": number for number in range(100_000)}
+        await application.execute(Add(name="a", amount=2), cause=CAUSE)
+        await application.save_snapshots()
+        size = (tmp_path / "views.db-wal").stat().st_size
+        await application.execute(Add(name="a"), cause=CAUSE)
+        await application.save_snapshots()
+        assert checkpointed(tmp_path) == 3
+        assert (tmp_path / "views.db-wal").stat().st_size - size < size / 20
 
 
 async def test_the_write_ahead_log_does_not_grow_with_history(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

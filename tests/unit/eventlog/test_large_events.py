@@ -49,7 +49,7 @@ async def test_events_and_states_of_ended_streams_do_not_stay_in_memory(tmp_path
     async with counters(tmp_path, decider=LARGE).running() as application:
         await create_and_end_streams(application)
         assert tracemalloc.get_traced_memory()[0] < 24 * MIB
-        assert application.state(LARGE, "0").ended
+        assert (await application.load(LARGE, "0")).ended
 
 
 @pytest.mark.parametrize("archived", [False, True])

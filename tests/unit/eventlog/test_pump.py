@@ -11,7 +11,7 @@ import trio
 import trio.testing
 
 from engine.aggregates.decider import Event, Recorded
-from engine.eventlog.derived.folds import Fold
+from engine.eventlog.derived.folds import Folds
 from engine.eventlog.pump import Pump
 from tests.support.models.counter import CAUSE, COUNTER, Add, Added, CounterState, End, Ended, counters
 
@@ -38,8 +38,8 @@ async def test_a_subscriber_that_lags_behind_the_ring_reads_the_log_and_skips_no
     application = counters(tmp_path)
     application.pump = Pump(
         read=application.read,
-        fold=application._folds.get,
-        ended=application._folds.ended,
+        folds=application._folds,
+        load=application._load,
         limiter=trio.CapacityLimiter(1),
         ring_events=16,
     )
@@ -137,11 +137,11 @@ async def test_a_subscriber_of_one_kind_sleeps_through_the_others_and_misses_non
     def read(after: int, limit: int) -> list[Recorded]:
         raise AssertionError(f"the log is read behind {after}")
 
-    def refuse(stream: str) -> Fold:
+    async def refuse(stream: str) -> None:
         raise AssertionError(stream)
 
     pump = Pump(
-        read=read, fold=refuse, ended=lambda stream, state: False, limiter=trio.CapacityLimiter(1), ring_events=16
+        read=read, folds=Folds({}, {}, capacity=0), load=refuse, limiter=trio.CapacityLimiter(1), ring_events=16
     )
     seen: list[str] = []
 
@@ -167,7 +167,7 @@ async def test_a_subscriber_of_single_events_sleeps_through_the_others_of_their_
     def refuse(*arguments: object) -> Any:
         raise AssertionError(arguments)
 
-    pump = Pump(read=refuse, fold=refuse, ended=lambda stream, state: False, limiter=trio.CapacityLimiter(1))
+    pump = Pump(read=refuse, folds=Folds({}, {}, capacity=0), load=refuse, limiter=trio.CapacityLimiter(1))
     seen: list[int] = []
     steps = 0
 

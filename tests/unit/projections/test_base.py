@@ -15,7 +15,7 @@ from engine.aggregates.catalog import ALL_DECIDERS
 from engine.aggregates.decider import Decider
 from engine.eventlog.codec import EventCodec
 from engine.eventlog.derived import catch_up
-from engine.eventlog.derived.view_store import Head, SavedState, Snapshots, ViewStore
+from engine.eventlog.derived.view_store import Head, SavedState, ViewStore
 from engine.eventlog.mapper import EventMapper
 from engine.eventlog.write.application import Application
 from engine.projections import base
@@ -153,24 +153,14 @@ async def test_a_new_view_is_folded_from_the_beginning_while_others_go_on_from_w
         assert first.totals == second.totals == {"a": 5}
 
 
-def test_the_store_keeps_views_snapshots_and_the_head(tmp_path: Path) -> None:
+def test_the_store_keeps_views_and_the_head(tmp_path: Path) -> None:
     store = ViewStore(tmp_path / "views.db")
     store.open()
-    store.save(
-        Snapshots(
-            head=Head(position=7, chain_hash=b"s" * 32),
-            views={"one": SavedState(0, "f", {"a": 1})},
-            streams={"counter:a": SavedState(70, "f", [1, 2]), "counter:b": SavedState(80, "f", [])},
-            ended=("counter:b",),
-        )
-    )
+    store.save(Head(position=7, chain_hash=b"s" * 32), {"one": SavedState("f", {"a": 1})})
     store.close()
     store.open()
     assert store.head() == Head(position=7, chain_hash=b"s" * 32)
     assert store.views()["one"].data == msgspec.msgpack.encode({"a": 1})
-    assert store.snapshot("counter:a", "f") == (70, msgspec.msgpack.encode([1, 2]))
-    assert store.snapshot("counter:a", "g") is None
-    assert store.snapshot("counter:b", "f") is None
     store.clear()
     assert (store.head(), store.views()) == (None, {})
     store.close()

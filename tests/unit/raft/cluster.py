@@ -87,7 +87,6 @@ class Network:
         self.root = root
         self.random = random.Random(seed)
         self.faults = faults
-        self.slow_disks = False
         """Whether messages and commands are processed while a manager writes."""
         self.up: dict[PeerID, Manager] = {}
         self.cut: frozenset[PeerID] = frozenset()
@@ -145,7 +144,7 @@ class Network:
             deciders=[COUNTER],
             clock=SteppingClock(1_700_000_000_000_000_000 + self.random.randrange(10**12)),
             projections=[totals],
-            options=LogOptions(inline_events=0 if self.slow_disks else 64, queue_bytes=ENTRY_BYTES),
+            options=LogOptions(queue_bytes=ENTRY_BYTES),
         )
         async with log.running():
             async with trio.open_nursery() as nursery:
@@ -257,7 +256,6 @@ class Simulation:
         async with network(self.root, self.seed) as net:
             draw = net.random
             size = draw.choice((1, 3, 3, 3, 5))
-            net.slow_disks = draw.random() < 0.5
             for member in range(1, size + 1):
                 net.compaction[member] = Compaction(segment_events=draw.randrange(16, 24), kept_entries=0)
             await net.found(size)
