@@ -1,14 +1,12 @@
 """Records the starts and stops of the engine, and boots of the host, in the log.
 
-A running engine also updates a small file regularly. After a power failure, its content is the only evidence of when
-the host went down.
+An engine writes no heartbeat, so that an idle disk can sleep. After a crash or a power failure, the log's last event is
+the last moment at which the engine certainly ran.
 """
 
 from __future__ import annotations
 
-import contextlib
 import logging
-from pathlib import Path
 
 import trio
 
@@ -20,19 +18,15 @@ from engine.lib.errors import DriverError
 from engine.version import ENGINE_VERSION
 
 logger = logging.getLogger("ishmael")
-HEARTBEAT_S = 30.0
-"""The accuracy with which the time of a host's failure is known."""
-FILE = "last-seen"
 CAUSE = Cause(actor="reactor:engine", correlation="start-up")
 
 
 class DaemonEventRecorder:
-    """Records this engine's start and stop, and keeps its heartbeat file."""
+    """Records this engine's start and stop."""
 
-    def __init__(self, store: StateStore, engine_id: str, data_root: str, host: HostFacts) -> None:
+    def __init__(self, store: StateStore, engine_id: str, host: HostFacts) -> None:
         self._store = store
         self._engine_id = engine_id
-        self._file = Path(data_root) / FILE
         self._host = host
 
     async def begin(self) -> None:
@@ -44,21 +38,14 @@ class DaemonEventRecorder:
             version=ENGINE_VERSION,
             boot_id=self._host.boot_id,
             host_name=self._host.name,
-            seen_at=self._last_seen(),
+            seen_at=await trio.to_thread.run_sync(self._last_event_ns),
         )
         for event in await self._record(started):
             if isinstance(event, DaemonStarted):
                 logger.log(logging.WARNING if event.crashed else logging.INFO, "%s", start_message(event))
 
-    async def keep(self) -> None:
-        """Update the file until cancelled."""
-        while True:
-            self._write_heartbeat()
-            await trio.sleep(HEARTBEAT_S)
-
     async def end(self) -> None:
         """Record an orderly stop. Call it last, after containers that stop with the engine have stopped."""
-        self._write_heartbeat()
         await self._record(ReportDaemonStopped(engine_id=self._engine_id, at=self._store.clock.now_ns()))
 
     async def _record(self, command: Command) -> tuple[Event, ...]:
@@ -70,16 +57,10 @@ class DaemonEventRecorder:
             return ()
         return tuple(recorded.event for recorded in committed.recorded)
 
-    def _write_heartbeat(self) -> None:
-        with contextlib.suppress(OSError):
-            self._file.write_text(f"{self._store.clock.now_ns()}\n")
-
-    def _last_seen(self) -> int:
-        """Return the previous engine's last heartbeat (ns); 0 at the first start, or if the file is damaged."""
-        try:
-            return int(self._file.read_text())
-        except (OSError, ValueError):
-            return 0
+    def _last_event_ns(self) -> int:
+        """Return the time of the log's last event; 0 at the first start. Blocks."""
+        log = self._store.log
+        return log.read(log.position - 1, 1)[0].time_ns if log.position else 0
 
 
 def start_message(event: DaemonStarted) -> str:

@@ -143,15 +143,12 @@ class Engine:
                 await self._serve_read_only(stack, damaged.message)
                 yield self
                 return
-            recorder = DaemonEventRecorder(
-                self.store, self.store.engine_id, self.config.data_root, self._drivers.host.facts()
-            )
+            recorder = DaemonEventRecorder(self.store, self.store.engine_id, self._drivers.host.facts())
             await recorder.begin()
             await start_webhooks(self.store, self.config.webhooks, nursery)
             await self._reactors.start(nursery)
             await self._create_app(nursery)
             run_forever(nursery, "history keeper", self._keep_history)
-            run_forever(nursery, "signs of life", recorder.keep)
             yield self
             await self._reactors.swarm.stop()
             await self._reactors.plugins.stop_if_unneeded()
@@ -280,6 +277,7 @@ class Engine:
             ServiceCheck(self._reactors.swarm),
         )
         probes: dict[str, Probe] = {
+            "data_root": partial(checks.data_root, drivers.host, config.data_root),
             "exec_root": partial(checks.exec_root, drivers.host, config.exec_root),
             "descriptors": partial(checks.descriptors, drivers.host),
             "supervisor": partial(checks.supervisor, drivers.runtime, config.exec_root),

@@ -48,7 +48,7 @@ _FILES = (
     "head-key.pem",
     "keys.db",
     "last-applied",
-    "last-seen",
+    "last-seen",  # of versions up to 0.3
     "lock",
     "reserve",
     "storage-driver",

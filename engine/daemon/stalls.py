@@ -1,4 +1,4 @@
-"""Logs each step of a task that keeps the event loop busy for long. Nothing else is served during such a step."""
+"""Logs each step of a task that holds the event loop for long. Nothing else is served during such a step."""
 
 from __future__ import annotations
 
@@ -8,22 +8,29 @@ import time
 import trio
 
 logger = logging.getLogger("ishmael")
-STEP_CPU_S_MAX = 2.0
+STEP_S_MAX = 2.0
 MESSAGE = "the event loop was blocked"
+WAIT_MESSAGE = "the event loop was held up"
 _SAMPLE_S = 0.05
 
 
 class StallReporter(trio.abc.Instrument):
-    """A trio instrument that logs long steps. It measures CPU time, so that a busy host raises no alarm.
+    """A trio instrument that logs long steps.
 
-    Reading that clock is a system call, so it is read at most once in 50 ms. A step's time may include that much of the
-    steps before it.
+    Much CPU time in one step is a fault of the engine. A step that takes long without it has waited in a system call,
+    or the whole process did not run. The two have different messages, because a busy host can cause the second.
+
+    Reading the CPU time is a system call, so it is read at most once in 50 ms. A step's CPU time may include that much
+    of the steps before it.
     """
 
-    def __init__(self, cpu_s_max: float = STEP_CPU_S_MAX) -> None:
-        self._cpu_s_max = cpu_s_max
-        self._sampled_at = time.monotonic()
+    def __init__(self, step_s_max: float = STEP_S_MAX) -> None:
+        self._step_s_max = step_s_max
+        self._began_at = self._sampled_at = time.monotonic()
         self._cpu_s = time.thread_time()
+
+    def before_task_step(self, task: trio.lowlevel.Task) -> None:
+        self._began_at = time.monotonic()
 
     def after_task_step(self, task: trio.lowlevel.Task) -> None:
         now = time.monotonic()
@@ -33,5 +40,7 @@ class StallReporter(trio.abc.Instrument):
         self._sampled_at = now
         self._cpu_s = time.thread_time()
         spent_s = self._cpu_s - previous_cpu_s
-        if spent_s > self._cpu_s_max:
+        if spent_s > self._step_s_max:
             logger.warning("%s for %.1f s of CPU time by the task %r", MESSAGE, spent_s, task.name)
+        elif (wall_s := now - self._began_at) > self._step_s_max:
+            logger.warning("%s for %.1f s of wall time by the task %r", WAIT_MESSAGE, wall_s, task.name)

@@ -181,7 +181,7 @@ class Snapshots:
             try:
                 return await trio.to_thread.run_sync(adopt, path)
             except SegmentError:
-                path.unlink()
+                await trio.Path(path).unlink()
         failures = []
         for source in tuple(sources):
             try:
@@ -195,23 +195,21 @@ class Snapshots:
 
     async def _download(self, source: PeerID, position: int) -> Path:
         """Return a temporary file whose digest was checked. Raises DriverError, SegmentError and OSError."""
-        self._archive.folder.mkdir(mode=0o700, exist_ok=True)
+        await trio.Path(self._archive.folder).mkdir(mode=0o700, exist_ok=True)
         path = self._archive.folder / "download"
         digest = hashlib.sha256()
-        with path.open("wb") as file:
+        size = 0
+        async with await trio.open_file(path, "wb") as file:
             while True:
                 with trio.move_on_after(PIECE_S) as waiting:
-                    piece = await self._fetch_piece(source, PieceRequest(position, file.tell()))
+                    piece = await self._fetch_piece(source, PieceRequest(position, size))
                 if waiting.cancelled_caught:
                     raise SegmentError("it does not answer")
-                if (
-                    len(piece.data) < min(PIECE_BYTES, piece.size - file.tell())
-                    or piece.size > segments.FOREIGN_BYTES_MAX
-                ):
+                if len(piece.data) < min(PIECE_BYTES, piece.size - size) or piece.size > segments.FOREIGN_BYTES_MAX:
                     raise SegmentError("its segment is truncated or too long")
                 digest.update(piece.data)
-                await trio.to_thread.run_sync(file.write, piece.data)
-                if file.tell() >= piece.size:
+                size += await file.write(piece.data)
+                if size >= piece.size:
                     break
         if digest.digest() != piece.digest:
             raise SegmentError("its segment does not match its digest")

@@ -8,6 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from engine.daemon import stalls
+from tests.support import loop_io
 from tests.support.engine import Engine, running_engine
 
 
@@ -27,6 +28,7 @@ def engine(module_engine: Engine) -> Iterator[Engine]:
     complaints = module_engine.log.read_text()[log_length:]
     assert "Traceback" not in complaints, complaints[-6000:]
     assert stalls.MESSAGE not in complaints, complaints[-6000:]
+    assert loop_io.MESSAGE not in complaints, complaints[-6000:]
 
 
 def clear(engine: Engine) -> None:

@@ -29,6 +29,7 @@ import pytest
 from engine.config.daemon import DEFAULT_CONFIG_FILE
 from engine.daemon import stalls
 from tests.deadlines import PATIENCE
+from tests.support import loop_io
 from tests.support.images import busybox_image, link_layer
 from tests.support.leaks import container_ids, leaks
 from tests.support.processes import everybody, parents
@@ -339,9 +340,9 @@ class Engine(Daemon):
         return [f"a supervisor failed: {text[-4000:]}"] if "Traceback" in text else []
 
     def stalls(self) -> list[str]:
-        """Return what the engine logged about steps that blocked its event loop."""
+        """Return what the engine logged about steps that blocked its event loop, or that a slow disk would block."""
         lines = self.log.read_text(errors="replace").splitlines() if self.log.exists() else []
-        return [line for line in lines if stalls.MESSAGE in line]
+        return [line for line in lines if stalls.MESSAGE in line or loop_io.MESSAGE in line]
 
     def container_leaks(self) -> list[str]:
         """Return what removed containers still use while the engine runs."""

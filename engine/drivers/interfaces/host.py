@@ -73,6 +73,13 @@ class Host(Protocol):
         """Return whether the local file system of a path has space and inodes for a few small files."""
         ...
 
+    async def takes_writes(self, folder: str, timeout_s: float) -> bool:
+        """Return whether a write to a folder could begin in time, as it cannot on a frozen file system.
+
+        Nothing is written, so a disk that sleeps is not woken.
+        """
+        ...
+
     async def listeners_at(self, path: str) -> int:
         """Return how many unix sockets listen under a path without symbolic links. Only the newest has the file."""
         ...

@@ -42,7 +42,7 @@ class SwarmFolder:
         return (self.path / LOG).exists() and not (self.path / DISPOSABLE).exists()
 
     def mark_disposable(self) -> None:
-        """Allow the deletion of the log, also after a crash. Raises DriverError."""
+        """Allow the deletion of the log, also after a crash. Blocking. Raises DriverError."""
         try:
             if self.path.exists():
                 (self.path / DISPOSABLE).touch()

@@ -25,6 +25,7 @@ from engine.aggregates.values.swarm.cluster import NodeID
 from engine.aggregates.values.swarm.data_path import DataPath
 from engine.eventlog.cluster_keys import parse_unlock_key
 from engine.eventlog.store import StateStore
+from engine.lib.concurrency.disk_thread import on_disk
 from engine.lib.concurrency.keyed_tasks import log_failure
 from engine.lib.errors import DriverError, Reason, Rejected
 from engine.planning.swarm.membership import (
@@ -157,12 +158,12 @@ class Membership:
                 await self.runner.stop()
                 await self._folder.remove()
                 raise
-            self._folder.unmark_disposable()
+            await on_disk(self._folder.unmark_disposable)
 
     async def _start_first_manager(self, joined: ReportJoined, root: Root) -> Manager:
         keys = first_keys(self._store.entropy, root, joined.node_id, joined.cluster_id, utc(joined.at))
         await trio.to_thread.run_sync(self.runner.key_file.write, keys)
-        self._folder.mark_disposable()
+        await on_disk(self._folder.mark_disposable)
         membership = MembershipState(
             cluster_id=joined.cluster_id, node_id=joined.node_id, peer=joined.peer, addresses=joined.addresses
         )
@@ -218,7 +219,7 @@ class Membership:
         await self._store.log.execute(joined, cause=cause)
         await self.runner.resume(unlock_key)
         if failure := self.runner.failure:  # For example, another program has the port.
-            self._folder.mark_disposable()
+            await on_disk(self._folder.mark_disposable)
             await self._leave(cause)
             raise Rejected(Reason.SYSTEM, failure)
 
@@ -271,7 +272,7 @@ class Membership:
         was_manager = bool(self.runner.membership.peer)
         # Only a manager that runs knows that the log is its own. Any other sets it aside.
         if was_manager and self.runner.role is not None:
-            self._folder.mark_disposable()
+            await on_disk(self._folder.mark_disposable)
         await self._store.log.execute(LeaveSwarm(at=self._store.clock.now_ns()), cause=cause)
         await self.runner.stop(say_goodbye=True)
         await self._clean_up(set_aside=was_manager)

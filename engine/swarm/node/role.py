@@ -25,6 +25,7 @@ from engine.aggregates.values.swarm.cluster import ForkPoint, NodeID
 from engine.eventlog.cluster_keys import KeyFile, KeysLockedError
 from engine.eventlog.store import StateStore
 from engine.lib.concurrency.bulkhead import run_forever
+from engine.lib.concurrency.disk_thread import on_disk
 from engine.lib.concurrency.waiting import until_first
 from engine.lib.errors import DriverError, LogDamaged, Reason, Rejected, ungrouped
 from engine.planning.swarm.membership import NO_MANAGER, PORT, PREPARING, LocalState, SwarmStatus, split_address
@@ -173,7 +174,7 @@ class RoleRunner:
         if identity.node_id != membership.node_id or (not membership.peer and self._folder.has_foreign_log):
             raise DriverError("take part in the swarm", self._folder.foreign_log_message)
         if membership.peer:
-            self._folder.unmark_disposable()
+            await on_disk(self._folder.unmark_disposable)
         else:
             await identity.store_value_key(b"")
             identity.check_expiry()
@@ -297,7 +298,7 @@ class RoleRunner:
                 if message.manager is not None:
                     await identity.store_value_key(message.manager.values, message.manager.unlock_key)
                 else:
-                    self._folder.mark_disposable()
+                    await on_disk(self._folder.mark_disposable)
                 await self.record(ReportRole(at=self._store.clock.now_ns(), peer=peer, history=message.history))
             except DriverError as error:
                 logger.warning("this node's role cannot be changed: %s", error.message)

@@ -189,7 +189,7 @@ def _unobserved_ending(run: Run, exited: c.ContainerExited, host_events: HostEve
         if not started.crashed:
             text = f"The host was restarted{_at(started.seen_at, formatter)}, and {name} ended with it."
         else:
-            text = f"The host went down{_at(started.seen_at, formatter)} without a shutdown, and {name} with it."
+            text = f"{went_down(started.seen_at, formatter.times)}, and {name} with it."
         return Ending(text=text, at=started.seen_at or exited.at, failure=True, with_host=started.crashed)
     if began_before or host_events.supervisor_lost is not None:
         at = host_events.supervisor_lost.at if host_events.supervisor_lost is not None else exited.at
@@ -199,6 +199,13 @@ def _unobserved_ending(run: Run, exited: c.ContainerExited, host_events: HostEve
         f"{name} was no longer running {formatter.times.at(exited.at)}: the host or the engine had gone down. {unknown}"
     )
     return Ending(text=text, at=exited.at, failure=True)
+
+
+def went_down(seen_at: int, times: LocalTime) -> str:
+    """Return the sentence about a power failure, without its full stop. Its exact time is not known."""
+    if not seen_at:
+        return "The host went down without a shutdown"
+    return f"The host was last known to be up {times.at(seen_at)}. Then it went down without a shutdown"
 
 
 def _at(seen_at: int, formatter: Formatter) -> str:

@@ -17,7 +17,7 @@ from engine.aggregates.image import transfer
 from engine.aggregates.system import daemon
 from engine.lib.gocompat.units import human_size
 from engine.lib.printable import abridged
-from replay.explain.container.exit_sentences import Formatter
+from replay.explain.container.exit_sentences import Formatter, went_down
 from replay.explain.container.host_events import host_events_among
 from replay.explain.container.orchestrated import name_in_sentences, orchestrated_group
 from replay.explain.container.runs import LONG_RUN_NS, ContainerHistory, Run, end_request, history_of, unhealthy_restart
@@ -219,9 +219,7 @@ def _host_failures(events: Sequence[Recorded]) -> Iterator[Failure]:
         times = LocalTime(recorded.time_ns, yesterday=False)
         match recorded.event:
             case daemon.DaemonStarted(crashed=True, rebooted=True, seen_at=seen_at):
-                text = (
-                    f"The host went down{' ' * bool(seen_at)}{times.at(seen_at) if seen_at else ''} without a shutdown"
-                )
+                text = went_down(seen_at, times)
             case daemon.DaemonStarted(crashed=True, at=at, seen_at=seen_at):
                 seen = f" (last sign of life {times.at(seen_at)})" if seen_at else ""
                 text = f"The engine had crashed or was killed; it was started again {times.at(at)}{seen}"

@@ -302,6 +302,9 @@ def shutdown_of_the_host(engine: Engine) -> None:
     reboot(engine)
 
 
+WENT_DOWN = rf"The host was last known to be up {WHEN}\. Then it went down without a shutdown"
+
+
 def power_cut(engine: Engine) -> None:
     """Simulate a power failure: no process is left, and the next engine finds another boot."""
     engine.kill()
@@ -316,13 +319,13 @@ def reboot(engine: Engine) -> None:
     engine.start()
 
 
-@told(rf"The host went down {WHEN} without a shutdown, and web with it\.")
+@told(rf"{WENT_DOWN}, and web with it\.")
 def loss_of_power(engine: Engine) -> None:
     sleeper(engine)
     power_cut(engine)
 
 
-@told(rf"The host went down {WHEN} without a shutdown, and web with it\. {POLICY} {SINCE}\.")
+@told(rf"{WENT_DOWN}, and web with it\. {POLICY} {SINCE}\.")
 def loss_of_power_and_return(engine: Engine) -> None:
     sleeper(engine, "--restart", "unless-stopped")
     power_cut(engine)

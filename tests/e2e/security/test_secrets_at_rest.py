@@ -93,5 +93,5 @@ def test_no_other_user_can_read_a_file_of_the_roots_not_even_with_group_0(engine
     assert (found.stdout.split(), found.stderr) == ([], "")
     # With userns-remap, the containers' root may enter the data root. So its files must be closed by themselves too.
     files = [path for path in engine.data_root.iterdir() if path.is_file()]
-    assert {path.name for path in files if path.stat().st_mode & 0o077} <= {"engine-id", "last-seen", "storage-driver"}
+    assert {path.name for path in files if path.stat().st_mode & 0o077} <= {"engine-id", "storage-driver"}
     engine.cli("rm", "-f", "web")

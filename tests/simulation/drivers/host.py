@@ -53,6 +53,9 @@ class SimulatedHost:
     def has_room(self, path: str) -> bool:
         return True
 
+    async def takes_writes(self, folder: str, timeout_s: float) -> bool:
+        return True
+
     async def listeners_at(self, path: str) -> int:
         return 1
 

@@ -1,6 +1,6 @@
 """What the fork server of engines imports. It does once what each engine would repeat with the same result.
 
-Engines of tests with the mark `real_processes` do all of this themselves.
+Engines of tests with the mark `real_processes` do all of this themselves, and are not watched by `loop_io`.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ import msgspec
 
 from engine.aggregates.swarm_catalog import EVERY_DECIDER
 from engine.eventlog.fingerprint import fingerprint_of
+from tests.support import loop_io
 
 MODULES = (
     "engine.cli.main",
@@ -31,3 +32,5 @@ for decider in EVERY_DECIDER:
     fingerprint_of(decider)
     for struct in (type(decider.initial("key")), *decider.events):
         msgspec.msgpack.Decoder(struct)  # msgspec evaluates the annotations of a class once.
+
+loop_io.install()

@@ -68,7 +68,9 @@ def test_containers_that_ended_with_the_host_are_named_in_one_sentence() -> None
     incident.wait(5)
     incident.stop(name="db")
     incident.exit(0, "db")
-    assert told(incident) == ["The host went down at 03:02:10 UTC without a shutdown. db, web ended with it."]
+    assert told(incident) == [
+        "The host was last known to be up at 03:02:10 UTC. Then it went down without a shutdown. db, web ended with it."
+    ]
 
 
 def test_failures_before_the_part_that_is_reported_are_left_out() -> None:

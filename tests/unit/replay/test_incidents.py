@@ -319,7 +319,7 @@ def signal_from_elsewhere(incident: Incident) -> None:
 # -- engine and host ---------------------------------------------------------------------------------------------------
 
 
-@told("The host went down at 03:12:00 UTC without a shutdown, and web with it.")
+@told("The host was last known to be up at 03:12:00 UTC. Then it went down without a shutdown, and web with it.")
 def power_cut(incident: Incident) -> None:
     incident.run()
     seen = incident.now + (10 * 60 + 50) * 10**9
@@ -329,8 +329,8 @@ def power_cut(incident: Incident) -> None:
 
 
 @told(
-    "The host went down at 03:12:00 UTC without a shutdown, and web with it. Its restart policy started it again, and "
-    "it has been running since 03:21:10 UTC."
+    "The host was last known to be up at 03:12:00 UTC. Then it went down without a shutdown, and web with it. "
+    "Its restart policy started it again, and it has been running since 03:21:10 UTC."
 )
 def power_cut_and_return(incident: Incident) -> None:
     incident.run(policy="unless-stopped")

@@ -97,6 +97,14 @@ def certificates(store: StateStore, validities: Callable[[], Mapping[str, tuple[
             )
 
 
+async def data_root(host: Host, root: str) -> list[Condition]:
+    if await host.takes_writes(root, ANSWER_TIMEOUT_S):
+        return []
+    cause = f"the file system of {root} does not take writes, so every change waits"
+    remedy = "Check its disk. If a backup program has left it frozen, thaw it with `fsfreeze --unfreeze`."
+    return [Condition(kind="writes", subject=root, cause=cause, remedy=remedy)]
+
+
 async def exec_root(host: Host, root: str) -> list[Condition]:
     if host.has_room(root):
         return []

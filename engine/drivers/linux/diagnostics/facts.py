@@ -19,10 +19,11 @@ import trio
 from engine.aggregates.values.container.cpusets import numbers
 from engine.config import rootless
 from engine.drivers.interfaces.host import HostFacts
-from engine.drivers.linux.host import apparmor
+from engine.drivers.linux.host import apparmor, user_paths
 from engine.drivers.linux.host.cgroups import delegated_cgroup, discover, mapped_ids
 from engine.drivers.linux.runtime.features import native_features
 from engine.drivers.linux.supervisor.kernel import UNPRIVILEGED
+from engine.lib.errors import DriverError
 from engine.lib.gocompat import regexp
 
 FEATURES_S = 10.0
@@ -125,6 +126,18 @@ class LinuxHost:
         usage = os.statvfs(path)
         has_space = usage.f_blocks == 0 or usage.f_bavail * usage.f_frsize >= ROOM_BYTES  # 0: it has no limit
         return has_space and (usage.f_files == 0 or usage.f_favail >= ROOM_INODES)
+
+    async def takes_writes(self, folder: str, timeout_s: float) -> bool:
+        def begin_a_write() -> None:
+            # The kernel asks the file system for write access before it finds that there is no such file.
+            with contextlib.suppress(OSError):
+                os.unlink(os.path.join(folder, "no-such-file"))
+
+        try:
+            await user_paths.run_apart(f"writes to {folder}", begin_a_write, timeout_s)
+        except DriverError:
+            return False
+        return True
 
     async def listeners_at(self, path: str) -> int:
         table = await trio.Path(self._root, "proc/net/unix").read_text(errors="replace")

@@ -16,6 +16,7 @@ from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.measuring import tree_sizes
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, DataRootLayout, sync_directory
 from engine.drivers.linux.storage.workers import Workers
+from engine.lib.concurrency.disk_thread import on_disk
 from engine.lib.errors import DriverError, ErrorKind
 
 
@@ -37,24 +38,21 @@ class LinuxKeptFiles:
         self._volumes = f"{layout.data_root}/volumes"
 
     async def keep_volume(self, name: VolumeName, kept_id: KeptID) -> None:
-        folder = _child(self._volumes, name)
-        kept_folder = _child(self._kept, kept_id)
         with as_driver_error("remove volume"):
-            if f"{os.path.realpath(self._volumes)}/{name}/_data" in user_paths.mount_points():
-                raise DriverError("remove volume", "volume has active mounts", kind=ErrorKind.CONFLICT)
-            os.makedirs(self._kept, DIRECTORY_MODE, exist_ok=True)
-            if os.path.lexists(folder) and not os.path.lexists(kept_folder):
-                os.rename(folder, kept_folder)
+            await on_disk(self._keep, name, _child(self._kept, kept_id))
             await self._sync()
 
-    async def restore_volume(self, kept_id: KeptID, name: VolumeName) -> None:
+    def _keep(self, name: VolumeName, kept_folder: str) -> None:
         folder = _child(self._volumes, name)
-        kept_folder = _child(self._kept, kept_id)
+        if f"{os.path.realpath(self._volumes)}/{name}/_data" in user_paths.mount_points():
+            raise DriverError("remove volume", "volume has active mounts", kind=ErrorKind.CONFLICT)
+        os.makedirs(self._kept, DIRECTORY_MODE, exist_ok=True)
+        if os.path.lexists(folder) and not os.path.lexists(kept_folder):
+            os.rename(folder, kept_folder)
+
+    async def restore_volume(self, kept_id: KeptID, name: VolumeName) -> None:
         with as_driver_error("restore volume"):
-            if os.path.lexists(kept_folder):
-                with contextlib.suppress(FileNotFoundError):
-                    os.rmdir(f"{folder}/_data")  # The rename replaces only an empty folder.
-                os.rename(kept_folder, folder)
+            await on_disk(_restore, _child(self._kept, kept_id), _child(self._volumes, name))
             await self._sync()
 
     async def _sync(self) -> None:
@@ -65,7 +63,7 @@ class LinuxKeptFiles:
 
     async def discard_volume(self, kept_id: KeptID) -> None:
         with as_driver_error("discard volume"):
-            self._layout.discard(_child(self._kept, kept_id))
+            await on_disk(self._layout.discard, _child(self._kept, kept_id))
 
     async def volumes(self) -> tuple[KeptID, ...]:
         with as_driver_error("list kept volumes"), contextlib.suppress(FileNotFoundError):
@@ -97,6 +95,13 @@ class LinuxKeptFiles:
             free=usage.f_bavail * usage.f_frsize,
             is_out_of_inodes=usage.f_files > 0 and usage.f_ffree == 0,
         )
+
+
+def _restore(kept_folder: str, folder: str) -> None:
+    if os.path.lexists(kept_folder):
+        with contextlib.suppress(FileNotFoundError):
+            os.rmdir(f"{folder}/_data")  # The rename replaces only an empty folder.
+        os.rename(kept_folder, folder)
 
 
 def _child(parent: str, name: str) -> str:

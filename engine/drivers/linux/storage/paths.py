@@ -97,6 +97,8 @@ class DataRootLayout(msgspec.Struct, frozen=True):
         """Delete what an earlier run left unfinished. Called at the start."""
         if os.path.isdir(grounds := f"{self.data_root}/grounds"):  # Earlier versions kept empty directories there.
             self.discard(grounds)
+        with contextlib.suppress(OSError):  # Then `new_temporary` only returns a name. On a full disk it tries again.
+            create_top_directory(self.temporary)
         for path in _children(self.temporary):
             if not self.run or f"{self.run}-" not in os.path.basename(path):
                 self.discard(path)

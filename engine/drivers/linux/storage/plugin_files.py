@@ -31,6 +31,7 @@ from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.paths import DataRootLayout, hex_of
 from engine.drivers.linux.storage.workers import DIFF_ARCHIVE, EMPTY_DIRECTORY, UNPACK_LAYER, Workers, new_output_file
 from engine.drivers.plugins.sockets import pinned
+from engine.lib.concurrency.disk_thread import on_disk
 from engine.lib.errors import DriverError, ErrorKind
 
 logger = logging.getLogger("ishmael.plugins")
@@ -52,7 +53,7 @@ class LinuxPluginFiles:
 
     async def receive(self, tree: str, archive: AsyncIterator[bytes]) -> tuple[bytes, Descriptor, str]:
         with as_driver_error("create plugin"):
-            folder = self._create_folder(tree)
+            folder = await on_disk(self._create_folder, tree)
             upload = folder / "upload"
             unpacked = folder / "unpacked"
             tar = folder / "layer"
@@ -63,18 +64,20 @@ class LinuxPluginFiles:
                     raise DriverError("create plugin", f"{label} not found", kind=ErrorKind.INVALID)
             with open(unpacked / "config.json", "rb") as file:
                 config = file.read(CONFIG_BYTES_MAX + 1)
-            rootfs = (unpacked / "rootfs").rename(folder / "rootfs")
-            call = DIFF_ARCHIVE(upper=Bind(str(rootfs)), lowers=[], destination=new_output_file(str(tar)))
+            rootfs = await on_disk((unpacked / "rootfs").rename, folder / "rootfs")
+            call = DIFF_ARCHIVE(
+                upper=Bind(str(rootfs)), lowers=[], destination=await on_disk(new_output_file, str(tar))
+            )
             diff = await self._workers.run(call)
             layer = await trio.to_thread.run_sync(_compressed, tar, limiter=self._limiter)
             for temporary in (upload, unpacked, tar):
-                self._layout.discard(str(temporary))
+                await on_disk(self._layout.discard, str(temporary))
             await trio.to_thread.run_sync(libc.syncfs, folder, limiter=self._limiter)
             return config, layer, diff["digest"]
 
     async def unpack(self, tree: str, layers: Sequence[tuple[Descriptor, AsyncIterator[bytes]]]) -> None:
         with as_driver_error("pull plugin"):
-            folder = self._create_folder(tree)
+            folder = await on_disk(self._create_folder, tree)
             rootfs = folder / "rootfs"
             for layer, chunks in layers:
                 blob = folder / hex_of(layer.digest)
@@ -82,8 +85,8 @@ class LinuxPluginFiles:
                     message = f"filesystem layer verification failed for digest {layer.digest}"
                     raise DriverError("pull plugin", message, kind=ErrorKind.INVALID)
                 await self._unpack(blob, folder / "next", str(rootfs) if rootfs.exists() else "")
-                self._layout.discard(str(rootfs))
-                (folder / "next").rename(rootfs)
+                await on_disk(self._layout.discard, str(rootfs))
+                await on_disk((folder / "next").rename, rootfs)
             await trio.to_thread.run_sync(libc.syncfs, folder, limiter=self._limiter)
 
     def _create_folder(self, name: str) -> Path:
@@ -92,7 +95,7 @@ class LinuxPluginFiles:
         return self._root / name
 
     async def _unpack(self, archive: Path, directory: Path, below: str) -> None:
-        directory.mkdir(0o755)
+        await on_disk(directory.mkdir, 0o755)
         with open(archive, "rb") as file:
             target = Bind(str(directory), writable=True)
             call = UNPACK_LAYER(directory=target, hashed=False, expects="", below=Bind(below) if below else "")
@@ -119,7 +122,7 @@ class LinuxPluginFiles:
         with as_driver_error("enable plugin"):
             await self._delete(folders.sockets)
             for path in (folders.sockets, folders.pipes, folders.propagated):
-                os.makedirs(path, exist_ok=True)
+                await on_disk(os.makedirs, path, exist_ok=True)
             if propagates and os.path.realpath(folders.propagated) not in mount_points():
                 libc.mount(folders.propagated, folders.propagated, "", libc.MS_BIND)
                 # A peer group of its own; otherwise each mount would also appear below this one.
@@ -172,7 +175,7 @@ class LinuxPluginFiles:
             for name in os.listdir(self._root) if self._root.exists() else ():
                 if name not in ids:
                     await self.release(self.folders(name, name))  # or the files of mounted volumes would be deleted
-                    self._layout.discard(f"{self._root}/{name}")
+                    await on_disk(self._layout.discard, f"{self._root}/{name}")
 
     def pipe(self, plugin: Plugin, name: str) -> tuple[str, str]:
         plugin_pipes = dict(plugin.folders).get(PIPES)

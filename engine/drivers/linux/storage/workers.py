@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable
 from types import NoneType
 from typing import ParamSpec, TypeVar
 
@@ -21,6 +21,7 @@ from engine.drivers.linux.sandbox.trees import Bind, Mounted, OpenFile
 from engine.drivers.linux.storage.paths import DataRootLayout
 from engine.drivers.linux.storage.slots import Slots
 from engine.drivers.linux.storage.tasks import fields as f
+from engine.lib.concurrency.disk_thread import on_disk
 
 WRITE_FILES = Policy(syscalls=FILE_CALLS)
 """Can create only regular files, so the engine may open what it has written."""
@@ -158,7 +159,7 @@ class Workers:
         """Start one task, like `Launcher.start`."""
         self._running += 1
         try:
-            with self._scratch(call.task) as trees:
+            async with self._scratch(call.task) as trees:
                 async with self.launcher.start(
                     call, trees=trees, stdin=stdin, stdout=stdout, container_id=container_id
                 ) as worker:
@@ -166,24 +167,24 @@ class Workers:
         finally:
             self._running -= 1
 
-    @contextlib.contextmanager
-    def _scratch(self, task: Task[..., T]) -> Iterator[list[Bind]]:
+    @contextlib.asynccontextmanager
+    async def _scratch(self, task: Task[..., T]) -> AsyncIterator[list[Bind]]:
         """Yield the directory for a task's temporary files; none if it needs none, or if the disk is full."""
         needs_scratch = set(_SPILLING) <= set(task.imports)
         directory = ""
         if self._layout is not None and needs_scratch:
             with contextlib.suppress(OSError):
                 path = self._layout.new_temporary("scratch")
-                os.mkdir(path, 0o700)
+                await on_disk(os.mkdir, path, 0o700)
                 directory = path
         try:
             yield [Bind(directory, writable=True, target=SCRATCH)] if directory else []
         finally:
             if directory and self._layout is not None:
                 try:
-                    os.rmdir(directory)
+                    await on_disk(os.rmdir, directory)
                 except OSError:
-                    self._layout.discard(directory)
+                    await on_disk(self._layout.discard, directory)
 
 
 def new_output_file(path: str) -> Bind:

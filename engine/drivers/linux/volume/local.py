@@ -38,6 +38,7 @@ from engine.drivers.linux.volume.options import (
     size_of,
     validate,
 )
+from engine.lib.concurrency.disk_thread import on_disk
 from engine.lib.errors import DriverError, ErrorKind
 from engine.lib.printable import without_password
 
@@ -68,15 +69,18 @@ class LocalVolumes:
             return self._data(name)
         with as_driver_error("create volume"):
             owner = (0, 0) if self._id_map is None else self._id_map.root
-            make_directories(self._layout.data_root, self._folder(name), owner, size_of(options))
+            await on_disk(make_directories, self._layout.data_root, self._folder(name), owner, size_of(options))
         return self._data(name)
 
     async def remove(self, name: VolumeName) -> None:
         with as_driver_error("remove volume"):
-            if is_mount_point(self._data(name)):
-                raise DriverError("remove volume", "volume has active mounts", kind=ErrorKind.CONFLICT)
-            self._layout.discard(self._folder(name))
+            await on_disk(self._discard, name)
         self._locks.pop(name, None)
+
+    def _discard(self, name: VolumeName) -> None:
+        if is_mount_point(self._data(name)):
+            raise DriverError("remove volume", "volume has active mounts", kind=ErrorKind.CONFLICT)
+        self._layout.discard(self._folder(name))
 
     async def mount(self, name: VolumeName, options: Mapping[str, str]) -> str:
         data = await self.create(name, options)
@@ -164,7 +168,7 @@ class LocalVolumes:
                 if not await user_paths.access(data, partial(_is_empty, data, fill.subpath)):
                     continue
                 # Created with its content in one step, because an incomplete marker could name a larger directory
-                os.symlink(fill.subpath or ".", mark)
+                await on_disk(os.symlink, fill.subpath or ".", mark)
                 marked.append((mark, fill))
         if not marked:
             return
@@ -176,7 +180,7 @@ class LocalVolumes:
                 FILL_VOLUMES(image=Overlay(lowers), fills=targets, id_map=encode_id_map(self._id_map))
             )
             for mark, _ in marked:
-                os.unlink(mark)
+                await on_disk(os.unlink, mark)
         except DriverError:
             for mark, fill in marked:
                 with as_driver_error("fill volume"):
@@ -186,7 +190,7 @@ class LocalVolumes:
     async def _undo(self, name: VolumeName, mark: str) -> None:
         """Delete the staging directory of an unfinished fill, and its marker."""
         await self._workers.run(DISCARD_FILL(volume=self._tree(name, os.readlink(mark))))
-        os.unlink(mark)
+        await on_disk(os.unlink, mark)
 
     def _tree(self, name: VolumeName, subpath: str) -> Bind:
         """Other containers may change the volume meanwhile, so no link is followed."""

@@ -27,6 +27,7 @@ from engine.drivers.linux.storage.paths import DataRootLayout
 from engine.drivers.linux.storage.workers import Workers
 from engine.drivers.linux.volume.local import MOUNT_TIMEOUT_S, LocalVolumes, is_mount_point, mount_once
 from engine.drivers.linux.volume.options import mount_request
+from engine.lib.concurrency.disk_thread import on_disk
 from engine.lib.errors import DriverError, ErrorKind
 
 
@@ -64,12 +65,12 @@ class PluggedVolumes(LocalVolumes):
             plugin = await self._plugins.find(options[PLUGIN], VOLUME, patient=True)
             with as_driver_error("mount volume"):
                 had_marker = self._marker(name).exists()
-                self._marker(name).touch()
+                await on_disk(self._marker(name).touch)
             try:
                 answer = await self._plugins.call(plugin.name, "VolumeDriver.Mount", self._request(name), _Mounted)
             except PluginRefused:
                 if not had_marker:  # Plugins count mounts: an `Unmount` would take another user's.
-                    self._marker(name).unlink(missing_ok=True)
+                    await on_disk(self._marker(name).unlink, missing_ok=True)
                 raise
             bind = partial(_bind_mountpoint, plugin, answer.mountpoint, data)
             await user_paths.run_apart(data, bind, MOUNT_TIMEOUT_S)
@@ -88,9 +89,9 @@ class PluggedVolumes(LocalVolumes):
                 await self._plugins.call(options[PLUGIN], "VolumeDriver.Unmount", self._request(name), Answer)
             except DriverError as error:
                 if not error.retriable and error.kind is not ErrorKind.NOT_FOUND:
-                    self._marker(name).unlink()  # the plugin has refused, and would do so again
+                    await on_disk(self._marker(name).unlink)  # the plugin has refused, and would do so again
                 raise
-            return self._marker(name).unlink()
+            return await on_disk(self._marker(name).unlink)
 
     def _marker(self, name: VolumeName) -> Path:
         return Path(self._folder(name), "plugin-mount")

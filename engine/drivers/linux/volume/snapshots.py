@@ -15,7 +15,7 @@ import fcntl
 import functools
 import os
 import tempfile
-from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from typing import Any
 
 import trio
@@ -43,6 +43,7 @@ from engine.drivers.linux.storage.workers import (
 )
 from engine.drivers.linux.volume.folders import find_folder, make_folder
 from engine.drivers.linux.volume.local import make_directories
+from engine.lib.concurrency.disk_thread import on_disk
 from engine.lib.errors import DriverError, ErrorKind
 
 RESERVE_BYTES = 64 << 20
@@ -97,15 +98,17 @@ class LinuxSnapshotFiles:
         def on_found(found: dict[str, Any]) -> None:
             progress.total_bytes = checked(found.get("total_bytes"), int)
 
-        with contextlib.ExitStack() as stack:
-            targets = [stack.enter_context(self._new(copy.snapshot_id, copy.limit_bytes)) for copy in copies]
+        async with contextlib.AsyncExitStack() as stack:
+            targets = [
+                await stack.enter_async_context(self._new(copy.snapshot_id, copy.limit_bytes)) for copy in copies
+            ]
             with as_driver_error("create snapshot"):
                 disk = os.statvfs(self._snapshots)
                 call = COPY_VOLUMES(
-                    trees=list(map(self._trees, copies, targets)),
+                    trees=await on_disk(list, map(self._trees, copies, targets)),
                     is_live=freeze is not None,
                     room_bytes=max(0, disk.f_bavail * disk.f_frsize - RESERVE_BYTES),
-                    has_reflinks=self._has_reflinks,
+                    has_reflinks=await on_disk(lambda: self._has_reflinks),
                 )
             async with self._workers.limiter, self._workers.start(call, stdin=PIPE) as worker:
                 if freeze is not None:
@@ -119,10 +122,10 @@ class LinuxSnapshotFiles:
     async def unpack(
         self, snapshot_ids: Mapping[str, str], archive: AsyncIterator[bytes], folders: Sequence[str] = ()
     ) -> tuple[Mapping[str, int], Sequence[str]]:
-        with contextlib.ExitStack() as stack:
+        async with contextlib.AsyncExitStack() as stack:
             trees: dict[str, Mounted | None] = dict.fromkeys(snapshot_ids)
             for name in filter(snapshot_ids.get, snapshot_ids):
-                path = stack.enter_context(self._new(snapshot_ids[name]))
+                path = await stack.enter_async_context(self._new(snapshot_ids[name]))
                 trees[name] = Bind(path, writable=True, id_map=encode_id_map(self._id_map))
             call = UNPACK_VOLUME(trees=trees, folders=list(folders), reserve_bytes=RESERVE_BYTES)
             async with self._workers.start(call, stdin=PIPE) as worker:
@@ -146,21 +149,23 @@ class LinuxSnapshotFiles:
             await self._workers.run(RESTORE_FOLDER(**self._comparison(snapshot_id, folder, writable=True)))
 
     async def swap(self, snapshot_id: str, volume: VolumeName, *, back: bool = False) -> None:
-        folder, volume_folder = self._folder(snapshot_id), f"{self._volumes}/{volume}"
         with as_driver_error("restore volume"):
-            is_swapped = _origin_of(volume_folder) == snapshot_id
-            if is_swapped == back:
-                make_directories(self._layout.data_root, volume_folder, self._owner, 0)
-                libc.exchange(folder, volume_folder)
+            await on_disk(self._swap, snapshot_id, f"{self._volumes}/{volume}", back=back)
             await self._sync(self._volumes, self._snapshots)
+
+    def _swap(self, snapshot_id: str, volume_folder: str, *, back: bool) -> None:
+        is_swapped = _origin_of(volume_folder) == snapshot_id
+        if is_swapped == back:
+            make_directories(self._layout.data_root, volume_folder, self._owner, 0)
+            libc.exchange(self._folder(snapshot_id), volume_folder)
 
     async def discard(self, snapshot_id: str) -> None:
         with as_driver_error("remove snapshot"), contextlib.suppress(FileNotFoundError):
-            self._layout.discard(self._folder(snapshot_id))
+            await on_disk(self._layout.discard, self._folder(snapshot_id))
             await self._sync(self._snapshots)
 
-    @contextlib.contextmanager
-    def _new(self, snapshot_id: str, limit_bytes: int = 0) -> Iterator[str]:
+    @contextlib.asynccontextmanager
+    async def _new(self, snapshot_id: str, limit_bytes: int = 0) -> AsyncIterator[str]:
         """Create a snapshot's folder, and yield the directory for its files.
 
         After a failure it is discarded at once, because the log may need the space to record that.
@@ -168,13 +173,13 @@ class LinuxSnapshotFiles:
         folder = self._folder(snapshot_id)
         try:
             with as_driver_error("create snapshot"):
-                os.makedirs(self._snapshots, 0o700, exist_ok=True)
-                make_directories(self._layout.data_root, folder, self._owner, limit_bytes)
-                os.symlink(snapshot_id, f"{folder}/{_ORIGIN}")
+                await on_disk(os.makedirs, self._snapshots, 0o700, exist_ok=True)
+                await on_disk(make_directories, self._layout.data_root, folder, self._owner, limit_bytes)
+                await on_disk(os.symlink, snapshot_id, f"{folder}/{_ORIGIN}")
             yield f"{folder}/_data"
         except BaseException:
             with contextlib.suppress(OSError):
-                self._layout.discard(folder)
+                await on_disk(self._layout.discard, folder)
             raise
 
     async def _output_of(self, call: Call[None]) -> AsyncGenerator[bytes, None]:

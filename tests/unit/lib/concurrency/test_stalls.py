@@ -1,4 +1,4 @@
-"""A step that keeps the event loop busy is reported with its task. Waiting is not."""
+"""A step that holds the event loop is reported with its task. A task that awaits is not."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import time
 import pytest
 import trio
 
-from engine.daemon.stalls import MESSAGE, StallReporter
+from engine.daemon.stalls import MESSAGE, WAIT_MESSAGE, StallReporter
 from tests.support.cpu_time import collector_paused
 
 
@@ -23,5 +23,17 @@ def test_only_the_busy_step_is_reported(caplog: pytest.LogCaptureFixture) -> Non
             nursery.start_soon(busy, name="culprit")
 
     with collector_paused():
-        trio.run(main, instruments=[StallReporter(cpu_s_max=0.15)])
-    assert [MESSAGE in message and "culprit" in message for message in caplog.messages] == [True]
+        trio.run(main, instruments=[StallReporter(step_s_max=0.15)])
+    assert ["culprit" in message for message in caplog.messages if MESSAGE in message] == [True]
+
+
+def test_a_step_that_waits_in_a_system_call_is_reported(caplog: pytest.LogCaptureFixture) -> None:
+    async def blocked() -> None:
+        time.sleep(0.2)  # noqa: ASYNC251 - the fault under test
+
+    async def main() -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(blocked, name="culprit")
+
+    trio.run(main, instruments=[StallReporter(step_s_max=0.15)])
+    assert any(WAIT_MESSAGE in message and "culprit" in message for message in caplog.messages)

@@ -79,6 +79,7 @@ from engine.drivers.linux.storage.workers import (
 )
 from engine.formats.llb import operations
 from engine.formats.llb.keys import Selection
+from engine.lib.concurrency.disk_thread import on_disk
 from engine.lib.errors import DriverError, ErrorKind
 from engine.lib.rpc.messages import decode, to_value
 from engine.lib.rpc.proto import llb_pb2
@@ -115,8 +116,8 @@ class LinuxBuildTrees:
     ) -> RootFilesystem:
         lowers = self.directories(below)
         with as_driver_error("begin step"):
-            init_layer = make_init_layer(self._layout, dockerenv=dockerenv)
-            directory = self._make(snapshot, lowers)
+            init_layer = await on_disk(make_init_layer, self._layout, dockerenv=dockerenv)
+            directory = await on_disk(self._make, snapshot, lowers)
         return RootFilesystem(
             lowers=lowers if bare and lowers else (*lowers, init_layer),
             upper=f"{directory}/diff",
@@ -133,7 +134,7 @@ class LinuxBuildTrees:
             if paths := [path for path in stubs if _may_be_stub(path, f"{directory}/diff", tree.lowers)]:
                 call = REMOVE_STUBS(upper=_files_of(directory), below=tree, paths=paths, with_parents=with_parents)
                 await self._run(call)
-            self._layout.discard(f"{directory}/work")
+            await on_disk(self._layout.discard, f"{directory}/work")
 
     async def cache_directory(self, name: str, tree: Tree, selector: str) -> str:
         directory = self._cache(name)
@@ -142,11 +143,11 @@ class LinuxBuildTrees:
         with as_driver_error("use cache mount"):
             # The runtime would follow a link on the host. A step cannot replace this entry, which is its mount's root.
             if stat.S_IFMT(os.lstat(f"{directory}/diff/cache").st_mode) not in (stat.S_IFDIR, stat.S_IFREG):
-                self._layout.discard(directory)
+                await on_disk(self._layout.discard, directory)
                 raise DriverError(
                     "build", f"the source of the cache mount {name} is not a directory", kind=ErrorKind.INVALID
                 )
-            os.utime(directory)
+            await on_disk(os.utime, directory)
         return f"{directory}/diff/cache"
 
     async def has_cache(self, name: str) -> bool:
@@ -180,7 +181,7 @@ class LinuxBuildTrees:
         directory = self._cache(name)
         existed = os.path.isdir(directory)
         with as_driver_error("discard cache mount"):
-            self._layout.discard(directory)
+            await on_disk(self._layout.discard, directory)
         return existed
 
     def _cache(self, name: str) -> str:
@@ -216,13 +217,13 @@ class LinuxBuildTrees:
     async def _place_cache(self, staging: SnapshotID, name: str, directory: str) -> None:
         with as_driver_error("make cache mount"):
             await trio.Path(f"{self._layout.snapshot(staging)}/{_NAME}").write_text(name)
-            os.makedirs(self._layout.cache_mounts, DIRECTORY_MODE, exist_ok=True)
+            await on_disk(os.makedirs, self._layout.cache_mounts, DIRECTORY_MODE, exist_ok=True)
             try:
-                os.rename(self._layout.snapshot(staging), directory)
+                await on_disk(os.rename, self._layout.snapshot(staging), directory)
             except OSError as error:
                 if error.errno not in (errno.EEXIST, errno.ENOTEMPTY):
                     raise
-                self._layout.discard(self._layout.snapshot(staging))
+                await on_disk(self._layout.discard, self._layout.snapshot(staging))
 
     def secret_directory(self) -> contextlib.AbstractContextManager[SecretDirectory]:
         return open_secret_directory()
@@ -271,7 +272,7 @@ class LinuxBuildTrees:
             previous_directory = ""
         async with self._new_snapshot(snapshot, ()) as directory:
             with as_driver_error("receive files"):
-                listing = new_output_file(f"{directory}/{_RECEIVED}")
+                listing = await on_disk(new_output_file, f"{directory}/{_RECEIVED}")
             fields: ReceiveFilesFields[Mounted] = {
                 "directory": _files_of(directory),
                 "listing": listing,
@@ -289,7 +290,7 @@ class LinuxBuildTrees:
             with as_driver_error("receive files"):
                 # A listing was written although nothing has changed: only the times of directories differ.
                 if previous_directory and outcome["unchanged"] and os.path.getsize(listing.source):
-                    os.replace(listing.source, f"{previous_directory}/{_RECEIVED}")
+                    await on_disk(os.replace, listing.source, f"{previous_directory}/{_RECEIVED}")
         if outcome["unchanged"]:
             await self.discard(snapshot)
         else:
@@ -315,7 +316,7 @@ class LinuxBuildTrees:
     async def save(self, snapshot: SnapshotID, file: NewFile, chunks: AsyncIterator[bytes]) -> Digest:
         async with self._new_snapshot(snapshot, ()) as directory:
             with as_driver_error("save file"):
-                _write_metadata(f"{directory}/{_RECEIVED}", b"")
+                await on_disk(_write_metadata, f"{directory}/{_RECEIVED}", b"")
                 return await save(f"{directory}/diff", file, chunks)
 
     @contextlib.asynccontextmanager
@@ -372,7 +373,7 @@ class LinuxBuildTrees:
             with as_driver_error("store layer"):
                 below = self._layers.lowers((parent,) if parent else ())
                 is_exact = size.isdigit() and _root_of(self.directories((snapshot,))) == _root_of(below)
-                is_lent = is_exact and lend(self._layout, snapshot, chain_id, directory)
+                is_lent = is_exact and await on_disk(lend, self._layout, snapshot, chain_id, directory)
             if not is_lent:
                 return await self._layers.unpack(
                     imported.blob.digest, imported.blob.media_type, imported.diff_id, parent
@@ -383,7 +384,7 @@ class LinuxBuildTrees:
             )  # fmt: skip
             return await self._layers.install(directory, meta)
         finally:
-            self._layout.discard(directory)
+            await on_disk(self._layout.discard, directory)
 
     async def entries(self, tree: Tree, path: str, *, inside: bool, pattern: str = "") -> tuple[operations.Stat, ...]:
         call = LIST_ENTRIES(tree=self._overlay(tree), path=path, inside=inside, pattern=pattern)
@@ -420,7 +421,7 @@ class LinuxBuildTrees:
             with as_driver_error("restore step"), io.FileIO(self._layout.blob(imported.blob.digest)) as blob:
                 await self._layers.trees.unpack(blob.fileno(), directory)
                 await self._layers.trees.inherit_directories(directory, lowers)
-                _write_metadata(f"{directory}/{_LAYER}", msgspec.json.encode(imported))
+                await on_disk(_write_metadata, f"{directory}/{_LAYER}", msgspec.json.encode(imported))
 
     async def pack(
         self, snapshots: Sequence[SnapshotID], claim: Claim, latest_s: int | None = None
@@ -449,14 +450,20 @@ class LinuxBuildTrees:
     async def _write_blobs(
         self, snapshots: Sequence[SnapshotID], claim: Claim, latest_s: int | None
     ) -> dict[SnapshotID, ImportedLayer]:
-        with as_driver_error("pack layer"), contextlib.ExitStack() as cleanup:
+        async with contextlib.AsyncExitStack() as cleanup:
+            cleanup.enter_context(as_driver_error("pack layer"))
             paths = [self._layout.new_temporary("diff") for _ in snapshots]
             requests: list[DiffArchiveFields[Mounted]] = []
             for snapshot, path in zip(snapshots, paths, strict=True):
-                cleanup.callback(self._layout.discard, path)
+                cleanup.push_async_callback(on_disk, self._layout.discard, path)
                 upper = Bind(f"{self._layout.snapshot(snapshot)}/diff")
                 requests.append(
-                    {"upper": upper, "lowers": [], "destination": new_output_file(path), "latest_s": latest_s}
+                    {
+                        "upper": upper,
+                        "lowers": [],
+                        "destination": await on_disk(new_output_file, path),
+                        "latest_s": latest_s,
+                    }
                 )
             archives = await self._run(DIFF_ARCHIVES(layers=requests))
             digests = [Digest(archive["digest"]) for archive in archives]
@@ -464,7 +471,7 @@ class LinuxBuildTrees:
             for path, digest in zip(paths, digests, strict=True):
                 await trio.to_thread.run_sync(adopt, self._layout, path, digest, limiter=self._limiter)
         return {
-            snapshot: self._record_blob(snapshot, archive, latest_s)
+            snapshot: await on_disk(self._record_blob, snapshot, archive, latest_s)
             for snapshot, archive in zip(snapshots, archives, strict=True)
         }
 
@@ -488,7 +495,7 @@ class LinuxBuildTrees:
     async def discard(self, snapshot: SnapshotID) -> None:
         self._preloaded.remove(snapshot)
         with as_driver_error("discard step"):
-            discard_snapshot(self._layout, snapshot)
+            await on_disk(discard_snapshot, self._layout, snapshot)
 
     async def snapshots(self) -> tuple[SnapshotID, ...]:
         with as_driver_error("list steps"):
@@ -533,12 +540,12 @@ class LinuxBuildTrees:
     async def _new_snapshot(self, snapshot: SnapshotID, lowers: Sequence[str]) -> AsyncIterator[str]:
         """Yield a snapshot's new directory. Commits it at the end of the block, or deletes it after an error."""
         with as_driver_error("make step"):
-            directory = self._make(snapshot, lowers)
+            directory = await on_disk(self._make, snapshot, lowers)
         try:
             yield directory
             await self.commit(snapshot)
         except BaseException:
-            self._layout.discard(directory)
+            await on_disk(self._layout.discard, directory)
             raise
 
     def directories(self, tree: Tree) -> tuple[str, ...]:

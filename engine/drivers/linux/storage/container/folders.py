@@ -17,6 +17,7 @@ from engine.drivers.interfaces.storage import OutputFiles
 from engine.drivers.linux.storage.container.output_files import discard_rotated, list_output
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, DataRootLayout
+from engine.lib.concurrency.disk_thread import on_disk
 
 FILE_MODE = 0o644
 EDIT_BYTES_MAX = 1 << 20
@@ -38,8 +39,10 @@ class LinuxContainerFolders:
         return f"{self._root}/{container_id}"
 
     async def write(self, container_id: ContainerID, files: Mapping[str, str]) -> str:
-        # These are a few hundred bytes into the page cache; calling a thread would take longer.
-        folder = self.path(container_id)
+        await on_disk(self._write, self.path(container_id), files)
+        return self.path(container_id)
+
+    def _write(self, folder: str, files: Mapping[str, str]) -> None:
         os.makedirs(folder, DIRECTORY_MODE, exist_ok=True)
         for name, content in files.items():
             fd = _open_truncated(f"{folder}/{name}")
@@ -49,24 +52,16 @@ class LinuxContainerFolders:
                     os.fchown(fd, *self._owner)
             finally:
                 os.close(fd)
-        return folder
 
     async def read(self, container_id: ContainerID, name: str) -> str:
         with as_driver_error(f"read {name}"), contextlib.suppress(FileNotFoundError):
-            fd = os.open(f"{self.path(container_id)}/{name}", _FLAGS)
-            try:
-                return os.read(fd, EDIT_BYTES_MAX).decode(errors="surrogateescape")
-            finally:
-                os.close(fd)
+            # In order with the writes, which truncate the file first.
+            return await on_disk(_read, f"{self.path(container_id)}/{name}")
         return ""
 
     async def edit(self, container_id: ContainerID, name: str, change: Callable[[str], str]) -> None:
         with as_driver_error(f"edit {name}"), contextlib.suppress(FileNotFoundError):
-            fd = os.open(f"{self.path(container_id)}/{name}", _FLAGS)
-            try:
-                _edit(fd, change)
-            finally:
-                os.close(fd)
+            await on_disk(_edit, f"{self.path(container_id)}/{name}", change)
 
     async def growth(self, container_id: ContainerID) -> int:
         total = 0
@@ -76,7 +71,7 @@ class LinuxContainerFolders:
         return total
 
     async def discard(self, container_id: ContainerID) -> None:
-        self._layout.discard(self.path(container_id))
+        await on_disk(self._layout.discard, self.path(container_id))
 
     async def list_folders(self) -> tuple[ContainerID, ...]:
         try:
@@ -105,12 +100,18 @@ def _open_truncated(path: str) -> int:
         return os.open(path, _FLAGS | os.O_CREAT, FILE_MODE)
 
 
-def _edit(fd: int, change: Callable[[str], str]) -> None:
+def _read(path: str) -> str:
+    with open(os.open(path, _FLAGS), "rb", buffering=0) as file:
+        return file.read(EDIT_BYTES_MAX).decode(errors="surrogateescape")
+
+
+def _edit(path: str, change: Callable[[str], str]) -> None:
     """Change the file. The container may write to it too, so bytes that are not valid text are preserved."""
-    before = os.read(fd, EDIT_BYTES_MAX + 1)
-    if len(before) > EDIT_BYTES_MAX:
-        raise OSError(errno.EFBIG, os.strerror(errno.EFBIG))
-    after = change(before.decode(errors="surrogateescape")).encode(errors="surrogateescape")
-    if after != before:
-        os.pwrite(fd, after, 0)
-        os.ftruncate(fd, len(after))
+    with open(os.open(path, _FLAGS), "r+b", buffering=0) as file:
+        before = file.read(EDIT_BYTES_MAX + 1)
+        if len(before) > EDIT_BYTES_MAX:
+            raise OSError(errno.EFBIG, os.strerror(errno.EFBIG))
+        after = change(before.decode(errors="surrogateescape")).encode(errors="surrogateescape")
+        if after != before:
+            os.pwrite(file.fileno(), after, 0)
+            file.truncate(len(after))

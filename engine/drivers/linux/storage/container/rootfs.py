@@ -30,6 +30,7 @@ from engine.drivers.linux.storage.paths import DIRECTORY_MODE, DataRootLayout
 from engine.drivers.linux.storage.tasks.fields import DiffFields
 from engine.drivers.linux.storage.tree.copying import Copy, copy_attributes
 from engine.drivers.linux.storage.workers import DIFF_ARCHIVE, LIST_CHANGES, Workers, new_output_file
+from engine.lib.concurrency.disk_thread import on_disk
 from engine.lib.errors import DriverError, ErrorKind
 
 _INIT_DIRECTORIES = ("dev", "dev/pts", "dev/shm", "etc", "proc", "sys")
@@ -50,7 +51,7 @@ class Roots:
 
     async def discard_rootfs(self, container_id: ContainerID) -> None:
         with as_driver_error("discard rootfs"):
-            self._layout.discard(self._layout.container(container_id))
+            await on_disk(self._layout.discard, self._layout.container(container_id))
 
     def lowers(self, chain: Sequence[ChainID]) -> tuple[str, ...]:
         return self._layers.lowers(chain)
@@ -74,6 +75,12 @@ class LinuxRootFilesystems(Roots):
     async def prepare(
         self, container_id: ContainerID, chain: Sequence[ChainID], *, volatile: bool, limit_bytes: int = 0
     ) -> RootFilesystem:
+        directory = self._layout.container(container_id)
+        lowers = await on_disk(self._prepare, container_id, chain, limit_bytes)
+        return RootFilesystem(lowers=lowers, upper=f"{directory}/upper", work=f"{directory}/work", volatile=volatile)
+
+    def _prepare(self, container_id: ContainerID, chain: Sequence[ChainID], limit_bytes: int) -> tuple[str, ...]:
+        """Create the read-write layer if it is missing, and return the layers below it. Blocks."""
         with as_driver_error("prepare rootfs"):
             directory = self._layout.container(container_id)
             lowers = self._prepare_lowers(chain)
@@ -85,7 +92,7 @@ class LinuxRootFilesystems(Roots):
                 with contextlib.suppress(FileNotFoundError):
                     shutil.rmtree(f"{directory}/work/work/incompat")
         add_mount_id(self._layout, "overlay2", container_id)
-        return RootFilesystem(lowers=lowers, upper=f"{directory}/upper", work=f"{directory}/work", volatile=volatile)
+        return lowers
 
     def locate(self, container_id: ContainerID, chain: Sequence[ChainID]) -> RootFilesystem:
         directory = self._layout.container(container_id)
@@ -134,7 +141,7 @@ async def archived_diff(
     """Store the changes in a container's tree as a layer's blob."""
     with as_driver_error("commit"):
         destination = layout.new_temporary("diff")
-        output = new_output_file(destination)
+        output = await on_disk(new_output_file, destination)
     try:
         async with workers.limiter:
             archive = await workers.run(DIFF_ARCHIVE(**fields, destination=output))
@@ -143,7 +150,7 @@ async def archived_diff(
         with as_driver_error("commit"):
             await trio.to_thread.run_sync(adopt, layout, destination, digest, limiter=limiter)
     finally:
-        layout.discard(destination)
+        await on_disk(layout.discard, destination)
     return ImportedLayer(
         diff_id=DiffID(digest), blob=Descriptor(media_type=LAYER_TAR, digest=digest, size=archive["size"])
     )

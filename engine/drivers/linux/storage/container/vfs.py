@@ -21,6 +21,7 @@ from engine.drivers.linux.storage.measuring import changed_sizes
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, DataRootLayout
 from engine.drivers.linux.storage.tasks.fields import DiffFields
 from engine.drivers.linux.storage.workers import COPY_ROOT
+from engine.lib.concurrency.disk_thread import on_disk
 
 
 class VfsRootFilesystems(Roots):
@@ -33,7 +34,7 @@ class VfsRootFilesystems(Roots):
         directory = self._layout.container(container_id)
         if not os.path.isdir(directory):
             await self._copy(chain, directory)
-        add_mount_id(self._layout, "vfs", container_id)
+        await on_disk(add_mount_id, self._layout, "vfs", container_id)
         return RootFilesystem(lowers=(), upper=f"{directory}/upper", work="", volatile=volatile)
 
     def locate(self, container_id: ContainerID, chain: Sequence[ChainID]) -> RootFilesystem:
@@ -61,18 +62,21 @@ class VfsRootFilesystems(Roots):
 
     async def _copy(self, chain: Sequence[ChainID], directory: str) -> None:
         with as_driver_error("prepare rootfs"):
-            lowers = self._prepare_lowers(chain)
-            temporary = _new_root_directory(self._layout, lowers)
+            lowers = await on_disk(self._prepare_lowers, chain)
+            temporary = await on_disk(_new_root_directory, self._layout, lowers)
         try:
             async with self._workers.limiter:
                 target = Bind(f"{temporary}/upper", writable=True)
                 await self._workers.run(COPY_ROOT(lowers=[Bind(lower) for lower in lowers], target=target))
             with as_driver_error("prepare rootfs"):
-                os.makedirs(self._layout.rootfs, DIRECTORY_MODE, exist_ok=True)
-                if not os.path.isdir(directory):  # another task may have been faster
-                    os.rename(temporary, directory)
+                await on_disk(self._install, temporary, directory)
         finally:
-            self._layout.discard(temporary)
+            await on_disk(self._layout.discard, temporary)
+
+    def _install(self, temporary: str, directory: str) -> None:
+        os.makedirs(self._layout.rootfs, DIRECTORY_MODE, exist_ok=True)
+        if not os.path.isdir(directory):  # another task may have been faster
+            os.rename(temporary, directory)
 
     def _fields(self, container_id: ContainerID) -> DiffFields[Mounted]:
         return {**diff_fields(self._layout, container_id), "is_full_tree": True}

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator, Mapping, Sequence
-from contextlib import aclosing, asynccontextmanager, contextmanager
+from contextlib import aclosing, asynccontextmanager
 from typing import Any, cast
 
 import msgspec
@@ -60,6 +60,7 @@ from engine.drivers.linux.storage.workers import (
     Workers,
     new_output_file,
 )
+from engine.lib.concurrency.disk_thread import on_disk
 from engine.lib.errors import DriverError, ErrorKind, Rejected
 
 
@@ -109,7 +110,7 @@ class LinuxImageArchives:
                     _file_of(directory, member), Digest(member["digest"]), is_uncompressed=member["is_uncompressed"]
                 )
 
-        with self._temporary("load") as directory:
+        async with self._temporary("load") as directory:
             call = RECEIVE_ARCHIVE(directory=Bind(directory, writable=True))
             received = await feed(self._workers, call, source, progress, on_layer)
             members = received["members"]
@@ -124,10 +125,10 @@ class LinuxImageArchives:
     async def import_layer(
         self, source: AsyncIterator[bytes], claim: Claim, progress: Progress | None = None
     ) -> ImportedLayer:
-        with self._temporary("import") as directory:
+        async with self._temporary("import") as directory:
             path = f"{directory}/layer"
             with as_driver_error("import"):
-                call = RECEIVE_LAYER(file=new_output_file(path))
+                call = RECEIVE_LAYER(file=await on_disk(new_output_file, path))
             written = await feed(self._workers, call, source, progress)
             await claim([Digest(written["digest"])])
             await self._adopt(path, Digest(written["digest"]))
@@ -137,10 +138,10 @@ class LinuxImageArchives:
     async def compress_layer(
         self, blob: Digest, claim: Claim, progress: Progress | None = None, codec: Codec = GZIP
     ) -> Descriptor:
-        with self._temporary("compress") as directory:
+        async with self._temporary("compress") as directory:
             path = f"{directory}/layer"
             with as_driver_error("compress"):
-                call = COMPRESS_LAYER(file=new_output_file(path), codec=codec.name, level=codec.level)
+                call = COMPRESS_LAYER(file=await on_disk(new_output_file, path), codec=codec.name, level=codec.level)
             written = await feed(self._workers, call, self._blobs.stream(blob), progress)
             await claim([Digest(written["digest"])])
             await self._adopt(path, Digest(written["digest"]))
@@ -232,15 +233,15 @@ class LinuxImageArchives:
                 yield chunk
         yield padding(size)
 
-    @contextmanager
-    def _temporary(self, operation: str) -> Iterator[str]:
+    @asynccontextmanager
+    async def _temporary(self, operation: str) -> AsyncIterator[str]:
         with as_driver_error(operation):
             directory = self._layout.new_temporary(operation)
-            os.mkdir(directory, 0o700)
+            await on_disk(os.mkdir, directory, 0o700)
         try:
             yield directory
         finally:
-            self._layout.discard(directory)
+            await on_disk(self._layout.discard, directory)
 
 
 def _file_of(directory: str, member: Mapping[str, Any]) -> str:

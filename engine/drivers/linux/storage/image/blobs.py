@@ -23,6 +23,7 @@ from engine.drivers.interfaces.storage import Progress
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.image.growing_blobs import GrowingBlobs
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, DataRootLayout, hex_of, sync_directory
+from engine.lib.concurrency.disk_thread import on_disk
 from engine.lib.errors import DriverError, ErrorKind
 
 T = TypeVar("T")
@@ -69,7 +70,7 @@ class LinuxBlobStore:
                 writer.discard_on_close()  # the disk is full, so do not keep a partial blob
             raise
         finally:
-            writer.close()
+            await on_disk(writer.close)
         return Descriptor(media_type="application/octet-stream", digest=digest, size=writer.size)
 
     async def _store_download(
@@ -166,12 +167,12 @@ class LinuxBlobStore:
 
     async def discard(self, digest: Digest) -> None:
         with as_driver_error("discard blob"):
-            self._layout.discard(self._layout.blob(digest))
+            await on_disk(self._layout.discard, self._layout.blob(digest))
         await self.discard_partial(digest)
 
     async def discard_partial(self, digest: Digest) -> None:
         with as_driver_error("discard blob"):
-            self._layout.discard(self._layout.partial_blob(digest))
+            await on_disk(self._layout.discard, self._layout.partial_blob(digest))
 
 
 def adopt(layout: DataRootLayout, path: str, digest: Digest) -> None:

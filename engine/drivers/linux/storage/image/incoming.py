@@ -17,6 +17,7 @@ from engine.drivers.interfaces.build_trees import NewFile, Peer
 from engine.drivers.interfaces.storage import Progress
 from engine.drivers.linux.sandbox.launcher import PIPE, Call, OnFound
 from engine.drivers.linux.storage.workers import Workers
+from engine.lib.concurrency.disk_thread import on_disk
 from engine.lib.errors import DriverError
 
 T = TypeVar("T")
@@ -55,15 +56,15 @@ async def feed(
 async def save(directory: str, file: NewFile, chunks: AsyncIterator[bytes]) -> Digest:
     """Write a new file as its bytes come. Returns the digest of its content. Raises OSError."""
     digest = hashlib.sha256()
-    fd = os.open(f"{directory}/{file.name}", os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+    fd = await on_disk(os.open, f"{directory}/{file.name}", os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
     async with await trio.open_file(fd, "wb") as out:
         async for chunk in chunks:
             digest.update(chunk)
             await out.write(chunk)
         await out.flush()
-        os.fchown(out.fileno(), file.uid, file.gid)
-        os.fchmod(out.fileno(), file.mode)
-        os.utime(out.fileno(), ns=(file.mtime_ns, file.mtime_ns))
+        await on_disk(os.fchown, fd, file.uid, file.gid)
+        await on_disk(os.fchmod, fd, file.mode)
+        await on_disk(os.utime, fd, ns=(file.mtime_ns, file.mtime_ns))
     return Digest(f"sha256:{digest.hexdigest()}")
 
 

@@ -30,6 +30,7 @@ from engine.drivers.linux.storage.image.speculative_unpack import SPECULATIONS_M
 from engine.drivers.linux.storage.image.trees import Tree, Trees
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, DataRootLayout, mark_durable
 from engine.drivers.linux.storage.workers import Workers
+from engine.lib.concurrency.disk_thread import on_disk
 from engine.lib.errors import DriverError, ErrorKind
 
 _DURABLE = "durable"
@@ -123,7 +124,7 @@ class LinuxLayerStore:
 
     async def discard_layer(self, chain_id: ChainID) -> None:
         with as_driver_error("discard layer"):
-            self._layout.discard(self._layout.layer(chain_id))
+            await on_disk(self._layout.discard, self._layout.layer(chain_id))
 
     async def inventory(self) -> StorageInventory:
         with as_driver_error("inventory"):
@@ -195,7 +196,7 @@ class LinuxLayerStore:
             await self.trees.inherit_directories(tree.directory, self.lowers(ancestors))
             return await self.install(tree.directory, meta)
         finally:
-            self._layout.discard(tree.directory)
+            await on_disk(self._layout.discard, tree.directory)
 
     async def _tree(self, blob: Digest, diff_id: DiffID, below: str | None, progress: Progress | None) -> Tree:
         with as_driver_error("unpack"):

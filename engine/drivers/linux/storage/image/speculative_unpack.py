@@ -26,6 +26,7 @@ from engine.drivers.linux.storage.image.growing_blobs import GrowingBlob, Growin
 from engine.drivers.linux.storage.image.trees import Tree, Trees
 from engine.drivers.linux.storage.paths import DataRootLayout
 from engine.lib.concurrency.background import cancelled_at_exit
+from engine.lib.concurrency.disk_thread import on_disk
 from engine.lib.errors import DriverError
 
 SPECULATIONS_MAX = 127
@@ -123,7 +124,7 @@ class SpeculativeUnpacker:
         finally:
             del self._speculations[blob]
             if speculation.tree is not None:
-                self._layout.discard(speculation.tree.directory)
+                await on_disk(self._layout.discard, speculation.tree.directory)
 
     async def _follow(self, blob: Descriptor, diff_id: DiffID) -> None:
         """Unpack each attempt to download a blob, until one succeeds."""
@@ -149,7 +150,7 @@ class SpeculativeUnpacker:
             speculation.ended.set()
             del self._speculations[blob.digest]
             if speculation.tree is not None:
-                self._layout.discard(speculation.tree.directory)
+                await on_disk(self._layout.discard, speculation.tree.directory)
 
     async def _unpack_download(
         self, download: GrowingBlob, blob: Descriptor, diff_id: DiffID, speculation: _Speculation

@@ -23,6 +23,7 @@ from engine.drivers.linux.storage.paths import DIRECTORY_MODE, DataRootLayout
 from engine.drivers.linux.storage.tar.inheritance import inherit
 from engine.drivers.linux.storage.tasks.fields import UnpackedLayer
 from engine.drivers.linux.storage.workers import INHERIT_DIRECTORIES, UNPACK_LAYER, Workers, new_output_file
+from engine.lib.concurrency.disk_thread import on_disk
 
 LAYER_ROOT_MODE = 0o755
 IMPLIED = "implied"
@@ -84,7 +85,7 @@ class Trees:
     async def make_from_stream(self, chunks: AsyncIterator[bytes], *, expects: str, hashed: bool) -> Tree:
         """Like `make`. It does not count against the limit of `Workers`, because the stream may stall."""
         async with self._new_directory() as directory:
-            call = _unpacking(directory, expects, hashed=hashed, below=None)
+            call = await on_disk(_unpacking, directory, expects, hashed=hashed, below=None)
             return _tree_of(directory, await feed(self._workers, call, chunks))
 
     @contextlib.asynccontextmanager
@@ -95,11 +96,11 @@ class Trees:
             await trio.to_thread.run_sync(os.mkdir, directory, DIRECTORY_MODE, limiter=self._limiter)
         try:
             with as_driver_error("unpack"):
-                os.mkdir(f"{directory}/diff", LAYER_ROOT_MODE)
-                os.chmod(f"{directory}/diff", LAYER_ROOT_MODE)
+                await on_disk(os.mkdir, f"{directory}/diff", LAYER_ROOT_MODE)
+                await on_disk(os.chmod, f"{directory}/diff", LAYER_ROOT_MODE)
             yield directory
         except BaseException:
-            self._layout.discard(directory)
+            await on_disk(self._layout.discard, directory)
             raise
 
     async def unpack(
@@ -113,7 +114,7 @@ class Trees:
         on_progress: OnProgress | None = None,
     ) -> Tree:
         """Like `make`, into the empty `diff` of an existing directory."""
-        call = _unpacking(directory, expects, hashed=hashed, below=below)
+        call = await on_disk(_unpacking, directory, expects, hashed=hashed, below=below)
         return _tree_of(directory, await self._workers.run(call, stdin=blob, on_progress=on_progress))
 
     async def inherit_directories(self, directory: str, lowers: tuple[str, ...]) -> None:
@@ -133,7 +134,7 @@ class Trees:
                     directory=Bind(diff, writable=True), implied=Bind(implied), lowers=[Bind(lower) for lower in lowers]
                 )
                 await self._workers.run(call)
-            os.unlink(implied)
+            await on_disk(os.unlink, implied)
 
 
 def _unpacking(directory: str, expects: str, *, hashed: bool, below: str | None) -> Call[UnpackedLayer]:
