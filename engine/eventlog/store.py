@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import TypeVar
 
@@ -24,6 +24,7 @@ from engine.lib.entropy import Entropy
 from engine.projections.views import Views
 
 S = TypeVar("S")
+BATCH_COMMANDS = 50
 
 
 class StateStore(msgspec.Struct, frozen=True, kw_only=True):
@@ -69,6 +70,16 @@ class StateStore(msgspec.Struct, frozen=True, kw_only=True):
         """Append the result of an effect, with the reactor as its actor."""
         cause = Cause(actor=f"reactor:{reactor}", correlation=correlation, causation=causation)
         return await self.log.execute(*commands, cause=cause)
+
+    async def execute_in_batches(self, commands: Sequence[Command], cause: Cause) -> list[Recorded]:
+        """Execute any number of independent commands, and return their events.
+
+        One transaction for thousands of them would keep the event loop for long. After an error, earlier batches stay.
+        """
+        recorded: list[Recorded] = []
+        for start in range(0, len(commands), BATCH_COMMANDS):
+            recorded += (await self.log.execute(*commands[start : start + BATCH_COMMANDS], cause=cause)).recorded
+        return recorded
 
     async def record_outcome(self, *commands: Command, cause: Cause) -> None:
         """Append the outcome of an intent for which a request is responsible.

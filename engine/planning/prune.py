@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 
-import msgspec
 from msgspec.structs import replace
 
 from engine.aggregates.container.state import ContainerState
@@ -19,14 +18,9 @@ from engine.projections.containers import Containers
 from engine.projections.images import Images
 
 
-def is_unused_network(state: NetworkState, containers: Iterable[ContainerState]) -> bool:
+def is_unused_network(state: NetworkState, containers: Containers) -> bool:
     """Return whether a user created a node's network, and no container is connected to it or names it."""
-    references = {
-        attachment.network_id or attachment.name  # only the name, if the container has never joined
-        for container in containers
-        for attachment in (*container.networks, *container.connecting)
-    }
-    is_referenced = state.network_id in references or state.settings.name in references
+    is_referenced = state.network_id in containers.networks or state.settings.name in containers.networks
     return not (state.predefined or state.endpoints or is_referenced)
 
 
@@ -47,8 +41,7 @@ class ImagePrune:
     """Prunes a copy of the images, step by step as `ImageRemovals.prune` does."""
 
     def __init__(self, images: Images, containers: Containers) -> None:
-        self._images = Images()
-        self._images.restore(msgspec.msgpack.encode(images.dump()))
+        self._images = images.copy()
         self._containers = containers
         self._plans = RemovalPlans(self._images, containers)
 
@@ -68,10 +61,8 @@ class ImagePrune:
 
     def unused_layers(self, state: ImageState) -> list[ChainID]:
         """Return the layers of a deleted image that nothing in the copy uses, topmost first."""
-        used = {chain_id for image in self._images for chain_id in image.chain}
-        for container in self._containers:
-            used.update(container.layers, *(point.layers for point in container.mounts))
-        return [chain_id for chain_id in reversed(state.chain) if chain_id not in used]
+        users = (self._images.layers, self._containers.layers)
+        return [chain_id for chain_id in reversed(state.chain) if not any(chain_id in uses for uses in users)]
 
     def _remove(self, state: ImageState, removal: Removal, *, prune: bool) -> Iterator[tuple[ImageState, Removal]]:
         image_id = state.image_id

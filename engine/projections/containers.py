@@ -12,13 +12,19 @@ from engine.aggregates.container.decide import DECIDER
 from engine.aggregates.container.shared_namespaces import Kind, namespace_owners
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.container.links import Link
-from engine.aggregates.values.ids import ContainerID
+from engine.aggregates.values.ids import ChainID, ContainerID
 from engine.lib.errors import Reason, Rejected
 from engine.projections.states import States
+from engine.projections.uses import Uses
 
 
 class Containers(States[ContainerState]):
-    """The containers by id, with indexes of their names, projects and links."""
+    """The containers by id, with indexes of their names, projects, links and images.
+
+    Attributes:
+        layers: How many containers have each layer, in their root or in a mounted image.
+        networks: How many containers name each network: by its id, or by its name if they have never joined it.
+    """
 
     def __init__(self) -> None:
         super().__init__(DECIDER, ContainerState)
@@ -26,12 +32,19 @@ class Containers(States[ContainerState]):
         self._linking: dict[str, dict[str, None]] = {}
         """Linked container -> the containers that link to it."""
         self._scopes: dict[str, dict[str, None]] = {}
+        self._by_image: dict[str, dict[str, None]] = {}
+        """Image -> the containers that were made from it or mount it."""
+        self.layers: Uses[ChainID] = Uses()
+        self.networks: Uses[str] = Uses()
 
     def reset(self) -> None:
         super().reset()
         self._ids.clear()
         self._linking.clear()
         self._scopes.clear()
+        self._by_image.clear()
+        self.layers.clear()
+        self.networks.clear()
 
     def changed(self, key: str, before: ContainerState | None, after: ContainerState | None) -> None:
         old_name = before.name if before is not None else ""
@@ -47,6 +60,14 @@ class Containers(States[ContainerState]):
                     del self._scopes[before.scope]
             if after is not None and new_name:
                 self._scopes.setdefault(after.scope, {})[key] = None
+        if before is None or after is None or _content_of(before) != _content_of(after):
+            self._index_content(key, before, after)
+        if (
+            before is None
+            or after is None
+            or (before.networks, before.connecting) != (after.networks, after.connecting)
+        ):
+            self.networks.move(_networks_of(before), _networks_of(after))
         old_links, new_links = (state.links if state is not None else () for state in (before, after))
         if old_links != new_links:
             for link in old_links:
@@ -56,6 +77,16 @@ class Containers(States[ContainerState]):
             for link in old_links:
                 if not self._linking.get(link.container_id, True):
                     del self._linking[link.container_id]
+
+    def _index_content(self, key: str, before: ContainerState | None, after: ContainerState | None) -> None:
+        self.layers.move(_layers_of(before), _layers_of(after))
+        old_images, new_images = _images_of(before), _images_of(after)
+        for image_id in old_images - new_images:
+            del self._by_image[image_id][key]
+            if not self._by_image[image_id]:
+                del self._by_image[image_id]
+        for image_id in new_images - old_images:
+            self._by_image.setdefault(image_id, {})[key] = None
 
     def of_scope(self, scope: str) -> list[ContainerState]:
         """Return the containers of `project/NAME`, or the one of `container/NAME`."""
@@ -107,12 +138,28 @@ class Containers(States[ContainerState]):
         return sorted(self, key=lambda state: state.created_at, reverse=True)
 
     def using_image(self, image_id: str) -> list[ContainerState]:
-        return [state for state in self if state.image_id == image_id]
+        """Return the containers that were made from this image."""
+        return [state for state in self._users_of(image_id) if state.image_id == image_id]
 
     def mounting_image(self, image_id: str) -> list[ContainerState]:
         """Return containers that mount this image but were made from another."""
-        return [
-            state
-            for state in self
-            if state.image_id != image_id and any(point.image_id == image_id for point in state.mounts)
-        ]
+        return [state for state in self._users_of(image_id) if state.image_id != image_id]
+
+    def _users_of(self, image_id: str) -> list[ContainerState]:
+        return [self._states[key] for key in self._by_image.get(image_id, ())]
+
+
+def _content_of(state: ContainerState) -> tuple[object, ...]:
+    return state.image_id, state.layers, state.mounts
+
+
+def _images_of(state: ContainerState | None) -> set[str]:
+    return {state.image_id, *(point.image_id for point in state.mounts if point.image_id)} if state else set()
+
+
+def _layers_of(state: ContainerState | None) -> set[ChainID]:
+    return set(state.layers).union(*(point.layers for point in state.mounts)) if state else set()
+
+
+def _networks_of(state: ContainerState | None) -> list[str]:
+    return [each.network_id or each.name for each in (*state.networks, *state.connecting)] if state else []

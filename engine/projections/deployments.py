@@ -11,3 +11,6 @@ class Deployments(States[HistoryState]):
 
     def __init__(self) -> None:
         super().__init__(DECIDER, HistoryState)
+
+    def changed(self, key: str, before: HistoryState | None, after: HistoryState | None) -> None:
+        self.revision += 1

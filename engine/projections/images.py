@@ -6,12 +6,13 @@ Lookup order (IMG-10): full id, then name[:tag] or name@digest, then unique id p
 from __future__ import annotations
 
 from engine.aggregates.image.image import DECIDER, BaseImage, ImageState, ImageStatus
-from engine.aggregates.values.ids import Digest
+from engine.aggregates.values.ids import ChainID, Digest
 from engine.aggregates.values.image.platform import Platform, fallbacks
 from engine.aggregates.values.image.reference import Reference, parse
 from engine.lib.errors import Reason, Rejected
 from engine.lib.gocompat import regexp
 from engine.projections.states import States
+from engine.projections.uses import Uses
 
 NO_DIGEST = Digest("")
 _ID = regexp.compile(r"(?:sha256:)?[0-9a-f]{64}")
@@ -19,17 +20,37 @@ _HEX_PREFIX = regexp.compile(r"(?:sha256:)?[0-9a-f]{1,64}")
 
 
 class Images(States[ImageState]):
-    """The images by id, with indexes of their references and of the OCI indexes that they belong to."""
+    """The images by id, with indexes of their references and of the OCI indexes that they belong to.
+
+    Attributes:
+        layers: How many images have each layer.
+        blobs: How many images have each blob.
+        parents: How many ready images have each image as their parent.
+    """
 
     def __init__(self) -> None:
         super().__init__(DECIDER, ImageState)
         self._by_reference: dict[str, str] = {}
         self._by_index: dict[str, set[str]] = {}
+        self.layers: Uses[ChainID] = Uses()
+        self.blobs: Uses[Digest] = Uses()
+        self.parents: Uses[str] = Uses()
 
     def reset(self) -> None:
         super().reset()
         self._by_reference.clear()
         self._by_index.clear()
+        self.layers.clear()
+        self.blobs.clear()
+        self.parents.clear()
+
+    def copy(self) -> Images:
+        """Return a projection with the same images, which can be changed without changing this one."""
+        other = Images()
+        other._states, other._by_reference = dict(self._states), dict(self._by_reference)
+        other._by_index = {index: set(keys) for index, keys in self._by_index.items()}
+        other.layers, other.blobs, other.parents = self.layers.copy(), self.blobs.copy(), self.parents.copy()
+        return other
 
     def changed(self, key: str, before: ImageState | None, after: ImageState | None) -> None:
         old = before.references | before.repository_digests if before is not None else frozenset()
@@ -47,6 +68,9 @@ class Images(States[ImageState]):
             self._by_index[index].discard(key)
         for index in new_indexes - old_indexes:
             self._by_index.setdefault(index, set()).add(key)
+        self.layers.move(before.chain if before else (), after.chain if after else ())
+        self.blobs.move(before.blobs if before else (), after.blobs if after else ())
+        self.parents.move(_parents_of(before), _parents_of(after))
 
     def lookup(self, text: str) -> ImageState | None:
         """Find an image by name, digest or id. Returns None if there is none."""
@@ -103,6 +127,12 @@ class Images(States[ImageState]):
     def owner(self, reference: str) -> str:
         """Return the id of the image with this canonical reference, or ""."""
         return self._by_reference.get(reference, "")
+
+    def names_in(self, repository: str) -> list[Reference]:
+        """Return the tags and digests of a repository, such as `docker.io/library/alpine`."""
+        prefixes = (f"{repository}:", f"{repository}@")
+        names = (parse(name) for name in self._by_reference if name.startswith(prefixes))
+        return [name for name in names if name.repository == repository]
 
     def of_index(self, index: str) -> list[ImageState]:
         """Return the local images of an index, oldest first."""
@@ -190,3 +220,7 @@ class Images(States[ImageState]):
             return parse(text)
         except Rejected:
             return None
+
+
+def _parents_of(state: ImageState | None) -> tuple[str, ...]:
+    return (state.parent,) if state is not None and state.status is ImageStatus.READY else ()

@@ -5,19 +5,28 @@ from __future__ import annotations
 from engine.aggregates.kept import DECIDER, KeptState
 from engine.aggregates.network.network import NetworkSettings
 from engine.aggregates.values.container.compose import scope_of
+from engine.aggregates.values.ids import ChainID, Digest
 from engine.projections.states import States
+from engine.projections.uses import Uses
 
 Records = dict[str, KeptState]
 """Records by their ids, oldest first."""
 
 
 class KeptObjects(States[KeptState]):
-    """The records by id, with indexes of the intact ones."""
+    """The records by id, with indexes of the intact ones.
+
+    Attributes:
+        layers: How many kept images have each layer.
+        blobs: How many kept images have each blob.
+    """
 
     def __init__(self) -> None:
         super().__init__(DECIDER, KeptState)
         self._containers: dict[str, KeptState] = {}
         self._scopes: dict[str, Records] = {}
+        self.layers: Uses[ChainID] = Uses()
+        self.blobs: Uses[Digest] = Uses()
 
     @property
     def name(self) -> str:
@@ -27,8 +36,13 @@ class KeptObjects(States[KeptState]):
         super().reset()
         self._containers.clear()
         self._scopes.clear()
+        self.layers.clear()
+        self.blobs.clear()
 
     def changed(self, key: str, before: KeptState | None, after: KeptState | None) -> None:
+        old, new = (state.held_image if state else None for state in (before, after))
+        self.layers.move(old.chain if old else (), new.chain if new else ())
+        self.blobs.move(old.blobs if old else (), new.blobs if new else ())
         intact = after if after is not None and after.is_intact else None
         record = intact or before
         if record is None or not record.is_intact:

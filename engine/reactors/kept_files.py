@@ -8,7 +8,7 @@ import trio
 
 from engine.aggregates.catalog import KEPT, NETWORK
 from engine.aggregates.container.lifecycle import Status
-from engine.aggregates.decider import Recorded
+from engine.aggregates.decider import Cause, Recorded
 from engine.aggregates.image.image import ImageStatus
 from engine.aggregates.kept import (
     DiscardKept,
@@ -34,6 +34,7 @@ from engine.reactors.image.reactor import ImageReactor
 from engine.reactors.key_erasure import keys_in_use
 
 NAME = "undo"
+CAUSE = Cause(actor=f"reactor:{NAME}", correlation=NAME)
 MEASURE_DELAY_S = 3.0
 """Measuring starts a process, so it waits for the other removals of the same command."""
 RETRY_S = 1.0
@@ -117,7 +118,7 @@ class KeptFileReactor:
             if done := [record for record in due if record.kept_id not in errors]:
                 owners = {record.removed.key_owner for record in done} - keys_in_use(store.views) - {""}
                 await store.vault.erase(*sorted(owners))
-                await store.report(NAME, NAME, *(ReportKeptDiscarded(kept_id=record.kept_id) for record in done))
+                await store.execute_in_batches([ReportKeptDiscarded(kept_id=record.kept_id) for record in done], CAUSE)
         if errors:
             raise next(iter(errors.values()))
 

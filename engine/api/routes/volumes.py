@@ -21,6 +21,7 @@ from engine.api.http.request import request
 from engine.api.http.responses import empty, json_response
 from engine.api.params import Query, cause_of
 from engine.api.serializers import volumes as serializers
+from engine.lib.concurrency.waiting import Yielding
 from engine.lib.errors import Reason, Rejected
 from engine.lib.gocompat import strconv
 from engine.operations.prune import PROTECTED, PRUNE_FILTERS
@@ -52,7 +53,7 @@ def blueprint(volumes: VolumeOperations, swarm: SwarmAccess, data_root: str) -> 
     async def list_volumes() -> Response:
         of_plugins, warnings = ([], []) if "at" in request.args else await volumes.list_in_plugins()
         filters = Query.of(request).filters()
-        documents = [document(state) for state in volumes.select(filters, of_plugins)]
+        documents = [document(state) async for state in Yielding(volumes.select(filters, of_plugins))]
         if _has_cluster_volumes(swarm):
             documents += map(serializers.cluster_volume, (await swarm.volumes()).select(filters))
         return json_response({"Volumes": documents, "Warnings": warnings or None})

@@ -9,6 +9,7 @@ from collections import Counter
 from typing import Any
 
 from engine.aggregates.image.image import ImageState
+from engine.aggregates.values.ids import ChainID
 from engine.aggregates.values.image.manifest import descriptor
 from engine.api.serializers import image_manifests
 from engine.api.serializers import images as serializers
@@ -31,7 +32,7 @@ class ImageSerializer:
         self,
         state: ImageState,
         version: ApiVersion,
-        layer_uses: Counter[str] | None,
+        layer_uses: Counter[ChainID] | None,
         *,
         manifests: bool,
         identity: bool,

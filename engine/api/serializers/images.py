@@ -14,6 +14,7 @@ import msgspec
 
 from engine.aggregates.image.image import ImageState
 from engine.aggregates.values.container.config import ContainerConfig
+from engine.aggregates.values.ids import ChainID
 from engine.aggregates.values.image.manifest import ImageConfig, layer_history
 from engine.aggregates.values.image.reference import parse
 from engine.aggregates.values.image.signature import Signature
@@ -40,7 +41,7 @@ class ListFacts(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     containers: int = -1
-    shared: Counter[str] | None = None
+    shared: Counter[ChainID] | None = None
 
 
 def familiar(references: Iterable[str]) -> list[str]:
@@ -68,15 +69,11 @@ def summary(state: ImageState, facts: ListFacts, version: ApiVersion) -> dict[st
     return document
 
 
-def shared_size(state: ImageState, shared: Counter[str] | None) -> int:
+def shared_size(state: ImageState, shared: Counter[ChainID] | None) -> int:
     """Return the bytes in layers that other images share; -1 if not requested."""
     if shared is None:
         return -1
     return sum(layer.size for layer in state.layers if shared[layer.chain_id] > 1)
-
-
-def layer_uses(states: Iterable[ImageState]) -> Counter[str]:
-    return Counter(chain_id for state in states for chain_id in set(state.chain))
 
 
 def inspect(state: ImageState, config: ImageConfig, daemon: DaemonConfig, version: ApiVersion) -> dict[str, Any]:

@@ -1,12 +1,16 @@
-"""Waiting for changes, for loops that compare a whole state instead of handling each event."""
+"""Waiting for changes, for loops that compare a whole state instead of handling each event; and for other tasks."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
+from typing import Generic, TypeVar
 
 import trio
 
 from engine.lib.errors import DriverError, ungrouped
+
+T = TypeVar("T")
+BATCH_ITEMS = 50
 
 
 class Notifier:
@@ -21,6 +25,26 @@ class Notifier:
     def notify(self) -> None:
         self.next.set()
         self.next = trio.Event()
+
+
+class Yielding(Generic[T]):
+    """Iterates over many items, and lets other tasks run after each batch: `async for state in Yielding(states)`.
+
+    It is not a generator, which would have to be closed after a `break`.
+    """
+
+    def __init__(self, items: Iterable[T]) -> None:
+        self._items = enumerate(items, 1)
+
+    def __aiter__(self) -> Yielding[T]:
+        return self
+
+    async def __anext__(self) -> T:
+        for count, item in self._items:
+            if count % BATCH_ITEMS == 0:
+                await trio.lowlevel.checkpoint()
+            return item
+        raise StopAsyncIteration
 
 
 async def until_first(*functions: Callable[[], Awaitable[object]]) -> None:

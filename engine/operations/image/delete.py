@@ -18,6 +18,7 @@ from engine.aggregates.kept import ObjectKind
 from engine.aggregates.values.image.platform import Platform
 from engine.aggregates.values.image.reference import parse
 from engine.eventlog.store import StateStore
+from engine.lib.concurrency.waiting import Yielding
 from engine.lib.errors import Reason, Rejected
 from engine.lib.gocompat.duration import parse_duration_with_days
 from engine.operations.dry_runs import DryRuns
@@ -25,7 +26,7 @@ from engine.operations.filters import Filters
 from engine.operations.prune import PRUNE_FILTERS, PruneFilter, is_dry_run, record_prune, single_prune
 from engine.planning.image.removal import Removal, RemovalPlans, names_of
 from engine.planning.prune import ImagePrune, is_prunable_image
-from engine.planning.rollback.targets import deployed_objects
+from engine.planning.rollback.targets import ObjectKey, deployed_objects
 from engine.planning.undo import keeping
 from engine.reactors.image.reactor import ImageReactor
 from engine.reactors.retention import RetentionPolicy
@@ -46,6 +47,7 @@ class ImageRemovals:
         self._images = images
         self._prune_lock = trio.Lock()
         self._plans = RemovalPlans(store.views.images, store.views.containers)
+        self._deployed: tuple[int, set[ObjectKey]] = (-1, set())
         self._lock = trio.Lock()
         """A plan is valid only until another removal changes the names."""
 
@@ -98,7 +100,7 @@ class ImageRemovals:
             images = self._store.views.images
             all_records: list[Record] = []
             reclaimed_bytes = 0
-            for state in images:
+            async for state in Yielding(images):
                 if not is_prunable_image(state, images, only_dangling=only_dangling):
                     continue
                 if not matches(state):
@@ -166,7 +168,7 @@ class ImageRemovals:
     ) -> list[Record]:
         """Remove names or an image, and with `prune` its unnamed parents. `needs_space` is set by a prune."""
         removed = (ObjectKind.IMAGE, state.image_id)
-        is_deployed = removed in deployed_objects(self._store.views.deployments)
+        is_deployed = removed in self._deployed_objects()
         terms = await self._retention.terms_for(cause, removed)
         kept = keeping.image(
             terms, state, removal.names, deleted=removal.delete, needs_space=needs_space and not is_deployed
@@ -183,6 +185,13 @@ class ImageRemovals:
         for sibling in self._plans.parts_left(state, removal.names):
             records += await self._perform(sibling, unnamed, prune=prune, cause=cause, needs_space=needs_space)
         return records
+
+    def _deployed_objects(self) -> set[ObjectKey]:
+        """Return what deployments keep. It is cached, because a prune asks for each image."""
+        deployments = self._store.views.deployments
+        if self._deployed[0] != deployments.revision:
+            self._deployed = (deployments.revision, deployed_objects(deployments))
+        return self._deployed[1]
 
     async def _removed_layers(self, image_id: str, after: int) -> tuple[str, ...]:
         """Wait until the reactor has removed the image, and return the layers that went with it.

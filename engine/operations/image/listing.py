@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.image.image import FAILED_STEP, ImageState, ImageStatus
 from engine.aggregates.values.image.reference import parse
+from engine.lib.concurrency.waiting import Yielding
 from engine.lib.errors import Reason, Rejected
 from engine.lib.gocompat import regexp, regexp_limits
 from engine.lib.gocompat.timestamps import timestamp_ns
@@ -20,7 +21,7 @@ _WILDCARDS = frozenset("*?[\\")
 _GLOB_PART = regexp.compile(r"(?s)\\.|\[[^\]]*\]?|.")
 
 
-def select_images(images: Images, filters: Filters, now_ns: int, *, include_all: bool) -> list[ImageState]:
+async def select_images(images: Images, filters: Filters, now_ns: int, *, include_all: bool) -> list[ImageState]:
     """Return the images that match the filters, newest first.
 
     Intermediate images, and the unnamed images of an index, are returned only with `include_all`.
@@ -35,21 +36,20 @@ def select_images(images: Images, filters: Filters, now_ns: int, *, include_all:
     upper_bounds += [timestamp_ns(text, now_ns=now_ns) for text in filters.get("until")]
     before = min(upper_bounds, default=None)
     since = max((images.find(name).created_at for name in filters.get("since")), default=None)
-    parents = {state.parent for state in images}
     selected = [
         state
-        for state in images
+        async for state in Yielding(images)
         if state.status is ImageStatus.READY
         and (before is None or state.created_at < before)
         and (since is None or state.created_at > since)
         and matches_label_filters(filters, state.labels)
         and (dangling is None or dangling == (not state.references and not images.is_part(state)))
-        and (include_all or _named(state) or not (state.image_id in parents or images.is_part(state)))
+        and (include_all or _named(state) or not (state.image_id in images.parents or images.is_part(state)))
         and (include_all or dangling or _named(state) or not (state.bases or state.origin == FAILED_STEP))
     ]
     if "reference" in filters:
         matches = _reference_matcher(filters.get("reference"))
-        selected = list(filter(_named, (_narrowed(state, matches) for state in selected)))
+        selected = list(filter(_named, [_narrowed(state, matches) async for state in Yielding(selected)]))
     return sorted(selected, key=lambda state: (state.created_at, state.added_at), reverse=True)
 
 

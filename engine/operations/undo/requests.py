@@ -202,8 +202,7 @@ class UndoOperations:
         commands = [
             DiscardKept(kept_id=record.kept_id, reason="a user asked to forget it", forget=True) for record in records
         ]
-        committed = await store.log.execute(*commands, cause=cause)
-        forgotten = {recorded.key for recorded in committed.recorded}
+        forgotten = {recorded.key for recorded in await store.execute_in_batches(commands, cause)}
         for record in store.views.kept:
             if record.forget and (choice is None or record.kept_id in forgotten):
                 await store.pump.until(KEPT, record.kept_id, lambda state: state.status is KeptStatus.ABSENT)

@@ -36,13 +36,14 @@ from engine.planning.container.start_order import DependencyGraph, has_dependenc
 from engine.planning.rollback.targets import evictable, expirable
 from engine.planning.undo import limits
 from engine.reactors.container.start_stop import record_refused_start, start_commands, wait_until_settled
-from engine.reactors.kept_files import KeptFileReactor
+from engine.reactors.kept_files import CAUSE, KeptFileReactor
 from engine.reactors.settings import LiveSettings
 
 NAME = "undo"
 CHECK_S = 5.0
 SHRINK_BYTES = 1 << 20
-"""The limits are applied again after CHECK_S, or when the free space has shrunk by this much."""
+"""The limits are applied again after CHECK_S, or when the free space has shrunk by this much. That is skipped if the
+log has no new event, no record has expired, and the free space has not crossed a limit."""
 SETTLE_S = 0.1
 """The pause after a discard, in which removals that are still in progress free their space."""
 
@@ -161,12 +162,17 @@ class UndoWorkflow:
 
     async def _apply_limits_forever(self) -> None:
         due_at = due_below_bytes = 0.0
+        applied: object = None
         while True:
             while not self._kept:
                 await self._changed.next.wait()
             disk = await self._watch.next_reading()
             if trio.current_time() >= due_at or disk.free < due_below_bytes:
-                await log_failure(partial(self._apply_limits, disk), "cannot apply the limits of undo")
+                expiry_ns = limits.next_expiry(self._kept, self._config, self._store.clock.now_ns())
+                inputs = (self._store.log.position, expiry_ns, limits.shortage_of(self._config, disk))
+                if inputs != applied:
+                    is_done = await log_failure(partial(self._apply_limits, disk), "cannot apply the limits of undo")
+                    applied = inputs if is_done else None
                 due_at = trio.current_time() + CHECK_S
                 due_below_bytes = disk.free - SHRINK_BYTES
 
@@ -181,7 +187,7 @@ class UndoWorkflow:
                 disk = await self._kept_reader.disk()
         now_ns = store.clock.now_ns()
         if expired := limits.over_time_or_number(expirable(store.views, now_ns), self._config, now_ns):
-            await store.report(NAME, NAME, *expired)
+            await store.execute_in_batches(expired, CAUSE)
 
     def _over_space(self, disk: DiskSpace) -> tuple[DiscardKept, ...]:
         views = self._store.views

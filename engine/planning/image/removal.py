@@ -100,7 +100,7 @@ class RemovalPlans:
 
     def conflict(self, state: ImageState, *, references: Iterable[str], force: bool = False) -> Conflict | None:
         """Return the first conflict, in moby's order. Any of `references` prevents the removal."""
-        if any(other.parent == state.image_id for other in self._images if other.status is ImageStatus.READY):
+        if state.image_id in self._images.parents:
             return Conflict(state.image_id, "image has dependent child images", True)
         users = self._users(state)
         for user in users:

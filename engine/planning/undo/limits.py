@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from engine.aggregates.image.image import ImageState
@@ -24,6 +25,17 @@ def no_room(limit: str, disk: DiskSpace) -> str:
     if disk.is_out_of_inodes:
         return "the disk had no free inodes"
     return f"less than {limit} of the disk was free" if disk.free < limit_bytes(limit, disk.total) else ""
+
+
+def shortage_of(config: UndoConfig, disk: DiskSpace) -> tuple[str, str]:
+    """Return `no_room` for all kept files, and for those of images."""
+    return no_room(config.min_free or MIN_FREE, disk), no_room(config.min_free_for_images, disk)
+
+
+def next_expiry(records: Iterable[KeptState], config: UndoConfig, now_ns: int) -> int:
+    """Return the first time after `now_ns` at which a record's age can change what is kept, in ns."""
+    times = (at for record in records for at in (record.until, record.at + config.keep_for_ns))
+    return min((at for at in times if at > now_ns), default=sys.maxsize)
 
 
 def sizes_of(records: Sequence[KeptState], images: Iterable[ImageState]) -> Sizes:

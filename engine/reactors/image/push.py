@@ -22,7 +22,7 @@ from engine.aggregates.image.transfer import ReportTransferDone
 from engine.aggregates.values.ids import ImageID
 from engine.aggregates.values.image.descriptor import Descriptor, descriptor_of
 from engine.aggregates.values.image.manifest import descriptor, render_for_registry
-from engine.aggregates.values.image.reference import Reference, parse
+from engine.aggregates.values.image.reference import Reference
 from engine.drivers.interfaces.registry import Credentials
 from engine.eventlog.store import StateStore
 from engine.lib.errors import Reason, Rejected
@@ -102,12 +102,7 @@ class ImagePusher:
     def _tags(self, reference: Reference) -> Sequence[Reference]:
         """Return the tags to push. Raises Rejected with moby's message."""
         states = self._store.views.images
-        names = [
-            name
-            for state in states
-            for name in map(parse, state.references | state.repository_digests)
-            if name.repository == reference.repository
-        ]
+        names = states.names_in(reference.repository)
         if not names:
             message = f"An image does not exist locally with the tag: {reference.familiar_name}"
             raise Rejected(Reason.NOT_FOUND, message)

@@ -22,7 +22,7 @@ from engine.lib.concurrency.bulkhead import Bulkhead
 from engine.lib.concurrency.keyed_tasks import RETRY_S_MAX, KeyedTasks, log_failure
 from engine.reactors.image.content.discards import Discarder
 from engine.reactors.image.content.holds import Holds
-from engine.reactors.image.content.leases import kept, needed, release, used
+from engine.reactors.image.content.leases import needed, release, used_only_by
 from engine.reactors.image.content.transfers import NAME
 
 LEASE_CHECK_INTERVAL_S = 600.0
@@ -62,22 +62,18 @@ class ImageRemover:
 
         The result includes content that is kept for an undo, because for clients that is deleted.
         """
-        blobs, layers = used(self._store, without=state.image_id)
-        unused_layers = tuple(
-            chain_id
-            for chain_id in reversed(state.chain)
-            if chain_id not in layers and not self._holds.spare_layer(chain_id)
-        )
-        unused_blobs = tuple(
-            digest for digest in sorted(state.blobs) if digest not in blobs and not self._holds.spare_blob(digest)
-        )
-        kept_blobs, kept_layers = kept(self._store)
-        for chain_id in unused_layers:
-            if chain_id not in kept_layers:
-                await self._layers.discard_layer(chain_id)
-        for digest in unused_blobs:
-            if digest not in kept_blobs:
-                await self._blobs.discard(digest)
+        images, kept = self._store.views.images, self._store.views.kept
+        current = images.get(state.image_id)
+        blobs, layers = used_only_by(self._store, current) if current is not None else ((), ())
+        unused_layers = tuple(chain_id for chain_id in layers if not self._holds.spare_layer(chain_id))
+        unused_blobs = tuple(digest for digest in blobs if not self._holds.spare_blob(digest))
+        # Chosen before the first await, in which an undo may turn kept content into used content.
+        layers_to_discard = [chain_id for chain_id in unused_layers if chain_id not in kept.layers]
+        blobs_to_discard = [digest for digest in unused_blobs if digest not in kept.blobs]
+        for chain_id in layers_to_discard:
+            await self._layers.discard_layer(chain_id)
+        for digest in blobs_to_discard:
+            await self._blobs.discard(digest)
         return unused_layers, unused_blobs
 
 

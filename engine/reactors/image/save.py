@@ -132,12 +132,10 @@ class ImageSaver:
             return []
         if requested.digest:
             return []
-        return [
-            (state, text)
-            for state in self._store.views.images
-            for text in sorted(state.references)
-            if (reference := parse(text)).repository == requested.repository and requested.tag in ("", reference.tag)
-        ]
+        images = self._store.views.images
+        names = images.names_in(requested.repository)
+        tags = sorted(str(name) for name in names if not name.digest and requested.tag in ("", name.tag))
+        return [(images.find(tag), tag) for tag in tags]
 
 
 def _saved(state: ImageState, references: Sequence[str], *, part: bool) -> SavedImage:

@@ -261,14 +261,7 @@ class Drift:
                 if point.type == "volume"
             ),
             in_use=self._mounts.in_use(),
-            layers=frozenset(
-                chain_id
-                for chain in (
-                    *(owner_state.chain for owner_state in views.images),
-                    *(owner_state.layers for owner_state in views.containers),
-                )
-                for chain_id in chain
-            ),
+            layers=frozenset(views.images.layers).union(*(state.layers for state in views.containers)),
             leased_layers=needed(self._store)[1],
             moving=frozenset(state.name for state in views.volumes if state.status is not VolumeStatus.READY),
             kept=tuple(self._kept_folders()),

@@ -24,6 +24,7 @@ from engine.drivers.interfaces.host import Host
 from engine.drivers.interfaces.storage import FolderReader, RootfsReader
 from engine.eventlog.store import StateStore
 from engine.eventlog.vault import decrypt_strings
+from engine.lib.concurrency.waiting import Yielding
 from engine.operations.disk_usage import Sizes
 from engine.planning.container.status import counts_as_running
 from engine.reactors.settings import LiveSettings
@@ -93,13 +94,13 @@ class _ContainerSerializer:
         )
 
     async def listing(self, query: Query, api_version: ApiVersion) -> list[dict[str, Any]]:
-        selected = self._select(query, api_version)
+        selected = await self._select(query, api_version)
         if query.flag("size"):
-            for state, row in selected:
+            async for state, row in Yielding(selected):
                 row.update({name: size for name, size in (await self.sizes(state)).items() if size})
         return [row for _, row in selected]
 
-    def _select(self, query: Query, api_version: ApiVersion) -> list[tuple[ContainerState, dict[str, Any]]]:
+    async def _select(self, query: Query, api_version: ApiVersion) -> list[tuple[ContainerState, dict[str, Any]]]:
         """Return the rows of `docker ps`, newest first. `limit` counts containers of any state."""
         views = self._store.views
         limit = query.integer("limit") or 0
@@ -107,7 +108,7 @@ class _ContainerSerializer:
         include_stopped = query.flag("all") or limit > 0 or selection.includes_stopped
         now_ns = self._store.clock.now_ns()
         rows = []
-        for state in views.containers.newest_first():
+        async for state in Yielding(views.containers.newest_first()):
             if (include_stopped or counts_as_running(state)) and selection.accepts(state):
                 rows.append((state, self._rows.row(state, now_ns, api_version)))
                 if len(rows) == limit:

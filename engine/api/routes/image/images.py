@@ -13,6 +13,7 @@ from engine.api.serializers.image_details import ImageSerializer
 from engine.api.serializers.image_manifests import manifest_descriptor
 from engine.config.daemon import DaemonConfig
 from engine.eventlog.store import StateStore
+from engine.lib.concurrency.waiting import Yielding
 from engine.lib.errors import Reason, Rejected
 from engine.operations.image.delete import ImageRemovals
 from engine.operations.image.listing import select_images
@@ -34,14 +35,17 @@ def blueprint(store: StateStore, images: ImageReactor, removals: ImageRemovals, 
     async def list_images() -> Response:
         query = Query.of(request)
         version = request.api_version
-        states = select_images(views.images, query.filters(), store.clock.now_ns(), include_all=query.flag("all"))
-        uses = serializers.layer_uses(views.images) if version >= (1, 42) and query.flag("shared-size") else None
+        states = await select_images(views.images, query.filters(), store.clock.now_ns(), include_all=query.flag("all"))
+        uses = views.images.layers if version >= (1, 42) and query.flag("shared-size") else None
         manifests = version >= (1, 47) and query.flag("manifests")
         identity = version >= (1, 54) and query.flag("identity")
         if identity and not manifests:
             raise Rejected(Reason.INVALID, "conflicting options: identity requires manifests=1")
         return json_response(
-            [await serializer.summary(state, version, uses, manifests=manifests, identity=identity) for state in states]
+            [
+                await serializer.summary(state, version, uses, manifests=manifests, identity=identity)
+                async for state in Yielding(states)
+            ]
         )
 
     @routes.get("/images/<path:name>/json")

@@ -24,6 +24,7 @@ from engine.api.serializers.container_filters import image_name
 from engine.api.serializers.times import rfc3339_nano
 from engine.builder.loader import BuilderLoader
 from engine.eventlog.store import StateStore
+from engine.lib.concurrency.waiting import Yielding
 from engine.lib.errors import Reason, Rejected
 from engine.operations.disk_usage import Sizes
 from engine.planning.builder.cache_policy import Record
@@ -90,20 +91,18 @@ class DiskUsage:
         """Return the images. A layer counts once, even if several images have it or only containers still use it."""
         views = self._store.views
         states = [state for state in views.images if state.status is ImageStatus.READY]
-        uses = image_serializers.layer_uses(states)
-        sizes = {layer.chain_id: layer.size for state in states for layer in state.layers}
-        used_by_containers = {chain_id for state in views.containers for chain_id in state.layers}
-        used_by_containers |= {
-            chain_id for state in views.containers for point in state.mounts for chain_id in point.layers
-        }
+        sizes = {layer.chain_id: layer.size async for state in Yielding(states) for layer in state.layers}
+        used_by_containers = set(views.containers.layers)
         sizes |= await self._sizes.layers(sorted(used_by_containers - sizes.keys()))
         users = {state.image_id: len(views.containers.using_image(state.image_id)) for state in states}
         items = [
             image_serializers.summary(
-                state, image_serializers.ListFacts(containers=users[state.image_id], shared=uses), max(version, (1, 51))
+                state,
+                image_serializers.ListFacts(containers=users[state.image_id], shared=views.images.layers),
+                max(version, (1, 51)),
             )
             | ({"VirtualSize": state.size} if version < image_serializers.ONE_SIZE_SINCE else {})
-            for state in states
+            async for state in Yielding(states)
         ]
         total = sum(sizes.values())
         usage = {
@@ -124,7 +123,7 @@ class DiskUsage:
         outputs = await sizes.outputs((state for state, _ in layers))
         measured = [(state, size + outputs.get(state.container_id, 0)) for state, size in layers]
         items = []
-        for state, size in measured:
+        async for state, size in Yielding(measured):
             row = container_serializers.summary(
                 state.in_data_root(self._data_root),
                 now_ns=self._store.clock.now_ns(),
@@ -150,7 +149,7 @@ class DiskUsage:
         decrypt = self._store.vault.decrypt_if_possible
         items = [
             volume_serializers.volume(state.opened(decrypt), volume_mountpoint(root, state.name), size)
-            for state, size in measured
+            async for state, size in Yielding(measured)
         ]
         usage = {
             "ActiveCount": sum(bool(state.references) for state, _ in measured),

@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterator
 from engine.aggregates.catalog import TRANSFER
 from engine.aggregates.decider import Cause
 from engine.aggregates.image import content
+from engine.aggregates.image.image import ImageState
 from engine.aggregates.image.transfer import ReleaseLease, TransferState, TransferStatus
 from engine.aggregates.values.ids import ChainID, Digest
 from engine.eventlog.store import StateStore
@@ -39,7 +40,7 @@ def superseded(store: StateStore, kind: str, reference: str) -> tuple[ReleaseLea
 
 def needless(store: StateStore, kind: str) -> tuple[ReleaseLease, ...]:
     """Return the commands that release leases whose layers now belong to images."""
-    stored = {chain_id for state in store.views.images for chain_id in state.chain}
+    stored = store.views.images.layers.keys()
     return tuple(
         ReleaseLease(transfer_id=state.transfer_id, reason=f"a later {kind} has fetched the content that it kept")
         for state in interrupted(store)
@@ -56,23 +57,37 @@ async def release(store: StateStore, reason: str, cause: Cause, *, until_ns: int
     return len(expired)
 
 
-def kept(store: StateStore, without: Collection[str] = ()) -> tuple[frozenset[Digest], frozenset[ChainID]]:
-    """Return the blobs and layers of removed images that can be restored, ignoring the records with these ids."""
-    images = [record.held_image for record in store.views.kept if record.held_image and record.kept_id not in without]
-    return (
-        frozenset(digest for image in images for digest in image.blobs),
-        frozenset(chain_id for image in images for chain_id in image.chain),
-    )
-
-
 def needed(store: StateStore, given_up: Collection[str] = ()) -> tuple[frozenset[Digest], frozenset[ChainID]]:
-    """Return the blobs and layers that must stay on the disk: those that are `used`, and those that are `kept`."""
+    """Return the blobs and layers that must stay on the disk: those that are `used`, and those that undo keeps.
+
+    The records of removed images with the ids `given_up` are ignored.
+    """
+    kept = store.views.kept
+    kept_blobs, kept_layers = kept.blobs.copy(), kept.layers.copy()
+    for record in filter(None, map(kept.get, set(given_up))):
+        if (image := record.held_image) is not None:
+            kept_blobs.move(image.blobs, ())
+            kept_layers.move(image.chain, ())
     used_blobs, used_layers = used(store)
-    kept_blobs, kept_layers = kept(store, given_up)
-    return used_blobs | kept_blobs, used_layers | kept_layers
+    return used_blobs.union(kept_blobs), used_layers.union(kept_layers)
 
 
-def used(store: StateStore, without: str = "") -> tuple[frozenset[Digest], frozenset[ChainID]]:
-    """Return the blobs and layers that images, containers and leases need, ignoring the image with the id `without`."""
-    images = (image for image in store.views.images if image.image_id != without)
-    return content.used(images, store.views.containers, transfers(store))
+def used(store: StateStore) -> tuple[frozenset[Digest], frozenset[ChainID]]:
+    """Return the blobs and layers that images, containers and leases need."""
+    views = store.views
+    blobs, layers = content.used((), (), transfers(store))
+    return blobs.union(views.images.blobs), layers.union(views.images.layers, views.containers.layers)
+
+
+def used_only_by(store: StateStore, image: ImageState) -> tuple[list[Digest], list[ChainID]]:
+    """Return the blobs and layers, topmost first, that nothing but this existing image needs."""
+    images, containers = store.views.images, store.views.containers
+    leased_blobs, leased_layers = content.used((), (), transfers(store))
+    return (
+        [digest for digest in sorted(image.blobs) if images.blobs[digest] == 1 and digest not in leased_blobs],
+        [
+            chain_id
+            for chain_id in reversed(image.chain)
+            if images.layers[chain_id] == 1 and chain_id not in containers.layers and chain_id not in leased_layers
+        ],
+    )
