@@ -124,6 +124,7 @@ def test_every_operation_on_a_mute_root_ends_while_pings_are_answered(engine: En
         ("update", "--cpu-shares=512", "mute"),
         ("kill", "--signal=USR1", "mute"),
         ("network", "connect", "other", "mute"),
+        ("network", "disconnect", "other", "mute"),
         ("run", "--rm", "--network=container:mute", "busybox", "true"),
     ]
     with ThreadPoolExecutor(len(failing) + 2) as clients:
@@ -143,6 +144,8 @@ def test_every_operation_on_a_mute_root_ends_while_pings_are_answered(engine: En
     engine.wait_for(lambda: NO_ANSWER in json.dumps(engine.json("/containers/mute/json")["State"]["Health"]), 60)
     assert set(workers_in(pid)) <= set(workers), "the container gets no further worker"
 
+    for name in ("mute", "folder"):
+        engine.cli("pause", name, check=False)  # The kernel may not be able to freeze a waiting process.
     assert engine.stop() == 0
     engine.start()
     engine.cli("restart", "--timeout=0", "folder")

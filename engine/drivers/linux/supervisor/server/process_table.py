@@ -322,6 +322,9 @@ class ProcessTable:
 
 
 def _is_stopped(pid: int) -> bool:
-    """Whether a signal or a tracer has stopped a child that was not reaped."""
-    with open(f"/proc/{pid}/stat") as stat:
-        return stat.read().rpartition(")")[2].split()[0] in "Tt"
+    """Whether a signal or a tracer has stopped a child that was not reaped.
+
+    Not from /proc/PID/stat: that needs a lock which execve may hold while it waits for a file system.
+    """
+    with open(f"/proc/{pid}/status", "rb") as status:
+        return status.read().partition(b"\nState:\t")[2].startswith((b"T", b"t"))
