@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
+
 from engine.lib.gocompat import regexp
 
 ENGINE_VERSION = "0.3.0"
@@ -22,6 +24,7 @@ def format_api_version(version: ApiVersion) -> str:
     return f"{version[0]}.{version[1]}"
 
 
+@lru_cache(maxsize=16)  # Every request has one, and most have the same.
 def parse_api_version(text: str) -> ApiVersion | None:
     """Return (1, 53) for "1.53", and None if the text is not a version."""
     match = _API_VERSION.fullmatch(text)

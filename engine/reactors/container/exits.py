@@ -19,6 +19,7 @@ from engine.aggregates.container.shared_namespaces import Kind, namespace_owners
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Command
 from engine.aggregates.system.daemon import ReportSupervisorLost
+from engine.aggregates.values.container.security import is_privileged_inside
 from engine.aggregates.values.ids import ContainerID, ExecID
 from engine.drivers.interfaces.runtime import Exit, Meter, OutOfMemory, Runtime, Streams
 from engine.eventlog.store import StateStore
@@ -114,14 +115,19 @@ class ExitRecorder:
             # The supervisor died, and the exit status is lost. Its processes may continue without a parent.
             await self._runtime.forget(container_id, exited.run)
         if self._is_current_run(exited):
-            await ids.abort_own_fuse_connections(self._store, self._runtime, self._store.container(container_id))
-            await self._runtime.clear(container_id)
-            if self._store.container(container_id).host.pid_mode:
-                await self._wait_for_other_processes(container_id)
+            await self._clear(self._store.container(container_id))
             await self._leave_networks(self._store.container(container_id))
         if self._is_current_run(exited):
             await self._report_exit(exited, self._store.newest(container_id), holds)
         await self._runtime.forget(container_id, exited.run)
+
+    async def _clear(self, state: ContainerState) -> None:
+        """Remove what an ended run may have left in the way of the next one. Most containers can leave nothing."""
+        await ids.abort_own_fuse_connections(self._store, self._runtime, state)
+        if is_privileged_inside(state.host):
+            await self._runtime.clear(state.container_id)
+        if state.host.pid_mode:
+            await self._wait_for_other_processes(state.container_id)
 
     async def _wait_for_other_processes(self, container_id: ContainerID) -> None:
         """Wait until the killed processes of a container without a PID namespace of its own have ended, or are stuck.

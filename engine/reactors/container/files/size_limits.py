@@ -11,6 +11,7 @@ from collections.abc import Sequence
 import trio
 
 from engine.aggregates.container.commands import KillOversized
+from engine.aggregates.container.events import ContainerExited, ContainerStarted
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.container.security import is_privileged_inside
 from engine.aggregates.values.ids import ContainerID, VolumeName
@@ -62,7 +63,8 @@ class SizeLimits:
             run_forever(nursery, NAME, self._watch)
             run_forever(nursery, "limits of cgroups", self._watch_cgroups)
             task_status.started()
-            await follow_log(self._store, NAME, after, "container", handle=lambda recorded: self._follow(recorded.key))
+            runs = (ContainerStarted.NAME, ContainerExited.NAME)
+            await follow_log(self._store, NAME, after, *runs, handle=lambda recorded: self._follow(recorded.key))
 
     def _follow(self, key: str) -> None:
         state = self._store.container(key)
