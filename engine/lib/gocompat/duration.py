@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import lru_cache
+
 from engine.lib.clock import SECOND_NS
 from engine.lib.gocompat import regexp
 from engine.lib.gocompat.strconv import INT64_MAX
@@ -30,6 +32,7 @@ def parse_duration_with_days(text: str) -> int:
     return int(match["days"]) * 24 * _UNITS_NS["h"] + parse_duration(match["rest"] or "0")
 
 
+@lru_cache(maxsize=32)  # Settings are kept as texts, and some are read for every object.
 def parse_duration(text: str) -> int:
     """Convert `1m30s`, `250ms`, `-1.5h` or `0` to nanoseconds.
 
