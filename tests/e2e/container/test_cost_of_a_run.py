@@ -1,0 +1,79 @@
+"""What the engine's process does for one container, in counts that do not depend on the machine's speed.
+
+A change that exceeds a budget makes every container slower. Make it cheaper, or raise the budget and say why in the
+commit. After a gain, lower the budget. `pytest -s` prints the counts.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Iterator
+from contextlib import closing
+
+import pytest
+
+from tests.support.engine import UnixConnection
+from tests.support.servers.counting_engine import CountingEngine
+
+pytestmark = pytest.mark.root
+FUNCTION_CALLS_MAX = 14_500
+SYSTEM_CALLS_MAX = 370
+WAITING_CALLS = ("futex", "epoll_wait", "epoll_pwait", "recvfrom", "clock_gettime", "restart_syscall")
+"""Their number depends on how the threads are scheduled."""
+RUNS = 15
+
+
+@pytest.fixture(scope="module")
+def counted() -> Iterator[CountingEngine]:
+    engine = CountingEngine()
+    try:
+        engine.start()
+        engine.load_busybox()
+        yield engine
+    finally:
+        engine.close()
+
+
+@pytest.fixture
+def client(counted: CountingEngine) -> Iterator[UnixConnection]:
+    """One connection for all requests, because identifying a client costs more with each of its parent processes."""
+    client = UnixConnection(str(counted.socket))
+    with closing(client):
+        run_container(client)  # The first run fills the caches.
+        yield client
+
+
+def run_container(client: UnixConnection) -> None:
+    def request(method: str, path: str, body: str | None = None) -> bytes:
+        client.request(method, f"/v1.44/containers/{path}", body, {"Content-Type": "application/json"})
+        response = client.getresponse()
+        assert response.status < 300, response.read()
+        return response.read()
+
+    container_id = json.loads(request("POST", "create", '{"Image": "busybox", "Cmd": ["true"]}'))["Id"]
+    request("POST", f"{container_id}/start")
+    request("POST", f"{container_id}/wait")
+    request("DELETE", container_id)
+
+
+def test_a_run_stays_within_its_budget_of_function_calls(counted: CountingEngine, client: UnixConnection) -> None:
+    """The cheapest run counts, because periodic work falls into some of them."""
+    counts = []
+    for _ in range(RUNS):
+        before = counted.function_calls()
+        run_container(client)
+        counts.append(counted.function_calls() - before)
+    print(f"function calls of each run: {sorted(counts)}")
+    assert min(counts) <= FUNCTION_CALLS_MAX
+
+
+@pytest.mark.skipif(not shutil.which("strace"), reason="no strace: run `make tools`")
+def test_a_run_stays_within_its_budget_of_system_calls(counted: CountingEngine, client: UnixConnection) -> None:
+    totals = []
+    for _ in range(RUNS // 2):
+        with counted.counting_system_calls() as counts:
+            run_container(client)
+        totals.append(sum(count for name, count in counts.items() if name not in WAITING_CALLS))
+    print(f"system calls of each run: {sorted(totals)}; of the last: {counts}")
+    assert min(totals) <= SYSTEM_CALLS_MAX
