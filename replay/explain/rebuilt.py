@@ -152,8 +152,11 @@ def _why(step: Step, build: _Build, earlier: Sequence[_Build]) -> str:
         return "--no-cache was given"
     if build.lost.get(step.key):
         return build.lost[step.key]
-    if any(step.key == candidate.key for other in earlier for candidate, _ in other.steps):
-        return "its result is gone: its base image was removed, or it was in an imported cache"
+    same = _last(earlier, lambda candidate: candidate.key == step.key)
+    if same is not None and step.made_at and not same[0].made_at:
+        return "the build cache of Ishmael 0.3.0 and earlier is not used"
+    if same is not None:
+        return "its result is out of date, or gone: its base image was removed, or it was in an imported cache"
     related = [other for other in earlier if set(other.names) & set(build.names)]
     for candidates in (related, earlier):
         before = _last(candidates, lambda candidate: _text(candidate) == _text(step))
