@@ -29,6 +29,8 @@ from tests.support.servers.registry import running_registry
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 WITHOUT_NETWORK = ("--bridge=none", "--iptables=false", "--ip6tables=false")
 BUILDS = 5
+FAULTY_SEEDS = (11, 145)
+"""In 0.3.0, the first gave an image from before a refresh, and the second one with two runs of a step."""
 NewHistory = Callable[[int | str], History]
 
 
@@ -62,7 +64,7 @@ def new_history(engines: list[Engine], servers: tuple[str, str], tmp_path: Path)
         assert "Traceback" not in engine.log.read_text(), engine.log_tails()
 
 
-@pytest.mark.parametrize("seed", range(SEED, SEED + sample_size(4, long=40)))
+@pytest.mark.parametrize("seed", sorted({*range(SEED, SEED + sample_size(2, long=40)), *FAULTY_SEEDS}))
 def test_every_image_of_a_random_history_verifies(new_history: NewHistory, seed: int) -> None:
     history = new_history(seed)
     try:
