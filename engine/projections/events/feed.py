@@ -40,6 +40,9 @@ PAGE_BYTES = 128 << 10
 """A larger message is a page of its own."""
 SPILL_BYTES = 16 << 20
 """This much is collected in memory while the log is folded again."""
+FLUSH_MESSAGES = 256
+FLUSH_BYTES = 1 << 20
+"""Fewer messages stay in memory, and in the feed's snapshot. After a crash they are made from the log again."""
 FLUSH_AFTER_S = 0.5
 FLUSH_RETRY_S = 5.0
 
@@ -164,14 +167,18 @@ class EventsFeed:
         """Move messages to the file until cancelled, and the last ones then. Runs as long as the log is open."""
         try:
             while self._store is not None:
-                while not self._recent or self._recent[-1].cursor <= self._stored:
+                while not self._is_flush_due():
                     await self._parked_readers.park()
-                await trio.sleep(FLUSH_AFTER_S)  # Messages of a burst are written in one transaction.
+                    await trio.sleep(FLUSH_AFTER_S)  # Messages of a burst are written in one transaction.
                 if not await self._flush():
                     await trio.sleep(FLUSH_RETRY_S)
         finally:
             with trio.CancelScope(shield=True):
                 await self._flush()
+
+    def _is_flush_due(self) -> bool:
+        unstored = self._unstored()
+        return len(unstored) >= FLUSH_MESSAGES or sum(message.size for message in unstored) >= FLUSH_BYTES
 
     async def _flush(self) -> bool:
         """Write to the file, and return False if that fails. The messages then stay in memory."""

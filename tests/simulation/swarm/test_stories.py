@@ -403,6 +403,19 @@ async def test_a_new_node_has_three_periods_for_its_first_heartbeat(swarm: Swarm
             nursery.cancel_scope.cancel()
 
 
+@given(1, 1)
+async def test_a_removed_worker_is_still_refused_after_a_restart_of_the_manager(swarm: Swarm) -> None:
+    manager, worker = swarm.hosts
+    node_id = worker.status.node_id
+    worker.stay_down()
+    await must(manager, "DELETE", f"/nodes/{node_id}?force=1")
+    manager.stay_down()
+    await trio.sleep(1)
+    swarm.heal()
+    await trio.sleep(30)
+    assert worker.status.error == f"node {node_id} is not part of this swarm: it was removed"
+
+
 @pytest.mark.slow
 @given(3)
 async def test_a_manager_that_was_removed_while_it_was_down_says_so(swarm: Swarm) -> None:

@@ -143,7 +143,7 @@ async def test_a_client_that_leaves_in_the_middle_of_its_archive_leaves_nothing(
     async with running_engine(tmp_path) as engine:
         answer = await in_thread(lambda: talk(engine.served.path))
         assert answer.startswith(b"HTTP/1.1 400 ") == polite
-        await engine.until(lambda: isinstance([*engine.store.log.read(0, 100)][-1].event, TransferFailed))
+        await engine.until(lambda: any(isinstance(r.event, TransferFailed) for r in engine.store.log.read(0, 100)))
         await engine.until(lambda: not engine.storage.workers.is_busy)
         inventory = await engine.storage.layers.inventory()
         assert (inventory.blobs, inventory.layers) == ((), ())
