@@ -1,8 +1,9 @@
 """Creates a long history and measures it: `python -m benchmarks.long_history FOLDER [events] [containers]`.
 
 Writes a log with this many events into the folder (an existing log is kept). This many containers remain, stopped; all
-others were created, used and removed. Archives the events like an engine, and then measures. Asserts nothing. Prints
-CPU time beside wall time, because the machine may have other work.
+others were created, used and removed. The log stands for a year: on each day a container has the name `nightly`, and
+the container `resident` runs once. Archives the events like an engine, and then measures. Asserts nothing.
+Prints CPU time beside wall time, because the machine may have other work.
 """
 
 from __future__ import annotations
@@ -32,6 +33,7 @@ from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.network.endpoints import Endpoint, NetworkAttachment
 from engine.eventlog.archive.archiver import Archiver, Policy
 from engine.eventlog.codec import EventCodec
+from engine.eventlog.pump import log_grows
 from engine.eventlog.write.application import Application
 from engine.lib.clock import SystemClock
 from engine.projections.containers import Containers
@@ -46,6 +48,7 @@ from tests.support.models.counter import SteppingClock
 from tests.support.models.story import BRIDGE, IMAGE, Teller, _image_and_networks
 
 WRITERS = 64
+DAYS = 365
 
 
 class Lives:
@@ -64,11 +67,25 @@ class Lives:
         cause = Cause(actor=actor, correlation=correlation, causation=causation)
         await self._application.execute(*commands, cause=cause)
 
-    async def live(self, *, remove: bool) -> None:
+    async def live(self, *, remove: bool, name: str = "") -> None:
         """About sixteen events: create, start, an exec, exit, and optionally remove."""
         self._count += 1
-        me, name, now = self._hex(), f"job-{self._count}", self._clock.now_ns()
-        user = f"uid=1000 gid=1000 pid={self._chance.randrange(1 << 22)} user=carol exe=/usr/bin/docker"
+        name = name or f"job-{self._count}"
+        me = await self.create(name)
+        await self.run(me, 1)
+        if remove:
+            request_id, now = self._hex(16), self._clock.now_ns()
+            removal = c.RemoveContainer(container_id=me, at=now, force=False, volumes=False)
+            await self._tell(self._user(), request_id, removal)
+            released = names.ReleaseName(kind=NameKind.CONTAINER, name=name, owner=me)
+            await self._tell("reactor:lifecycle", request_id, c.ReportRemoved(container_id=me, at=now), released)
+
+    def _user(self) -> str:
+        return f"uid=1000 gid=1000 pid={self._chance.randrange(1 << 22)} user=carol exe=/usr/bin/docker"
+
+    async def create(self, name: str) -> str:
+        """Create a container, and return its id."""
+        me, now, user = self._hex(), self._clock.now_ns(), self._user()
         tell, request_id = self._tell, self._hex(16)
         config = ContainerConfig(image="busybox", cmd=("work", "--queue", "mails"), labels={"tier": "back"})
         env = EncryptedValue(owner=f"container:{me}", box=self._chance.randbytes(70))
@@ -83,6 +100,11 @@ class Lives:
                 runtime="native",
             ),
         )  # fmt: skip
+        return me
+
+    async def run(self, me: str, run: int) -> None:
+        """Start a container, run an exec in it, and let it exit."""
+        tell, now, user = self._tell, self._clock.now_ns(), self._user()
         request_id, endpoint_id = self._hex(16), self._hex()
         await tell(
             user,
@@ -95,21 +117,16 @@ class Lives:
             ipv4_prefix_length=16,
         )  # fmt: skip
         started = c.ReportStarted(
-            container_id=me, run=1, at=now, pid=self._chance.randrange(1 << 22), endpoints=(endpoint,), ports=()
+            container_id=me, run=run, at=now, pid=self._chance.randrange(1 << 22), endpoints=(endpoint,), ports=()
         )
         await tell("reactor:lifecycle", request_id, started)
         await self._exec(user, me, now)
         await tell(
             "reactor:lifecycle",
             self._hex(16),
-            c.ReportExited(container_id=me, run=1, at=now, exit_code=0, oom_killed=False),
+            c.ReportExited(container_id=me, run=run, at=now, exit_code=0, oom_killed=False),
             network.ReleaseEndpoint(network_id=BRIDGE, container_id=me),
         )
-        if remove:
-            request_id = self._hex(16)
-            await tell(user, request_id, c.RemoveContainer(container_id=me, at=now, force=False, volumes=False))
-            released = names.ReleaseName(kind=NameKind.CONTAINER, name=name, owner=me)
-            await tell("reactor:lifecycle", request_id, c.ReportRemoved(container_id=me, at=now), released)
 
     async def _exec(self, user: str, me: str, now: int) -> None:
         request_id, exec_id = self._hex(16), self._hex()
@@ -140,7 +157,15 @@ async def build(folder: Path, events: int, containers: int) -> None:
                 remaining -= stays
                 await lives.live(remove=not stays)
 
+        async def write_daily() -> None:
+            resident = await lives.create("resident")
+            for day in range(DAYS):
+                await log_grows(application.pump, events * day // DAYS)
+                await lives.live(remove=True, name="nightly")
+                await lives.run(resident, day + 1)
+
         async with trio.open_nursery() as nursery:
+            nursery.start_soon(write_daily)
             for _ in range(WRITERS):
                 nursery.start_soon(write)
         written = application.position - before

@@ -82,18 +82,25 @@ class Client:
             connection.connect(str(self.socket_path))
             return struct.unpack("3i", connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))[0]
 
-    def create(self, *command: str) -> str:
+    def create(self, *command: str, name: str = "", **fields: object) -> str:
         """Create a container on the default bridge, and return its id."""
-        config = {"Image": IMAGE, "Cmd": command, "HostConfig": {"NetworkMode": "bridge"}}
-        return json.loads(self.request("POST", "/containers/create", config))["Id"]
+        config = {"Image": IMAGE, "Cmd": command, "HostConfig": {"NetworkMode": "bridge"}, **fields}
+        return json.loads(self.request("POST", "/containers/create", config, name=name))["Id"]
 
-    def start(self, *command: str) -> str:
-        container = self.create(*command)
+    def start(self, *command: str, **fields: Any) -> str:
+        container = self.create(*command, **fields)
         self.request("POST", f"/containers/{container}/start")
         return container
 
     def start_idle(self) -> str:
         return self.start(IDLE_PROGRAM, "86400")
+
+    def start_checked(self) -> str:
+        """Start an idle container with a health check that passes, at the default interval of 30 s."""
+        return self.start(IDLE_PROGRAM, "86400", Healthcheck={"Test": ["CMD", "true"]})
+
+    def is_healthy(self, container: str) -> bool:
+        return self.get(f"/containers/{container}/json")["State"].get("Health", {}).get("Status") == "healthy"
 
     def wait(self, container: str) -> None:
         if status := json.loads(self.request("POST", f"/containers/{container}/wait"))["StatusCode"]:

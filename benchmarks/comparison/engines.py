@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from benchmarks.comparison.client import IMAGE, TIMEOUT_S, Client
+from benchmarks.comparison.disk import Disk
 from benchmarks.comparison.host import BenchmarkError, Host, running_host
 from tests.support.images import busybox_image
 from tests.support.servers.dockerd import peer_environment, version_of
@@ -152,6 +153,18 @@ class Engine:
 
     def stop(self) -> None:
         os.kill(self.api.server_pid(), signal.SIGTERM)
+        self._process.wait(TIMEOUT_S)
+
+    def move_to_own_disk(self, size_bytes: int, contents: Path | None = None) -> Disk:
+        """Start again with a new data root on a disk that nothing else uses: empty, or a copy of `contents`."""
+        self.stop()
+        disk = Disk(self.host, self.host.folder / "data", size_bytes, contents)
+        self.start()
+        self.api.follow("/images/load", busybox_archive())
+        return disk
+
+    def kill(self) -> None:
+        os.kill(self.api.server_pid(), signal.SIGKILL)
         self._process.wait(TIMEOUT_S)
 
     def docker(self, *arguments: str) -> str:

@@ -200,6 +200,21 @@ def compose(engine: Engine) -> Iterator[Samples]:
         yield {"compose_up_ms": up_ms}
 
 
+def writes(engine: Engine, metric: str, checked_containers: int) -> Iterator[Samples]:
+    """Count what reaches the disk in a minute without requests. That minute is the same for all engines."""
+    disk = engine.move_to_own_disk(2 << 30)
+    containers = [engine.api.start_checked() for _ in range(checked_containers)]
+    time.sleep(35 if containers else 10)  # The first check, after 30 s, changes the status.
+    samples: Samples = {}
+    while True:
+        began, before = time.monotonic(), disk.written_bytes()
+        yield samples
+        time.sleep(max(0, began + 60 - time.monotonic()))
+        samples = {metric: (disk.written_bytes() - before) / 1e6 * 86_400 / (time.monotonic() - began)}
+        if not all(map(engine.api.is_healthy, containers)):  # Without systemd, podman runs no checks.
+            samples = {}
+
+
 class Measure(NamedTuple):
     """A measure and its extent.
 
@@ -224,6 +239,8 @@ MEASURES = {
     "images": Measure(images, 3, 25, warms_up=False),
     "build": Measure(build, 5, 12),
     "restart": Measure(restart, 3, 12, warms_up=False),
+    "idle-writes": Measure(functools.partial(writes, metric="idle_mb_a_day", checked_containers=0), 1, 0),
+    "health-writes": Measure(functools.partial(writes, metric="health_mb_a_day", checked_containers=30), 1, 0),
     "memory": Measure(memory, 1, 0, warms_up=False),
 }
 

@@ -38,6 +38,8 @@ ROWS = [
     Row("images", "pull_ms", "Pull it from a local registry"),
     Row("build", "build_ms", "Build six steps, without cache or BuildKit"),
     Row("restart", "engine_start_ms", "Start the engine with 100 containers"),
+    Row("idle-writes", "idle_mb_a_day", "Written to disk in a day, idle"),
+    Row("health-writes", "health_mb_a_day", "The same with 30 health checks"),
     Row("memory", "idle_mib", "Memory when idle", is_in_readme=True),
     Row("memory", "running_mib", "Memory with 20 running containers", is_in_readme=True),
 ]
@@ -49,6 +51,8 @@ def quantity(value: float, metric: str) -> str:
         unit = "/s"
     elif metric.endswith("_mib"):
         unit = " MiB"
+    elif metric.endswith("_mb_a_day"):
+        unit = " MB"
     elif value >= 1000:
         value, unit = value / 1000, " s"
     else:
