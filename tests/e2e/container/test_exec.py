@@ -283,3 +283,11 @@ def test_an_exec_ends_with_its_client_if_the_label_says_so(engine: Engine, host:
             engine.wait_for(lambda name=name: len(sleepers(engine, name)) == 6)  # type: ignore[misc]
     engine.wait_for(lambda: sleepers(engine, "tidy") == ["1000"])
     assert len(sleepers(engine, "host")) == 6
+
+
+def test_exec_and_cp_use_the_whole_container_after_its_process_has_called_chroot(engine: Engine) -> None:
+    script = "mkdir /jail; cp -a /bin /jail; exec chroot /jail sh -c 'echo jailed; exec sleep 1000'"
+    engine.cli("run", "-d", "--name", "jailed", "busybox", "sh", "-c", script)
+    engine.wait_for(lambda: engine.out("logs", "jailed"))
+    assert engine.out("exec", "--user", "nobody", "jailed", "id", "-u") == "65534"
+    assert engine.request("HEAD", "/containers/jailed/archive?path=/jail/bin")[0] == 200

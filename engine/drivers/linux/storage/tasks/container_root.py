@@ -65,10 +65,13 @@ def _enter_running(process: int, own_process: int, attributes: int) -> None:
         mount_namespace = os.open("ns/mnt", os.O_RDONLY, dir_fd=process)
         user_namespace = os.open("ns/user", os.O_RDONLY, dir_fd=process)
         root = os.open("root", _DIRECTORY, dir_fd=process)
+        _refuse_proc(root)
+        is_confined_to_folder = not _has_mount_as_root(process)
     except (FileNotFoundError, ProcessLookupError):
         raise TaskError("conflict", "container is not running") from None
     kernel.setns(mount_namespace, kernel.CLONE_NEWNS)
-    os.fchdir(root)  # The working directory moves into the copy of the namespace.
+    if not is_confined_to_folder:  # After a chroot such as haproxy's, execs still get the namespace's root.
+        os.fchdir(root)  # The working directory moves into the copy of the namespace.
     unshare_mounts()
     os.chroot(".")
     _restrict_tree(own_process, attributes)
@@ -78,6 +81,16 @@ def _enter_running(process: int, own_process: int, attributes: int) -> None:
         os.setgroups(())
         os.setresgid(0, 0, 0)
         os.setresuid(0, 0, 0)
+
+
+def _has_mount_as_root(process: int) -> bool:
+    with open(os.open("mountinfo", os.O_RDONLY, dir_fd=process), "rb") as lines:
+        return any(line.split()[4] == b"/" for line in lines)
+
+
+def _refuse_proc(root: int) -> None:
+    if kernel.filesystem_type(root) == kernel.PROC_MAGIC:  # The first process has changed its root.
+        raise TaskError("invalid", "the root of the container is inside /proc")
 
 
 def _enter_bare_root(process: int, own_process: int, attributes: int) -> bool:
@@ -145,8 +158,7 @@ def _is_mounted(tree: str) -> bool:
 
 
 def _restrict_tree(own_process: int, attributes: int) -> None:
-    if kernel.filesystem_type(os.open("/", _DIRECTORY)) == kernel.PROC_MAGIC:  # The first process has changed its root.
-        raise TaskError("invalid", "the root of the container is inside /proc")
+    _refuse_proc(os.open("/", _DIRECTORY))
     with open(os.open("mountinfo", os.O_RDONLY, dir_fd=own_process), "rb") as lines:
         paths = [line.split()[4] for line in lines if line.partition(b" - ")[2].split()[0] in _KERNEL_FILE_SYSTEMS]
     for path in sorted(paths):
