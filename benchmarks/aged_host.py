@@ -97,14 +97,16 @@ def measure_requests(engine: Engine) -> None:
 
 
 def measure_rest(engine: Engine, disk: Disk) -> None:
+    engine.stop()  # This saves what the requests have changed.
+    engine.start()
     api, pid = engine.api, engine.api.server_pid()
-    container = api.start_idle()
-    time.sleep(15)  # The engine measures what undo keeps, and empties its trash.
+    time.sleep(20)  # The engine looks at its archive and its trash.
     written, used_ms = disk.written_bytes(), cpu_ms(pid)
     time.sleep(IDLE_S)
     show("idle", (cpu_ms(pid) - used_ms) / IDLE_S, "thousandths of a core")
     show("  written", disk.written_bytes() - written, "bytes")
 
+    container = api.start_idle()
     written = disk.written_bytes()
     for _ in range(EXECS):
         api.execute(container, "true")

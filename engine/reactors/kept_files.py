@@ -161,7 +161,7 @@ class KeptFileReactor:
             ReportKeptSize(kept_id=kept_id, size=usages[owner].size, is_empty=usages[owner].is_empty)
             for owner, kept_id in (*containers.items(), *zip(volumes, volumes, strict=True))
         ]
-        await self._store.report(NAME, NAME, *reports)
+        await self._store.execute_in_batches(reports, CAUSE)
 
 
 def is_being_removed(store: StateStore, record: KeptState) -> bool:

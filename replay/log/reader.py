@@ -78,6 +78,7 @@ class LogReader:
         self._codec = codec
         self._stack = contextlib.ExitStack()
         self._connection: sqlite3.Connection | None = None
+        self._longest: list[Row] = []
         self.archive = Archive(path.parent / FOLDER)
         """The archive, in the folder beside the file."""
 
@@ -88,6 +89,7 @@ class LogReader:
             # Manifest and rows must be from one moment, because an engine may be archiving.
             self._connection.execute("BEGIN")
             self.archive.read_manifest(self._connection)
+            self._longest = []
         except FileNotFoundError as error:
             self._stack.close()
             raise LogError(f"there is no log at {self.path}: specify the log or its directory with --log") from error
@@ -168,9 +170,21 @@ class LogReader:
         """Yield one stream's events, in order."""
         last = upto if upto is not None else self.head
         floor = self.archive.floor
-        yield from map(self._recorded, self.archive.rows_of(stream, last))
+        yield from map(self._recorded, self._archived_rows(stream, last))
         statement = f"{SELECT} WHERE originator_id=? AND rowid>? AND rowid<=? ORDER BY originator_version"
         yield from map(self._recorded, self._query(statement, stream, floor, last))
+
+    def _archived_rows(self, stream: str, last: int) -> Iterator[Row]:
+        """Yield a stream's archived rows. The longest history is cached: an explanation reads it several times."""
+        if self._longest and self._longest[0][1] == stream:
+            yield from (row for row in self._longest if row[0] <= last)
+            return
+        rows = []
+        for row in self.archive.rows_of(stream, last):
+            rows.append(row)
+            yield row
+        if last >= self.archive.floor and len(rows) > len(self._longest):
+            self._longest = rows
 
     def latest(self, kind: type[E]) -> E | None:
         """Return the newest event of a type."""

@@ -185,6 +185,7 @@ class UndoWorkflow:
                 await self._files.discard_files(discards)
                 await trio.sleep(SETTLE_S)
                 disk = await self._kept_reader.disk()
+        await trio.lowlevel.checkpoint()  # Both halves look at every record.
         now_ns = store.clock.now_ns()
         if expired := limits.over_time_or_number(expirable(store.views, now_ns), self._config, now_ns):
             await store.execute_in_batches(expired, CAUSE)

@@ -5,13 +5,13 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
-from engine.aggregates.image.image import ImageState
 from engine.aggregates.kept import DiscardKept, KeptState, ObjectKind
 from engine.config.disk import limit_bytes
 from engine.config.undo import MIN_FREE, UndoConfig
 from engine.drivers.interfaces.storage import DiskSpace
 from engine.planning.transactions import volume_names
 from engine.planning.undo.actors import user_of
+from engine.projections.images import Images
 
 Sizes = Mapping[str, int]
 """The bytes that each record keeps on the disk, by its id. Records that are not measured yet are missing."""
@@ -38,9 +38,9 @@ def next_expiry(records: Iterable[KeptState], config: UndoConfig, now_ns: int) -
     return min((at for at in times if at > now_ns), default=sys.maxsize)
 
 
-def sizes_of(records: Sequence[KeptState], images: Iterable[ImageState]) -> Sizes:
+def sizes_of(records: Sequence[KeptState], images: Images) -> Sizes:
     """Return the size of each record. A layer counts for the newest record that holds it, unless an image has it."""
-    counted = {chain_id for image in images for chain_id in image.chain}
+    counted = set(images.layers)
     sizes: dict[str, int] = {}
     for record in reversed(records):
         if (image := record.held_image) is not None:
@@ -169,9 +169,12 @@ def _over_number(records: Sequence[KeptState], limit: int) -> Iterator[DiscardKe
         [record for record in records if not has_data(record) and record.kept_id not in needed],
     )
     surplus = {record.kept_id for group in groups for record in group[:-limit]}
+    if not surplus:
+        return
     # A user's last record stays listed while an earlier one does. Otherwise `docker undo` would restore that one.
-    users = {user_of(record.by.actor) for record in records if record.kept_id not in surplus}
-    last = {user: record.kept_id for record in records if (user := user_of(record.by.actor)) in users}
+    user_by_actor = {actor: user_of(actor) for actor in {record.by.actor for record in records}}
+    users = {user_by_actor[record.by.actor] for record in records if record.kept_id not in surplus}
+    last = {user: record.kept_id for record in records if (user := user_by_actor[record.by.actor]) in users}
     listed = set(last.values())
     for record in records:
         if record.kept_id in surplus and not (record.kept_id in listed and record.lost):
