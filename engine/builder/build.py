@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 
@@ -69,6 +69,22 @@ class Bases(msgspec.Struct, frozen=True):
     deferred_layers: dict[str, Deferred] = {}
 
 
+class Imports(msgspec.Struct, frozen=True):
+    """What a build has imported with `--cache-from`.
+
+    Attributes:
+        caches: The caches that were read.
+        results: All results in them, by key.
+        readings: The digests of the files that their steps have read.
+        withdrawals: For each key, how often a result was chosen and then had no files.
+    """
+
+    caches: set[str] = set()
+    results: dict[str, list[ImportedStep]] = {}
+    readings: dict[str, str] = {}
+    withdrawals: Counter[str] = msgspec.field(default_factory=Counter)
+
+
 class Build:
     """A running build: its identity in the log, its progress, and all that it uses."""
 
@@ -91,7 +107,6 @@ class Build:
         """How many vertices it has started to solve; those that were withdrawn count again."""
         self.dependents: defaultdict[Digest, set[Digest]] = defaultdict(set)
         """For each vertex, those that use its result."""
-        self.withdrawals = 0
         self.keys: dict[Digest, str] = {}
         """The keys of solved steps."""
         self.selections: dict[Input, set[Selection]] = {}
@@ -102,15 +117,8 @@ class Build:
         """Snapshots that are discarded after the build."""
         self.snapshots: set[str] = set()
         """Snapshots of the results that this build uses. They are not discarded before it ends."""
-        self.imported_caches: set[str] = set()
-        """The caches of `--cache-from` that were read."""
-        self.imported: dict[str, list[ImportedStep]] = {}
-        """All results in those caches, by key."""
-        self.unavailable: set[str] = set()
-        """The keys whose imported result was chosen, and then had no files."""
+        self.imports = Imports()
         self.has_met_old_record = False
-        self.imported_readings: dict[str, str] = {}
-        """The digests of the files that their steps have read."""
         self.cache_mounts: dict[str, bool] = {}
         """The names of its steps' cache mounts, and whether such a step was executed."""
         self.cleared_mounts: set[str] = set()
@@ -159,11 +167,10 @@ class Build:
 
     def imported_mount(self, name: str) -> ImportedStep | None:
         """Return a cache mount from the first imported cache that has it."""
-        return next((entry for entry in self.imported.get(mount_key(name), ()) if entry.step.layers), None)
+        return next((entry for entry in self.imports.results.get(mount_key(name), ()) if entry.step.layers), None)
 
     def withdraw(self, digest: Digest) -> None:
         """Forget the result of a vertex, and of all that depend on it, so that they are solved again."""
-        self.withdrawals += 1
         waiting = [digest]
         while waiting:
             vertex = waiting.pop()

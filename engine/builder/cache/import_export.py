@@ -115,8 +115,8 @@ class CacheTransfers:
         for backend in backends:
             attributes = backend.attributes
             name = attributes.get("ref") or f"{backend.type}:{attributes.get('digest') or attributes.get('scope', '')}"
-            if repr(backend) not in build.imported_caches:
-                build.imported_caches.add(repr(backend))
+            if repr(backend) not in build.imports.caches:
+                build.imports.caches.add(repr(backend))
                 title = f"importing cache manifest from {name}"
                 with suppress(Rejected, DriverError):
                     async with build.vertex_progress(title, self._store.clock) as progress:
@@ -248,7 +248,7 @@ class CacheTransfers:
         trees = list(all_trees if output.is_max_mode else results)
         packed = await self._packer.pack(build, (snapshot for tree in trees for snapshot in tree))
         local_layers = {layer.diff_id: layer for layer in packed.values()}
-        imported = (entry for entries in build.imported.values() for entry in entries)
+        imported = (entry for entries in build.imports.results.values() for entry in entries)
         origins = {diff_id: origin for origin in imported for diff_id in origin.step.diff_ids}
         imported_layers = origins.keys() if output.is_max_mode else ()
         own_steps = list(self._packer.cached_steps(build, build.solved, packed, imported_layers))
@@ -305,8 +305,8 @@ class CacheTransfers:
 
 def _add_steps(build: Build, steps: Iterable[ImportedStep]) -> None:
     for imported in steps:
-        build.imported.setdefault(imported.step.key, []).append(imported)
-        build.imported_readings |= imported.step.readings
+        build.imports.results.setdefault(imported.step.key, []).append(imported)
+        build.imports.readings.update(imported.step.readings)
 
 
 def _limited_to(step: CachedStep, available: Container[DiffID]) -> CachedStep:

@@ -74,7 +74,7 @@ class InputDigests:
         name = digest_of(msgspec.json.encode((result_identity, reading.selections)))
         if result.is_volatile:
             return name
-        imported = build.imported_readings.get(name) if result.deferred else None
+        imported = build.imports.readings.get(name) if result.deferred else None
         file_digests[name] = (
             await self._digest_files(build, result, edge, reading.selections) if imported is None else imported
         )

@@ -113,13 +113,15 @@ class StepCache:
             if not build.has_met_old_record:
                 build.has_met_old_record = True
                 VertexProgress(build.progress, vertex.digest, self._store.clock).write(2, OLD_RECORDS.encode())
-        entries = [entry for entry in build.imported.get(step.key, ()) if bool(entry.step.run) == has_runs(vertex)]
+        entries = [
+            entry for entry in build.imports.results.get(step.key, ()) if bool(entry.step.run) == has_runs(vertex)
+        ]
         results: list[Step | CachedStep] = [entry.step for entry in entries]
         ranked, not_before = rank([local, *results] if local is not None else results, self._store.clock.now_ns())
         for run, result in {result.run: result for result in ranked}.items():
             if local is not None and local.run == run and await self._hold(build, local):
                 return replace(solved, step=replace(local, name=step.name, not_before=not_before)), True
-            if step.key in build.unavailable:
+            if step.key in build.imports.withdrawals:
                 continue
             if imported := tuple(entry for entry in entries if entry.step.run == run):
                 step = replace(step, run=run, made_at=result.made_at, not_before=not_before)

@@ -134,11 +134,11 @@ class Job:
         images = images_of(result, bridge.graph_of, self._parts.host)
         self._graphs = [image.graph for image in images]
         while True:  # An image that was finished before a withdrawal would not fit the others, or its own SBOM.
-            withdrawals = build.withdrawals
+            withdrawals = build.imports.withdrawals.total()
             self._attested_bytes = 0
             products = await together(partial(self._product, build), images)
             attestations = [await self._attestations(build, bridge, result, image, images) for image in images]
-            if build.withdrawals == withdrawals:
+            if build.imports.withdrawals.total() == withdrawals:
                 break
         built = BuildResults(
             products=tuple(products), attestations=tuple(attestations), by_platform=result.HasField("refs")

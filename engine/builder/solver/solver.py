@@ -419,7 +419,7 @@ class Solver:
                 with suppress(DriverError):
                     return _record_result(pending, solved, await self._restore(pending, solved.step, imported, below))
         pending.check_not_withdrawn()
-        build.unavailable.add(solved.step.key)
+        build.imports.withdrawals[solved.step.key] += 1
         build.withdraw(pending.vertex.digest)
         raise ResultWithdrawnError
 

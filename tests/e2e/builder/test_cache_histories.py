@@ -18,10 +18,10 @@ import pytest
 from engine.builder.documents.cache_format import FIELD, OLD_FIELD
 from tests.e2e.builder.test_outputs import blob, top
 from tests.sampling import SEED, sample_size
-from tests.support.cache_histories import Build, History, Instruction, Project, add_base_image
 from tests.support.clients.buildx import install_buildx
 from tests.support.engine import Engine, running_engine
 from tests.support.images import digest
+from tests.support.models.cache_histories import Build, History, Instruction, Project, add_base_image
 from tests.support.network.neighbour_host import standing_in
 from tests.support.servers.actions_cache import running_actions_cache
 from tests.support.servers.registry import running_registry

@@ -46,8 +46,8 @@ class Runner:
     async def choose(self, *imported: CachedStep, has_files: bool = True) -> int | None:
         """Return the time of the result that a new build gets, or None if the step has to run."""
         build = Build("build", Mock(), Settings(), Mock(), self.progress)
-        build.imported[STEP.key] = [ImportedStep(step=step, blobs={}, fetch=AsyncMock()) for step in imported]
-        build.unavailable |= set() if has_files else {STEP.key}
+        build.imports.results[STEP.key] = [ImportedStep(step=step, blobs={}, fetch=AsyncMock()) for step in imported]
+        build.imports.withdrawals.update([] if has_files else [STEP.key])
         solved, is_cached = await self._cache.choose(build, VERTEX, SolvedStep(step=STEP, readings={}))
         if not is_cached:
             return None
