@@ -58,7 +58,7 @@ test-all: test ## Run `make test`, and then the slow tests (root, 25 minutes)
 trial: $(if $(NAME),setup) ## List the long trials, or run one with NAME=full-disk
 	@$(PYTHON) scripts/trial.py $(NAME)
 
-bench: setup tools ## Measure Ishmael beside dockerd and podman (root, twelve minutes)
+bench: setup tools ## Measure Ishmael beside dockerd and podman (root, twenty minutes)
 	$(BIN)/python -m benchmarks.comparison $(BENCH)
 
 docs: setup ## Generate the reference, and build the site in build/site

@@ -100,7 +100,7 @@ def measure_rest(engine: Engine, disk: Disk) -> None:
     engine.stop()  # This saves what the requests have changed.
     engine.start()
     api, pid = engine.api, engine.api.server_pid()
-    time.sleep(20)  # The engine looks at its archive and its trash.
+    time.sleep(60)  # The engine looks at its archive and its trash, and ext4 finishes its own writes.
     written, used_ms = disk.written_bytes(), cpu_ms(pid)
     time.sleep(IDLE_S)
     show("idle", (cpu_ms(pid) - used_ms) / IDLE_S, "thousandths of a core")

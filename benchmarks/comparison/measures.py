@@ -201,18 +201,23 @@ def compose(engine: Engine) -> Iterator[Samples]:
 
 
 def writes(engine: Engine, metric: str, checked_containers: int) -> Iterator[Samples]:
-    """Count what reaches the disk in a minute without requests. That minute is the same for all engines."""
+    """Count what reaches the disk in a minute without requests. Has one round, during which all engines count."""
     disk = engine.move_to_own_disk(2 << 30)
     containers = [engine.api.start_checked() for _ in range(checked_containers)]
-    time.sleep(35 if containers else 10)  # The first check, after 30 s, changes the status.
-    samples: Samples = {}
-    while True:
-        began, before = time.monotonic(), disk.written_bytes()
-        yield samples
-        time.sleep(max(0, began + 60 - time.monotonic()))
-        samples = {metric: (disk.written_bytes() - before) / 1e6 * 86_400 / (time.monotonic() - began)}
-        if not all(map(engine.api.is_healthy, containers)):  # Without systemd, podman runs no checks.
-            samples = {}
+
+    def count() -> float:
+        # The starts have late effects: the first check changes the status, and Ishmael records that a version is good.
+        time.sleep(120 if containers else 30)
+        before = disk.written_bytes()
+        time.sleep(60)
+        return (disk.written_bytes() - before) / 1e6 * 24 * 60
+
+    with ThreadPoolExecutor(1) as pool:
+        counting = pool.submit(count)
+        yield {}
+        mb_a_day = counting.result()
+    # Without systemd, podman runs no checks.
+    yield {metric: mb_a_day} if all(map(engine.api.is_healthy, containers)) else {}
 
 
 class Measure(NamedTuple):

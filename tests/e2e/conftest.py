@@ -8,8 +8,8 @@ from collections.abc import Iterator
 import pytest
 
 from engine.daemon import stalls
-from tests.support import loop_io
 from tests.support.engine import Engine, running_engine
+from tests.support.servers import loop_io
 
 
 @pytest.fixture(scope="module")

@@ -29,10 +29,10 @@ import pytest
 from engine.config.daemon import DEFAULT_CONFIG_FILE
 from engine.daemon import stalls
 from tests.deadlines import PATIENCE
-from tests.support import loop_io
 from tests.support.images import busybox_image, link_layer
 from tests.support.leaks import container_ids, leaks
 from tests.support.processes import everybody, parents
+from tests.support.servers import loop_io
 from tests.support.servers.fork_server import PYTHON, ForkedProcess, ForkServer
 from tests.support.servers.registry import tool
 

@@ -1,7 +1,7 @@
 """The thread for short changes of the data root, such as a mkdir or a rename.
 
 On a busy or frozen disk even these wait for the file system's journal, so they never run on the event loop
-(tests/support/loop_io.py checks that). Long work, such as an fsync or a copy, has other threads or a worker.
+(tests/support/servers/loop_io.py checks that). Long work, such as an fsync or a copy, has other threads or a worker.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ import msgspec
 
 from engine.aggregates.swarm_catalog import EVERY_DECIDER
 from engine.eventlog.fingerprint import fingerprint_of
-from tests.support import loop_io
+from tests.support.servers import loop_io
 
 MODULES = (
     "engine.cli.main",

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import trio
 
-from tests.simulation.test_growth import Cost
+from tests.simulation.costs.test_growth import Cost
 from tests.simulation.test_regressions import World, play
 
 

@@ -1,0 +1,1 @@
+"""What requests, and their absence, cost the engine."""
