@@ -325,10 +325,12 @@ def local_tasks(store: StateStore, files: MemoryFiles) -> set[str]:
     return {*map(task_of, store.views.containers), *owners} - {"", ROUTES}
 
 
-async def remove_task(store: StateStore, files: MemoryFiles, task_id: TaskID, grace_limit_s: float = math.inf) -> None:
-    """Stop and remove a task's container, with its anonymous volumes and its files. Idempotent.
+async def remove_task(
+    store: StateStore, files: MemoryFiles, task_id: TaskID, grace_limit_s: float = math.inf, *, volumes: bool = True
+) -> None:
+    """Stop and remove a task's container, with its files. Idempotent.
 
-    Its grace period is cut to `grace_limit_s`.
+    Its grace period is cut to `grace_limit_s`. With `volumes`, its anonymous volumes are removed too.
     """
     container_id = container_of(task_id)
     while store.newest(container_id).status not in (Status.ABSENT, Status.REMOVED):
@@ -340,7 +342,7 @@ async def remove_task(store: StateStore, files: MemoryFiles, task_id: TaskID, gr
         with trio.move_on_after(grace_limit_s):
             await store.pump.until(CONTAINER, container_id, lambda state: not state.alive)
         try:
-            remove = c.RemoveContainer(container_id=container_id, at=store.clock.now_ns(), force=True, volumes=True)
+            remove = c.RemoveContainer(container_id=container_id, at=store.clock.now_ns(), force=True, volumes=volumes)
             await store.log.execute(remove, cause=_cause(task_id))
         except Rejected:  # Its removal is in progress, or a cancelled step has still requested its start.
             if store.newest(container_id).run > settled_runs:

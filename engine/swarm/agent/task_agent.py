@@ -231,12 +231,13 @@ def _in_frames(reports: Sequence[tuple[TaskID, Observation]]) -> Iterator[dict[T
 async def clear_node(store: StateStore, drivers: SwarmDrivers, support: TaskSupport) -> None:
     """Remove the tasks and networks of a swarm that this node has left.
 
-    Standalone containers only lose those networks. Idempotent. Raises DriverError.
+    As in moby, the volumes of the tasks stay. Standalone containers only lose those networks.
+    Idempotent. Raises DriverError.
     """
     with ungrouped():
         async with trio.open_nursery() as nursery:
             for task_id in sorted(local_tasks(store, drivers.files)):
-                nursery.start_soon(remove_task, store, drivers.files, TaskID(task_id), LEAVE_S)
+                nursery.start_soon(partial(remove_task, volumes=False), store, drivers.files, TaskID(task_id), LEAVE_S)
     await NodeVolumes(store, drivers.storage, drivers.files, Notifier()).clear()
     for container in store.views.containers:
         has_plugin = any(

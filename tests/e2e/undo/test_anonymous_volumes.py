@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.engine import Engine
+from tests.support.engine import Engine, running_engine
 
 pytestmark = pytest.mark.root
 
@@ -50,6 +50,19 @@ def test_a_volume_of_an_inherited_mount_option_stays_until_the_first_start(engin
     engine.cli("rm", "old")
     engine.cli("rm", "-v", "heir")
     assert read(engine, volume) == "precious"
+
+
+@pytest.mark.slow
+def test_the_volume_of_a_task_outlives_the_swarm() -> None:
+    with running_engine() as engine:
+        engine.add_uplink()
+        engine.cli("swarm", "init")
+        options = ("--detach", "--no-resolve-image", "--stop-signal=KILL", "--mount=dst=/data")
+        engine.cli("service", "create", *options, "busybox", "sleep", "1000")
+        (task,) = engine.wait_for(lambda: engine.json("/containers/json"))
+        engine.cli("swarm", "leave", "--force")
+        engine.wait_for(lambda: not engine.json("/containers/json?all=1"))
+        assert exists(engine, task["Mounts"][0]["Name"])
 
 
 def test_a_prune_leaves_volumes_with_options(engine: Engine) -> None:
