@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 
 import trio
@@ -64,14 +65,14 @@ class RemoveHandler:
         """
         volumes = filter(None, map(self._store.views.volumes.get, state.anonymous_volumes))
         unshared = [volume for volume in volumes if volume.references <= {state.container_id}]
+        # The transaction that creates a container gives its new volumes the same time.
+        older = {volume.name for volume in unshared if volume.created_at != state.created_at}
+        fits = not older or await self._fit_into_undo([volume.name for volume in unshared])
         for volume in unshared:
-            # The transaction that creates a container gives its new volumes the same time.
-            existed_before = volume.created_at != state.created_at
-            terms = await self._terms(state, volume.name, existed_before=existed_before)
-            fits = not existed_before or await self._fits_into_undo(volume.name)
+            terms = await self._terms(state, volume.name, existed_before=volume.name in older)
             kept = keeping.volume(terms, self._store.log.newest(VOLUME, volume.name))
             kept_id = keeping.folder_of(kept)
-            if existed_before and not (kept_id and fits):
+            if volume.name in older and not (kept_id and fits):
                 continue  # Its data is older than this container, and could not be brought back.
             release = transactions.release_volume(state, volume.name)
             remove = RemoveVolume(name=volume.name, at=self._store.clock.now_ns(), kept_id=kept_id)
@@ -96,9 +97,9 @@ class RemoveHandler:
         creation = await trio.to_thread.run_sync(next, self._store.log.history(CONTAINER.stream(state.container_id)))
         return await self._retention.terms_for(creation.cause, key)
 
-    async def _fits_into_undo(self, name: VolumeName) -> bool:
-        """Return whether a volume is within undo's `max-size`. False if it cannot be measured."""
+    async def _fit_into_undo(self, names: Sequence[VolumeName]) -> bool:
+        """Return whether volumes together are within undo's `max-size`. False if one cannot be measured."""
         with suppress(DriverError):
-            sizes = await self._volumes.usages([name], allocated=True)
-            return name in sizes and sizes[name] <= await self._retention.max_bytes()
+            sizes = await self._volumes.usages(names, allocated=True)
+            return len(sizes) == len(names) and sum(sizes.values()) <= await self._retention.max_bytes()
         return False

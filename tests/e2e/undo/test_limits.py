@@ -82,16 +82,17 @@ def test_info_warns_of_a_volume_that_is_too_large_to_be_kept(small_disk_engine: 
     assert "`docker undo` could not restore the volume ledger" in engine.cli("info").stderr
 
 
-@pytest.mark.parametrize("settings", [{"enabled": False}, {"min-free": "100%"}, {"max-size": "1MB"}], ids=str)
+@pytest.mark.parametrize("settings", [{"enabled": False}, {"min-free": "100%"}, {"max-size": "3MB"}], ids=str)
 def test_an_inherited_volume_stays_if_undo_cannot_keep_it(tmp_path: Path, settings: dict[str, object]) -> None:
     with running_engine(undo_flag(tmp_path, {**ANY_DISK, **settings})) as engine:
-        engine.cli("run", "--name=old", "-v", "/data", "busybox", "dd", "if=/dev/urandom", "of=/data/f", "count=4000")
+        write = "dd if=/dev/urandom of=/a/f count=4000 && cp /a/f /b/f"
+        engine.cli("run", "--name=old", "-v", "/a", "-v", "/b", "busybox", "sh", "-c", write)
         engine.cli("create", "--rm", "--name=reader", "--volumes-from=old", "busybox", "true")
         engine.cli("rm", "old")
         engine.cli("start", "--attach", "reader")
         engine.wait_for(lambda: not engine.json("/containers/json?all=1"))
-        (volume,) = engine.json("/volumes")["Volumes"]
-        assert (Path(volume["Mountpoint"]) / "f").stat().st_size == 4000 * 512
+        files = [Path(volume["Mountpoint"]) / "f" for volume in engine.json("/volumes")["Volumes"]]
+        assert [file.stat().st_size for file in files] == [4000 * 512] * 2
 
 
 def test_jobs_that_write_nothing_do_not_displace_data(tmp_path: Path) -> None:
