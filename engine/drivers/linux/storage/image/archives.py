@@ -182,12 +182,20 @@ class LinuxImageArchives:
             blob = layer.blob
             if blob is None and (stored := find_layer(chain_id)) is not None:
                 await claim([stored.digest])
-                blob = stored if await self._blobs.has(stored.digest) else None
+                blob = stored if await self._has_content(stored, layer.diff_id, claim) else None
             if blob is None:
                 message = f"invalid archive: layer {layer.diff_id} is missing, and no image of the engine has it"
                 raise DriverError("load", message, kind=ErrorKind.INVALID)
             layers.append(LoadedLayer(diff_id=layer.diff_id, blob=blob))
         return tuple(layers)
+
+    async def _has_content(self, blob: Descriptor, diff_id: DiffID, claim: Claim) -> bool:
+        """Return whether a stored blob is this layer. A blob is not checked on arrival if its layer is unpacked."""
+        if not await self._blobs.has(blob.digest):
+            return False
+        if blob.digest != diff_id:
+            blob = await self.compress_layer(blob.digest, claim, codec=Codec(name="uncompressed"))
+        return blob.digest == diff_id
 
     async def _store_image(
         self, image: FoundImage, layers: tuple[LoadedLayer, ...], archive: Archive, claim: Claim
