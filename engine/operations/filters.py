@@ -109,10 +109,10 @@ def parse(text: str) -> Filters:
     if not text:
         return NO_FILTERS
     try:
-        raw = msgspec.json.decode(text, type=dict[str, dict[str, bool] | list[str] | None] | None)
+        raw = msgspec.json.decode(text, type=dict[str, dict[str, bool | None] | list[str | None] | None] | None)
     except (msgspec.MsgspecError, RecursionError) as error:
         raise Rejected(Reason.INVALID, "invalid filter") from error
-    filters = Filters({key: tuple(values or ()) for key, values in (raw or {}).items()})
+    filters = Filters({key: tuple(value or "" for value in values or ()) for key, values in (raw or {}).items()})
     if sum(map(len, filters.values.values())) > VALUES_MAX:
         raise Rejected(Reason.INVALID, f"invalid filter: more than {VALUES_MAX} values")
     return Filters(filters.values, NameMatcher(filters.get("name"))) if filters.get("name") else filters

@@ -22,8 +22,8 @@ def inventory(daemon: Daemon) -> dict[str, str]:
     for volume in daemon.json("/volumes")["Volumes"] or ():
         found[f"volume {volume['Name']}"] = ""
         folder = Path(volume["Mountpoint"])
-        # A volume with options is a mount in the daemon's own namespace.
-        for path in () if volume.get("Options") else folder.rglob("*"):
+        # A volume with options is a mount in the daemon's own namespace, and one of a swarm has no folder.
+        for path in () if volume.get("Options") or not volume["Mountpoint"] else folder.rglob("*"):
             content = path.read_text(errors="backslashreplace") if path.is_file() else ""
             found[f"file {volume['Name']}/{path.relative_to(folder)}"] = content
     return found

@@ -74,7 +74,8 @@ def _decode(content_type: str, data: bytes) -> object:
     if content_type == "application/x-tar" and data:
         with tarfile.open(fileobj=io.BytesIO(data)) as archive:
             return {
-                entry.name: f"{entry.type!r} {entry.mode & 0o7777:o} {entry.uid}:{entry.gid} {entry.size} {entry.linkname}"
+                entry.name: f"{entry.type!r} {entry.mode & 0o7777:o} {entry.uid}:{entry.gid} {entry.size} "
+                + entry.linkname
                 for entry in archive
             }
     if data[:4] in (b"\1\0\0\0", b"\2\0\0\0"):
@@ -113,7 +114,7 @@ def comparable(value: Any, daemon: Daemon, key: str = "") -> Any:
     if key == "Health" and isinstance(value, dict):  # The number of probes depends on the time.
         return {"Status": value["Status"]}
     if key == "Mounts" and isinstance(value, list):
-        value = {mount.get("Destination") or mount["Target"]: mount for mount in value} or value
+        value = {mount.get("Destination") or mount.get("Target", ""): mount for mount in value} or value
     if key == "Containers" and isinstance(value, dict):
         value = {endpoint["Name"]: endpoint for endpoint in value.values()}
     if isinstance(value, dict):

@@ -30,16 +30,19 @@ pytestmark = [pytest.mark.root, pytest.mark.slow]
 
 ONLY = os.environ.get("ISHMAEL_TWIN_ONLY", "")
 """A regular expression that selects steps of the trial."""
-CONTAINER = {"Image": "busybox", "Cmd": IDLE.split(), "StopTimeout": 0, "Labels": {"k": "v"}}
+LABEL = "k_"
+"""Also the value of filters. No random id begins with it."""
+LABELS = {LABEL: "v"}
+CONTAINER = {"Image": "busybox", "Cmd": IDLE.split(), "StopTimeout": 0, "Labels": LABELS}
 SERVICE = {"TaskTemplate": {"ContainerSpec": {"Image": "busybox"}}, "Mode": {"Replicated": {"Replicas": 0}}}
-SECRET = {"Data": "c2VjcmV0", "Labels": {"k": "v"}}
+SECRET = {"Data": "c2VjcmV0", "Labels": LABELS}
 WORLD = {
-    "networks": ("na", {"Name": "na", "Labels": {"k": "v"}, "IPAM": {"Config": [{"Subnet": "10.77.0.0/24"}]}}),
-    "volumes": ("va", {"Name": "va", "Labels": {"k": "v"}}),
+    "networks": ("na", {"Name": "na", "Labels": LABELS, "IPAM": {"Config": [{"Subnet": "10.77.0.0/24"}]}}),
+    "volumes": ("va", {"Name": "va", "Labels": LABELS}),
     "containers": ("xa", CONTAINER | {"HostConfig": {"NetworkMode": "none"}}),
     "secrets": ("sa", SECRET | {"Name": "sa"}),
     "configs": ("ca", SECRET | {"Name": "ca"}),
-    "services": ("web", SERVICE | {"Name": "web", "Labels": {"k": "v"}}),
+    "services": ("web", SERVICE | {"Name": "web", "Labels": LABELS}),
 }
 """The objects that exist before each step: their names and bodies, by the first word of their paths."""
 BODIES = {
@@ -115,8 +118,8 @@ def _document_path(kind: str, name: str) -> str:
 class SpellingMachine(TwinMachine):
     """Each step sends one request to daemons that have the objects of `WORLD`, and the running container `xb`.
 
-    Topics are `body`, `name`, `query`, `filter` and `version`. If both requests fail, 400 counts as 500, and the
-    messages are not compared.
+    Topics are `body`, `name`, `query`, `filter` and `version`. The messages of errors are not compared, and where
+    dockerd answers 500, the engine may blame the client.
     """
 
     def __init__(self, twins: Twins) -> None:
@@ -163,12 +166,14 @@ class SpellingMachine(TwinMachine):
         return {"status": result["status"], "location": result.get("location", "").partition("?")[0], **seen}
 
     def _compare(self, topic: str, observe: Callable[[Daemon], dict[str, Any]]) -> None:
-        outcomes = self.twins.both(observe)
-        statuses = {each["status"] for each in outcomes}
-        if len(statuses) > 1 and statuses != {400, 500}:
-            self.twins.compare(f"{topic}.status", *(each.get("message") or str(each["status"]) for each in outcomes))
-        elif max(statuses) < 400:
-            self.twins.compare(topic, *outcomes)
+        self._compare_outcomes(topic, *self.twins.both(observe))
+
+    def _compare_outcomes(self, topic: str, docker: dict[str, Any], ishmael: dict[str, Any]) -> None:
+        if docker["status"] == ishmael["status"] < 400:
+            self.twins.compare(topic, docker, ishmael)
+        elif docker["status"] != ishmael["status"] and not (docker["status"] == 500 and 400 <= ishmael["status"] < 500):
+            statuses = (each.get("message") or str(each["status"]) for each in (docker, ishmael))
+            self.twins.compare(f"{topic}.status", *statuses)
 
     def _objects(self, daemon: Daemon) -> dict[str, str]:
         daemon.wait_for(lambda: is_at_rest(daemon))
@@ -176,12 +181,14 @@ class SpellingMachine(TwinMachine):
         aliases.add_new_volumes(daemon, 0)
         return dict(aliases.shown(daemon, inventory(daemon)))
 
-    def document(self, daemon: Daemon, kind: str) -> dict[str, Any]:
+    def document(self, daemon: Daemon, kind: str, container: str = "xa") -> dict[str, Any]:
+        """Return what a daemon answers about its object of a kind."""
         if kind == "nodes":
             return dict(daemon.json("/nodes")[0])
         if kind == "exec":
             return {"ID": daemon.create_exec("xb", "true")}
-        return dict(daemon.json(_document_path(kind, "busybox" if kind == "images" else WORLD[kind][0])))
+        name = {"images": "busybox", "containers": container}.get(kind) or WORLD[kind][0]
+        return dict(daemon.json(_document_path(kind, name)))
 
     def _path(self, daemon: Daemon, operation: Operation, form: str = "") -> str:
         """Return an operation's path with one of the `name_forms` of its object; by default with the first."""
@@ -193,7 +200,7 @@ class SpellingMachine(TwinMachine):
 
     @step()
     def body(self, route: str, place: Place, value: object) -> None:
-        """Spell one value of a body. A container that is created is also started, where dockerd checks more."""
+        """Spell one value of a body."""
         valid, document_path = BODIES[route]
         operation = named(route)
 
@@ -202,16 +209,31 @@ class SpellingMachine(TwinMachine):
             if route.endswith("disconnect"):
                 daemon.post("/networks/na/connect", valid)
             result = self._send(daemon, "POST", path, spelled(valid, place, value, EXAMPLES))
-            if result["status"] == 201 and route == "POST /containers/create":
-                result = self._send(daemon, "POST", f"{self._prefix}/containers/new/start")
-            elif result["status"] == 201 and "exec" in route:
+            if result["status"] == 201 and "exec" in route:
                 result = self._send(daemon, "POST", f"{self._prefix}/exec/{result['body']['Id']}/start", {})
                 result["status"] = 500 if "exec failed" in as_text(result["body"]) else result["status"]
             document = self._send(daemon, "GET", self._prefix + document_path)["body"] if document_path else {}
             requested = {key: document[key] for key in REQUESTED if key in document}
             return self._outcome(daemon, result, document=without_empty_fields(comparable(requested, daemon)))
 
-        self._compare("body", observe)
+        outcomes = self.twins.both(observe)
+        self._compare_outcomes("body", *(self._started(*outcomes) if route == "POST /containers/create" else outcomes))
+
+    def _started(self, docker: dict[str, Any], ishmael: dict[str, Any]) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Return the outcomes of a create, with the error of the start in place of a success.
+
+        dockerd checks much only at the start, which takes it long. It is asked only if the engine has failed.
+        """
+
+        def started(daemon: Daemon, created: dict[str, Any]) -> dict[str, Any]:
+            if created["status"] != 201:
+                return created
+            result = self._send(daemon, "POST", f"{self._prefix}/containers/new/start")
+            return created if result["status"] < 400 else self._outcome(daemon, result)
+
+        if docker["status"] == 201:
+            ishmael = started(self.twins.ishmael, ishmael)
+        return (docker if ishmael["status"] == 201 else started(self.twins.docker, docker)), ishmael
 
     @step()
     def name_in_path(self, route: str, form: str) -> None:
@@ -229,14 +251,10 @@ class SpellingMachine(TwinMachine):
         kind, body_with = NAMES_IN_BODIES[field]
 
         def observe(daemon: Daemon) -> dict[str, Any]:
-            daemon.post("/containers/xa/start")
-            body = CONTAINER | body_with(name_forms(self.document(daemon, kind))[form])
-            result = self._send(daemon, "POST", f"{self._prefix}/containers/create", body)
-            if result["status"] == 201:
-                result = self._send(daemon, "POST", f"{self._prefix}/containers/new/start")
-            return self._outcome(daemon, result)
+            body = CONTAINER | body_with(name_forms(self.document(daemon, kind, "xb"))[form])
+            return self._outcome(daemon, self._send(daemon, "POST", f"{self._prefix}/containers/create", body))
 
-        self._compare("name", observe)
+        self._compare_outcomes("name", *self._started(*self.twins.both(observe)))
 
     @step()
     def query(self, route: str, name: str, value: str) -> None:
@@ -278,7 +296,9 @@ def all_steps(machine: SpellingMachine) -> Iterator[Step]:
     twins = machine.twins
     forms = {kind: name_forms(machine.document(twins.docker, kind)) for kind in (*WORLD, "images", "nodes", "exec")}
     for route in BODIES:
-        yield from (("body", route, *each) for each in spellings.spellings(named(route).body or {}, EXAMPLES))
+        for place, value in spellings.spellings(named(route).body or {}, EXAMPLES):
+            if "ClusterVolumeSpec" not in place:  # Without a CSI plugin, dockerd cannot remove such a volume again.
+                yield "body", route, place, value
     for field, (kind, _) in NAMES_IN_BODIES.items():
         yield from (("name_in_body", field, form) for form in forms[kind])
     for prefix in spellings.VERSION_PREFIXES:
@@ -290,9 +310,11 @@ def all_steps(machine: SpellingMachine) -> Iterator[Step]:
                 continue
             yield from (("name_in_path", route, form) for form in forms[kind])
         for name, value_type in operation.query.items():
-            yield from (("query", route, name, value) for value in spellings.QUERY_VALUES[value_type])
+            for value in spellings.QUERY_VALUES[value_type]:
+                if (route, name, value) != ("POST /containers/create", "name", ""):  # Each would choose a name.
+                    yield "query", route, name, value
         for name in spellings.FILTER_NAMES if operation.filters else ():
-            values = ("k", "true", "", None) if name in operation.filters else ("k",)
+            values = (LABEL, "true", "", None) if name in operation.filters else (LABEL,)
             yield from (("filter", route, name, value) for value in values)
 
 
@@ -303,7 +325,7 @@ def run_steps(machine: SpellingMachine, steps: Iterable[Step]) -> None:
         getattr(machine, name)(route, *arguments)
         machine.has_diverged = False
         if name == "name_in_body":
-            machine.restore("POST /containers/{id}/start")
+            machine.restore("POST /containers/create")
         elif route.startswith(("POST", "PUT", "DELETE")):
             machine.restore(route)
 
@@ -319,7 +341,12 @@ def swarms() -> Iterator[Twins]:
     [
         ("body", "POST /containers/create", ("ExposedPorts", "80/tcp"), None),
         ("body", "POST /volumes/create", ("Labels", "k"), None),
+        ("body", "POST /containers/create", ("HostConfig", "ConsoleSize"), []),
         ("name_in_path", "GET /containers/{id}/json", "Name"),
+        ("name_in_path", "GET /secrets/{id}", "upper case"),
+        ("filter", "GET /containers/json", "id", ""),
+        ("filter", "POST /networks/prune", "label!", LABEL),
+        ("version", "/v{}.0", "/version"),
         ("filter", "POST /build/prune", "label!", "k"),
     ],
     ids=str,

@@ -109,9 +109,9 @@ class EngineApp(QuartTrio):
 
     async def full_dispatch_request(self, request_context: RequestContext | None = None) -> ResponseTypes:
         state = current_request().state
-        if location := state.get("clean_target"):
-            return await _with_common_headers(Response(b"", 301, {"Location": location}))
         restriction = cast("Restriction | None", state.get("restriction"))
+        if restriction is None and (location := state.get("clean_target")):
+            return await _with_common_headers(Response(b"", 301, {"Location": location}))
         if restriction is None and (excess := state.get("excess")):  # A restriction paces the client before it refuses.
             return await _with_common_headers(await errors.render(Rejected(Reason.INVALID, excess)))
         route = cast(Route, partial(super().full_dispatch_request, request_context))

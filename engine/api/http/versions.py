@@ -51,7 +51,8 @@ def check(text: str, oldest: ApiVersion = API_VERSION_MIN) -> ApiVersion:
     """
     if not text:
         return API_VERSION_MAX
-    version = parse_api_version(text)
+    major, minor, *_ = f"{text}.".split(".")  # moby also accepts `1.44.0`, and reads `1` as 1.0.
+    version = parse_api_version(f"{major}.{minor or 0}")
     if version is None:
         raise Rejected(Reason.NOT_FOUND, "page not found")
     if version < oldest:

@@ -17,7 +17,7 @@ from engine.api.serializers import networks as serializers
 from engine.lib.errors import Reason, Rejected
 from engine.operations.container.connections import ContainerConnections
 from engine.operations.network.lifecycle import NetworkOperations
-from engine.planning.network.requests import CreateNetworkBody
+from engine.planning.network.requests import CreateNetworkBody, IPAMConfigBody
 from engine.projections.views import Views
 
 LIST_WITHOUT_CONTAINERS_SINCE = (1, 28)
@@ -30,6 +30,9 @@ def blueprint(networks: NetworkOperations, connections: ContainerConnections, vi
     @routes.post("/networks/create")
     async def create() -> Response:
         body = await decode_body(request, CreateNetworkBody)
+        if body.ipam is not None and body.ipam.config:  # An empty entry asks for nothing, as in moby.
+            configs = tuple(config for config in body.ipam.config if config != IPAMConfigBody())
+            body = replace(body, ipam=replace(body.ipam, config=configs))
         if request.api_version < ENABLE_IPV4_SINCE and body.enable_ipv4 is not None:
             body = replace(body, enable_ipv4=None)
             request.ignored_fields.append("EnableIPv4")

@@ -75,10 +75,11 @@ class ContainerFilter:
             return True
         filters = self._filters
         return (
-            ("is-task" not in filters or self._is_task == (TASK_LABEL in (state.config.labels or {})))
+            # An empty id, as from an unset variable, selects nothing: its result is often passed to `docker rm`.
+            ("id" not in filters or any(value and state.container_id.startswith(value) for value in filters.get("id")))
+            and ("is-task" not in filters or self._is_task == (TASK_LABEL in (state.config.labels or {})))
             and filters.labels("label", state.config.labels)
             and self._matches_name(state)
-            and filters.prefix("id", state.container_id)
             and filters.exact("status", status_of(state))
             and filters.exact("health", health_of(state).value)
             and filters.exact("isolation", state.host.isolation or "default")
@@ -101,7 +102,7 @@ class ContainerFilter:
 
     def _has_volume(self, state: ContainerState) -> bool:
         volumes = self._filters.get("volume")
-        return not volumes or any(
+        return "volume" not in self._filters or any(
             value in (point.name, point.source, point.destination) for value in volumes for point in state.mounts
         )
 
@@ -135,7 +136,7 @@ class ContainerFilter:
 
     def _descendant_images(self) -> frozenset[str] | None:
         ancestors = self._filters.get("ancestor")
-        if not ancestors:
+        if "ancestor" not in self._filters:
             return None
         image_ids = {image.image_id for value in ancestors if (image := self._views.images.lookup(value)) is not None}
         grown = True
@@ -148,7 +149,7 @@ class ContainerFilter:
     def _on_network(self, state: ContainerState) -> bool:
         """Match a network's name, or a prefix of its id if the container has joined it. Source: moby daemon/list.go."""
         networks = self._filters.get("network")
-        return not networks or any(
+        return "network" not in self._filters or any(
             attachment.name == value or attachment.network_id.startswith(value)
             for attachment in state.networks
             for value in networks

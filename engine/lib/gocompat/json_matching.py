@@ -35,6 +35,8 @@ def fold(value: Any, target_type: Any) -> Any:
         if inner_type := item_type(target_type):
             return {key: fold(inner, inner_type) for key, inner in value.items()}
     elif isinstance(value, list) and (inner_type := item_type(target_type)):
+        if length := _fixed_length(target_type):  # Go fills or cuts an array.
+            value = [*value, *[None] * length][:length]
         return [fold(inner, inner_type) for inner in value]
     return value
 
@@ -80,6 +82,13 @@ def item_type(annotation: Any) -> Any:
     if typing.get_origin(annotation) in (Mapping, dict):
         return typing.get_args(annotation)[1]
     return typing.get_args(annotation)[0] if typing.get_origin(annotation) in (tuple, list) else None
+
+
+def _fixed_length(annotation: Any) -> int:
+    """Return the length of a tuple such as `tuple[int, int]`; 0 for a sequence of any length."""
+    annotation = _without_none(annotation)
+    arguments = typing.get_args(annotation)
+    return len(arguments) if typing.get_origin(annotation) is tuple and ... not in arguments else 0
 
 
 def struct_field(struct: type[msgspec.Struct], key: str) -> Field | None:

@@ -14,7 +14,7 @@ from engine.lib.errors import Reason, Rejected
 from engine.lib.gocompat import regexp
 from engine.lib.gocompat.duration import parse_duration
 
-_UNIX = regexp.compile(r"(?P<seconds>-?[0-9]{1,19})(?:\.(?P<fraction>[0-9]*))?")
+_UNIX = regexp.compile(r"(?P<seconds>[+-]?[0-9]{1,19})(?:\.(?P<fraction>[0-9]*))?")
 _CALENDAR = regexp.compile(
     r"(?P<date>\d{4}-\d{2}-\d{2})"
     r"(?:T(?P<hour>\d{2})(?::(?P<minute>\d{2})(?::(?P<second>\d{2})(?:[.,](?P<fraction>\d{1,9}))?)?)?)?"

@@ -74,6 +74,7 @@ class ExecOperations:
             raise Rejected(Reason.INVALID, "No exec command specified")
         store = self._store
         state = store.views.containers.find(container)
+        env = tuple(filter(None, env))  # moby takes an empty entry for the removal of a variable without a name.
         check_environment(env)
         if spec.privileged:
             check_privileged_exec(state.host, lambda other: store.container(other).host)

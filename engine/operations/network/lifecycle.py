@@ -20,6 +20,7 @@ from engine.aggregates.kept import ObjectKind
 from engine.aggregates.network.network import CreateNetwork, NetworkState, NetworkStatus, RemoveNetwork
 from engine.aggregates.system.names import NameKind, ReserveName
 from engine.aggregates.values.ids import NetworkID
+from engine.aggregates.values.network.drivers import GATEWAY_NETWORK
 from engine.eventlog.network_secrets import encrypt_settings
 from engine.eventlog.store import StateStore
 from engine.lib.errors import AmbiguousPrefixError, DriverError, ErrorKind, Reason, Rejected
@@ -183,6 +184,8 @@ class NetworkOperations:
         """Return whether a user created the network, and no container is connected to it or names it."""
         if state.settings.of_swarm:
             return swarm is not None and swarm.is_unused(state.network_id)
+        if state.settings.name == GATEWAY_NETWORK and self._swarm.status.node_id:
+            return False  # The swarm needs it, and an operator may have chosen its subnet.
         return is_unused_network(state, containers)
 
     # -- remove --------------------------------------------------------------------------------------------------------

@@ -37,7 +37,7 @@ from engine.aggregates.values.container.security import OWN_RANGE, has_own_range
 from engine.aggregates.values.container.selinux import SecurityLabels, labels_of, unused_level
 from engine.aggregates.values.ids import RESTRICTED_NAME, ContainerID, VolumeName, short
 from engine.aggregates.values.network.endpoints import NetworkAttachment
-from engine.aggregates.values.network.ports import exposed_ports, port_requests
+from engine.aggregates.values.network.ports import exposed_ports, normalized_bindings, port_requests
 from engine.aggregates.values.volume.drivers import DOCKERS, LOCAL, VolumeDriver
 from engine.aggregates.volume import CreateVolume
 from engine.config.daemon import DaemonConfig
@@ -131,6 +131,7 @@ class ContainerPlanner:
         host, warnings = self.checked(request, config)
         check_log_options(host.log_config, self._facts.log_drivers)
         port_requests(config.exposed_ports or {}, host.port_bindings or {}, host.publish_all_ports)
+        host = replace(host, port_bindings=host.port_bindings and normalized_bindings(host.port_bindings))
         # Images may expose ranges, but clients parse each key of a container as one port.
         config = replace(config, exposed_ports={port: {} for port in exposed_ports(config.exposed_ports or ())} or None)
         config = self._with_hostname(config, host, container_id)

@@ -357,6 +357,10 @@ def test_the_searches_of_a_filter_share_one_budget() -> None:
         any(parsed.match_name("x" * 200) for _ in range(1000))
 
 
+def test_null_in_a_filter_is_an_empty_value() -> None:
+    assert filters.parse('{"label": [null], "name": {"web": null}}').values == {"label": ("",), "name": ("web",)}
+
+
 def test_null_in_a_list_or_a_map_is_the_zero_value() -> None:
     body = b'{"ExposedPorts": {"80/tcp": null}, "Labels": {"k": null}, "Cmd": [null], "HostConfig": {"Mounts": [null]}}'
     decoded = decode_json(body, CreateBody)

@@ -85,6 +85,18 @@ def exposed_ports(exposed: Iterable[str]) -> tuple[str, ...]:
     return tuple(f"{number}/{protocol}" for number, protocol in sorted(ports))
 
 
+def normalized_bindings(
+    bindings: Mapping[str, Sequence[PortBinding] | None],
+) -> dict[str, tuple[PortBinding, ...] | None]:
+    """Return PortBindings with keys in their full form: `80` becomes `80/tcp`. Raises Rejected(INVALID)."""
+    normalized: dict[str, tuple[PortBinding, ...] | None] = {}
+    for text, hosts in bindings.items():
+        key = str(parse_port_range(text))
+        earlier = normalized.get(key)
+        normalized[key] = earlier if hosts is None else (*(earlier or ()), *hosts)
+    return normalized
+
+
 def check_image_ranges(exposed: Iterable[str]) -> None:
     """Limit the ports that an image exposes by ranges, because a container gets an entry for each of them.
 

@@ -96,6 +96,8 @@ def _parse_prune(query: Query, request: EngineRequest, now_ns: int) -> Prune:
     filters = {name: all_filters.get(name) for name in _CACHE_FILTERS - AGES if all_filters.get(name)}
     if any(len(values) > 1 for values in filters.values()):
         raise Rejected(Reason.INVALID, "filters expect only one value")
+    if empty_name := next((name for name, values in filters.items() if not values[0]), ""):
+        raise all_filters.invalid(empty_name)  # Otherwise `id=$UNSET` would select every record.
     terms = terms_of((name, values[0]) for name, values in filters.items())
     reserved = query.integer("keep-storage") or 0
     if request.api_version < (1, 48):

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
 from quart import Blueprint, Response
 
 from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.values.container.config import ContainerConfig
 from engine.aggregates.values.image.commit import CommitRequest
+from engine.aggregates.values.network.ports import parse_port
 from engine.api.http.json_bodies import decode_body
 from engine.api.http.request import current_request
 from engine.api.http.responses import json_response
@@ -28,6 +30,8 @@ def blueprint(store: StateStore, images: ImageReactor, files: ContainerFiles, *,
         request = current_request()
         query = Query.of(request)
         config = await decode_body(request, ContainerConfig, required=False)
+        if config.exposed_ports:
+            config = replace(config, exposed_ports={str(parse_port(text)): {} for text in config.exposed_ports})
         options = CommitRequest(
             reference=tag_reference(query.text("repo"), query.text("tag")),
             author=query.text("author"),

@@ -70,12 +70,9 @@ def blueprint(store: StateStore, data_root: str, sizes: Sizes, builder: BuilderL
 
 def _detail(query: Query, version: ApiVersion) -> tuple[bool, bool]:
     """Return (legacy fields, items). Since API 1.52, a client that sends `verbose` understands the new objects."""
-    text = query.text("verbose")
-    if version < (1, 52) or not text:
+    if version < (1, 52) or not query.text("verbose"):
         return True, True
-    if text not in TRUE | FALSE:
-        raise Rejected(Reason.INVALID, f"invalid value for verbose: {text}")
-    return False, text in TRUE
+    return False, query.flag("verbose")
 
 
 class DiskUsage:
