@@ -187,6 +187,8 @@ class UndoOperations:
     async def forget(self, choice: Choice | None, cause: Cause, *, dry_run: bool = False) -> Outcome:
         """Delete the files and keys of the chosen objects, or with None of all. Return when they are gone."""
         store = self._store
+        sizes = self.sizes()
+        await trio.lowlevel.checkpoint()  # The sizes and the choice both look at every record.
         removal = Removal(store.views.kept.listed()) if choice is None else self._select(choice, cause)
         projects = projects_needing(store.views)
         records = [record for record in removal.records if record.kept_id not in projects]
@@ -196,7 +198,7 @@ class UndoOperations:
             for record in removal.records
             if record.kept_id in projects
         ]
-        outcome = Outcome(removal=removal, records=records, sizes=self.sizes(), warnings=warnings)
+        outcome = Outcome(removal=removal, records=records, sizes=sizes, warnings=warnings)
         if dry_run:
             return outcome
         commands = [
