@@ -26,14 +26,24 @@ async def kill(leader: int, freezer: str = "") -> None:
 
     Each is first moved into `freezer`, a cgroup of v1, because it cannot end in one that it has frozen.
     """
-    if start_time := status_fields(leader).get(_START_TIME):
-        await trio.to_thread.run_sync(_kill, leader, start_time, freezer, limiter=_SCANS)
+    with suppress(ProcessLookupError):
+        pidfd = os.pidfd_open(leader)
+        try:
+            await trio.to_thread.run_sync(_kill, leader, pidfd, freezer, limiter=_SCANS)
+        finally:
+            os.close(pidfd)
 
 
-def _kill(leader: int, start_time: bytes, freezer: str) -> None:
+def _kill(leader: int, pidfd: int, freezer: str) -> None:
+    """Blocking, because /proc/PID/stat needs a lock which execve may hold while it waits for a file system.
+
+    Raises:
+        ProcessLookupError: The leader has ended.
+    """
+    start_time = status_fields(leader).get(_START_TIME, b"")
     # All are stopped first, because the children of a killed process get another parent.
     start_times = {leader: start_time}
-    _send(leader, start_time, signal.SIGSTOP)
+    signal.pidfd_send_signal(pidfd, signal.SIGSTOP)  # This also proves that the start time is the leader's.
     for _ in range(_ROUNDS_MAX):
         known = len(start_times)
         for pid in map(int, filter(str.isdecimal, os.listdir("/proc"))):
