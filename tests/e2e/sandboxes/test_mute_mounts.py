@@ -5,12 +5,13 @@ from __future__ import annotations
 import contextlib
 import json
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 
 import pytest
 
+from engine.drivers.linux.host.user_paths import TIMEOUT_S
 from engine.drivers.linux.sandbox.launcher import STUCK_WORKERS_MAX
 from tests.e2e.sandboxes.test_boundary import SANDBOX, cgroups_of
 from tests.e2e.security.test_own_ids import BASE, HOST_PROGRAMS
@@ -34,10 +35,10 @@ def engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
         assert "Traceback" not in running.log.read_text()
 
 
-def start(engine: Engine, name: str, use: str, *options: str) -> str:
+def start(engine: Engine, name: str, use: str, *options: str, kind: Sequence[str] = SANDBOX) -> str:
     """Start a sandbox that runs mute_mount.py, and return its id when the mount is there."""
     program = ("/usr/bin/python3", "-Sc", Path(mute_mount.__file__).read_text(), use)
-    options = (*SANDBOX, *HOST_PROGRAMS, "--device=/dev/fuse", *options)
+    options = (*kind, *HOST_PROGRAMS, "--device=/dev/fuse", *options)
     container_id = engine.out("run", "-d", "--name", name, *options, "busybox", *program)
     logs = engine.wait_for(lambda: engine.request("GET", f"/containers/{name}/logs?stdout=1&stderr=1")[1])
     assert b"ready" in logs, engine.cli("logs", name)
@@ -152,3 +153,22 @@ def test_every_operation_on_a_mute_root_ends_while_pings_are_answered(engine: En
     engine.cli("rm", "-f", "mute", "folder")
     engine.wait_for(lambda: not any(os.path.exists(f"/proc/{worker}") for worker in workers))
     engine.wait_for(lambda: not cgroups_of(container_id))
+
+
+@pytest.mark.slow
+def test_an_upload_and_a_start_that_reach_a_mute_mount_end(engine: Engine) -> None:
+    container_id = start(engine, "mute", "root", "--ipc=shareable", kind=["--privileged"])  # A sandbox cannot share.
+    start(engine, "folder", "folder")
+    engine.cli("create", "--name=guest", "--ipc=container:mute", "busybox", "true")
+    with ThreadPoolExecutor() as clients:
+        requests = [
+            clients.submit(engine.request, "PUT", "/containers/folder/archive?path=/", link_layer("mute/a", "b")),
+            clients.submit(engine.request, "POST", "/containers/guest/start"),
+        ]
+        waiting = wait(requests, timeout=3 * TIMEOUT_S).not_done
+        engine.cli("rm", "-f", "mute", "folder")
+    assert not waiting
+    assert [NO_ANSWER in request.result()[1].decode() for request in requests] == [True, True]
+    guest_id = engine.json("/containers/guest/json")["Id"]
+    engine.cli("rm", "guest")
+    engine.wait_for(lambda: not cgroups_of(container_id) and not cgroups_of(guest_id))

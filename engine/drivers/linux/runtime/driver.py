@@ -271,7 +271,8 @@ class LinuxRuntime:
     async def _start(self, launch: Launch, gate_fd: int = -1) -> int:
         is_native = launch.runtime == "native"
         try:
-            pid = await (self._start_native(launch, gate_fd) if is_native else self._start_external(launch))
+            async with self._start_deadline(launch):
+                pid = await (self._start_native(launch, gate_fd) if is_native else self._start_external(launch))
         except SupervisorError as failure:
             await self._groups.leave_scope(launch.container_id)
             prefix = START_PREFIX + "error during container init: " if is_native else CREATE_PREFIX
@@ -280,6 +281,21 @@ class LinuxRuntime:
         if key not in self._exits:
             self._running[key] = pid
         return pid
+
+    @contextlib.asynccontextmanager
+    async def _start_deadline(self, launch: Launch) -> AsyncIterator[None]:
+        """Limit a start that mounts a path of a running container, as `--ipc container:` does with /dev/shm."""
+        roots = tuple(f"/proc/{pid}/root/" for pid in launch.namespace_owners)
+        if not any(mount.get("source", "").startswith(roots) for mount in launch.spec.get("mounts") or ()):
+            yield
+            return
+        try:
+            with container_deadline("start"):
+                yield
+        except DriverError as error:
+            if error.errno == errno.ETIMEDOUT:  # Otherwise the program could still run after this error.
+                await self.signal(launch.container_id, SIGKILL)
+            raise
 
     async def _start_native(self, launch: Launch, gate_fd: int) -> int:
         spec_filter = (launch.spec.get("linux") or {}).get("seccomp")

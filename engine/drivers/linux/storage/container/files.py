@@ -7,19 +7,22 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import math
 import os
 from collections.abc import AsyncGenerator, AsyncIterator
 from typing import TypeVar
 
+import trio
+
 from engine.aggregates.values.container.id_map import IdMap
 from engine.drivers.interfaces.runtime import ConfirmPid
 from engine.drivers.interfaces.storage import FilesMount, FilesRoot, PathStat
-from engine.drivers.linux.host.user_paths import container_deadline
+from engine.drivers.linux.host.user_paths import TIMEOUT_S, container_deadline, container_does_not_answer
 from engine.drivers.linux.sandbox.launcher import PIPE, Call, Task, Worker
 from engine.drivers.linux.sandbox.trees import Bind, Mounted, OpenFile, Overlay, encode_id_map
 from engine.drivers.linux.storage.tasks.fields import FilesFields
 from engine.drivers.linux.storage.workers import ARCHIVE_PATH, EXPORT_ROOT, EXTRACT_ARCHIVE, STAT_PATH, Workers
-from engine.lib.errors import DriverError, ErrorKind
+from engine.lib.errors import DriverError, ErrorKind, most_relevant_error
 
 _CHUNK = 256 << 10
 
@@ -69,8 +72,7 @@ class LinuxFiles:
             async with self._start(root, call, stdin=PIPE) as worker:
                 with _deadline(root):
                     await worker.ready()
-                await worker.feed(archive)
-                await worker.outcome()
+                await _upload(worker, archive, TIMEOUT_S if root.pid or root.running else math.inf)
 
     async def _stream(self, task: Task[..., None], root: FilesRoot, path: str) -> AsyncGenerator[bytes, None]:
         async with self._fields(root, path, writable=False) as fields:
@@ -145,6 +147,41 @@ class LinuxFiles:
 def _deadline(root: FilesRoot) -> contextlib.AbstractContextManager[None]:
     """Limit a step in a running container. In a stopped one, a worker's unmount takes as long as the disk needs."""
     return container_deadline("copy") if root.pid or root.running else contextlib.nullcontext()
+
+
+async def _upload(worker: Worker[None], archive: AsyncIterator[bytes], timeout_s: float) -> None:
+    """Feed a worker, and wait for its result. The time in which the client sends nothing does not count.
+
+    Raises:
+        DriverError: The task has failed, or has reported no progress for `timeout_s` seconds.
+    """
+    patience = trio.CancelScope()
+
+    async def next_chunk() -> bytes | None:
+        patience.deadline = math.inf
+        chunk = await anext(archive, None)
+        patience.deadline = trio.current_time() + timeout_s
+        return chunk
+
+    async def feed() -> None:
+        assert worker.stdin is not None, "PIPE was requested"
+        with contextlib.suppress(trio.BrokenResourceError):  # `outcome` raises the reason.
+            while (chunk := await next_chunk()) is not None:
+                await worker.stdin.send_all(chunk)
+        worker.stdin.close()
+
+    def on_progress(_: int) -> None:
+        patience.deadline = max(patience.deadline, trio.current_time() + timeout_s)
+
+    try:
+        with patience:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(feed)
+                await worker.outcome(on_progress)
+    except BaseExceptionGroup as group:
+        raise most_relevant_error(group) from None
+    if patience.cancelled_caught:
+        raise container_does_not_answer("copy")
 
 
 async def _next_chunk(root: FilesRoot, worker: Worker[None]) -> bytes:

@@ -13,6 +13,7 @@ import os
 import posixpath
 import stat as stat_bits
 import time
+from collections.abc import Callable
 from functools import partial
 
 from engine.drivers.linux.sandbox.protocol import TaskError, report
@@ -76,7 +77,7 @@ def export(fields: FilesFields[str, int]) -> None:
 
 
 def extract(fields: ExtractFields[str, int]) -> None:
-    """Report ready, then unpack the tar on stdin into the path."""
+    """Report ready, then unpack the tar on stdin into the path. Progress counts uncompressed bytes."""
     path = _absolute(fields["path"])
     target = _resolved(path, fields)
     if not stat_bits.S_ISDIR(os.lstat(target).st_mode):
@@ -87,13 +88,19 @@ def extract(fields: ExtractFields[str, int]) -> None:
     rules = Rules(layer=False, keep_directories=fields["keep_directories"], owner=owner)
     root_fd = os.open("/", os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        reader = TarReader(decompressed(io.FileIO(0, closefd=False)))
+        reader = TarReader(partial(_read_and_report, decompressed(io.FileIO(0, closefd=False))))
         Unpacker(root_fd, rules, os.fsencode(target)).apply(reader)
         reader.drain()
     except (TarError, UnpackError, CompressionError) as error:
         raise TaskError("invalid", str(error)) from error
     finally:
         os.close(root_fd)
+
+
+def _read_and_report(source: Callable[[], bytes]) -> bytes:
+    chunk = source()
+    report(progress=len(chunk))
+    return chunk
 
 
 # --- paths ---

@@ -99,9 +99,9 @@ class ProcessTable:
         return sum(process.is_killed for process in self._by_key.values() if process.id == container_id)
 
     def send_signal(self, process: Process, number: int) -> bool:
-        """Send a signal, and return whether there was a process. SIGKILL also ends the start of an exec."""
-        if number == signal.SIGKILL and process.exec_id:
-            process.is_killed = True
+        """Send a signal, and return whether there was a process. SIGKILL also ends a start."""
+        if number == signal.SIGKILL:
+            process.is_killed = bool(process.exec_id)
             if not process.started:
                 self._kill_helpers(process)
                 self._learn_pid(process)
