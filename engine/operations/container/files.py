@@ -55,10 +55,18 @@ class ContainerFiles:
         copy_uid_gid: bool,
     ) -> None:
         """Unpack a tar into a directory of the container."""
-        async with self._mounted(container, path, generated_files=False) as root:
+        container_id = self._store.views.containers.find(container).container_id
+        async with (
+            self._trees.uploading(container_id),
+            self._mounted(container_id, path, generated_files=False) as root,
+        ):
             try:
                 await self._trees.extract(
-                    root, path, archive, no_overwrite_dir_non_dir=no_overwrite_dir_non_dir, copy_uid_gid=copy_uid_gid
+                    replace(root, requested_name=container),
+                    path,
+                    archive,
+                    no_overwrite_dir_non_dir=no_overwrite_dir_non_dir,
+                    copy_uid_gid=copy_uid_gid,
                 )
             finally:
                 self._sizes.invalidate(root.container_id)

@@ -184,6 +184,7 @@ class StartHandler:
     async def _launch(self, state: ContainerState, correlation: str, timer: PhaseTimer) -> int:
         """Start the process with everything that it needs. Return its pid."""
         runtime = _runtime_command(self._settings.config, state.runtime)
+        await self._storage.wait_for_uploads(state.container_id)
         await ids.prepare_start(
             self._store, self._settings, state, "" if runtime == "native" else state.runtime, correlation
         )

@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import contextlib
 import io
 import json
 import os
 import subprocess
 import tarfile
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 
 import pytest
 
-from tests.support.engine import Engine
+from tests.support.engine import Engine, UnixConnection
+from tests.support.images import link_layer
 from tests.support.servers.registry import tool
 
 pytestmark = pytest.mark.root
@@ -160,6 +163,26 @@ def test_cp_as_a_stream_and_through_links(engine: Engine) -> None:
     status, _ = engine.request("PUT", "/containers/box/archive?path=/etc/passwd", out.getvalue())
     assert status == 400
     assert engine.request("HEAD", "/containers/box/archive?path=/nothing")[0] == 404
+
+
+@pytest.mark.parametrize("before", ["start", "stop"])
+def test_a_start_waits_for_an_upload_that_has_the_layer_mounted(engine: Engine, before: str) -> None:
+    """A second overlay would remember that /second is missing, after the first one has created it."""
+    script = "until [ -L /second ]; do echo waiting; sleep 0.05; done; echo found; sleep 1000"
+    engine.cli("create", "--name=box", "--stop-timeout=0", "busybox", "sh", "-c", script)
+    engine.cli(before, "box")
+    first, second = link_layer("first", "target")[: tarfile.BLOCKSIZE], link_layer("second", "target")
+    with contextlib.closing(UnixConnection(str(engine.socket))) as upload, ThreadPoolExecutor() as clients:
+        upload.request("PUT", "/containers/box/archive?path=/", first, {"Content-Length": str(len(first + second))})
+        upper = engine.json("/containers/box/json")["GraphDriver"]["Data"]["UpperDir"]
+        engine.wait_for(lambda: Path(upper, "first").is_symlink())
+        restart = clients.submit(engine.cli, "restart", "box")
+        has_waited = not wait([restart], timeout=0.5).done
+        upload.send(second)
+        assert upload.getresponse().status == 200
+        restart.result()
+    engine.wait_for(lambda: "found" in engine.out("logs", "box"), 10)
+    assert has_waited
 
 
 def test_cp_into_a_read_only_container_is_refused(engine: Engine, tmp_path: Path) -> None:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager
 
 from msgspec.structs import replace
 
@@ -16,6 +17,7 @@ from engine.drivers.interfaces.runtime import RootFilesystem
 from engine.drivers.interfaces.storage import ContainerFolders, OutputFiles, RootFilesystems
 from engine.drivers.interfaces.volume import Fill, HostPaths, Volumes
 from engine.eventlog.store import StateStore
+from engine.lib.concurrency.waiting import Notifier
 from engine.planning.volume import mount_options
 from engine.reactors.container.output.log_spec import log_paths
 from engine.reactors.volume.mounts import VolumeMounts, wait_for_restored_volumes
@@ -41,6 +43,29 @@ class ContainerStorage:
         self._volumes = volumes
         self._paths = paths
         self.mounts = mounts
+        self._uploads: list[ContainerID] = []
+        self._upload_ended = Notifier()
+
+    @asynccontextmanager
+    async def uploading(self, container_id: ContainerID) -> AsyncIterator[None]:
+        """Wait for a start in progress, and keep the next one waiting during the block.
+
+        An upload keeps its overlay mounted, even if the container ends. A second overlay on the same layer would not
+        see its files reliably, and would empty the work directory in which it copies files up.
+        """
+        while (state := self._store.container(container_id)).starting:
+            await self._store.until_container_changes(state)
+        self._uploads.append(container_id)
+        try:
+            yield
+        finally:
+            self._uploads.remove(container_id)
+            self._upload_ended.notify()
+
+    async def wait_for_uploads(self, container_id: ContainerID) -> None:
+        """Wait until no upload writes to a starting container's layer. No further one begins during a start."""
+        while container_id in self._uploads:
+            await self._upload_ended.next.wait()
 
     async def prepare_rootfs(self, state: ContainerState) -> RootFilesystem:
         """Return a container's root file system. Its read-write layer is created at the first call."""

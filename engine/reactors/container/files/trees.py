@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import os
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, nullcontext
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext
 
 from msgspec.structs import replace
 
 from engine.aggregates.container.state import ContainerState
+from engine.aggregates.values.ids import ContainerID
 from engine.drivers.interfaces.storage import Files, FilesMount, FilesRoot, FolderReader
 from engine.eventlog.store import StateStore
 from engine.reactors.container.files.storage import ContainerStorage
@@ -28,6 +29,10 @@ class ContainerTrees:
         self._processes = processes
         self._folders = folders
         self._files = files
+
+    def uploading(self, container_id: ContainerID) -> AbstractAsyncContextManager[None]:
+        """Keep a container from starting. Enter it before the tree for `extract` is `mounted`."""
+        return self._storage.uploading(container_id)
 
     async def extract(
         self,
