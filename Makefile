@@ -68,7 +68,6 @@ docs: setup ## Generate the reference, and build the site in build/site
 	$(BIN)/python -m scripts.reference.events
 	$(BIN)/python -m scripts.reference.lifecycles
 	$(BIN)/python -m scripts.reference.config > docs/reference/config.md
-	$(BIN)/python -m tests.support.rows
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
 
 clean: ## Delete what the other targets have put into this folder

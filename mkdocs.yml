@@ -108,7 +108,6 @@ nav:
       - internals/design/architecture.md
       - internals/tutorial.md
       - Decisions: internals/decisions/index.md
-      - internals/rows.md
       - internals/releasing.md
       - Core:
           - internals/design/log.md

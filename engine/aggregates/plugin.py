@@ -1,4 +1,4 @@
-"""Managed plugins: installed, set, enabled, upgraded, removed (PLG-04).
+"""Managed plugins: installed, set, enabled, upgraded, removed.
 
 Files are complete before an event names them, and a plugin listens before it is recorded as enabled. So every event is
 an outcome, and a crash leaves only files or a process without an owner, which the next start removes.

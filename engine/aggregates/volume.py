@@ -29,7 +29,7 @@ class VolumeCommand(Command, frozen=True, kw_only=True):
 
 
 class CreateVolume(VolumeCommand, frozen=True, kw_only=True):
-    """Idempotent for the same driver: the existing volume is unchanged (VOL-01)."""
+    """Idempotent for the same driver: the existing volume is unchanged."""
 
     at: int
     driver: str

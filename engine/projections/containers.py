@@ -1,7 +1,7 @@
 """Containers for `ps` and `inspect`, with indexes for lookups.
 
-The lookup order is Docker's (CTR-04): full id, full name (with or without the leading slash), unique id prefix. A
-legacy link gives the linked container an additional name, `web/db` (CTR-44).
+The lookup order is Docker's: full id, full name (with or without the leading slash), unique id prefix. A
+legacy link gives the linked container an additional name, `web/db`.
 """
 
 from __future__ import annotations

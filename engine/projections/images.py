@@ -1,6 +1,6 @@
 """Images for `images` and `image inspect`, with an index by name.
 
-Lookup order (IMG-10): full id, then name[:tag] or name@digest, then unique id prefix.
+Lookup order: full id, then name[:tag] or name@digest, then unique id prefix.
 """
 
 from __future__ import annotations

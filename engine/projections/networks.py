@@ -1,4 +1,4 @@
-"""Networks for `network ls` and `network inspect`. Lookup: full id, then name, then unique prefix (NET-03)."""
+"""Networks for `network ls` and `network inspect`. Lookup: full id, then name, then unique prefix."""
 
 from __future__ import annotations
 

@@ -234,7 +234,7 @@ async def test_what_a_power_cut_may_have_harmed_is_not_used(storage: LinuxStorag
 async def test_a_new_directory_that_contents_are_copied_into_is_roots(
     storage: LinuxStorage, trees: LinuxBuildTrees
 ) -> None:
-    """BLD-03: as in BuildKit; directories below it keep their owners."""
+    """As in BuildKit; directories below it keep their owners."""
     await trees.receive(BASE, archive({"dir/": None, "dir/below/": None}))
     for name in ("dir", "dir/below"):
         os.chown(where(storage, BASE) / name, 100, 200)

@@ -253,7 +253,7 @@ async def test_no_mount_is_crossed(linux: SnapshotFiles, config: Path, tmp_path:
 
 @pytest.mark.slow
 async def test_links_that_are_swapped_in_during_a_restore_lead_nowhere(linux: SnapshotFiles, config: Path) -> None:
-    """WIN-44. The attacker is a process of the host, which unlike a container can also plant hard links."""
+    """The attacker is a process of the host, which unlike a container can also plant hard links."""
     outside = config.with_name("outside")
     outside.mkdir(0o700)
     (outside / "secret").write_text("the host's")

@@ -158,7 +158,7 @@ async def either(request: pytest.FixtureRequest, private: TestRegistry) -> Async
 
 
 async def test_what_is_pushed_can_be_pulled_and_mounted(either: tuple[Registry, str]) -> None:
-    """IMG-07, IMG-05: a small blob is sent when its upload is completed, a large one is streamed before."""
+    """A small blob is sent when its upload is completed, a large one is streamed before."""
     client, address = either
     image = image_of(layer_of({"f": b"z" * 200_000}), layer_of({"large": random.Random(7).randbytes(6_000_000)}))
     reference = parse(f"{address}/pushed:1")

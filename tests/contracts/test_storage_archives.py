@@ -56,7 +56,6 @@ async def written(storage: LinuxStorage, *images: SavedImage) -> bytes:
 
 
 async def test_a_plain_layer_is_compressed_to_the_same_bytes_each_time(storage: LinuxStorage) -> None:
-    """IMG-07."""
     uncompressed = layer_of({"noise": os.urandom(3_000_000), "zeros": bytes(3_000_000)})
     stored = await storage.blobs.ingest(stream(uncompressed))
     seen: list[int] = []
@@ -199,7 +198,6 @@ def early_trees(storage: LinuxStorage) -> dict[int, set[str]]:
 
 @pytest.mark.parametrize("compress", ["", "gzip", "zstd"])
 async def test_layers_are_unpacked_while_their_archive_still_comes(storage: LinuxStorage, compress: str) -> None:
-    """IMG-15."""
     image = image_of(layer_of({"a": b"1"}), layer_of({"b": b"2", ".wh.a": b""}), oci=True, compress=compress)
     archive, seen = image.oci_archive("app:1"), dict[int, set[str]]()
 
@@ -236,7 +234,6 @@ async def test_what_was_unpacked_early_and_not_wanted_is_gone_with_its_archive(s
 
 
 async def test_a_speculatively_unpacked_layer_with_the_wrong_diff_id_is_rejected(storage: LinuxStorage) -> None:
-    """IMG-15."""
     image = image_of(layer_of({"a": b"1"}), oci=True)
     async with storage.archives.load(stream(image.oci_archive("app:1")), nobody) as (loaded,):
         (blob,) = [layer.blob for layer in loaded.layers]

@@ -180,7 +180,6 @@ async def test_a_waiting_caller_takes_over_when_another_is_cancelled(storage: Li
 async def test_layers_unpack_side_by_side_and_make_one_root(
     storage: LinuxStorage, compress: str, tmp_path: Path
 ) -> None:
-    """IMG-06, IMG-24."""
     chain = await unpacked(
         storage,
         layer_of({"a": None, "a/one": b"1", "a/gone": b"2", "b": None, "b/old": b"3"}),
@@ -384,7 +383,6 @@ HIDING = [
 async def test_a_layer_hides(
     storage: LinuxStorage, tmp_path: Path, what: str, upper: dict[str, bytes | None], seen: dict[str, list[str]]
 ) -> None:
-    """IMG-22, IMG-24."""
     lower = layer_of({"d": None, "d/old": b"old", "d/kept": b""})
     chain = await unpacked(storage, lower, layer_of(upper))
     rootfs = await storage.rootfs.prepare(CONTAINER, chain, volatile=False)
@@ -395,7 +393,6 @@ async def test_a_layer_hides(
 
 
 async def test_attributes_and_hard_links_stay_through_all_layers(storage: LinuxStorage, tmp_path: Path) -> None:
-    """IMG-22, IMG-24."""
     chain = await unpacked(storage, tar_of_odd_files(), layer_of({"more": b""}))
     rootfs = await storage.rootfs.prepare(CONTAINER, chain, volatile=False)
     with mounted(rootfs, tmp_path / "merged") as root:
@@ -426,7 +423,6 @@ def tar_of_odd_files() -> bytes:
 
 
 async def test_a_data_root_stays_with_the_driver_that_it_began_with(tmp_path: Path) -> None:
-    """IMG-24."""
     for name in ("new", "old", "told"):
         (tmp_path / name).mkdir()
     assert await storage_driver(str(tmp_path / "new"), "") == "overlay2"
@@ -439,7 +435,7 @@ async def test_a_data_root_stays_with_the_driver_that_it_began_with(tmp_path: Pa
 
 
 async def test_where_no_overlay_can_be_mounted_there_are_copies(tmp_path: Path) -> None:
-    """IMG-24: the data root is on an overlay itself, as in a container."""
+    """The data root is on an overlay itself, as in a container."""
     for name in ("lower", "upper", "work", "merged"):
         (tmp_path / name).mkdir()
     inside = tmp_path / "merged"

@@ -1,4 +1,4 @@
-"""WIN-09: if any file of the data root is truncated or corrupted, the engine starts and reports the damage.
+"""If any file of the data root is truncated or corrupted, the engine starts and reports the damage.
 
 `ISHMAEL_SAMPLES=100 pytest tests/crash/test_damage.py` tries more seeds; a failure prints its seed.
 """

@@ -1,4 +1,4 @@
-"""WIN-09: files beside the log (blobs, metadata of layers, segments, snapshots, the supervisor's journal, files of
+"""Files beside the log (blobs, metadata of layers, segments, snapshots, the supervisor's journal, files of
 containers) are truncated or corrupted. The engine starts twice, responds to read requests, and reports what is lost.
 
 `ISHMAEL_SAMPLES=20` tries this many seeds of each kind; a failure prints its seed.

@@ -98,7 +98,6 @@ class ImageClient(Client):
 
 @pytest.mark.parametrize("driver", ["overlay2", "vfs"])
 def test_the_store_is_whole_whenever_the_engine_is_killed(tmp_path: Path, driver: str) -> None:
-    """IMG-26."""
     seed = str(SEED)
     chance = random.Random(seed)
     engine_of_kind = running_engine("--storage-driver", driver)
@@ -155,7 +154,7 @@ def check_content(engine: Engine, world: StateAt) -> None:
 
 
 def test_a_pull_that_a_kill_cut_off_goes_on_from_what_it_had() -> None:
-    """IMG-05, IMG-26: with partial and complete blobs."""
+    """With partial and complete blobs."""
     image = image_of(SHARED, layer_of({"big": NOISE.randbytes(6_000_000)}))
     first, second = (layer["digest"] for layer in json.loads(image.manifest)["layers"])
     stall, stalled = threading.Event(), threading.Event()

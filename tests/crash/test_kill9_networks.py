@@ -167,7 +167,6 @@ def given_twice(world: StateAt) -> list[str]:
 
 @pytest.mark.slow
 def test_nothing_of_a_network_leaks_when_the_engine_is_killed() -> None:
-    """NET-38, NET-11, NET-14."""
     seed = str(SEED)
     chance = random.Random(seed)
     with running_engine("--default-address-pool", POOL) as engine:

@@ -75,7 +75,7 @@ def test_a_start_has_happened_or_not_and_a_removal_too(engine: Engine, step: int
 
 @pytest.mark.parametrize("step", range(0, STEPS, 2))
 def test_a_commit_has_happened_or_not_and_the_container_runs_on(engine: Engine, step: int) -> None:
-    """CTR-34: the image is complete or does not exist, and the container is not frozen."""
+    """The image is complete or does not exist, and the container is not frozen."""
     engine.cli("run", "-d", "--name", "victim", "busybox", "sh", "-c", "echo kept > /file; exec sleep 1000")
     engine.wait_for(lambda: engine.cli("exec", "victim", "test", "-s", "/file", check=False).returncode == 0)
     answer = cut(engine, "POST", "/commit?container=victim&repo=cut", step * COMMIT_S / STEPS)

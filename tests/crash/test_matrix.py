@@ -1,4 +1,4 @@
-"""Every operation × every point × each process that dies: the engine, its supervisor, or both (WIN-04, WIN-20).
+"""Every operation × every point × each process that dies: the engine, its supervisor, or both.
 
 The points are those of an undisturbed run of the operation: before and after each append to the log and each call of a
 driver, and the first call of each function of the supervisor and of its child processes. Afterwards the state is that

@@ -322,7 +322,6 @@ def answers(engine: Engine, until: str) -> dict[str, bytes]:
 
 
 def test_without_any_view_or_cache_the_answers_are_the_same_bytes(new_engine: Engine) -> None:
-    """SYS-06, VOL-11."""
     populate(new_engine)
     settled_without_leaks(new_engine)
     until = f"{time.time():.9f}"

@@ -118,7 +118,6 @@ def check(hosts: Hosts, acknowledged: set[str]) -> None:
 
 
 def test_no_acknowledged_write_is_lost_with_the_leader(managers: Hosts) -> None:
-    """SWM-19."""
     with Writers(managers) as writers:
         for _ in range(KILLS):
             writers.wait_for_more()
@@ -130,7 +129,7 @@ def test_no_acknowledged_write_is_lost_with_the_leader(managers: Hosts) -> None:
 
 
 def test_a_manager_without_room_holds_up_nobody(managers: Hosts) -> None:
-    """SWM-19: it takes part again when there is room."""
+    """It takes part again when there is room."""
     full, *others = managers.engines
     with small_disk(full) as ballast:
         with Writers(managers, *others) as writers:
@@ -176,7 +175,7 @@ def small_disk(engine: Engine) -> Iterator[Path]:
 
 
 def test_no_acknowledged_write_is_lost_by_partitions(managers: Hosts) -> None:
-    """SWM-19: the leader and a minority with it are cut off, in both directions or in one."""
+    """The leader and a minority with it are cut off, in both directions or in one."""
     draw = random.Random(7)
     with Writers(managers) as writers:
         for number in range(PARTITIONS):

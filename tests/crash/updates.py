@@ -1,6 +1,6 @@
 """Ten unattended updates of an application under requests, with PostgreSQL in a bind folder: `make trial NAME=updates`.
 
-Most of them are bad, and the engine is killed during some (WIN-45). Then the project moves through restic (WIN-46).
+Most of them are bad, and the engine is killed during some. Then the project moves through restic.
 """
 
 from __future__ import annotations

@@ -10,7 +10,6 @@ ARM64 = "enabled\ninterpreter /usr/bin/qemu\nflags: POF\noffset 0\nmagic 7f454c4
 
 
 def test_only_emulators_that_work_in_containers_count(tmp_path: Path) -> None:
-    """BLD-17."""
     (tmp_path / "status").write_text("enabled\n")
     (tmp_path / "arm64").write_text(ARM64)
     (tmp_path / "riscv64").write_text(ARM64.replace("b700", "f300").replace("POF", "P"))

@@ -67,7 +67,6 @@ def served(tmp_path: Path) -> Iterator[tuple[Path, str]]:
 
 @pytest.mark.slow
 async def test_a_branch_a_tag_and_a_commit_are_found(served: tuple[Path, str], tmp_path: Path) -> None:
-    """BLD-06."""
     work, url = served
     first = git(work, "rev-parse", "v1")
     for reference, text in (
@@ -110,7 +109,7 @@ async def test_a_password_goes_to_the_server_and_into_no_message(served: tuple[P
 
 @pytest.mark.slow
 async def test_a_submodule_never_brings_files_of_the_host(served: tuple[Path, str], tmp_path: Path) -> None:
-    """BLD-06: a repository with a path of the host, or a program, as its submodule."""
+    """A repository with a path of the host, or a program, as its submodule."""
     work, url = served
     secret = tmp_path / "secret"
     secret.mkdir()

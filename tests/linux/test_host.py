@@ -26,7 +26,7 @@ MOUNTS = """\
     ],
 )  # fmt: skip
 def test_the_file_system_of_a_path_has_dockers_name(tmp_path: Path, path: str, kind: str) -> None:
-    """SYS-15: `Backing Filesystem` of `docker info`."""
+    """`Backing Filesystem` of `docker info`."""
     (tmp_path / "proc/self").mkdir(parents=True)
     (tmp_path / "proc/self/mountinfo").write_text(MOUNTS)
     assert LinuxHost(tmp_path).file_system(path) == kind

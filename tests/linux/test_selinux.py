@@ -28,7 +28,7 @@ USUAL = SecurityLabels(process="u:r:t:s0", mount="u:o:f:s0")
     ],
 )
 def test_options_change_the_labels(host: HostConfig, process: str, mount: str) -> None:
-    """SEC-05: the policy's labels, with a level of the container's own."""
+    """The policy's labels, with a level of the container's own."""
     assert labels_of(host, USUAL, "s0:c1,c2", ()) == SecurityLabels(process=process, mount=mount)
 
 
@@ -58,7 +58,7 @@ def test_the_labels_come_from_the_loaded_policy(tmp_path: Path) -> None:
 
 @pytest.mark.root
 def test_a_tree_is_labelled_but_not_where_its_links_lead(tmp_path: Path) -> None:
-    """VOL-15: `z` and `Z`."""
+    """`z` and `Z`."""
     label = "system_u:object_r:container_file_t:s0"
     for folder in ("tree/inner", "outside"):
         (tmp_path / folder).mkdir(parents=True)

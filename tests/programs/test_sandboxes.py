@@ -115,7 +115,7 @@ def start(engine: Engine, *arguments: str) -> None:
 
 @pytest.mark.parametrize("inner", ENGINES)
 def test_an_engine_runs_and_builds_under_the_list(engine: Engine, inner: str) -> None:
-    """WIN-47: on overlays, with limits and ports. It also prints the time to the first output, and the memory."""
+    """On overlays, with limits and ports. It also prints the time to the first output, and the memory."""
     began = time.monotonic()
     start(engine, *ENGINES[inner])
     assert inside(engine, "docker run --rm busybox grep ' / ' /proc/mounts").split()[2] == "overlay"
@@ -172,7 +172,7 @@ def test_the_container_driver_of_buildx(engine: Engine, inner: str) -> None:
 
 
 def test_systemd_boots_runs_dockerd_and_shuts_down(engine: Engine) -> None:
-    """WIN-47: with units that have limits and mounts of their own."""
+    """With units that have limits and mounts of their own."""
     start(engine, "-v", "/var/lib/docker", "--env=container=docker", "--stop-signal=RTMIN+3", "engines", "/sbin/init")
     failed = inside(engine, "systemctl is-system-running --wait >&2 || systemctl --failed --plain --no-legend")
     for_the_host = ("sys-kernel-", "systemd-modules-load.")

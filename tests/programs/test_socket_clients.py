@@ -90,7 +90,7 @@ def wait_until_discovered(engine: Engine, project: Project, name: str) -> None:
 
 
 def test_containers_are_discovered_also_after_a_crash_of_the_engine(engine: Engine, tmp_path: Path) -> None:
-    """WIN-38: Traefik routes to containers and Prometheus finds them, without a denied request."""
+    """Traefik routes to containers and Prometheus finds them, without a denied request."""
     engine.cli("network", "create", "site")
     engine.cli("run", "-d", *labels("before"), "--health-cmd=true", "--health-interval=1s", *SERVER)
     project = start_programs(engine, tmp_path, "docker", "docker_sd_configs")

@@ -38,7 +38,7 @@ def reasons(world: World) -> list[str]:
 def test_a_port_is_held_from_before_the_signal_until_its_time_after_the_exit(
     tmp_path: Path, label: str, duration_s: int
 ) -> None:
-    """WIN-35: only the TCP port whose number the user chose."""
+    """Only the TCP port whose number the user chose."""
 
     async def story(world: World) -> None:
         await run_web(world, label)

@@ -1,4 +1,4 @@
-"""WIN-10: read requests use projections, so a slow driver does not delay them."""
+"""Read requests use projections, so a slow driver does not delay them."""
 
 from __future__ import annotations
 

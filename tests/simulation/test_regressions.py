@@ -127,7 +127,7 @@ def play(
 
 
 def test_an_undo_that_is_refused_is_done_before_the_failure_is_reported(tmp_path: Path) -> None:
-    """CTR-08, NET-14: otherwise another container would get the port while the kernel still sends its traffic to this
+    """Otherwise another container would get the port while the kernel still sends its traffic to this
     one."""
 
     async def story(world: World) -> None:
@@ -143,7 +143,7 @@ def test_an_undo_that_is_refused_is_done_before_the_failure_is_reported(tmp_path
 
 
 def test_a_pause_that_fails_leaves_nothing_frozen(tmp_path: Path) -> None:
-    """CTR-13: some or all of the processes may be frozen when the freezer fails."""
+    """Some or all of the processes may be frozen when the freezer fails."""
 
     async def story(world: World) -> None:
         await world.create("web")
@@ -157,7 +157,7 @@ def test_a_pause_that_fails_leaves_nothing_frozen(tmp_path: Path) -> None:
 
 
 def test_a_refused_creation_leaves_no_key(tmp_path: Path) -> None:
-    """CTR-03: repeated requests with a name in use must not fill the key store."""
+    """Repeated requests with a name in use must not fill the key store."""
 
     async def story(world: World) -> None:
         await world.create("web")
@@ -171,7 +171,7 @@ def test_a_refused_creation_leaves_no_key(tmp_path: Path) -> None:
 
 
 def test_a_container_leaves_a_network_only_when_its_start_is_over(tmp_path: Path) -> None:
-    """NET-05: after a disconnect during a start, the address stayed allocated without an owner."""
+    """After a disconnect during a start, the address stayed allocated without an owner."""
 
     async def story(world: World) -> None:
         await world.ask("POST", "/networks/create", {"Name": "front"}, status=201)
@@ -210,7 +210,7 @@ def test_an_exit_during_a_connect_frees_the_addresses(tmp_path: Path) -> None:
 
 
 def test_published_ports_lead_to_the_same_endpoint_after_a_restart_of_the_engine(tmp_path: Path) -> None:
-    """NET-14, NET-22: they have moved to a network that was connected later and sorts before the others."""
+    """They have moved to a network that was connected later and sorts before the others."""
 
     async def story(world: World) -> None:
         for name in ("front", "back"):
@@ -232,7 +232,7 @@ def test_published_ports_lead_to_the_same_endpoint_after_a_restart_of_the_engine
 
 
 def test_a_restart_that_meets_a_stop_is_answered_and_leaves_the_container_running(tmp_path: Path) -> None:
-    """CTR-12: the later stop replaced the restart, and the client of the restart waited without end."""
+    """The later stop replaced the restart, and the client of the restart waited without end."""
 
     async def story(world: World) -> None:
         await world.create("web", Behaviour(on_term=None))
@@ -248,7 +248,7 @@ def test_a_restart_that_meets_a_stop_is_answered_and_leaves_the_container_runnin
 
 
 def test_a_start_holds_nothing_on_a_network_that_was_left_in_the_same_breath(tmp_path: Path) -> None:
-    """NET-05: a start that was composed before the disconnect kept an address without an owner."""
+    """A start that was composed before the disconnect kept an address without an owner."""
 
     async def story(world: World) -> None:
         await world.create("web")
@@ -261,7 +261,7 @@ def test_a_start_holds_nothing_on_a_network_that_was_left_in_the_same_breath(tmp
 
 
 def test_a_network_that_a_start_of_the_engine_could_not_make_again_is_made_later(tmp_path: Path) -> None:
-    """NET-07: after a reboot, one failure left the network without its bridge until the next restart."""
+    """After a reboot, one failure left the network without its bridge until the next restart."""
 
     async def story(world: World) -> None:
         await world.ask("POST", "/networks/create", {"Name": "front"}, status=201)
@@ -276,7 +276,7 @@ def test_a_network_that_a_start_of_the_engine_could_not_make_again_is_made_later
 
 
 def test_a_stop_that_waits_for_a_start_does_not_hold_up_the_end_of_the_engine(tmp_path: Path) -> None:
-    """CTR-10, SYS-12: it continues without its client, but not without its engine."""
+    """It continues without its client, but not without its engine."""
 
     async def story(world: World) -> None:
         await world.create("web")
@@ -300,7 +300,7 @@ async def unanswered(world: World, method: str, path: str) -> None:
 
 
 def test_a_stop_goes_on_without_its_client(tmp_path: Path) -> None:
-    """CTR-10: also while it waits for a start."""
+    """Also while it waits for a start."""
 
     async def story(world: World) -> None:
         await world.create("web")
@@ -319,7 +319,7 @@ def test_a_stop_goes_on_without_its_client(tmp_path: Path) -> None:
 
 
 def test_a_shared_namespace_outlives_its_owner_without_the_owners_interface(tmp_path: Path) -> None:
-    """CTR-38: the next container got the address while the sharing container still used it."""
+    """The next container got the address while the sharing container still used it."""
 
     async def story(world: World) -> None:
         await world.create("web")
@@ -336,7 +336,7 @@ def test_a_shared_namespace_outlives_its_owner_without_the_owners_interface(tmp_
 
 
 def test_a_network_that_can_not_be_made_leaves_no_bridge(tmp_path: Path) -> None:
-    """NET-01: an engine created the bridge and died, the next one failed to create the network, and the bridge had no
+    """An engine created the bridge and died, the next one failed to create the network, and the bridge had no
     owner until the one after that."""
 
     async def story(world: World) -> None:
@@ -349,7 +349,7 @@ def test_a_network_that_can_not_be_made_leaves_no_bridge(tmp_path: Path) -> None
 
 
 def test_a_pause_that_comes_too_late_does_not_freeze_the_next_run(tmp_path: Path) -> None:
-    """CTR-13: the container ended during the pause, and its policy started it again."""
+    """The container ended during the pause, and its policy started it again."""
 
     async def story(world: World) -> None:
         await world.create("web", RestartPolicy={"Name": "always"})
@@ -370,7 +370,7 @@ def test_a_pause_that_comes_too_late_does_not_freeze_the_next_run(tmp_path: Path
 
 
 def test_a_start_that_is_begun_again_and_fails_earlier_gives_back_what_it_had_made(tmp_path: Path) -> None:
-    """NET-14: it was interrupted after its port was published, and could not open its namespace the second time."""
+    """It was interrupted after its port was published, and could not open its namespace the second time."""
 
     async def story(world: World) -> None:
         await world.create("web", PortBindings={"80/tcp": [{"HostPort": "8080"}]})
@@ -388,7 +388,7 @@ def test_a_start_that_is_begun_again_and_fails_earlier_gives_back_what_it_had_ma
 
 
 def test_a_kill_that_hears_late_of_its_success_does_not_thaw_the_next_run(tmp_path: Path) -> None:
-    """CTR-13, CTR-14: a frozen process is thawed after a kill. Here the next process was paused by a user."""
+    """A frozen process is thawed after a kill. Here the next process was paused by a user."""
 
     async def story(world: World) -> None:
         await world.create("web")
@@ -442,7 +442,7 @@ def test_a_volume_that_is_removed_while_it_is_made_leaves_no_directory(tmp_path:
 
 
 def test_a_volume_that_is_removed_before_it_is_made_needs_no_directory_removed(tmp_path: Path) -> None:
-    """VOL-01, VOL-04: the disk may refuse to remove a directory that should not have been created."""
+    """The disk may refuse to remove a directory that should not have been created."""
 
     async def story(world: World) -> None:
         creation = world.hold("create volume")

@@ -59,7 +59,7 @@ AT_ONCE = max(25, -(-SEEDS // 8))
 @pytest.mark.timeout(0 if SAMPLES else 600)
 @pytest.mark.parametrize("first", range(0, SEEDS, AT_ONCE))
 def test_whatever_goes_wrong_nothing_is_lost_leaked_or_stuck(first: int) -> None:
-    """CTR-08 to CTR-18, SYS-10, WIN-12 and WIN-19 with faults: failing, wrong and slow calls, a full disk, deaths at
+    """The life cycle of containers with faults: failing, wrong and slow calls, a full disk, deaths at
     any step, a lost supervisor, power failures."""
     output = simulate("--first", str(first), "--count", str(min(AT_ONCE, SEEDS - first)))
     assert "0 failed" in output

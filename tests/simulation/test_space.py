@@ -38,8 +38,6 @@ def steps(world: World) -> list[FreeingStep]:
 
 
 def test_the_steps_come_in_order_and_leave_what_exists(tmp_path: Path) -> None:
-    """WIN-34."""
-
     async def story(world: World) -> None:
         await pull(world, "removed", "unused")
         await world.ask("DELETE", f"/images/{REGISTRY}/removed:1", status=200)

@@ -1,4 +1,4 @@
-"""The rules of a container's checkpoints (CTR-45). One is made at a time, and only of a running container."""
+"""The rules of a container's checkpoints. One is made at a time, and only of a running container."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The table of log drivers and the options that each takes (LOG-01..06), with moby's error messages.
+"""The table of log drivers and the options that each takes, with moby's error messages.
 
 A driver that is not Docker's brings its own record (drivers/linux/logging/table.py). Source: moby daemon/logger/*/:
 ValidateLogOpt and the checks of the constructors. This engine runs the latter at create, so that they cannot fail at a
@@ -84,7 +84,7 @@ def check_log_options(log: LogConfig, drivers: Mapping[str, LogDriver] | None = 
 
 
 def reads_from_cache(log: LogConfig) -> bool:
-    """Whether the engine keeps a copy of the output for `docker logs`: for drivers that cannot be read (LOG-06)."""
+    """Whether the engine keeps a copy of the output for `docker logs`: for drivers that cannot be read."""
     if log.type in ("none", "json-file", "local"):
         return False
     return not strconv.boolean((log.config or {}).get("cache-disabled") or "false")

@@ -1,4 +1,4 @@
-"""Merges a container's configuration with its image's (CTR-05). Source: moby daemon/commit.go merge."""
+"""Merges a container's configuration with its image's. Source: moby daemon/commit.go merge."""
 
 from __future__ import annotations
 

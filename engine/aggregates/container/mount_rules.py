@@ -1,4 +1,4 @@
-"""Turns `-v`, `--mount`, `--tmpfs` and VOLUME into mount points (CTR-39, CTR-41), with moby's error messages.
+"""Turns `-v`, `--mount`, `--tmpfs` and VOLUME into mount points, with moby's error messages.
 
 Pure: the caller passes in names for anonymous volumes, one per use. Source: moby daemon/volumes.go,
 volume/mounts/linux_parser.go.

@@ -1,4 +1,4 @@
-"""Which limits are legal, and which this host ignores with a warning (RES-02..06, RES-08), with moby's messages.
+"""Which limits are legal, and which this host ignores with a warning, with moby's messages.
 
 Pure: the caller passes in the names of what the host can limit (`ResourceFacts.limits`). An invalid limit is refused; a
 valid limit that the kernel does not support is dropped with a warning to the client. Source: moby daemon/daemon_unix.go

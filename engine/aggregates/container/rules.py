@@ -1,4 +1,4 @@
-"""Which container configurations are legal (CTR-07), with moby's error messages.
+"""Which container configurations are legal, with moby's error messages.
 
 Pure: the caller passes in facts about the host. An option that this engine does not support is refused here, never
 ignored silently. Rules for limits are in resource_rules.py. Source: moby daemon/container.go, daemon/daemon_unix.go
@@ -290,7 +290,7 @@ def _check_security(host: HostConfig) -> None:
 
 
 def _check_remapped(host: HostConfig) -> None:
-    """SEC-10. Source: moby daemon/daemon_unix.go verifyPlatformContainerSettings."""
+    """Source: moby daemon/daemon_unix.go verifyPlatformContainerSettings."""
     if host.privileged:
         _invalid(
             "privileged mode is incompatible with user namespaces.  You must run the container in the host namespace "
@@ -307,7 +307,7 @@ def _check_remapped(host: HostConfig) -> None:
 
 
 def _check_sysctls(host: HostConfig) -> None:
-    """RES-07: only sysctls of the container's namespaces are allowed. Source: runc libcontainer/configs/validate."""
+    """Only sysctls of the container's namespaces are allowed. Source: runc libcontainer/configs/validate."""
     for key in host.sysctls or {}:
         name = dotted(key)
         sysctl_path(name)

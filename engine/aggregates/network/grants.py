@@ -1,4 +1,4 @@
-"""The ledger of what plugins keep for one network and its endpoints (NET-39).
+"""The ledger of what plugins keep for one network and its endpoints.
 
 A plugin cannot be asked what it keeps, so the log remembers it. The ledger is not part of the network's stream: it
 outlives a network that is removed while its plugin is down. For a network that spans nodes, the pools and addresses are

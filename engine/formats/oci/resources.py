@@ -1,4 +1,4 @@
-"""`linux.resources`: converts Docker's limits to those of the OCI specification (RES-01..06)."""
+"""`linux.resources`: converts Docker's limits to those of the OCI specification."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ DEFAULT_DEVICE_RULES: tuple[tuple[str, int | None, int | None, str], ...] = (
     ("c", 5, 2, "rwm"),
     ("c", 136, None, "rwm"),
 )
-"""The devices that every container may use (SEC-12). Source: moby daemon/pkg/oci/defaults.go, runc AllowedDevices."""
+"""The devices that every container may use. Source: moby daemon/pkg/oci/defaults.go, runc AllowedDevices."""
 
 
 DeviceNumbers = Mapping[str, tuple[int, int]]

@@ -1,6 +1,6 @@
 """Builds a container's OCI runtime spec. The native runtime and runc use the same spec.
 
-Owns Docker's defaults: mounts, masked paths, capabilities, devices, namespaces (SEC-01..03, 06..09, 12; CTR-37, 38).
+Owns Docker's defaults: mounts, masked paths, capabilities, devices, namespaces.
 Does not access the host: the caller passes in users, devices and namespaces of other containers.
 """
 
@@ -377,7 +377,7 @@ def linux(inputs: SpecInput, capability_names: Sequence[str]) -> dict[str, objec
 
 
 def is_remapped(host: HostConfig, traits: HostTraits) -> bool:
-    """Whether the container's root is another user on the host (SEC-10)."""
+    """Whether the container's root is another user on the host."""
     return traits.id_map is not None and host.userns_mode != "host"
 
 
@@ -394,7 +394,7 @@ def seccomp_profile(host: HostConfig, traits: HostTraits) -> Mapping[str, object
 
 
 def cgroup_path(inputs: SpecInput) -> str:
-    """Return a path, or for systemd runc's form `slice:prefix:name` (RES-01)."""
+    """Return a path, or for systemd runc's form `slice:prefix:name`."""
     parent = inputs.host.cgroup_parent or inputs.traits.cgroup_parent
     if inputs.traits.cgroup_driver == "systemd":
         usual = "user.slice" if inputs.traits.rootless else "system.slice"

@@ -1,4 +1,4 @@
-"""What a spec may not ask for if the engine itself is in a user namespace, and what replaces it (SEC-11). Pure.
+"""What a spec may not ask for if the engine itself is in a user namespace, and what replaces it. Pure.
 
 The kernel lets a user namespace mount proc, sysfs, mqueue and cgroup only for namespaces that it owns, and never lets
 it create device nodes. The host's are bound instead.

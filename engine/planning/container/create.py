@@ -1,6 +1,6 @@
 """Plans a new container: its configuration, networks, mounts and links, from a request and the projections. Pure.
 
-Owns the daemon's defaults and the order of checks (CTR-01..07); the rules themselves are beside the container
+Owns the daemon's defaults and the order of checks; the rules themselves are beside the container
 aggregate.
 Does not know: HTTP, the kernel, keys, the log. The caller passes in names and ids.
 """

@@ -1,4 +1,4 @@
-"""Plans `docker rmi`: which names are removed, whether the image is deleted too, and what prevents it (IMG-12).
+"""Plans `docker rmi`: which names are removed, whether the image is deleted too, and what prevents it.
 
 Pure. Owns the conflicts and their messages. Source: moby daemon/images/image_delete.go.
 """

@@ -223,7 +223,7 @@ def _free_subnet(taken: Sequence[str], avoided: Sequence[str], pools: Sequence[A
 
 
 def check_connect(network: NetworkState, config: EndpointConfig) -> None:
-    """Check the settings for a container's connection to a network (NET-05). Raises Rejected(INVALID)."""
+    """Check the settings for a container's connection to a network. Raises Rejected(INVALID)."""
     check_endpoint(network, config)
     if network.settings.driver == HOST.name:
         message = "cannot connect container to host network - container must be created in host network mode"
@@ -260,7 +260,7 @@ def _invalid(subject: str, errors: Sequence[str]) -> Rejected:
 
 
 def _address_errors(network: NetworkState | None, config: EndpointIPAMConfig) -> Iterator[str]:
-    # Static addresses are allowed only on a network with a subnet that contains them (NET-11).
+    # Static addresses are allowed only on a network with a subnet that contains them.
     for text in config.link_local_ips or ():
         if not parse_address(text).is_link_local or "%" in text:
             yield f"invalid link local IP address: {text}"

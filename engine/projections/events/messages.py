@@ -3,7 +3,7 @@
 Owns: which event makes which message, and the attributes of its subject (name, image, labels) that later events do not
 have. Does not know: where messages are stored, who reads them, API versions.
 
-One recorded event makes no message, or several in a fixed order, so the order that Docker's clients rely on (EVT-05) is
+One recorded event makes no message, or several in a fixed order, so the order that Docker's clients rely on is
 always right. An action without a change of state (attach, top, export) has its own event, `container.noted`
 (docs/internals/design/api.md).
 """

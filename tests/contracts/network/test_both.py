@@ -85,7 +85,7 @@ async def test_a_network_that_is_no_bridge_leaves_nothing_in_the_kernel(world: W
 
 
 async def test_the_hosts_own_interfaces_are_distinguished_from_those_of_networks(world: World) -> None:
-    """SWM-01: a node of a swarm must not use addresses of container networks."""
+    """A node of a swarm must not use addresses of container networks."""
     spec = await world.network(18)
     interfaces = await world.networking.networks.interfaces()
     assert [interface.addresses for interface in interfaces if interface.engine_made] == [spec.gateways]
@@ -201,7 +201,6 @@ async def test_a_bridge_that_is_gone_is_found_and_made_again(world: World) -> No
 
 
 async def test_a_hold_replaces_the_one_before_and_ends_by_itself(world: World) -> None:
-    """WIN-35."""
     sandboxes = world.networking.sandboxes
     assert await is_refused(world, 8080)
     await sandboxes.hold_ports([WEB], 120)

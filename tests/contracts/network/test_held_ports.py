@@ -39,7 +39,7 @@ async def world(request: pytest.FixtureRequest) -> AsyncIterator[World]:
     ("world", "ipv6"), [(False, True), (False, False), (True, False)], ids=["dual", "ipv4", "proxy"], indirect=["world"]
 )
 async def test_every_client_waits_through_each_phase_of_a_replacement(world: World, ipv6: bool) -> None:
-    """WIN-35: the old server has closed its socket, then no container has the port, then the new one does not listen
+    """The old server has closed its socket, then no container has the port, then the new one does not listen
     yet. The new container has another address."""
     sandboxes = world.networking.sandboxes
     network = await world.network(18, ipv6=ipv6)

@@ -53,7 +53,6 @@ async def test_an_unpublished_port_is_not_reached_from_another_host(world: World
 
 
 async def test_gateway_mode_nat_unprotected_lets_other_hosts_reach_unpublished_ports(world: World) -> None:
-    """NET-08."""
     spec = await world.network(18, options={"com.docker.network.bridge.gateway_mode_ipv4": "nat-unprotected"})
     container = await world.container(spec, 2)
     await world.serve_tcp(container.netns_fd, 81)
@@ -73,7 +72,6 @@ async def test_an_internal_network_reaches_its_own_and_nothing_else(world: World
 
 
 async def test_with_icc_off_containers_reach_the_host_but_not_each_other(world: World) -> None:
-    """NET-08, NET-18."""
     spec = await world.network(18, options=ICC_OFF)
     container = await world.container(spec, 2)
     two = await world.container(spec, 3, published(8080))
@@ -86,7 +84,7 @@ async def test_with_icc_off_containers_reach_the_host_but_not_each_other(world: 
 
 @pytest.mark.parametrize("br_netfilter", ["0", "1"])
 async def test_with_icc_off_a_link_opens_the_exposed_ports_of_one_container(world: World, br_netfilter: str) -> None:
-    """NET-18, CTR-44: with and without IP rules for bridged frames; both address families."""
+    """With and without IP rules for bridged frames; both address families."""
     for setting in Path("/proc/sys/net/bridge").glob("bridge-nf-call-ip*tables"):
         setting.write_text(br_netfilter)
     spec = await world.network(18, ipv6=True, options=ICC_OFF)
@@ -111,7 +109,7 @@ async def test_with_icc_off_a_link_opens_the_exposed_ports_of_one_container(worl
 
 
 async def test_an_exposed_port_answers_and_opens_nothing(world: World) -> None:
-    """NET-18: the linked container cannot open connections to the linking one, even from the exposed port."""
+    """The linked container cannot open connections to the linking one, even from the exposed port."""
     spec = await world.network(18, options=ICC_OFF)
     database = await world.container(spec, 2)
     web = await linked(world, spec, 4, opening(database, "5432/tcp"))
@@ -128,7 +126,6 @@ async def test_an_exposed_port_answers_and_opens_nothing(world: World) -> None:
 @pytest.mark.parametrize("br_netfilter", ["0", "1"])
 @pytest.mark.parametrize("ipv6", [False, True])
 async def test_datagrams_in_fragments_pass_a_link(world: World, br_netfilter: str, ipv6: bool) -> None:
-    """NET-18."""
     for setting in Path("/proc/sys/net/bridge").glob("bridge-nf-call-ip*tables"):
         setting.write_text(br_netfilter)
     spec = await world.network(18, ipv6=True, options=ICC_OFF)
@@ -148,7 +145,6 @@ async def test_datagrams_in_fragments_pass_a_link(world: World, br_netfilter: st
 
 
 async def test_what_a_link_opened_follows_the_links_and_ends_with_its_container(world: World) -> None:
-    """NET-18, CTR-44."""
     spec = await world.network(18, options=ICC_OFF)
     first, two = await world.container(spec, 2), await world.container(spec, 3)
     web = await linked(world, spec, 4, opening(first, "80/tcp"))
@@ -212,7 +208,6 @@ async def test_enabling_forwarding_does_not_make_the_host_a_router_for_other_hos
 
 
 async def test_forwarding_is_left_alone_when_the_option_is_off(namespace: None) -> None:
-    """NET-17."""
     async with open_world(NetworkingOptions(forwarding=False, pool_size=1)):
         assert Path("/proc/sys/net/ipv4/ip_forward").read_text() == "0\n"
 

@@ -129,7 +129,6 @@ async def test_a_probe_over_ipv6_needs_twenty_bytes_more() -> None:
 
 @pytest.mark.parametrize("encrypted", [False, True])
 async def test_a_tunnel_carries_the_packets_of_nodes_only_and_is_restored(encrypted: bool) -> None:
-    """NET-31, NET-34."""
     if encrypted and not wireguard_family():
         pytest.skip("this kernel has no WireGuard")
     async with two_hosts() as (world, near, far):
@@ -188,7 +187,7 @@ async def test_a_change_of_virtual_addresses_moves_udp_flows_and_keeps_the_other
 @pytest.mark.parametrize("encrypted", [False, True])
 @pytest.mark.parametrize("outer", [(HOST_ADDRESS, OUTSIDE_ADDRESS), (HOST_ADDRESS6, OUTSIDE_ADDRESS6)], ids=["4", "6"])
 async def test_the_mesh_carries_both_families_over_either(outer: tuple[str, str], encrypted: bool) -> None:
-    """NET-33, WIN-23. A container on a bridge of the first host stands for a client outside."""
+    """A container on a bridge of the first host stands for a client outside."""
     if encrypted and not wireguard_family():
         pytest.skip("this kernel has no WireGuard")
     async with two_hosts() as (world, near, far):
@@ -230,7 +229,6 @@ def udp() -> socket.socket:
 
 
 async def test_a_range_of_ports_in_the_mesh_is_one_rule() -> None:
-    """NET-33."""
     async with open_world() as world:
         gateway, overlays = await world.network(18), world.networking.overlays()
         task = await world.container(gateway, 2)
@@ -340,7 +338,6 @@ async def publish_ipv6(world: World, gateway: NetworkSpec, task: Container) -> t
 
 @pytest.mark.parametrize("case", ["bridge with IPv6", "no relays", "no forwarding", "port taken"])
 async def test_the_mesh_routes_ipv6_where_the_host_allows_it(case: str) -> None:
-    """WIN-23."""
     routes = case != "no forwarding"
     async with open_world(NetworkingOptions(pool_size=1, relays=case != "no relays", forwarding=routes)) as world:
         gateway = await world.network(18, ipv6=case == "bridge with IPv6")

@@ -275,7 +275,6 @@ async def test_what_clients_of_a_relayed_port_do_at_random_ends_their_connection
 
 
 async def test_without_a_firewall_no_rules_are_written_and_published_ports_are_relayed(namespace: None) -> None:
-    """NET-17."""
     async with open_world(NetworkingOptions(firewall=False, pool_size=1)) as world:
         spec = await world.network(18)
         container = await world.container(spec, 2, published(8080), published(5353, 53, "udp"))
@@ -291,7 +290,6 @@ async def test_without_a_firewall_no_rules_are_written_and_published_ports_are_r
 
 
 async def test_without_relays_the_port_is_reserved_but_only_dnat_leads_to_it(namespace: None) -> None:
-    """NET-15."""
     async with open_world(NetworkingOptions(relays=False, pool_size=1)) as world:
         container = await world.container(await world.network(18), 2, published(8080), published(8080, host_ip="::"))
         await world.serve_tcp(container.netns_fd, 80)
@@ -300,7 +298,7 @@ async def test_without_relays_the_port_is_reserved_but_only_dnat_leads_to_it(nam
 
 
 async def test_a_published_sctp_port_answers_another_host_and_a_sibling(world: World) -> None:
-    """NET-13. Only DNAT: from the host's loopback there is no relay."""
+    """Only DNAT: from the host's loopback there is no relay."""
     try:
         socket.socket(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_SCTP).close()
     except OSError:

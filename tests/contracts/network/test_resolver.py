@@ -167,7 +167,7 @@ async def test_an_alias_of_several_containers_has_all_their_addresses_in_turning
 
 
 async def test_a_link_is_a_name_of_this_container_alone_and_hides_the_same_name(site: Site) -> None:
-    """CTR-44, NET-24: also with the network's name as a suffix."""
+    """Also with the network's name as a suffix."""
     assert addresses(await site.ask("web")) == ["172.18.0.5"]
     networks = (site.first.network_id, site.second.network_id)
     links = {site.second.network_id: {"store": "db", "web": "db"}}
@@ -188,20 +188,17 @@ async def test_ipv6_addresses_are_given_and_a_name_without_one_is_empty_not_unkn
 
 
 async def test_mail_for_a_known_name_is_empty_not_unknown(site: Site) -> None:
-    """NET-26."""
     answer = await site.ask("db", "MX")
     assert (answer.header.rcode, addresses(answer)) == (dnslib.RCODE.NOERROR, [])
 
 
 async def test_an_address_is_named_with_its_network(site: Site) -> None:
-    """NET-26."""
     assert addresses(await site.ask("5.0.18.172.in-addr.arpa", "PTR")) == ["web.front."]
     six = "5.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.8.1.d.f.ip6.arpa"
     assert addresses(await site.ask(six, "PTR")) == ["web.front."]
 
 
 async def test_unknown_names_are_forwarded_by_the_host(site: Site) -> None:
-    """NET-25."""
     queries = await upstream(site.world, "127.0.0.53")
     assert addresses(await site.ask("example.com")) == ["9.9.9.9"]
     assert addresses(await site.ask("example.org", tcp=True)) == ["9.9.9.9"]
@@ -209,7 +206,6 @@ async def test_unknown_names_are_forwarded_by_the_host(site: Site) -> None:
 
 
 async def test_a_failing_upstream_is_passed_over(site: Site) -> None:
-    """NET-25."""
     refusing = await upstream(site.world, "127.0.0.54", code=dnslib.RCODE.REFUSED)
     await upstream(site.world, "127.0.0.55")
     resolver = site.world.networking.resolver
@@ -221,7 +217,6 @@ async def test_a_failing_upstream_is_passed_over(site: Site) -> None:
 
 
 async def test_new_upstreams_replace_the_old_ones_and_nothing_else(site: Site) -> None:
-    """NET-25."""
     old, new = await upstream(site.world, "127.0.0.53"), await upstream(site.world, "127.0.0.54")
     resolver = site.world.networking.resolver
     await site.ask("before.example")
@@ -438,7 +433,6 @@ async def test_a_container_sees_only_the_networks_it_is_on(site: Site) -> None:
 
 
 async def test_a_long_answer_is_truncated_only_for_old_clients(site: Site) -> None:
-    """NET-26."""
     records = [NameRecord(name="many", ipv4_address=f"172.18.1.{number}") for number in range(60)]
     site.world.networking.resolver.publish(site.first.network_id, records)
     cut = await site.ask("many")
@@ -665,7 +659,7 @@ async def test_a_client_that_keeps_its_socket_is_answered_by_the_engines_next_ru
 
 
 async def test_an_answer_is_cached_only_until_its_zone_changes(site: Site) -> None:
-    """NET-24: the same query is repeated while names are added, changed and removed."""
+    """The same query is repeated while names are added, changed and removed."""
     resolver = site.world.networking.resolver
     for address in ("172.18.0.40", "172.18.0.41"):
         record = NameRecord(name="moves", ipv4_address=address, container_name="moves")

@@ -74,7 +74,6 @@ async def test_a_container_leaves_under_the_address_of_the_host(world: World) ->
 
 
 async def test_without_masquerade_a_container_leaves_under_its_own_address(world: World) -> None:
-    """NET-08."""
     spec = await world.network(18, options={"com.docker.network.bridge.enable_ip_masquerade": "false"})
     container = await world.container(spec, 2)
     await world.serve_tcp(world.outside_fd, 7000)
@@ -149,7 +148,6 @@ async def test_a_slow_join_still_announces_its_mac_address(world: World, monkeyp
 
 
 async def test_mac_address_and_mtu_are_as_asked(world: World) -> None:
-    """NET-23."""
     spec = await world.network(18, options={"com.docker.network.driver.mtu": "1400"})
     container = await world.container(spec, 9)
     output = await world.inside(container.netns_fd, lambda: os.popen("ip -o link show eth0").read())
@@ -197,7 +195,6 @@ async def test_the_default_network_is_docker0_and_host_and_null_need_nothing(wor
 
 
 async def test_a_bridge_that_the_user_made_is_used_and_never_deleted(world: World) -> None:
-    """NET-08."""
     os.system("ip link add mine type bridge")
     spec = await world.network(18, options={"com.docker.network.bridge.name": "mine"})
     container = await world.container(spec, 2)
@@ -246,7 +243,6 @@ async def test_orphans_are_listed_by_their_owners_and_removed_and_foreign_things
 
 
 async def test_ipv6_works_together_with_ipv4(world: World) -> None:
-    """NET-12."""
     spec = await world.network(18, ipv6=True)
     container = await world.container(spec, 2, published(8080, host_ip="::"), published(8080))
     two = await world.container(spec, 3)

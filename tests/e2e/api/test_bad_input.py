@@ -33,12 +33,12 @@ def nothing_is_made(engine: Engine) -> Any:
 
 @pytest.mark.slow
 def test_an_unknown_image(engine: Engine) -> None:
-    """CTR-02: 404 with the message that docker-py and the CLI search for."""
+    """404 with the message that docker-py and the CLI search for."""
     assert create(engine, {"Image": "nosuch"}) == (404, "No such image: nosuch:latest")
 
 
 def test_an_invalid_request_is_refused_before_its_image_is_pulled(engine: Engine) -> None:
-    """CTR-02: the CLI pulls the image after a 404, so a missing container in the request is another error."""
+    """The CLI pulls the image after a 404, so a missing container in the request is another error."""
     for options, message in (
         ({"Memory": 1}, "Minimum memory limit allowed is 6MB"),
         ({"NetworkMode": "container:nosuch"}, "No such container: nosuch"),
@@ -51,20 +51,19 @@ def test_an_invalid_request_is_refused_before_its_image_is_pulled(engine: Engine
 
 @pytest.mark.parametrize("body", [{}, None, {"HostConfig": {"Memory": 1 << 30}}])
 def test_nothing_to_make(engine: Engine, body: object) -> None:
-    """CTR-01: the same as an empty body."""
+    """The same as an empty body."""
     assert create(engine, body, **{"Content-Type": "application/json"})[0] == 400
 
 
 @pytest.mark.parametrize("name", ["-bad", "b@d", "a/b", "x"])
 def test_a_bad_name(engine: Engine, name: str) -> None:
-    """CTR-03."""
     status, message = create(engine, {"Image": "busybox"}, name)
     assert status == 400
     assert f"Invalid container name ({name}), only [a-zA-Z0-9][a-zA-Z0-9_.-] are allowed" in message
 
 
 def test_a_taken_name(engine: Engine) -> None:
-    """CTR-03: the message names the owner; a leading slash makes no difference."""
+    """The message names the owner; a leading slash makes no difference."""
     _, container_id = create(engine, {"Image": "busybox"}, "ok-one")
     for name in ("ok-one", "/ok-one"):
         status, message = create(engine, {"Image": "busybox"}, name)
@@ -73,7 +72,7 @@ def test_a_taken_name(engine: Engine) -> None:
 
 
 def test_bad_json_and_a_wrong_content_type(engine: Engine) -> None:
-    """CTR-01, API: 400 for each."""
+    """Each request is answered with 400."""
     kind = {"Content-Type": "application/json"}
     assert create(engine, b"{no json", **kind)[0] == 400
     assert create(engine, b"[1]", **kind)[0] == 400
@@ -117,20 +116,19 @@ def test_bad_json_and_a_wrong_content_type(engine: Engine) -> None:
     ],
 )  # fmt: skip
 def test_options_that_make_no_sense(engine: Engine, body: Host, host: Host, expected_message: str) -> None:
-    """CTR-07: 400, with the reason."""
+    """The response is 400, with the reason."""
     status, message = create(engine, {"Image": "busybox", **body, "HostConfig": host})
     assert status == 400, message
     assert expected_message.lower() in message.lower()
 
 
 def test_neither_command_nor_entry_point(engine: Engine) -> None:
-    """CTR-05."""
     status, message = create(engine, {"Image": "busybox", "Entrypoint": [""]})
     assert (status, message) == (400, "no command specified") or "No command specified" in message
 
 
 def test_sharing_the_namespace_of_a_stopped_container(engine: Engine) -> None:
-    """CTR-38, NET-20: 409 at the start; 400 if it does not exist, because clients take 404 for a missing image."""
+    """409 at the start; 400 if it does not exist, because clients take 404 for a missing image."""
     create(engine, {"Image": "busybox"}, "ok-donor")
     create(engine, {"Image": "busybox", "HostConfig": {"NetworkMode": "container:ok-donor"}}, "ok-guest")
     status, body = engine.request("POST", "/containers/ok-guest/start")
@@ -141,7 +139,7 @@ def test_sharing_the_namespace_of_a_stopped_container(engine: Engine) -> None:
 
 
 def test_an_unknown_network(engine: Engine) -> None:
-    """NET-03: the start fails with 404, and the container does not change."""
+    """The start fails with 404, and the container does not change."""
     create(engine, {"Image": "busybox", "HostConfig": {"NetworkMode": "nosuch"}}, "ok-lost")
     status, body = engine.request("POST", "/containers/ok-lost/start")
     assert (status, b"network nosuch not found" in body) == (404, True)
@@ -149,7 +147,7 @@ def test_an_unknown_network(engine: Engine) -> None:
 
 
 def test_verbs_on_what_does_not_exist(engine: Engine) -> None:
-    """CTR-04: all return 404 `No such container`."""
+    """All return 404 `No such container`."""
     for method, path in [
         ("GET", "json"), ("POST", "start"), ("POST", "stop"), ("POST", "kill"), ("POST", "restart"), ("POST", "pause"),
         ("POST", "unpause"), ("POST", "wait"), ("POST", "resize?h=1&w=1"), ("GET", "top"),
@@ -168,7 +166,7 @@ def test_verbs_on_what_does_not_exist(engine: Engine) -> None:
 
 
 def test_verbs_in_the_wrong_state(engine: Engine) -> None:
-    """CTR-08, CTR-10..15: 304 if nothing would change, 409 if it is impossible now."""
+    """304 if nothing would change, 409 if it is impossible now."""
     create(engine, {"Image": "busybox", "Cmd": ["sleep", "1000"]}, "ok-one")
     for verb, status in (("stop", 304), ("kill", 409), ("pause", 409), ("resize?h=1&w=1", 409)):
         assert engine.request("POST", f"/containers/ok-one/{verb}")[0] == status, verb
@@ -184,7 +182,7 @@ def test_verbs_in_the_wrong_state(engine: Engine) -> None:
 
 
 def test_numbers_that_are_longer_than_any_machine_needs(engine: Engine) -> None:
-    """CTR-16, CTR-21, CTR-11: refused or accepted immediately, even if the number is too large to count to."""
+    """Refused or accepted immediately, even if the number is too large to count to."""
     create(engine, {"Image": "busybox", "Cmd": ["true"]}, "ok-digits")
     digits = "9" * 5000
     for method, path, expected in (
@@ -216,7 +214,7 @@ def test_numbers_that_are_longer_than_any_machine_needs(engine: Engine) -> None:
 
 
 def test_what_no_kernel_call_can_take(engine: Engine) -> None:
-    """CTR-07, NET-01: zero bytes and invalid interface names are refused before anything is created."""
+    """Zero bytes and invalid interface names are refused before anything is created."""
     for path, body, message in (
         ("/containers/create", {"Image": "busybox", "Cmd": ["a\0b"]}, "zero byte"),
         ("/containers/create", {"Image": "busybox", "Labels": {"a\0b": "c"}}, "zero byte"),
@@ -238,7 +236,7 @@ def test_what_no_kernel_call_can_take(engine: Engine) -> None:
 
 
 def test_starts_that_fail_for_what_is_too_long(engine: Engine) -> None:
-    """RES-05, CTR-41, SEC-03: the error message explains the cause."""
+    """The error message explains the cause."""
     for host, expected_message in (
         ({"Binds": [f"/{'a/' * 5000}:/x"]}, "file name too long"),
         ({"SecurityOpt": ["seccomp=" + "[" * 100000]}, "decoding seccomp profile failed"),
@@ -263,7 +261,7 @@ def bridged(name: str) -> dict[str, Any]:
 
 
 def test_a_huge_timeout_means_no_timeout(engine: Engine) -> None:
-    """CTR-10: a timeout that exceeds the clock's range is treated as none."""
+    """A timeout that exceeds the clock's range is treated as none."""
     script = 'trap "exit 3" TERM; echo on; while :; do sleep 0.05; done'
     create(engine, {"Image": "busybox", "Cmd": ["sh", "-c", script], "StopTimeout": 2**40}, "ok-patient")
     for times, query in ((1, ""), (2, f"?t={2**62}")):
@@ -279,7 +277,7 @@ def listed(**filters: str) -> str:
 
 
 def test_an_ambiguous_beginning_of_an_id(engine: Engine) -> None:
-    """CTR-04: 400 if two containers match."""
+    """400 if two containers match."""
     ids: list[str] = []
     while len({container_id[0] for container_id in ids}) == len(ids):
         ids.append(create(engine, {"Image": "busybox"}, f"ok-{len(ids)}")[1])
@@ -289,7 +287,7 @@ def test_an_ambiguous_beginning_of_an_id(engine: Engine) -> None:
 
 
 def test_an_unknown_path_and_a_version_from_the_future(engine: Engine) -> None:
-    """API: 404 `page not found`; 400 for versions that are too new or too old."""
+    """404 `page not found`; 400 for versions that are too new or too old."""
     status, body = engine.request("GET", "/nosuch")
     assert (status, json.loads(body)["message"]) == (404, "page not found")
     assert engine.request("GET", "/v9.99/info")[0] == 400
@@ -307,6 +305,6 @@ def test_what_is_not_there_says_so(engine: Engine) -> None:
 
 
 def test_leaving_a_swarm_that_is_none(engine: Engine) -> None:
-    """SWM: 503 with moby's message, which clients ignore when they clean up."""
+    """503 with moby's message, which clients ignore when they clean up."""
     status, body = engine.request("POST", "/swarm/leave?force=1")
     assert (status, json.loads(body)) == (503, {"message": "This node is not part of a swarm"})

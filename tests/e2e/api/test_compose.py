@@ -1,6 +1,6 @@
 """`docker compose`: projects with several services are started, changed and removed.
 
-API-24: lists by label, containers on several networks, waiting for health and for exits, events, archives.
+Lists by label, containers on several networks, waiting for health and for exits, events, archives.
 """
 
 from __future__ import annotations
@@ -84,7 +84,7 @@ secrets: {key: {file: ./key.txt}}
 
 
 def test_a_project_comes_up_in_order_and_changes_only_where_its_file_did(engine: Engine, project: Project) -> None:
-    """API-24, CTR-23: compose waits for health and for the end of a job; a second `up` changes nothing."""
+    """Compose waits for health and for the end of a job; a second `up` changes nothing."""
     project.write(compose=SHOP, db_env="GREETING=hello from the env file\n", page_txt="page\n", key_txt="key\n")
     project("up", "-d")
 
@@ -265,7 +265,7 @@ volumes: {kept: {external: true, name: theirs}}
 
 @pytest.mark.slow
 def test_a_dependency_that_fails_is_reported(project: Project) -> None:
-    """CTR-09, CTR-23: the job's exit code; a service that never becomes healthy."""
+    """The job's exit code; a service that never becomes healthy."""
     project.write(
         compose="""
 services:
@@ -312,7 +312,7 @@ services:
 
 @pytest.mark.slow
 def test_a_project_outlives_the_engine(engine: Engine, project: Project) -> None:
-    """SYS-08: after a kill -9 of the engine the project is unchanged, and `up` has nothing to do."""
+    """After a kill -9 of the engine the project is unchanged, and `up` has nothing to do."""
     project.write(compose=WORKERS)
     project("up", "-d")
     before = {name: (row["ID"], row["State"]) for name, row in project.rows().items()}

@@ -30,14 +30,13 @@ def client(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> Iterator[docker.D
 
 @pytest.mark.slow
 def test_run_returns_the_output(client: docker.DockerClient) -> None:
-    """CTR-14, CTR-16."""
     assert client.ping()
     assert client.containers.run("busybox", ["echo", "hi"], remove=True) == b"hi\n"
     assert client.containers.list(all=True) == []
 
 
 def test_run_raises_what_went_wrong(client: docker.DockerClient) -> None:
-    """CTR-02, CTR-09: the library raises its own errors, according to status and message."""
+    """The library raises its own errors, according to status and message."""
     with pytest.raises(ContainerError) as failed:
         client.containers.run("busybox", ["sh", "-c", "echo why >&2; exit 3"], remove=True)
     assert (failed.value.exit_status, failed.value.stderr) == (3, b"why\n")
@@ -51,7 +50,7 @@ def test_run_raises_what_went_wrong(client: docker.DockerClient) -> None:
 
 
 def test_a_container_with_everything(client: docker.DockerClient) -> None:
-    """CTR-05, CTR-22, NET-37: options are accepted and shown."""
+    """Options are accepted and shown."""
     container = client.containers.run(
         "busybox", ["sleep", "1000"], detach=True, name="full", environment={"A": "b"}, labels={"l": "v"},
         ports={"80/tcp": None, "53/udp": ("127.0.0.1", 5300)}, mem_limit="64m", working_dir="/tmp", user="nobody",
@@ -70,7 +69,6 @@ def test_a_container_with_everything(client: docker.DockerClient) -> None:
 
 
 def test_logs_at_once_and_as_a_stream(client: docker.DockerClient) -> None:
-    """CTR-27."""
     container = client.containers.run("busybox", ["sh", "-c", "echo one; echo two >&2"], detach=True)
     assert container.wait()["StatusCode"] == 0
     assert container.logs() in (b"one\ntwo\n", b"two\none\n")
@@ -80,7 +78,7 @@ def test_logs_at_once_and_as_a_stream(client: docker.DockerClient) -> None:
 
 
 def test_exec_run_in_its_forms(client: docker.DockerClient) -> None:
-    """EXE-06, EXE-07, EXE-08: a code and bytes; two streams; a stream; a socket."""
+    """A code and bytes; two streams; a stream; a socket."""
     container = client.containers.run("busybox", ["sleep", "1000"], detach=True)
     assert container.exec_run(["sh", "-c", "echo out; exit 5"]) == (5, b"out\n")
     assert container.exec_run(["sh", "-c", "echo out; echo err >&2"], demux=True).output == (b"out\n", b"err\n")
@@ -102,7 +100,7 @@ def test_exec_run_in_its_forms(client: docker.DockerClient) -> None:
 
 
 def test_the_start_request_of_an_exec_decides_whether_output_is_framed(client: docker.DockerClient) -> None:
-    """EXE-02, EXE-07: `Tty` of the start request decides about frames, whatever the process has. Without frames, a
+    """`Tty` of the start request decides about frames, whatever the process has. Without frames, a
     client has a single output."""
     container = client.containers.run("busybox", ["sleep", "1000"], detach=True)
     say = ["sh", "-c", "echo out; echo err >&2"]
@@ -117,7 +115,7 @@ def test_the_start_request_of_an_exec_decides_whether_output_is_framed(client: d
 
 
 def test_the_runtime_that_dockerd_calls_its_own(client: docker.DockerClient) -> None:
-    """SYS-23: `runc` in a compose file or a flag selects the built-in runtime, unless a runtime with that name was
+    """`runc` in a compose file or a flag selects the built-in runtime, unless a runtime with that name was
     added."""
     container = client.containers.run("busybox", ["sleep", "1000"], detach=True, runtime="runc")
     assert container.exec_run(["echo", "hi"]).output == b"hi\n"
@@ -126,7 +124,6 @@ def test_the_runtime_that_dockerd_calls_its_own(client: docker.DockerClient) -> 
 
 
 def test_put_and_get_archive(client: docker.DockerClient) -> None:
-    """CTR-30, CTR-31."""
     container = client.containers.create("busybox")
     out = io.BytesIO()
     with tarfile.open(fileobj=out, mode="w") as tar:
@@ -148,7 +145,7 @@ def test_put_and_get_archive(client: docker.DockerClient) -> None:
 
 
 def test_attach_to_a_socket(client: docker.DockerClient) -> None:
-    """EXE-01, EXE-03: input, half-close, output."""
+    """Input, half-close, output."""
     container = client.containers.create("busybox", ["cat"], stdin_open=True)
     wire = client.api.attach_socket(container.id, params={"stdin": 1, "stdout": 1, "stream": 1})
     container.start()
@@ -162,7 +159,6 @@ def test_attach_to_a_socket(client: docker.DockerClient) -> None:
 
 
 def test_the_lifecycle_of_a_container(client: docker.DockerClient, engine: Engine) -> None:
-    """CTR-10..15, CTR-25, CTR-26, CTR-28, CTR-29, CTR-32."""
     container = client.containers.run("busybox", ["sh", "-c", "touch /made; sleep 1000"], detach=True, init=True)
     engine.wait_for(lambda: len(container.top()["Processes"]) >= 2)
     assert container.stats(stream=False)["pids_stats"]["current"] >= 2
@@ -187,7 +183,6 @@ def test_the_lifecycle_of_a_container(client: docker.DockerClient, engine: Engin
 
 
 def test_wait_with_a_condition_and_a_deadline(client: docker.DockerClient) -> None:
-    """CTR-14."""
     container = client.containers.create("busybox", ["sh", "-c", "exit 8"])
     exit_codes: list[int] = []
     waiting = threading.Thread(target=lambda: exit_codes.append(container.wait(condition="next-exit")["StatusCode"]))
@@ -199,7 +194,6 @@ def test_wait_with_a_condition_and_a_deadline(client: docker.DockerClient) -> No
 
 
 def test_networks(client: docker.DockerClient) -> None:
-    """NET-01..05."""
     pool = IPAMPool(subnet="10.88.0.0/24", gateway="10.88.0.1")
     network = client.networks.create("quay", driver="bridge", ipam=IPAMConfig(pool_configs=[pool]), labels={"a": "b"})
     assert [listed_network.name for listed_network in client.networks.list(names=["quay"])] == ["quay"]
@@ -221,7 +215,6 @@ def test_networks(client: docker.DockerClient) -> None:
 
 
 def test_volumes(client: docker.DockerClient) -> None:
-    """VOL."""
     volume = client.volumes.create("cargo", labels={"a": "b"})
     write, places = ["sh", "-c", "echo in > /v/f; cat /v/f"], {"cargo": {"bind": "/v", "mode": "rw"}}
     assert client.containers.run("busybox", write, volumes=places, remove=True) == b"in\n"
@@ -236,7 +229,7 @@ def test_volumes(client: docker.DockerClient) -> None:
 
 
 def test_images(client: docker.DockerClient) -> None:
-    """IMG: load, get, tag, save, history, remove."""
+    """Load, get, tag, save, history, remove."""
     image = image_of(layer_of({"greeting": b"hello\n"}), Cmd=["cat", "/greeting"], Labels={"k": "v"})
     loaded = client.images.load(image.docker_archive("greeter:v1"))[0]
     assert loaded.id == image.image_id
@@ -260,7 +253,7 @@ def test_images(client: docker.DockerClient) -> None:
 
 
 def test_events_and_system(client: docker.DockerClient, engine: Engine) -> None:
-    """EVT-01: decoded while they arrive."""
+    """Decoded while they arrive."""
     stream = client.events(since=1, decode=True, filters={"container": "told"})
     client.containers.run("busybox", ["true"], name="told", remove=True)
     seen: list[str] = []
@@ -279,7 +272,6 @@ def test_events_and_system(client: docker.DockerClient, engine: Engine) -> None:
 
 
 def test_prune(client: docker.DockerClient) -> None:
-    """CTR-35, NET-06, VOL."""
     client.containers.run("busybox", ["true"], name="over", detach=True).wait()
     client.networks.create("idle")
     assert len(client.containers.prune()["ContainersDeleted"]) == 1

@@ -43,7 +43,7 @@ def last(messages: list[dict[str, Any]], action: str) -> dict[str, str]:
 
 
 def test_the_events_of_a_lifecycle_are_in_order(engine: Engine) -> None:
-    """EVT-05: create, attach, network connect, start, network disconnect, die, destroy; volumes mount and unmount."""
+    """Create, attach, network connect, start, network disconnect, die, destroy; volumes mount and unmount."""
     since = time.time()
     engine.cli("run", "--rm", "--name", "lived", "-l", "k=v", "-v", "data:/data:ro", "busybox", "true")
     assert actions(told(engine, since)) == [
@@ -66,7 +66,7 @@ def test_the_events_of_a_lifecycle_are_in_order(engine: Engine) -> None:
 
 
 def test_a_stop_that_is_ignored_is_a_kill_too(engine: Engine) -> None:
-    """EVT-05, CTR-10: kill 15, kill 9, die, stop; a restart reports stop, start and restart."""
+    """Kill 15, kill 9, die, stop; a restart reports stop, start and restart."""
     engine.cli("run", "-d", "--name", "deaf", "busybox", "sh", "-c", "trap '' TERM; while :; do sleep 0.1; done")
     since = time.time()
     engine.cli("stop", "-t", "0", "deaf")
@@ -83,7 +83,7 @@ def test_a_stop_that_is_ignored_is_a_kill_too(engine: Engine) -> None:
 
 
 def test_a_shortage_of_memory_is_reported_when_it_happens(engine: Engine) -> None:
-    """EVT-03, CTR-19: if a child process is killed, the container continues. A second kill is reported again, but the
+    """If a child process is killed, the container continues. A second kill is reported again, but the
     exit is not a third."""
     eats = "while read line; do tail /dev/zero; echo again; done"
     since = time.time()
@@ -107,7 +107,7 @@ def test_a_shortage_of_memory_is_reported_when_it_happens(engine: Engine) -> Non
 
 
 def test_read_only_operations_have_events_too(engine: Engine) -> None:
-    """EVT-03: attach, top, export, resize, archive-path, extract-to-dir, rename, update, pause, exec and its end."""
+    """Attach, top, export, resize, archive-path, extract-to-dir, rename, update, pause, exec and its end."""
     engine.cli("run", "-dt", "--name", "host", "busybox", "sleep", "1000")
     since = time.time()
     engine.cli("top", "host")
@@ -140,7 +140,7 @@ def test_read_only_operations_have_events_too(engine: Engine) -> None:
 
 
 def test_keys_detach_from_a_container_and_from_an_exec(engine: Engine) -> None:
-    """EVT-03, EXE-04: the events detach and exec_detach; the processes continue."""
+    """The events detach and exec_detach; the processes continue."""
     engine.cli("run", "-dit", "--name", "host", "busybox", "sh")
     since = time.time()
     with hijacked(engine, "/containers/host/attach?stream=1&stdin=1&stdout=1") as client:
@@ -160,7 +160,7 @@ def test_keys_detach_from_a_container_and_from_an_exec(engine: Engine) -> None:
 
 
 def test_images_volumes_networks_and_prunes(engine: Engine) -> None:
-    """EVT-03: create, tag, save, untag, delete, and a prune with the released space, even if nothing was removed."""
+    """Create, tag, save, untag, delete, and a prune with the released space, even if nothing was removed."""
     since = time.time()
     engine.cli("tag", "busybox", "other:1")
     engine.cli("save", "-o", str(engine.root / "saved.tar"), "other:1")
@@ -185,7 +185,7 @@ def test_images_volumes_networks_and_prunes(engine: Engine) -> None:
 
 
 def test_filters(engine: Engine) -> None:
-    """EVT-04: by container, image, label, scope, type, event, network, volume. One of the values of a key must match,
+    """By container, image, label, scope, type, event, network, volume. One of the values of a key must match,
     and all keys. health_status and exec_create match all of their variants."""
     since = time.time()
     probe = ("--health-cmd", "true", "--health-interval", "100ms")
@@ -215,7 +215,7 @@ def test_filters(engine: Engine) -> None:
 
 
 def test_old_clients_get_old_keys(engine: Engine) -> None:
-    """EVT-01, API-33: status, id and from before 1.52; image create only since 1.46."""
+    """Status, id and from before 1.52; image create only since 1.46."""
     since = time.time()
     engine.cli("create", "--name", "one", "busybox")
     newest = told(engine, since, container="one")[0]
@@ -231,7 +231,7 @@ def test_old_clients_get_old_keys(engine: Engine) -> None:
 
 
 def test_impossible_times_are_refused(engine: Engine) -> None:
-    """EVT-01: until before since is 400; until alone selects the events up to it."""
+    """Until before since is 400; until alone selects the events up to it."""
     status, body = engine.request("GET", "/events?since=200&until=100")
     assert status == 400, body
     assert engine.request("GET", f"/events?since=x{quote('/')}")[0] == 400
@@ -241,7 +241,7 @@ def test_impossible_times_are_refused(engine: Engine) -> None:
 
 
 def test_nothing_is_lost_to_a_reader_that_sleeps(engine: Engine) -> None:
-    """EVT-02: there are more events than dockerd keeps, the reader starts after all of them, and gets every one."""
+    """There are more events than dockerd keeps, the reader starts after all of them, and gets every one."""
     container_id = engine.out("create", "--name", "one", "busybox")
     since = time.time()
     with socket.socket(socket.AF_UNIX) as reader:

@@ -147,7 +147,7 @@ def check(yard: Yard, operation: Operation, target: str, headers: dict[str, str]
 
 @pytest.mark.parametrize("operation", CONTAINERS, ids=lambda operation: operation.name)
 def test_every_operation_bears_every_request(yard: Yard, operation: Operation) -> None:
-    """CTR-01..38, EXE-01..10, API-05, API-08: invalid input gets a 4xx in Docker's format, and changes nothing."""
+    """Invalid input gets a 4xx in Docker's format, and changes nothing."""
     if operation.path == "/containers/create":
         pytest.skip("has a test of its own below")
 
@@ -211,7 +211,7 @@ def test_whatever_is_created_can_be_run_and_removed(
     raw: int,
     data: st.DataObject,
 ) -> None:
-    """CTR-01, CTR-07, CTR-15, CTR-22: an accepted container can be inspected, started (or fails with a message) and
+    """An accepted container can be inspected, started (or fails with a message) and
     removed."""
     yard.tidy()
     scratch = tmp_path_factory.getbasetemp() / "scratch"

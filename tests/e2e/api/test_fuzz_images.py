@@ -115,7 +115,7 @@ def credentials() -> st.SearchStrategy[dict[str, str]]:
 
 @pytest.mark.parametrize("operation", IMAGES, ids=lambda operation: operation.name)
 def test_every_operation_bears_every_request(yard: ImageYard, operation: Operation) -> None:
-    """IMG-01, IMG-07..20, SYS-17: invalid input gets a 4xx in Docker's format, or an error in the stream, and changes
+    """Invalid input gets a 4xx in Docker's format, or an error in the stream, and changes
     nothing."""
 
     @bounded

@@ -44,7 +44,7 @@ def module_engine() -> Iterator[Engine]:
 @pytest.mark.slow
 @pytest.mark.parametrize("operation", OPERATIONS, ids=lambda operation: operation.name)
 def test_every_operation_bears_every_request(engine: Engine, operation: Operation) -> None:
-    """SWM-01..09, SWM-18: invalid input gets a 4xx in Docker's format."""
+    """Invalid input gets a 4xx in Docker's format."""
 
     @bounded
     @given(st.data())

@@ -1,4 +1,4 @@
-"""Test sessions with testcontainers and similar libraries (API-23): temporary services on random ports, found by label,
+"""Test sessions with testcontainers and similar libraries: temporary services on random ports, found by label,
 and a reaper in a container that uses the engine's mounted socket."""
 
 from __future__ import annotations

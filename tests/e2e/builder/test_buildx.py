@@ -36,7 +36,7 @@ def build(engine: Engine, folder: Path, *arguments: str, check: bool = True) -> 
 
 
 def test_an_image_is_built_and_then_cached(engine: Engine, tmp_path: Path) -> None:
-    """BLD-08, BLD-09: the progress names every step; the second build runs none."""
+    """The progress names every step; the second build runs none."""
     write(tmp_path, {"Dockerfile": """# syntax=docker/dockerfile:1
 FROM busybox AS first
 ARG who
@@ -79,7 +79,7 @@ def test_a_dockerfile_and_its_ignore_file_are_read_again_at_equal_size_and_time(
 
 @pytest.mark.slow
 def test_a_failure_shows_its_line(engine: Engine, tmp_path: Path) -> None:
-    """BLD-02: the line of the Dockerfile, for any kind of error."""
+    """The line of the Dockerfile, for any kind of error."""
     write(tmp_path, {"Dockerfile": "FROM busybox\nRUN echo seen; exit 3\n"})
     output = build(engine, tmp_path, check=False)
     assert "seen" in output
@@ -144,7 +144,7 @@ def test_a_step_is_no_ordinary_container_except_with_the_classic_builder(engine:
 
 @pytest.mark.slow
 def test_secrets_are_seen_and_never_kept(engine: Engine, tmp_path: Path) -> None:
-    """BLD-11: neither in the image nor in any file of the engine."""
+    """Neither in the image nor in any file of the engine."""
     write(tmp_path, {"Dockerfile": """FROM busybox
 RUN --mount=type=secret,id=word,mode=0440,uid=7 wc -c /run/secrets/word && stat -c %u:%a /run/secrets/word
 RUN --mount=type=secret,id=word,env=WORD test ${#WORD} = 10
@@ -164,7 +164,7 @@ RUN --mount=type=secret,id=none test ! -e /run/secrets/none
 
 @pytest.mark.slow
 def test_an_ssh_agent_answers_a_step(engine: Engine, tmp_path: Path) -> None:
-    """BLD-11: the client connects to its agent when a process does."""
+    """The client connects to its agent when a process does."""
     # busybox can write to a socket only with its syslog client. The CLI accepts only an agent's protocol, so the agent
     # gets a connection but no data.
     write(tmp_path, {"Dockerfile": "FROM busybox\nRUN --mount=type=ssh,target=/dev/log logger ask\n"})
@@ -193,7 +193,6 @@ def test_an_ssh_agent_answers_a_step(engine: Engine, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_cache_mounts_outlive_builds_and_are_in_no_image(engine: Engine, tmp_path: Path) -> None:
-    """BLD-03."""
     for number in (1, 2):
         write(tmp_path, {"Dockerfile": f"""FROM busybox
 RUN --mount=type=cache,target=/cache echo {number} >> /cache/f && cat /cache/f > /seen
@@ -207,7 +206,7 @@ RUN --mount=type=cache,target=/cache echo {number} >> /cache/f && cat /cache/f >
 
 @pytest.mark.slow
 def test_other_trees_are_mounted_and_not_changed(engine: Engine, tmp_path: Path) -> None:
-    """BLD-03: files written to a bind mount are lost after the step."""
+    """Files written to a bind mount are lost after the step."""
     write(tmp_path, {"f": "1", "Dockerfile": """FROM busybox AS other
 RUN mkdir /d && echo 2 > /d/f
 FROM busybox
@@ -221,7 +220,7 @@ RUN --mount=type=bind,target=/context --mount=from=scratch,target=/empty cat /co
 
 @pytest.mark.slow
 def test_results_go_to_the_client(engine: Engine, tmp_path: Path) -> None:
-    """BLD-10, BLD-11: files, a tar, and the image's id."""
+    """Files, a tar, and the image's id."""
     context = write(tmp_path / "context", {"Dockerfile": """FROM busybox AS make
 RUN mkdir -p /out/d && echo made > /out/d/f && ln -s d/f /out/link && ln /out/d/f /out/second
 FROM scratch
@@ -240,7 +239,7 @@ COPY --from=make /out /
 
 @pytest.mark.slow
 def test_only_the_changed_files_of_a_context_are_sent(engine: Engine, tmp_path: Path) -> None:
-    """BLD-04, BLD-07: added, changed and removed files, and the files that `.dockerignore` excludes."""
+    """Added, changed and removed files, and the files that `.dockerignore` excludes."""
     write(tmp_path, {"Dockerfile": "FROM busybox\nCOPY . /c\nCMD find /c -type f | sort | xargs grep -H .",
                      ".dockerignore": "*.log\n!keep.log\nDockerfile\n.dockerignore", "a": "1", "d/b": "2", "x.log": "3",
                      "keep.log": "4"})  # fmt: skip
@@ -269,7 +268,6 @@ services:
 
 
 def test_a_client_that_leaves_ends_its_build(engine: Engine, tmp_path: Path) -> None:
-    """BLD-15."""
     write(tmp_path, {"Dockerfile": "FROM busybox\nRUN sleep 765"})
 
     def sleeps() -> bool:
@@ -286,7 +284,7 @@ def test_a_client_that_leaves_ends_its_build(engine: Engine, tmp_path: Path) -> 
 
 @pytest.mark.slow
 def test_replay_says_why_a_step_was_done_again(engine: Engine, tmp_path: Path) -> None:
-    """BLD-07, WIN-24: with the names of the changed files."""
+    """With the names of the changed files."""
     write(tmp_path, {
         "Dockerfile": "FROM busybox\nARG who=me\nCOPY src /src\nRUN cat /src/* > /all\nRUN true\n",
         "src/one": "1\n", "src/two": "2\n", "other": "",
@@ -327,7 +325,7 @@ def test_a_prune_keeps_what_its_filter_excludes(engine: Engine, tmp_path: Path) 
 
 @pytest.mark.slow
 def test_an_image_is_the_cache_of_builds_elsewhere(engine: Engine, tmp_path: Path) -> None:
-    """BLD-12: an image with an inline cache is copied as an archive to an engine that has not built anything."""
+    """An image with an inline cache is copied as an archive to an engine that has not built anything."""
     dockerfile = "FROM busybox\nCOPY f /f\nRUN head -c 9 /dev/urandom > /g\nRUN md5sum /g\n"
     folder = write(tmp_path / "context", {"Dockerfile": dockerfile})
     (folder / "f").write_text("text")
@@ -345,7 +343,6 @@ def test_an_image_is_the_cache_of_builds_elsewhere(engine: Engine, tmp_path: Pat
 
 
 def test_an_image_is_pushed_as_it_is_built_and_serves_as_a_cache(engine: Engine, tmp_path: Path) -> None:
-    """BLD-10, BLD-12."""
     folder = write(tmp_path / "context", {"Dockerfile": "FROM busybox\nRUN echo built > /f\n"})
     with standing_in(engine.name), running_registry(tmp_path) as registry:
         name = f"{registry.address}/app:1"
@@ -368,7 +365,7 @@ def test_a_push_without_provenance_has_an_oci_manifest(engine: Engine, tmp_path:
 
 
 def test_labels_are_sorted_so_that_the_image_stays_the_same(engine: Engine, tmp_path: Path) -> None:
-    """BLD-07: the client sends them in a random order. Compose would create its containers again."""
+    """The client sends them in a random order. Compose would create its containers again."""
     write(tmp_path, {"Dockerfile": "FROM busybox\nLABEL z=1"})
     build(engine, tmp_path, "-t", "labelled", *(f"--label={name}=1" for name in "abcdefghijk"))
     (config,) = engine.data_root.glob(f"content/**/{engine.json('/images/labelled/json')['Id'][7:]}")
@@ -377,7 +374,6 @@ def test_labels_are_sorted_so_that_the_image_stays_the_same(engine: Engine, tmp_
 
 @pytest.mark.slow
 def test_replay_names_a_step_that_two_builds_have_shared(engine: Engine, tmp_path: Path) -> None:
-    """WIN-24."""
     targets = {name: {"context": str(tmp_path), "args": {"WHO": name}, "tags": [name]} for name in ("one", "two")}
     dockerfile = "FROM busybox\nCOPY f /\nRUN sleep 0.3\nARG WHO\nRUN true\n"
     for content in ("a", "bb"):
@@ -388,7 +384,7 @@ def test_replay_names_a_step_that_two_builds_have_shared(engine: Engine, tmp_pat
 
 
 def test_replay_names_a_prune_and_a_failure(engine: Engine, tmp_path: Path) -> None:
-    """WIN-24, BLD-13: the prune also removes what `--link` has merged."""
+    """The prune also removes what `--link` has merged."""
     write(tmp_path, {"Dockerfile": "FROM busybox\nCOPY --link . /\nRUN --mount=type=secret,id=HOME,required true"})
     build(engine, tmp_path, check=False)
     assert "secret HOME: not found" in engine.replay("why-rebuilt").stdout
@@ -408,7 +404,7 @@ def test_errors_name_what_hides_a_file_or_an_image(engine: Engine, tmp_path: Pat
 
 @pytest.mark.slow
 def test_a_file_has_one_name_unless_it_was_given_more(engine: Engine, tmp_path: Path) -> None:
-    """BLD-03: gzip and cron refuse files with further names. A running container does not notice a prune."""
+    """`gzip` and `cron` refuse files with further names. A running container does not notice a prune."""
     write(tmp_path, {"f": "counted", "pair/x": "", "Dockerfile": """FROM busybox
 COPY f /a
 COPY f /b

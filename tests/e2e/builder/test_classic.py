@@ -67,7 +67,7 @@ def post(engine: Engine, files: Mapping[str, str], query: str = "") -> tuple[int
 
 @pytest.mark.slow
 def test_an_image_is_built_run_and_then_cached(engine: Engine, tmp_path: Path) -> None:
-    """BLD-01, BLD-07: steps are reported in order, and the same build again runs none."""
+    """Steps are reported in order, and the same build again runs none."""
     dockerfile = """FROM busybox
 ARG who=nobody
 WORKDIR /app
@@ -91,7 +91,7 @@ CMD ["cat", "made", "list"]
 
 
 def test_contents_count_and_not_times(engine: Engine, tmp_path: Path) -> None:
-    """BLD-07: a rewritten file with the same content is the same file."""
+    """A rewritten file with the same content is the same file."""
     write(tmp_path, {"Dockerfile": "FROM busybox\nCOPY f g /\nRUN true", "f": "same", "g": "old"})
     build(engine, tmp_path)
     write(tmp_path, {"f": "same"})
@@ -102,7 +102,7 @@ def test_contents_count_and_not_times(engine: Engine, tmp_path: Path) -> None:
 
 
 def test_stages_copy_from_each_other(engine: Engine, tmp_path: Path) -> None:
-    """BLD-03: stages after the target are not built."""
+    """Stages after the target are not built."""
     dockerfile = """FROM busybox AS make
 RUN echo program > /out && chmod 700 /out
 FROM scratch AS last
@@ -126,7 +126,7 @@ def printed(engine: Engine, dockerfile: str, query: str = "") -> str:
 
 @pytest.mark.parametrize("query", ["", "q=1"])
 def test_a_stage_of_tests_guards_the_later_ones(engine: Engine, query: str) -> None:
-    """BLD-01: although nothing is copied from it. A quiet build shows its output if it fails."""
+    """Although nothing is copied from it. A quiet build shows its output if it fails."""
     text = printed(engine, "FROM busybox\nRUN expr 100 + 1; exit 3\nFROM busybox\nRUN exit 4", query)
     assert "\n101\n" in text
     assert text.endswith("non-zero code: 3")
@@ -134,7 +134,7 @@ def test_a_stage_of_tests_guards_the_later_ones(engine: Engine, query: str) -> N
 
 
 def test_arguments_follow_the_classic_rules(engine: Engine) -> None:
-    """BLD-05: ENV wins, an ARG ends with its stage, its line in the history has the default, and typos are named."""
+    """ENV wins, an ARG ends with its stage, its line in the history has the default, and typos are named."""
     dockerfile = "FROM busybox AS a\nARG token=none\nFROM a\nENV v=env\nARG v\nRUN echo [$v$token]"
     text = printed(engine, dockerfile, 't=args&buildargs={"v":"arg","token":"s3cret","tokn":"","NO_PROXY":"x"}')
     assert "\n[env]\n" in text
@@ -157,14 +157,14 @@ def test_triggers_and_repeated_steps_are_reported(engine: Engine) -> None:
 
 @pytest.mark.parametrize("dockerfile", [b"FROM 127.0.0.1:1/missing", b"FROM busybox\nEXPOSE x", b"FROM scratch"])
 def test_an_instruction_fails_inside_the_stream(client: docker.DockerClient, dockerfile: bytes) -> None:
-    """BLD-02: a status other than 200 would be an APIError."""
+    """A status other than 200 would be an APIError."""
     with pytest.raises(BuildError) as failed:
         client.images.build(fileobj=io.BytesIO(dockerfile))
     assert dockerfile.decode().splitlines()[-1] in next(iter(failed.value.build_log))["stream"]
 
 
 def test_an_image_from_elsewhere_is_a_cache(engine: Engine, tmp_path: Path) -> None:
-    """BLD-07: `docker pull app; docker build --cache-from app` in CI needs no option in the first build."""
+    """`docker pull app; docker build --cache-from app` in CI needs no option in the first build."""
     dockerfile = "FROM busybox\nRUN echo made > /a\nFROM busybox\nCOPY --from=0 /a /\nRUN head -c 9 /dev/urandom > /b"
     image = printed(engine, dockerfile, "t=moved&q=1")
     engine.cli("save", "-o", str(tmp_path / "tar"), "moved")
@@ -175,7 +175,6 @@ def test_an_image_from_elsewhere_is_a_cache(engine: Engine, tmp_path: Path) -> N
 
 
 def test_a_step_has_the_cgroup_namespace_of_a_container(engine: Engine) -> None:
-    """BLD-20."""
     link = "/proc/self/ns/cgroup"
     step, container = (
         printed(engine, f"FROM busybox\nRUN readlink {link}"),
@@ -186,7 +185,7 @@ def test_a_step_has_the_cgroup_namespace_of_a_container(engine: Engine) -> None:
 
 
 def test_a_command_that_fails_fails_the_build(engine: Engine, client: docker.DockerClient) -> None:
-    """BLD-02: the status 200 was already sent, so the exit code is in the stream. Nothing is left."""
+    """The status 200 was already sent, so the exit code is in the stream. Nothing is left."""
     before = engine.out("images", "-qa")
     with pytest.raises(BuildError, match="returned a non-zero code: 3") as failed:
         client.images.build(fileobj=io.BytesIO(b"FROM busybox\nRUN echo seen >&2; exit 3"))
@@ -198,7 +197,6 @@ def test_a_command_that_fails_fails_the_build(engine: Engine, client: docker.Doc
 
 
 def test_an_invalid_dockerfile_is_refused_before_anything_is_built(engine: Engine) -> None:
-    """BLD-02."""
     assert post(engine, {"Dockerfile": "FROM busybox\nRUNE true"})[0] == 400
     assert post(engine, {"Dockerfile": ""})[0] == 400
     assert post(engine, {"Dockerfile": "FROM busybox"}, "buildargs=nonsense")[0] == 400
@@ -235,7 +233,7 @@ COPY f /up/planted
 
 
 def test_a_client_that_leaves_ends_its_build(engine: Engine) -> None:
-    """BLD-15: and the process of its step."""
+    """And the process of its step."""
     body = context({"Dockerfile": "FROM busybox\nRUN sleep 987"})
     builder = threading.Thread(target=lambda: engine.request("POST", "/build?buildid=one", body), daemon=True)
     builder.start()
@@ -285,7 +283,7 @@ def _quietly(engine: Engine, files: Mapping[str, str]) -> None:
 
 
 def test_a_step_whose_program_is_missing_fails_at_once(engine: Engine, tmp_path: Path) -> None:
-    """BLD-02: nothing is waited for that never ran."""
+    """Nothing is waited for that never ran."""
     write(tmp_path, {"Dockerfile": 'FROM busybox\nRUN ["/nope"]\n'})
     begun = time.monotonic()
     failed = build(engine, tmp_path, check=False)
@@ -301,7 +299,7 @@ def test_a_program_for_another_platform_gets_a_hint_about_emulators(engine: Engi
 
 
 def test_the_cache_is_listed_and_pruned(engine: Engine, tmp_path: Path) -> None:
-    """BLD-13, SYS-17: results used by images are kept unless `--all` is given; images are not affected."""
+    """Results used by images are kept unless `--all` is given; images are not affected."""
     write(tmp_path, {"Dockerfile": "FROM busybox\nRUN head -c 100000 /dev/zero > /kept", "f": ""})
     build(engine, tmp_path, "-t", "kept")
     write(tmp_path, {"Dockerfile": "FROM busybox\nRUN head -c 50000 /dev/zero > /loose"})
@@ -329,7 +327,7 @@ def test_the_cache_is_listed_and_pruned(engine: Engine, tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_a_rebuilt_result_replaces_the_old_one(engine: Engine, tmp_path: Path) -> None:
-    """BLD-07: repeated builds with `--no-cache` do not fill the disk."""
+    """Repeated builds with `--no-cache` do not fill the disk."""
     write(tmp_path, {"Dockerfile": "FROM busybox\nRUN cat /proc/sys/kernel/random/uuid > /id\nRUN cat /id > /copy"})
     build(engine, tmp_path, "-t", "anew")
     before = len(list((engine.data_root / "builds").glob("?" * 64)))
@@ -342,7 +340,7 @@ def test_a_rebuilt_result_replaces_the_old_one(engine: Engine, tmp_path: Path) -
 
 @pytest.mark.slow
 def test_an_older_cli_builds_with_buildkit(engine: Engine, tmp_path: Path) -> None:
-    """BLD-08: Debian 12's, which has BuildKit's client inside and sends `version=2`."""
+    """Debian 12's, which has BuildKit's client inside and sends `version=2`."""
     write(
         tmp_path,
         {"Dockerfile": "FROM busybox\nCOPY f /f\nRUN --mount=type=secret,id=s cat /run/secrets/s > /g\n", "f": "text"},
@@ -371,7 +369,6 @@ def test_an_older_cli_builds_with_buildkit(engine: Engine, tmp_path: Path) -> No
 
 
 def test_squash_is_refused(engine: Engine) -> None:
-    """BLD-22."""
     assert post(engine, {"Dockerfile": "FROM busybox"}, "squash=1")[0] == 400
 
 

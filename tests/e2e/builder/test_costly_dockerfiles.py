@@ -129,7 +129,6 @@ def assert_only_its_build_pays(engine: Engine, builder: Callable[[Engine, str], 
 
 
 def test_a_slow_dockerfile_delays_no_other_and_ends_with_its_client(engine: Engine) -> None:
-    """BLD-02."""
     with building(engine, ENDLESS):
         engine.wait_for(lambda: frontend_workers(engine))
         assert "Successfully built" in build(engine, "FROM scratch\nARG a=b\nLABEL a=$a\n")

@@ -26,7 +26,6 @@ def module_engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
 
 
 def test_both_must_allow_all_privileges(engine: Engine, tmp_path: Path) -> None:
-    """BLD-20."""
     install_buildx(engine)
     write(tmp_path, {"Dockerfile": INSECURE})
     assert "security.insecure is not allowed" in engine.cli("build", str(tmp_path), check=False).stderr
@@ -40,7 +39,7 @@ def test_both_must_allow_all_privileges(engine: Engine, tmp_path: Path) -> None:
 
 
 def test_the_client_must_allow_the_hosts_network(engine: Engine, tmp_path: Path) -> None:
-    """BLD-20: `docker build --network=host` includes the client's permission."""
+    """`docker build --network=host` includes the client's permission."""
     install_buildx(engine)
     write(tmp_path, {"Dockerfile": "FROM busybox\nRUN --network=host ip link > /links\n"})
     assert "network.host is not allowed" in engine.cli("build", str(tmp_path), check=False).stderr

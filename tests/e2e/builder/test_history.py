@@ -43,7 +43,7 @@ async def ask(engine: Engine, method: str, request: bytes) -> list[bytes]:
 
 @pytest.mark.slow
 def test_requests_with_invalid_utf8_are_refused_without_a_traceback(engine: Engine) -> None:
-    """BLD-08: in each kind of text field, and inside the tunnel of a session."""
+    """In each kind of text field, and inside the tunnel of a session."""
     attribute = b"\x0a\x01a\x12\x01\xff"
     for method, request in (
         ("Solve", b"\x0a\x01\xff"),
@@ -67,7 +67,7 @@ def history(engine: Engine, **fields: object) -> list[pb.HistoryRecord]:
 
 
 def test_past_builds_are_listed_after_a_restart_and_removed_when_asked(engine: Engine, tmp_path: Path) -> None:
-    """BLD-16: with the number of steps from the cache, and the error of a failed build."""
+    """With the number of steps from the cache, and the error of a failed build."""
     install_buildx(engine)
     write(tmp_path, {"Dockerfile": "FROM busybox\nARG word\nRUN echo $word > /f\nRUN cat /f\n"})
     meta = tmp_path / "meta"

@@ -126,7 +126,7 @@ def test_no_working_directory_leads_to_the_host(engine: Engine, victim: Path, tm
 
 @pytest.mark.slow
 def test_links_of_a_context_are_the_contexts_own(engine: Engine, victim: Path, tmp_path: Path) -> None:
-    """BLD-04: with both protocols. A link to the host is copied as a link, or its target does not exist."""
+    """With both protocols. A link to the host is copied as a link, or its target does not exist."""
     folder = write(tmp_path / "context", {"f": "x"})
     (folder / "link").symlink_to(victim / "secret")
     (folder / "folder").symlink_to(victim)
@@ -155,7 +155,7 @@ def test_links_of_a_context_are_the_contexts_own(engine: Engine, victim: Path, t
 
 
 def test_a_very_deep_context_and_odd_files_are_copied_as_they_are(engine: Engine, tmp_path: Path) -> None:
-    """BLD-04: pipes are not read."""
+    """Pipes are not read."""
     folder = write(tmp_path / "context", {"f": "x"})
     os.mkfifo(folder / "pipe")
     build(engine, folder, "COPY . /all\n", "-t", "odd")
@@ -173,7 +173,7 @@ def test_a_very_deep_context_and_odd_files_are_copied_as_they_are(engine: Engine
 
 @pytest.mark.slow
 def test_secrets_are_nowhere_but_in_their_step(engine: Engine, tmp_path: Path) -> None:
-    """BLD-11: not in layers, the log, the image's history or configuration, or any process's title."""
+    """Not in layers, the log, the image's history or configuration, or any process's title."""
     folder = write(tmp_path / "context", {"f": "x"})
     (tmp_path / "secret").write_text("swordfish-file")
     with titles_seen() as titles:
@@ -217,7 +217,7 @@ def test_secrets_and_agents_of_a_step_have_no_path_on_the_host(engine: Engine, t
 @pytest.mark.slow
 @pytest.mark.parametrize("buildkit", ["0", "1"])
 def test_a_client_may_leave_at_any_moment(engine: Engine, tmp_path: Path, buildkit: str) -> None:
-    """BLD-15: during the context's transfer, a step, or the export of the image. Nothing of the build remains."""
+    """During the context's transfer, a step, or the export of the image. Nothing of the build remains."""
     dockerfile = "FROM busybox\nCOPY . /all\nRUN sleep 0.3; cat /proc/sys/kernel/random/uuid > /f\nRUN sleep 0.2\n"
     folder = write(
         tmp_path / "context", {"Dockerfile": dockerfile, **{f"f{number}": "x" * 9999 for number in range(500)}}

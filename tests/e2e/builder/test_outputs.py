@@ -88,7 +88,7 @@ def forget(engine: Engine, name: str) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("output", ["docker", "oci,compression=zstd,force-compression=true"])
 def test_an_archive_of_the_image_can_be_loaded(engine: Engine, tmp_path: Path, output: str) -> None:
-    """BLD-10: the engine itself keeps nothing of it."""
+    """The engine itself keeps nothing of it."""
     folder = write(tmp_path / "context", {"Dockerfile": "FROM busybox\nRUN echo built > /f\n"})
     build(engine, folder, "-t", "archived", "-o", f"type={output},dest={tmp_path / 'image.tar'}")
     assert engine.request("GET", "/images/archived/json")[0] == 404
@@ -99,7 +99,6 @@ def test_an_archive_of_the_image_can_be_loaded(engine: Engine, tmp_path: Path, o
 
 
 def test_a_layout_in_a_folder_is_the_base_of_another_build(engine: Engine, tmp_path: Path) -> None:
-    """BLD-10, BLD-11."""
     folder, layout = write(tmp_path / "context", {"Dockerfile": "FROM busybox\nRUN echo base > /f\n"}), tmp_path / "oci"
     build(engine, folder, "-o", f"type=oci,tar=false,dest={layout}", "--annotation", "made=here")
     assert top(layout)["annotations"] == {"made": "here"}
@@ -110,7 +109,7 @@ def test_a_layout_in_a_folder_is_the_base_of_another_build(engine: Engine, tmp_p
 
 @pytest.mark.slow
 def test_several_platforms_are_one_index_with_provenance(engine: Engine, tmp_path: Path, registry: str) -> None:
-    """BLD-17: pushed with the build or later, saved, or as folders."""
+    """Pushed with the build or later, saved, or as folders."""
     folder, name = write(tmp_path / "context", {"Dockerfile": PLATFORMS}), f"{registry}/app:1"
     both = ("--platform", "linux/arm64,linux/amd64")
     build(engine, folder, *both, "-t", name, "--push", "--build-arg", "TOKEN=swordfish", "--iidfile", f"{tmp_path}/id")
@@ -152,7 +151,7 @@ def test_several_platforms_are_one_index_with_provenance(engine: Engine, tmp_pat
 
 
 def test_an_image_names_its_builds_and_its_repositories(engine: Engine, tmp_path: Path, registry: str) -> None:
-    """IMG-27: for each platform, whatever its tags say. SYS-21: `--load` of an index depends on `DriverStatus`."""
+    """For each platform, whatever its tags say. `--load` of an index depends on `DriverStatus`."""
     folder, name = write(tmp_path / "context", {"Dockerfile": PLATFORMS}), f"{registry}/origin"
     both = ("--platform", "linux/arm64,linux/amd64")
     build(engine, folder, *both, "-t", name, "--load", "--metadata-file", f"{tmp_path}/metadata")
@@ -174,7 +173,6 @@ def test_an_image_names_its_builds_and_its_repositories(engine: Engine, tmp_path
 
 @pytest.mark.slow
 def test_clients_of_a_classic_store_make_plain_images(tmp_path: Path) -> None:
-    """SYS-21."""
     folder = write(tmp_path / "context", {"Dockerfile": PLATFORMS})
     with (
         running_engine("--feature=containerd-snapshotter=false") as classic,
@@ -194,7 +192,7 @@ def test_clients_of_a_classic_store_make_plain_images(tmp_path: Path) -> None:
 
 
 def test_a_scanner_writes_the_sbom(engine: Engine, tmp_path: Path) -> None:
-    """BLD-17: of the result, and of the stages that ask for it."""
+    """Of the result, and of the stages that ask for it."""
     build(engine, write(tmp_path / "scanner", {"Dockerfile": SCANNER}), "-t", "docker/buildkit-syft-scanner:stable-1")
     folder = write(tmp_path / "context", {"Dockerfile": """FROM busybox AS make
 ARG BUILDKIT_SBOM_SCAN_STAGE=true
@@ -226,7 +224,7 @@ COPY --from=make /other /name
 def test_a_cache_spares_another_engine_all_stages(
     engine: Engine, tmp_path: Path, registry: str, kind: str, mode: str
 ) -> None:
-    """BLD-12: only `mode=max` also has the files of the first stage, for when the second one has changed."""
+    """Only `mode=max` also has the files of the first stage, for when the second one has changed."""
     folder = write(tmp_path / "context", {"Dockerfile": STAGES, "source": kind, "early": "1"})
     name = f"{registry}/app"
     to, source = {
@@ -251,7 +249,7 @@ def test_a_cache_spares_another_engine_all_stages(
 
 @pytest.mark.slow
 def test_the_newest_cache_of_github_actions_is_used(engine: Engine, tmp_path: Path) -> None:
-    """BLD-12: the token is not in the log."""
+    """The token is not in the log."""
     write(tmp_path, {"Dockerfile": "FROM busybox\nRUN cat /proc/sys/kernel/random/uuid > /f\n"})
     with standing_in(engine.name), running_actions_cache() as url:
         cache = f"type=gha,url={url},token={TOKEN}"
@@ -266,7 +264,6 @@ def test_the_newest_cache_of_github_actions_is_used(engine: Engine, tmp_path: Pa
 
 @pytest.mark.slow
 def test_a_damaged_cache_costs_only_its_steps(engine: Engine, tmp_path: Path) -> None:
-    """BLD-12."""
     folder = write(tmp_path / "context", {"Dockerfile": "FROM busybox\nRUN echo whole > /f\n"})
     build(engine, folder, "-t", "whole", "--cache-to", f"type=local,dest={tmp_path}/cache")
     forget(engine, "whole")
@@ -277,7 +274,6 @@ def test_a_damaged_cache_costs_only_its_steps(engine: Engine, tmp_path: Path) ->
 
 
 def test_a_build_is_reproducible(engine: Engine, tmp_path: Path) -> None:
-    """BLD-21."""
     folder = write(tmp_path / "context", {"Dockerfile": "FROM busybox\nCOPY f /f\nRUN rm /bin/vi; cp f g\n", "f": ""})
     images = set()
     for time_s in (2000, 3000):
@@ -339,7 +335,7 @@ def test_a_base_image_is_looked_up_again_unless_the_user_has_named_one(engine: E
 @pytest.mark.slow
 @pytest.mark.parametrize("sharing", ["shared", "private"])
 def test_cache_mounts_travel_on_request(engine: Engine, tmp_path: Path, registry: str, sharing: str) -> None:
-    """BLD-12: also through a build whose steps are all cached, and through one that fails."""
+    """Also through a build whose steps are all cached, and through one that fails."""
     mount = f"--mount=type=cache,target=/c,uid=65534,mode=700,sharing={sharing}"
     dockerfile = f"FROM busybox\nUSER nobody\nARG N\nRUN {mount} touch /c/$N && echo has $(ls /c). && test $N != 4\n"
     folder, cache = write(tmp_path / "context", {"Dockerfile": dockerfile}), f"type=registry,ref={registry}/cache"

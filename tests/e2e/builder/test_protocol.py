@@ -77,7 +77,7 @@ def solving(name: str, result: Output | None, **fields: Any) -> pb.SolveRequest:
 
 
 async def test_the_socket_serves_graphs_and_requests_on_one_connection(engine: Engine) -> None:
-    """API-11: a merge of trees with one base, a difference of unrelated trees, and a graph in a file."""
+    """A merge of trees with one base, a difference of unrelated trees, and a graph in a file."""
     changes = step(op.Diff(*BOTH), run("echo 0 > /gone"), run("echo 1 > /added"))
     merged = step(op.Merge(inputs=BOTH), run("echo 2 > /gone"), run("echo 3 > /kept"))
     inner = to_definition(assemble(step(op.Merge(inputs=BOTH), merged, changes)))
@@ -180,7 +180,7 @@ def frontend(engine: Engine, folder: Path, script: str) -> Path:
 
 
 def test_an_image_is_the_frontend_and_has_no_privileges(engine: Engine, tmp_path: Path) -> None:
-    """BLD-18: its process passes its pipes on to the test. CVE-2024-23653."""
+    """Its process passes its pipes on to the test. CVE-2024-23653."""
     gateway = engine.json("/networks/bridge")["IPAM"]["Config"][0]["Gateway"]
     with standing_in(engine.name):
         listener = socket.create_server((gateway, 0))
@@ -196,7 +196,6 @@ def test_an_image_is_the_frontend_and_has_no_privileges(engine: Engine, tmp_path
 @pytest.mark.slow
 @pytest.mark.parametrize(("script", "code"), [("exit 3", 3), ("yes nonsense", 137)])
 def test_a_broken_frontend_fails_its_build(engine: Engine, tmp_path: Path, script: str, code: int) -> None:
-    """BLD-18."""
     output = build(engine, frontend(engine, tmp_path, script), check=False)
     assert f"ended without a result: exit code: {code}" in output
     settled_without_leaks(engine, besides=TRASH)
@@ -209,7 +208,7 @@ def test_a_frontend_that_lacks_a_capability_is_not_run(engine: Engine, tmp_path:
 
 
 def test_an_old_cli_sends_an_archive_and_gets_files(engine: Engine, tmp_path: Path) -> None:
-    """BLD-01: `version=2`, with the CLI of Debian 12."""
+    """`version=2`, with the CLI of Debian 12."""
     cli = old_cli()
     context = layer_of({"Dockerfile": b"FROM scratch\nCOPY f /g\n", "f": b"text"})
     environment = engine.environment | {"DOCKER_BUILDKIT": "1"}
@@ -218,7 +217,7 @@ def test_an_old_cli_sends_an_archive_and_gets_files(engine: Engine, tmp_path: Pa
 
 
 def test_steps_reach_the_host_and_the_log_has_no_argument(engine: Engine, tmp_path: Path) -> None:
-    """BLD-20: the name of a step shows the values of arguments only to the client."""
+    """The name of a step shows the values of arguments only to the client."""
     write(tmp_path, {"Dockerfile": "FROM busybox\nARG TOKEN\nRUN grep outside /etc/hosts && test $TOKEN\n"})
     output = build(engine, tmp_path, "--add-host", "outside:host-gateway", "--build-arg", "TOKEN=swordfish")
     assert engine.json("/networks/bridge")["IPAM"]["Config"][0]["Gateway"] in output

@@ -58,7 +58,7 @@ def archive(files: dict[str, str], mode: str = "w") -> bytes:
 @pytest.mark.slow
 @pytest.mark.parametrize("buildkit", ["0", "1"])
 def test_an_archive_or_a_dockerfile_comes_on_stdin(engine: Engine, tmp_path: Path, buildkit: str) -> None:
-    """BLD-01, BLD-06: with and without BuildKit; the Dockerfile may be outside the context."""
+    """With and without BuildKit; the Dockerfile may be outside the context."""
     write(tmp_path, {"Outside": DOCKERFILE, "context/f": "text"})
     packed = archive({"Dockerfile": DOCKERFILE, "f": "text"}, "w:gz")
     ways: tuple[tuple[list[str], bytes], ...] = (
@@ -79,7 +79,7 @@ def test_an_archive_or_a_dockerfile_comes_on_stdin(engine: Engine, tmp_path: Pat
 def test_a_context_is_a_repository_an_archive_or_a_dockerfile_behind_a_url(
     engine: Engine, server: str, tmp_path: Path
 ) -> None:
-    """BLD-06: for both builders."""
+    """For both builders."""
     work = tmp_path / "work"
     write(work, {"Dockerfile": DOCKERFILE, "f": "top", "sub/Dockerfile": DOCKERFILE, "sub/f": "below"})
     git(work, "init", "-q", "-b", "main")
@@ -156,7 +156,7 @@ def test_a_git_server_gets_the_ssh_key_of_the_client(engine: Engine, tmp_path: P
 
 @pytest.mark.slow
 def test_add_brings_files_behind_urls(engine: Engine, server: str, tmp_path: Path) -> None:
-    """BLD-06: unchanged content uses the cache; content with a wrong checksum is refused."""
+    """Unchanged content uses the cache; content with a wrong checksum is refused."""
     write(tmp_path, {"app/file": "text", "context/Dockerfile": f"FROM busybox\nADD {server}/app/file /into/\n"})
     context = str(tmp_path / "context")
     engine.cli("build", "-t", "adding", context)
@@ -170,7 +170,7 @@ def test_add_brings_files_behind_urls(engine: Engine, server: str, tmp_path: Pat
 
 
 def test_a_download_with_a_checksum_is_kept(engine: Engine, server: str, tmp_path: Path) -> None:
-    """BLD-06: until the cache is pruned."""
+    """Until the cache is pruned."""
     checksum = hashlib.sha256(b"text").hexdigest()
     write(tmp_path, {"file": "text", "Dockerfile": f"FROM scratch\nADD --checksum=sha256:{checksum} {server}/file /\n"})
     engine.cli("build", str(tmp_path))

@@ -43,7 +43,7 @@ def status_of(engine: Engine, name: str) -> str:
 
 
 def test_create_answers_with_an_id_and_warnings(engine: Engine) -> None:
-    """CTR-01: 201, warnings never null; another content type, no body and invalid JSON return 400 and create
+    """201, warnings never null; another content type, no body and invalid JSON return 400 and create
     nothing."""
     status, answer = create(engine)
     assert (status, answer["Warnings"], len(answer["Id"])) == (201, [], 64)
@@ -57,7 +57,7 @@ def test_create_answers_with_an_id_and_warnings(engine: Engine) -> None:
 
 
 def test_an_unknown_image_has_the_message_that_clients_expect(engine: Engine) -> None:
-    """CTR-02, CTR-05: 404; without Cmd and Entrypoint 400."""
+    """The response is 404; without Cmd and Entrypoint it is 400."""
     status, message = create(engine, Image="nothing-here:1")
     assert (status, message) == (404, "No such image: nothing-here:1")
     engine.cli("import", "-", "bare", data="")
@@ -65,7 +65,7 @@ def test_an_unknown_image_has_the_message_that_clients_expect(engine: Engine) ->
 
 
 def test_names_are_checked_and_taken_once(engine: Engine) -> None:
-    """CTR-03, CTR-29: invalid names 400, names in use 409 with Docker's message; a generated name has two words; the
+    """Invalid names 400, names in use 409 with Docker's message; a generated name has two words; the
     same for a rename."""
     status, created = create(engine, "/web")
     assert status == 201
@@ -92,7 +92,7 @@ def test_names_are_checked_and_taken_once(engine: Engine) -> None:
 
 
 def test_a_container_is_found_by_id_name_and_prefix(engine: Engine) -> None:
-    """CTR-04: a prefix that matches several returns 400."""
+    """A prefix that matches several returns 400."""
     ids = [create(engine)[1]["Id"] for _ in range(17)]
     assert engine.json(f"/containers/{ids[0][:12]}/json")["Id"] == ids[0]
     first = next(letter for letter in "0123456789abcdef" if sum(i.startswith(letter) for i in ids) > 1)
@@ -102,7 +102,7 @@ def test_a_container_is_found_by_id_name_and_prefix(engine: Engine) -> None:
 
 
 def test_defaults_are_dockers(engine: Engine) -> None:
-    """CTR-06, CTR-22: inspect's result for a container without any options."""
+    """Inspect's result for a container without any options."""
     _, created = create(engine, "plain")
     inspected = engine.json("/containers/plain/json")
     host, config = inspected["HostConfig"], inspected["Config"]
@@ -147,13 +147,13 @@ def test_defaults_are_dockers(engine: Engine) -> None:
     ],
 )  # fmt: skip
 def test_illegal_configurations_are_refused(engine: Engine, config: dict[str, Any], message: str) -> None:
-    """CTR-07: with Docker's message, and nothing is created."""
+    """With Docker's message, and nothing is created."""
     assert create(engine, **config) == (400, message)
     assert engine.json("/containers/json?all=1") == []
 
 
 def test_a_start_and_its_refusals(engine: Engine) -> None:
-    """CTR-08: 204, then 304 without a body; paused 409, a body 400, unknown 404."""
+    """204, then 304 without a body; paused 409, a body 400, unknown 404."""
     create(engine, "one")
     assert engine.request("POST", "/containers/one/start") == (204, b"")
     assert engine.request("POST", "/containers/one/start") == (304, b"")
@@ -172,7 +172,7 @@ def test_a_start_and_its_refusals(engine: Engine) -> None:
 
 
 def test_checkpoints_are_refused_as_without_experimental_mode(engine: Engine) -> None:
-    """CTR-45: 501 with Docker's message, and 400 for a start from a checkpoint."""
+    """501 with Docker's message, and 400 for a start from a checkpoint."""
     create(engine, "one")
     message = (
         "This experimental feature is disabled by default. "
@@ -186,7 +186,7 @@ def test_checkpoints_are_refused_as_without_experimental_mode(engine: Engine) ->
 
 
 def test_stop_kill_and_pause_say_what_they_cannot(engine: Engine) -> None:
-    """CTR-10, CTR-11, CTR-13: already stopped 304; not running 409; invalid signals 400; unpause without pause 500."""
+    """Already stopped 304; not running 409; invalid signals 400; unpause without pause 500."""
     _status, created = create(engine, "one")
     container = created["Id"]
     assert engine.request("POST", "/containers/one/stop") == (304, b"")
@@ -206,7 +206,6 @@ def test_stop_kill_and_pause_say_what_they_cannot(engine: Engine) -> None:
 
 
 def test_a_stop_goes_on_when_its_client_leaves(engine: Engine) -> None:
-    """CTR-10."""
     create(engine, "deaf", Cmd=["sh", "-c", "trap '' TERM; while :; do sleep 0.05; done"])
     engine.cli("start", "deaf")
     with socket.socket(socket.AF_UNIX) as client:
@@ -245,7 +244,7 @@ def waiting(engine: Engine, path: str) -> Iterator[Any]:
 
 
 def test_a_wait_answers_its_head_first(engine: Engine) -> None:
-    """CTR-14, CTR-16: registered before the start; next-exit, removed, not-running; any other condition is 400."""
+    """Registered before the start; next-exit, removed, not-running; any other condition is 400."""
     create(engine, "one", Cmd=["sh", "-c", "exit 5"])
     with (
         waiting(engine, "/containers/one/wait?condition=next-exit") as next_exit,
@@ -264,7 +263,7 @@ def test_a_wait_answers_its_head_first(engine: Engine) -> None:
 
 @pytest.mark.slow
 def test_a_removal_and_its_refusals(engine: Engine) -> None:
-    """CTR-15: running and paused 409 without force, unknown 404; this also applies to a container that restarts all the
+    """Running and paused 409 without force, unknown 404; this also applies to a container that restarts all the
     time."""
     create(engine, "one")
     engine.cli("start", "one")
@@ -283,7 +282,7 @@ def test_a_removal_and_its_refusals(engine: Engine) -> None:
 
 
 def test_the_list_and_its_filters(engine: Engine) -> None:
-    """CTR-20, CTR-21: newest first, limits, sizes; every filter; unknown keys and values 400."""
+    """Newest first, limits, sizes; every filter; unknown keys and values 400."""
     for name, config in (
         ("first", {"Labels": {"team": "a"}, "Cmd": ["sh", "-c", "exit 3"]}),
         ("second", {"Labels": {"team": "b"}, "ExposedPorts": {"80/tcp": {}}}),
@@ -339,7 +338,7 @@ def test_the_list_and_its_filters(engine: Engine) -> None:
 
 
 def test_a_list_of_what_runs_has_what_restarts(engine: Engine) -> None:
-    """CTR-20: between two runs it counts as running, as in inspect."""
+    """Between two runs it counts as running, as in inspect."""
     engine.cli("run", "-d", "--name", "loops", "--restart", "always", "busybox", "false")
     engine.wait_for(lambda: engine.json("/containers/loops/json")["State"]["Restarting"])
     # Now there are seconds between two runs
@@ -351,7 +350,7 @@ def test_a_list_of_what_runs_has_what_restarts(engine: Engine) -> None:
 
 
 def test_a_prune_of_everything_ends_well(engine: Engine) -> None:
-    """CTR-35, SYS-17: this includes the build cache."""
+    """This includes the build cache."""
     engine.cli("create", "--name", "idle", "busybox")
     engine.cli("tag", "busybox", "kept")
     pruned = engine.out("system", "prune", "-f", "--volumes")
@@ -361,7 +360,7 @@ def test_a_prune_of_everything_ends_well(engine: Engine) -> None:
 
 
 def test_files_say_what_they_cannot(engine: Engine) -> None:
-    """CTR-30, CTR-31, CTR-32, CTR-33: missing paths 404, not a directory 400, read-only 400; no changes are null."""
+    """Missing paths 404, not a directory 400, read-only 400; no changes are null."""
     create(engine, "one", HostConfig={"ReadonlyRootfs": True, "Tmpfs": {"/scratch": ""}})
     tar = {"Content-Type": "application/x-tar"}
     missing = "Could not find the file /nothing in container one"
@@ -380,7 +379,6 @@ def test_files_say_what_they_cannot(engine: Engine) -> None:
 
 
 def test_a_read_only_root_has_writable_volumes(engine: Engine) -> None:
-    """CTR-42."""
     script = "touch /x 2>/dev/null && exit 1; touch /scratch/x /data/x /dev/shm/x && echo fine"
     run = ("run", "--rm", "--read-only", "--tmpfs", "/scratch", "-v", "data:/data", "busybox", "sh", "-c", script)
     assert engine.out(*run) == "fine"
@@ -388,7 +386,7 @@ def test_a_read_only_root_has_writable_volumes(engine: Engine) -> None:
 
 @pytest.mark.slow
 def test_prunes_exclude_each_other_and_refuse_odd_filters(engine: Engine) -> None:
-    """CTR-35: filters, the released space, and 409 for a second prune at the same time."""
+    """Filters, the released space, and 409 for a second prune at the same time."""
     for number in range(30):
         create(engine, f"gone{number}", Labels={"keep": "no"})
     create(engine, "kept", Labels={"keep": "yes"})
@@ -409,13 +407,13 @@ def test_prunes_exclude_each_other_and_refuse_odd_filters(engine: Engine) -> Non
 
 
 def test_init_is_the_first_process(engine: Engine) -> None:
-    """CTR-37: --init runs the engine's init at /sbin/docker-init. If there is none, the start fails with a message."""
+    """--init runs the engine's init at /sbin/docker-init. If there is none, the start fails with a message."""
     done = engine.cli("run", "--rm", "--init", "busybox", "cat", "/proc/1/cmdline", check=False)
     assert done.stdout.startswith("/sbin/docker-init\0--\0cat") or "docker-init" in done.stderr
 
 
 def test_annotations_and_labels(engine: Engine) -> None:
-    """CTR-46: inspect returns annotations to clients that support them; labels can be used as filters."""
+    """Inspect returns annotations to clients that support them; labels can be used as filters."""
     create(engine, "one", Labels={"a": "b"}, HostConfig={"Annotations": {"org.example": "x"}})
     create(engine, "two", prefix="/v1.42", HostConfig={"Annotations": {"org.example": "x"}})
     assert engine.json("/containers/one/json")["HostConfig"]["Annotations"] == {"org.example": "x"}
@@ -424,7 +422,7 @@ def test_annotations_and_labels(engine: Engine) -> None:
 
 
 def test_a_platform_that_does_not_match(engine: Engine) -> None:
-    """CTR-47: a missing requested platform is 404, an invalid one 400; without a request there is a warning."""
+    """A missing requested platform is 404, an invalid one 400; without a request there is a warning."""
     body = {"Image": "busybox", "Cmd": ["true"]}
     status, message = ask(engine, "POST", "/containers/create?platform=linux/s390x", body)
     assert status == 404

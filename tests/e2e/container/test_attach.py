@@ -39,7 +39,7 @@ def received(client: websocket_client.WebSocket) -> tuple[bytes, set[int]]:
 
 @pytest.mark.slow
 def test_a_websocket_carries_input_and_output(engine: Engine) -> None:
-    """EXE-05: binary frames, both streams, no stdcopy frames; text frames before 1.28; closed with the process."""
+    """Binary frames, both streams, no stdcopy frames; text frames before 1.28; closed with the process."""
     for version, kind in (("", websocket_client.ABNF.OPCODE_BINARY), ("/v1.27", websocket_client.ABNF.OPCODE_TEXT)):
         engine.cli("create", "-i", "--name", "one", "busybox", "sh", "-c", "read x; echo got $x; echo err >&2; exit 3")
         with websocket(engine, f"{version}/containers/one/attach/ws?{ALL}") as client:
@@ -55,7 +55,7 @@ def test_a_websocket_carries_input_and_output(engine: Engine) -> None:
 
 
 def test_a_websocket_that_closes_ends_the_input_and_not_the_container(engine: Engine) -> None:
-    """EXE-05, EXE-03: with StdinOnce the process's input ends; without it the process continues."""
+    """With StdinOnce the process's input ends; without it the process continues."""
     engine.cli("run", "-d", "-i", "--name", "kept", "busybox", "cat")
     with websocket(engine, f"/containers/kept/attach/ws?{ALL}") as client:
         client.send_binary(b"hello\n")
@@ -75,7 +75,7 @@ def test_a_websocket_that_closes_ends_the_input_and_not_the_container(engine: En
 
 
 def test_a_big_output_over_a_websocket_is_whole(engine: Engine) -> None:
-    """EXE-05, EXE-11: every byte, in order, even with a slow reader."""
+    """Every byte, in order, even with a slow reader."""
     engine.cli("create", "--name", "loud", "busybox", "sh", "-c", "seq 1 200000")
     with websocket(engine, "/containers/loud/attach/ws?stream=1&stdout=1") as client:
         engine.cli("start", "loud")
@@ -83,7 +83,7 @@ def test_a_big_output_over_a_websocket_is_whole(engine: Engine) -> None:
 
 
 def test_a_websocket_is_refused_with_a_status(engine: Engine) -> None:
-    """EXE-05: unknown 404, paused 409, bad keys 400, no handshake 400; all before the handshake."""
+    """Unknown 404, paused 409, bad keys 400, no handshake 400; all before the handshake."""
     engine.cli("run", "-dit", "--name", "one", "busybox", "cat")
     for path, expected in (
         ("/containers/nobody/attach/ws?stream=1", 404),
@@ -109,7 +109,7 @@ def test_a_websocket_is_refused_with_a_status(engine: Engine) -> None:
 
 
 def test_a_hijack_answers_101_or_200(engine: Engine) -> None:
-    """EXE-01, API-34: 101 with an upgrade, and the type of stream; without an upgrade 200 with an endless body."""
+    """101 with an upgrade, and the type of stream; without an upgrade 200 with an endless body."""
     engine.cli("run", "-d", "--name", "one", "busybox", "sh", "-c", "echo out; echo err >&2; sleep 1000")
     engine.wait_for(lambda: (logs := engine.cli("logs", "one")).stdout and logs.stderr)
     with hijacked(engine, "/containers/one/attach?logs=1&stdout=1&stderr=1") as client:
@@ -125,7 +125,7 @@ def test_a_hijack_answers_101_or_200(engine: Engine) -> None:
 
 
 def test_a_half_close_ends_the_input_alone(engine: Engine) -> None:
-    """EXE-03: output continues; without StdinOnce, the input of a second client stays open."""
+    """Output continues; without StdinOnce, the input of a second client stays open."""
     engine.cli("create", "-i", "--name", "once", "busybox", "sh", "-c", "cat; echo after; exit 2")
     with hijacked(engine, f"/containers/once/attach?{ALL}") as client:
         engine.cli("start", "once")
@@ -146,7 +146,7 @@ def test_a_half_close_ends_the_input_alone(engine: Engine) -> None:
 
 
 def test_detach_keys_are_each_requests_own(engine: Engine) -> None:
-    """EXE-04: the default, other keys by request, 400 for invalid ones; the process continues."""
+    """The default, other keys by request, 400 for invalid ones; the process continues."""
     engine.cli("run", "-dit", "--name", "one", "busybox", "cat")
     with hijacked(engine, f"/containers/one/attach?{ALL}&detachKeys=a,ctrl-b") as client:
         client.send(b"\x10\x11ax\r")
@@ -165,7 +165,7 @@ def test_detach_keys_are_each_requests_own(engine: Engine) -> None:
 
 @pytest.mark.slow
 def test_what_cannot_be_attached_to_says_why(engine: Engine) -> None:
-    """EXE-01: paused and restarting 409, unknown 404."""
+    """Paused and restarting 409, unknown 404."""
     engine.cli("run", "-d", "--name", "one", "busybox", "sleep", "1000")
     engine.cli("pause", "one")
     message = "container one is paused, unpause the container before attach"

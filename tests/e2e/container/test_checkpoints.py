@@ -35,7 +35,7 @@ def own(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
 
 
 def test_processes_continue_where_they_were_saved(own: Engine) -> None:
-    """CTR-45: with their memory, their output and their published port."""
+    """With their memory, their output and their published port."""
     if not (criu := shutil.which("criu")) or own.in_namespace(criu, "check", check=False).returncode:
         pytest.skip("needs a CRIU that knows this kernel")
     own.stop()
@@ -62,7 +62,7 @@ def test_processes_continue_where_they_were_saved(own: Engine) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("outcome", ["bad", "good"])
 def test_a_checkpoint_has_an_outcome_also_if_the_engine_dies(own: Engine, outcome: str) -> None:
-    """CTR-45: a failed one leaves nothing, and the restart policy does not undo a successful one."""
+    """A failed one leaves nothing, and the restart policy does not undo a successful one."""
     name = own.out("run", "-d", "--runtime=slow", "--restart=unless-stopped", "busybox", "sleep", "1000")
     folder, route = own.data_root / "containers" / name / "checkpoints", f"/containers/{name}/checkpoints"
     with ThreadPoolExecutor() as pool:
@@ -89,7 +89,7 @@ def test_a_checkpoint_has_an_outcome_also_if_the_engine_dies(own: Engine, outcom
 @pytest.mark.slow
 @pytest.mark.parametrize("attack", ["none", "folder", "draft", "name"])
 def test_others_cannot_redirect_a_checkpoint(own: Engine, tmp_path: Path, attack: str) -> None:
-    """CTR-45: they put a link into the way while the dump runs, or another folder in its place before its removal."""
+    """They put a link into the way while the dump runs, or another folder in its place before its removal."""
     name = own.out("run", "-d", "--runtime=slow", "busybox", "sleep", "1000")
     folder, shared, precious = own.data_root / "containers" / name / "checkpoints", tmp_path / "shared", tmp_path / "p"
     precious.mkdir(0o700)
@@ -144,7 +144,7 @@ def test_what_cannot_be_saved_or_restored_is_refused(own: Engine, tmp_path: Path
 
 
 def test_info_has_the_features_of_a_runtime(own: Engine) -> None:
-    """SYS-23: since API 1.44."""
+    """Since API 1.44."""
     assert (
         '"ociVersionMin":'
         in own.json("/info")["Runtimes"]["runc"]["status"]["org.opencontainers.runtime-spec.features"]

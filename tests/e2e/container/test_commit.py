@@ -48,7 +48,7 @@ def container_id(engine: Engine, name: str) -> str:
 
 
 def test_what_a_container_wrote_is_in_its_image(engine: Engine) -> None:
-    """CTR-34: new, changed and deleted files, emptied directories, hard links, modes and attributes."""
+    """New, changed and deleted files, emptied directories, hard links, modes and attributes."""
     script = (
         "echo new > /new; echo changed > /etc/passwd; rm /etc/group; rm -r /tmp; mkdir /tmp; echo in > /tmp/fresh;"
         "ln /new /second; ln -s /new /link; chown 1000:2000 /new; chmod 4750 /new; mkdir -p /deep/er; touch /deep/er/x"
@@ -76,7 +76,7 @@ def test_what_a_container_wrote_is_in_its_image(engine: Engine) -> None:
 
 @pytest.mark.slow
 def test_the_layer_is_what_its_digests_say(engine: Engine) -> None:
-    """CTR-34, IMG-14: the result of `docker save` has whiteouts and opaque marks, and loads again with the same id."""
+    """The result of `docker save` has whiteouts and opaque marks, and loads again with the same id."""
     engine.cli("run", "--name", "first", "busybox", "sh", "-c", "mkdir /home; touch /home/old")
     engine.cli("commit", "first", "first")
     engine.cli("run", "--name", "writer", "first", "sh", "-c", "rm /etc/group; rm -r /home; mkdir /home; touch /home/x")
@@ -100,7 +100,7 @@ def test_the_layer_is_what_its_digests_say(engine: Engine) -> None:
 
 
 def test_a_running_container_is_frozen_meanwhile_and_goes_on(engine: Engine) -> None:
-    """CTR-34, EVT-03: pause, commit with attributes, unpause; a paused container stays paused; with pause=0 there is no
+    """Pause, commit with attributes, unpause; a paused container stays paused; with pause=0 there is no
     pause."""
     engine.cli("run", "-d", "--name", "writer", "busybox", "sh", "-c", "echo one > /file; exec sleep 1000")
     engine.wait_for(lambda: engine.cli("exec", "writer", "test", "-s", "/file", check=False).returncode == 0)
@@ -123,7 +123,7 @@ def test_a_running_container_is_frozen_meanwhile_and_goes_on(engine: Engine) -> 
 
 
 def test_changes_are_dockerfile_instructions(engine: Engine) -> None:
-    """CTR-34: every allowed instruction changes the container's own configuration."""
+    """Every allowed instruction changes the container's own configuration."""
     engine.cli("create", "--name", "writer", "-e", "A=1", "-e", "B=2", "-l", "kept=yes", "busybox", "echo", "hello")
     changes = [
         'CMD ["echo", "changed"]', "ENV A=one C=$B", "EXPOSE 80 53/udp", 'LABEL told="by change"', "ONBUILD RUN true",
@@ -145,7 +145,7 @@ def test_changes_are_dockerfile_instructions(engine: Engine) -> None:
 
 
 def test_a_body_is_the_configuration_to_begin_with(engine: Engine) -> None:
-    """CTR-34: missing fields come from the container."""
+    """Missing fields come from the container."""
     engine.cli("create", "--name", "writer", "-e", "A=1", "-w", "/tmp", "busybox", "echo", "hello")
     status, answer = commit(engine, "writer", body={"Cmd": ["echo", "from the body"], "Env": ["B=2"]})
     assert status == 201, answer
@@ -156,7 +156,7 @@ def test_a_body_is_the_configuration_to_begin_with(engine: Engine) -> None:
 
 
 def test_a_container_that_wrote_nothing_adds_no_layer(engine: Engine) -> None:
-    """CTR-34: only a step in the history, as in moby with an empty layer."""
+    """Only a step in the history, as in moby with an empty layer."""
     engine.cli("create", "--name", "silent", "busybox", "true")
     image = engine.out("commit", "silent", "nothing")
     assert engine.json("/images/nothing/json")["RootFS"] == engine.json("/images/busybox/json")["RootFS"]
@@ -168,7 +168,7 @@ def test_a_container_that_wrote_nothing_adds_no_layer(engine: Engine) -> None:
 
 
 def test_what_cannot_be_committed_leaves_nothing(engine: Engine) -> None:
-    """CTR-34: unknown containers 404, invalid instructions and names 400; no image, no blob, and no frozen container is
+    """Unknown containers 404, invalid instructions and names 400; no image, no blob, and no frozen container is
     left."""
     engine.cli("run", "-d", "--name", "writer", "busybox", "sleep", "1000")
     before = sorted(os.listdir(engine.data_root / "content/sha256"))
@@ -184,7 +184,7 @@ def test_what_cannot_be_committed_leaves_nothing(engine: Engine) -> None:
 
 
 def test_commits_side_by_side_thaw_the_container_once_all_are_done(engine: Engine) -> None:
-    """CTR-34: each creates an image, and afterwards the container runs."""
+    """Each creates an image, and afterwards the container runs."""
     engine.cli("run", "-d", "--name", "writer", "busybox", "sh", "-c", "echo x > /x; exec sleep 1000")
     engine.wait_for(lambda: engine.cli("exec", "writer", "test", "-s", "/x", check=False).returncode == 0)
     answers: list[tuple[int, dict[str, str]]] = []

@@ -33,7 +33,7 @@ def create(engine: Engine, body: dict[str, Any], name: str = "host") -> tuple[in
 
 
 def test_what_cannot_be_created_says_why(engine: Engine, host: str) -> None:
-    """EXE-06: no Cmd 400, unknown user 400, unknown container 404, paused, restarting or stopped 409."""
+    """No Cmd 400, unknown user 400, unknown container 404, paused, restarting or stopped 409."""
     assert create(engine, {"Cmd": []}) == (400, "No exec command specified")
     status, message = create(engine, {"Cmd": ["true"], "User": "nobody-here"})
     assert (status, message) == (400, "unable to find user nobody-here: no matching entries in passwd file")
@@ -51,7 +51,7 @@ def test_what_cannot_be_created_says_why(engine: Engine, host: str) -> None:
 
 @pytest.mark.slow
 def test_inspect_shows_every_field(engine: Engine, host: str) -> None:
-    """EXE-08: before, during and after the run. ExitCode is null until the exit. The exec is kept after its end."""
+    """Before, during and after the run. ExitCode is null until the exit. The exec is kept after its end."""
     fields = {"AttachStdin": True, "AttachStdout": True, "Privileged": True, "DetachKeys": "ctrl-a"}
     exec_id = engine.create_exec("host", "cat", **fields)
     inspected = engine.json(f"/exec/{exec_id}/json")
@@ -82,7 +82,7 @@ def test_inspect_shows_every_field(engine: Engine, host: str) -> None:
 
 
 def test_a_start_happens_once(engine: Engine, host: str) -> None:
-    """EXE-07: already running or finished 409, unknown 404; a detached start returns immediately without a body."""
+    """Already running or finished 409, unknown 404; a detached start returns immediately without a body."""
     exec_id = engine.create_exec("host", "sleep", "1000")
     assert engine.request("POST", f"/exec/{exec_id}/start", {"Detach": True}) == (200, b"")
     running = (409, f"exec command {exec_id} is already running")
@@ -100,7 +100,7 @@ def test_a_start_happens_once(engine: Engine, host: str) -> None:
 
 
 def test_a_command_that_is_not_there(engine: Engine, host: str) -> None:
-    """EXE-07, EXE-09: the error is in the stream, and the code in inspect: 127 for a missing program, 126 for a file
+    """The error is in the stream, and the code in inspect: 127 for a missing program, 126 for a file
     that is not a program. A detached start returns 400."""
     for command, code in (("nothing-here", 127), ("/etc", 126)):
         exec_id = engine.create_exec("host", command, AttachStdout=True, AttachStderr=True)
@@ -114,14 +114,14 @@ def test_a_command_that_is_not_there(engine: Engine, host: str) -> None:
 
 
 def test_an_exec_makes_no_working_directory(engine: Engine, host: str) -> None:
-    """EXE-06, EXE-09: a container's working directory is created at its start; that of an exec must exist."""
+    """A container's working directory is created at its start; that of an exec must exist."""
     refused = engine.cli("exec", "-w", "/made/by/nobody", "-u", "0", host, "pwd", check=False)
     assert (refused.returncode, 'chdir to cwd ("/made/by/nobody")' in refused.stdout + refused.stderr) == (127, True)
     assert engine.cli("exec", host, "ls", "/made", check=False).returncode == 1
 
 
 def test_an_exec_inherits_and_overrides(engine: Engine, host: str) -> None:
-    """EXE-06: user, working directory and environment come from the container or from the exec. Privileged gives all
+    """User, working directory and environment come from the container or from the exec. Privileged gives all
     capabilities."""
     show = ("sh", "-c", "id -u; pwd; echo $A $B; grep CapEff /proc/self/status")
 
@@ -137,7 +137,7 @@ def test_an_exec_inherits_and_overrides(engine: Engine, host: str) -> None:
 
 
 def test_the_size_of_a_terminal(engine: Engine, host: str) -> None:
-    """EXE-10, CTR-36: set with ConsoleSize of create or start, or with resize during the run. Before the start it is
+    """Set with ConsoleSize of create or start, or with resize during the run. Before the start it is
     400, and so are invalid sizes. Clients before 1.42 have no ConsoleSize."""
     size = ("sh", "-c", "read x; stty size")
     for prefix, at_create, at_start, expected in (
@@ -171,7 +171,7 @@ def test_the_size_of_a_terminal(engine: Engine, host: str) -> None:
 
 
 def test_the_size_given_at_create_is_there_from_the_start(engine: Engine) -> None:
-    """CTR-36: HostConfig.ConsoleSize, since 1.42."""
+    """HostConfig.ConsoleSize, since 1.42."""
     body = {"Image": "busybox", "Tty": True, "Cmd": ["stty", "size"], "HostConfig": {"ConsoleSize": [33, 77]}}
     for prefix, expected in (("", "33 77"), ("/v1.41", "stty: standard input")):
         status, answer = engine.request("POST", f"{prefix}/containers/create", body)
@@ -183,7 +183,7 @@ def test_the_size_given_at_create_is_there_from_the_start(engine: Engine) -> Non
 
 
 def test_who_has_read_to_the_end_finds_the_exit_code(engine: Engine, host: str) -> None:
-    """EXE-08: the CLI queries it as soon as the stream ends. This also applies to a process without output."""
+    """The CLI queries it as soon as the stream ends. This also applies to a process without output."""
     for number in range(12):
         exec_id = engine.create_exec("host", "sh", "-c", f"echo out; exit {number}", AttachStdout=True)
         with hijacked(engine, f"/exec/{exec_id}/start", {}) as client:
@@ -193,7 +193,7 @@ def test_who_has_read_to_the_end_finds_the_exit_code(engine: Engine, host: str) 
 
 
 def test_a_process_that_closes_its_output_and_runs_on_keeps_its_client(engine: Engine, host: str) -> None:
-    """EXE-08: as in dockerd, the stream ends with the process, because the CLI then queries the exit code once."""
+    """As in dockerd, the stream ends with the process, because the CLI then queries the exit code once."""
     command = "exec >&- 2>&-; while test ! -e /go; do sleep 0.01; done; exit 4"
     exec_id = engine.create_exec("host", "sh", "-c", command, AttachStdout=True, AttachStderr=True)
     with hijacked(engine, f"/exec/{exec_id}/start", {}) as client:
@@ -225,7 +225,7 @@ def begun(engine: Engine, command: list[str]) -> tuple[str, socket.socket]:
 def test_output_comes_behind_the_head_and_not_with_it(
     engine: Engine, host: str, command: list[str], output: bytes
 ) -> None:
-    """EXE-07: docker-py reads the headers with a buffer, and the rest without it. On a busy machine it runs late."""
+    """docker-py reads the headers with a buffer, and the rest without it. On a busy machine it runs late."""
     _, client = begun(engine, command)
     with client:
         time.sleep(0.4)
@@ -253,7 +253,7 @@ def sleepers(engine: Engine, name: str) -> list[str]:
 
 
 def test_an_exec_is_killed_with_its_children(engine: Engine, host: str) -> None:
-    """WIN-48: the container and its other execs continue."""
+    """The container and its other execs continue."""
     victim, other = engine.create_exec("host", "sh", "-c", FAMILY), engine.create_exec("host", "sleep", "200")
     not_running = (409, f"exec {victim} is not running")
     assert refused(engine.request("POST", f"/exec/{victim}/kill")) == not_running
@@ -272,7 +272,7 @@ def test_an_exec_is_killed_with_its_children(engine: Engine, host: str) -> None:
 
 @pytest.mark.parametrize("tty", [False, True])
 def test_an_exec_ends_with_its_client_if_the_label_says_so(engine: Engine, host: str, tty: bool) -> None:
-    """WIN-48: without the label it continues, as with Docker. The end of its input is no disconnection."""
+    """Without the label it continues, as with Docker. The end of its input is no disconnection."""
     label = "--label=ishmael.on-exec-disconnect"
     assert "use kill or none" in engine.cli("create", f"{label}=stop", "busybox", check=False).stderr
     engine.cli("run", "-d", "--name", "tidy", f"{label}=kill", "busybox", "sleep", "1000")

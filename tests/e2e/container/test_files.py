@@ -21,7 +21,7 @@ pytestmark = pytest.mark.root
 
 
 def test_a_named_volume_outlives_its_containers(engine: Engine) -> None:
-    """VOL-08, VOL-09, CTR-39, VOL: another container reads what one wrote; a volume in use cannot be removed."""
+    """Another container reads what one wrote; a volume in use cannot be removed."""
     engine.cli("run", "--rm", "-v", "data:/data", "busybox", "sh", "-c", "echo kept > /data/file")
     engine.cli("run", "-d", "--name", "user", "-v", "data:/data:ro", "busybox", "sleep", "1000")
     assert engine.out("exec", "user", "cat", "/data/file") == "kept"
@@ -38,7 +38,7 @@ def test_a_named_volume_outlives_its_containers(engine: Engine) -> None:
 
 
 def test_a_new_volume_begins_with_the_images_files(engine: Engine) -> None:
-    """VOL-06: VOL: copy-up, once, and not with nocopy."""
+    """Copy-up, once, and not with nocopy."""
     assert engine.out("run", "--rm", "-v", "etc:/etc", "busybox", "cat", "/etc/passwd").startswith("root:")
     engine.cli("run", "--rm", "-v", "etc:/etc", "busybox", "rm", "/etc/passwd")
     assert (
@@ -53,7 +53,7 @@ def test_a_new_volume_begins_with_the_images_files(engine: Engine) -> None:
 
 
 def test_anonymous_volumes_go_with_their_container(engine: Engine) -> None:
-    """VOL-09, CTR-15, CTR-16: with --rm and with rm -v, but not with rm alone."""
+    """With --rm and with rm -v, but not with rm alone."""
     engine.cli("run", "--rm", "-v", "/data", "busybox", "true")
     assert engine.out("volume", "ls", "-q") == ""
     engine.cli("create", "--name", "one", "-v", "/data", "busybox")
@@ -67,7 +67,7 @@ def test_anonymous_volumes_go_with_their_container(engine: Engine) -> None:
 
 
 def test_a_directory_of_the_host(engine: Engine, tmp_path: Path) -> None:
-    """CTR-39: read-write, :ro, a single file. Missing directories are created for -v and refused for --mount."""
+    """Read-write, :ro, a single file. Missing directories are created for -v and refused for --mount."""
     (tmp_path / "file").write_text("from the host\n")
     engine.cli("run", "--rm", "-v", f"{tmp_path}:/c", "busybox", "sh", "-c", "cp /c/file /c/copy")
     assert (tmp_path / "copy").read_text() == "from the host\n"
@@ -89,7 +89,7 @@ def test_a_directory_of_the_host(engine: Engine, tmp_path: Path) -> None:
 
 
 def test_read_only_means_the_mounts_below_too(engine: Engine, tmp_path: Path) -> None:
-    """CTR-39: a writable mount inside a read-only bind is read-only as well (kernels from 5.12)."""
+    """A writable mount inside a read-only bind is read-only as well (kernels from 5.12)."""
     below = tmp_path / "below"
     below.mkdir()
     subprocess.run(["mount", "-t", "tmpfs", "tmpfs", below], check=True)
@@ -101,7 +101,6 @@ def test_read_only_means_the_mounts_below_too(engine: Engine, tmp_path: Path) ->
 
 
 def test_volumes_from_another_container(engine: Engine) -> None:
-    """CTR-41."""
     engine.cli("run", "--name", "donor", "-v", "data:/data", "busybox", "sh", "-c", "echo given > /data/f")
     assert engine.out("run", "--rm", "--volumes-from", "donor", "busybox", "cat", "/data/f") == "given"
     assert (
@@ -113,7 +112,7 @@ def test_volumes_from_another_container(engine: Engine) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("running", [True, False])
 def test_cp_both_ways(engine: Engine, tmp_path: Path, running: bool) -> None:
-    """CTR-30, CTR-31: a file, a directory, a new name; into a running and into a stopped container."""
+    """A file, a directory, a new name; into a running and into a stopped container."""
     (tmp_path / "tree/deep").mkdir(parents=True)
     (tmp_path / "tree/deep/leaf").write_text("leaf\n")
     (tmp_path / "tree/run.sh").write_text("#!/bin/sh\n")
@@ -138,7 +137,7 @@ def test_cp_both_ways(engine: Engine, tmp_path: Path, running: bool) -> None:
 
 
 def test_cp_as_a_stream_and_through_links(engine: Engine) -> None:
-    """CTR-30, CTR-31: `-` is a tar; a link to the host's root leads to the container's root."""
+    """`-` is a tar; a link to the host's root leads to the container's root."""
     engine.cli(
         "run", "-d", "--name", "box", "busybox", "sh", "-c", "ln -s /etc/passwd /link; ln -s / /loop; sleep 1000"
     )
@@ -186,7 +185,7 @@ def test_a_start_waits_for_an_upload_that_has_the_layer_mounted(engine: Engine, 
 
 
 def test_cp_into_a_read_only_container_is_refused(engine: Engine, tmp_path: Path) -> None:
-    """CTR-31: its root is read-only for all users; its volumes are not."""
+    """Its root is read-only for all users; its volumes are not."""
     (tmp_path / "f").write_text("x")
     engine.cli("run", "-d", "--name", "box", "--read-only", "-v", "vol:/vol", "busybox", "sleep", "1000")
     assert "read-only" in engine.cli("cp", f"{tmp_path}/f", "box:/tmp/f", check=False).stderr
@@ -199,7 +198,7 @@ def test_cp_into_a_read_only_container_is_refused(engine: Engine, tmp_path: Path
               pytest.param("type=image,source=busybox,target=/a/b", marks=pytest.mark.current_cli)],
 )  # fmt: skip
 def test_cp_writes_nothing_below_a_read_only_mount(engine: Engine, tmp_path: Path, mount: str) -> None:
-    """CTR-31: an archive for the directory above it, and one that goes through a link of the container's."""
+    """An archive for the directory above it, and one that goes through a link of the container's."""
     protected, sent = tmp_path / "protected", tmp_path / "sent"
     protected.mkdir()
     (sent / "b").mkdir(parents=True)
@@ -227,7 +226,7 @@ def test_cp_writes_nothing_below_a_read_only_mount(engine: Engine, tmp_path: Pat
 
 
 def test_names_that_are_not_utf8_are_readable(engine: Engine) -> None:
-    """CTR-32: and Go's JSON replaces the same bytes."""
+    """And Go's JSON replaces the same bytes."""
     script = "touch \"/$(printf 'a\\377')\"; ln -s \"$(printf '\\377')\" /link"
     engine.cli("run", "--name", "box", "busybox", "sh", "-c", script)
     assert set(engine.out("diff", "box").splitlines()) == {"A /a\ufffd", "A /link"}
@@ -235,7 +234,6 @@ def test_names_that_are_not_utf8_are_readable(engine: Engine) -> None:
 
 
 def test_diff_shows_what_changed(engine: Engine) -> None:
-    """CTR-32."""
     engine.cli(
         "run", "--name", "box", "busybox", "sh", "-c", "echo x > /new; rm /etc/group; echo >> /etc/passwd; mkdir /d"
     )
@@ -245,7 +243,7 @@ def test_diff_shows_what_changed(engine: Engine) -> None:
 
 
 def test_export_is_the_root_without_volumes(engine: Engine) -> None:
-    """CTR-33: and `import` creates an image from it again."""
+    """And `import` creates an image from it again."""
     engine.cli("run", "--name", "box", "-v", "vol:/vol", "busybox", "sh", "-c", "echo mine > /mine; echo x > /vol/x")
     archive = subprocess.run(
         [tool("docker"), "export", "box"], env=engine.environment, capture_output=True, check=True
@@ -264,7 +262,7 @@ def test_export_is_the_root_without_volumes(engine: Engine) -> None:
 
 
 def test_volume_commands(engine: Engine) -> None:
-    """VOL-01..04: VOL: create, ls, inspect, prune."""
+    """Create, ls, inspect, prune."""
     assert engine.out("volume", "create", "--label", "a=b", "mine") == "mine"
     inspected = json.loads(engine.out("volume", "inspect", "mine"))[0]
     assert (inspected["Driver"], inspected["Scope"], inspected["Labels"]) == ("local", "local", {"a": "b"})
@@ -276,7 +274,7 @@ def test_volume_commands(engine: Engine) -> None:
 
 
 def test_a_copy_of_everything_has_nothing_that_the_kernel_makes_up(engine: Engine, tmp_path: Path) -> None:
-    """CTR-30: a copy of a running container's root has empty /proc, /sys and /dev; their files can be copied by
+    """A copy of a running container's root has empty /proc, /sys and /dev; their files can be copied by
     name."""
     engine.cli("run", "-d", "--name", "box", "-v", "data:/data", "busybox", "sh", "-c", "echo x > /data/x; sleep 1000")
     engine.wait_for(lambda: engine.cli("exec", "box", "test", "-e", "/data/x", check=False).returncode == 0)

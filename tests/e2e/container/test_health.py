@@ -1,4 +1,4 @@
-"""Health checks through the real CLI (CTR-23, CTR-24)."""
+"""Health checks through the real CLI."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def health(engine: Engine, name: str) -> Any:
 
 @pytest.mark.slow
 def test_a_container_turns_unhealthy_and_then_healthy(engine: Engine) -> None:
-    """CTR-23: status, streak, and the last results with their output; also in `ps` and `events`."""
+    """Status, streak, and the last results with their output; also in `ps` and `events`."""
     engine.cli(
         "run", "-d", "--name", "probed", "--health-cmd", "echo looked; test -f /ok", "--health-interval", "100ms",
         "--health-retries", "2", "busybox", "sleep", "1000",
@@ -46,7 +46,7 @@ def test_a_container_turns_unhealthy_and_then_healthy(engine: Engine) -> None:
 
 
 def test_a_probe_that_hangs_is_ended_and_counts_as_a_failure(engine: Engine) -> None:
-    """CTR-23: a timeout is exit code -1."""
+    """A timeout is exit code -1."""
     engine.cli(
         "run", "-d", "--name", "hanging", "--health-cmd", "sleep 100", "--health-interval", "100ms",
         "--health-timeout", "200ms", "--health-retries", "1", "busybox", "sleep", "1000",
@@ -69,7 +69,6 @@ def test_a_timeout_that_is_shorter_than_the_start_of_a_probe_ends_the_probe(engi
 
 
 def test_health_survives_a_restart_of_the_engine(engine: Engine) -> None:
-    """CTR-24."""
     engine.cli(
         "run", "-d", "--name", "kept", "--health-cmd", "true", "--health-interval", "100ms", "busybox", "sleep", "1000"
     )

@@ -29,7 +29,7 @@ def state(engine: Engine, name: str) -> dict[str, object]:
 
 
 def test_stop_sends_sigterm_and_waits(engine: Engine) -> None:
-    """CTR-10: the process handles the signal, and its own exit code is recorded."""
+    """The process handles the signal, and its own exit code is recorded."""
     run_until_ready(engine, "polite", OBEDIENT, "--stop-timeout=3600")
     assert engine.out("stop", "polite", timeout_s=DEADLINE_S) == "polite"
     assert state(engine, "polite")["ExitCode"] == 6
@@ -38,7 +38,7 @@ def test_stop_sends_sigterm_and_waits(engine: Engine) -> None:
 
 
 def test_stop_kills_after_its_timeout(engine: Engine) -> None:
-    """CTR-10: not earlier, and not after the container's own timeout."""
+    """Not earlier, and not after the container's own timeout."""
     run_until_ready(engine, "deaf", STUBBORN, "--stop-timeout=3600")
     started_at = time.monotonic()
     engine.cli("stop", "-t", "1", "deaf", timeout_s=DEADLINE_S)
@@ -48,7 +48,7 @@ def test_stop_kills_after_its_timeout(engine: Engine) -> None:
 
 
 def test_stop_uses_the_containers_own_signal_and_timeout(engine: Engine) -> None:
-    """CTR-06, CTR-10: --stop-signal and --stop-timeout."""
+    """--stop-signal and --stop-timeout."""
     run_until_ready(engine, "own", OBEDIENT, "--stop-signal", "HUP", "--stop-timeout", "1")
     engine.cli("stop", "own")
     assert "got HUP" in engine.out("logs", "own")
@@ -56,7 +56,7 @@ def test_stop_uses_the_containers_own_signal_and_timeout(engine: Engine) -> None
 
 
 def test_kill_sends_any_signal(engine: Engine) -> None:
-    """CTR-11: by name and by number; the process may continue."""
+    """By name and by number; the process may continue."""
     run_until_ready(engine, "target", OBEDIENT)
     engine.cli("kill", "-s", "HUP", "target")
     engine.wait_for(lambda: engine.out("logs", "target").count("got HUP") == 1)
@@ -70,7 +70,7 @@ def test_kill_sends_any_signal(engine: Engine) -> None:
 
 
 def test_restart_runs_the_same_container_anew(engine: Engine) -> None:
-    """CTR-12: the same id, a new process, both outputs in the log; RestartCount does not change."""
+    """The same id, a new process, both outputs in the log; RestartCount does not change."""
     run_until_ready(engine, "again", OBEDIENT)
     before = state(engine, "again")
     engine.cli("restart", "-t", "1", "again")
@@ -82,7 +82,7 @@ def test_restart_runs_the_same_container_anew(engine: Engine) -> None:
 
 
 def test_a_container_with_rm_survives_a_restart(engine: Engine) -> None:
-    """CTR-12, CTR-16: AutoRemove applies only to a final exit."""
+    """AutoRemove applies only to a final exit."""
     run_until_ready(engine, "brief", OBEDIENT, "--rm")
     engine.cli("restart", "-t", "1", "brief")
     assert state(engine, "brief")["Running"] is True
@@ -91,7 +91,7 @@ def test_a_container_with_rm_survives_a_restart(engine: Engine) -> None:
 
 
 def test_pause_freezes_and_unpause_thaws(engine: Engine) -> None:
-    """CTR-13: a frozen process makes no progress."""
+    """A frozen process makes no progress."""
     run_until_ready(engine, "cold", "echo ready; while :; do echo tick; sleep 0.02; done")
     engine.cli("pause", "cold")
     assert "(Paused)" in engine.out("ps", "--format", "{{.Status}}")
@@ -108,7 +108,6 @@ def test_pause_freezes_and_unpause_thaws(engine: Engine) -> None:
 
 
 def test_a_paused_container_can_be_stopped_and_removed(engine: Engine) -> None:
-    """CTR-10, CTR-11, CTR-15."""
     run_until_ready(engine, "cold", OBEDIENT)
     engine.cli("pause", "cold")
     assert "cold" in engine.out("stop", "-t", "1", "cold")
@@ -120,7 +119,7 @@ def test_a_paused_container_can_be_stopped_and_removed(engine: Engine) -> None:
 
 
 def test_wait_shows_the_exit_code_of_each(engine: Engine) -> None:
-    """CTR-14: for a running and for a stopped container."""
+    """For a running and for a stopped container."""
     engine.cli("run", "--name", "past", "busybox", "sh", "-c", "exit 4", check=False)
     run_until_ready(engine, "present", OBEDIENT)
     waiting = subprocess.Popen(
@@ -132,7 +131,7 @@ def test_wait_shows_the_exit_code_of_each(engine: Engine) -> None:
 
 
 def test_on_failure_restarts_as_often_as_it_may(engine: Engine) -> None:
-    """CTR-17: three times, then it stays stopped with its last exit code."""
+    """Three times, then it stays stopped with its last exit code."""
     engine.cli("run", "-d", "--restart", "on-failure:3", "--name", "weak", "busybox", "sh", "-c", "echo try; exit 5")
     actual = engine.wait_for(
         lambda: (
@@ -146,7 +145,7 @@ def test_on_failure_restarts_as_often_as_it_may(engine: Engine) -> None:
 
 
 def test_always_restarts_until_it_is_stopped_by_hand(engine: Engine) -> None:
-    """CTR-17: also after exit code 0; a manual stop ends it."""
+    """Also after exit code 0; a manual stop ends it."""
     engine.cli("run", "-d", "--restart", "always", "--name", "ever", "busybox", "true")
     engine.wait_for(lambda: engine.json("/containers/ever/json")["RestartCount"] >= 2)
     engine.cli("stop", "ever")
@@ -158,7 +157,7 @@ def test_always_restarts_until_it_is_stopped_by_hand(engine: Engine) -> None:
 
 
 def test_a_container_out_of_memory_is_killed_and_reported(engine: Engine) -> None:
-    """CTR-19: OOMKilled, 137, and the event."""
+    """OOMKilled, 137, and the event."""
     eat = "a=$(head -c 200000000 /dev/zero | tr '\\0' x); echo survived"
     engine.cli("run", "--name", "eater", "-m", "16m", "--memory-swap", "16m", "busybox", "sh", "-c", eat, check=False)
     ended = state(engine, "eater")
@@ -170,7 +169,7 @@ def test_a_container_out_of_memory_is_killed_and_reported(engine: Engine) -> Non
 
 
 def test_rename_moves_the_name(engine: Engine) -> None:
-    """CTR-29: the old name can be used again."""
+    """The old name can be used again."""
     engine.cli("run", "-d", "--name", "old", "busybox", "sleep", "1000")
     engine.cli("rename", "old", "new")
     assert engine.out("ps", "--format", "{{.Names}}") == "new"
@@ -180,7 +179,7 @@ def test_rename_moves_the_name(engine: Engine) -> None:
 
 
 def test_update_changes_limits_of_a_running_container(engine: Engine) -> None:
-    """CTR-28: in the kernel and in inspect."""
+    """In the kernel and in inspect."""
     engine.cli("run", "-d", "--name", "grown", "-m", "64m", "busybox", "sleep", "1000")
     engine.cli("update", "-m", "128m", "--memory-swap", "256m", "--cpus", "0.25", "--pids-limit", "77", "grown")
     host = engine.json("/containers/grown/json")["HostConfig"]
@@ -192,7 +191,6 @@ def test_update_changes_limits_of_a_running_container(engine: Engine) -> None:
 
 
 def test_rm_refuses_the_running_and_forces_on_request(engine: Engine) -> None:
-    """CTR-15."""
     engine.cli("run", "-d", "--name", "busy", "busybox", "sleep", "1000")
     refused = engine.cli("rm", "busy", check=False)
     assert "stop the container before removing or force remove" in refused.stderr
@@ -201,7 +199,7 @@ def test_rm_refuses_the_running_and_forces_on_request(engine: Engine) -> None:
 
 
 def test_container_prune_takes_the_stopped_ones_only(engine: Engine) -> None:
-    """CTR-35: and respects label filters."""
+    """And respects label filters."""
     engine.cli("run", "-d", "--name", "busy", "busybox", "sleep", "1000")
     engine.cli("run", "--name", "over", "busybox", "true")
     engine.cli("run", "--name", "kept", "--label", "keep=yes", "busybox", "true")
@@ -211,7 +209,6 @@ def test_container_prune_takes_the_stopped_ones_only(engine: Engine) -> None:
 
 
 def test_ps_shows_states_and_filters(engine: Engine) -> None:
-    """CTR-20, CTR-21."""
     engine.cli("run", "-d", "--name", "up", "--label", "tier=web", "busybox", "sleep", "1000")
     engine.cli("run", "--name", "down", "busybox", "sh", "-c", "exit 3", check=False)
     engine.cli("create", "--name", "new", "busybox", "true")
@@ -233,7 +230,7 @@ def test_ps_shows_states_and_filters(engine: Engine) -> None:
 
 
 def test_inspect_shows_every_option(engine: Engine) -> None:
-    """CTR-22, and that formats work with it."""
+    """`--format` works with the result."""
     engine.cli("run", "--name", "seen", "-e", "A=b", "-w", "/tmp", "busybox", "true")
     inspected = json.loads(engine.out("inspect", "seen"))[0]
     assert inspected["Name"] == "/seen"
@@ -253,7 +250,7 @@ def test_inspect_shows_every_option(engine: Engine) -> None:
     [(("--entrypoint", "/etc"), 126), (("--network", "nosuch"), 125)],
 )
 def test_a_start_that_fails_takes_its_container_with_it(engine: Engine, options: tuple[str, ...], code: int) -> None:
-    """CTR-16: with `--rm`, the container is removed when the client gets the error, and there is no second error."""
+    """With `--rm`, the container is removed when the client gets the error, and there is no second error."""
     failed = engine.cli("run", "--rm", *options, "busybox", check=False)
     assert failed.returncode == code
     assert "error waiting for container" not in failed.stderr

@@ -78,7 +78,6 @@ def run(driver: str, script: str, *options: str) -> tuple[str, ...]:
 
 
 def test_splunk_gets_every_line_although_engine_and_shipper_die(engine: Engine) -> None:
-    """LOG-04."""
     events, refused, is_up = [], threading.Event(), threading.Event()
 
     def collect(body: bytes | None) -> bytes | None:
@@ -127,7 +126,6 @@ def test_the_shipper_sees_an_authority_that_is_created_or_replaced_later(engine:
 
 
 def test_awslogs_creates_its_group_and_joins_lines(engine: Engine) -> None:
-    """LOG-04."""
     missing = b'HTTP/1.0 400 No\r\n\r\n{"__type": "ResourceNotFoundException"}'
     CLOUD.methods["CreateLogStream"] = lambda _: {} if CLOUD.asked("CreateLogGroup") else missing
     CLOUD.methods["CreateLogGroup"] = lambda _: {}
@@ -143,7 +141,6 @@ def test_awslogs_creates_its_group_and_joins_lines(engine: Engine) -> None:
 
 
 def test_gcplogs_writes_entries_as_a_service_account(engine: Engine) -> None:
-    """LOG-04."""
     assert "No project was specified" in refusal(engine, *run("gcplogs", "true"))
     assert "unable to connect or authenticate" in refusal(engine, *run("gcplogs", "true", "project=shop"))
     CLOUD.methods["entries:write"] = lambda _: {}

@@ -56,7 +56,6 @@ def kill_copier(engine: Engine) -> None:
 
 
 def test_json_file_lines_carry_what_was_asked_for_and_the_event_log_does_not(engine: Engine) -> None:
-    """LOG-01, LOG-08"""
     options = {"labels": "tier", "labels-regex": "^com[.]", "env": "STAGE", "env-regex": "^SEC", "tag": "{{.Name}}!"}
     run(engine, "json-file", options, "echo", "hi", flags="--label tier=a --label com.x=b -e STAGE=c -e SECRET=hush")
     path = Path(engine.out("inspect", "-f", "{{.LogPath}}", "web"))
@@ -68,7 +67,6 @@ def test_json_file_lines_carry_what_was_asked_for_and_the_event_log_does_not(eng
 
 
 def test_rotated_files_are_compressed_and_read_back(engine: Engine) -> None:
-    """LOG-01"""
     run(engine, "json-file", {"max-size": "50k", "max-file": "20", "compress": "true"}, "seq", "1", "5000")
     files = sorted(path.name for path in folder(engine, "web").glob("*-json.log*"))
     assert any(name.endswith(".gz") for name in files)
@@ -77,7 +75,6 @@ def test_rotated_files_are_compressed_and_read_back(engine: Engine) -> None:
 
 
 def test_a_local_log_is_read_in_every_way(engine: Engine) -> None:
-    """LOG-02, LOG-07, CTR-27"""
     script = "echo two >&2; read go; echo one; head -c 40000 /dev/zero | tr '\\0' x; echo; printf last"
     options = ["--log-driver=local", "--log-opt=labels=tier", "--log-opt=max-size=30k", "--label=tier=a"]
     engine.cli("run", "-di", "--name", "web", *options, "busybox", "sh", "-c", script)
@@ -98,7 +95,6 @@ def test_a_local_log_is_read_in_every_way(engine: Engine) -> None:
 
 
 def test_following_a_local_log_goes_through_rotations_to_the_end(engine: Engine) -> None:
-    """LOG-02, LOG-07"""
     options = ["--log-driver", "local", "--log-opt", "max-size=20k", "--log-opt", "max-file=200"]
     script = "seq 1 100; read go; seq 101 12000"
     engine.cli("run", "-di", "--name", "web", *options, "busybox", "sh", "-c", script)
@@ -112,14 +108,12 @@ def test_following_a_local_log_goes_through_rotations_to_the_end(engine: Engine)
 
 
 def test_none_keeps_nothing_and_says_so(engine: Engine) -> None:
-    """LOG-03, CTR-27"""
     run(engine, "none", {}, "echo", "hi")
     status, body = engine.request("GET", "/containers/web/logs?stdout=1")
     assert (status, json.loads(body)["message"]) == (501, "configured logging driver does not support reading")
 
 
 def test_unknown_drivers_options_and_tags_are_refused_with_dockers_message(engine: Engine) -> None:
-    """LOG-03, LOG-08"""
     assert "logger: no log driver named 'etwlogs' is registered" in refusal(engine, "--log-driver", "etwlogs")
     assert "unknown log opt 'x' for log driver local" in refusal(engine, "--log-driver", "local", "--log-opt", "x=1")
     message = refusal(engine, "--log-opt", "tag={{.Colour}}")
@@ -132,7 +126,6 @@ def test_unknown_drivers_options_and_tags_are_refused_with_dockers_message(engin
 
 @pytest.mark.parametrize("network", ["tcp", "udp"])
 def test_syslog_gets_every_line_and_docker_logs_reads_the_cache(engine: Engine, network: str) -> None:
-    """LOG-04, LOG-06"""
     with log_server(socket_in(engine.name, TCP if network == "tcp" else UDP)) as server:
         options = {
             "syslog-address": f"{network}://127.0.0.1:{server.port}",
@@ -152,7 +145,6 @@ def test_syslog_gets_every_line_and_docker_logs_reads_the_cache(engine: Engine, 
 
 
 def test_syslog_over_a_unix_socket(engine: Engine) -> None:
-    """LOG-04"""
     path = str(engine.root / "syslog.sock")
     with socket.socket(socket.AF_UNIX, UDP) as sock:
         sock.bind(path)
@@ -163,7 +155,6 @@ def test_syslog_over_a_unix_socket(engine: Engine) -> None:
 
 
 def test_syslog_over_tls_checks_the_server(engine: Engine) -> None:
-    """LOG-04"""
     cert, context = certificate(engine.root)
     with log_server(socket_in(engine.name, TCP), tls=context) as server:
         address = f"syslog-address=tcp+tls://127.0.0.1:{server.port}"
@@ -186,7 +177,6 @@ def test_syslog_over_tls_checks_the_server(engine: Engine) -> None:
 
 
 def test_gelf_over_udp_and_tcp(engine: Engine) -> None:
-    """LOG-04"""
     with log_server(socket_in(engine.name, UDP)) as udp, log_server(socket_in(engine.name, TCP)) as tcp:
         address = f"udp://127.0.0.1:{udp.port}"
         options = {"gelf-address": address, "env": "STAGE"}
@@ -206,7 +196,6 @@ def acknowledge(data: bytes) -> bytes:
 
 
 def test_fluentd_gets_records_and_acknowledges_them(engine: Engine) -> None:
-    """LOG-04"""
     with log_server(socket_in(engine.name, TCP), answer=acknowledge) as server:
         options = {"fluentd-address": f"127.0.0.1:{server.port}", "fluentd-request-ack": "true", "tag": "t.{{.Name}}"}
         run(engine, "fluentd", options, "echo", "hi")
@@ -220,7 +209,7 @@ def test_fluentd_gets_records_and_acknowledges_them(engine: Engine) -> None:
 
 @pytest.mark.slow
 def test_a_server_that_is_not_there_fails_the_start_unless_it_is_not_waited_for(engine: Engine) -> None:
-    """LOG-04: as with moby's drivers, which connect before the container starts."""
+    """As with moby's drivers, which connect before the container starts."""
     with socket_in(engine.name, TCP) as free:
         address = f"127.0.0.1:{free.getsockname()[1]}"
     before = "failed to create task for container: failed to initialize logging driver: "
@@ -241,7 +230,6 @@ def test_a_server_that_is_not_there_fails_the_start_unless_it_is_not_waited_for(
 
 
 def test_with_the_cache_switched_off_there_is_nothing_to_read(engine: Engine) -> None:
-    """LOG-06"""
     with log_server(socket_in(engine.name, UDP)) as server:
         address = f"udp://127.0.0.1:{server.port}"
         run(engine, "syslog", {"syslog-address": address, "cache-disabled": "true"}, "echo", "hi")
@@ -251,7 +239,6 @@ def test_with_the_cache_switched_off_there_is_nothing_to_read(engine: Engine) ->
 
 
 def test_the_cache_rotates_as_configured(engine: Engine) -> None:
-    """LOG-06"""
     with log_server(socket_in(engine.name, UDP)) as server:
         cache = {"cache-max-size": "20k", "cache-max-file": "3", "cache-compress": "false"}
         address = f"udp://127.0.0.1:{server.port}"
@@ -265,7 +252,7 @@ def test_the_cache_rotates_as_configured(engine: Engine) -> None:
 
 
 def test_a_stalled_server_holds_up_its_own_container_and_no_other(engine: Engine) -> None:
-    """LOG-05, EXE-11: in mode blocking the output of that container is not read; non-blocking drops the oldest entries
+    """In mode blocking the output of that container is not read; non-blocking drops the oldest entries
     instead."""
     with socket_in(engine.name, TCP) as stalled:
         stalled.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
@@ -284,7 +271,7 @@ def test_a_stalled_server_holds_up_its_own_container_and_no_other(engine: Engine
 
 @pytest.mark.slow
 def test_output_survives_a_restart_of_the_server_of_the_engine_and_of_the_copier(engine: Engine) -> None:
-    """LOG-04: the current copier connects to a lost server again."""
+    """The current copier connects to a lost server again."""
     port = 0
     script = "n=0; while read x; do n=$((n+1)); echo line $n; done"
     with log_server(socket_in(engine.name, TCP)) as server:
@@ -323,7 +310,6 @@ def defaulting() -> Iterator[Engine]:
 
 @pytest.mark.slow
 def test_the_daemons_default_driver_and_options_are_used(defaulting: Engine) -> None:
-    """LOG-03"""
     engine = defaulting
     assert engine.json("/info")["LoggingDriver"] == "local"
     engine.cli("run", "--name", "web", "busybox", "echo", "hi")
@@ -337,7 +323,6 @@ def test_the_daemons_default_driver_and_options_are_used(defaulting: Engine) -> 
 @pytest.mark.guest
 @pytest.mark.skipif(not os.path.exists("/run/systemd/journal/socket"), reason="needs a host with a journal")
 def test_the_journal_finds_a_containers_lines_by_its_name(engine: Engine) -> None:
-    """LOG-04"""
     name = f"boat-{engine.name}"
     script = "echo out; echo err >&2; head -c 20000 /dev/zero | tr '\\0' x; echo"
     run(engine, "journald", {"tag": "fleet/{{.Name}}"}, "sh", "-c", script, name=name)

@@ -88,7 +88,7 @@ def live_once(engine: Engine, name: str) -> None:
 
 @pytest.mark.slow
 def test_containers_in_sequence_leave_nothing_behind(engine: Engine) -> None:
-    """CTR-18: the number of descriptors is constant, memory does not grow with the number of containers, and the
+    """The number of descriptors is constant, memory does not grow with the number of containers, and the
     machine is as before."""
     for number in range(WARM):
         live_once(engine, f"warm-{number}")
@@ -112,7 +112,7 @@ def test_containers_in_sequence_leave_nothing_behind(engine: Engine) -> None:
 
 @pytest.mark.slow
 def test_many_containers_at_once_leave_nothing_behind(engine: Engine) -> None:
-    """CTR-18: started and stopped in parallel."""
+    """Started and stopped in parallel."""
     live_once(engine, "warm")
     settled_without_leaks(engine)
     before = Held(engine)

@@ -21,20 +21,20 @@ def v1_or_v2(controller: str, v1: str, v2: str) -> str:
 
 @pytest.mark.slow
 def test_memory_limit(engine: Engine) -> None:
-    """RES: -m; the default swap limit is twice the value (CTR-06)."""
+    """-m; the default swap limit is twice the value."""
     assert inside(engine, "-m", "64m", v1_or_v2("memory", "memory.limit_in_bytes", "memory.max")) == str(64 << 20)
     engine.cli("create", "--name", "limited", "-m", "64m", "busybox")
     assert engine.json("/containers/limited/json")["HostConfig"]["MemorySwap"] == 128 << 20
 
 
 def test_cpus(engine: Engine) -> None:
-    """RES: --cpus 0.5 is a quota of half a period."""
+    """--cpus 0.5 is a quota of half a period."""
     output = inside(engine, "--cpus", "0.5", v1_or_v2("cpu", "cpu.cfs_quota_us", "cpu.max"))
     assert output.split()[0] == "50000"
 
 
 def test_pids_limit(engine: Engine) -> None:
-    """RES: the limit is in force: the next fork fails."""
+    """The limit is in force: the next fork fails."""
     assert inside(engine, "--pids-limit", "50", v1_or_v2("pids", "pids.max", "pids.max")) == "50"
     crowd = engine.cli(
         "run", "--rm", "--pids-limit", "8", "busybox", "sh", "-c",
@@ -44,7 +44,7 @@ def test_pids_limit(engine: Engine) -> None:
 
 
 def test_user(engine: Engine) -> None:
-    """CTR-05: by number, by name from the image's /etc/passwd, with a group; an unknown name is refused."""
+    """By number, by name from the image's /etc/passwd, with a group; an unknown name is refused."""
     assert inside(engine, "-u", "1234:4321", "id -u; id -g").split() == ["1234", "4321"]
     assert inside(engine, "-u", "nobody", "id -un; id -gn").split() == ["nobody", "nogroup"]
     assert inside(engine, "-u", "nobody", "--group-add", "77", "id -G").split() == ["65534", "77"]
@@ -55,18 +55,18 @@ def test_user(engine: Engine) -> None:
 
 
 def test_working_directory_is_made(engine: Engine) -> None:
-    """CTR-05: -w, created if it is missing."""
+    """-w, created if it is missing."""
     assert inside(engine, "-w", "/made/for/this", "pwd") == "/made/for/this"
 
 
 def test_environment(engine: Engine) -> None:
-    """CTR-05: -e overrides the image; PATH, HOME, HOSTNAME and TERM are set."""
+    """-e overrides the image; PATH, HOME, HOSTNAME and TERM are set."""
     assert inside(engine, "-e", "A=1 2", "-e", "PATH=/bin:/x", 'echo "$A|$PATH|$HOME"') == "1 2|/bin:/x|/root"
     assert inside(engine, "--hostname", "box", "echo $HOSTNAME") == "box"
 
 
 def test_hostname(engine: Engine) -> None:
-    """CTR-06: --hostname in the kernel and in the files; the default is the beginning of the id."""
+    """--hostname in the kernel and in the files; the default is the beginning of the id."""
     output = inside(engine, "--hostname", "box.example", "hostname; cat /etc/hostname; grep box.example /etc/hosts")
     assert output.splitlines()[:2] == ["box.example", "box.example"]
     assert "box.example" in output.splitlines()[2]
@@ -75,7 +75,7 @@ def test_hostname(engine: Engine) -> None:
 
 
 def test_capabilities_can_be_dropped_and_added(engine: Engine) -> None:
-    """SEC: --cap-drop ALL leaves none, --cap-add adds one; without CHOWN a chown fails."""
+    """--cap-drop ALL leaves none, --cap-add adds one; without CHOWN a chown fails."""
     script = "grep -E 'Cap(Inh|Prm|Eff|Bnd|Amb)' /proc/self/status | cut -f2 | sort -u"
     assert inside(engine, "--cap-drop", "ALL", script) == "0" * 16
     bounding = "grep CapBnd /proc/self/status | cut -f2"
@@ -84,13 +84,13 @@ def test_capabilities_can_be_dropped_and_added(engine: Engine) -> None:
 
 
 def test_read_only_root(engine: Engine) -> None:
-    """CTR-42: only volumes and tmpfs are writable."""
+    """Only volumes and tmpfs are writable."""
     script = "touch /f 2>/dev/null || echo refused; touch /data/f /scratch/f && echo allowed"
     assert inside(engine, "--read-only", "-v", "/data", "--tmpfs", "/scratch", script).split() == ["refused", "allowed"]
 
 
 def test_tmpfs(engine: Engine) -> None:
-    """CTR-39: --tmpfs with its options, and --mount type=tmpfs; programs on them cannot be executed."""
+    """--tmpfs with its options, and --mount type=tmpfs; programs on them cannot be executed."""
     output = inside(
         engine, "--tmpfs", "/scratch:size=1m,mode=700", "grep ' /scratch ' /proc/mounts; stat -c %a /scratch"
     )
@@ -103,14 +103,14 @@ def test_tmpfs(engine: Engine) -> None:
 
 
 def test_shared_memory_and_ulimits(engine: Engine) -> None:
-    """CTR-06, RES: /dev/shm of 64 MiB by default, --shm-size, --ulimit."""
+    """/dev/shm of 64 MiB by default, --shm-size, --ulimit."""
     assert inside(engine, "df -k /dev/shm | tail -1").split()[1] == "65536"
     assert inside(engine, "--shm-size", "1m", "df -k /dev/shm | tail -1").split()[1] == "1024"
     assert inside(engine, "--ulimit", "nofile=100:200", "ulimit -Sn; ulimit -Hn").split() == ["100", "200"]
 
 
 def test_entrypoint_and_labels(engine: Engine) -> None:
-    """CTR-05: an entry point on the command line removes the image's command."""
+    """An entry point on the command line removes the image's command."""
     assert engine.out("run", "--rm", "--entrypoint", "echo", "busybox", "one", "two") == "one two"
     assert engine.out("run", "--rm", "--entrypoint", "hostname", "-h", "x", "busybox") == "x"
     engine.cli("create", "--name", "tagged", "--label", "a=b", "busybox")
@@ -118,7 +118,6 @@ def test_entrypoint_and_labels(engine: Engine) -> None:
 
 
 def test_extra_hosts_and_name_servers(engine: Engine) -> None:
-    """CTR-40, NET-27."""
     output = inside(
         engine, "--add-host", "friend:192.0.2.7", "--dns", "192.0.2.53", "--dns-search", "example.org",
         "cat /etc/hosts /etc/resolv.conf",
@@ -129,14 +128,14 @@ def test_extra_hosts_and_name_servers(engine: Engine) -> None:
 
 
 def test_sysctls_and_devices(engine: Engine) -> None:
-    """CTR-43, RES: --sysctl for the container's namespaces, --device with its permissions."""
+    """--sysctl for the container's namespaces, --device with its permissions."""
     assert inside(engine, "--sysctl", "net.ipv4.ip_unprivileged_port_start=99",
                   "cat /proc/sys/net/ipv4/ip_unprivileged_port_start") == "99"  # fmt: skip
     assert inside(engine, "--device", "/dev/null:/dev/nothing:r", "stat -c %F /dev/nothing") == "character special file"
 
 
 def test_privileged(engine: Engine) -> None:
-    """SEC: all capabilities, no filter, devices of the host."""
+    """All capabilities, no filter, devices of the host."""
     output = inside(engine, "--privileged", "grep -E 'CapEff|^Seccomp:' /proc/self/status; ls /dev | wc -l")
     lines = output.splitlines()
     assert int(lines[0].split()[1], 16) > 0xA80425FB
@@ -146,7 +145,7 @@ def test_privileged(engine: Engine) -> None:
 
 @pytest.mark.slow
 def test_shared_namespaces(engine: Engine) -> None:
-    """CTR-38: another container's processes, network and System V memory; or the host's."""
+    """Another container's processes, network and System V memory; or the host's."""
     engine.cli("run", "-d", "--name", "donor", "--ipc", "shareable", "busybox", "sleep", "1000")
     assert "sleep 1000" in inside(engine, "--pid", "container:donor", "ps")
     addresses = "ip -4 addr show eth0 | grep inet"
@@ -162,7 +161,6 @@ def test_shared_namespaces(engine: Engine) -> None:
 
 
 def test_options_that_exclude_each_other_are_refused(engine: Engine) -> None:
-    """CTR-07, with the command line."""
     refused = engine.cli("run", "--rm", "--restart", "always", "busybox", "true", check=False)
     assert refused.returncode != 0
     refused = engine.cli("run", "--memory", "1k", "busybox", "true", check=False)

@@ -70,7 +70,7 @@ def disk() -> str:
 
 @pytest.mark.slow
 def test_memory_swap_and_reservation(engine: Engine) -> None:
-    """RES-02: the default for swap is twice the memory; -1 means no limit."""
+    """The default for swap is twice the memory; -1 means no limit."""
     run(engine, "box-m", "-m", "64m", "--memory-reservation", "32m")
     assert read(engine, "box-m", "memory", "memory.limit_in_bytes", "memory.max") == str(64 * MIB)
     if V2 or keeps_soft_limits():
@@ -89,7 +89,7 @@ def test_memory_swap_and_reservation(engine: Engine) -> None:
 
 
 def test_cpu_time_and_cpus(engine: Engine) -> None:
-    """RES-03: shares, period and quota, and the CPUs themselves."""
+    """Shares, period and quota, and the CPUs themselves."""
     run(engine, "box-c", "-c", "512", "--cpu-period", "50000", "--cpu-quota", "25000", "--cpuset-cpus", "0")
     assert read(engine, "box-c", "cpu", "cpu.shares", "cpu.weight") == ("59" if V2 else "512")
     if V2:
@@ -102,7 +102,7 @@ def test_cpu_time_and_cpus(engine: Engine) -> None:
 
 
 def test_processes_and_oom_score(engine: Engine) -> None:
-    """RES-04: 0 and -1 mean no limit."""
+    """0 and -1 mean no limit."""
     run(engine, "box-p", "--pids-limit", "50", "--oom-score-adj", "500")
     assert read(engine, "box-p", "pids", "pids.max", "pids.max") == "50"
     assert engine.out("exec", "box-p", "cat", "/proc/self/oom_score_adj") == "500"
@@ -113,7 +113,7 @@ def test_processes_and_oom_score(engine: Engine) -> None:
 
 @pytest.mark.current_cli
 def test_block_io_by_device(engine: Engine) -> None:
-    """RES-05: bytes and operations per second, by device number in the kernel and by path in inspect."""
+    """Bytes and operations per second, by device number in the kernel and by path in inspect."""
     if not has("blkio/blkio.throttle.read_bps_device", "io"):
         pytest.skip("this kernel throttles no devices")
     device = disk()
@@ -144,7 +144,7 @@ def test_block_io_by_device(engine: Engine) -> None:
 
 @pytest.mark.current_cli
 def test_a_device_that_is_not_there_fails_the_start(engine: Engine) -> None:
-    """RES-05: with the message of moby's stat."""
+    """With the message of moby's stat."""
     if not has("blkio/blkio.throttle.read_bps_device", "io"):
         pytest.skip("this kernel throttles no devices")
     failed = engine.cli("run", "--name", "no", "--device-read-bps", "/dev/nosuch:1mb", "busybox", "true", check=False)
@@ -173,7 +173,7 @@ def test_a_device_that_is_not_there_fails_the_start(engine: Engine) -> None:
     ],
 )
 def test_limits_that_make_no_sense_are_refused(engine: Engine, host: dict[str, Any], message: str) -> None:
-    """RES-02..06: 400 with Docker's message, and no container."""
+    """400 with Docker's message, and no container."""
     status, body = create(engine, **host)
     assert status == 400
     assert message in body["message"]
@@ -181,7 +181,7 @@ def test_limits_that_make_no_sense_are_refused(engine: Engine, host: dict[str, A
 
 
 def test_what_the_kernel_lacks_is_dropped_with_a_warning(engine: Engine) -> None:
-    """RES-08: the container is created without the value, and the response has a warning."""
+    """The container is created without the value, and the response has a warning."""
     lacking = {"OomKillDisable": True, "MemorySwappiness": 10} if V2 else {"BlkioWeight": 300}
     if not V2 and Path("/sys/fs/cgroup/blkio/blkio.weight").exists():
         pytest.skip("this kernel lacks nothing that is asked for")
@@ -195,13 +195,12 @@ def test_what_the_kernel_lacks_is_dropped_with_a_warning(engine: Engine) -> None
 
 
 def test_published_ports_on_the_hosts_network_are_warned_of(engine: Engine) -> None:
-    """RES-08."""
     _, body = create(engine, NetworkMode="host", PortBindings={"80/tcp": [{"HostPort": "8080"}]})
     assert body["Warnings"] == ["Published ports are discarded when using host network mode"]
 
 
 def test_info_shows_what_this_host_can_limit(engine: Engine) -> None:
-    """RES-08: each flag depends on the file of its limit."""
+    """Each flag depends on the file of its limit."""
     info = engine.json("/info")
     assert info["CgroupVersion"] == ("2" if V2 else "1")
     for key, v1, controller in (
@@ -220,7 +219,7 @@ def test_info_shows_what_this_host_can_limit(engine: Engine) -> None:
 
 
 def test_limits_of_a_running_container_change_at_once(engine: Engine) -> None:
-    """CTR-28: in both directions, in whatever order the kernel needs; inspect shows the values in force."""
+    """In both directions, in whatever order the kernel needs; inspect shows the values in force."""
     run(engine, "box-u", "-m", "64m", "--cpus", "1")
     for memory, swap in ((256, 512), (32, 64)):
         assert update(engine, "box-u", Memory=memory * MIB, MemorySwap=swap * MIB) == (200, {"Warnings": None})
@@ -239,7 +238,7 @@ def test_limits_of_a_running_container_change_at_once(engine: Engine) -> None:
 
 @pytest.mark.slow
 def test_an_update_that_the_kernel_refuses_leaves_nothing_behind(engine: Engine) -> None:
-    """CTR-28: memory in use cannot be taken away; then no other limit of the request is applied either."""
+    """Memory in use cannot be taken away; then no other limit of the request is applied either."""
     hold = "a=$(head -c 30000000 /dev/zero | tr '\\0' x); echo held; sleep 1000; true"
     engine.cli("run", "-d", "--name", "full", "-m", "128m", "--memory-swap", "128m", "busybox", "sh", "-c", hold)
     engine.wait_for(lambda: "held" in engine.out("logs", "full"))
@@ -256,7 +255,7 @@ def test_an_update_that_the_kernel_refuses_leaves_nothing_behind(engine: Engine)
 
 
 def test_an_update_against_what_is_set_is_a_conflict(engine: Engine) -> None:
-    """CTR-28: 409 with Docker's message."""
+    """409 with Docker's message."""
     run(engine, "box-n", "--cpus", "1", "-m", "64m")
     for given, message in (
         ({"CpuQuota": 5000}, "CPU Quota cannot be updated as NanoCPUs has already been set"),
@@ -271,7 +270,6 @@ def test_an_update_against_what_is_set_is_a_conflict(engine: Engine) -> None:
 
 
 def test_an_update_waits_for_the_next_start_of_a_stopped_container(engine: Engine) -> None:
-    """CTR-28."""
     engine.cli("create", "--name", "later", "-m", "64m", "busybox", "sleep", "1000")
     assert update(engine, "later", Memory=32 * MIB)[0] == 200
     engine.cli("start", "later")
@@ -279,7 +277,7 @@ def test_an_update_waits_for_the_next_start_of_a_stopped_container(engine: Engin
 
 
 def test_what_an_update_can_not_change_is_reported(engine: Engine) -> None:
-    """CTR-28: ignored, with a warning."""
+    """Ignored, with a warning."""
     run(engine, "box-w")
     status, body = update(engine, "box-w", CgroupParent="/elsewhere", SecurityOpt=["x"], Binds=[], CpuShares=100)
     assert status == 200
@@ -315,7 +313,7 @@ class Stream:
 
 
 def test_a_document_of_stats_has_dockers_keys(engine: Engine) -> None:
-    """CTR-26: the keys for this host's cgroup version, with the values of two samples, a second apart."""
+    """The keys for this host's cgroup version, with the values of two samples, a second apart."""
     run(engine, "busy", "-m", "64m", "--pids-limit", "30")
     document = engine.json("/containers/busy/stats?stream=0")
     assert set(document) == {
@@ -338,7 +336,7 @@ def test_a_document_of_stats_has_dockers_keys(engine: Engine) -> None:
 
 
 def test_one_shot_is_one_reading_of_now(engine: Engine) -> None:
-    """CTR-26: there is no previous sample, and no wait of a second."""
+    """There is no previous sample, and no wait of a second."""
     run(engine, "busy", "--network", "host")
     document = engine.json("/containers/busy/stats?stream=0&one-shot=1")
     assert document["preread"] == "0001-01-01T00:00:00Z"
@@ -348,7 +346,7 @@ def test_one_shot_is_one_reading_of_now(engine: Engine) -> None:
 
 
 def test_a_stream_goes_on_over_a_restart_and_ends_with_the_container(engine: Engine) -> None:
-    """CTR-26: empty documents while it is stopped; the stream ends with its removal."""
+    """Empty documents while it is stopped; the stream ends with its removal."""
     run(engine, "busy")
     stream = Stream(engine, "busy")
     first, second = stream.next(), stream.next()
@@ -367,7 +365,7 @@ def test_a_stream_goes_on_over_a_restart_and_ends_with_the_container(engine: Eng
 
 
 def test_a_container_that_does_not_run_has_one_empty_document(engine: Engine) -> None:
-    """CTR-26: also in a stream."""
+    """Also in a stream."""
     engine.cli("create", "--name", "idle", "busybox", "true")
     stream = Stream(engine, "idle")
     document = stream.next()
@@ -386,7 +384,7 @@ def test_a_container_that_does_not_run_has_one_empty_document(engine: Engine) ->
 
 
 def test_an_eater_in_a_group_of_the_containers_own_counts(engine: Engine) -> None:
-    """CTR-19: a shortage in a cgroup that the container created counts for the container."""
+    """A shortage in a cgroup that the container created counts for the container."""
     group = "/sys/fs/cgroup" if V2 else "/sys/fs/cgroup/memory"
     prepare = "mkdir init; echo 1 > init/cgroup.procs; echo +memory > cgroup.subtree_control;" if V2 else ""
     limit = "memory.max" if V2 else "memory.limit_in_bytes"
@@ -401,7 +399,7 @@ def test_an_eater_in_a_group_of_the_containers_own_counts(engine: Engine) -> Non
 
 
 def test_a_limit_that_the_host_does_not_have(engine: Engine) -> None:
-    """RES-06: with runc's message."""
+    """With runc's message."""
     failed = engine.cli("run", "--rm", "--ulimit", "nofile=99999999999", "busybox", "true", check=False)
     assert failed.returncode == 125
     assert "error setting rlimit type 7: operation not permitted" in failed.stderr

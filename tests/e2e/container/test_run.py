@@ -11,21 +11,20 @@ pytestmark = pytest.mark.root
 
 @pytest.mark.slow
 def test_run_rm_echoes_and_leaves_no_container(engine: Engine) -> None:
-    """CTR-14, CTR-16: the output, the exit, the removal."""
+    """The output, the exit, the removal."""
     done = engine.cli("run", "--rm", "busybox", "echo", "hi")
     assert (done.stdout, done.stderr) == ("hi\n", "")
     assert engine.out("ps", "-aq") == ""
 
 
 def test_what_is_piped_in_comes_out_and_the_end_of_input_ends_it(engine: Engine) -> None:
-    """EXE-03: half-closing the connection reaches the process as end of file."""
+    """Half-closing the connection reaches the process as end of file."""
     assert engine.out("run", "-i", "--rm", "busybox", "cat", data="x\n") == "x"
     text = "a line of text\n" * 200_000
     assert engine.cli("run", "-i", "--rm", "busybox", "cat", data=text).stdout == text
 
 
 def test_the_two_streams_stay_apart(engine: Engine) -> None:
-    """EXE-02."""
     done = engine.cli("run", "--rm", "busybox", "sh", "-c", "echo out; echo err >&2")
     assert (done.stdout, done.stderr) == ("out\n", "err\n")
 
@@ -35,14 +34,14 @@ def test_the_two_streams_stay_apart(engine: Engine) -> None:
     [(("true",), 0), (("sh", "-c", "exit 1"), 1), (("sh", "-c", "exit 42"), 42), (("sh", "-c", "kill -9 $$"), 137)],
 )
 def test_run_exits_as_the_command_does(engine: Engine, command: tuple[str, ...], code: int) -> None:
-    """CTR-09. No process in the container can kill pid 1, so a child of the shell is killed with -9."""
+    """No process in the container can kill pid 1, so a child of the shell is killed with -9."""
     if code == 137:
         command = ("sh", "-c", "sh -c 'kill -9 $$'; exit $?")
     assert engine.cli("run", "--rm", "busybox", *command, check=False).returncode == code
 
 
 def test_run_of_a_missing_command_exits_127(engine: Engine) -> None:
-    """CTR-08, CTR-09: the client gets the reason, and `--rm` still removes the container (CTR-16)."""
+    """The client gets the reason, and `--rm` still removes the container."""
     done = engine.cli("run", "--rm", "busybox", "nosuchcommand", check=False)
     assert done.returncode == 127
     assert "nosuchcommand" in done.stderr
@@ -55,14 +54,13 @@ def test_run_of_a_missing_command_exits_127(engine: Engine) -> None:
 
 @pytest.mark.parametrize("command", ["/etc/passwd", "/etc"])
 def test_run_of_something_not_executable_exits_126(engine: Engine, command: str) -> None:
-    """CTR-09."""
     done = engine.cli("run", "--rm", "busybox", command, check=False)
     assert done.returncode == 126
     assert "permission denied" in done.stderr or "is a directory" in done.stderr
 
 
 def test_a_failed_start_stays_created_with_its_error(engine: Engine) -> None:
-    """CTR-08: State.Error and the exit code are stored."""
+    """State.Error and the exit code are stored."""
     engine.cli("run", "--name", "broken", "busybox", "nosuchcommand", check=False)
     state = engine.json("/containers/broken/json")["State"]
     assert state["Status"] == "created"
@@ -72,7 +70,7 @@ def test_a_failed_start_stays_created_with_its_error(engine: Engine) -> None:
 
 @pytest.mark.parametrize(("signal", "code"), [("KILL", 137), ("TERM", 143)])
 def test_a_killed_container_reports_the_signal(engine: Engine, signal: str, code: int) -> None:
-    """CTR-09, CTR-11. Pid 1 has no default signal handlers, so `trap` defines one for TERM."""
+    """PID 1 has no default signal handlers, so `trap` defines one for TERM."""
     script = "trap 'exit 143' TERM; echo ready; while :; do sleep 0.05; done"
     engine.cli("run", "-d", "--name", "victim", "busybox", "sh", "-c", script)
     engine.wait_for(lambda: "ready" in engine.out("logs", "victim"))
@@ -82,7 +80,7 @@ def test_a_killed_container_reports_the_signal(engine: Engine, signal: str, code
 
 
 def test_init_forwards_signals_and_reaps(engine: Engine) -> None:
-    """CTR-37: pid 1 is docker-init; a plain `sleep` ends with 143 after SIGTERM."""
+    """PID 1 is docker-init; a plain `sleep` ends with 143 after SIGTERM."""
     engine.cli("run", "-d", "--init", "--name", "kept", "busybox", "sleep", "1000")
     assert "init" in engine.out("exec", "kept", "cat", "/proc/1/cmdline").replace("\0", " ")
     assert engine.out("exec", "kept", "stat", "-c", "%F", "/sbin/docker-init") == "regular file"
@@ -93,13 +91,12 @@ def test_init_forwards_signals_and_reaps(engine: Engine) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(("command", "code"), [("exit 0", 0), ("exit 1", 1), ("kill -9 $$", 137), ("kill $$", 143)])
 def test_exec_exits_as_its_command_does(engine: Engine, command: str, code: int) -> None:
-    """EXE-08, EXE-09."""
     engine.cli("run", "-d", "--name", "host", "busybox", "sleep", "1000")
     assert engine.cli("exec", "host", "sh", "-c", command, check=False).returncode == code
 
 
 def test_exec_of_what_is_not_there_or_not_executable(engine: Engine) -> None:
-    """EXE-09: 127 and 126, with a reason in the stream."""
+    """127 and 126, with a reason in the stream."""
     engine.cli("run", "-d", "--name", "host", "busybox", "sleep", "1000")
     missing = engine.cli("exec", "host", "nosuchcommand", check=False)
     assert missing.returncode == 127
@@ -109,7 +106,6 @@ def test_exec_of_what_is_not_there_or_not_executable(engine: Engine) -> None:
 
 
 def test_exec_takes_input_user_directory_and_environment(engine: Engine) -> None:
-    """EXE-06."""
     engine.cli("run", "-d", "--name", "host", "-e", "FROM=run", "busybox", "sleep", "1000")
     assert engine.out("exec", "-i", "host", "wc", "-l", data="1\n2\n3\n") == "3"
     output = engine.out(
@@ -132,7 +128,7 @@ def test_exec_takes_input_user_directory_and_environment(engine: Engine) -> None
 
 
 def test_exec_in_the_background_runs_on(engine: Engine) -> None:
-    """EXE-07: -d returns immediately."""
+    """-d returns immediately."""
     engine.cli("run", "-d", "--name", "host", "busybox", "sleep", "1000")
     engine.cli("exec", "-d", "host", "sh", "-c", "echo done > /tmp/mark; sleep 1000")
     engine.wait_for(lambda: engine.out("exec", "host", "sh", "-c", "cat /tmp/mark 2>/dev/null || true") == "done")
@@ -140,7 +136,7 @@ def test_exec_in_the_background_runs_on(engine: Engine) -> None:
 
 
 def test_exec_needs_a_running_container(engine: Engine) -> None:
-    """EXE-06: 409 for a created, exited or paused container."""
+    """409 for a created, exited or paused container."""
     engine.cli("create", "--name", "idle", "busybox", "true")
     assert "is not running" in engine.cli("exec", "idle", "true", check=False).stderr
     engine.cli("run", "-d", "--name", "frozen", "busybox", "sleep", "1000")
@@ -151,7 +147,7 @@ def test_exec_needs_a_running_container(engine: Engine) -> None:
 
 
 def test_attach_shows_what_comes_from_now_on(engine: Engine) -> None:
-    """EXE-01: the attach ends with the container's exit code."""
+    """The attach ends with the container's exit code."""
     script = "while [ ! -e /tmp/go ]; do sleep 0.02; done; echo late; exit 7"
     engine.cli("run", "-d", "--name", "slow", "busybox", "sh", "-c", script)
     engine.cli("exec", "-d", "slow", "sh", "-c", "sleep 0.5; touch /tmp/go")
@@ -160,7 +156,7 @@ def test_attach_shows_what_comes_from_now_on(engine: Engine) -> None:
 
 
 def test_create_start_attached_and_start_again(engine: Engine) -> None:
-    """CTR-08, EXE-01: `start -a` shows the output of each run."""
+    """`start -a` shows the output of each run."""
     engine.cli("create", "--name", "twice", "busybox", "echo", "again")
     assert engine.out("start", "-a", "twice") == "again"
     assert engine.out("start", "-a", "twice") == "again"
@@ -168,7 +164,7 @@ def test_create_start_attached_and_start_again(engine: Engine) -> None:
 
 
 def test_a_detached_run_prints_the_id(engine: Engine) -> None:
-    """CTR-04: the full id, a unique beginning of it, and the name identify it."""
+    """The full id, a unique beginning of it, and the name identify it."""
     container_id = engine.out("run", "-d", "--name", "found", "busybox", "sleep", "1000")
     assert len(container_id) == 64
     for reference in (container_id, container_id[:8], "found", "/found"):

@@ -361,7 +361,6 @@ def clear(engine: Engine) -> None:
 
 
 def test_the_engine_does_what_the_model_does() -> None:
-    """CTR-01 to CTR-21, CTR-28, CTR-29, CTR-35, EXE-04, NET-05, EVT-05, SYS-10."""
     with running_engine() as engine:
         SideBySide.engine = engine
         phases = (Phase.generate,) if RUNS else (Phase.explicit, Phase.generate, Phase.shrink)

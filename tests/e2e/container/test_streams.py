@@ -25,7 +25,6 @@ def lines(engine: Engine, *arguments: str) -> list[str]:
 
 
 def test_logs_tail_since_and_timestamps(engine: Engine) -> None:
-    """CTR-27."""
     engine.cli("run", "--name", "talk", "busybox", "sh", "-c", TEN)
     assert lines(engine, "talk") == [f"line {n}" for n in range(1, 11)]
     assert lines(engine, "--tail", "5", "talk") == [f"line {n}" for n in range(6, 11)]
@@ -40,7 +39,7 @@ def test_logs_tail_since_and_timestamps(engine: Engine) -> None:
 
 
 def test_logs_follow_until_the_end(engine: Engine) -> None:
-    """CTR-27: -f --tail 5 --since 1m -t shows earlier and new lines, and ends with the container."""
+    """-f --tail 5 --since 1m -t shows earlier and new lines, and ends with the container."""
     script = f"{TEN}; echo marked; while [ ! -e /go ]; do sleep 0.02; done; echo last"
     engine.cli("run", "-d", "--name", "talk", "busybox", "sh", "-c", script)
     engine.wait_for(lambda: "marked" in engine.out("logs", "talk"))
@@ -57,7 +56,6 @@ def test_logs_follow_until_the_end(engine: Engine) -> None:
 
 
 def test_logs_keep_the_streams_apart(engine: Engine) -> None:
-    """CTR-27, EXE-02."""
     engine.cli("run", "--name", "both", "busybox", "sh", "-c", "echo out; echo err >&2")
     done = engine.cli("logs", "both")
     assert (done.stdout, done.stderr) == ("out\n", "err\n")
@@ -66,7 +64,7 @@ def test_logs_keep_the_streams_apart(engine: Engine) -> None:
 
 
 def test_no_output_is_no_logs_and_a_rotated_log_is_whole(engine: Engine) -> None:
-    """LOG-01, LOG-02: `none` stores nothing; max-size keeps the newest lines over all files."""
+    """`none` stores nothing; max-size keeps the newest lines over all files."""
     engine.cli("run", "--name", "mute", "--log-driver", "none", "busybox", "echo", "hi")
     assert "configured logging driver does not support reading" in engine.cli("logs", "mute", check=False).stderr
     engine.cli(
@@ -80,7 +78,7 @@ def test_no_output_is_no_logs_and_a_rotated_log_is_whole(engine: Engine) -> None
 
 
 def test_events_report_a_whole_lifecycle_in_order(engine: Engine) -> None:
-    """EVT-01, EVT-05: `events --since 0` starts with the oldest event."""
+    """`events --since 0` starts with the oldest event."""
     engine.cli("network", "create", "yard")
     container_id = engine.out("create", "--name", "lived", "--network", "yard", "busybox", "sh", "-c", "exit 3")
     engine.cli("start", "-a", "lived", check=False)
@@ -103,7 +101,7 @@ def test_events_report_a_whole_lifecycle_in_order(engine: Engine) -> None:
 
 
 def test_events_follow_and_filter(engine: Engine) -> None:
-    """EVT-01, EVT-04: a subscriber gets matching events immediately."""
+    """A subscriber gets matching events immediately."""
     following = subprocess.Popen(
         [tool("docker"), "events", "--since", str(time.time()), "--filter", "event=die", "--filter", "label=watch",
          "--format", "{{.Action}} {{index .Actor.Attributes \"name\"}}"],
@@ -120,7 +118,7 @@ def test_events_follow_and_filter(engine: Engine) -> None:
 
 
 def test_events_of_exec(engine: Engine) -> None:
-    """EXE-09: exec_create, exec_start, exec_die with its code. Arguments may contain secrets and are left out."""
+    """exec_create, exec_start, exec_die with its code. Arguments may contain secrets and are left out."""
     engine.cli("run", "-d", "--name", "host", "busybox", "sleep", "1000")
     engine.cli("exec", "host", "sh", "-c", "exit 9", check=False)
     events = engine.out(
@@ -133,7 +131,7 @@ def test_events_of_exec(engine: Engine) -> None:
 
 @pytest.mark.slow
 def test_stats_without_a_stream(engine: Engine) -> None:
-    """CTR-26: a running container has values; a stopped one has none."""
+    """A running container has values; a stopped one has none."""
     engine.cli("run", "-d", "--name", "busy", "-m", "64m", "busybox", "sh", "-c", "while :; do :; done")
     output = engine.out("stats", "--no-stream", "--format", "{{.Name}}|{{.CPUPerc}}|{{.MemUsage}}|{{.PIDs}}|{{.NetIO}}")
     name, cpu, memory, pids, traffic = output.split("|")
@@ -150,7 +148,6 @@ def test_stats_without_a_stream(engine: Engine) -> None:
 
 
 def test_top_shows_the_processes(engine: Engine) -> None:
-    """CTR-25."""
     engine.cli("run", "-d", "--name", "host", "busybox", "sh", "-c", "sleep 123 & sleep 456")
     engine.wait_for(lambda: "sleep 456" in engine.out("top", "host"))
     output = engine.out("top", "host")
@@ -164,7 +161,7 @@ def test_top_shows_the_processes(engine: Engine) -> None:
 
 
 def test_version_and_info(engine: Engine) -> None:
-    """API: the client negotiates the version, and info counts containers."""
+    """The client negotiates the version, and info counts containers."""
     assert json.loads(engine.out("version", "--format", "{{json .Server}}"))["Os"] == "linux"
     engine.cli("run", "-d", "busybox", "sleep", "1000")
     info = json.loads(engine.out("info", "--format", "{{json .}}"))
@@ -191,7 +188,7 @@ def test_disk_usage(engine: Engine) -> None:
 
 
 def test_a_signal_to_the_client_reaches_the_container(engine: Engine) -> None:
-    """CTR-11: the CLI forwards it, and returns the container's exit code."""
+    """The CLI forwards it, and returns the container's exit code."""
     script = "trap 'echo caught; exit 9' INT; echo ready; while :; do sleep 0.05; done"
     client = subprocess.Popen(
         [tool("docker"), "run", "--rm", "busybox", "sh", "-c", script],
@@ -208,7 +205,7 @@ def test_a_signal_to_the_client_reaches_the_container(engine: Engine) -> None:
 
 @pytest.mark.slow
 def test_a_client_that_dies_takes_nobody_along(engine: Engine) -> None:
-    """CTR-10, EXE-11: an attached client is killed while it gets output; the container is not affected."""
+    """An attached client is killed while it gets output; the container is not affected."""
     script = "i=0; while [ $i -lt 200000 ]; do echo line $i; i=$((i+1)); done; echo end"
     client = subprocess.Popen(
         [tool("docker"), "run", "--name", "talker", "busybox", "sh", "-c", script],

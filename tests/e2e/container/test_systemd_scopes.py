@@ -1,4 +1,4 @@
-"""RES-01: on a host with cgroup v2 and systemd, a container's group is a scope with the same limits."""
+"""On a host with cgroup v2 and systemd, a container's group is a scope with the same limits."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def scope_of(container_id: str) -> str:
 
 
 def test_limits_are_the_groups_and_the_units_and_outlive_a_reload(engine: Engine) -> None:
-    """RES-01: `systemctl daemon-reload` writes the unit's values, which are the same."""
+    """`systemctl daemon-reload` writes the unit's values, which are the same."""
     assert engine.json("/info")["CgroupDriver"] == "systemd"
     container_id = engine.out(
         "run", "-d", "--name", "held", "-m", "64m", "--memory-reservation", "32m", "--cpus", "0.5", "-c", "512",
@@ -74,7 +74,7 @@ def test_limits_are_the_groups_and_the_units_and_outlive_a_reload(engine: Engine
 
 
 def test_devices_are_denied_before_and_after_a_reload(engine: Engine) -> None:
-    """RES-01: systemd's device policy and the group's own program agree."""
+    """Systemd's device policy and the group's own program agree."""
     engine.cli("run", "-d", "--name", "held", "--cap-add", "MKNOD", "busybox", "sleep", "1000")
     engine.cli("exec", "held", "mknod", "/kmsg", "c", "1", "11")
 
@@ -89,7 +89,7 @@ def test_devices_are_denied_before_and_after_a_reload(engine: Engine) -> None:
 
 
 def test_a_scope_goes_with_its_container_and_comes_again(engine: Engine) -> None:
-    """RES-01: stopped, restarted, removed: no unit is left, not even a failed one."""
+    """Stopped, restarted, removed: no unit is left, not even a failed one."""
     container_id = engine.out("run", "-d", "--name", "again", "-m", "16m", "busybox", "sleep", "1000")
     unit = scope_of(container_id)
     engine.cli("restart", "-t", "0", "again")
@@ -146,7 +146,7 @@ def test_a_unit_whose_group_went_before_systemd_looked_goes_too(engine: Engine) 
 
 
 def test_a_parent_is_a_slice(engine: Engine) -> None:
-    """RES-01: the scope is in that slice; other values are refused with Docker's message."""
+    """The scope is in that slice; other values are refused with Docker's message."""
     container_id = engine.out(
         "run", "-d", "--name", "inner", "--cgroup-parent", "tests-docker.slice", "busybox", "sleep", "1000"
     )
@@ -157,7 +157,7 @@ def test_a_parent_is_a_slice(engine: Engine) -> None:
 
 
 def test_containers_are_adopted_with_their_scopes(engine: Engine) -> None:
-    """RES-01: after a restart, the engine can freeze, limit and remove containers of the previous one."""
+    """After a restart, the engine can freeze, limit and remove containers of the previous one."""
     container_id = engine.out("run", "-d", "--name", "kept", "-m", "64m", "busybox", "sleep", "1000")
     engine.restart()
     engine.cli("pause", "kept")

@@ -17,7 +17,7 @@ PROMPT = "# "
 
 
 def test_a_shell_at_a_terminal(engine: Engine) -> None:
-    """EXE-01: a prompt, an echo, a command's output, the exit code of the shell."""
+    """A prompt, an echo, a command's output, the exit code of the shell."""
     with terminal(tool("docker"), "run", "-it", "--rm", "busybox", "sh", env=engine.environment) as shell:
         shell.expect(PROMPT)
         shell.type("test -t 0 && echo is a $((6*7)) terminal\n")
@@ -29,7 +29,7 @@ def test_a_shell_at_a_terminal(engine: Engine) -> None:
 
 
 def test_the_size_of_the_terminal_follows_the_window(engine: Engine) -> None:
-    """CTR-36: at the start, and with every SIGWINCH."""
+    """At the start, and with every SIGWINCH."""
     with terminal(
         tool("docker"), "run", "-it", "--rm", "busybox", "sh", env=engine.environment, rows=33, columns=91
     ) as shell:
@@ -48,7 +48,7 @@ def await_size(shell: Terminal, size: str) -> None:
 
 
 def test_an_interrupt_reaches_the_foreground(engine: Engine) -> None:
-    """EXE-01: the terminal handles ctrl-c, not the client."""
+    """The terminal handles ctrl-c, not the client."""
     with terminal(tool("docker"), "run", "-it", "--rm", "busybox", "sh", env=engine.environment) as shell:
         shell.expect(PROMPT)
         shell.type("sleep 1000\n")
@@ -61,7 +61,7 @@ def test_an_interrupt_reaches_the_foreground(engine: Engine) -> None:
 
 
 def test_detach_and_attach_again(engine: Engine) -> None:
-    """EXE-04: after ctrl-p ctrl-q the shell continues; a later attach reaches the same shell."""
+    """After ctrl-p ctrl-q the shell continues; a later attach reaches the same shell."""
     with terminal(tool("docker"), "run", "-it", "--name", "kept", "busybox", "sh", env=engine.environment) as shell:
         shell.expect(PROMPT)
         shell.type("MARK=still; echo s'et'\n")
@@ -77,7 +77,7 @@ def test_detach_and_attach_again(engine: Engine) -> None:
 
 
 def test_detach_keys_can_be_chosen(engine: Engine) -> None:
-    """EXE-04: ctrl-p ctrl-q then have no special meaning."""
+    """Ctrl-P Ctrl-Q then have no special meaning."""
     with terminal(
         tool("docker"), "run", "-it", "--detach-keys", "ctrl-x,x", "--name", "kept", "busybox", "cat",
         env=engine.environment,
@@ -91,7 +91,7 @@ def test_detach_keys_can_be_chosen(engine: Engine) -> None:
 
 
 def test_keys_that_no_client_holds_back_detach_too(engine: Engine) -> None:
-    """EXE-04: the CLI detects the keys itself; for other clients the engine does."""
+    """The CLI detects the keys itself; for other clients the engine does."""
     engine.cli("run", "-dit", "--name", "kept", "busybox", "cat")
     with contextlib.closing(socket.socket(socket.AF_UNIX)) as client:
         client.settimeout(DEADLINE_S)
@@ -108,7 +108,7 @@ def test_keys_that_no_client_holds_back_detach_too(engine: Engine) -> None:
 
 
 def test_exec_at_a_terminal(engine: Engine) -> None:
-    """EXE-06, EXE-10: exec -it has its own terminal, with its own size."""
+    """`exec -it` has its own terminal, with its own size."""
     engine.cli("run", "-d", "--name", "host", "busybox", "sleep", "1000")
     with terminal(tool("docker"), "exec", "-it", "host", "sh", env=engine.environment, rows=25, columns=77) as shell:
         shell.expect(PROMPT)
@@ -122,7 +122,7 @@ def test_exec_at_a_terminal(engine: Engine) -> None:
 
 
 def test_detach_from_an_exec(engine: Engine) -> None:
-    """EXE-04: the process of the exec continues."""
+    """The process of the exec continues."""
     engine.cli("run", "-d", "--name", "host", "busybox", "sleep", "1000")
     with terminal(
         tool("docker"), "exec", "-it", "host", "sh", "-c", "echo up; sleep 777", env=engine.environment
@@ -135,6 +135,6 @@ def test_detach_from_an_exec(engine: Engine) -> None:
 
 
 def test_logs_of_a_terminal_are_its_bytes(engine: Engine) -> None:
-    """CTR-27: raw, with the terminal's carriage returns."""
+    """Raw, with the terminal's carriage returns."""
     engine.cli("run", "-t", "--name", "raw", "busybox", "sh", "-c", "echo one; echo two")
     assert engine.request("GET", "/containers/raw/logs?stdout=1&stderr=1")[1] == b"one\r\ntwo\r\n"

@@ -45,7 +45,7 @@ def run_until_ready(engine: Engine, name: str, script: str, *options: str) -> An
 
 
 def test_an_exit_has_the_counters_of_its_cgroup_and_its_interfaces(engine: Engine) -> None:
-    """WIN-36: the values are those that `docker stats` has read from the kernel shortly before."""
+    """The values are those that `docker stats` has read from the kernel shortly before."""
     gateway = engine.json("/networks/bridge")["IPAM"]["Config"][0]["Gateway"]
     script = (
         f"{ALLOCATE}; dd if=/dev/zero of=/file bs=1M count=4 oflag=direct; "

@@ -74,7 +74,6 @@ def run(command: list[str]) -> subprocess.CompletedProcess[str]:
 
 
 def test_an_upgrade_keeps_containers_and_waiting_clients(engine: Activated) -> None:
-    """WIN-21, SYS-24."""
     engine.cli("run", "-d", "--name", "web", "busybox", "sleep", "1000")
     assert "-500" not in engine.out("exec", "web", "cat", "/proc/1/oom_score_adj", "/proc/self/oom_score_adj")
     assert engine.request("GET", "/debug/vars")[0] == 404
@@ -114,8 +113,6 @@ def test_a_slow_request_is_answered_before_the_engine_ends(engine: Activated) ->
 
 @pytest.mark.slow
 def test_a_dry_run_names_the_event_of_a_newer_version(tmp_path: Path) -> None:
-    """WIN-21."""
-
     async def write() -> None:
         async with counters(tmp_path).running() as log:
             await log.execute(Add(name="a", amount=1), cause=CAUSE)

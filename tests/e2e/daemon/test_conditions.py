@@ -86,7 +86,6 @@ def test_metrics_on_loopback_refuse_a_foreign_host_name(host: Engine) -> None:
 
 
 def test_breakages_are_reported_everywhere_and_cleared_when_fixed(host: Engine, tmp_path: Path) -> None:
-    """WIN-42."""
     plugin = Stub("VolumeDriver", Create=lambda _: {}, Get=lambda _: {"Volume": {}}, Capabilities=lambda _: {})
     kinds = {"certificate", "disk", "forwarding", "output", "plugin", "share", "unkillable"}
     with contextlib.ExitStack() as stack:

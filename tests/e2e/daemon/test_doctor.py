@@ -1,4 +1,4 @@
-"""`ishmaeld doctor` finds and repairs damage, with a running and with a stopped engine (WIN-05). A running engine
+"""`ishmaeld doctor` finds and repairs damage, with a running and with a stopped engine. A running engine
 repairs its network by itself."""
 
 from __future__ import annotations
@@ -93,7 +93,6 @@ def nft(engine: Engine, command: str) -> None:
 
 @pytest.mark.slow
 def test_nothing_differs_while_containers_run(engine: Engine) -> None:
-    """WIN-05."""
     serve(engine)
     engine.cli("network", "create", "--internal", "yard")
     engine.cli("volume", "create", "-o", "type=tmpfs", "-o", "device=tmpfs", "scratch")
@@ -103,7 +102,7 @@ def test_nothing_differs_while_containers_run(engine: Engine) -> None:
 
 @pytest.mark.slow
 def test_a_removed_veth_is_made_again(engine: Engine) -> None:
-    """WIN-05: the container can be reached again, without a restart."""
+    """The container can be reached again, without a restart."""
     serve(engine)
     pid = engine.json("/containers/web/json")["State"]["Pid"]
     name = veth(engine)
@@ -115,7 +114,6 @@ def test_a_removed_veth_is_made_again(engine: Engine) -> None:
 
 
 def test_a_veth_that_left_its_bridge_is_brought_back(engine: Engine) -> None:
-    """WIN-05."""
     serve(engine)
     name = veth(engine)
     with repaired_unasked(engine, ("veth", "wrong")):
@@ -124,7 +122,6 @@ def test_a_veth_that_left_its_bridge_is_brought_back(engine: Engine) -> None:
 
 
 def test_a_removed_bridge_is_made_again_with_its_containers(engine: Engine) -> None:
-    """WIN-05."""
     serve(engine)
     with repaired_unasked(engine, ("bridge", "missing"), ("veth", "wrong")):
         engine.in_namespace("ip", "link", "delete", "docker0")
@@ -132,7 +129,6 @@ def test_a_removed_bridge_is_made_again_with_its_containers(engine: Engine) -> N
 
 
 def test_a_bridge_without_its_address_gets_it_again(engine: Engine) -> None:
-    """WIN-05."""
     with repaired_unasked(engine, ("bridge address", "missing")):
         engine.in_namespace("ip", "addr", "flush", "dev", "docker0")
 
@@ -146,7 +142,7 @@ def test_a_bridge_without_its_route_gets_it_again(engine: Engine) -> None:
 
 @pytest.mark.slow
 def test_elements_and_rules_of_the_firewall_are_put_right(engine: Engine) -> None:
-    """WIN-05: a deleted element, a deleted rule, an additional rule, and a whole table."""
+    """A deleted element, a deleted rule, an additional rule, and a whole table."""
     serve(engine)
     element, rule = "firewall element", "firewall rule"
     with repaired_unasked(engine, (element, "missing"), (element, "stray"), (rule, "stray")):
@@ -163,7 +159,7 @@ def test_elements_and_rules_of_the_firewall_are_put_right(engine: Engine) -> Non
 
 @pytest.mark.slow
 def test_published_ports_lead_where_the_log_says(engine: Engine) -> None:
-    """WIN-05: a missing port, one without a target, and one with a wrong target (moby#32048)."""
+    """A missing port, one without a target, and one with a wrong target (moby#32048)."""
     serve(engine)
     with repaired_unasked(engine, ("published port", "missing"), ("published port", "stray")):
         nft(engine, "delete element ip ishmael published_any { tcp . 8080 }")
@@ -193,7 +189,7 @@ def test_the_tables_of_a_swarm_and_of_links_are_restored() -> None:
 
 @pytest.mark.slow
 def test_stray_links_go_and_what_may_be_somebody_elses_stays(engine: Engine) -> None:
-    """WIN-05: only bridges with the engine's mark are deleted, because dockerd uses the same names."""
+    """Only bridges with the engine's mark are deleted, because dockerd uses the same names."""
     add_stray_bridge(engine)
     engine.in_namespace("ip", "link", "add", "veth0123456", "type", "veth", "peer", "name", "peer0")
     engine.in_namespace("ip", "link", "set", "veth0123456", "master", "docker0")
@@ -215,7 +211,7 @@ def add_stray_bridge(engine: Engine) -> None:
 
 @pytest.mark.slow
 def test_stray_mounts_and_directories(engine: Engine) -> None:
-    """WIN-05: a mount inside a volume is unmounted; a directory that may contain a user's data is reported and kept."""
+    """A mount inside a volume is unmounted; a directory that may contain a user's data is reported and kept."""
     engine.cli("volume", "create", "data")
     place = engine.data_root / "volumes" / "data" / "_data"
     subprocess.run(["mount", "-t", "tmpfs", "stray", place], check=True)
@@ -234,7 +230,7 @@ def test_stray_mounts_and_directories(engine: Engine) -> None:
 
 @pytest.mark.slow
 def test_an_engine_that_does_not_run_is_examined_and_repaired() -> None:
-    """WIN-05: a check changes nothing; the repair is the recovery of every start."""
+    """A check changes nothing; the repair is the recovery of every start."""
     with running_engine() as engine:
         serve(engine)
         engine.stop()

@@ -36,7 +36,7 @@ def away(engine: Engine, how: str) -> None:
 @pytest.mark.slow
 @BOTH_WAYS
 def test_containers_go_on_and_are_still_in_reach(engine: Engine, how: str) -> None:
-    """SYS-12: the same process, published port, names on the network, exec, logs and stop work as before (NET-38)."""
+    """The same process, published port, names on the network, exec, logs and stop work as before."""
     engine.cli("network", "create", "yard")
     engine.cli("run", "-d", "--name", "web", "--network", "yard", "-p", "8080:80", "busybox", "sh", "-c", SERVE)
     engine.cli("run", "-d", "--name", "peer", "--network", "yard", "busybox", "sleep", "1000")
@@ -66,8 +66,7 @@ def test_containers_go_on_and_are_still_in_reach(engine: Engine, how: str) -> No
 
 @BOTH_WAYS
 def test_what_ends_meanwhile_is_reported(engine: Engine, how: str) -> None:
-    """SYS-11: exit code, every line of output, the removal with --rm, the restart by policy (CTR-16, CTR-17,
-    CTR-18)."""
+    """Exit code, every line of output, the removal with --rm, the restart by policy."""
     wait = "while [ ! -e /v/go ]; do sleep 0.02; done; "
     engine.cli("run", "-d", "--name", "ends", "-v", "vol:/v", "busybox", "sh", "-c", f"{wait} echo told; exit 7")
     engine.cli("run", "-d", "--name", "goes", "--rm", "-v", "vol:/v", "busybox", "sh", "-c", wait)
@@ -90,7 +89,7 @@ def test_what_ends_meanwhile_is_reported(engine: Engine, how: str) -> None:
 @pytest.mark.slow
 @BOTH_WAYS
 def test_a_restart_policy_goes_on_where_it_was(engine: Engine, how: str) -> None:
-    """CTR-17: the current delay keeps its deadline, the next one is twice as long, and the count continues."""
+    """The current delay keeps its deadline, the next one is twice as long, and the count continues."""
     loop = engine.out("run", "-d", "--name", "loop", "--restart", "always", "busybox", "false")
     engine.wait_for(lambda: engine.json("/containers/loop/json")["RestartCount"] >= 3)
     away(engine, how)
@@ -106,7 +105,7 @@ def test_a_restart_policy_goes_on_where_it_was(engine: Engine, how: str) -> None
 @pytest.mark.slow
 @BOTH_WAYS
 def test_a_failing_streak_goes_on_where_it_was(engine: Engine, how: str) -> None:
-    """CTR-24: failures before the engine's end are counted."""
+    """Failures before the engine's end are counted."""
     probe = ("--health-cmd", "test -e /well", "--health-interval", "100ms", "--health-retries", "1000")
     engine.cli("run", "-d", "--name", "ill", *probe, "busybox", "sleep", "1000")
 
@@ -162,7 +161,6 @@ def test_an_attached_client_keeps_its_stream(engine: Engine, how: str) -> None:
 
 @pytest.mark.slow
 def test_a_paused_container_stays_paused(engine: Engine) -> None:
-    """CTR-13."""
     engine.cli("run", "-d", "--name", "cold", "busybox", "sleep", "1000")
     engine.cli("pause", "cold")
     engine.restart()
@@ -199,7 +197,7 @@ def test_the_log_is_whole_and_the_answers_are_the_same_without_views(engine: Eng
 
 
 def test_an_engine_without_cgroups_says_what_is_missing(tmp_path: Path) -> None:
-    """SYS-03: as in `ip netns exec`. Otherwise the first container would fail with an unclear message."""
+    """As in `ip netns exec`. Otherwise the first container would fail with an unclear message."""
     roots = ("--data-root", str(tmp_path / "data"), "--exec-root", str(tmp_path / "exec"))
     command = (sys.executable, "-m", "engine", "-H", f"unix://{tmp_path}/socket", "--pidfile", str(tmp_path / "pid"))
     hidden = 'umount -l /sys/fs/cgroup; exec "$@"'

@@ -186,7 +186,7 @@ def test_who_filled_the_disk_is_named_and_its_space_comes_back(small: tuple[Engi
 
 @pytest.mark.parametrize("way", ["load", "pull"])
 def test_an_image_that_does_not_fit_gives_its_space_back(small: tuple[Engine, Disk], tmp_path: Path, way: str) -> None:
-    """IMG: there is space for the blob, but not for the unpacked layer. The client gets an error, the container
+    """There is space for the blob, but not for the unpacked layer. The client gets an error, the container
     continues, and the state is the same as before."""
     engine, disk = small
     pid = engine.json(f"/containers/{engine.out('run', '-d', 'busybox', 'sleep', '1000')}/json")["State"]["Pid"]
@@ -242,7 +242,7 @@ def alive(pid: int) -> bool:
 def test_a_build_on_a_full_disk_fails_with_a_message_and_works_when_there_is_room(
     small: tuple[Engine, Disk], tmp_path: Path
 ) -> None:
-    """BLD-02: by both protocols, and without anything half-made."""
+    """By both protocols, and without anything half-made."""
     engine, disk = small
     install_buildx(engine)
     (tmp_path / "Dockerfile").write_text("FROM busybox\nCOPY big /big\nRUN cat /big /big > /twice\n")

@@ -37,7 +37,6 @@ def stored_in_containerd(home: Path) -> str:
 
 
 def test_everything_arrives_and_starts_and_the_old_root_is_unchanged() -> None:
-    """WIN-27."""
     with contextlib.closing(Engine()) as engine:
         home, elsewhere = engine.root / "d", f"{engine.name}-d"
 

@@ -113,7 +113,6 @@ def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Host]:
 
 
 def test_containers_keep_running(host: Host) -> None:
-    """WIN-21."""
     engine = host.engine
     assert engine.out("exec", "client", "wget", "-qO-", "web") == "page"
     assert {name: int(state(engine, name, "Pid")) for name in host.pids} == host.pids

@@ -55,7 +55,6 @@ def scraped(engine: Engine, path: str = "/metrics") -> str:
 def test_metrics_count_what_happened_and_the_dashboard_uses_them(
     engine: Engine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """MET-01, MET-02."""
     monkeypatch.setenv("DOCKER_BUILDKIT", "0")  # also on a machine that has buildx
     engine.cli("run", "-d", "--health-cmd", "false", "--health-interval", "50ms", "busybox", "sleep", "1000")
     engine.cli("build", "-", data="FROM busybox\nRUN false\n", check=False)
@@ -93,7 +92,6 @@ def test_the_address_of_metrics_has_health_and_no_api(engine: Engine) -> None:
 
 
 def test_debug_pages_show_tasks_and_memory(engine: Engine) -> None:
-    """SYS-25."""
     assert b"task log writer" in engine.request("GET", "/debug/pprof/goroutine")[1]
     assert engine.json("/debug/vars")["memstats"]["max_rss_bytes"] > 1 << 20
     for page, unit in (("profile", "nanoseconds"), ("heap", "bytes")):
@@ -108,7 +106,6 @@ def spans() -> list[Span]:
 
 
 def test_a_build_has_a_span_for_each_step(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
-    """API-15."""
     monkeypatch.setenv("DOCKER_BUILDKIT", "0")
     engine.cli("build", "-", data="FROM busybox\nRUN echo traced\nRUN exit 7\n", check=False)
     (failed,) = engine.wait_for(lambda: [span for span in spans() if "exit 7" in span.name])
@@ -148,7 +145,6 @@ async def test_spans_can_be_sent_by_grpc() -> None:
 
 
 def test_a_request_continues_the_trace_of_its_client(engine: Engine) -> None:
-    """API-15."""
     trace, parent = "ab" * 16, "cd" * 8
     engine.request("POST", "/containers/create", {"Image": "busybox"}, traceparent=f"00-{trace}-{parent}-01")
     (span,) = engine.wait_for(lambda: [span for span in spans() if span.trace_id.hex() == trace])
@@ -157,7 +153,6 @@ def test_a_request_continues_the_trace_of_its_client(engine: Engine) -> None:
 
 
 def test_webhooks_and_cursors_lose_nothing_in_an_outage_and_a_crash(engine: Engine) -> None:
-    """WIN-18."""
     actor_ids: list[str] = []
 
     def take(batch: list[dict]) -> None:

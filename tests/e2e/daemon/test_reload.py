@@ -49,7 +49,7 @@ def told(engine: Engine, since: float) -> list[dict[str, Any]]:
 
 @pytest.mark.slow
 def test_a_reload_is_in_force_and_reported(engine: Engine, file: Path) -> None:
-    """SYS-04, EVT-03: info shows the new values, and so does the event daemon/reload. Removed keys get their defaults,
+    """`docker info` shows the new values, and so does the event daemon/reload. Removed keys get their defaults,
     flags stay, and the log names options that need a restart."""
     since = time.time()
     assert engine.json("/info")["Labels"] == ["rack=1"]
@@ -111,7 +111,7 @@ def test_a_reload_is_in_force_and_reported(engine: Engine, file: Path) -> None:
     ],
 )
 def test_a_file_that_cannot_be_used_changes_nothing(engine: Engine, file: Path, text: str, message: str) -> None:
-    """SYS-04: the engine logs the error, there is no event, and the engine continues."""
+    """The engine logs the error, there is no event, and the engine continues."""
     since, seen = time.time(), len(engine.log.read_text())
     before = engine.json("/info")["Labels"]
     file.write_text(text)
@@ -123,7 +123,7 @@ def test_a_file_that_cannot_be_used_changes_nothing(engine: Engine, file: Path, 
 
 
 def test_where_every_task_is_can_be_asked(engine: Engine) -> None:
-    """SYS-14: in a file below the exec root that only root can read, whose name is logged; it contains no values."""
+    """In a file below the exec root that only root can read, whose name is logged; it contains no values."""
     engine.cli("run", "-d", "--name", "quiet", "-e", "PASSWORD=quiet44", "busybox", "sleep", "1000")
     seen = len(engine.log.read_text())
     hang_up(engine, signal.SIGUSR1)
@@ -139,7 +139,6 @@ def test_where_every_task_is_can_be_asked(engine: Engine) -> None:
 
 
 def test_the_diagnostic_port_opens_moves_and_closes(engine: Engine, file: Path) -> None:
-    """NET-42."""
     for port in (2000, 2001, 0):
         write(file, {"network-diagnostic-port": port})
         hang_up(engine)

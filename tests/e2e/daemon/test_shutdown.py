@@ -42,7 +42,7 @@ def state(engine: Engine, name: str) -> tuple[str, int]:
 
 @pytest.mark.slow
 def test_containers_get_their_signal_and_their_time(engine: Engine) -> None:
-    """SYS-13: the container's timeout may exceed the engine's limit, which is then raised. This also applies to a
+    """The container's timeout may exceed the engine's limit, which is then raised. This also applies to a
     paused container. Then SIGKILL follows."""
     pids = [run(engine, "patient", PATIENT), run(engine, "stubborn", STUBBORN, "--stop-timeout", "2")]
     pids.append(run(engine, "by-int", PATIENT.replace("TERM", "INT"), "--stop-signal", "INT"))
@@ -64,7 +64,7 @@ def test_containers_get_their_signal_and_their_time(engine: Engine) -> None:
 
 @pytest.mark.slow
 def test_the_next_engine_starts_what_policies_want(engine: Engine) -> None:
-    """SYS-13, SYS-10: the engine's end is not a stop by a user; a container that waits for a restart is stopped,
+    """The engine's end is not a stop by a user; a container that waits for a restart is stopped,
     too."""
     for policy in POLICIES:
         run(engine, policy, PATIENT, "--restart", policy)
@@ -86,7 +86,7 @@ def test_the_next_engine_starts_what_policies_want(engine: Engine) -> None:
 
 
 def test_an_engine_that_dies_over_it_is_gone_on_for(engine: Engine) -> None:
-    """SYS-13: the stop was requested, so the next engine repeats it. Then the restart policy applies."""
+    """The stop was requested, so the next engine repeats it. Then the restart policy applies."""
     before = run(engine, "web", ASKED_TWICE, "--restart", "unless-stopped", "--stop-timeout", "300")
     assert engine.process is not None
     engine.process.send_signal(signal.SIGTERM)
@@ -99,7 +99,6 @@ def test_an_engine_that_dies_over_it_is_gone_on_for(engine: Engine) -> None:
 
 
 def test_containers_of_a_killed_engine_are_stopped_by_the_next(engine: Engine) -> None:
-    """SYS-08."""
     pids = [run(engine, policy, PATIENT, "--restart", policy) for policy in ("no", "unless-stopped")]
     engine.kill()
     engine.start()
@@ -109,7 +108,7 @@ def test_containers_of_a_killed_engine_are_stopped_by_the_next(engine: Engine) -
 
 @pytest.mark.slow
 def test_a_third_signal_ends_the_engine_at_once(engine: Engine) -> None:
-    """SYS-13: containers that do not end are left running, and the next engine finds them."""
+    """Containers that do not end are left running, and the next engine finds them."""
     other = run(engine, "other", STUBBORN, "--restart", "always", "--stop-timeout", "1")
     pid = run(engine, "endless", STUBBORN, "--stop-timeout", "-1")
     assert engine.process is not None
@@ -137,7 +136,7 @@ def log_of(engine: Engine) -> str:
 def test_containers_end_in_reverse_with_the_host_but_outlive_the_engine(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """WIN-32: with live-restore, the engine asks systemd why it is being stopped."""
+    """With live-restore, the engine asks systemd why it is being stopped."""
     systemctl = tmp_path / "systemctl"
     systemctl.write_text(f'#!/bin/sh\n[ "$*" = is-system-running ] && cat {tmp_path}/state; exit 1\n')
     systemctl.chmod(0o755)

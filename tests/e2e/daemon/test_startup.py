@@ -46,7 +46,7 @@ volumes:
 
 
 def test_a_project_comes_up_after_a_power_cut_and_its_hung_process_is_replaced() -> None:
-    """WIN-32, WIN-33: `make trial NAME=unattended` does the same with PostgreSQL and nginx."""
+    """`make trial NAME=unattended` does the same with PostgreSQL and nginx."""
     with running_engine() as engine:
         shop = Shop(engine, COMPOSE)
         shop.boot_with_late_share(lambda: engine.wait_for(lambda: f"{DB} to be healthy" in shop.why(APP)))
@@ -55,7 +55,6 @@ def test_a_project_comes_up_after_a_power_cut_and_its_hung_process_is_replaced()
 
 @pytest.mark.slow
 def test_the_guide_to_an_unattended_host(tmp_path: Path) -> None:
-    """WIN-32, WIN-33."""
     with running_engine(config_flag(tmp_path)) as engine, Guide("guides/unattended.md", tmp_path) as guide:
         install_plugin(engine)
         install_cli_plugins(engine)
@@ -69,7 +68,7 @@ def test_the_guide_to_an_unattended_host(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 def test_only_a_start_whose_cause_can_pass_is_tried_again(tmp_path: Path) -> None:
-    """WIN-32: a device, an address and the source of a bind mount come late; a command does not."""
+    """A device, an address and the source of a bind mount come late; a command does not."""
     device, source, program = tmp_path / "device", tmp_path / "source", tmp_path / "bin/sleep"
     device.symlink_to("/dev/null")
     source.mkdir()

@@ -34,7 +34,7 @@ def engine(request: pytest.FixtureRequest) -> Iterator[Engine]:
 
 
 def test_everything_that_was_there_is_there(engine: Engine) -> None:
-    """SYS-20, WIN-21: in the data root that a release wrote."""
+    """In the data root that a release wrote."""
     output = engine.out("ps", "-a", "--format", "{{.Names}} {{.Image}} {{.Status}}").splitlines()
     assert [line.split()[:3] for line in output] == [
         ["waiting", "hello:1", "Created"],

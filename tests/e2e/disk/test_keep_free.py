@@ -42,7 +42,7 @@ def pull(engine: Engine, name: str) -> None:
 
 @pytest.mark.timeout(3600 if IS_FULL_TRIAL else 300)
 def test_images_are_pulled_and_run_beside_a_flood_of_output(tmp_path: Path) -> None:
-    """WIN-34: no request fails, and what cannot be had again stays."""
+    """No request fails, and what cannot be had again stays."""
     settings = {
         "disk": {"keep-free": KEEP_FREE, "images-unused-for": "2s"},
         "log-opts": {"max-size": "2m", "max-file": "1000"},

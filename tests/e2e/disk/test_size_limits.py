@@ -13,7 +13,7 @@ FLOOD = "while :; do head -c 500000 /dev/zero >> {}; sleep 0.1; done"
 
 
 def test_a_container_that_fills_the_disk_does_not_disturb_another() -> None:
-    """WIN-49: writers to a layer and to an anonymous volume are killed. Holes and named volumes do not count."""
+    """Writers to a layer and to an anonymous volume are killed. Holes and named volumes do not count."""
     with engine_on_small_disk(800 * MB, {}) as engine:
         engine.load_busybox()
         engine.cli(*LIMITED, "--name=modest", "-v", "named:/named", "busybox", "sleep", "1000")

@@ -57,7 +57,6 @@ def test_install_and_other_pages_about_the_configuration(own_engine: Engine, tmp
 
 
 def test_a_compose_project_moves_from_docker(tmp_path: Path) -> None:
-    """WIN-27."""
     with contextlib.closing(Engine()) as engine:
         install_plugin(engine)
         home, namespace = engine.root / "d", f"{engine.name}-d"
@@ -140,7 +139,7 @@ def test_access(own_engine: Engine, tmp_path: Path) -> None:
 
 
 def test_sockets(own_engine: Engine, tmp_path: Path) -> None:
-    """WIN-37: `docker why` names the container that stopped another."""
+    """`docker why` names the container that stopped another."""
     install_cli_plugins(own_engine)
     install_plugin(own_engine)
     replace = {"-v /var/run/docker.sock:": f"-v {own_engine.socket}:", "docker:cli": docker_cli_image()}

@@ -41,7 +41,6 @@ def update(guide: Guide, engine: Engine, registry: TestRegistry) -> None:
 def test_a_bad_update_goes_back_and_the_data_moves_to_another_host(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """WIN-45, WIN-46."""
     monkeypatch.setenv("PATH", f"{os.environ['PATH']}:{Path(tool('restic')).parent}")
     cache = {"RESTIC_CACHE_DIR": str(tmp_path / "cache")}
     messages, flag = tmp_path / "messages.jsonl", config_flag(tmp_path / "etc")

@@ -14,7 +14,6 @@ pytestmark = pytest.mark.root
 
 
 async def test_pull_list_tag_history_and_remove(tmp_path: Path) -> None:
-    """IMG-01, IMG-02, IMG-10..13."""
     async with session(tmp_path) as (docker, registry, _):
         image = busybox_image()
         manifest_digest = registry.push("busybox", "1.36", image)
@@ -39,7 +38,6 @@ async def test_pull_list_tag_history_and_remove(tmp_path: Path) -> None:
 
 
 async def test_pull_all_tags_by_digest_and_for_another_platform(tmp_path: Path) -> None:
-    """IMG-06, IMG-29."""
     async with session(tmp_path) as (docker, registry, _):
         image = image_of(layer_of({"a": b"a"}), oci=True, compress="zstd")
         manifest_digest = registry.push("app", "one", image)
@@ -58,7 +56,6 @@ async def test_pull_all_tags_by_digest_and_for_another_platform(tmp_path: Path) 
 
 @pytest.mark.slow
 async def test_save_load_and_import(tmp_path: Path) -> None:
-    """IMG-14..16."""
     async with session(tmp_path) as (docker, registry, _):
         registry.push("busybox", "1.36", busybox_image())
         name = f"{registry.address}/busybox:1.36"

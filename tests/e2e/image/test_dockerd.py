@@ -116,7 +116,7 @@ def files_of(docker: Engine | Dockerd, name: str, place: Path) -> dict[str, Any]
 def test_digests_stay_over_a_registry_and_dockerd(
     images: Engine, dockerd: Dockerd, tmp_path: Path, guarded: bool
 ) -> None:
-    """IMG-03, IMG-04, IMG-07, IMG-22: pushed, pulled by dockerd, pushed by it, and pulled again. guarded: with TLS and
+    """Pushed, pulled by dockerd, pushed by it, and pulled again. guarded: with TLS and
     a password, where dockerd compresses the layers again that it does not mount."""
     image = image_of(*LAYERS)
     options: dict[str, Any] = {}
@@ -149,7 +149,7 @@ def test_digests_stay_over_a_registry_and_dockerd(
 
 @pytest.mark.slow
 def test_what_dockerd_made_comes_and_goes_unchanged(images: Engine, dockerd: Dockerd, tmp_path: Path) -> None:
-    """IMG-07, IMG-16, IMG-22: imported by dockerd, pushed, pulled, and pushed by this engine."""
+    """Imported by dockerd, pushed, pulled, and pushed by this engine."""
     source = tmp_path / "root.tar"
     source.write_bytes(odd_files())
     dockerd.out("import", "-m", "made by dockerd", "-c", 'CMD ["/bin/true"]', str(source), "theirs")
@@ -171,7 +171,7 @@ def test_what_dockerd_made_comes_and_goes_unchanged(images: Engine, dockerd: Doc
 def test_identifiers_stay_over_archives_and_dockerd(
     images: Engine, dockerd: Dockerd, tmp_path: Path, image: TestImage
 ) -> None:
-    """IMG-14, IMG-15, IMG-22: loaded, saved, loaded by dockerd, saved by it, and loaded again."""
+    """Loaded, saved, loaded by dockerd, saved by it, and loaded again."""
     first, second, third = (tmp_path / f"{number}.tar" for number in range(3))
     first.write_bytes(image.oci_archive("docker.io/library/mine:v1"))
     images.cli("load", "-q", "-i", str(first))

@@ -44,7 +44,7 @@ def pushed(output: str) -> str:
 
 @pytest.mark.slow
 def test_a_pulled_image_has_the_same_digests_wherever_it_is_pushed(images: Engine, registry: TestRegistry) -> None:
-    """IMG-07: the same manifest byte for byte. A layer is mounted from its source, and found the second time."""
+    """The same manifest byte for byte. A layer is mounted from its source, and found the second time."""
     manifest_digest = registry.push("app", "v1", IMAGE)
     images.cli("pull", "-q", f"{registry.address}/app:v1")
     name = f"{registry.address}/sub/copy:v2"
@@ -69,7 +69,7 @@ def test_a_pulled_image_has_the_same_digests_wherever_it_is_pushed(images: Engin
 def test_a_committed_and_an_imported_image_can_be_pulled_again(
     images: Engine, registry: TestRegistry, tmp_path: Path
 ) -> None:
-    """IMG-07, CTR-34: layers that were never compressed, one of them with an OCI base image; containers see the written
+    """Layers that were never compressed, one of them with an OCI base image; containers see the written
     files."""
     registry.push("base", "v1", image_of(busybox_layer(), oci=True, Env=["PATH=/bin", "FROM=base"]))
     name = f"{registry.address}/mine"
@@ -96,7 +96,7 @@ def test_a_committed_and_an_imported_image_can_be_pulled_again(
 
 
 def test_pushes_that_docker_refuses(images: Engine, registry: TestRegistry) -> None:
-    """IMG-07: unknown repository, unknown tag, and no registry at the address."""
+    """Unknown repository, unknown tag, and no registry at the address."""
     images.cli("tag", "busybox", f"{registry.address}/box:v1")
     before = images.json("/images/busybox/json")["RepoDigests"]
     for name, message in (
@@ -114,7 +114,6 @@ def test_pushes_that_docker_refuses(images: Engine, registry: TestRegistry) -> N
 
 
 def test_a_registry_with_a_password_takes_pushes_of_those_who_know_it(images: Engine, tmp_path: Path) -> None:
-    """IMG-07, API-20."""
     with registry_beside(images, tmp_path, users={"jonah": "whale"}) as registry:
         name = f"{registry.address}/secret:v1"
         images.cli("tag", "busybox", name)
@@ -132,7 +131,6 @@ def test_a_registry_with_a_password_takes_pushes_of_those_who_know_it(images: En
 
 
 def test_docker_py_reads_the_progress_and_events_report_the_push(images: Engine, registry: TestRegistry) -> None:
-    """IMG-07, IMG-25."""
     repository = f"{registry.address}/box"
     images.cli("tag", "busybox", f"{repository}:v1")
     with images.client() as client:
@@ -152,7 +150,7 @@ def test_docker_py_reads_the_progress_and_events_report_the_push(images: Engine,
 
 
 def test_an_engine_killed_in_the_middle_of_a_push_pushes_again(images: Engine, tmp_path: Path) -> None:
-    """IMG-07, IMG-26: the attempt is recorded as failed, nothing is left of it, and the next one succeeds."""
+    """The attempt is recorded as failed, nothing is left of it, and the next one succeeds."""
     with standing_in(images.name), socket.create_server(("127.0.0.1", 0)) as silent:
         port = silent.getsockname()[1]
         name = f"127.0.0.1:{port}/box:v1"

@@ -44,7 +44,7 @@ def images(engine: Engine) -> Iterator[Engine]:
 
 @pytest.mark.slow
 def test_pull_tag_inspect_remove(images: Engine, tmp_path: Path) -> None:
-    """IMG-01: by tag, by digest, and again: existing content is not fetched."""
+    """By tag, by digest, and again: existing content is not fetched."""
     with registry_beside(images, tmp_path) as registry:
         digest = registry.push("app", "v1", IMAGE)
         name = f"{registry.address}/app:v1"
@@ -63,7 +63,7 @@ def test_pull_tag_inspect_remove(images: Engine, tmp_path: Path) -> None:
 
 
 def test_an_image_may_have_more_layers_than_dockers_classic_store_takes(images: Engine, tmp_path: Path) -> None:
-    """IMG-21: an image with 135 layers is built and runs. More than an overlay takes are refused."""
+    """An image with 135 layers is built and runs. More than an overlay takes are refused."""
     more = [layer_of({f"f{number}": f"{number}\n".encode()}) for number in range(499)]
     over = image_of(busybox_layer(), *more)
     (tmp_path / "base.tar").write_bytes(image_of(busybox_layer(), *more[:133]).docker_archive("base:134"))
@@ -77,7 +77,7 @@ def test_an_image_may_have_more_layers_than_dockers_classic_store_takes(images: 
 
 
 def test_run_pulls_what_is_missing(images: Engine, tmp_path: Path) -> None:
-    """CTR-02, IMG-01: after a 404 of create, the CLI pulls the image and repeats the request."""
+    """After a 404 of create, the CLI pulls the image and repeats the request."""
     with registry_beside(images, tmp_path) as registry:
         manifest = registry.push("app", "v1", IMAGE)
         name = f"{registry.address}/app:v1"
@@ -93,7 +93,7 @@ def test_run_pulls_what_is_missing(images: Engine, tmp_path: Path) -> None:
 
 
 def test_a_registry_with_a_password(images: Engine, tmp_path: Path) -> None:
-    """IMG: refused before login and with the wrong password; login stores what X-Registry-Auth later contains."""
+    """Refused before login and with the wrong password; login stores what X-Registry-Auth later contains."""
     with registry_beside(images, tmp_path, users={"jonah": "whale"}) as registry:
         registry.push("secret", "v1", IMAGE)
         name = f"{registry.address}/secret:v1"
@@ -111,7 +111,7 @@ def test_a_registry_with_a_password(images: Engine, tmp_path: Path) -> None:
 
 
 def test_the_registry_is_asked_about_an_image(images: Engine, tmp_path: Path) -> None:
-    """IMG-19: with docker-py; nothing is pulled."""
+    """With docker-py; nothing is pulled."""
     with registry_beside(images, tmp_path, users={"jonah": "whale"}) as registry, images.client() as client:
         manifest_digest = registry.push_index("app", "v1", {"linux/amd64": IMAGE})
         name, login = f"{registry.address}/app:v1", {"username": "jonah", "password": "whale"}
@@ -129,7 +129,6 @@ def test_the_registry_is_asked_about_an_image(images: Engine, tmp_path: Path) ->
 
 
 def test_a_registry_is_searched(images: Engine) -> None:
-    """IMG-17."""
     results = [
         {"name": "sea/whale", "description": "white", "star_count": 12, "is_official": False, "is_automated": False},
         {"name": "whale", "description": "", "star_count": 3, "is_official": True, "is_automated": True},
@@ -151,7 +150,7 @@ def test_a_registry_is_searched(images: Engine) -> None:
 
 
 def test_headers_for_the_registry_are_handed_on(images: Engine) -> None:
-    """API-20: `X-Meta-...` of a pull, a push and a search; invalid credentials are ignored."""
+    """`X-Meta-...` of a pull, a push and a search; invalid credentials are ignored."""
     with standing_in(images.name), serving(lambda request: answer(request, 404, b"{}")) as server:
         images.cli("tag", "busybox", f"{server.address}/app:v1")
         sent = {"X-Meta-Ship": "Pequod", "X-Other": "no", "X-Registry-Auth": "%%%"}
@@ -178,7 +177,7 @@ def test_a_registry_that_is_not_there(images: Engine) -> None:
 
 
 def test_save_and_load_keep_the_ids(images: Engine, tmp_path: Path) -> None:
-    """IMG: save, remove and load give the same image with its layers and tags."""
+    """Save, remove and load give the same image with its layers and tags."""
     with registry_beside(images, tmp_path) as registry:
         registry.push("app", "v1", IMAGE)
         images.cli("pull", "-q", f"{registry.address}/app:v1")
@@ -203,7 +202,7 @@ def test_save_and_load_keep_the_ids(images: Engine, tmp_path: Path) -> None:
 
 
 def test_an_image_in_use_is_kept(images: Engine) -> None:
-    """IMG: 409 while a container uses it."""
+    """409 while a container uses it."""
     images.cli("create", "--name", "user", "busybox")
     refused = images.cli("rmi", "busybox", check=False)
     assert "container" in refused.stderr
@@ -211,7 +210,6 @@ def test_an_image_in_use_is_kept(images: Engine) -> None:
 
 
 def test_history_and_prune(images: Engine, tmp_path: Path) -> None:
-    """IMG."""
     archive = tmp_path / "image.tar"
     archive.write_bytes(IMAGE.docker_archive("one:v1"))
     assert "Loaded image: one:v1" in images.out("load", "-i", str(archive))

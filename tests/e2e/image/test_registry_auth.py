@@ -55,7 +55,7 @@ def told_nowhere(engine: Engine, *secrets: str) -> None:
 def test_a_registry_behind_tls_that_wants_a_password_and_a_certificate(
     images: Engine, etc: Path, tmp_path: Path
 ) -> None:
-    """IMG-03, IMG-20: new files in certs.d are used by the next request."""
+    """New files in certs.d are used by the next request."""
     authority = Authority(tmp_path / "trust")
     crt, key = authority.issue("server", ADDRESS)
     client_crt, client_key = authority.issue("client")
@@ -124,7 +124,7 @@ class TokenServer:
 
 
 def test_a_registry_with_a_token_server_is_used_by_an_identity_token(images: Engine, tmp_path: Path) -> None:
-    """IMG-03, IMG-20, API-20: the password is not needed after the login; pull, push and mount request the necessary
+    """The password is not needed after the login; pull, push and mount request the necessary
     scopes."""
     authority = Authority(tmp_path / "trust")
     server = TokenServer(authority)
@@ -165,7 +165,7 @@ def header(**fields: str) -> str:
 
 
 def test_every_form_of_the_credentials_header_is_understood(images: Engine, tmp_path: Path) -> None:
-    """API-20, IMG-01, IMG-07: with and without padding, in either alphabet, as `auth`, and without any content."""
+    """With and without padding, in either alphabet, as `auth`, and without any content."""
     with registry_beside(images, tmp_path, users={USER: PASSWORD + "?>~"}) as registry:
         images.cli("tag", "busybox", f"{registry.address}/box:v1")
         secret = PASSWORD + "?>~"

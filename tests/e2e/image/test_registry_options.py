@@ -62,7 +62,7 @@ def configure(engine: Engine, file: Path, *, mirrors: tuple[str, ...] = (), inse
 def test_docker_hub_is_read_from_its_mirrors_and_no_other_registry_is(
     images: Engine, file: Path, tmp_path: Path
 ) -> None:
-    """IMG-03: from the first mirror that has it, with the requested name; a push does not use mirrors."""
+    """From the first mirror that has it, with the requested name; a push does not use mirrors."""
     with (
         registry_beside(images, tmp_path / "empty") as empty,
         registry_beside(images, tmp_path / "full") as full,
@@ -94,7 +94,7 @@ def test_docker_hub_is_read_from_its_mirrors_and_no_other_registry_is(
 def test_an_insecure_registry_is_one_that_the_options_name(
     images: Engine, file: Path, tmp_path: Path, named: str, tls: bool
 ) -> None:
-    """IMG-03: pull and push work without a certificate, or with an untrusted one."""
+    """Pull and push work without a certificate, or with an untrusted one."""
     options: dict[str, object] = {}
     if tls:
         crt, key = Authority(tmp_path / "unknown").issue("server", ADDRESS)
@@ -112,7 +112,7 @@ def test_an_insecure_registry_is_one_that_the_options_name(
 
 
 def test_registries_are_reached_by_a_proxy(tmp_path: Path) -> None:
-    """SYS-19: the configured proxy has priority over the environment's; its user and password are never shown. The
+    """The configured proxy has priority over the environment's; its user and password are never shown. The
     registry replaces the proxy, because it accepts requests for absolute URLs."""
     file = tmp_path / "daemon.json"
     file.write_text("{}")

@@ -51,7 +51,7 @@ def layers_of(document: str) -> list[str]:
 def test_digests_stay_over_registry_archive_and_skopeo(
     images: Engine, skopeo: Any, tmp_path: Path, compress: str, oci: bool
 ) -> None:
-    """IMG-06, IMG-07, IMG-14, IMG-15: pull, save, load, push; skopeo reads the archive and the pushed image."""
+    """Pull, save, load, push; skopeo reads the archive and the pushed image."""
     image = image_of(*LAYERS, compress=compress, oci=oci, Cmd=["cat", "/hello"])
     archive = tmp_path / "saved.tar"
     with registry_beside(images, tmp_path) as registry:
@@ -74,7 +74,7 @@ def test_digests_stay_over_registry_archive_and_skopeo(
 
 @pytest.mark.slow
 def test_what_skopeo_writes_is_loaded_and_pushed(images: Engine, skopeo: Any, tmp_path: Path) -> None:
-    """IMG-15, IMG-07: OCI layouts, compressed by skopeo, and archives in Docker's format."""
+    """OCI layouts, compressed by skopeo, and archives in Docker's format."""
     image = image_of(*LAYERS, oci=True, Cmd=["cat", "/hello"])
     with registry_beside(images, tmp_path) as registry:
         registry.push("app", "v1", image)
@@ -98,7 +98,7 @@ def test_what_skopeo_writes_is_loaded_and_pushed(images: Engine, skopeo: Any, tm
 
 
 def test_an_index_stays_whole_over_archive_and_skopeo(images: Engine, skopeo: Any, tmp_path: Path) -> None:
-    """IMG-04, IMG-07, IMG-14: both platforms pulled, saved, loaded and pushed; skopeo copies all of it."""
+    """Both platforms pulled, saved, loaded and pushed; skopeo copies all of it."""
     native, other = image_of(*LAYERS, oci=True), image_of(LAYERS[1], oci=True)
     other.config = other.config.replace(b"amd64", b"arm64")
     other.blobs = {}

@@ -1,4 +1,4 @@
-"""Containers if no overlay can be mounted, because the data root is on an overlay itself (IMG-24)."""
+"""Containers if no overlay can be mounted, because the data root is on an overlay itself."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def inside() -> Iterator[Engine]:
 
 
 def test_containers_are_whole_copies(inside: Engine) -> None:
-    """IMG-24, CTR-33, CTR-34: run, restart, diff, commit, and the files that each container wrote."""
+    """Run, restart, diff, commit, and the files that each container wrote."""
     engine = inside
     assert engine.out("info", "--format", "{{.Driver}}") == "vfs"
     engine.cli("run", "--name", "one", "busybox", "sh", "-c", "echo mine > /made; rm /bin/true; echo again >> /log")
@@ -57,7 +57,6 @@ def test_containers_are_whole_copies(inside: Engine) -> None:
 
 @pytest.mark.slow
 def test_images_of_many_layers_come_whole(tmp_path: Path) -> None:
-    """IMG-15, IMG-24."""
     with running_engine("--storage-driver", "vfs") as engine:
         for number in range(6):
             layers = [layer_of({f"{number}-{index}": b"x"}) for index in range(5)]
@@ -72,7 +71,7 @@ def test_images_of_many_layers_come_whole(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.current_cli
 def test_files_volumes_and_limits_are_as_over_an_overlay(inside: Engine, tmp_path: Path) -> None:
-    """IMG-24: docker cp, copy-up, image mounts, read-only roots, and nothing is left behind."""
+    """`docker cp`, copy-up, image mounts, read-only roots, and nothing is left behind."""
     engine = inside
     (tmp_path / "file").write_text("copied\n")
     engine.cli("create", "--name", "stopped", "busybox", "cat", "/tmp/file")
@@ -94,7 +93,7 @@ def test_files_volumes_and_limits_are_as_over_an_overlay(inside: Engine, tmp_pat
 
 @pytest.mark.slow
 def test_an_engine_configured_for_overlays_says_why_it_cannot_use_them(inside: Engine) -> None:
-    """IMG-24: a data root keeps its first driver."""
+    """A data root keeps its first driver."""
     inside.stop()
     inside.flags = ("--storage-driver", "overlay2")
     with pytest.raises(Exception, match="has layers of vfs"):

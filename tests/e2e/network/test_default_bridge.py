@@ -48,7 +48,7 @@ def refused(engine: Engine, *flags: str) -> str:
 
 
 def test_addresses_ranges_and_mtu_are_as_configured() -> None:
-    """NET-07, NET-11, NET-12: --bip, --fixed-cidr, --ipv6, --bip6, --fixed-cidr-v6, --mtu."""
+    """--bip, --fixed-cidr, --ipv6, --bip6, --fixed-cidr-v6, --mtu."""
     flags = (
         "--bip=192.168.90.1/24", "--fixed-cidr=192.168.90.128/25", "--mtu=1400",
         "--ipv6", "--bip6=fd90::1/64", "--fixed-cidr-v6=fd90::8000:0/112",
@@ -78,7 +78,7 @@ def default_routes(engine: Engine, network: str) -> list[str]:
 
 @pytest.mark.slow
 def test_default_routes_lead_to_another_gateway_than_the_bridge() -> None:
-    """NET-11: --default-gateway, --default-gateway-v6; on a user's network with auxiliary addresses."""
+    """--default-gateway, --default-gateway-v6; on a user's network with auxiliary addresses."""
     flags = (
         "--bip=192.168.90.1/24", "--default-gateway=192.168.90.2", "--ipv6", "--bip6=fd90::1/64",
         "--default-gateway-v6=fd90::2",
@@ -107,7 +107,7 @@ def test_default_routes_lead_to_another_gateway_than_the_bridge() -> None:
 
 
 def test_what_changes_is_followed_at_the_next_start_and_the_rest_stays() -> None:
-    """SYS-07, NET-12: the id stays the same, so existing containers can start again."""
+    """The id stays the same, so existing containers can start again."""
     with running_engine("--bip=192.168.90.1/24") as engine:
         engine.cli("create", "--name", "old", "busybox", "cat", "/sys/class/net/eth0/mtu")
         engine.cli("start", "-a", "old")
@@ -129,7 +129,6 @@ def test_what_changes_is_followed_at_the_next_start_and_the_rest_stays() -> None
 
 
 def test_while_containers_are_on_it_the_default_network_stays_as_it_is() -> None:
-    """SYS-12."""
     with running_engine("--bip=192.168.90.1/24") as engine:
         engine.cli("run", "-d", "--name", "up", "busybox", "sleep", "1000")
         restart(engine, "--bip=192.168.95.1/24")
@@ -142,7 +141,7 @@ def test_while_containers_are_on_it_the_default_network_stays_as_it_is() -> None
 
 @pytest.mark.slow
 def test_an_administrators_bridge_is_used_and_left_alone() -> None:
-    """NET-08: --bridge; the bridge's addresses determine the subnets."""
+    """--bridge; the bridge's addresses determine the subnets."""
     engine = Engine("--bridge=mine", "--fixed-cidr=10.20.4.0/24")
     engine.in_namespace("ip", "link", "add", "mine", "type", "bridge")
     engine.in_namespace("ip", "addr", "add", "10.20.0.1/16", "dev", "mine")
@@ -161,7 +160,7 @@ def test_an_administrators_bridge_is_used_and_left_alone() -> None:
 
 @pytest.mark.slow
 def test_without_a_default_network_containers_have_loopback_alone() -> None:
-    """NET-19: --bridge=none."""
+    """--bridge=none."""
     with running_engine() as engine:
         engine.cli("create", "--name", "old", "busybox", "ls", "/sys/class/net")
         restart(engine, "--bridge=none")
@@ -178,7 +177,6 @@ def test_without_a_default_network_containers_have_loopback_alone() -> None:
 
 @pytest.mark.slow
 def test_what_can_not_be_is_refused_at_the_start() -> None:
-    """SYS-03."""
     with running_engine() as engine:
         assert "bridge device with non default name none0 must be created manually" in refused(engine, "--bridge=none0")
         assert "mutually exclusive" in refused(engine, "--bridge=br7", "--bip=10.0.0.1/24")
@@ -188,7 +186,7 @@ def test_what_can_not_be_is_refused_at_the_start() -> None:
 
 @pytest.mark.slow
 def test_new_networks_get_the_options_of_their_driver() -> None:
-    """NET-08: --default-network-opt, as a flag and in the file."""
+    """--default-network-opt, as a flag and in the file."""
     opts = {"bridge": {"com.docker.network.driver.mtu": "1300", "com.docker.network.bridge.enable_icc": "false"}}
     flags = [f"--default-network-opt={driver}={key}={value}" for driver in opts for key, value in opts[driver].items()]
     with running_engine(*flags) as engine:

@@ -67,7 +67,6 @@ def wait_for_new_reply(replies: threading.Semaphore) -> None:
 
 
 def test_no_query_is_lost_while_the_engine_is_stalled_killed_and_restarted(engine: Engine) -> None:
-    """NET-24, NET-38."""
     engine.cli("network", "create", "yard")
     engine.cli("run", "-d", "--network", "bridge", "busybox", "true")
     assert resolvers(engine.exec_root) == []

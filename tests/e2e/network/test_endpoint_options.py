@@ -25,7 +25,7 @@ def interfaces(engine: Engine) -> list[str]:
 
 @pytest.mark.slow
 def test_an_interface_has_the_name_and_the_sysctls_that_its_endpoint_asked_for(engine: Engine) -> None:
-    """NET-28: at the start and when connecting; other interfaces are numbered as usual."""
+    """At the start and when connecting; other interfaces are numbered as usual."""
     for name in ("one", "two", "three"):
         engine.cli("network", "create", name)
     option = f'name=two,driver-opt={NAME}=front,"driver-opt={SYSCTLS}=net.ipv4.conf.IFNAME.log_martians=1"'
@@ -61,14 +61,14 @@ def test_an_interface_without_ipv6_gets_no_such_address(engine: Engine) -> None:
 
 
 def test_a_network_may_have_its_own_prefix(engine: Engine) -> None:
-    """NET-08: container_iface_prefix."""
+    """The option is `container_iface_prefix`."""
     engine.cli("network", "create", "-o", "com.docker.network.container_iface_prefix=lan", "one")
     engine.cli("run", "-d", "--name", "web", "--network", "one", "busybox", "sleep", "1000")
     assert interfaces(engine) == ["lan0", "lo"]
 
 
 def test_what_can_not_be_asked_of_an_interface(engine: Engine) -> None:
-    """NET-28: 400 with Docker's message; if the kernel refuses a value, the start fails and leaves nothing."""
+    """400 with Docker's message; if the kernel refuses a value, the start fails and leaves nothing."""
     engine.cli("network", "create", "one")
 
     def create(**options: str) -> tuple[int, str]:
@@ -90,7 +90,7 @@ def test_what_can_not_be_asked_of_an_interface(engine: Engine) -> None:
 
 @pytest.mark.slow
 def test_a_routed_network_is_reached_at_its_own_addresses(engine: Engine) -> None:
-    """NET-08: only at published ports. The host's port stays free for other programs."""
+    """Only at published ports. The host's port stays free for other programs."""
     mode = "com.docker.network.bridge.gateway_mode_ipv4=routed"
     engine.cli("network", "create", "--subnet", "10.88.0.0/24", "-o", mode, "plain")
     serve = "mkdir /www; echo hello > /www/index.html; httpd -h /www -p 81; httpd -f -h /www"
@@ -114,7 +114,7 @@ def test_a_routed_network_is_reached_at_its_own_addresses(engine: Engine) -> Non
 
 @pytest.mark.slow
 def test_a_network_says_where_its_ports_are_published(engine: Engine) -> None:
-    """NET-08: host_binding_ipv4, which the address of a single port overrides."""
+    """The option is `host_binding_ipv4`, which the address of a single port overrides."""
     option = "com.docker.network.bridge.host_binding_ipv4"
     engine.cli("network", "create", "-o", f"{option}=127.0.0.1", "near")
     engine.cli("run", "-d", "--name", "web", "--network", "near", "-p", "8091:80", "-p", "0.0.0.0:8092:80", "busybox",

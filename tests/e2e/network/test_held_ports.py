@@ -74,7 +74,6 @@ def steady_requests(outside: Neighbour) -> Iterator[list[Future[tuple[str, float
 
 
 def test_no_connection_is_refused_or_left_waiting_while_compose_recreates(engine: Engine, tmp_path: Path) -> None:
-    """WIN-35."""
     install_plugin(engine)
     compose = Project(engine, tmp_path).write(compose=COMPOSE)
     compose("up", "-d")
@@ -96,7 +95,7 @@ def test_no_connection_is_refused_or_left_waiting_while_compose_recreates(engine
 
 @pytest.mark.slow
 def test_a_stopped_port_refuses_again_when_the_time_is_over_even_without_an_engine(tmp_path: Path) -> None:
-    """WIN-35: with the default of daemon.json, after a reload."""
+    """With the default of daemon.json, after a reload."""
     config = tmp_path / "daemon.json"
     config.write_text("{}")
     with running_engine("--config-file", str(config)) as engine, neighbour(engine) as outside:

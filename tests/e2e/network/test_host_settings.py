@@ -110,7 +110,7 @@ def test_privileged_containers_and_old_clients_keep_the_hosts_cgroups_on_v1(engi
 
 @pytest.mark.slow
 def test_each_start_reads_the_hosts_name_servers(engine: Engine) -> None:
-    """CTR-40: only the default bridge cannot use the stub of systemd-resolved, which knows the zones of a VPN."""
+    """Only the default bridge cannot use the stub of systemd-resolved, which knows the zones of a VPN."""
     hosts_file = engine.covers["/etc/resolv.conf"] = engine.root / "resolv.conf"
     hosts_file.write_text("")
     engine.restart()
@@ -126,7 +126,7 @@ def test_each_start_reads_the_hosts_name_servers(engine: Engine) -> None:
 
 
 def test_running_containers_follow_the_hosts_name_servers(engine: Engine) -> None:
-    """CTR-40, NET-25: also a change while the engine is down. A file that was edited stays."""
+    """Also a change while the engine is down. A file that was edited stays."""
     hosts_file = engine.covers["/etc/resolv.conf"] = engine.root / "resolv.conf"
     hosts_file.write_text("nameserver 192.0.2.7\n")
     engine.restart()

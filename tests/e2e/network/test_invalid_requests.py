@@ -20,7 +20,7 @@ def ask(engine: Engine, path: str, body: dict[str, Any]) -> tuple[int, str]:
 
 @pytest.mark.slow
 def test_a_small_subnet_is_exhausted_and_every_address_comes_back(engine: Engine) -> None:
-    """NET-11: a /30 has space for one container beside its gateway."""
+    """A /30 has space for one container beside its gateway."""
     engine.cli("network", "create", "--subnet", "10.91.0.0/30", "small")
     for _ in range(3):
         engine.cli("run", "-d", "--name", "one", "--network", "small", "busybox", "sleep", "1000")
@@ -33,7 +33,6 @@ def test_a_small_subnet_is_exhausted_and_every_address_comes_back(engine: Engine
 
 @pytest.mark.parametrize("subnet", ["10.92.0.0/33", "10.92.0/24", "nonsense", "10.92.0.1/24", ""])
 def test_subnets_that_are_none(engine: Engine, subnet: str) -> None:
-    """NET-01, NET-10."""
     body = {"Name": "wrong", "IPAM": {"Config": [{"Subnet": subnet}]}}
     status, message = ask(engine, "/networks/create", body)
     assert (status, message.startswith("invalid network config:")) == (400, True)
@@ -42,7 +41,7 @@ def test_subnets_that_are_none(engine: Engine, subnet: str) -> None:
 
 @pytest.mark.slow
 def test_when_every_pool_is_in_use_the_next_network_is_refused(engine: Engine) -> None:
-    """NET-10: it can be created after a subnet was released."""
+    """It can be created after a subnet was released."""
     networks = []
     while (answer := ask(engine, "/networks/create", {"Name": f"pool-{len(networks)}"}))[0] == 201 and len(
         networks
@@ -59,7 +58,7 @@ def test_when_every_pool_is_in_use_the_next_network_is_refused(engine: Engine) -
 
 
 def test_names_without_end(engine: Engine) -> None:
-    """NET-01, VOL-01: accepted or refused, and the kernel has nothing that cannot be removed."""
+    """Accepted or refused, and the kernel has nothing that cannot be removed."""
     links = engine.in_namespace("ip", "-o", "link").stdout.count(": br-")
     name = "n" * 10_000
     status, _ = ask(engine, "/networks/create", {"Name": name})
@@ -75,7 +74,7 @@ def test_names_without_end(engine: Engine) -> None:
 
 
 def test_connections_that_can_not_be(engine: Engine) -> None:
-    """NET-05: twice, to the host's network, to a missing network, of a missing container."""
+    """Twice, to the host's network, to a missing network, of a missing container."""
     engine.cli("network", "create", "yard")
     engine.cli("run", "-d", "--name", "web", "--network", "yard", "busybox", "sleep", "1000")
     request = {"Container": "web"}
@@ -105,7 +104,7 @@ def test_connections_that_can_not_be(engine: Engine) -> None:
 def test_volumes_that_can_not_be_mounted_fail_the_start_and_leave_nothing(
     engine: Engine, options: dict[str, str], message: str
 ) -> None:
-    """VOL-07: as in Docker the volume is created, but the container is not started."""
+    """As in Docker the volume is created, but the container is not started."""
     assert ask(engine, "/volumes/create", {"Name": "odd", "DriverOpts": options})[0] == 201
     engine.cli("create", "--name", "web", "-v", "odd:/data", "busybox", "sleep", "1000")
     status, answer = ask(engine, "/containers/web/start", {})
@@ -139,7 +138,7 @@ def test_names_of_servers_that_dns_cannot_say_have_no_address(engine: Engine, ho
 
 @pytest.mark.parametrize("name", ["docker0", "br-other"])
 def test_a_bridge_belongs_to_one_network(engine: Engine, name: str) -> None:
-    """NET-09: otherwise removing one network would remove the bridge of the other; this includes the default
+    """Otherwise removing one network would remove the bridge of the other; this includes the default
     network."""
     options = {"Options": {"com.docker.network.bridge.name": name}}
     if name != "docker0":
@@ -151,6 +150,5 @@ def test_a_bridge_belongs_to_one_network(engine: Engine, name: str) -> None:
 
 
 def test_a_bridge_has_one_subnet_of_a_family(engine: Engine) -> None:
-    """NET-01."""
     body = {"Name": "two", "IPAM": {"Config": [{"Subnet": "10.93.0.0/24"}, {"Subnet": "10.94.0.0/24"}]}}
     assert ask(engine, "/networks/create", body) == (403, "bridge driver doesn't support multiple subnets")

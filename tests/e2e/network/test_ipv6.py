@@ -28,7 +28,7 @@ def endpoint(engine: Engine, network: str) -> dict[str, Any]:
 
 
 def test_both_families_side_by_side(engine: Engine) -> None:
-    """NET-12, NET-11, NET-24: a subnet from the host's own range, a static address, names in both families."""
+    """A subnet from the host's own range, a static address, names in both families."""
     engine.cli("network", "create", "--ipv6", "dual")
     pools = [config["Subnet"] for config in engine.json("/networks/dual")["IPAM"]["Config"]]
     assert [":" in subnet for subnet in pools] == [False, True]
@@ -47,7 +47,7 @@ def test_both_families_side_by_side(engine: Engine) -> None:
 
 
 def test_ipv6_alone(engine: Engine) -> None:
-    """NET-12: there are no IPv4 addresses; names, the default route and published ports work."""
+    """There are no IPv4 addresses; names, the default route and published ports work."""
     subnet = "2001:db8:6::/64"
     body = {"Name": "six", "EnableIPv4": False, "EnableIPv6": True, "IPAM": {"Config": [{"Subnet": subnet}]}}
     assert engine.request("POST", "/networks/create", body)[0] == 201
@@ -68,7 +68,7 @@ def test_ipv6_alone(engine: Engine) -> None:
 
 
 def test_ports_are_published_outside_and_containers_leave_under_the_hosts_address(engine: Engine) -> None:
-    """NET-12, NET-13: source addresses are not changed for published ports; outgoing packets are masqueraded."""
+    """Source addresses are not changed for published ports; outgoing packets are masqueraded."""
     # The first connection must not wait for duplicate address detection on the bridge.
     detections = "/proc/sys/net/ipv6/conf/default/dad_transmits"
     engine.in_namespace("sh", "-c", f"echo 1000 > {detections}")

@@ -34,7 +34,7 @@ def names(engine: Engine, name: str) -> list[str]:
 
 @pytest.mark.slow
 def test_a_linked_container_is_known_by_alias_hostname_and_name(engine: Engine) -> None:
-    """CTR-44: /etc/hosts, and variables with ports and environment, in the process and in execs; also in inspect and
+    """/etc/hosts, and variables with ports and environment, in the process and in execs; also in inspect and
     ps."""
     run(engine, "db", "--hostname", "store", "--expose", "5432", "-e", "PASSWORD=quiet42")
     engine.cli("run", "-d", "--name", "web", "--link", "db:my-db", "-e", "MY_DB_NAME=mine", *SLEEP)
@@ -66,7 +66,7 @@ def test_an_exec_needs_the_linked_container_to_run(engine: Engine) -> None:
 
 @pytest.mark.slow
 def test_hosts_follow_a_linked_container_to_its_next_address(engine: Engine) -> None:
-    """CTR-44: while the linking container runs; other lines of the file are kept."""
+    """While the linking container runs; other lines of the file are kept."""
     run(engine, "db")
     run(engine, "web", "--link", "db")
     engine.cli("exec", "web", "sh", "-c", "echo 10.1.2.3 mine >> /etc/hosts")
@@ -85,7 +85,7 @@ def test_hosts_follow_a_linked_container_to_its_next_address(engine: Engine) -> 
 
 
 def test_links_that_cannot_be_made(engine: Engine) -> None:
-    """CTR-44: refused at create with Docker's message, and nothing is created."""
+    """Refused at create with Docker's message, and nothing is created."""
     run(engine, "shared", "--network", "host")
     for host, message in (
         ({"Links": ["nobody:x"]}, "could not get container for nobody: No such container: nobody"),
@@ -113,7 +113,7 @@ def test_links_that_cannot_be_made(engine: Engine) -> None:
 
 @pytest.mark.slow
 def test_a_start_needs_the_linked_container_to_run(engine: Engine) -> None:
-    """CTR-44: on the default bridge; the message names a removed container by its former name."""
+    """On the default bridge; the message names a removed container by its former name."""
     engine.cli("create", "--name", "db", *SLEEP)
     engine.cli("create", "--name", "web", "--link", "db:database", *SLEEP)
     message = "Cannot link to a non running container: /db AS /web/database"
@@ -131,7 +131,7 @@ def test_a_start_needs_the_linked_container_to_run(engine: Engine) -> None:
 
 
 def test_a_link_is_taken_back_and_follows_names(engine: Engine) -> None:
-    """CTR-44: `rm --link`, and renaming either container; the containers are not removed."""
+    """`rm --link`, and renaming either container; the containers are not removed."""
     run(engine, "db")
     run(engine, "web", "--link", "db:database")
     engine.cli("rename", "web", "shop")
@@ -150,7 +150,7 @@ def test_a_link_is_taken_back_and_follows_names(engine: Engine) -> None:
 
 @pytest.mark.slow
 def test_linked_containers_are_started_first_with_the_engine(engine: Engine) -> None:
-    """CTR-44, SYS-10: in any order of creation."""
+    """In any order of creation."""
     run(engine, "db", "--restart", "always")
     run(engine, "app", "--restart", "always", "--link", "db")
     run(engine, "web", "--restart", "always", "--link", "app")
@@ -163,7 +163,7 @@ def test_linked_containers_are_started_first_with_the_engine(engine: Engine) -> 
 
 @pytest.mark.slow
 def test_links_on_a_user_defined_network_are_names_of_ones_own(engine: Engine) -> None:
-    """CTR-44, NET-24: only the linking container resolves them; there are no variables and no entries in hosts."""
+    """Only the linking container resolves them; there are no variables and no entries in hosts."""
     engine.cli("network", "create", "back")
     run(engine, "db", "--network", "back", "-e", "PASSWORD=quiet43")
     run(engine, "web", "--network", "back", "--link", "db:database")

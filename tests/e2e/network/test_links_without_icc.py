@@ -38,7 +38,7 @@ def rules(engine: Engine) -> str:
 
 
 def test_a_link_opens_the_exposed_ports_and_nothing_else(engine: Engine) -> None:
-    """NET-18, CTR-44: from the start of the linking container until its end."""
+    """From the start of the linking container until its end."""
     db = serve(engine, "db", "--expose", "80")
     stranger = serve(engine, "stranger", "--expose", "80")
     web = serve(engine, "web", "--link", "db")
@@ -57,7 +57,7 @@ def test_a_link_opens_the_exposed_ports_and_nothing_else(engine: Engine) -> None
 
 
 def test_what_a_link_opens_follows_the_linked_container(engine: Engine) -> None:
-    """NET-18, CTR-44: when its address changes, after a crash of the engine, and until the link is removed."""
+    """When its address changes, after a crash of the engine, and until the link is removed."""
     before = serve(engine, "db", "--expose", "80")
     run(engine, "web", "--link", "db")
     engine.cli("stop", "-t", "0", "db")
@@ -78,7 +78,6 @@ def test_what_a_link_opens_follows_the_linked_container(engine: Engine) -> None:
 
 
 def test_rules_of_a_container_that_ended_while_the_engine_was_away_are_cleared(engine: Engine) -> None:
-    """NET-18."""
     db = serve(engine, "db", "--expose", "80")
     run(engine, "web", "--link", "db")
     assert reaches(engine, "web", db, 80)

@@ -31,7 +31,7 @@ def reached(engine: Engine, outside: Neighbour) -> None:
 
 @pytest.mark.slow
 def test_a_container_is_on_the_wire_under_its_own_addresses(engine: Engine) -> None:
-    """NET-29: other hosts and other containers reach it, the latter by name; the host does not. The default route is
+    """Other hosts and other containers reach it, the latter by name; the host does not. The default route is
     the network's."""
     with neighbour(engine) as outside:
         on_the_wire(engine)
@@ -65,7 +65,6 @@ def clear_wire(engine: Engine) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize(("mode", "output"), [("private", "private"), ("vepa", "vepa"), ("passthru", "passthru")])
 def test_modes(engine: Engine, mode: str, output: str) -> None:
-    """NET-29."""
     with neighbour(engine) as outside:
         on_the_wire(engine, "-o", f"macvlan_mode={mode}")
         assert f"mode {output}" in inside(engine, "web", "ip", "-d", "link", "show", "eth0")
@@ -75,7 +74,6 @@ def test_modes(engine: Engine, mode: str, output: str) -> None:
 
 @pytest.mark.slow
 def test_a_running_container_comes_and_goes_also_after_a_restart_of_the_engine(engine: Engine) -> None:
-    """NET-29, NET-05, NET-38."""
     with neighbour(engine) as outside:
         on_the_wire(engine)
         engine.cli("run", "-d", "--name", "other", "busybox", "sleep", "1000")
@@ -102,7 +100,7 @@ def links(engine: Engine) -> set[str]:
 
 
 def test_parents_and_modes_that_can_not_be(engine: Engine) -> None:
-    """NET-29: Docker's message, and nothing is half created."""
+    """Docker's message, and nothing is half created."""
     with neighbour(engine):
         before = links(engine)
         lo = "loopback interface is not a valid macvlan parent link"
@@ -130,7 +128,6 @@ def kernel_has(engine: Engine, kind: str) -> bool:
 
 
 def test_ipvlan_where_the_kernel_has_it_and_a_clear_error_elsewhere(engine: Engine) -> None:
-    """NET-30."""
     with neighbour(engine) as outside:
         status, message = refusal(engine, "ipvlan", parent="cable0", ipvlan_mode="odd")
         assert (status, message.startswith("requested ipvlan mode 'odd' is not valid")) == (400, True)
@@ -147,7 +144,7 @@ def test_ipvlan_where_the_kernel_has_it_and_a_clear_error_elsewhere(engine: Engi
 
 
 def test_a_vlan_of_an_interface_is_made_for_its_network_and_goes_with_it(engine: Engine) -> None:
-    """NET-29: `parent=cable0.10`; the neighbouring host receives the container's packets only on VLAN 10."""
+    """`parent=cable0.10`; the neighbouring host receives the container's packets only on VLAN 10."""
     with neighbour(engine) as outside:
         vlan = ("link", "add", "link", "cable0", "name", "probe0", "type", "vlan", "id", "9")
         if engine.in_namespace("ip", *vlan, check=False).returncode:
@@ -171,7 +168,7 @@ def test_a_vlan_of_an_interface_is_made_for_its_network_and_goes_with_it(engine:
 
 @pytest.mark.parametrize("driver", ["macvlan", "ipvlan"])
 def test_a_network_without_a_parent_is_a_wire_of_its_own(engine: Engine, driver: str) -> None:
-    """NET-29, NET-30: with a dummy interface as the parent, containers reach each other, also by name, but no other
+    """With a dummy interface as the parent, containers reach each other, also by name, but no other
     host."""
     with neighbour(engine):
         if not kernel_has(engine, driver):
@@ -195,7 +192,6 @@ def test_a_network_without_a_parent_is_a_wire_of_its_own(engine: Engine, driver:
 
 @pytest.mark.parametrize(("mode", "flag"), [("l2", "bridge"), ("l2", "private"), ("l3", "vepa"), ("l3s", "bridge")])
 def test_modes_of_ipvlan(engine: Engine, mode: str, flag: str) -> None:
-    """NET-30."""
     with neighbour(engine) as outside:
         if not kernel_has(engine, "ipvlan"):
             pytest.skip("this kernel has no ipvlan interfaces")

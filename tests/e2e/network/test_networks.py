@@ -28,7 +28,7 @@ def address(engine: Engine, name: str, network: str = "bridge") -> str:
 
 
 def test_a_published_port_answers_from_here_and_from_outside(engine: Engine) -> None:
-    """NET-13, NET-15: from loopback, the host's own address, and another machine; from none of them after the stop."""
+    """From loopback, the host's own address, and another machine; from none of them after the stop."""
     serve(engine, "web", "-p", "8080:80")
     with neighbour(engine) as outside:
         assert fetch_locally(engine, "http://127.0.0.1:8080/") == "page of web\n"
@@ -44,7 +44,6 @@ def test_a_published_port_answers_from_here_and_from_outside(engine: Engine) -> 
 
 
 def test_a_port_published_on_loopback_stays_there(engine: Engine) -> None:
-    """NET-13."""
     serve(engine, "web", "-p", "127.0.0.1:8081:80")
     with neighbour(engine) as outside:
         assert fetch_locally(engine, "http://127.0.0.1:8081/") == "page of web\n"
@@ -52,7 +51,7 @@ def test_a_port_published_on_loopback_stays_there(engine: Engine) -> None:
 
 
 def test_a_port_chosen_by_the_engine(engine: Engine) -> None:
-    """NET-13: an ephemeral port, one for each exposed port with -P."""
+    """An ephemeral port, one for each exposed port with -P."""
     serve(engine, "web", "-p", "80")
     host_port = engine.out("port", "web", "80").splitlines()[0].rpartition(":")[2]
     assert 32768 <= int(host_port) <= 60999
@@ -62,7 +61,7 @@ def test_a_port_chosen_by_the_engine(engine: Engine) -> None:
 
 
 def test_an_ephemeral_port_that_another_program_holds_is_passed_over(engine: Engine) -> None:
-    """NET-13: the log does not know of it, but the kernel does. The container gets another port without an error."""
+    """The log does not know of it, but the kernel does. The container gets another port without an error."""
     engine.cli("run", "-d", "--name", "before", "-p", "80", "busybox", "sleep", "1000")
     last = int(engine.out("port", "before", "80").splitlines()[0].rpartition(":")[2])
     with contextlib.ExitStack() as stack, standing_in(engine.name):
@@ -77,7 +76,7 @@ def test_an_ephemeral_port_that_another_program_holds_is_passed_over(engine: Eng
 
 
 def test_a_taken_port_fails_the_start_and_leaves_nothing(engine: Engine) -> None:
-    """NET-14: 500 with Docker's message; the container stays created and can start when the port is free."""
+    """500 with Docker's message; the container stays created and can start when the port is free."""
     engine.cli("run", "-d", "--name", "first", "-p", "8082:80", "busybox", "sleep", "1000")
     engine.cli("create", "--name", "second", "-p", "8082:80", "busybox", "sleep", "1000")
     status, body = engine.request("POST", "/containers/second/start")
@@ -90,7 +89,7 @@ def test_a_taken_port_fails_the_start_and_leaves_nothing(engine: Engine) -> None
 
 
 def test_containers_reach_each_other_and_their_own_host(engine: Engine) -> None:
-    """NET-07, NET-15: by address on the bridge, and by the host's published port (hairpin)."""
+    """By address on the bridge, and by the host's published port (hairpin)."""
     serve(engine, "web", "-p", "8083:80")
     gateway = engine.json("/networks/bridge")["IPAM"]["Config"][0]["Gateway"]
     for url in (f"http://{address(engine, 'web')}/", f"http://{gateway}:8083/"):
@@ -100,7 +99,7 @@ def test_containers_reach_each_other_and_their_own_host(engine: Engine) -> None:
 
 @pytest.mark.slow
 def test_names_are_looked_up_on_a_network_of_ones_own(engine: Engine) -> None:
-    """NET-01, NET-24, NET-27: name, alias, short id and names outside; on the default bridge there are no names."""
+    """Name, alias, short id and names outside; on the default bridge there are no names."""
     network_id = engine.out("network", "create", "yard")
     assert len(network_id) == 64
     serve(engine, "web", "--network", "yard", "--network-alias", "www")
@@ -116,7 +115,7 @@ def test_names_are_looked_up_on_a_network_of_ones_own(engine: Engine) -> None:
 
 @pytest.mark.slow
 def test_connect_and_disconnect_a_running_container(engine: Engine) -> None:
-    """NET-05: an interface appears and disappears, with its name on that network; `network inspect` lists it in the
+    """An interface appears and disappears, with its name on that network; `network inspect` lists it in the
     meantime."""
     engine.cli("network", "create", "yard")
     serve(engine, "web")
@@ -137,7 +136,7 @@ def test_connect_and_disconnect_a_running_container(engine: Engine) -> None:
 
 
 def test_networks_are_apart(engine: Engine) -> None:
-    """NET-18: a container on one network cannot reach another network; `--internal` has no way out."""
+    """A container on one network cannot reach another network; `--internal` has no way out."""
     engine.cli("network", "create", "one")
     engine.cli("network", "create", "--internal", "two")
     serve(engine, "web", "--network", "one")
@@ -150,7 +149,7 @@ def test_networks_are_apart(engine: Engine) -> None:
 
 
 def test_a_chosen_subnet_and_address(engine: Engine) -> None:
-    """NET-10, NET-11: --subnet, --ip; overlaps, and addresses in use or outside the subnet, are refused."""
+    """--subnet, --ip; overlaps, and addresses in use or outside the subnet, are refused."""
     engine.cli("network", "create", "--subnet", "10.77.0.0/24", "--gateway", "10.77.0.254", "plan")
     engine.cli("run", "-d", "--name", "fixed", "--network", "plan", "--ip", "10.77.0.9", "busybox", "sleep", "1000")
     assert "inet 10.77.0.9/24" in engine.out("exec", "fixed", "ip", "addr", "show", "eth0")
@@ -164,7 +163,7 @@ def test_a_chosen_subnet_and_address(engine: Engine) -> None:
 
 @pytest.mark.slow
 def test_a_container_that_was_on_a_network_wants_that_one(engine: Engine) -> None:
-    """NET-05, CTR-08: for a container that was connected to a network, another network with the same name does not
+    """For a container that was connected to a network, another network with the same name does not
     replace it. For a container that never ran, it does."""
     engine.cli("network", "create", "yard")
     for name in ("old", "new"):
@@ -186,7 +185,7 @@ def test_a_container_that_was_on_a_network_wants_that_one(engine: Engine) -> Non
 
 @pytest.mark.slow
 def test_who_shares_a_network_stays_without_one_when_its_owner_ends(engine: Engine) -> None:
-    """CTR-38: only the next container gets the address."""
+    """Only the next container gets the address."""
     engine.cli("network", "create", "--subnet", "10.78.0.0/24", "plan")
     fixed = ("--network", "plan", "--ip", "10.78.0.9")
     serve(engine, "web", *fixed)
@@ -216,7 +215,6 @@ def test_an_interface_without_an_ipv6_network_has_ipv6_off_whatever_the_default(
 
 
 def test_a_network_in_use_cannot_be_removed(engine: Engine) -> None:
-    """NET-01, NET-04, NET-06."""
     engine.cli("network", "create", "yard")
     assert "network with name yard already exists" in engine.cli("network", "create", "yard", check=False).stderr
     engine.cli("run", "-d", "--name", "tenant", "--network", "yard", "busybox", "sleep", "1000")
@@ -229,13 +227,13 @@ def test_a_network_in_use_cannot_be_removed(engine: Engine) -> None:
 
 
 def test_host_and_none(engine: Engine) -> None:
-    """NET-19: the host's interfaces, or only loopback."""
+    """The host's interfaces, or only loopback."""
     assert "docker0" in engine.out("run", "--rm", "--network", "host", "busybox", "ip", "link")
     assert engine.out("run", "--rm", "--network", "none", "busybox", "ls", "/sys/class/net") == "lo"
 
 
 def test_a_container_on_two_networks(engine: Engine) -> None:
-    """NET-21, NET-22: one interface on each, one default route."""
+    """One interface on each, one default route."""
     engine.cli("network", "create", "one")
     engine.cli("network", "create", "two")
     engine.cli("run", "-d", "--name", "both", "--network", "one", "--network", "two", "busybox", "sleep", "1000")
@@ -269,7 +267,6 @@ def test_a_request_may_name_one_network_by_its_id_and_by_its_name(engine: Engine
 
 @pytest.mark.slow
 def test_published_ports_follow_the_default_route(engine: Engine) -> None:
-    """NET-13, NET-22."""
     engine.cli("network", "create", "--internal", "inner")
     engine.cli("network", "create", "best")
     engine.cli("network", "create", "-o", "com.docker.network.bridge.host_binding_ipv4=127.0.0.2", "local")
@@ -298,7 +295,7 @@ def test_published_ports_follow_the_default_route(engine: Engine) -> None:
 
 @pytest.mark.slow
 def test_names_and_files_follow_a_connect_and_a_disconnect(engine: Engine) -> None:
-    """CTR-40, NET-24: also for a container that began on the default bridge, which has no names."""
+    """Also for a container that began on the default bridge, which has no names."""
     engine.cli("network", "create", "front")
     serve(engine, "web", "--network", "front")
     serve(engine, "client")
@@ -316,7 +313,6 @@ def test_names_and_files_follow_a_connect_and_a_disconnect(engine: Engine) -> No
 
 
 def test_a_name_follows_a_rename(engine: Engine) -> None:
-    """CTR-29, NET-24."""
     engine.cli("network", "create", "front")
     serve(engine, "web", "--network", "front", "--hostname", "blue", "--network-alias", "kept")
     serve(engine, "green", "--network", "front")
@@ -339,7 +335,6 @@ def test_a_default_route_of_the_container_itself_is_never_replaced(engine: Engin
 
 @pytest.mark.slow
 def test_each_address_family_has_a_default_route(engine: Engine) -> None:
-    """NET-22."""
     engine.cli("network", "create", "--subnet", "10.71.0.0/24", "a")
     for name in ("b", "c"):
         engine.cli("network", "create", "--ipv6", "--subnet", f"fd71:{name}::/64", name)

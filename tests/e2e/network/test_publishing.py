@@ -24,7 +24,7 @@ def answers(engine: Engine, outside: Neighbour, port: int) -> None:
 
 
 def test_a_range_is_published_port_by_port(engine: Engine) -> None:
-    """NET-13: ranges on both sides, and one port from a range of the host."""
+    """Ranges on both sides, and one port from a range of the host."""
     serve(engine, "-p", "8100-8102:80-82")
     bindings = {line for line in engine.out("port", "web").splitlines() if "[::]" not in line}
     assert bindings == {f"{80 + n}/tcp -> 0.0.0.0:{8100 + n}" for n in range(3)}
@@ -35,7 +35,7 @@ def test_a_range_is_published_port_by_port(engine: Engine) -> None:
 
 @pytest.mark.slow
 def test_everybody_who_may_reaches_a_published_port(engine: Engine) -> None:
-    """NET-15, NET-18: from outside, from loopback, from the same and another network, and from the container itself; an
+    """From outside, from loopback, from the same and another network, and from the container itself; an
     internal network cannot reach it. All of this also after a kill -9 of the engine."""
     engine.cli("network", "create", "other")
     engine.cli("network", "create", "--internal", "inner")
@@ -55,7 +55,7 @@ def test_everybody_who_may_reaches_a_published_port(engine: Engine) -> None:
 
 
 def test_the_source_address_is_seen(engine: Engine) -> None:
-    """NET-13: the address of another host is not changed."""
+    """The address of another host is not changed."""
     serve(engine, "-p", "8111:80", command=SERVE.replace("httpd -f", "httpd -f -vv"))
     with neighbour(engine) as outside:
         answers(engine, outside, 8111)
@@ -63,7 +63,7 @@ def test_the_source_address_is_seen(engine: Engine) -> None:
 
 
 def test_connections_live_on_when_the_engine_is_killed(engine: Engine) -> None:
-    """NET-38: a connection that was opened before still works afterwards."""
+    """A connection that was opened before still works afterwards."""
     serve(engine, "-p", "8112:7", command="nc -ll -p 7 -e cat")
     with neighbour(engine) as outside:
         with outside.connected(HOST_ADDRESS, 8112) as connection:
@@ -78,7 +78,7 @@ def test_connections_live_on_when_the_engine_is_killed(engine: Engine) -> None:
 
 
 def test_a_refused_start_leaves_nothing_published(engine: Engine) -> None:
-    """NET-14: if one of several ports is in use, none is published in the kernel or in the log."""
+    """If one of several ports is in use, none is published in the kernel or in the log."""
     serve(engine, "-p", "8121:80", name="first")
     before = engine.in_namespace("nft", "list", "ruleset").stdout
     engine.cli("create", "--name", "second", "-p", "8120:80", "-p", "8121:81", "busybox", "sleep", "1000")
@@ -90,14 +90,13 @@ def test_a_refused_start_leaves_nothing_published(engine: Engine) -> None:
 
 
 def test_an_address_that_is_not_the_hosts(engine: Engine) -> None:
-    """NET-13, NET-14."""
     engine.cli("create", "--name", "web", "-p", "192.0.2.77:8130:80", "busybox", "sleep", "1000")
     status, body = engine.request("POST", "/containers/web/start")
     assert (status, "cannot assign requested address" in json.loads(body)["message"]) == (500, True)
 
 
 def test_sctp_is_let_through_like_the_others(engine: Engine) -> None:
-    """NET-13: this needs no kernel module on the host, only on machines that use SCTP."""
+    """This needs no kernel module on the host, only on machines that use SCTP."""
     serve(engine, "-p", "8131:80/sctp")
     assert engine.out("port", "web").splitlines()[0] == "80/sctp -> 0.0.0.0:8131"
     assert "sctp . 8131" in engine.in_namespace("nft", "list", "map", "ip", "ishmael", "published_any").stdout
@@ -107,7 +106,7 @@ def test_sctp_is_let_through_like_the_others(engine: Engine) -> None:
 
 @pytest.mark.slow
 def test_the_administrators_chain_comes_first_and_stays(engine: Engine) -> None:
-    """NET-16: like DOCKER-USER, its rules apply before those of the engine, also after a restart."""
+    """Like DOCKER-USER, its rules apply before those of the engine, also after a restart."""
     serve(engine, "-p", "8140:80")
     engine.in_namespace("nft", f"add rule ip ishmael user ip saddr {OUTSIDE_ADDRESS} drop")
     with neighbour(engine) as outside:
@@ -140,7 +139,7 @@ def foreign(engine: Engine) -> str:
 
 
 def test_tables_of_others_are_left_alone(engine: Engine) -> None:
-    """NET-16, NET-17: while networks and ports change, and after restarts and kills."""
+    """While networks and ports change, and after restarts and kills."""
     engine.in_namespace("sh", "-c", f"nft -f - <<'END'\n{FOREIGN}\nEND")
     before = foreign(engine)
     engine.cli("network", "create", "--ipv6", "yard")
@@ -159,7 +158,7 @@ def test_tables_of_others_are_left_alone(engine: Engine) -> None:
 
 @pytest.mark.slow
 def test_the_rules_do_not_grow_with_ports_and_networks(engine: Engine) -> None:
-    """NET-16: ports are elements. The number of rules is constant, so an additional port does not slow down packets."""
+    """Ports are elements. The number of rules is constant, so an additional port does not slow down packets."""
 
     def rules() -> int:
         listed = json.loads(engine.in_namespace("nft", "-j", "list", "ruleset").stdout)["nftables"]

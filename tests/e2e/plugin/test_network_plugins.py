@@ -51,7 +51,7 @@ def wire(engine: Engine, address: Path) -> Iterator[Wire]:
 
 @pytest.mark.slow
 def test_containers_talk_over_a_plugins_network_with_a_plugins_addresses(engine: Engine, wire: Wire) -> None:
-    """NET-39: the first pool that the plugin offers overlaps the default bridge."""
+    """The first pool that the plugin offers overlaps the default bridge."""
     engine.cli(*CREATE, "-o", "colour=red")
     assert wire.asked("CreateNetwork")[0]["Options"]["com.docker.network.generic"] == {"colour": "red"}
     assert engine.json("/networks/net")["IPAM"]["Config"] == [{"Subnet": "10.77.0.0/24", "Gateway": "10.77.0.100"}]
@@ -142,7 +142,7 @@ def built(engine: Engine, script: str) -> str:
 
 
 def test_a_build_runs_on_a_plugins_network_and_gives_everything_back(engine: Engine, wire: Wire) -> None:
-    """NET-39: with the plugin's gateway, with the engine's, and when the plugin fails."""
+    """With the plugin's gateway, with the engine's, and when the plugin fails."""
     engine.cli(*CREATE)
     engine.cli(*WEB, "--ip=10.77.0.7", *SERVE)
     grants = set(wire.kept)
@@ -199,7 +199,7 @@ def test_a_crash_during_a_call_is_made_good(engine: Engine, wire: Wire) -> None:
 
 @pytest.mark.slow
 def test_an_address_whose_answer_is_lost_is_released_or_reported(engine: Engine, wire: Wire) -> None:
-    """NET-39: only an address that the user has chosen can be named to the plugin, and never another container's."""
+    """Only an address that the user has chosen can be named to the plugin, and never another container's."""
     engine.cli("network", "create", "--ipam-driver=wire", "net")
     killed = wire.kill_engine_after("RequestAddress")
     engine.cli(*WEB, "--ip=10.77.0.7", *SERVE, check=False)
@@ -240,7 +240,6 @@ def test_a_plugin_that_was_away_hears_what_it_has_missed(engine: Engine, wire: W
 
 @pytest.mark.slow
 def test_services_run_on_networks_of_plugins_of_both_scopes(engine: Engine, wire: Wire) -> None:
-    """NET-39."""
     engine.cli("swarm", "init", "--advertise-addr=192.0.2.2")
     try:
         for scope, flags in (
@@ -294,7 +293,7 @@ def test_services_run_on_networks_of_plugins_of_both_scopes(engine: Engine, wire
 
 @pytest.mark.slow
 def test_the_leader_gets_the_addresses_of_an_overlay_from_a_plugin(engine: Engine, wire: Wire) -> None:
-    """NET-39: also from one that refuses, gives an address twice, or has forgotten everything."""
+    """Also from one that refuses, gives an address twice, or has forgotten everything."""
     overlay = ("network", "create", "-d", "overlay", "--attachable", "--ipam-driver=wire", "--ipam-opt=zone=a")
     engine.cli("swarm", "init", "--advertise-addr=192.0.2.2")
     try:
@@ -336,7 +335,7 @@ def test_the_leader_gets_the_addresses_of_an_overlay_from_a_plugin(engine: Engin
 
 @pytest.mark.slow
 def test_a_restart_policy_waits_for_plugins_and_log_servers_that_are_late(tmp_path: Path) -> None:
-    """WIN-32: they come later than the 15 seconds that a start waits for a plugin."""
+    """They come later than the 15 seconds that a start waits for a plugin."""
     late = {
         "volume": ("--volume-driver=nas", "-v", "data:/data"),
         "network": ("--network=net",),

@@ -26,7 +26,6 @@ from tests.support.plugins.nri import serve
 
 @pytest.mark.root
 def test_plugins_adjust_new_containers_in_order(tmp_path: Path) -> None:
-    """SYS-22, SYS-04."""
     file, program, existing = tmp_path / "daemon.json", tmp_path / "10-first", []
     program.write_text(f"#!/bin/sh\ncd {ROOT} && exec {sys.executable} -m tests.support.plugins.nri\n")
     program.chmod(0o755)

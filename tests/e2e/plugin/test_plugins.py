@@ -72,7 +72,7 @@ def nas(engine: Engine, sockets: Path, tmp_path: Path) -> Iterator[Stub]:
 
 
 def test_a_plugins_volume_is_mounted_from_first_to_last_use(engine: Engine, nas: Stub, tmp_path: Path) -> None:
-    """VOL-10: also across a crash of the engine."""
+    """Also across a crash of the engine."""
     assert "create big: VolumeDriver.Create: too large" in refusal(
         engine, "volume", "create", "-dnas", "-osize=1P", "big"
     )
@@ -108,7 +108,6 @@ def test_volumes_are_filled_found_in_the_plugin_and_forgotten_by_force(
 
 
 def test_a_log_plugin_gets_every_line_and_cannot_stop_a_container_by_leaving(engine: Engine, sockets: Path) -> None:
-    """PLG-09."""
     reads = []
 
     def entries(pipe: io.BufferedReader) -> list[bytes]:
@@ -172,8 +171,6 @@ def shelf(folder: Path, version: str, out: str = "/nowhere") -> str:
 
 
 def test_the_lifecycle_of_a_managed_plugin(engine: Engine, tmp_path: Path) -> None:
-    """PLG-03, PLG-04, PLG-05, PLG-06, PLG-07, PLG-10, PLG-11."""
-
     def hello(volume: str) -> str:
         drivers = ("--log-driver=shelf", "--volume-driver=shelf")
         return engine.out("run", "--rm", *drivers, "-v", f"{volume}:/data", "busybox", "cat", "/data/hello")
@@ -247,8 +244,6 @@ def test_the_mounts_of_a_plugin_reach_containers_with_another_default_runtime(tm
 
 
 def test_a_service_installs_upgrades_and_removes_a_plugin(engine: Engine, tmp_path: Path) -> None:
-    """SWM-25."""
-
     def running() -> list[str]:
         tasks = engine.json('/tasks?filters={"runtime":["plugin"]}')
         return [task["Spec"]["PluginSpec"]["remote"][-2:] for task in tasks if task["Status"]["State"] == "running"]
@@ -334,7 +329,6 @@ devices:
 def test_cdi_specifications_give_devices_by_name_and_as_gpus(
     engine: Engine, sockets: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """SYS-22, CTR-43."""
     folder = sockets / "cdi"
     folder.mkdir()
     files = {"gpus.yaml": GPUS.replace("FOLDER", str(folder)), "library": "lib", "a.json": "[" * 9999, "b.yaml": "\0:"}

@@ -1,4 +1,4 @@
-"""WIN-43: docs/guides/auditing.md, with a real engine."""
+"""docs/guides/auditing.md, with a real engine."""
 
 from __future__ import annotations
 

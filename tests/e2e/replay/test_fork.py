@@ -1,4 +1,4 @@
-"""WIN-08: `replay fork` predicts what an engine does after the same commands with the real CLI."""
+"""`replay fork` predicts what an engine does after the same commands with the real CLI."""
 
 from __future__ import annotations
 

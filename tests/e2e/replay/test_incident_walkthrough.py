@@ -1,4 +1,4 @@
-"""WIN-17: an incident with real clients and a real engine, explained by `replay why`."""
+"""An incident with real clients and a real engine, explained by `replay why`."""
 
 from __future__ import annotations
 

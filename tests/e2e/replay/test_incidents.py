@@ -1,4 +1,4 @@
-"""WIN-17: all causes of a container's state, produced with a real engine, and the output of `replay why`.
+"""All causes of a container's state, produced with a real engine, and the output of `replay why`.
 
 An incident is a function that produces it for the container `web`, with the expected sentence.
 tests/unit/replay/test_incidents.py has those that cannot be produced on a test machine (a host without memory, an hour

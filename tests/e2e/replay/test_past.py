@@ -1,4 +1,4 @@
-"""WIN-06: `?at=` returns the response of that time, with a real engine."""
+"""`?at=` returns the response of that time, with a real engine."""
 
 from __future__ import annotations
 

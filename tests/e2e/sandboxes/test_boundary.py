@@ -61,7 +61,7 @@ def _below(pattern: str) -> Iterator[Path]:
 
 
 def test_it_has_all_rights_in_its_own_namespaces(engine: Engine) -> None:
-    """WIN-47: mounts, namespaces, links, sysctls and cgroups, as an engine needs them."""
+    """Mounts, namespaces, links, sysctls and cgroups, as an engine needs them."""
     start(engine, "job", "-v", "/data")
     script = f"""{AS_AN_ENGINE}
         cd /data; mkdir lower upper work root; cp -a /bin lower
@@ -77,7 +77,7 @@ def test_it_has_all_rights_in_its_own_namespaces(engine: Engine) -> None:
 
 
 def test_it_has_only_harmless_devices(engine: Engine) -> None:
-    """WIN-47: no disk and no /dev/mem, not by mknod, by devtmpfs, or as a node in its image."""
+    """No disk and no /dev/mem, not by mknod, by devtmpfs, or as a node in its image."""
     disk = next(Path("/sys/class/block").iterdir()).joinpath("dev").read_text()
     layer = io.BytesIO()
     with tarfile.open(fileobj=layer, mode="w") as tar:
@@ -104,7 +104,7 @@ def test_it_has_only_harmless_devices(engine: Engine) -> None:
 
 
 def test_it_cannot_make_the_kernel_run_a_program(engine: Engine) -> None:
-    """WIN-47: `core_pattern`, `modprobe`, `uevent_helper` and `release_agent`, also through mounts of its own."""
+    """`core_pattern`, `modprobe`, `uevent_helper` and `release_agent`, also through mounts of its own."""
     script = """
         mkdir /p /s /c /n /d; mount -t proc proc /p; mount -t sysfs sysfs /s
         mount -t cgroup -o memory cgroup /c; mount -t debugfs none /d && echo debugfs
@@ -121,7 +121,7 @@ def test_it_cannot_make_the_kernel_run_a_program(engine: Engine) -> None:
 
 
 def test_modules_bpf_and_file_handles_are_refused(engine: Engine) -> None:
-    """WIN-47: by the seccomp profile, before the kernel looks at the arguments."""
+    """By the seccomp profile, before the kernel looks at the arguments."""
     tables = json.loads((ROOT / "engine/drivers/linux/seccomp/data/syscalls.json").read_text())
     numbers = tables[f"SCMP_ARCH_{platform.machine().upper()}"]
     expected = dict.fromkeys(("init_module", "finit_module", "delete_module", "bpf", "perf_event_open"), "EPERM")
@@ -139,7 +139,7 @@ for number in {[numbers[name] for name in expected]}:
 
 
 def test_it_cannot_raise_its_limits_and_harms_no_other(engine: Engine) -> None:
-    """WIN-47: it lifts every limit that it finds, then fills its memory and its table of processes."""
+    """It lifts every limit that it finds, then fills its memory and its table of processes."""
     start(engine, "other", *LIMITS)
     start(engine, "job", *LIMITS)
     lift = """
@@ -171,7 +171,7 @@ def test_limits_of_disks_hold_because_it_cannot_leave_their_cgroup(engine: Engin
 
 
 def test_it_cannot_reach_the_files_of_another(engine: Engine, tmp_path: Path) -> None:
-    """WIN-47: not even if a mistake has mounted the engine's data or the host's /proc. Read-only stays read-only."""
+    """Not even if a mistake has mounted the engine's data or the host's /proc. Read-only stays read-only."""
     pid = start(engine, "other", "-v", "theirs:/data")
     inside(engine, "other", "echo secret > /data/file")
     tmp_path.chmod(0o777)
@@ -205,7 +205,7 @@ def test_docker_cp_does_not_lend_it_the_rights_of_the_host(engine: Engine) -> No
 
 
 def test_its_frames_and_links_do_not_get_past_the_list(engine: Engine, internet: Internet) -> None:
-    """WIN-47: forged frames, a macvlan on its own interface, and one on the host's."""
+    """Forged frames, a macvlan on its own interface, and one on the host's."""
     engine.cli("network", "create", "--ipv6", "dual")
     peer = Box(engine, "peer", "", "dual", "--sysctl", "net.ipv4.ip_forward=1")
     box = Box(engine, "box", LIST, "dual", *SANDBOX)
@@ -244,7 +244,7 @@ def add_inner_network(engine: Engine, box: Box, name: str) -> str:
 
 
 def test_the_list_holds_for_a_network_inside_also_for_names(engine: Engine) -> None:
-    """WIN-47: an inner container gets the sandbox's name server, which therefore has no loopback address."""
+    """An inner container gets the sandbox's name server, which therefore has no loopback address."""
     inner = add_inner_network(engine, Box(engine, "box", LIST, "bridge", *SANDBOX), "box")
     script = f"""
         nsenter -t {inner} -n sh -c '
@@ -258,7 +258,7 @@ def test_the_list_holds_for_a_network_inside_also_for_names(engine: Engine) -> N
 
 
 def test_it_is_managed_like_any_container_and_leaves_nothing(engine: Engine, tmp_path: Path) -> None:
-    """WIN-47: exec, top, cp, update, pause and stop, although it has frozen a cgroup of its own."""
+    """Exec, top, cp, update, pause and stop, although it has frozen a cgroup of its own."""
     start(engine, "job", "--memory=64m")
     container_id = engine.json("/containers/job/json")["Id"]
     freeze = f"echo 1 > {FREEZER}/a/cgroup.freeze" if IS_V2 else f"echo FROZEN > {FREEZER}/a/freezer.state"
@@ -357,7 +357,7 @@ def test_an_export_does_not_read_what_it_has_mounted_on_its_root(engine: Engine)
 
 
 def test_the_hosts_user_namespace_has_a_right_of_its_own(tmp_path: Path) -> None:
-    """WIN-47: if containers get a range by default, also in another spelling of the request."""
+    """If containers get a range by default, also in another spelling of the request."""
     rules = [
         {"containers": ["admin"], "allow": ["container.*"]},
         {"containers": ["*"], "allow": ["container.create"]},

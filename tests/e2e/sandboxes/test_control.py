@@ -24,7 +24,7 @@ def connection_from(pid: int, address: str) -> socket.socket:
 
 @pytest.mark.slow
 def test_a_new_list_holds_also_for_a_network_inside(engine: Engine, internet: Internet) -> None:
-    """WIN-48: forbidden connections are cut, allowed ones continue, and names follow the list."""
+    """Forbidden connections are cut, allowed ones continue, and names follow the list."""
     install_cli_plugins(engine)
     box = Box(engine, "box", f"example.com:80,*.example.net:80,{EVIL}:80", "bridge", *SANDBOX)
     enter_inner = f"nsenter -t {add_inner_network(engine, box, 'box')} -n"
@@ -50,7 +50,7 @@ def test_a_new_list_holds_also_for_a_network_inside(engine: Engine, internet: In
 
 
 def test_an_exec_is_killed_with_children_in_other_namespaces_and_cgroups(engine: Engine) -> None:
-    """WIN-48: the sandbox and its other execs continue."""
+    """The sandbox and its other execs continue."""
     start(engine, "job")
     inside(engine, "job", f"{AS_AN_ENGINE} mkdir {PIDS}/inner")
     nested = f"echo $$ > {PIDS}/inner/cgroup.procs; unshare -Urmpnf sh -c 'setsid sleep 106 & wait' & {FAMILY}"
@@ -78,7 +78,7 @@ def test_an_exec_is_killed_with_children_in_other_namespaces_and_cgroups(engine:
     ],
 )
 def test_one_that_outgrows_its_size_is_stopped_and_disturbs_no_other(engine: Engine, script: str) -> None:
-    """WIN-49: also if it has hidden the files from itself, or writes them through an overlay as an engine does."""
+    """Also if it has hidden the files from itself, or writes them through an overlay as an engine does."""
     install_cli_plugins(engine)
     limited = ("--storage-opt=size=8M", "-v", "/data", "--restart=always")
     other_pid = start(engine, "other", *limited)

@@ -84,7 +84,7 @@ def configured(engine: Engine, folder: Path, config: dict[str, Any]) -> Iterator
 
 
 def test_streams_work_over_tls_and_events_name_the_certificate(engine: Engine, folder: Path) -> None:
-    """API-12: the end of the client's input does not end the output."""
+    """The end of the client's input does not end the output."""
     data = "0123456789abcde\n" * 100_000
     done = remote(
         engine, folder, "carol", "run", "-i", "--name", "web", "busybox", "sh", "-c", "cat; echo end", data=data
@@ -138,7 +138,7 @@ def test_sighup_reads_certificates_again_and_keeps_the_old_ones_if_it_cannot(eng
 
 
 def test_a_context_over_ssh_reaches_the_engine(engine: Engine, tmp_path: Path) -> None:
-    """API-13: the CLI runs `docker system dial-stdio` on the other host. This `ssh` runs it here."""
+    """The CLI runs `docker system dial-stdio` on the other host. This `ssh` runs it here."""
     (tmp_path / "ssh").write_text(f"#!/bin/sh\nexec {tool('docker')} -H {engine.host} system dial-stdio\n")
     (tmp_path / "ssh").chmod(0o755)
     command = [tool("docker"), "-H", "ssh://elsewhere", "run", "--rm", "-i", "busybox", "cat"]
@@ -159,7 +159,6 @@ def as_user(engine: Engine, uid: int, groups: list[int], request: str) -> int:
 
 
 def test_rules_decide_by_user_group_and_certificate_and_denials_are_recorded(engine: Engine, folder: Path) -> None:
-    """WIN-26, API-14."""
     rules = [
         {"name": "careful", "certificates": ["ci"], "allow": ["container.*"], "deny": ["container.remove"]},
         {"users": ["nobody"], "groups": ["4242"], "allow": ["*.list", "image.pull", "container.top"]},
@@ -200,7 +199,6 @@ def chain(engine: Engine, folder: Path) -> Iterator[tuple[Stub, Stub]]:
 
 
 def test_plugins_judge_requests_and_responses_in_order(engine: Engine, folder: Path, chain: tuple[Stub, Stub]) -> None:
-    """PLG-08."""
     first, second = chain
     assert remote(engine, folder, "carol", "run", "busybox", "echo", "hello").stdout == "hello\n"
     assert {(request["User"], request["UserAuthNMethod"]) for request in second.asked("AuthZReq")} == {("carol", "TLS")}
@@ -252,7 +250,7 @@ def test_no_framing_or_spelling_gets_a_body_past_a_plugin(engine: Engine, chain:
 
 
 def test_plain_tcp_is_for_loopback_and_not_for_web_pages() -> None:
-    """API-12: cross-site requests and DNS rebinding."""
+    """Cross-site requests and DNS rebinding."""
     engine = Engine("-H", "tcp://0.0.0.0")
     try:
         status, engine.flags = engine.launch().wait(COMMAND_S), ("-H", "tcp://127.0.0.1")

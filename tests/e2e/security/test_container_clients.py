@@ -38,7 +38,7 @@ def create_volume(engine: Engine, trick: str, *options: str) -> str:
 
 
 def test_the_log_has_the_container_and_not_the_hosts_user(engine: Engine) -> None:
-    """WIN-37: name and id of the container are recorded, and `why` names it."""
+    """Name and id of the container are recorded, and `why` names it."""
     volume = json.loads(create_volume(engine, "plain", "--name=trusted", "--user=1:0"))["Name"]
     container_id = engine.json("/containers/trusted/json")["Id"]
     engine.cli("rm", "trusted")
@@ -96,7 +96,7 @@ def test_root_on_the_host_is_exempt_also_with_mounts_of_its_own(engine: Engine) 
 
 
 def test_a_container_changes_lists_only_with_the_right_and_never_its_own(engine: Engine) -> None:
-    """WIN-48: the rights to update and to kill containers include neither egress lists nor execs."""
+    """The rights to update and to kill containers include neither egress lists nor execs."""
 
     def ask(client: str, request: str) -> str:
         return run_client(engine, engine.socket, f"plain {request}", "--rm", f"--name={client}", *listed)

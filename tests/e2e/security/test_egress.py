@@ -180,7 +180,7 @@ def why(engine: Engine, name: str) -> str:
 
 
 def test_the_guide(engine: Engine, tmp_path: Path) -> None:
-    """WIN-39: a Compose file with a list, `docker why`, and learning a list."""
+    """A Compose file with a list, `docker why`, and learning a list."""
     install_plugin(engine)
     install_cli_plugins(engine)
     with Guide("guides/egress.md", tmp_path) as guide:
@@ -188,7 +188,7 @@ def test_the_guide(engine: Engine, tmp_path: Path) -> None:
 
 
 def test_only_what_is_listed_is_reached_in_both_families(engine: Engine, internet: Internet) -> None:
-    """WIN-39: names, CNAMEs, addresses and ranges; neighbours and published ports; refusals in `why`."""
+    """Names, CNAMEs, addresses and ranges; neighbours and published ports; refusals in `why`."""
     engine.cli("network", "create", "--ipv6", "dual")
     peer = Box(engine, "peer", "none", "dual")
     box = Box(engine, "box", f"{LIST},203.0.113.64/28:8080,[{EVIL6}]:8000-8100", "dual", "-p", "8090:80")
@@ -216,7 +216,7 @@ def test_only_what_is_listed_is_reached_in_both_families(engine: Engine, interne
 
 
 def test_the_host_and_the_metadata_service_need_an_entry_of_their_own(engine: Engine) -> None:
-    """WIN-39: neither a range nor a name that resolves to them (DNS rebinding) opens them."""
+    """Neither a range nor a name that resolves to them (DNS rebinding) opens them."""
     engine.cli("network", "create", "--ipv6", "dual")
     free = Box(engine, "free", "", "dual", "-p", "8091:80")
     box = Box(engine, "box", f"*.example.net:*,0.0.0.0/0:*,[::/0]:*,{HOST_ADDRESS}:8080", "dual")
@@ -231,7 +231,7 @@ def test_the_host_and_the_metadata_service_need_an_entry_of_their_own(engine: En
 
 
 def test_dns_carries_nothing_out(engine: Engine, internet: Internet) -> None:
-    """WIN-39: no other name server, and no data in names, in their case, or in the rest of an allowed query."""
+    """No other name server, and no data in names, in their case, or in the rest of an allowed query."""
     box = Box(engine, "box", LIST)
     stuffed = dnslib.DNSRecord.question("eXaMpLe.CoM")
     stuffed.add_ar(dnslib.EDNS0(udp_len=4096, opts=[dnslib.EDNSOption(65001, b"stolen")]))
@@ -303,7 +303,7 @@ def test_a_list_opens_no_way_out_of_an_internal_network(engine: Engine, internet
 
 
 def test_forged_packets_get_nowhere(engine: Engine, internet: Internet) -> None:
-    """WIN-39: forged IP and MAC addresses, a neighbour as a router, fragments, VLAN tags, IPv6."""
+    """Forged IP and MAC addresses, a neighbour as a router, fragments, VLAN tags, IPv6."""
     engine.cli("network", "create", "--ipv6", "dual")
     peer = Box(engine, "peer", "", "dual", "--sysctl", "net.ipv4.ip_forward=1")
     box, free = Box(engine, "box", LIST, "dual"), Box(engine, "free", "", "dual")
@@ -404,7 +404,7 @@ def test_it_answers_the_host_also_on_a_flow_that_is_older(engine: Engine) -> Non
 
 
 def test_net_admin_in_a_user_namespace_does_not_help(internet: Internet) -> None:
-    """WIN-39: it can change its own addresses and rules, but cannot get an interface on one of the host's."""
+    """It can change its own addresses and rules, but cannot get an interface on one of the host's."""
     box = Box(internet.engine, "box", LIST, "bridge", "--cap-add", "NET_ADMIN", "--security-opt", "userns=auto")
     assert (box.resolve("example.com"), box.reaches(GOOD, 80)) == ([GOOD, GOOD6], True)
     with internet.tap() as frames:
@@ -433,7 +433,7 @@ def test_net_admin_in_a_user_namespace_does_not_help(internet: Internet) -> None
 
 @pytest.mark.current_cli
 def test_there_is_no_moment_without_the_list(engine: Engine, internet: Internet) -> None:
-    """WIN-39: neither at the start, nor while `network connect` adds an interface."""
+    """Neither at the start, nor while `network connect` adds an interface."""
     engine.cli("network", "create", "second")
     first_act = ("busybox", "nslookup", "-timeout=1", "-retry=1", "stolen.example.org", NAME_SERVER)
     box = Box(engine, "box", LIST)
@@ -468,7 +468,7 @@ def test_there_is_no_moment_without_the_list(engine: Engine, internet: Internet)
 
 
 def test_it_holds_without_an_engine_and_without_a_ruleset(engine: Engine, internet: Internet) -> None:
-    """WIN-39: a killed engine, a killed resolver, and `nft flush ruleset`."""
+    """A killed engine, a killed resolver, and `nft flush ruleset`."""
     box, ending = Box(engine, "box", LIST), Box(engine, "ending", LIST)
     engine.kill()
     assert box.resolve("example.com")
@@ -520,7 +520,7 @@ def connected(box: Box, address: str, port: int) -> socket.socket:
 
 
 def test_a_new_list_cuts_the_connections_that_it_forbids(engine: Engine, internet: Internet) -> None:
-    """WIN-48: names and addresses in both families. Allowed connections continue, also after a crash of the engine."""
+    """Names and addresses in both families. Allowed connections continue, also after a crash of the engine."""
     engine.cli("network", "create", "--ipv6", "dual")
     box = Box(engine, "box", f"{LIST},{EVIL}:*,[{EVIL6}]:80", "dual", "-p", "8093:81")
     assert box.resolve("example.com")
@@ -600,7 +600,7 @@ def test_a_list_that_cannot_be_set_is_refused(engine: Engine) -> None:
 
 
 def test_the_log_stays_small_under_a_scan(engine: Engine) -> None:
-    """WIN-39: refusals are folded and bounded, and appear while the container runs."""
+    """Refusals are folded and bounded, and appear while the container runs."""
     box = Box(engine, "box", "none")
     for number in range(1, 401):
         assert not box.reaches(EVIL, number)
@@ -628,7 +628,7 @@ def test_what_cannot_be_enforced_is_refused(engine: Engine, options: dict[str, o
 
 
 def test_other_networks_and_shared_namespaces(engine: Engine) -> None:
-    """WIN-39: a network that bypasses the firewall is refused, and a container that joins gets the same list."""
+    """A network that bypasses the firewall is refused, and a container that joins gets the same list."""
     engine.cli("network", "create", "-d", "macvlan", "-o", "parent=cable0", "--subnet", "192.0.2.0/24", "wire")
     Box(engine, "box", LIST)
     restricted = ("--security-opt", f"egress={LIST}")
@@ -650,7 +650,7 @@ def test_other_networks_and_shared_namespaces(engine: Engine) -> None:
 
 
 def test_steps_of_builds_have_the_list_of_the_builder(engine: Engine, tmp_path: Path) -> None:
-    """WIN-39: `builder.egress` in daemon.json."""
+    """`builder.egress` in daemon.json."""
     step = f"wget -qO- http://example.com/ && ! wget -qO- http://example.org/ && ! wget -qO- http://{EVIL}/"
     (tmp_path / "Dockerfile").write_text(f"FROM busybox\nRUN {step}\n")
     built = engine.cli("build", "--no-cache", str(tmp_path))
@@ -661,7 +661,6 @@ def test_steps_of_builds_have_the_list_of_the_builder(engine: Engine, tmp_path: 
 
 
 def test_downloads_of_builds_have_the_list_of_the_builder(engine: Engine, tmp_path: Path) -> None:
-    """WIN-39."""
     dockerfile = tmp_path / "Dockerfile"
     dockerfile.write_text(f"FROM scratch\nADD http://example.com/a http://{CDN}:8080/b /\n")
     engine.cli("build", str(tmp_path))

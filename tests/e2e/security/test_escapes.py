@@ -102,7 +102,7 @@ def test_no_descriptor_of_the_host_can_be_the_working_directory(engine: Engine) 
 
 
 def test_a_working_directory_that_is_a_link_stays_inside(engine: Engine, tmp_path: Path) -> None:
-    """CTR-07: a link in the image to a path of the host leads to that path in the container."""
+    """A link in the image to a path of the host leads to that path in the container."""
     load(engine, "linked", layer(entry("work", tarfile.SYMTYPE, str(tmp_path))), WorkingDir="/work", Cmd=["pwd"])
     done = engine.cli("run", "--rm", "linked", check=False)
     assert done.returncode != 0 or done.stdout.strip() == str(tmp_path)
@@ -154,7 +154,7 @@ def test_a_dev_that_is_a_link_changes_no_bind(engine: Engine, tmp_path: Path) ->
 
 
 def test_devices_of_the_host_are_left_as_they_are(engine: Engine) -> None:
-    """CTR-43: nothing is created in a bind mount of the host's /dev."""
+    """Nothing is created in a bind mount of the host's /dev."""
     before = {name: os.stat(f"/dev/{name}") for name in ("null", "zero", "tty")}
     output = engine.out("run", "--rm", "-v", "/dev:/dev", "busybox", "sh", "-c", "ls /dev | wc -l; cat /dev/null")
     assert int(output) >= len(os.listdir("/dev")) - 1
@@ -273,7 +273,7 @@ def aimed(entries: tuple[tarfile.TarInfo, ...], place: Path) -> bytes:
 
 
 def test_archives_write_nowhere_else(engine: Engine, tmp_path: Path) -> None:
-    """IMG, CTR-33: the same entries in a layer, and copied into a stopped and a running container."""
+    """The same entries in a layer, and copied into a stopped and a running container."""
     (tmp_path / "victim").write_text("untouched")
     archives = [aimed(entries, tmp_path) for entries in EVIL]
     for number, archive in enumerate(archives):
@@ -293,7 +293,7 @@ def test_archives_write_nowhere_else(engine: Engine, tmp_path: Path) -> None:
 
 
 def test_device_nodes_of_an_image_open_nothing(engine: Engine) -> None:
-    """SEC-12: the device rules refuse a node from a layer, or one that was copied into the container."""
+    """The device rules refuse a node from a layer, or one that was copied into the container."""
     nodes = (
         entry("mem", tarfile.CHRTYPE, devmajor=1, devminor=1),
         entry("disk", tarfile.BLKTYPE, devmajor=8, devminor=0),
@@ -312,7 +312,7 @@ def allocated_bytes(folder: Path) -> int:
 
 
 def test_a_file_of_holes_takes_no_room(engine: Engine) -> None:
-    """IMG: a layer of a few bytes that declares a terabyte."""
+    """A layer of a few bytes that declares a terabyte."""
     out = io.BytesIO()
     with tarfile.open(fileobj=out, mode="w", format=tarfile.PAX_FORMAT) as tar:
         hole = entry("holes")
@@ -337,7 +337,7 @@ def test_a_file_of_holes_takes_no_room(engine: Engine) -> None:
 
 
 def test_setuid_programs_of_a_volume_give_nothing_with_no_new_privileges(engine: Engine) -> None:
-    """SEC-06: with the option a setuid program does not change the user; without it, it does."""
+    """With the option a setuid program does not change the user; without it, it does."""
     engine.cli(
         "run", "--rm", "-v", "tools:/t", *HOST_PROGRAMS, "busybox", "sh", "-c", "cp /usr/bin/id /t; chmod 4755 /t/id"
     )
@@ -383,7 +383,7 @@ def test_a_sysctl_leads_to_no_parameter_of_the_host(engine: Engine, name: str) -
 
 
 def test_the_session_keyring_is_the_containers(engine: Engine) -> None:
-    """SEC: keys of the host's session cannot be read, even without a filter; an exec has the container's keyring."""
+    """Keys of the host's session cannot be read, even without a filter; an exec has the container's keyring."""
     open_ = ("--security-opt", "seccomp=unconfined", "--security-opt", "systempaths=unconfined")
     script = "grep -o '_ses.[0-9a-f]*\\|_ses$' /proc/keys | sort -u"
     with detached(engine, *open_, "busybox", "sh", "-c", f"{script} > /own; sleep 1000") as container:

@@ -74,25 +74,22 @@ SYSCTLS = (
     "net/ipv4/ip_unprivileged_port_start net/ipv4/ping_group_range"
 )
 REPORT = {
-    # SEC-01, SEC-03, SEC-06, SEC-09: all five sets, no_new_privs, mode and number of filters, ids, groups, signals.
+    # All five sets, no_new_privs, mode and number of filters, ids, groups, signals.
     # Only the child shows blocked signals, because glibc 2.41 blocks all of them in the parent while it forks.
     "process": "grep -vE '^(Name|State|Pid|PPid|[TN]gid|Vm|Rss|Huge|Sig[QB]|.*ctxt|(Cpus|Mems)_allowed:)'"
     " /proc/1/status",
     "child": "grep -E '^(Cap|NoNew|Seccomp|Speculation|[UG]id|Groups|Sig[BI]|Umask)' /proc/self/status; umask",
-    # RES-04, RES-06
     "limits": "cat /proc/self/limits /proc/self/oom_score_adj /proc/self/coredump_filter",
     "identity": "cat /proc/self/?id_map /proc/self/setgroups; cut -d' ' -f4-8,18,19,40,41 /proc/1/stat",
-    # SEC-12: nodes, and which of them the cgroup allows.
+    # Nodes, and which of them the cgroup allows.
     "nodes": "cd /dev; stat -c '%n %F %a %t:%T %u:%g %N' $(find . -path ./shm -prune -o -print | sort)",
     "device rules": "cat /sys/fs/cgroup/devices/devices.list 2>/dev/null | sort",
     "device answers": "cd /tmp; node() { n=$1-$2-$3; mknod $n $@; echo read $n; true < $n; echo write $n;"
     " true >> $n; } 2>&1; " + "; ".join(f"node {device}" for device in DEVICES),
-    # SEC-02, SEC-07, SEC-08
     "places": f"stat -c '%n %F %a %u:%g' {PLACES}",
     "hidden": f"stat -c '%n %F %a %t:%T' {HIDDEN} 2>&1; ls {HIDDEN} 2>&1",
     "written": f"for f in {WRITTEN}; do [ -w $f ] && echo yes $f || echo no $f; done",
     "mounts": "sed 's/[0-9a-f]\\{64\\}/ID/g' /proc/self/mountinfo",
-    # CTR-38
     "namespaces": "cd /proc/self/ns; for n in *; do echo -n $n ''; readlink $n; done",
     # On a hybrid host, runc does not use the unified hierarchy if it has no controllers.
     "cgroups": "sed 's/[0-9a-f]\\{64\\}/ID/' /proc/1/cgroup | grep -v ^0::",
@@ -164,7 +161,7 @@ SETS = pytest.mark.parametrize(
 
 @SETS
 def test_a_container_is_the_same_by_either_runtime(engine: Engine, options: str) -> None:
-    """SEC-01..09, SEC-12, RES-04, RES-06, RES-07, CTR-38: with every option that changes the isolation."""
+    """With every option that changes the isolation."""
     native, reference = (told(engine, inside(engine, runtime, *shlex.split(options), SCRIPT)) for runtime in RUNTIMES)
     for name in REPORT:
         assert native[name] == reference[name], name
@@ -172,7 +169,7 @@ def test_a_container_is_the_same_by_either_runtime(engine: Engine, options: str)
 
 @pytest.mark.parametrize("options", ["", "-u 1234:5", "--privileged", "-t", "-w /etc -e A=B"])
 def test_an_exec_is_the_same_by_either_runtime(engine: Engine, options: str) -> None:
-    """EXE-06, SEC-01: the same isolation as the container, with more privileges only for --privileged."""
+    """The same isolation as the container, with more privileges only for --privileged."""
     script = "; ".join(REPORT[name] for name in ("child", "limits", "written", "environment"))
     script += "; pwd; ls /proc/self/fd"
     output = []
@@ -184,7 +181,7 @@ def test_an_exec_is_the_same_by_either_runtime(engine: Engine, options: str) -> 
 
 
 def test_the_default_sandbox_is_dockers(engine: Engine) -> None:
-    """SEC-01, SEC-02, SEC-03, SEC-12: fourteen capabilities, a filter, masked and read-only paths, few devices."""
+    """Fourteen capabilities, a filter, masked and read-only paths, few devices."""
     output = told(engine, inside(engine, "native", SCRIPT))
     process = "\n".join(output["process"])
     assert re.search(r"CapEff:\s+00000000a80425fb", process)
@@ -202,7 +199,7 @@ def test_the_default_sandbox_is_dockers(engine: Engine) -> None:
 
 
 def test_what_a_vpn_needs_is_allowed(engine: Engine) -> None:
-    """SEC-12: the tun device, which runc allows regardless of the specification."""
+    """The tun device, which runc allows regardless of the specification."""
     command = "mkdir -p /dev/net && mknod /dev/net/tun c 10 200 && (: < /dev/net/tun)"
     output = engine.cli("run", "--rm", "--cap-add", "NET_ADMIN", "busybox", "sh", "-c", command, check=False)
     assert "not permitted" not in output.stderr
@@ -231,12 +228,12 @@ def worked(output: str) -> list[str]:
 
 @pytest.mark.parametrize("runtime", RUNTIMES)
 def test_what_must_not_work_does_not(engine: Engine, runtime: str) -> None:
-    """SEC: one container tries all of them; none succeeds, with either runtime."""
+    """One container tries all of them; none succeeds, with either runtime."""
     assert worked(inside(engine, runtime, ATTEMPTS)) == []
 
 
 def test_nothing_of_the_host_is_seen(engine: Engine, tmp_path: Path) -> None:
-    """SEC: no process, mount, file, interface or ipc object of the host."""
+    """No process, mount, file, interface or ipc object of the host."""
     (tmp_path / "secret").write_text("of the host")
     assert inside(engine, "native", "ps -o pid,comm | wc -l").strip() in ("2", "3", "4")
     table = inside(engine, "native", "cat /proc/self/mountinfo /proc/mounts")
@@ -253,7 +250,7 @@ def test_nothing_of_the_host_is_seen(engine: Engine, tmp_path: Path) -> None:
 
 
 def test_exec_is_held_like_the_container(engine: Engine) -> None:
-    """SEC, EXE-06: an exec has the same sets, filter, mounts and cgroup; more only with --privileged."""
+    """An exec has the same sets, filter, mounts and cgroup; more only with --privileged."""
     engine.cli("run", "-d", "--name", "held", "busybox", "sleep", "1000")
     status = "grep -E '^(Cap|Seccomp:|NoNewPrivs)' /proc/self/status; cat /proc/self/cgroup"
     first = engine.out("exec", "held", "sh", "-c", status.replace("self", "1"))

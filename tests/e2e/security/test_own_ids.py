@@ -136,7 +136,7 @@ def mounted(engine: Engine, kind: str, folder: Path) -> Iterator[Path]:
 
 
 def test_the_guide(restartable: Engine, etc: Path, tmp_path: Path) -> None:
-    """WIN-40: through the real CLI and a Compose file."""
+    """Through the real CLI and a Compose file."""
     engine = restartable
     install_plugin(engine)
     set_pool(engine, 0)
@@ -154,7 +154,7 @@ def test_the_guide(restartable: Engine, etc: Path, tmp_path: Path) -> None:
 
 @pytest.mark.current_cli
 def test_a_container_with_a_range_has_everything_that_others_have(engine: Engine) -> None:
-    """WIN-40: its files, a terminal, an init, names, health checks and execs."""
+    """Its files, a terminal, an init, names, health checks and execs."""
     engine.cli("network", "create", "sea")
     mounts = ("-v", "etc:/etc", "--tmpfs", "/scratch", "--mount", "type=image,src=busybox,dst=/image")
     health = (
@@ -173,7 +173,7 @@ def test_a_container_with_a_range_has_everything_that_others_have(engine: Engine
 
 
 def test_no_id_of_a_range_reaches_the_data_root_or_an_archive(engine: Engine) -> None:
-    """WIN-40: layers are shared; diff, cp, export and commit have the container's ids; so have volumes."""
+    """Layers are shared; diff, cp, export and commit have the container's ids; so have volumes."""
     layers = set(os.listdir(engine.data_root / "layers"))
     sleeper(engine, "maker", *OWN, "-v", "data:/data")
     engine.cli("exec", "maker", "sh", "-c", "umask 077; echo x | tee /made /data/made; chown 3:4 /made /data/made")
@@ -197,7 +197,7 @@ def test_no_id_of_a_range_reaches_the_data_root_or_an_archive(engine: Engine) ->
 
 
 def test_a_range_lasts_until_the_removal(restartable: Engine) -> None:
-    """WIN-40: over restarts and a crash of the engine. Without a free range, nothing is created or started."""
+    """Over restarts and a crash of the engine. Without a free range, nothing is created or started."""
     engine = restartable
     set_pool(engine, 2)
     first_id = sleeper(engine, "first", *OWN)
@@ -226,7 +226,7 @@ def test_a_range_lasts_until_the_removal(restartable: Engine) -> None:
 
 
 def test_a_rollback_gives_a_container_a_range_again(engine: Engine) -> None:
-    """WIN-40: and it can read the private files of its volume."""
+    """And it can read the private files of its volume."""
     earlier_id = sleeper(engine, "app", *OWN, "-v", "data:/data", "--stop-timeout=0")
     engine.cli("exec", "app", "sh", "-c", "umask 077; echo mine > /data/note")
     engine.cli("rm", "-f", "app")
@@ -237,7 +237,7 @@ def test_a_rollback_gives_a_container_a_range_again(engine: Engine) -> None:
 
 
 def test_one_range_cannot_reach_the_files_of_another_or_of_the_host(engine: Engine, tmp_path: Path) -> None:
-    """WIN-40: with every capability, and even if the data root and the host's /proc are mounted."""
+    """With every capability, and even if the data root and the host's /proc are mounted."""
     shared = tmp_path / "shared"
     shared.mkdir()
     shared.chmod(0o1777)
@@ -263,7 +263,7 @@ def test_one_range_cannot_reach_the_files_of_another_or_of_the_host(engine: Engi
 
 
 def test_mounts_are_locked(engine: Engine, tmp_path: Path) -> None:
-    """WIN-40: even for a privileged exec. A container with the capability can still manage its namespaces."""
+    """Even for a privileged exec. A container with the capability can still manage its namespaces."""
     tmp_path.chmod(0o777)
     sleeper(engine, "job", *OWN, "--security-opt", "seccomp=unconfined", "-v", f"{tmp_path}:/host:ro")
     script = """
@@ -275,7 +275,7 @@ def test_mounts_are_locked(engine: Engine, tmp_path: Path) -> None:
 
 
 def test_a_reused_range_inherits_nothing(engine: Engine) -> None:
-    """WIN-40: the files that undo keeps of its last holder, and that one's volume, are not the new holder's."""
+    """The files that undo keeps of its last holder, and that one's volume, are not the new holder's."""
     set_pool(engine, 1)
     sleeper(engine, "earlier", *OWN, "-v", "private:/private")
     engine.cli("exec", "earlier", "sh", "-c", "umask 077; echo secret | tee /note /private/note")
@@ -287,7 +287,7 @@ def test_a_reused_range_inherits_nothing(engine: Engine) -> None:
 
 
 def test_a_link_does_not_let_docker_cp_do_more_than_the_container(engine: Engine, tmp_path: Path) -> None:
-    """WIN-40: a CI job that leaves its artifacts as a link into a bind that it cannot read or write."""
+    """A CI job that leaves its artifacts as a link into a bind that it cannot read or write."""
     (tmp_path / "private").mkdir(0o700)
     (tmp_path / "private" / "key").touch()
     tmp_path.chmod(0o755)
@@ -298,7 +298,7 @@ def test_a_link_does_not_let_docker_cp_do_more_than_the_container(engine: Engine
 
 
 def test_docker_cp_does_not_act_as_root_where_owners_cannot_be_mapped(engine: Engine, tmp_path: Path) -> None:
-    """WIN-40: ramfs stands in for NFS. The other files of the stopped container can still be copied."""
+    """A ramfs stands in for NFS. The other files of the stopped container can still be copied."""
     with mounted(engine, "ramfs", tmp_path / "share") as share:
         (share / "private").mkdir(0o700)
         (share / "private" / "key").touch()
@@ -315,7 +315,7 @@ def test_docker_cp_does_not_act_as_root_where_owners_cannot_be_mapped(engine: En
 
 @pytest.mark.parametrize("mode", ["rw", "idmap"])
 def test_an_image_cannot_make_the_start_create_files_of_the_host(engine: Engine, project: Path, mode: str) -> None:
-    """WIN-40: a working directory or a mount point, also behind a link, in a folder that is closed to the container."""
+    """A working directory or a mount point, also behind a link, in a folder that is closed to the container."""
     project.chmod(0o755)
     closed, public = project / "closed", project / "public"
     for folder, permissions in ((closed, 0o755), (public, 0o777)):
@@ -335,14 +335,14 @@ def test_an_image_cannot_make_the_start_create_files_of_the_host(engine: Engine,
 
 
 def test_an_image_cannot_move_its_devices_to_the_host(engine: Engine, project: Path) -> None:
-    """WIN-40: the container itself may create no device."""
+    """The container itself may create no device."""
     error = engine.run_with_link("dev", "/src", *OWN, "-v", f"{project}:/src:idmap").stderr
     assert os.listdir(project) == []
     assert "symbolic link" in error
 
 
 def test_an_image_cannot_fill_a_folder_of_the_host_through_a_volume(engine: Engine, tmp_path: Path) -> None:
-    """WIN-40: an empty volume gets the image's files, with their owners, when the container is created."""
+    """An empty volume gets the image's files, with their owners, when the container is created."""
     image = load_hostile(engine, ("data", tarfile.DIRTYPE, ""), ("data/sh", tarfile.REGTYPE, ""))
     options = ("type=none", "o=bind", f"device={tmp_path}")
     engine.cli("volume", "create", *(f"--opt={option}" for option in options), "folder")
@@ -354,7 +354,7 @@ def test_an_image_cannot_fill_a_folder_of_the_host_through_a_volume(engine: Engi
 
 
 def test_no_user_of_the_host_can_run_a_setuid_program_of_a_volume(engine: Engine) -> None:
-    """WIN-40: it belongs to root on disk, behind the data root's mode."""
+    """It belongs to root on disk, behind the data root's mode."""
     shell(engine, "cp /bin/busybox /data/sh; chmod 4755 /data/sh; chmod 777 /data", *OWN, "-v", "data:/data")
     program = Path(engine.json("/volumes/data")["Mountpoint"], "sh")
     assert program.stat().st_mode & stat.S_ISUID
@@ -371,7 +371,7 @@ def test_no_user_of_the_host_can_run_a_setuid_program_of_a_volume(engine: Engine
 def test_the_owner_of_a_folder_is_the_containers_user(
     engine: Engine, project: Path, userns: tuple[str, ...], user: str
 ) -> None:
-    """WIN-40: for its programs, for mount points and the working directory, and for docker cp."""
+    """For its programs, for mount points and the working directory, and for docker cp."""
     mounts = ("-v", f"{project}:/src:idmap", "-v", "/src/modules/cache", "-w", "/src/build")
     engine.cli("create", "--name", "job", *userns, "-u", user, *mounts, "busybox", "sleep", "1000")
     assert copy_in(engine, "job", "/src", "stopped") == 200
@@ -393,7 +393,7 @@ def test_the_owner_of_a_folder_is_the_containers_user(
 def test_nothing_of_root_can_be_planted_through_a_mapped_folder(
     engine: Engine, project: Path, userns: tuple[str, ...], user: str
 ) -> None:
-    """WIN-40: the container's root tries every id, and a setuid program of root that is there already."""
+    """The container's root tries every id, and a setuid program of root that is there already."""
     (project / "old").write_text("old")
     (project / "old").chmod(0o4777)
     project.chmod(0o777)
@@ -417,7 +417,7 @@ def test_nothing_of_root_can_be_planted_through_a_mapped_folder(
 def test_file_capabilities_of_a_mapped_folder_do_not_hold_on_the_host(
     engine: Engine, project: Path, userns: tuple[str, ...]
 ) -> None:
-    """WIN-40: the kernel ties them to the owner's user namespaces. The host's Python stands in for setcap."""
+    """The kernel ties them to the owner's user namespaces. The host's Python stands in for setcap."""
     cap_setuid = struct.pack("<5I", 0x02000001, 1 << 7, 0, 0, 0)
     program = f"import os; open('/src/tool', 'w'); os.setxattr('/src/tool', 'security.capability', {cap_setuid!r})"
     options = (*userns, *HOST_PROGRAMS, "-v", f"{project}:/src:idmap")
@@ -436,7 +436,7 @@ def test_a_mapped_folder_can_be_given_away_only_with_the_capability_chown(engine
 
 
 def test_a_folder_of_root_is_mapped_only_for_reading(engine: Engine, project: Path) -> None:
-    """WIN-40: and the container cannot make it writable."""
+    """And the container cannot make it writable."""
     for ids in ((1000, 0), (0, 1000), (0, 0)):
         os.chown(project, *ids)
         assert "setuid programs of root" in refusal(engine, "run", *OWN, "-v", f"{project}:/src:idmap", "busybox")
@@ -448,7 +448,7 @@ def test_a_folder_of_root_is_mapped_only_for_reading(engine: Engine, project: Pa
 
 
 def test_no_mount_below_a_mapped_folder_of_root_is_writable(engine: Engine, tmp_path: Path) -> None:
-    """WIN-40: before API 1.44, and on request, a read-only bind leaves the mounts below it writable."""
+    """Before API 1.44, and on request, a read-only bind leaves the mounts below it writable."""
     with mounted(engine, "tmpfs", tmp_path / "below") as below:
         host = {"SecurityOpt": ["userns=auto"], "Binds": [f"{tmp_path}:/src:ro,idmap"]}
         body = {"Image": "busybox", "Cmd": ["touch", "/src/below/planted"], "HostConfig": host}
@@ -462,7 +462,7 @@ def test_no_mount_below_a_mapped_folder_of_root_is_writable(engine: Engine, tmp_
 
 
 def test_a_socket_of_root_is_usable_only_if_it_is_mapped(engine: Engine) -> None:
-    """WIN-40: read-only, so the container cannot open it to others."""
+    """Read-only, so the container cannot open it to others."""
     connect = "/usr/bin/python3 -Sc \"import _socket as s; s.socket(s.AF_UNIX).connect('$path')\""
     script = f"for path in /plain /mapped; do {connect} && echo $path; chmod 666 $path; done"
     mode = engine.socket.stat().st_mode
@@ -472,7 +472,7 @@ def test_a_socket_of_root_is_usable_only_if_it_is_mapped(engine: Engine) -> None
 
 
 def test_a_source_that_is_replaced_by_a_link_is_refused(engine: Engine, project: Path, tmp_path: Path) -> None:
-    """WIN-40: the link would give the container the rights of whoever owns its target."""
+    """The link would give the container the rights of whoever owns its target."""
     (project / "cache").mkdir()
     os.chown(project / "cache", 1000, 1001)
     mounts = ("-v", f"{project}:/src:idmap", "-v", f"{project}/cache:/cache:ro,idmap")
@@ -507,7 +507,7 @@ def test_a_source_that_is_replaced_by_a_link_is_refused(engine: Engine, project:
     ],
 )
 def test_what_cannot_be_enforced_is_not_created(engine: Engine, host: dict[str, object], message: str) -> None:
-    """WIN-40: with the reason."""
+    """With the reason."""
     body = {"Image": "busybox", "HostConfig": {"SecurityOpt": ["userns=auto"], **host}}
     status, answer = engine.request("POST", "/containers/create", body)
     assert status == 400
@@ -515,7 +515,7 @@ def test_what_cannot_be_enforced_is_not_created(engine: Engine, host: dict[str, 
 
 
 def test_what_cannot_be_enforced_is_not_started(engine: Engine, tmp_path: Path) -> None:
-    """WIN-40: shared namespaces, volumes outside the data root, ids outside the range, other file systems."""
+    """Shared namespaces, volumes outside the data root, ids outside the range, other file systems."""
     sleeper(engine, "own", *OWN, "--ipc", "shareable")
     engine.cli("volume", "create", "-o", "type=none", "-o", "o=bind", "-o", f"device={tmp_path}", "folder")
     engine.cli("volume", "create", "-o", "type=btrfs", "-o", "o=subvol=home", "-o", "device=/dev/sda1", "disk")

@@ -84,7 +84,7 @@ def every_request(name: str) -> Iterator[tuple[str, str, str]]:
 
 
 def test_no_route_shows_a_secret_or_changes_anything(engine: Engine, read_only: Engine, folder: Path) -> None:
-    """WIN-38: of all routes only the reads answer, and without environments, commands or options."""
+    """Of all routes only the reads answer, and without environments, commands or options."""
     plant_secrets(engine)
     queries = {"system.events": "?since=0&until=0s", "container.stats": "?stream=0&one-shot=1"}
     queries |= {"container.list": "?all=1&size=1", "image.list": "?all=1&manifests=1"}
@@ -211,7 +211,7 @@ def test_unread_responses_are_charged_to_the_container(engine: Engine, read_only
 
 
 def test_the_mount_works_after_restarts_of_the_engine_and_the_supervisor(engine: Engine, read_only: Engine) -> None:
-    """WIN-38: a running container keeps its mounted socket."""
+    """A running container keeps its mounted socket."""
 
     def start_proxy(name: str) -> None:
         mounts = ("-v", f"{read_only.socket}:/var/run/docker.sock", *docker_cli_options())

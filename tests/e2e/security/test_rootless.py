@@ -74,7 +74,7 @@ def test_the_guide_works_as_it_is_written(own: RootlessEngine, tmp_path: Path) -
 
 
 def test_an_ordinary_user_publishes_a_port(own: RootlessEngine) -> None:
-    """SYS-02, SEC-11: the socket is in the user's runtime folder, and the container's root is the user."""
+    """The socket is in the user's runtime folder, and the container's root is the user."""
     answers(own)
     info = own.json("/info")
     assert ("name=rootless" in info["SecurityOptions"], info["CgroupDriver"]) == (True, "none")
@@ -235,7 +235,7 @@ def test_a_user_without_subordinate_ids_gets_instructions(own: RootlessEngine) -
 
 
 def test_an_egress_list_is_refused(own: RootlessEngine) -> None:
-    """WIN-39: the engine has no firewall of the host in which to enforce it."""
+    """The engine has no firewall of the host in which to enforce it."""
     refused = own.cli("create", "--security-opt", "egress=none", "busybox", "true", check=False)
     assert "the egress list cannot be enforced: a rootless engine" in refused.stderr
 

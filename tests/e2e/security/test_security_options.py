@@ -20,7 +20,7 @@ FORBIDS_MKDIR = {
 
 
 def test_a_profile_of_a_file_is_sent_and_obeyed(engine: Engine, tmp_path: Path) -> None:
-    """SEC-03: the CLI sends the content of the file; it also applies to execs. unconfined and builtin are names."""
+    """The CLI sends the content of the file; it also applies to execs. unconfined and builtin are names."""
     profile = tmp_path / "profile.json"
     profile.write_text(json.dumps(FORBIDS_MKDIR))
     option = ("--security-opt", f"seccomp={profile}")
@@ -46,7 +46,7 @@ def test_a_profile_of_a_file_is_sent_and_obeyed(engine: Engine, tmp_path: Path) 
     ],
 )
 def test_a_bad_profile_starts_nothing(engine: Engine, profile: str, message: str) -> None:
-    """SEC-03: with Docker's message, and the container does not change."""
+    """With Docker's message, and the container does not change."""
     host = {"SecurityOpt": [f"seccomp={profile}"]}
     _, body = engine.request("POST", "/containers/create", {"Image": "busybox", "Cmd": ["true"], "HostConfig": host})
     container = json.loads(body)["Id"]
@@ -57,7 +57,7 @@ def test_a_bad_profile_starts_nothing(engine: Engine, profile: str, message: str
 
 
 def test_the_engines_own_profile_is_a_files(tmp_path: Path) -> None:
-    """SEC-03, SEC-06, SEC-13: --seccomp-profile and --no-new-privileges apply to all containers, and info shows
+    """--seccomp-profile and --no-new-privileges apply to all containers, and info shows
     them."""
     profile = tmp_path / "profile.json"
     profile.write_text(json.dumps(FORBIDS_MKDIR))
@@ -72,7 +72,7 @@ def test_the_engines_own_profile_is_a_files(tmp_path: Path) -> None:
 
 
 def test_an_engine_with_a_bad_profile_does_not_start(tmp_path: Path) -> None:
-    """SEC-03: the error appears at the start, not with the first container."""
+    """The error appears at the start, not with the first container."""
     (tmp_path / "bad.json").write_text("{")
     for path, message in (
         (tmp_path / "bad.json", "decoding seccomp profile failed"),
@@ -88,7 +88,7 @@ def test_an_engine_with_a_bad_profile_does_not_start(tmp_path: Path) -> None:
 
 
 def test_paths_can_be_masked_and_made_read_only_by_name(engine: Engine) -> None:
-    """SEC-08: the given paths replace the defaults; the list may be empty."""
+    """The given paths replace the defaults; the list may be empty."""
     script = ["sh", "-c", "wc -c < /etc/passwd; touch /tmp/x && echo t; echo 1 > /proc/sys/kernel/domainname && echo s"]
     body = {"Image": "busybox", "Cmd": script, "Tty": True}
     host = {"MaskedPaths": ["/etc/passwd", "/nosuch"], "ReadonlyPaths": ["/tmp"]}
@@ -106,7 +106,7 @@ def test_paths_can_be_masked_and_made_read_only_by_name(engine: Engine) -> None:
 
 
 def test_unknown_security_options_are_refused(engine: Engine) -> None:
-    """SEC-05, SEC-13: unknown options are refused. Labels are accepted without effect if there is no SELinux, as in
+    """Unknown options are refused. Labels are accepted without effect if there is no SELinux, as in
     Docker."""
     for option in ("nonsense=1", "apparmor=", "systempaths=x", "no-new-privileges=x", "label="):
         host = {"SecurityOpt": [option]}
@@ -118,7 +118,7 @@ def test_unknown_security_options_are_refused(engine: Engine) -> None:
 
 
 def test_namespaces_of_others(engine: Engine) -> None:
-    """CTR-38: pid, ipc and network of a running container; shareable, private and none; the host's."""
+    """PID, IPC and network of a running container; shareable, private and none; the host's."""
     engine.cli(
         "run", "-d", "--name", "donor", "--ipc", "shareable", "busybox", "sh", "-c", "echo x >/dev/shm/w; sleep 999"
     )
@@ -154,7 +154,7 @@ def test_namespaces_of_others(engine: Engine) -> None:
     ],
 )
 def test_a_namespace_can_only_be_shared_with_a_running_container(engine: Engine, mode: str, message: str) -> None:
-    """CTR-38: 409 at the start; for pids dockerd answers 500."""
+    """409 at the start; for pids dockerd answers 500."""
     engine.cli("run", "--name", "ended", "busybox", "true")
     body = {"Image": "busybox", "HostConfig": {mode: "container:ended"}}
     container = json.loads(engine.request("POST", "/containers/create", body)[1])["Id"]
@@ -164,7 +164,7 @@ def test_a_namespace_can_only_be_shared_with_a_running_container(engine: Engine,
 
 
 def test_devices_and_rules(engine: Engine) -> None:
-    """CTR-43, SEC-12: a device at its own or another path, with the requested access; a rule alone creates no node."""
+    """A device at its own or another path, with the requested access; a rule alone creates no node."""
     output = engine.out(
         "run", "--rm", "--device", "/dev/null:/dev/void:r", "busybox", "stat", "-c", "%t:%T", "/dev/void"
     )
@@ -191,7 +191,7 @@ def test_devices_and_rules(engine: Engine) -> None:
 
 
 def test_devices_of_others_are_refused(engine: Engine) -> None:
-    """CTR-43: this host has no GPU; with Docker's message for a missing driver."""
+    """This host has no GPU; with Docker's message for a missing driver."""
     gpus = engine.cli("run", "--rm", "--gpus", "all", "busybox", "true", check=False)
     assert 'could not select device driver "" with capabilities: [[gpu]]' in gpus.stderr
     cdi = engine.cli("run", "--rm", "--device", "vendor.com/class=one", "busybox", "true", check=False)
@@ -199,7 +199,7 @@ def test_devices_of_others_are_refused(engine: Engine) -> None:
 
 
 def test_sysctls_of_a_namespace_only(engine: Engine) -> None:
-    """RES-07: sysctls that are not namespaced are refused."""
+    """Sysctls that are not namespaced are refused."""
     options = ("--sysctl", "net.ipv4.ip_forward=0", "--sysctl", "fs.mqueue.msg_max=7")
     script = "cat /proc/sys/net/ipv4/ip_forward /proc/sys/fs/mqueue/msg_max"
     assert engine.out("run", "--rm", *options, "busybox", "sh", "-c", script).split() == ["0", "7"]
@@ -224,7 +224,7 @@ def confining() -> Iterator[Engine]:
 
 @pytest.mark.guest
 def test_apparmor_confines(confining: Engine) -> None:
-    """SEC-04: docker-default by default, another profile by name, none for privileged containers; also in execs, and
+    """`docker-default` by default, another profile by name, none for privileged containers; also in execs, and
     shown by inspect."""
     engine = confining
     label = ("busybox", "cat", "/proc/self/attr/current")
@@ -249,7 +249,7 @@ def test_apparmor_confines(confining: Engine) -> None:
 
 
 def test_what_is_hidden_is_reported(engine: Engine) -> None:
-    """SEC-08, CTR-22: inspect shows masked paths, including the defaults; privileged containers have none."""
+    """Inspect shows masked paths, including the defaults; privileged containers have none."""
 
     def paths(*options: str) -> tuple[list[str] | None, list[str] | None]:
         host = json.loads(engine.out("inspect", engine.out("create", *options, "busybox")))[0]["HostConfig"]

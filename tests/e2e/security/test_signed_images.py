@@ -134,7 +134,6 @@ def shop(module_shop: Shop, engine: Engine) -> Shop:
 
 
 def test_an_unsigned_image_is_refused_before_a_blob_is_fetched(shop: Shop, engine: Engine) -> None:
-    """WIN-41."""
     shop.publish("lazy", small("lazy"))
     with shop.behind() as server:
         name = f"{server.address}/shop/lazy"
@@ -150,7 +149,6 @@ def test_an_unsigned_image_is_refused_before_a_blob_is_fetched(shop: Shop, engin
 
 
 def test_compose_runs_only_the_signed_service(shop: Shop, engine: Engine, tmp_path: Path) -> None:
-    """WIN-41."""
     services = {path: {"image": shop.name(path), "command": "echo hello"} for path in ("web", "unsigned")}
     compose = Project(engine, tmp_path).write(compose=json.dumps({"services": services}))
     assert "has no signature" in compose.run("up", "unsigned").stderr
@@ -455,7 +453,6 @@ def test_a_mirror_serves_signatures_but_the_name_decides(shop: Shop, engine: Eng
 
 @pytest.mark.parametrize("bundle", [False, True])
 def test_keyless(shop: Shop, engine: Engine, tmp_path: Path, bundle: bool) -> None:
-    """WIN-41."""
     image = small(f"keyless {bundle}")
     name = shop.publish("keyless", image)
     with running_sigstore(tmp_path / "ours") as sigstore, running_sigstore(tmp_path / "theirs") as foreign:

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.root
 
 
 def test_the_guide_and_an_undo_of_its_container(tmp_path: Path) -> None:
-    """WIN-37, WIN-38, WIN-39, WIN-40, WIN-41: in one Compose file."""
+    """In one Compose file."""
     etc = copy_of_etc(tmp_path / "etc", subuid="", subgid="")
     with (
         engine_with_internet(config_flag(tmp_path / "config"), etc=etc) as internet,

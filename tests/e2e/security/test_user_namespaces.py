@@ -47,7 +47,7 @@ def status(engine: Engine, container: str) -> dict[str, str]:
 
 
 def test_root_inside_is_another_user_outside(engine: Engine) -> None:
-    """SEC-10: uid_map, the process on the host, the engine's roots, info; each container has its own namespace."""
+    """uid_map, the process on the host, the engine's roots, info; each container has its own namespace."""
     assert "name=userns" in engine.json("/info")["SecurityOptions"]
     assert engine.json("/info")["DockerRootDir"] == str(engine.root / "data" / OWNER)
     maps = engine.out("run", "--rm", "busybox", "sh", "-c", "cat /proc/self/uid_map /proc/self/gid_map; id -u; id -g")
@@ -63,7 +63,7 @@ def test_root_inside_is_another_user_outside(engine: Engine) -> None:
 
 
 def test_files_belong_to_the_containers_root(engine: Engine) -> None:
-    """SEC-10: the image's files, generated ones, tmpfs, and volumes filled from the image. On disk the image's owners
+    """The image's files, generated ones, tmpfs, and volumes filled from the image. On disk the image's owners
     do not change, and volumes belong to the mapped user."""
     script = (
         "stat -c '%u' / /bin /etc/passwd /etc/hosts /etc/resolv.conf /etc/hostname /vol /vol/passwd /scratch"
@@ -85,7 +85,7 @@ def test_files_belong_to_the_containers_root(engine: Engine) -> None:
 
 
 def test_the_hosts_files_are_strangers(engine: Engine, tmp_path: Path) -> None:
-    """SEC-10: a bind keeps the host's owners. The container's root cannot read files that only the host's root may
+    """A bind keeps the host's owners. The container's root cannot read files that only the host's root may
     read."""
     (tmp_path / "secret").write_text("of the host")
     (tmp_path / "secret").chmod(0o600)
@@ -97,14 +97,14 @@ def test_the_hosts_files_are_strangers(engine: Engine, tmp_path: Path) -> None:
 
 
 def test_the_owner_of_a_bind_can_be_mapped(engine: Engine, tmp_path: Path) -> None:
-    """WIN-40: `idmap` also works with userns-remap."""
+    """`idmap` also works with userns-remap."""
     os.chown(tmp_path, 1000, 1001)
     engine.cli("run", "--rm", "-u", "5:6", "-v", f"{tmp_path}:/src:idmap", "busybox", "touch", "/src/new")
     assert ((tmp_path / "new").stat().st_uid, (tmp_path / "new").stat().st_gid) == (1000, 1001)
 
 
 def test_it_is_root_in_its_own_namespaces(engine: Engine) -> None:
-    """SEC-10: it can change its own network, hostname and sysctls; terminals, devices and limits work as usual."""
+    """It can change its own network, hostname and sysctls; terminals, devices and limits work as usual."""
     can = ("--cap-add", "NET_ADMIN", "--cap-add", "SYS_ADMIN", "--security-opt", "seccomp=unconfined")
     script = "ip addr add 10.9.9.9/32 dev lo && ip link set eth0 mtu 1400 && hostname new && hostname"
     assert engine.out("run", "--rm", *can, "busybox", "sh", "-c", script) == "new"
@@ -130,7 +130,7 @@ def test_it_is_root_in_its_own_namespaces(engine: Engine) -> None:
 
 
 def test_what_is_mounted_stays_as_it_is(engine: Engine, tmp_path: Path) -> None:
-    """SEC-10: with all capabilities inside, a read-only bind stays read-only and a masked path masked."""
+    """With all capabilities inside, a read-only bind stays read-only and a masked path masked."""
     tmp_path.chmod(0o777)
     can = ("--cap-add", "ALL", "--security-opt", "seccomp=unconfined", "-v", f"{tmp_path}:/host:ro")
     script = (
@@ -143,7 +143,7 @@ def test_what_is_mounted_stays_as_it_is(engine: Engine, tmp_path: Path) -> None:
 
 
 def test_networks_work_as_ever(engine: Engine) -> None:
-    """SEC-10: names, published ports, none, and namespaces shared between containers."""
+    """Names, published ports, none, and namespaces shared between containers."""
     engine.cli("network", "create", "sea")
     engine.cli(
         "run",
@@ -176,7 +176,7 @@ def test_networks_work_as_ever(engine: Engine) -> None:
 
 
 def test_execs_are_in_it(engine: Engine) -> None:
-    """SEC-10: as root, as another user, with a terminal, with input; with the container's capabilities."""
+    """As root, as another user, with a terminal, with input; with the container's capabilities."""
     engine.cli("run", "-d", "--name", "held", "busybox", "sleep", "1000")
     assert engine.out("exec", "held", "id", "-u") == "0"
     assert engine.out("exec", "-u", "nobody", "held", "sh", "-c", "id -u > /dev/stdout") == "65534"
@@ -189,7 +189,7 @@ def test_execs_are_in_it(engine: Engine) -> None:
 
 @pytest.mark.parametrize("running", [False, True], ids=["stopped", "running"])
 def test_copies_know_the_containers_owners(engine: Engine, running: bool) -> None:
-    """SEC-10: docker cp in both directions, into the root and into a volume: archives contain the ids of the
+    """`docker cp` in both directions, into the root and into a volume: archives contain the ids of the
     container."""
     engine.cli("create", "--name", "target", "-v", "data:/data", "busybox", "sleep", "1000")
     if running:
@@ -214,7 +214,7 @@ def test_copies_know_the_containers_owners(engine: Engine, running: bool) -> Non
 
 
 def test_an_image_made_of_it_has_the_containers_owners(engine: Engine) -> None:
-    """SEC-10: the committed image contains no mapped ids."""
+    """The committed image contains no mapped ids."""
     engine.cli("run", "--name", "maker", "busybox", "sh", "-c", "echo x > /made && chown 3:4 /made")
     engine.cli("commit", "maker", "made")
     assert engine.out("run", "--rm", "--userns", "host", "made", "stat", "-c", "%u:%g", "/made") == "3:4"
@@ -238,14 +238,14 @@ def test_an_image_made_of_it_has_the_containers_owners(engine: Engine) -> None:
     ],
 )
 def test_what_does_not_go_together_is_refused(engine: Engine, options: tuple[str, ...], message: str) -> None:
-    """SEC-10: with Docker's message."""
+    """With Docker's message."""
     done = engine.cli("create", *options, "busybox", check=False)
     assert done.returncode in (1, 125)
     assert message.lower() in done.stderr.lower()
 
 
 def test_the_hosts_user_namespace_for_one_container(engine: Engine) -> None:
-    """SEC-10: --userns=host: privileged containers, the host's network and pids are allowed; the files are the same."""
+    """--userns=host: privileged containers, the host's network and pids are allowed; the files are the same."""
     options = ("--userns", "host", "--privileged", "--network", "host", "--pid", "host")
     script = "cat /proc/self/uid_map; readlink /proc/self/ns/user; stat -c %u / /bin/busybox /etc/hosts"
     output = engine.out("run", "--rm", *options, "busybox", "sh", "-c", script).split()
@@ -260,7 +260,7 @@ def test_the_hosts_user_namespace_for_one_container(engine: Engine) -> None:
 
 
 def test_it_goes_on_over_a_restart_of_the_engine(engine: Engine) -> None:
-    """SEC-10: adopted, stopped, and started again, its files have the same owners."""
+    """Adopted, stopped, and started again, its files have the same owners."""
     engine.cli("run", "-d", "--name", "lasting", "busybox", "sh", "-c", "echo $$ >> /starts; sleep 1000")
     engine.restart()
     assert engine.out("exec", "lasting", "id", "-u") == "0"
@@ -269,7 +269,7 @@ def test_it_goes_on_over_a_restart_of_the_engine(engine: Engine) -> None:
 
 
 def test_the_default_user_is_made(tmp_path: Path) -> None:
-    """SEC-10: `default` is dockremap. It is created if it is missing, with ids above those of all other users."""
+    """`default` is dockremap. It is created if it is missing, with ids above those of all other users."""
     etc = copy_of_etc(tmp_path / "etc", subuid="somebody:100000:65536\n", subgid="somebody:100000:65536\n")
     with running_engine("--userns-remap", "default", etc=etc, owner="165536.165536") as engine:
         output = engine.out("run", "--rm", "busybox", "cat", "/proc/self/uid_map")
@@ -289,7 +289,7 @@ def test_the_doctor_finds_the_engine_of_a_remapped_root(engine: Engine) -> None:
 
 
 def test_the_steps_of_a_build_are_remapped_with_all_their_mounts(engine: Engine, tmp_path: Path) -> None:
-    """BLD-20: files have the same owners as without the mapping."""
+    """Files have the same owners as without the mapping."""
     install_buildx(engine)
     write(tmp_path, {"d/f": "text", "Dockerfile": f"""FROM busybox AS first
 COPY --chown=7:8 d/f /copied

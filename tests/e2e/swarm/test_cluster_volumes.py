@@ -44,7 +44,6 @@ def install(engine: Engine, folder: Path, store: Path) -> None:
 
 
 def test_a_volume_follows_its_task_to_another_node(tmp_path: Path) -> None:
-    """VOL-12."""
     (store := tmp_path / "store").mkdir()
     with running_hosts(2) as hosts, contextlib.ExitStack() as undo:
         manager, worker = hosts.engines

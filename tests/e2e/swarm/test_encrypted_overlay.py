@@ -32,7 +32,7 @@ SO_RCVBUFFORCE = 33
 @pytest.mark.slow
 @pytest.mark.parametrize(("version", "encrypted"), [(4, True), (6, True), (6, False)])
 def test_overlay_and_mesh_pass_the_switch_in_the_clear_unless_they_are_encrypted(version: int, encrypted: bool) -> None:
-    """NET-31, WIN-23. The second node has only one family."""
+    """The second node has only one family."""
     if encrypted and not wireguard_family():
         pytest.skip("this kernel has no WireGuard")
     with running_hosts(2) as hosts:

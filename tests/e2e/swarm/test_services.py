@@ -57,7 +57,7 @@ def error_of(node: Engine, service: str) -> str:
 
 @pytest.mark.slow
 def test_a_credential_spec_is_stored_and_linux_rejects_its_tasks(node: Engine) -> None:
-    """SWM-25: a config with the target Runtime is in use, and is no file."""
+    """A config with the target Runtime is in use, and is no file."""
     config = node.post("/configs/create", {"Name": "account", "Data": "e30="})["ID"]
     create(node, "web", "--credential-spec=config://account", "--restart-condition=none")
     assert error_of(node, "web") == f'invalid --security-opt 2: "credentialspec=config://{config}"'
@@ -73,7 +73,7 @@ def test_a_credential_spec_is_stored_and_linux_rejects_its_tasks(node: Engine) -
 
 @pytest.mark.slow
 def test_each_task_gets_its_own_value_of_a_plugins_secret_and_no_log_has_it(node: Engine, sockets: Path) -> None:
-    """SWM-18: a plugin that hangs or fails concerns only the tasks that need its answer."""
+    """A plugin that hangs or fails concerns only the tasks that need its answer."""
     mark, late = base64.b64encode(b"open-sesame-"), threading.Event()
     failures = {
         "denied": (b'HTTP/1.0 500 No\r\n\r\n{"Err": "sealed", "Value": "%s"}' % mark, "GetSecret: sealed"),
@@ -113,8 +113,6 @@ def test_each_task_gets_its_own_value_of_a_plugins_secret_and_no_log_has_it(node
 
 @pytest.mark.slow
 def test_the_diagnostic_port_shows_what_the_node_knows(node: Engine) -> None:
-    """NET-42."""
-
     def get(path: str, host: str = "localhost") -> str:
         request = f"GET {path} HTTP/1.0\r\nHost: {host}\r\n\r\n".encode()
         return exchange(connected(node, 2000), request).partition(b"\r\n\r\n")[2].decode()
@@ -142,7 +140,6 @@ def test_the_diagnostic_port_shows_what_the_node_knows(node: Engine) -> None:
 
 
 def test_a_service_is_created_scaled_updated_and_rolled_back(node: Engine) -> None:
-    """SWM-10, SWM-16, SWM-26."""
     create(node, "web", "-e", "VERSION=one-of-a-kind", "--update-monitor", "1ms", "--rollback-monitor", "1ms")
     (first,) = running(node, "web", 1)
     assert node.out("ps", "--format", "{{.Names}}") == f"web.1.{first['ID']}"
@@ -174,7 +171,6 @@ def test_a_task_gets_its_volume_from_a_plugin_that_nothing_has_used_yet(
 
 
 def test_options_templates_secrets_and_configs_reach_the_container(node: Engine) -> None:
-    """CTR-48, SWM-15."""
     node.cli("secret", "create", "key", "-", data="hush")
     node.cli("config", "create", "--template-driver", "golang", "ini", "-", data='{{secret "key"}}-{{env "WHO"}}')
     flags = """--secret src=key,uid=65534,mode=0400 --config src=ini,target=/etc/ini --hostname h{{.Task.Slot}}
@@ -210,7 +206,6 @@ def test_options_templates_secrets_and_configs_reach_the_container(node: Engine)
 
 @pytest.mark.slow
 def test_a_task_runs_only_when_it_is_healthy_and_is_replaced_when_it_is_not(node: Engine) -> None:
-    """SWM-29."""
     create(
         node, "sick", *HEALTHY, "--health-cmd", "test -e /well", "--health-interval", "100ms", "--restart-delay", "0s"
     )
@@ -224,7 +219,6 @@ def test_a_task_runs_only_when_it_is_healthy_and_is_replaced_when_it_is_not(node
 
 
 def test_an_unhealthy_task_gets_no_requests_during_its_grace_period(node: Engine) -> None:
-    """SWM-29."""
     create(
         node,
         "sick",
@@ -240,7 +234,6 @@ def test_an_unhealthy_task_gets_no_requests_during_its_grace_period(node: Engine
 
 
 def test_a_job_runs_to_its_end_and_has_logs(node: Engine) -> None:
-    """SWM-11, SWM-17."""
     node.cli(
         *"service create --name job --mode replicated-job --replicas 3 -e N={{.Task.Slot}} busybox sh -c".split(),
         "echo $N",
@@ -268,7 +261,6 @@ def test_service_ps_says_why_a_task_does_not_run(node: Engine) -> None:
 
 @pytest.mark.slow
 def test_the_credentials_of_a_registry_reach_the_node_sealed(node: Engine, tmp_path: Path) -> None:
-    """SWM-10."""
     with standing_in(node.name), running_registry(tmp_path, users={"ann": "open-sesame"}) as registry:
         image = f"{registry.address}/private:1"
         registry.push("private", "1", image_of(busybox_layer(), Cmd=["/bin/true"]))
@@ -279,7 +271,6 @@ def test_the_credentials_of_a_registry_reach_the_node_sealed(node: Engine, tmp_p
 
 
 def test_the_engine_records_the_digest_for_old_clients(node: Engine, tmp_path: Path) -> None:
-    """SWM-10."""
     with standing_in(node.name), running_registry(tmp_path) as registry:
         registry.push("here", "latest", image_of(busybox_layer()))
         for name in ("here", "absent"):
@@ -292,7 +283,6 @@ def test_the_engine_records_the_digest_for_old_clients(node: Engine, tmp_path: P
 
 @pytest.mark.slow
 def test_a_guest_is_connected_again_with_other_settings(node: Engine) -> None:
-    """SWM-24."""
     node.cli("network", "create", "-d", "overlay", "--attachable", "--subnet", "10.8.0.0/24", "again")
     node.cli("create", "--name", "guest", "--network", "again", "busybox", "sleep", "999")
     connect = ("network", "connect", "again", "guest")
@@ -308,7 +298,6 @@ def test_a_guest_is_connected_again_with_other_settings(node: Engine) -> None:
 
 
 def test_services_use_networks_of_local_drivers(node: Engine) -> None:
-    """NET-40."""
     node.cli("network", "create", "--config-only", "--subnet", "172.30.9.0/24", "here")
     node.cli("network", "create", "--scope", "swarm", "--config-from", "here", "each")
     create(node, "local", "--network", "each")
@@ -319,7 +308,6 @@ def test_services_use_networks_of_local_drivers(node: Engine) -> None:
 
 
 def test_the_ingress_network_can_be_replaced(node: Engine) -> None:
-    """SWM-24."""
     node.cli("network", "rm", "ingress", data="y\n")
     assert "no ingress network is present" in node.cli("service", "create", "-p", "80", "busybox", check=False).stderr
     node.cli("network", "create", "-d", "overlay", "--ingress", "entry")
@@ -344,7 +332,6 @@ def test_a_node_that_leaves_keeps_nothing_but_its_plain_containers(node: Engine)
 
 @pytest.mark.slow
 def test_the_page_for_users_works_as_it_is_written(node: Engine, tmp_path: Path) -> None:
-    """SWM-27."""
     node.cli("swarm", "leave", "--force")
     with Guide("guides/swarm.md", tmp_path) as guide:
         output = guide.run(node)

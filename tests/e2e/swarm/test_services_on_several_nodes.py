@@ -79,7 +79,6 @@ def answers(engine: Engine, name: str, target: str, count: int = 4) -> set[str]:
 
 
 def test_a_stack_finds_its_services_by_name_on_all_nodes(hosts: Hosts, tmp_path: Path) -> None:
-    """SWM-27, SWM-17, NET-31, NET-32, NET-34, NET-35."""
     (tmp_path / "key").write_text("hush")
     common = {"image": "busybox", "command": ["sh", "-c", WEB.replace("$", "$$")], "hostname": "w{{.Task.Slot}}"}
     front = {"mode": "global", "endpoint_mode": "dnsrr"}
@@ -110,7 +109,6 @@ def test_a_stack_finds_its_services_by_name_on_all_nodes(hosts: Hosts, tmp_path:
 
 
 def test_the_mesh_keeps_the_address_of_the_client(hosts: Hosts) -> None:
-    """WIN-23, NET-33."""
     create(hosts[0], "web", *on(hosts[3]), "-p", "8080:80", "-p", "5353:53/udp", "--restart-delay", "0s")
     (task,) = running(hosts[0], "web", 1)
     for engine in hosts.engines:
@@ -128,7 +126,6 @@ def test_the_mesh_keeps_the_address_of_the_client(hosts: Hosts) -> None:
 
 @pytest.mark.slow
 def test_the_mesh_keeps_the_address_of_a_client_with_ipv6(hosts: Hosts) -> None:
-    """WIN-23."""
     create(hosts[0], "web", *on(hosts[3]), "-p", "8080:80", "-p", "5353:53/udp", "--restart-delay", "0s", script=WEB6)
     (task,) = running(hosts[0], "web", 1)
     with standing_in(hosts.switch), socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as client:
@@ -143,7 +140,6 @@ def test_the_mesh_keeps_the_address_of_a_client_with_ipv6(hosts: Hosts) -> None:
 
 
 def test_old_and_new_tasks_keep_their_own_target_while_an_update_changes_it(hosts: Hosts) -> None:
-    """SWM-12, NET-33."""
     flags = "--replicas 2 -p 8080:80 -e VERSION=80 --update-delay 1h --update-order start-first".split()
     create(hosts[0], "web", *flags, script=WEB.replace(":80", ":$VERSION"))
     running(hosts[0], "web", 2)
@@ -183,7 +179,6 @@ def echo_through_each_node(hosts: Hosts, client: socket.socket, task: dict[str, 
 
 @pytest.mark.slow
 def test_plain_containers_attach_to_an_overlay_and_to_nothing_else(hosts: Hosts) -> None:
-    """SWM-24."""
     manager, worker = hosts[0], hosts[3]
     manager.cli("network", "create", "-d", "overlay", "closed")
     create(manager, "web", *on(manager), "--network", "net", "--hostname", "task")
@@ -226,7 +221,7 @@ def test_a_guest_does_not_get_the_connections_to_a_service_of_another_network(ho
 
 @pytest.mark.slow
 def test_an_overlay_has_several_subnets_and_guests_with_their_own_mac_address(hosts: Hosts) -> None:
-    """SWM-24, NET-31. The first subnet has room for the VIP alone."""
+    """The first subnet has room for the VIP alone."""
     manager, worker, mac = hosts[0], hosts[3], "02:00:00:00:be:ef"
     subnets = ("--subnet=10.7.1.0/30", "--subnet=10.7.2.0/30", "--subnet=10.7.3.0/30")
     manager.cli("network", "create", "-d", "overlay", "--attachable", *subnets, "wide")
@@ -301,7 +296,6 @@ def test_without_a_majority_a_dead_task_leaves_the_published_port(hosts: Hosts) 
 
 
 def test_tasks_leave_a_silent_host_and_a_drained_one(hosts: Hosts) -> None:
-    """SWM-20, SWM-21."""
     manager, worker, drained = hosts[0], hosts[3], node_id(hosts[1])
     create(manager, "web", "--replicas", "4", "--network", "net")
     running(manager, "web", 4)
@@ -320,7 +314,6 @@ def test_tasks_leave_a_silent_host_and_a_drained_one(hosts: Hosts) -> None:
 
 @pytest.mark.slow
 def test_following_logs_continues_after_the_last_line_when_a_node_returns(hosts: Hosts) -> None:
-    """SWM-17."""
     hosts[0].cli("swarm", "update", "--dispatcher-heartbeat", "1m")
     create(hosts[0], "web", *on(hosts[3]), "--tty")
     (task,) = running(hosts[0], "web", 1)
@@ -334,7 +327,7 @@ def test_following_logs_continues_after_the_last_line_when_a_node_returns(hosts:
 
 @pytest.mark.slow
 def test_each_completion_of_a_job_runs_once_although_leaders_fail(hosts: Hosts, tmp_path: Path) -> None:
-    """SWM-11: moby/moby#53632. Long heartbeats keep the test independent of how fast engines return."""
+    """moby/moby#53632. Long heartbeats keep the test independent of how fast engines return."""
     hosts[0].cli("swarm", "update", "--dispatcher-heartbeat", "1m")
     create(hosts[0], "web", "--mode", "global", "-p", "8080:80")
     before, record = running(hosts[0], "web", 4), tmp_path / "runs"

@@ -62,7 +62,6 @@ def state_of(viewer: Engine, node: str) -> tuple[str, str, str]:
 
 @pytest.mark.slow
 def test_every_manager_answers_and_sees_its_own_writes(managers: Hosts) -> None:
-    """SWM-02, SWM-19."""
     for number, engine in enumerate(managers.engines):
         engine.cli("secret", "create", f"s{number}", "-", data="x")
         assert secrets(engine) == [f"s{index}" for index in range(number + 1)]
@@ -72,7 +71,6 @@ def test_every_manager_answers_and_sees_its_own_writes(managers: Hosts) -> None:
 
 
 def test_a_worker_joins_and_leaves(hosts: Hosts) -> None:
-    """SWM-02, SWM-03."""
     manager, worker, _ = hosts.engines
     manager.cli("swarm", "init")
     hosts.join(worker, "worker", manager)
@@ -89,7 +87,7 @@ def test_a_worker_joins_and_leaves(hosts: Hosts) -> None:
 
 @pytest.mark.slow
 def test_the_swarm_goes_on_without_its_leader(managers: Hosts) -> None:
-    """SWM-19: after a kill -9; the old leader returns as a follower."""
+    """After a kill -9; the old leader returns as a follower."""
     old, *others = managers.engines
     old.cli("secret", "create", "before", "-", data="x")
     old.kill()
@@ -107,7 +105,6 @@ def test_the_swarm_goes_on_without_its_leader(managers: Hosts) -> None:
 def test_a_follower_with_an_older_copy_of_its_log_counts_for_the_majority_again(
     managers: Hosts, tmp_path: Path
 ) -> None:
-    """SWM-19."""
     leader, restored, other = managers.engines
     folder = restored.data_root / "cluster"
     restored.stop()
@@ -126,7 +123,7 @@ def test_a_follower_with_an_older_copy_of_its_log_counts_for_the_majority_again(
 
 @pytest.mark.slow
 def test_a_leader_that_stops_hands_over(managers: Hosts) -> None:
-    """SWM-19, SWM-20: and its node is down immediately."""
+    """And its node is down immediately."""
     old, other, _ = managers.engines
     node = node_id(old)
     old.stop()
@@ -138,7 +135,7 @@ def test_a_leader_that_stops_hands_over(managers: Hosts) -> None:
 
 @pytest.mark.slow
 def test_workers_are_promoted_and_managers_demoted(hosts: Hosts) -> None:
-    """SWM-09: also the leader."""
+    """Also the leader."""
     hosts.make_swarm(1)
     first, second, third = hosts.engines
     ids = [node_id(engine) for engine in hosts.engines]
@@ -160,7 +157,7 @@ def test_workers_are_promoted_and_managers_demoted(hosts: Hosts) -> None:
 
 @pytest.mark.long
 def test_without_a_majority_reads_go_on_and_writes_say_why(managers: Hosts) -> None:
-    """SWM-19: everything works again when the others are back."""
+    """Everything works again when the others are back."""
     alone, *others = managers.engines
     alone.cli("secret", "create", "s", "-", data="x")
     for engine in others:
@@ -179,7 +176,7 @@ def test_without_a_majority_reads_go_on_and_writes_say_why(managers: Hosts) -> N
 
 
 def test_one_survivor_goes_on_alone(managers: Hosts) -> None:
-    """SWM-22: with all its data; managers of the old history cannot join."""
+    """With all its data; managers of the old history cannot join."""
     survivor, *lost = managers.engines
     survivor.cli("secret", "create", "s", "-", data="x")
     for engine in lost:
@@ -198,7 +195,6 @@ def test_one_survivor_goes_on_alone(managers: Hosts) -> None:
 
 @pytest.mark.slow
 def test_a_new_root_reaches_every_node(hosts: Hosts) -> None:
-    """SWM-07."""
     hosts.make_swarm(2)
     manager, _, worker = hosts.engines
     manager.cli("swarm", "ca", "--rotate", "-q")
@@ -210,7 +206,7 @@ def test_a_new_root_reaches_every_node(hosts: Hosts) -> None:
 
 @pytest.mark.slow
 def test_each_manager_wants_the_unlock_key(managers: Hosts) -> None:
-    """SWM-06: the others go on meanwhile."""
+    """The others go on meanwhile."""
     first, second, _ = managers.engines
     first.cli("swarm", "update", "--autolock=true")
     key = first.out("swarm", "unlock-key", "-q")
@@ -223,7 +219,7 @@ def test_each_manager_wants_the_unlock_key(managers: Hosts) -> None:
 
 @pytest.mark.slow
 def test_a_manager_with_a_damaged_log_goes_on_as_an_engine(managers: Hosts) -> None:
-    """SWM-28: it says why it takes no part, and can leave and join again."""
+    """It says why it takes no part, and can leave and join again."""
     first, second, _ = managers.engines
     first.cli("secret", "create", "s", "-", data="x")
     second.stop()
@@ -240,7 +236,6 @@ def test_a_manager_with_a_damaged_log_goes_on_as_an_engine(managers: Hosts) -> N
 
 
 def test_a_port_that_is_taken_leaves_no_half_a_manager(hosts: Hosts) -> None:
-    """SWM-01, SWM-02."""
     manager, other, _ = hosts.engines
     manager.cli("swarm", "init")
     token = manager.out("swarm", "join-token", "-q", "manager")
@@ -254,7 +249,7 @@ def test_a_port_that_is_taken_leaves_no_half_a_manager(hosts: Hosts) -> None:
 
 
 def test_who_may_not_join(hosts: Hosts) -> None:
-    """SWM-02: and a failed attempt leaves nothing."""
+    """And a failed attempt leaves nothing."""
     manager, other, _ = hosts.engines
     manager.cli("swarm", "init")
     token = manager.out("swarm", "join-token", "-q", "worker")

@@ -37,7 +37,7 @@ def refusal(engine: Engine, *command: str, data: str | None = None) -> str:
 
 
 def test_a_node_without_a_swarm_says_so(engine: Engine) -> None:
-    """SWM-04: 503 for all requests that only managers can answer."""
+    """503 for all requests that only managers can answer."""
     for path in ("/swarm", "/nodes", "/services", "/tasks", "/secrets", "/configs", "/swarm/unlockkey"):
         status, body = engine.request("GET", path)
         assert status == 503, path
@@ -48,7 +48,6 @@ def test_a_node_without_a_swarm_says_so(engine: Engine) -> None:
 
 
 def test_init_makes_this_node_the_leader(manager: Engine) -> None:
-    """SWM-01, SWM-08, SWM-28."""
     row = json.loads(manager.out("node", "ls", "--format", "{{json .}}"))
     assert (row["Status"], row["Availability"], row["ManagerStatus"], row["Self"]) == (
         "Ready",
@@ -64,7 +63,7 @@ def test_init_makes_this_node_the_leader(manager: Engine) -> None:
 
 
 def test_a_swarm_is_there_after_a_restart(manager: Engine) -> None:
-    """SWM-18, SWM-19: also after a kill -9."""
+    """Also after a kill -9."""
     manager.cli("secret", "create", "password", "-", data="hunter2")
     manager.cli("config", "create", "motd", "-", data="hello")
     before = manager.json("/swarm")
@@ -76,7 +75,7 @@ def test_a_swarm_is_there_after_a_restart(manager: Engine) -> None:
 
 
 def test_a_secret_is_not_readable_in_any_file(manager: Engine) -> None:
-    """SWM-18: nor in any response."""
+    """Nor in any response."""
     value = "correct horse battery staple"
     secret_id = manager.out("secret", "create", "--label", "a=b", "password", "-", data=value)
     assert "Data" not in manager.json(f"/secrets/{secret_id}")["Spec"]
@@ -90,7 +89,6 @@ def test_a_secret_is_not_readable_in_any_file(manager: Engine) -> None:
 
 
 def test_tokens_and_the_root_are_rotated(manager: Engine) -> None:
-    """SWM-05, SWM-07."""
     worker, of_manager = (manager.out("swarm", "join-token", "-q", role) for role in ("worker", "manager"))
     assert manager.out("swarm", "join-token", "-q", "--rotate", "worker") != worker
     assert manager.out("swarm", "join-token", "-q", "manager") == of_manager
@@ -101,7 +99,6 @@ def test_tokens_and_the_root_are_rotated(manager: Engine) -> None:
 
 
 def test_locked_managers_want_their_key_after_a_restart(manager: Engine) -> None:
-    """SWM-06."""
     manager.cli("secret", "create", "password", "-", data="hunter2")
     manager.cli("swarm", "update", "--autolock=true")
     key = manager.out("swarm", "unlock-key", "-q")
@@ -119,7 +116,6 @@ def test_locked_managers_want_their_key_after_a_restart(manager: Engine) -> None
 
 
 def test_the_last_manager_neither_leaves_nor_is_demoted_nor_removed(manager: Engine) -> None:
-    """SWM-03, SWM-09."""
     node = manager.out("node", "ls", "-q")
     assert "Removing the last manager erases all current state" in refusal(manager, "swarm", "leave")
     assert "attempting to demote the last manager of the swarm" in refusal(manager, "node", "demote", node)
@@ -131,7 +127,7 @@ def test_the_last_manager_neither_leaves_nor_is_demoted_nor_removed(manager: Eng
 
 @pytest.mark.slow
 def test_events_of_the_cluster_are_in_the_one_feed(manager: Engine) -> None:
-    """SWM-26: with the scope `swarm`, and in the log after a restart."""
+    """With the scope `swarm`, and in the log after a restart."""
     node = manager.out("node", "ls", "-q")
     manager.cli("node", "update", "--availability", "drain", node)
     secret = manager.out("secret", "create", "password", "-", data="x")
@@ -159,7 +155,7 @@ def test_events_of_the_cluster_are_in_the_one_feed(manager: Engine) -> None:
 
 
 def test_replay_reads_the_log_of_the_cluster(manager: Engine) -> None:
-    """WIN-13: with the same questions as the node's own."""
+    """With the same questions as the node's own."""
     node = manager.out("node", "ls", "-q")
     manager.cli("secret", "create", "password", "-", data="hunter2")
     manager.cli("node", "update", "--availability", "drain", node)
@@ -177,7 +173,7 @@ def test_replay_reads_the_log_of_the_cluster(manager: Engine) -> None:
 
 
 def test_bad_requests_change_nothing(manager: Engine) -> None:
-    """SWM-01, SWM-05: with Docker's message."""
+    """With Docker's message."""
     before = manager.json("/swarm")
     spec, version = before["Spec"], before["Version"]["Index"]
     for method, path, body, status, message in (

@@ -16,7 +16,6 @@ pytestmark = pytest.mark.root
 
 @pytest.mark.long
 def test_the_guide_works_as_it_is_written(tmp_path: Path) -> None:
-    """SWM-09, SWM-22, WIN-13."""
     backup = str(tmp_path / "backup")
     with (
         running_hosts(5) as hosts,

@@ -38,7 +38,6 @@ def folder() -> Iterator[Path]:
 
 @pytest.mark.slow
 def test_the_page_works_as_it_is_written(folder: Path) -> None:
-    """SWM-01, SWM-02, SWM-19."""
     with Guide("guides/swarm-in-trouble.md", folder, follows=lambda section: section == PRACTICE) as guide:
         output = guide.run(None, TMPDIR=str(folder), DOCKER_CONFIG=str(folder))
     assert "now a manager" in output

@@ -26,7 +26,7 @@ def write_helper(folder: Path, name: str, script: str) -> None:
 
 @pytest.mark.root
 def test_an_image_comes_back_from_a_private_registry(tmp_path: Path) -> None:
-    """WIN-15, WIN-28, WIN-31: and the password is stored nowhere."""
+    """And the password is stored nowhere."""
     flag = undo_flag(tmp_path, {**ANY_DISK, "min-free-for-images": "100%"})
     with (
         running_engine(flag) as engine,

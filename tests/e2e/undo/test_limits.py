@@ -35,7 +35,7 @@ def kept_names(engine: Engine) -> list[str]:
 
 @pytest.mark.timeout(300)
 def test_a_writer_gets_the_space_of_kept_files(small_disk_engine: Engine) -> None:
-    """WIN-28: kept data has filled its share, and 950 MB arrive at 100 MB/s."""
+    """Kept data has filled its share, and 950 MB arrive at 100 MB/s."""
     engine = small_disk_engine
     for number in range(4):
         data = Path(engine.post("/volumes/create", {"Name": f"old{number}"})["Mountpoint"])
@@ -59,7 +59,7 @@ def test_a_writer_gets_the_space_of_kept_files(small_disk_engine: Engine) -> Non
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("settings", [{}, {"disk": {"keep-free": "10%"}}] if IS_FULL_TRIAL else [{}], ids=str)
 def test_a_container_gets_the_space_of_kept_files(settings: dict[str, object]) -> None:
-    """WIN-28: kept data has filled its share, and a container writes at 100 MB/s into all the space that it takes."""
+    """Kept data has filled its share, and a container writes at 100 MB/s into all the space that it takes."""
     with engine_on_small_disk(1000 * MB, settings) as engine:
         engine.load_busybox()
         for number in range(3):

@@ -117,7 +117,6 @@ def container_keys(engine: Engine) -> int:
 
 @pytest.mark.slow
 def test_the_guide(engine: Engine, tmp_path: Path) -> None:
-    """WIN-31."""
     with Guide("guides/rollback.md", tmp_path) as guide:
         guide.run(engine)
     engine.cli("tag", "busybox", "shop")
@@ -129,7 +128,6 @@ def test_the_guide(engine: Engine, tmp_path: Path) -> None:
 
 
 def test_a_container_that_cannot_start_is_replaced_by_the_one_before(engine: Engine) -> None:
-    """WIN-45."""
     run_web(engine, "old")
     before = running(engine)
     engine.request("DELETE", "/containers/web?force=1")

@@ -107,7 +107,6 @@ def module_engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
 def test_a_failed_update_that_is_retried_goes_back_with_its_data(
     engine: Engine, tmp_path: Path, has_folder: bool
 ) -> None:
-    """WIN-31, WIN-44."""
     history = Histories(RealHost(engine, tmp_path, has_folder=has_folder))
     history.install(is_observed=False)
     orders = history.host.read()

@@ -1,4 +1,4 @@
-"""After any sequence of creations, removals, undos and erasures, an undo is exact or changes nothing (WIN-28)."""
+"""After any sequence of creations, removals, undos and erasures, an undo is exact or changes nothing."""
 
 from __future__ import annotations
 

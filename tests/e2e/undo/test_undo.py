@@ -53,7 +53,7 @@ def prune(engine: Engine, kind: str, **filters: str) -> Any:
 
 @pytest.mark.slow
 def test_the_guide(engine: Engine, tmp_path: Path) -> None:
-    """WIN-28, WIN-29: a project comes back with its data, and Compose recreates nothing."""
+    """A project comes back with its data, and Compose recreates nothing."""
     install_plugin(engine)
     with Guide("guides/undo.md", tmp_path) as guide:
         output = guide.run(engine)
@@ -74,7 +74,7 @@ def test_a_dry_run_warns_that_the_owner_of_a_namespace_does_not_run(engine: Engi
 
 @pytest.mark.slow
 def test_a_container_returns_as_it_was(engine: Engine) -> None:
-    """WIN-28: with its id, environment, files, output, volumes, address and port, also after a restart."""
+    """With its id, environment, files, output, volumes, address and port, also after a restart."""
     engine.post("/networks/create", {"Name": "front"})
     script = "echo $PASSWORD | tee -a /file /data/file >> /anonymous/file; echo $PASSWORD; exec sleep 1000"
     ports = {"80/tcp": [{"HostPort": "8080"}]}
@@ -203,7 +203,7 @@ def test_another_volume_with_the_same_name_is_said(engine: Engine) -> None:
 
 
 def test_forgetting_erases_files_and_keys(engine: Engine) -> None:
-    """WIN-15: the key of a removed container stays only while the container can be restored."""
+    """The key of a removed container stays only while the container can be restored."""
 
     def has_key() -> bool:
         with closing(sqlite3.connect(f"file:{engine.data_root}/keys.db?mode=ro", uri=True)) as keys:
@@ -256,7 +256,7 @@ def test_a_last_removal_that_is_not_kept_hides_earlier_ones(engine: Engine, tmp_
 
 
 def test_a_dry_run_lists_what_the_prune_then_removes(engine: Engine) -> None:
-    """WIN-29: and a protected object stays, while an image's label protects nothing."""
+    """And a protected object stays, while an image's label protects nothing."""
     keep = {"ishmael.keep": "true"}
     create(engine, "vault", labels=keep)
     engine.post("/volumes/create", {"Name": "safe", "Labels": keep})
@@ -285,7 +285,7 @@ def test_a_dry_run_lists_what_the_prune_then_removes(engine: Engine) -> None:
 
 
 def test_a_system_prune_is_foreseen_and_taken_back(engine: Engine) -> None:
-    """WIN-28, WIN-29: with what only its stopped containers used."""
+    """With what only its stopped containers used."""
     engine.post("/networks/create", {"Name": "front"})
     job = create(engine, "job", "sh", "-c", "echo result > /anonymous/file", Binds=["/anonymous"], NetworkMode="front")
     engine.post("/containers/job/start")

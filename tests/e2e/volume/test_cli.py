@@ -14,7 +14,6 @@ pytestmark = pytest.mark.root
 
 @pytest.mark.slow
 async def test_volumes_and_disk_usage(tmp_path: Path) -> None:
-    """SYS-17, IMG-18."""
     async with session(tmp_path) as (docker, registry, _):
         registry.push("busybox", "latest", busybox_image())
         await docker("pull", "-q", f"{registry.address}/busybox")

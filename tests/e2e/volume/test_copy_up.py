@@ -1,4 +1,4 @@
-"""New volumes contain the image's files when `create` returns (VOL-06)."""
+"""New volumes contain the image's files when `create` returns."""
 
 from __future__ import annotations
 

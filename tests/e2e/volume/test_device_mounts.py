@@ -29,7 +29,6 @@ def gone(engine: Engine, name: str = "scratch") -> None:
 
 @pytest.mark.slow
 def test_a_volume_is_mounted_from_its_first_use_to_its_last(engine: Engine) -> None:
-    """VOL-07."""
     engine.cli(*SCRATCH)
     assert not is_mounted(engine)
     for name in ("one", "two"):
@@ -50,14 +49,13 @@ def test_a_volume_is_mounted_from_its_first_use_to_its_last(engine: Engine) -> N
 
 
 def test_a_start_that_fails_leaves_no_mount(engine: Engine) -> None:
-    """VOL-07, VOL-08."""
     engine.cli(*SCRATCH)
     assert engine.cli("run", "--name", "bad", "-v", "scratch:/s", "busybox", "/nothing", check=False).returncode == 127
     gone(engine)
 
 
 def test_files_of_a_container_that_does_not_run_are_those_of_its_volumes(engine: Engine, tmp_path: Path) -> None:
-    """VOL-07, CTR-31: `docker cp` mounts a bind with options while it reads."""
+    """`docker cp` mounts a bind with options while it reads."""
     (tmp_path / "file").write_text("of the device\n")
     bind = ("-o", "type=none", "-o", "o=bind", "-o", f"device={tmp_path}")
     engine.cli("volume", "create", *bind, "here")
@@ -73,7 +71,7 @@ def test_files_of_a_container_that_does_not_run_are_those_of_its_volumes(engine:
 
 @pytest.mark.slow
 def test_what_ended_while_the_engine_was_away_is_given_back_at_the_start(engine: Engine) -> None:
-    """VOL-07, VOL-08: and it is not drift."""
+    """And it is not drift."""
     engine.cli(*SCRATCH)
     for name in ("ends", "stays"):
         engine.cli("volume", "create", "-o", "type=tmpfs", "-o", "device=tmpfs", f"of-{name}")
@@ -93,7 +91,6 @@ def test_what_ended_while_the_engine_was_away_is_given_back_at_the_start(engine:
 
 
 def test_a_mount_that_nobody_uses_is_a_stray_one(engine: Engine) -> None:
-    """WIN-05."""
     engine.cli(*SCRATCH)
     subprocess.run(["mount", "-t", "tmpfs", "stray", place(engine)], check=True)
     (outcome,) = engine.json("/drift")
@@ -104,7 +101,6 @@ def test_a_mount_that_nobody_uses_is_a_stray_one(engine: Engine) -> None:
 
 @pytest.mark.slow
 def test_nothing_is_mounted_when_the_containers_ended_with_the_engine() -> None:
-    """VOL-07, SYS-13."""
     with running_engine("--live-restore=false") as engine:
         engine.cli(*SCRATCH)
         engine.cli("run", "-d", "--stop-timeout", "0", "-v", "scratch:/s", *FOREVER)

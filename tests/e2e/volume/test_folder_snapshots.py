@@ -51,7 +51,6 @@ def result_of(engine: Engine, path: str) -> dict[str, object]:
 
 
 def test_a_folder_is_consistent_with_the_volumes_of_its_container(engine: Engine, config: Path) -> None:
-    """WIN-44."""
     (config.parent / "media").mkdir()
     options = ("-v", f"{config}:/a", "-v", "bb:/b", "-v", f"{config.parent}/media:/media", "-l", "ishmael.snapshot=/a")
     engine.cli("run", "-d", "--name", "counter", *options, "busybox", "sh", "-c", COUNTING)
@@ -172,7 +171,7 @@ def test_a_failed_restore_holds_the_folder_and_waits_for_a_request(
 
 @pytest.mark.slow
 def test_a_hostile_container_reaches_nothing_outside_the_folder(engine: Engine, config: Path, tmp_path: Path) -> None:
-    """WIN-44. It writes through a second mount of the folder's parent, so it is neither paused nor noticed."""
+    """It writes through a second mount of the folder's parent, so it is neither paused nor noticed."""
     outside, alias = tmp_path / "outside", tmp_path / "alias"
     for path in (outside, alias, config / "dir"):
         path.mkdir()

@@ -28,7 +28,7 @@ def mounted(engine: Engine, mount: str, *command: str, check: bool = True) -> An
 
 
 def test_a_part_of_a_volume(engine: Engine) -> None:
-    """CTR-39: a directory or a file of it. Missing ones are not created; links inside the volume are followed."""
+    """A directory or a file of it. Missing ones are not created; links inside the volume are followed."""
     fill = "mkdir -p /v/sub/deep; echo one > /v/sub/file; ln -s sub /v/link; echo outside > /v/outside"
     engine.cli("run", "--rm", "-v", "data:/v", "busybox", "sh", "-c", fill)
     part = "type=volume,src=data,dst=/m,volume-subpath=sub"
@@ -46,7 +46,7 @@ def test_a_part_of_a_volume(engine: Engine) -> None:
 
 
 def test_a_subpath_never_leads_out_of_its_volume(engine: Engine, tmp_path: Path) -> None:
-    """CTR-39: neither by its path nor by links that another user of the volume created."""
+    """Neither by its path nor by links that another user of the volume created."""
     (tmp_path / "secret").write_text("the host's")
     plant = f"ln -s / /v/root; ln -s {tmp_path} /v/away; ln -s ../../.. /v/up; mkdir /v/dir; ln -s /etc /v/dir/etc"
     engine.cli("run", "--rm", "-v", "data:/v", "busybox", "sh", "-c", plant)
@@ -64,7 +64,7 @@ def test_a_subpath_never_leads_out_of_its_volume(engine: Engine, tmp_path: Path)
 
 @pytest.mark.current_cli
 def test_an_image_as_a_mount(engine: Engine) -> None:
-    """CTR-39, IMG-28: its files, read-only, as a whole or in part, with one or several layers; kept while a container
+    """Its files, read-only, as a whole or in part, with one or several layers; kept while a container
     uses it."""
     engine.cli("run", "--name", "writer", "busybox", "sh", "-c", "mkdir /data; echo upper > /data/file; rm /etc/group")
     engine.cli("commit", "writer", "layered")
@@ -95,7 +95,7 @@ def test_an_image_as_a_mount(engine: Engine) -> None:
 
 
 def test_binds_of_the_mounts_api(engine: Engine, tmp_path: Path) -> None:
-    """CTR-39: a missing source is 400 unless CreateMountpoint is set; and the messages of all other errors."""
+    """A missing source is 400 unless CreateMountpoint is set; and the messages of all other errors."""
     bind = {"Type": "bind", "Source": str(tmp_path / "new"), "Target": "/m"}
     status, message = create(engine, bind)
     assert status == 400
@@ -123,7 +123,7 @@ def test_binds_of_the_mounts_api(engine: Engine, tmp_path: Path) -> None:
 
 
 def test_read_only_binds_are_read_only_all_the_way_down(engine: Engine, tmp_path: Path) -> None:
-    """CTR-39: this includes mounts below, unless ReadOnlyNonRecursive is set or the API version is before 1.44."""
+    """This includes mounts below, unless ReadOnlyNonRecursive is set or the API version is before 1.44."""
     (tmp_path / "below").mkdir()
     engine.in_namespace("mount", "-t", "tmpfs", "tmpfs", str(tmp_path / "below"))
     try:
@@ -137,7 +137,7 @@ def test_read_only_binds_are_read_only_all_the_way_down(engine: Engine, tmp_path
 
 
 def test_volumes_of_another_container(engine: Engine, tmp_path: Path) -> None:
-    """CTR-41: its volumes and binds, optionally read-only. The container's own destinations have priority. An unknown
+    """Its volumes and binds, optionally read-only. The container's own destinations have priority. An unknown
     container is 400, because clients take 404 for a missing image."""
     options = ("-v", "data:/data", "-v", f"{tmp_path}:/host", "-v", "/anonymous")
     engine.cli("create", "--name", "donor", *options, "busybox")
@@ -155,7 +155,7 @@ def test_volumes_of_another_container(engine: Engine, tmp_path: Path) -> None:
 
 
 def test_what_the_engine_writes_lies_in_what_the_user_mounts(engine: Engine) -> None:
-    """CTR-39: a volume or a tmpfs at /etc contains the container's own /etc/hosts; one at /sbin contains the init
+    """A volume or a tmpfs at /etc contains the container's own /etc/hosts; one at /sbin contains the init
     program."""
     for options in (("-v", "etc:/etc"), ("--tmpfs", "/etc")):
         output = engine.out("run", "--rm", *options, "-h", "mine", "busybox", "sh", "-c", "cat /etc/hostname; ls /etc")
@@ -165,7 +165,7 @@ def test_what_the_engine_writes_lies_in_what_the_user_mounts(engine: Engine) -> 
 
 
 def test_a_file_is_not_mounted_onto_a_directory(engine: Engine) -> None:
-    """CTR-40: with the well-known message; the same for a directory on a file."""
+    """With the well-known message; the same for a directory on a file."""
     for bind in ("/etc/passwd:/etc", "/etc:/etc/passwd"):
         failed = engine.cli("run", "--rm", "-v", bind, "busybox", "true", check=False)
         assert "not a directory: Are you trying to mount a directory onto a file (or vice-versa)?" in failed.stderr

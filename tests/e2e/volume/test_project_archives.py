@@ -48,7 +48,6 @@ def shell(engine: Engine, folder: Path, command: str) -> subprocess.CompletedPro
 
 @pytest.mark.slow
 def test_a_project_moves_to_a_second_engine_through_restic(engine: Engine, tmp_path: Path) -> None:
-    """WIN-46."""
     old, new = tmp_path / "old", tmp_path / "new"
     (old / "config/static").mkdir(parents=True)
     new.mkdir()
@@ -79,7 +78,6 @@ def test_a_project_moves_to_a_second_engine_through_restic(engine: Engine, tmp_p
 
 
 def test_an_import_writes_only_a_whole_archive_and_only_where_it_is_told(engine: Engine, tmp_path: Path) -> None:
-    """WIN-46."""
     config, target = tmp_path / "config", tmp_path / "target"
     labels = {f"com.docker.compose.{key}": "shop" for key in ("project", "service", "config-hash")}
     body = {"Image": "busybox", "Labels": labels | {"ishmael.snapshot": "/config"}}

@@ -49,7 +49,7 @@ async def storage(xfs: Path) -> AsyncIterator[LinuxStorage]:
 
 
 async def test_a_read_write_layer_takes_what_it_was_given_and_no_more(xfs: Path, storage: LinuxStorage) -> None:
-    """IMG-23: each container has its own limit, beside those of volumes, also after a restart. Without the option there
+    """Each container has its own limit, beside those of volumes, also after a restart. Without the option there
     is none."""
     assert quota.supported(str(xfs))
     chain = await unpacked(storage, layer_of({"f": b"x"}))
@@ -95,7 +95,7 @@ def engine(tmp_path: Path, xfs: Path) -> Iterator[Engine]:
 
 @pytest.mark.slow
 def test_a_container_says_that_its_disk_is_full_and_the_others_have_theirs(engine: Engine) -> None:
-    """IMG-23: `--storage-opt size=`."""
+    """`--storage-opt size=`."""
     write = ("busybox", "dd", "if=/dev/zero", "of=/big", "bs=1M", "count=30")
     limited = engine.cli("run", "--name", "small", "--storage-opt", "size=20M", *write, check=False)
     assert FULL in limited.stderr
@@ -107,7 +107,7 @@ def test_a_container_says_that_its_disk_is_full_and_the_others_have_theirs(engin
 
 @pytest.mark.slow
 def test_a_volume_holds_what_it_was_made_for_and_no_more(engine: Engine) -> None:
-    """VOL-07: `--opt size=`, also after a restart. A volume that is created at its first use has its own limit."""
+    """`--opt size=`, also after a restart. A volume that is created at its first use has its own limit."""
     engine.cli("volume", "create", "--opt", "size=8M", "small")
     fill = ("sh", "-c", "dd if=/dev/zero of=/data/$(date +%s%N) bs=1M count=6")
     assert engine.cli("run", "--rm", "-v", "small:/data", "busybox", *fill).returncode == 0

@@ -46,7 +46,6 @@ def test_the_guide(engine: Engine, tmp_path: Path) -> None:
 
 
 def test_the_volumes_of_a_running_container_are_copied_at_one_moment(engine: Engine) -> None:
-    """WIN-30."""
     engine.cli("run", "-d", "--name", "counter", "-v", "aa:/a", "-v", "bb:/b", "busybox", "sh", "-c", COUNTING)
     engine.wait_for((data_of(engine, "bb") / "count").exists)
     for number in range(3000):  # Copying these takes longer than a count.

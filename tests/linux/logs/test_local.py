@@ -1,4 +1,4 @@
-"""Reading local logs (LOG-02, LOG-07): last lines, times, invalid data, following; written by the copier's own code."""
+"""Reading local logs: last lines, times, invalid data, following; written by the copier's own code."""
 
 from __future__ import annotations
 

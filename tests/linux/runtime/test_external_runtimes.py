@@ -79,7 +79,7 @@ async def test_a_terminal(port: RuntimeFixture, binary: str) -> None:
 
 
 async def test_a_user_namespace_is_refused(port: RuntimeFixture, binary: str) -> None:
-    """SEC-10: refused before anything is changed, not ignored."""
+    """Refused before anything is changed, not ignored."""
     launch = port.launch("true", runtime=binary)
     launch.spec["linux"]["namespaces"].append({"type": "user"})
     with pytest.raises(DriverError, match=r"a user namespace with the runtime .* is not implemented"):
@@ -95,7 +95,7 @@ async def test_shared_propagation_is_refused(port: RuntimeFixture, binary: str) 
 
 
 async def test_an_apparmor_profile_reaches_it(port: RuntimeFixture, binary: str) -> None:
-    """SEC-04: through the specification; without AppArmor the runtime itself refuses it."""
+    """Through the specification; without AppArmor the runtime itself refuses it."""
     if apparmor.parser_of():
         pytest.skip("this host has AppArmor: tests/e2e/security/test_security_options.py")
     launch = port.launch("true", runtime=binary)

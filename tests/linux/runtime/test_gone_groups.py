@@ -23,7 +23,7 @@ def groups(tmp_path: Path) -> ContainerGroups:
 
 
 async def test_to_thaw_a_group_that_has_gone_is_a_conflict(groups: ContainerGroups, tmp_path: Path) -> None:
-    """CTR-11: killing a container also thaws it. If it ends at that moment, this must not fail."""
+    """Killing a container also thaws it. If it ends at that moment, this must not fail."""
     with pytest.raises(DriverError, match="is not running") as absent:
         await groups.set_frozen("absent", frozen=False)
     group = tmp_path / "docker/going"
@@ -36,7 +36,7 @@ async def test_to_thaw_a_group_that_has_gone_is_a_conflict(groups: ContainerGrou
 
 
 async def test_to_update_a_group_that_has_gone_is_a_conflict(groups: ContainerGroups, tmp_path: Path) -> None:
-    """RES: the limits then apply to the next run."""
+    """The limits then apply to the next run."""
     group = tmp_path / "docker/going"
     group.mkdir(parents=True)
     os.mknod(group / "pids.max", 0o600 | stat.S_IFCHR, NOBODYS_DEVICE)
@@ -46,7 +46,7 @@ async def test_to_update_a_group_that_has_gone_is_a_conflict(groups: ContainerGr
 
 
 async def test_a_group_removed_while_its_claim_is_read_is_nobodys(groups: ContainerGroups, tmp_path: Path) -> None:
-    """WIN-04: the next supervisor removes cgroups while the engine lists them. This once ended the engine."""
+    """The next supervisor removes cgroups while the engine lists them. This once ended the engine."""
     claims = tmp_path / "claims"
     claims.mkdir()
     (claims / "default").touch()

@@ -1,4 +1,4 @@
-"""New limits are either all applied, or none is (CTR-28)."""
+"""New limits are either all applied, or none is."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""RES-01: limits as systemd's properties."""
+"""Limits as systemd's properties."""
 
 from __future__ import annotations
 

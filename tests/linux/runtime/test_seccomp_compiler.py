@@ -94,7 +94,7 @@ def test_dockers_profile_allows_and_refuses(docker: bytes) -> None:
 
 
 def test_only_a_filter_that_lets_the_last_steps_pass_is_loaded_early() -> None:
-    """SEC-03: otherwise a strict profile would have to allow more than with runc."""
+    """Otherwise a strict profile would have to allow more than with runc."""
     docker = profiles.for_process(default_profile(), frozenset(capabilities.DEFAULT), "x86_64", (6, 1))
     assert filter_of(docker, "x86_64").early
     steps = LAST_STEPS | {"clone"}

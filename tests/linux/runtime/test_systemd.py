@@ -1,4 +1,4 @@
-"""RES-01: requests to systemd, with a test manager that replies in the same order as the real one."""
+"""Requests to systemd, with a test manager that replies in the same order as the real one."""
 
 from __future__ import annotations
 

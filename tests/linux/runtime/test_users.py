@@ -33,7 +33,7 @@ def write_passwd(pid: int, uid: int) -> None:
 
 @pytest.mark.slow
 async def test_a_user_is_read_again_only_when_the_files_have_changed(port: RuntimeFixture) -> None:
-    """EXE-03: a change is noticed immediately."""
+    """A change is noticed immediately."""
     launcher = Launcher()
     identities = LinuxIdentities(launcher, trio.CapacityLimiter(1))
     launch = port.launch("sleep", "60")

@@ -98,7 +98,7 @@ async def test_only_the_program_remains(port: RuntimeFixture) -> None:
 @pytest.mark.parametrize("uid", [0, 1000])
 @pytest.mark.parametrize("no_new_privileges", [False, True])
 async def test_it_has_the_containers_filter(port: RuntimeFixture, uid: int, no_new_privileges: bool) -> None:
-    """SEC-03: although the filter is loaded before the fork into the container."""
+    """Although the filter is loaded before the fork into the container."""
     launch, _ = await sleeper(port)
     command = port.exec_of(launch, "sh", "-c", "cat /proc/self/status; echo over")
     user = {"uid": uid, "gid": uid, "additionalGids": [uid]}

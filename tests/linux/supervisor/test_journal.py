@@ -1,4 +1,4 @@
-"""The supervisor's journal of exits: damaged entries are ignored (WIN-09, WIN-20)."""
+"""The supervisor's journal of exits: damaged entries are ignored."""
 
 from __future__ import annotations
 

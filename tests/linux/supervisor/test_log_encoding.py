@@ -77,7 +77,7 @@ def test_rotation_keeps_the_asked_number_of_files_and_compresses(tmp_path: Path)
 
 
 def test_nothing_is_lost_when_output_outruns_the_compression(tmp_path: Path) -> None:
-    """LOG-01: while a rotated file is being compressed, a full one waits, so that no file replaces another."""
+    """While a rotated file is being compressed, a full one waits, so that no file replaces another."""
     path, loop, room = tmp_path / "c.log", Loop(), []
     log = file_writer(spec(path, max_size=2000, max_files=100, compress=True), loop, lambda: room.append(1))
     for number in range(200):

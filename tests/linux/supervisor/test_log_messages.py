@@ -1,4 +1,4 @@
-"""The bytes that each log driver sends or stores (LOG-02, LOG-04, LOG-07)."""
+"""The bytes that each log driver sends or stores."""
 
 from __future__ import annotations
 
@@ -149,7 +149,7 @@ def test_journald_gets_dockers_fields() -> None:
 
 
 def test_local_entries_have_dockers_bytes() -> None:
-    """LOG-02: a protobuf LogEntry between its lengths, as in moby."""
+    """A protobuf LogEntry between its lengths, as in moby."""
     attrs = plan("local", labels="tier")["attrs"]
     entry = local.encode([(b"hello", None)], b"stdout", NOW, attrs)
     body = (
@@ -165,7 +165,6 @@ def test_local_entries_have_dockers_bytes() -> None:
 
 @given(st.lists(st.binary(max_size=300), max_size=8), st.integers(min_value=1, max_value=50))
 def test_any_output_comes_back_from_a_local_log_whatever_the_chunks(chunks: list[bytes], step: int) -> None:
-    """LOG-02, LOG-07"""
     lines = Lines()
     data = b"".join(local.encode(lines.feed(chunk), b"stdout", NOW, b"") for chunk in chunks)
     data += local.encode(lines.finish(), b"stdout", NOW, b"")
@@ -178,7 +177,6 @@ def test_any_output_comes_back_from_a_local_log_whatever_the_chunks(chunks: list
 @pytest.mark.parametrize("ended", [True, False])
 @pytest.mark.parametrize("factor", [1, 2, 5])
 def test_long_lines_come_in_numbered_parts(factor: int, ended: bool) -> None:
-    """LOG-07"""
     line = "é".encode() * (PARTIAL_SIZE // 2 * factor) + b"xyz"
     for size in (113, 4096, 65536, len(line) + 1):
         data = line + b"\n" if ended else line

@@ -1,4 +1,4 @@
-"""The connection to a log server: what is buffered, dropped and sent again; with real sockets (LOG-04, LOG-05)."""
+"""The connection to a log server: what is buffered, dropped and sent again; with real sockets."""
 
 from __future__ import annotations
 
@@ -134,7 +134,7 @@ def test_what_a_lost_server_has_not_taken_goes_to_the_next_one(loop: Loop, liste
 
 
 def test_a_ring_drops_the_oldest(loop: Loop, listening: Listening) -> None:
-    """LOG-05: mode non-blocking."""
+    """Mode non-blocking."""
     listening.close()
     sender = outlet(loop, listening.server, lossy=True, limit=1000)
     sender.enqueue([b"%09d\n" % number for number in range(500)])
@@ -155,7 +155,7 @@ def test_a_ring_can_be_limited_to_a_number_of_entries(loop: Loop, listening: Lis
 
 
 def test_patience_ends_and_output_flows_again(loop: Loop, listening: Listening) -> None:
-    """LOG-05: mode blocking; like moby's drivers, the outlet drops a message after a number of attempts."""
+    """Mode blocking; like moby's drivers, the outlet drops a message after a number of attempts."""
     listening.close()
     room: list[int] = []
     sender = outlet(loop, listening.server, patience=3, limit=1000, on_room=lambda: room.append(1))
@@ -183,7 +183,7 @@ def test_an_ended_process_is_not_held_up_for_ever(
 
 
 def test_unacknowledged_entries_are_sent_again(loop: Loop, listening: Listening) -> None:
-    """LOG-04: fluentd-request-ack."""
+    """The option is `fluentd-request-ack`."""
     entries = [b"one-" + b"1" * 24, b"two-" + b"2" * 24]
     sender = outlet(loop, listening.server, acks=True)
     sender.enqueue(entries)
@@ -204,7 +204,7 @@ def test_unacknowledged_entries_are_sent_again(loop: Loop, listening: Listening)
 
 
 def test_what_waits_is_found_by_the_next_copier(loop: Loop, listening: Listening) -> None:
-    """LOG-04: the first copier is killed; the supervisor has kept the data that its server had not accepted."""
+    """The first copier is killed; the supervisor has kept the data that its server had not accepted."""
     spool_fd = os.memfd_create("spool")
     listening.close()
     rules = queue({}, patience=0, wait_s=0.02, wait_max_s=0.1)
@@ -265,7 +265,7 @@ def test_datagrams_to_nobody_are_lost_and_nothing_else(loop: Loop) -> None:
 
 
 def test_a_datagram_that_is_too_big_goes_as_a_file(loop: Loop, tmp_path: Path) -> None:
-    """LOG-04: the journal accepts this."""
+    """The journal accepts this."""
     path = str(tmp_path / "socket")
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as receiver:
         receiver.bind(path)
@@ -351,7 +351,7 @@ def test_a_handshake_that_does_not_end_is_a_failure(
 
 
 def test_tls_is_spoken_and_the_server_checked(loop: Loop, listening: Listening, tmp_path: Path) -> None:
-    """LOG-04: tcp+tls."""
+    """The scheme is `tcp+tls`."""
     cert, context = certificate(tmp_path)
     received: list[bytes] = []
 

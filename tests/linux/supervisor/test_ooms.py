@@ -39,7 +39,7 @@ def watched(tmp_path: Path) -> Watched:
 
 
 def test_each_oom_kill_is_reported_once_and_other_events_are_not(watched: Watched) -> None:
-    """EVT-03: `high` and `max` change the same file."""
+    """`high` and `max` change the same file."""
     for name in ("web", "db"):
         watched.kills(name, 0)
         watched.ooms.watch(watched.process(name))

@@ -11,7 +11,7 @@ from tests.simulation.test_regressions import World, play
 
 
 def test_layer_and_volumes_count_together_also_if_the_free_space_stays(tmp_path: Path) -> None:
-    """WIN-49: the container is killed although it is paused, and its restart policy does not apply."""
+    """The container is killed although it is paused, and its restart policy does not apply."""
 
     async def story(world: World) -> None:
         mounts = [{"Type": "volume", "Target": "/cache"}]

@@ -117,8 +117,6 @@ def tell(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable[[Story], N
 @pytest.mark.slow
 @pytest.mark.parametrize("shutdown", [False, True])
 def test_a_boot_follows_the_dependencies_through_a_completed_job(tell: Any, shutdown: bool) -> None:
-    """WIN-32."""
-
     async def story(site: Site) -> None:
         await site.run("proxy", f"app:{HEALTHY}:false")
         await site.run("app", "migrate:service_completed_successfully:false", behaviour=Behaviour(linger_s=1))
@@ -340,8 +338,6 @@ def test_a_port_that_another_container_has_taken_is_tried_again(tell: Any) -> No
 
 @pytest.mark.slow
 def test_the_delays_of_restarts_grow_across_crashes_and_begin_anew_after_a_healthy_run(tell: Any) -> None:
-    """WIN-33."""
-
     async def story(site: Site) -> None:
         site.failing |= {"app", "unlabelled"}
         await site.run("app", labels=RESTART)

@@ -24,7 +24,7 @@ async def remove(site: Site, *names: str) -> None:
 
 
 def test_an_undo_starts_containers_when_their_dependencies_are_ready(tell: Any) -> None:
-    """WIN-28: also through a completed job, and although they were last started in another order."""
+    """Also through a completed job, and although they were last started in another order."""
 
     async def story(site: Site) -> None:
         await site.run("app", "migrate:service_completed_successfully:false", policy="no")

@@ -1,4 +1,4 @@
-"""An external CA signs for a swarm whose managers do not have the root's key (SWM-07)."""
+"""An external CA signs for a swarm whose managers do not have the root's key."""
 
 from __future__ import annotations
 

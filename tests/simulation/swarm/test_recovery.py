@@ -518,7 +518,6 @@ async def conditions(host: Host) -> dict[str, str]:
 @pytest.mark.slow
 @given(3)
 async def test_health_names_lost_managers_stuck_tasks_and_a_lost_majority(swarm: Swarm) -> None:
-    """WIN-42."""
     leader, second, third = swarm.hosts
     await deploy(leader, "nowhere", {"Replicated": {"Replicas": 1}}, Placement=ON_WORKER)
     assert await conditions(leader) == {}

@@ -24,7 +24,6 @@ SEEDS = sorted({*range(sample_size(10, long=50)), *FOUND})
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("part", range(2))
 def test_whatever_goes_wrong_the_swarm_is_linearizable_and_comes_to_rest(part: int) -> None:
-    """SWM-19, SWM-09, SWM-07, WIN-13."""
     assert "; 0 failed" in simulate("--swarm", *map(str, SEEDS[part::2]))
 
 
@@ -36,7 +35,7 @@ def test_a_seed_is_repeatable() -> None:
 
 @pytest.mark.slow
 def test_whatever_goes_wrong_services_end_as_asked_and_nothing_runs_twice() -> None:
-    """SWM-11, SWM-12, SWM-20, SWM-21. Seed 3 found a task that is taken from its node while its start is committed."""
+    """Seed 3 found a task that is taken from its node while its start is committed."""
     assert "; 0 failed" in simulate("--services", "1", "2", "3", "4")
 
 
@@ -47,5 +46,4 @@ def test_wrong_clocks_and_slow_managers_harm_no_service() -> None:
 
 @pytest.mark.slow
 def test_a_swarm_in_trouble_reports_what_is_true_and_recovers() -> None:
-    """SWM-20, SWM-22."""
     assert "; 0 failed" in simulate("--trouble", "1", "2", "3")

@@ -95,7 +95,7 @@ async def test_the_checker_catches_a_leader_that_reads_its_own_fold(swarm: Swarm
 @pytest.mark.slow
 @given(3, 1)
 async def test_a_frozen_leader_costs_no_node_and_has_no_effect_when_it_wakes(swarm: Swarm) -> None:
-    """WIN-14, SWM-20: it has missed all heartbeats, and would report every node down."""
+    """It has missed all heartbeats, and would report every node down."""
     old = swarm.leader
     old.freeze()
     await trio.sleep(20)
@@ -113,7 +113,7 @@ async def test_a_frozen_leader_costs_no_node_and_has_no_effect_when_it_wakes(swa
 @pytest.mark.slow
 @given(3)
 async def test_the_next_leader_comes_in_time(swarm: Swarm) -> None:
-    """SWM-19. The times are virtual."""
+    """The times are virtual."""
     for number, (end, limit_s) in enumerate([("stop", 0.1), ("kill", 0.5)] * 2 + [("power", 2.5)]):
         old, started_at = swarm.leader, trio.current_time()
         old.down_s = 60
@@ -129,7 +129,6 @@ async def test_the_next_leader_comes_in_time(swarm: Swarm) -> None:
 @pytest.mark.slow
 @given(3)
 async def test_a_manager_that_was_demoted_while_it_was_down_comes_back_as_a_worker(swarm: Swarm) -> None:
-    """SWM-09."""
     first, _, away = swarm.hosts
     node_id = away.status.node_id
     away.stay_down()
@@ -158,7 +157,6 @@ async def test_a_manager_follows_a_leader_that_was_a_worker_when_it_went_down(sw
 @pytest.mark.slow
 @given(3, 1)
 async def test_a_manager_of_the_old_history_is_notified_and_a_worker_can_take_its_place(swarm: Swarm) -> None:
-    """SWM-22, WIN-13."""
     survivor, second, third, worker = swarm.hosts
     second.stay_down()
     third.stay_down()
@@ -177,7 +175,6 @@ async def test_a_manager_of_the_old_history_is_notified_and_a_worker_can_take_it
 @pytest.mark.slow
 @given(3)
 async def test_a_majority_of_the_old_history_is_warned_until_it_demotes_the_one_that_left(swarm: Swarm) -> None:
-    """SWM-22."""
     alone, *others = swarm.hosts
     info = local_info(alone.status, alone.manager.swarm, tuple(alone.manager.views.nodes))
     assert len(info["RemoteManagers"]) == 3
@@ -191,7 +188,6 @@ async def test_a_majority_of_the_old_history_is_warned_until_it_demotes_the_one_
 
 @given(1)
 async def test_a_fork_tries_its_port_first_and_takes_the_settings_that_it_is_given(swarm: Swarm) -> None:
-    """SWM-22."""
     [only] = swarm.hosts
     await only.peers.listen(only.address, 3000)
     with pytest.raises(Refused, match="address already in use"):
@@ -221,7 +217,7 @@ async def test_a_manager_that_never_got_the_log_neither_answers_nor_goes_on_alon
 @pytest.mark.slow
 @given(1, others=1)
 async def test_a_backup_restores_the_swarm_as_it_was_at_a_position(swarm: Swarm) -> None:
-    """WIN-13: the position is in the middle of a sealed segment."""
+    """The position is in the middle of a sealed segment."""
     only, other = swarm.hosts
     early, copy = [f"early{number}" for number in range(8)], only.disk.with_name("backup")
     await create(only, *early)
@@ -241,7 +237,7 @@ async def test_a_backup_restores_the_swarm_as_it_was_at_a_position(swarm: Swarm)
 
 @given(3, others=1)
 async def test_a_refused_join_leaves_no_node(swarm: Swarm) -> None:
-    """SWM-02: a taken port, a wrong clock, and a rotated token, also on a manager that has not heard of the new one."""
+    """A taken port, a wrong clock, and a rotated token, also on a manager that has not heard of the new one."""
     first, _, cut_off, new = swarm.hosts
     listener = await new.peers.listen(new.address, 2377)
     with pytest.raises(Refused, match="address already in use"):
@@ -280,7 +276,6 @@ async def test_a_leader_with_a_full_disk_says_so_and_is_replaced(swarm: Swarm) -
 
 @given(2)
 async def test_a_fork_that_a_crash_interrupts_is_finished_and_names_its_uncertain_events(swarm: Swarm) -> None:
-    """SWM-22."""
     survivor, lost = swarm.hosts
     end = survivor.manager.log.application.position
     lost.stay_down()
@@ -304,8 +299,6 @@ async def test_a_join_goes_on_with_the_next_manager_if_one_is_cut_off(swarm: Swa
 
 
 def test_a_new_manager_of_a_locked_swarm_never_stores_the_key_of_values_unlocked(tmp_path: Path) -> None:
-    """SWM-06."""
-
     async def story(swarm: Swarm) -> None:
         first, worker, new = swarm.hosts
         await swarm.init(1, 1, AutoLockManagers=True)
@@ -383,7 +376,6 @@ async def test_a_busy_leader_serves_only_the_workers_that_reach_no_other_manager
 
 @given(1, 1)
 async def test_a_worker_knows_its_managers_by_id(swarm: Swarm) -> None:
-    """SWM-28."""
     manager, worker = swarm.hosts
     (remote_manager,) = local_info(worker.status, None, ())["RemoteManagers"]
     assert remote_manager == {"NodeID": manager.status.node_id, "Addr": worker.status.managers[0]}

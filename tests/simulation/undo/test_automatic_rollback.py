@@ -47,8 +47,6 @@ async def refusal(shop: Shop) -> str:
 
 @pytest.mark.parametrize(("label", "data"), [("rollback", DAMAGED), ("rollback-with-data", ORDERS)])
 def test_a_failed_update_goes_back_and_is_reported_until_a_later_one_is_good(tell: Any, label: str, data: int) -> None:
-    """WIN-45."""
-
     async def story(shop: Shop) -> None:
         await shop.up(replace(BAD, on_failure=label))
         cause = "the update of shop has failed: shop-migrate-1 has exited with code 1. It was rolled back"

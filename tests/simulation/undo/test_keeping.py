@@ -30,8 +30,6 @@ async def remove_web_and_data(world: World) -> None:
 
 
 def test_files_and_keys_go_when_their_time_is_over(tmp_path: Path) -> None:
-    """WIN-15, WIN-28."""
-
     async def story(world: World) -> None:
         await remove_web_and_data(world)
         assert world.lives.engine is not None

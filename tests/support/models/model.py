@@ -1,6 +1,6 @@
 """Docker's containers as a table of states: the response of each call, and what is visible after it.
 
-Written from the rows CTR-* and moby's daemon (`kill.go`, `start.go`, `stop.go`, `restart.go`, `pause.go`, `rename.go`,
+Written from Docker's manual and moby's daemon (`kill.go`, `start.go`, `stop.go`, `restart.go`, `pause.go`, `rename.go`,
 `delete.go`, `monitor.go`, `container_operations.go`), not from the engine's code. It models one daemon with a few
 containers that all run the same program (`PROGRAM`). The program ends with 143 at SIGTERM, or ignores it; an exec can
 end it with any code; other signals do not end it.

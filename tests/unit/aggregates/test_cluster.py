@@ -83,7 +83,7 @@ def of_cluster(*commands: Command) -> Story:
 
 
 def test_an_update_names_the_version_that_was_read() -> None:
-    """SWM-05: docker-py compares this message."""
+    """docker-py compares this message."""
     message = "rpc error: code = Unknown desc = update out of sequence"
     of_cluster(update(version=7)).rejected(Reason.SYSTEM, message)
     state = of_cluster(update(task_history_limit=2)).then(ClusterUpdated(at=2, spec=SwarmSpec(task_history_limit=2)))
@@ -91,7 +91,6 @@ def test_an_update_names_the_version_that_was_read() -> None:
 
 
 def test_a_certificate_is_valid_for_at_least_an_hour() -> None:
-    """SWM-07."""
     message = "rpc error: code = InvalidArgument desc = minimum certificate expiry time is: 1h0m0s"
     of_cluster(update(certificate_expiry_ns=HOUR_NS - 1)).rejected(Reason.INVALID, message)
 
@@ -104,7 +103,6 @@ def test_a_rotated_token_leaves_the_other_one() -> None:
 
 
 def test_locked_managers_have_one_key_until_it_is_rotated() -> None:
-    """SWM-06."""
     lock, locked = update(autolock=True), SwarmSpec(autolock=True)
     changed = ClusterUnlockKeyChanged(unlock_key=sealed("new"))
     assert of_cluster(lock).then(ClusterUpdated(at=2, spec=locked), changed).unlock_key == sealed("new")
@@ -117,7 +115,6 @@ def test_locked_managers_have_one_key_until_it_is_rotated() -> None:
 
 
 def test_the_old_root_is_trusted_until_all_nodes_have_the_next_one() -> None:
-    """SWM-07."""
     begin = update(next_root=root("next"))
     state = of_cluster(begin).then(
         ClusterUpdated(at=2, spec=SwarmSpec()), ClusterRootRotationBegan(at=2, root=root("next"))
@@ -138,7 +135,6 @@ def test_a_cluster_keeps_the_address_family_of_its_tunnels_and_its_managers() ->
 
 
 def test_the_last_manager_stays() -> None:
-    """SWM-09."""
     message = "rpc error: code = FailedPrecondition desc = attempting to demote the last manager of the swarm"
     drop = DropManager(cluster_id="c", node_id=ONE)
     of_cluster(drop).rejected(Reason.INVALID, message)
@@ -178,7 +174,6 @@ def after(decider: Decider[Any], *commands: Command) -> Any:
     ],
 )
 def test_what_may_happen_to_a_node(life: tuple[Command, ...], command: Command, expected: str) -> None:
-    """SWM-08."""
     assert outcome(node.DECIDER, after(node.DECIDER, *life), command) == expected
 
 
@@ -188,7 +183,7 @@ def test_a_node_that_is_back_no_longer_says_why_it_was_down() -> None:
 
 
 def test_only_what_users_change_makes_a_new_version_of_a_node() -> None:
-    """SWM-08: an update conflicts with the update of another client, not with a heartbeat."""
+    """An update conflicts with the update of another client, not with a heartbeat."""
     drain = NodeSpec(role=Role.WORKER, availability=Availability.DRAIN)
     update_node = UpdateNode(node_id=ONE, at=5, version=1, spec=drain)
     state: NodeState = after(node.DECIDER, WORKER, READY, DOWN, READY, update_node)
@@ -209,7 +204,6 @@ def relabel(name: str = "db", version: int = 1, *, other_value: bool = False) ->
 
 @pytest.mark.parametrize(("decider", "create", "which"), [(secret.DECIDER, SECRET, 0), (config.DECIDER, CONFIG, 1)])
 def test_only_labels_of_secrets_and_configs_change(decider: Decider[Any], create: Command, which: int) -> None:
-    """SWM-18."""
     message = "rpc error: code = InvalidArgument desc = only updates to Labels are allowed"
     Story(decider, ONE).when(create, relabel("other")[which]).rejected(Reason.INVALID, message)
     Story(decider, ONE).when(create, relabel(other_value=True)[which]).rejected(Reason.INVALID, message)
@@ -224,13 +218,11 @@ def test_only_labels_of_secrets_and_configs_change(decider: Decider[Any], create
 
 @pytest.mark.parametrize("name", ["", "-a", "a-", "a b", "ä", "a" * 65])
 def test_names_that_are_none(name: str) -> None:
-    """SWM-18."""
     create = secret.CreateSecret(id=ONE, at=1, name=name, labels={}, value=sealed("x"), templating=None)
     assert outcome(secret.DECIDER, secret.DECIDER.initial(ONE), create) == "no: invalid"
 
 
 def test_a_name_is_taken_once_of_each_kind() -> None:
-    """SWM-18."""
     memory = Memory()
     memory.execute(ReserveName(kind=NameKind.SECRET, name="db", owner=ONE))
     memory.execute(ReserveName(kind=NameKind.CONFIG, name="db", owner=OTHER))
@@ -264,11 +256,9 @@ CHANGE = ReportSwarmChange(position=9, type="secret", action="create", actor_id=
     ],
 )
 def test_a_node_is_in_one_cluster_at_a_time(life: tuple[Command, ...], command: Command, expected: str) -> None:
-    """SWM-01, SWM-03."""
     assert outcome(membership.DECIDER, after(membership.DECIDER, *life), command) == expected
 
 
 def test_names_of_secrets_that_differ_only_in_case_conflict() -> None:
-    """SWM-18."""
     first, second = (ReserveName(kind=NameKind.SECRET, name=name, owner=name) for name in ("db", "DB"))
     assert first.key == second.key

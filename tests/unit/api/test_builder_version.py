@@ -10,7 +10,6 @@ from tests.unit.api.harness import served
 
 
 async def test_ping_names_the_classic_builder_if_buildkit_is_off() -> None:
-    """BLD-19."""
     async with served(config=DaemonConfig(features={"buildkit": False})) as engine:
         assert (await engine.ask("GET", "/_ping"))[1]["builder-version"] == "1"
 

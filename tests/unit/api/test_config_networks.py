@@ -1,4 +1,4 @@
-"""Configuration networks (NET-40): named settings, and networks that use them."""
+"""Configuration networks: named settings, and networks that use them."""
 
 from __future__ import annotations
 
@@ -26,7 +26,6 @@ async def create(engine: TestEngine, *bodies: dict[str, Any]) -> dict[str, Any]:
 
 
 async def test_a_configuration_takes_nothing_and_is_no_network(tmp_path: Path) -> None:
-    """NET-40."""
     async with running_engine(tmp_path) as engine:
         inspected = await create(engine, CONFIG)
         assert (inspected["Driver"], inspected["Scope"], inspected["ConfigOnly"]) == ("null", "local", True)
@@ -41,7 +40,6 @@ async def test_a_configuration_takes_nothing_and_is_no_network(tmp_path: Path) -
 
 
 async def test_a_network_is_created_from_a_configuration_network(tmp_path: Path) -> None:
-    """NET-40."""
     async with running_engine(tmp_path) as engine:
         inspected = await create(engine, CONFIG, FROM)
         assert (inspected["Driver"], inspected["ConfigOnly"], inspected["ConfigFrom"]) == (
@@ -62,7 +60,6 @@ async def test_a_network_is_created_from_a_configuration_network(tmp_path: Path)
 
 
 async def test_a_configuration_network_in_use_cannot_be_removed(tmp_path: Path) -> None:
-    """NET-40."""
     async with running_engine(tmp_path) as engine:
         await create(engine, CONFIG, FROM)
         status, answer = await engine.ask("DELETE", "/networks/kept")
@@ -90,7 +87,6 @@ USER = "user-specified configurations are not supported if the network depends o
     ],
 )
 async def test_what_does_not_go_together_is_forbidden(tmp_path: Path, body: dict[str, Any], message: str) -> None:
-    """NET-40."""
     async with running_engine(tmp_path) as engine:
         await create(engine, CONFIG)
         status, answer = await engine.ask("POST", "/networks/create", {"Name": "x", **body})
@@ -99,7 +95,6 @@ async def test_what_does_not_go_together_is_forbidden(tmp_path: Path, body: dict
 
 
 async def test_config_from_refuses_an_ordinary_network(tmp_path: Path) -> None:
-    """NET-40."""
     async with running_engine(tmp_path) as engine:
         await engine.ensure_default_networks()
         await create(engine, {"Name": "plain"})

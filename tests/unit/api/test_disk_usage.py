@@ -43,7 +43,7 @@ async def images_of(engine: TestEngine, version: str = "v1.53") -> dict[str, Any
 
 
 async def test_layers_that_images_share_count_once(tmp_path: Path) -> None:
-    """SYS-17, IMG-08: once in the total, and in each image as shared; an image without shared layers has 0."""
+    """Once in the total, and in each image as shared; an image without shared layers has 0."""
     async with running_engine(tmp_path) as engine:
         await pulled(engine, "web:1", image_of(BASE, layer_of({"web": bytes(2_000)})))
         await pulled(engine, "db:1", image_of(BASE, layer_of({"db": bytes(300)})))
@@ -61,7 +61,7 @@ async def test_layers_that_images_share_count_once(tmp_path: Path) -> None:
 
 
 async def test_what_containers_stand_on_is_not_reclaimable(tmp_path: Path) -> None:
-    """SYS-17: even if the image is removed and only its layers are left."""
+    """Even if the image is removed and only its layers are left."""
     async with running_engine(tmp_path) as engine:
         await pulled(engine, "web:1", image_of(BASE, layer_of({"web": bytes(2_000)})))
         await pulled(engine, "db:1", image_of(BASE, layer_of({"db": bytes(300)})))
@@ -77,7 +77,7 @@ async def test_what_containers_stand_on_is_not_reclaimable(tmp_path: Path) -> No
 
 
 async def test_requests_that_come_together_share_one_measurement(tmp_path: Path) -> None:
-    """SYS-18: no request fails, and the disk is read once."""
+    """No request fails, and the disk is read once."""
     async with running_engine(tmp_path) as engine, trio.open_nursery() as nursery:
         trees = CountingTrees(engine.volumes)
         views = engine.store.views
@@ -102,7 +102,7 @@ async def test_requests_that_come_together_share_one_measurement(tmp_path: Path)
 
 
 async def test_a_container_at_rest_is_measured_again_only_when_something_wrote_to_it(tmp_path: Path) -> None:
-    """SYS-18: by `docker cp`, or by its start."""
+    """By `docker cp`, or by its start."""
     async with running_engine(tmp_path) as engine, trio.open_nursery() as nursery:
         await pulled(engine, "web:1", image_of(BASE))
         container_id = await container(engine, "web:1")

@@ -61,7 +61,7 @@ async def test_past_events_are_sent_between_since_and_until() -> None:
 
 
 async def test_info_counts_who_follows() -> None:
-    """SYS-15: the number of clients that currently follow `/events`."""
+    """The number of clients that currently follow `/events`."""
     feed, _ = told()
     async with served(views=with_feed(feed)) as engine:
 
@@ -165,7 +165,7 @@ async def test_the_docker_cli_prints_events() -> None:
 
 
 async def test_a_reader_goes_on_behind_the_last_message_it_has_seen() -> None:
-    """WIN-18: with a query parameter or a header, as JSON lines with cursors or as server-sent events."""
+    """With a query parameter or a header, as JSON lines with cursors or as server-sent events."""
     feed, story = told()
 
     async def ask(path: str, **headers: str) -> tuple[int, dict[str, str], bytes]:

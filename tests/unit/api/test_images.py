@@ -60,7 +60,6 @@ async def container(engine: TestEngine, image_name: str, *, running: bool = Fals
 
 
 async def test_a_list_shows_names_sizes_and_users(tmp_path: Path) -> None:
-    """IMG-08."""
     async with running_engine(tmp_path) as engine:
         first, two = image_of(BASE, Labels={"a": "b"}), image_of(BASE, TOP)
         manifest_digest = await pulled(engine, "alpine:3", first)
@@ -89,7 +88,6 @@ async def test_a_list_shows_names_sizes_and_users(tmp_path: Path) -> None:
 
 
 async def test_images_without_a_name_are_none_to_old_clients(tmp_path: Path) -> None:
-    """IMG-08."""
     async with running_engine(tmp_path) as engine:
         manifest_digest = await pulled(engine, "alpine", image_of(BASE))
         await pulled(engine, "alpine", image_of(TOP))
@@ -101,7 +99,6 @@ async def test_images_without_a_name_are_none_to_old_clients(tmp_path: Path) -> 
 
 
 async def test_lists_are_filtered(tmp_path: Path) -> None:
-    """IMG-08."""
     async with running_engine(tmp_path) as engine:
         await pulled(engine, "alpine:3.20", image_of(BASE, Labels={"tier": "base"}))
         await pulled(engine, "busybox", image_of(TOP))
@@ -138,7 +135,6 @@ async def test_a_symbolic_link_counts_with_the_length_of_its_target(tmp_path: Pa
 
 
 async def test_inspect_and_history_show_the_configuration(tmp_path: Path) -> None:
-    """IMG-09, IMG-13."""
     async with running_engine(tmp_path) as engine:
         image = image_of(BASE, TOP, Cmd=["/bin/sh"], Env=["PATH=/bin"])
         await pulled(engine, "alpine", image)
@@ -163,7 +159,6 @@ async def test_inspect_and_history_show_the_configuration(tmp_path: Path) -> Non
 
 
 async def test_tags_are_added_and_moved(tmp_path: Path) -> None:
-    """IMG-11."""
     async with running_engine(tmp_path) as engine:
         first, two = image_of(BASE), image_of(TOP)
         await pulled(engine, "alpine", first)
@@ -186,7 +181,6 @@ async def test_tags_are_added_and_moved(tmp_path: Path) -> None:
 
 
 async def test_removing_the_last_name_removes_the_image_and_its_own_layers(tmp_path: Path) -> None:
-    """IMG-12."""
     async with running_engine(tmp_path) as engine:
         base, top = image_of(BASE), image_of(BASE, TOP)
         await pulled(engine, "base", base)
@@ -210,7 +204,6 @@ async def test_removing_the_last_name_removes_the_image_and_its_own_layers(tmp_p
 
 
 async def test_one_of_several_names_is_only_untagged_and_by_id_force_is_needed(tmp_path: Path) -> None:
-    """IMG-12."""
     async with running_engine(tmp_path) as engine:
         image = image_of(BASE)
         await pulled(engine, "alpine", image)
@@ -230,7 +223,6 @@ async def test_one_of_several_names_is_only_untagged_and_by_id_force_is_needed(t
 
 
 async def test_removing_an_image_in_use_fails_with_dockers_message(tmp_path: Path) -> None:
-    """IMG-12."""
     async with running_engine(tmp_path) as engine:
         image = image_of(BASE)
         await pulled(engine, "alpine", image)
@@ -258,7 +250,6 @@ async def test_removing_an_image_in_use_fails_with_dockers_message(tmp_path: Pat
 
 
 async def test_a_forced_removal_keeps_the_layers_a_stopped_container_stands_on(tmp_path: Path) -> None:
-    """IMG-12, IMG-26."""
     async with running_engine(tmp_path) as engine:
         image = image_of(BASE)
         await pulled(engine, "alpine", image)
@@ -276,7 +267,6 @@ async def test_a_forced_removal_keeps_the_layers_a_stopped_container_stands_on(t
 
 
 async def test_prune_removes_dangling_images_and_optionally_all_unused_ones(tmp_path: Path) -> None:
-    """IMG-18."""
     async with running_engine(tmp_path) as engine:
         old, new = image_of(BASE), image_of(TOP)
         await pulled(engine, "alpine", old)
@@ -297,7 +287,6 @@ async def test_prune_removes_dangling_images_and_optionally_all_unused_ones(tmp_
 
 
 async def test_what_is_not_there_says_so(tmp_path: Path) -> None:
-    """IMG-10."""
     async with running_engine(tmp_path) as engine:
         await pulled(engine, "alpine", image_of(BASE))
         for method, path in (("GET", "nothing/json"), ("GET", "alpine:9/history"), ("DELETE", "nothing")):
@@ -306,7 +295,6 @@ async def test_what_is_not_there_says_so(tmp_path: Path) -> None:
 
 
 async def test_logins_are_checked_by_the_registry(tmp_path: Path) -> None:
-    """IMG-20."""
     async with running_engine(tmp_path) as engine:
         credentials = {"username": "me", "password": "right", "serveraddress": "127.0.0.1:5000"}
         assert await engine.ask("POST", "/auth", credentials) == (

@@ -235,7 +235,7 @@ async def test_large_bodies_delay_no_other_client_and_excessive_ones_are_refused
 
 
 async def test_a_zero_byte_in_a_parameter_is_refused() -> None:
-    """CTR-25: `ps` and other programs cannot receive it as an argument."""
+    """`ps` and other programs cannot receive it as an argument."""
 
     def register(app: EngineApp) -> None:
         @app.route("/top")

@@ -57,5 +57,4 @@ def test_asking_for_the_head_of_an_archive_makes_no_archive(app: EngineApp) -> N
     ],
 )
 def test_names_may_have_slashes(app: EngineApp, path: str, endpoint: str, name: str | None) -> None:
-    """API-19."""
     assert found(app, "GET", path) == (endpoint, {} if name is None else {"name": name})

@@ -18,7 +18,6 @@ IMAGE = image_of(layer_of({"file": b"content"}))
 
 
 async def test_an_images_platform_is_read_from_its_configuration(tmp_path: Path) -> None:
-    """IMG-19."""
     registry = MemoryRegistry()
     manifest_digest = registry.push("docker.io/library/alpine", "latest", IMAGE)
     async with running_engine(tmp_path, registry_port=registry) as engine:
@@ -41,7 +40,6 @@ async def test_an_images_platform_is_read_from_its_configuration(tmp_path: Path)
 
 
 async def test_an_index_shows_every_platform_as_it_stands_there(tmp_path: Path) -> None:
-    """IMG-19."""
     registry = MemoryRegistry()
     kind = "application/vnd.oci.image.index.v1+json"
     windows = {"architecture": "amd64", "os": "windows", "os.version": "10.0.17763.1", "os.features": ["win32k"]}
@@ -57,7 +55,6 @@ async def test_an_index_shows_every_platform_as_it_stands_there(tmp_path: Path) 
 
 
 async def test_what_the_registry_has_not_is_404_and_a_bad_name_400(tmp_path: Path) -> None:
-    """IMG-19."""
     async with running_engine(tmp_path) as engine:
         assert await engine.ask("GET", "/distribution/nosuch/json") == (
             404,
@@ -73,7 +70,6 @@ def search(term: str, limit: object = "", **filters: list[str]) -> str:
 
 
 async def test_a_search_is_filtered_and_bounded(tmp_path: Path) -> None:
-    """IMG-17."""
     registry = MemoryRegistry()
     many = [SearchResult(name=f"whale{number}", star_count=number, is_automated=True) for number in range(30)]
     registry.repositories["docker.io"] = [SearchResult(name="whale", star_count=99, is_official=True), *many]

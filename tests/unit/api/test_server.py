@@ -71,7 +71,6 @@ async def test_unknown_paths_and_methods_are_page_not_found() -> None:
 
 
 async def test_what_is_missing_says_501_and_its_name() -> None:
-    """API-17."""
     async with served() as engine:
         status, _, body = await engine.ask("GET", "/v1.53/containers/a/checkpoints")
         assert status == 501
@@ -510,7 +509,6 @@ async def test_the_stream_content_type_follows_tty_and_version() -> None:
 
 
 async def test_info_shows_what_the_host_and_the_configuration_are() -> None:
-    """SYS-15."""
     async with served() as engine:
         _, _, body = await engine.ask("GET", "/info")
         info = json.loads(body)
@@ -575,7 +573,6 @@ async def test_names_may_have_slashes_and_escapes() -> None:
 
 
 async def test_the_docker_cli_negotiates_and_prints_versions() -> None:
-    """SYS-16."""
     docker = tool("docker")
 
     def run(engine: Served, *arguments: str) -> str:

@@ -20,6 +20,6 @@ from engine.planning.container.status import status_of
     ],
 )
 def test_a_restart_by_policy_is_one_until_the_process_runs(status: Status, restart_count: int, word: str) -> None:
-    """CTR-17: a client that waits for `exited` must not mistake a restart for the end."""
+    """A client that waits for `exited` must not mistake a restart for the end."""
     state = ContainerState(container_id=ContainerID("c"), status=status, restart_count=restart_count)
     assert status_of(state) == word

@@ -25,7 +25,6 @@ def query(**filters: Any) -> str:
 
 
 async def test_a_volume_is_created_once_and_found_again(tmp_path: Path) -> None:
-    """VOL-01, VOL-03."""
     async with running_engine(tmp_path) as engine:
         request = {"Name": "data", "Labels": {"a": "b"}}
         status, created = await engine.ask("POST", "/volumes/create", request)
@@ -74,7 +73,6 @@ async def test_a_volume_driver_is_a_record_in_a_table(tmp_path: Path) -> None:
 
 
 async def test_without_a_name_it_is_anonymous(tmp_path: Path) -> None:
-    """VOL-01."""
     async with running_engine(tmp_path) as engine:
         for body in (None, {}):
             status, created = await engine.ask("POST", "/volumes/create", body)
@@ -96,7 +94,6 @@ async def test_without_a_name_it_is_anonymous(tmp_path: Path) -> None:
 async def test_invalid_volume_requests_are_refused(
     tmp_path: Path, body: dict[str, Any], status: int, message: str
 ) -> None:
-    """VOL-01."""
     async with running_engine(tmp_path) as engine:
         got, answer = await engine.ask("POST", "/volumes/create", body)
         assert got == status
@@ -105,7 +102,6 @@ async def test_invalid_volume_requests_are_refused(
 
 
 async def test_a_volume_in_use_stays_and_an_unused_one_goes_with_its_directory(tmp_path: Path) -> None:
-    """VOL-04, VOL-08."""
     async with running_engine(tmp_path) as engine:
         await engine.ask("POST", "/volumes/create", {"Name": "data"})
         await engine.execute(ReferenceVolume(name=VolumeName("data"), container_id=USER))
@@ -120,7 +116,6 @@ async def test_a_volume_in_use_stays_and_an_unused_one_goes_with_its_directory(t
 
 
 async def test_a_failed_removal_is_reported_and_the_volume_stays(tmp_path: Path) -> None:
-    """VOL-04."""
     async with running_engine(tmp_path) as engine:
         await engine.ask("POST", "/volumes/create", {"Name": "data"})
         engine.volumes.refuse = "device or resource busy"
@@ -130,7 +125,6 @@ async def test_a_failed_removal_is_reported_and_the_volume_stays(tmp_path: Path)
 
 
 async def test_prune_removes_anonymous_volumes_and_optionally_named_ones(tmp_path: Path) -> None:
-    """VOL-05."""
     async with running_engine(tmp_path) as engine:
         await engine.ask("POST", "/volumes/create", {"Name": "named"})
         _, created = await engine.ask("POST", "/volumes/create")
@@ -143,7 +137,6 @@ async def test_prune_removes_anonymous_volumes_and_optionally_named_ones(tmp_pat
 
 
 async def test_lists_are_filtered(tmp_path: Path) -> None:
-    """VOL-02."""
     async with running_engine(tmp_path) as engine:
         await engine.ask("POST", "/volumes/create", {"Name": "data", "Labels": {"tier": "db"}})
         await engine.ask("POST", "/volumes/create", {"Name": "cache"})
@@ -162,7 +155,6 @@ async def test_lists_are_filtered(tmp_path: Path) -> None:
 
 
 async def test_disk_usage_shows_sizes_old_and_new(tmp_path: Path) -> None:
-    """VOL-14, SYS-17."""
     async with running_engine(tmp_path) as engine:
         _, created = await engine.ask("POST", "/volumes/create", {"Name": "data"})
         (Path(created["Mountpoint"]) / "file").write_bytes(bytes(700))

@@ -22,7 +22,6 @@ async def status(call: Call) -> bytes:
 
 
 async def test_other_clients_are_served_while_a_large_request_is_decoded() -> None:
-    """BLD-08."""
     async with joined(solve=solve, status=status) as caller:
         done: list[bytes] = []
 
@@ -40,7 +39,7 @@ async def test_other_clients_are_served_while_a_large_request_is_decoded() -> No
 
 
 async def test_a_request_of_excessive_size_is_refused() -> None:
-    """BLD-08: before it is received."""
+    """Before it is received."""
     async with joined(solve=solve, status=status) as caller:
         with pytest.raises(Status, match="too many elements") as refused:
             await caller.call("/solve", b"\x4a\0" * (ELEMENTS_MAX + 1))

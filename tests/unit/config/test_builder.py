@@ -12,7 +12,6 @@ DISK = DiskSpace(total=100 << 30, free=50 << 30)
 
 
 def test_keys_are_read_in_any_case_and_with_their_older_names() -> None:
-    """BLD-14."""
     settings = {
         "Entitlements": {"security-insecure": True, "network-host": False},
         "gc": {
@@ -27,7 +26,6 @@ def test_keys_are_read_in_any_case_and_with_their_older_names() -> None:
 
 
 def test_the_default_policy_may_have_other_bounds_or_be_off() -> None:
-    """BLD-14."""
     assert policy_of(BuilderConfig(cleans_up=False), DISK) == ()
     policy = policy_of(BuilderConfig(bounds=CacheRule(reserved=5 << 30)), DISK)
     assert len(policy) == 4

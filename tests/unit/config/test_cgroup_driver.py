@@ -1,4 +1,4 @@
-"""RES-01: the selection of the cgroup driver."""
+"""The selection of the cgroup driver."""
 
 from __future__ import annotations
 

@@ -45,7 +45,6 @@ def test_a_rootless_engine_has_dockers_pools_and_room_for_500_networks() -> None
 
 
 def test_flags_set_their_fields() -> None:
-    """SYS-03."""
     config = load(
         "-H", "unix:///run/a.sock", "-H", "tcp://127.0.0.1:2375", "-D", "--iptables=false",
         "--default-shm-size", "128M",
@@ -65,7 +64,6 @@ def test_flags_set_their_fields() -> None:
 
 
 def test_the_file_sets_the_same_fields_by_its_keys() -> None:
-    """SYS-03."""
     config = load(
         text="""{"debug": true, "registry-mirrors": ["https://m.example"], "runtimes": {"x": {"path": "/x"}},
         "default-address-pools": [{"base": "10.0.0.0/8", "size": 16}], "default-ulimits": {"nofile":
@@ -117,14 +115,12 @@ def test_the_file_sets_the_same_fields_by_its_keys() -> None:
     ],
 )
 def test_invalid_values_are_refused_with_dockerds_messages(flags: tuple[str, ...], text: str, message: str) -> None:
-    """SYS-03."""
     with pytest.raises(ConfigError, match=r".*") as refused:
         load(*flags, text=text)
     assert message in str(refused.value)
 
 
 def test_all_errors_in_a_file_are_reported_together() -> None:
-    """SYS-03."""
     with pytest.raises(ConfigError) as refused:
         load("--debug", text='{"foo": 1, "bar": 2, "mtu": "wide", "ipv6": "perhaps", "debug": true}')
     message = str(refused.value)
@@ -132,7 +128,6 @@ def test_all_errors_in_a_file_are_reported_together() -> None:
 
 
 def test_dockerds_runtime_name_is_an_alias_of_the_native_runtime() -> None:
-    """SYS-23."""
     assert load("--default-runtime", "runc").default_runtime == "runc"
     assert load("--add-runtime", "runc=/x", "--default-runtime", "runc").runtimes["runc"].path == "/x"
 
@@ -175,7 +170,6 @@ def run(*arguments: str) -> subprocess.CompletedProcess[str]:
 
 
 def test_a_second_engine_on_the_same_pidfile_is_refused(tmp_path: Path) -> None:
-    """SYS-05."""
     path = tmp_path / "run" / "engine.pid"
     with pidfile(str(path)):
         assert path.read_text() == str(os.getpid())
@@ -189,7 +183,6 @@ def test_a_second_engine_on_the_same_pidfile_is_refused(tmp_path: Path) -> None:
 
 
 def test_a_unix_socket_has_mode_0660_and_its_file_ends_with_it(tmp_path: Path) -> None:
-    """SYS-01."""
     path = tmp_path / "new" / "engine.sock"
     sockets = open_listeners([f"unix://{path}"], group="no-such-group")
     assert stat.S_IMODE(path.stat().st_mode) == 0o660
@@ -229,7 +222,6 @@ def test_the_empty_folder_of_an_early_bind_mount_gives_way_to_the_socket(tmp_pat
 
 
 def test_several_hosts_are_opened_or_none(tmp_path: Path) -> None:
-    """SYS-01."""
     unix = f"unix://{tmp_path}/engine.sock"
     sockets = open_listeners([unix, "tcp://127.0.0.1:0"], group="")
     assert [sock.family.name for sock in sockets] == ["AF_UNIX", "AF_INET"]
@@ -261,7 +253,6 @@ def test_sockets_of_systemd_are_taken_over(tmp_path: Path) -> None:
 
 
 def test_the_service_manager_is_notified_of_readiness(tmp_path: Path) -> None:
-    """SYS-24."""
     import socket
 
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:

@@ -13,7 +13,6 @@ from engine.config.reload import RELOADABLE, attributes, log_level, needing_rest
 
 
 def test_only_reloadable_settings_are_applied() -> None:
-    """SYS-04."""
     read = DaemonConfig(labels=("a=b",), debug=True, icc=False, data_root="/elsewhere")
     now = reloaded(DaemonConfig(cgroup_driver="systemd"), read)
     assert now == DaemonConfig(labels=("a=b",), debug=True, cgroup_driver="systemd")
@@ -21,7 +20,7 @@ def test_only_reloadable_settings_are_applied() -> None:
 
 
 def test_every_reloadable_setting_is_in_the_event() -> None:
-    """SYS-04: by its key in daemon.json."""
+    """By its key in daemon.json."""
     config = DaemonConfig(runtimes={"a": RuntimeConfig(path="/a"), "b": RuntimeConfig(path="/b")})
     reported = attributes(config)
     assert {name.removesuffix("_s").removesuffix("_bytes").replace("_", "-") for name in RELOADABLE} == set(reported)
@@ -30,7 +29,6 @@ def test_every_reloadable_setting_is_in_the_event() -> None:
 
 
 def test_debug_overrides_the_log_level() -> None:
-    """SYS-04."""
     assert log_level(DaemonConfig(log_level="warn")) == logging.WARNING
     assert log_level(DaemonConfig(log_level="warn", debug=True)) == logging.DEBUG
 
@@ -47,7 +45,6 @@ def test_a_file_that_has_become_empty_removes_no_rules(tmp_path: Path) -> None:
 
 
 def test_the_kind_of_image_store_waits_for_a_restart() -> None:
-    """SYS-21."""
     first, read = DaemonConfig(), DaemonConfig(features={"containerd-snapshotter": False})
     assert (reloaded(first, read).classic_store, reloaded(read, first).classic_store) == (False, True)
     assert needing_restart(first, read) == ("containerd-snapshotter",)

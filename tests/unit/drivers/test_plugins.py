@@ -36,7 +36,6 @@ def folder() -> Iterator[Path]:
 
 
 async def test_plugins_are_found_by_their_files_and_activated_once(folder: Path) -> None:
-    """PLG-01, PLG-02."""
     plugins, stub, tcp = HostPlugins([str(folder)]), Stub("VolumeDriver"), socket.create_server(("127.0.0.1", 0))
     (folder / "a").mkdir()
     (folder / "b.spec").write_text(f"unix://{folder}/a/a.sock\n")

@@ -1,4 +1,4 @@
-"""CTR-25: the output of `ps`, limited to a container's processes."""
+"""The output of `ps`, limited to a container's processes."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""WIN-16: old events in archive segments can be read and verified as before, and archiving can be interrupted
+"""Old events in archive segments can be read and verified as before, and archiving can be interrupted
 anywhere."""
 
 from __future__ import annotations
@@ -320,7 +320,7 @@ async def test_commands_continue_while_history_is_archived(tmp_path: Path) -> No
 async def test_a_segment_that_forgets_still_proves_what_it_forgot(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """WIN-15, WIN-16: if the history exceeds its limit, all events of removed objects are deleted from the oldest
+    """If the history exceeds its limit, all events of removed objects are deleted from the oldest
     segments."""
     monkeypatch.setattr(retention, "MORTAL", frozenset({"counter"}))
     async with counters(tmp_path, totals=Totals()).running() as application:

@@ -15,7 +15,6 @@ UNLOCK = b"u" * 32
 
 
 def test_a_locked_file_wants_the_right_key(tmp_path: Path) -> None:
-    """SWM-06."""
     file = KeyFile(tmp_path / "cluster/keys", SystemEntropy())
     file.write(KEYS)
     assert file.read() == KEYS
@@ -36,7 +35,6 @@ def test_a_damaged_file_is_reported_as_damaged(tmp_path: Path, data: bytes) -> N
 
 
 def test_values_are_encrypted_for_their_cluster() -> None:
-    """SWM-18."""
     cipher = ValueCipher(KEYS.values, SystemEntropy())
     encrypted = cipher.encrypt(b"secret")
     assert b"secret" not in encrypted.box
@@ -46,7 +44,6 @@ def test_values_are_encrypted_for_their_cluster() -> None:
 
 
 def test_unlock_keys_are_parsed_as_they_are_displayed() -> None:
-    """SWM-06."""
     assert readable(UNLOCK).startswith("SWMKEY-1-")
     assert parse_unlock_key(readable(UNLOCK)) == UNLOCK
     for text in ("", "SWMKEY-1-", "SWMKEY-1-ä", readable(UNLOCK)[9:], readable(b"short")):

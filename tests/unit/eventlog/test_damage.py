@@ -1,4 +1,4 @@
-"""WIN-09: what the log, its archive and its keys do when a file is damaged or cannot be written."""
+"""What the log, its archive and its keys do when a file is damaged or cannot be written."""
 
 from __future__ import annotations
 

@@ -24,7 +24,7 @@ async def output_of(program: str, log: Path) -> list[str]:
 
 
 async def test_the_guides_projection_follows_an_open_log(tmp_path: Path) -> None:
-    """WIN-43: with the stock library alone, and with the engine's recorder also through the archive."""
+    """With the stock library alone, and with the engine's recorder also through the archive."""
     projection, with_archive = re.findall(r"```python\n(.*?)```", PAGE.read_text(), re.DOTALL)
     assert len(projection.splitlines()) <= 20
     assert not re.search(r"^(from|import) engine", projection, re.MULTILINE)

@@ -56,7 +56,6 @@ def test_the_least_recently_used_entries_are_removed_first() -> None:
 
 
 def test_the_default_policy_removes_recreatable_entries_first() -> None:
-    """BLD-14."""
     context = Record(id="context", kind=LOCAL, used_at=NOW - 49 * HOUR_NS, size=5 << 30)
     first, *others = default_policy(DISK)
     assert chosen((context, OLD), first, DISK, NOW) == (context,)

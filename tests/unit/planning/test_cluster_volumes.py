@@ -45,7 +45,6 @@ def deploy(model: ModelSwarm, source: str, replicas: int, read_only: bool = Fals
 def test_tasks_share_a_volume_as_its_access_mode_says(
     scope: str, sharing: str, read_only: bool, placed: list[int]
 ) -> None:
-    """VOL-12."""
     model = ModelSwarm()
     add_volume(model, "data", scope, sharing)
     deploy(model, "data", 3, read_only)

@@ -70,7 +70,6 @@ def model() -> ModelSwarm:
     ],
 )
 def test_tasks_are_spread_over_the_nodes_that_fit(model: ModelSwarm, fields: dict, placed: list[int], why: str) -> None:
-    """SWM-14, SWM-15."""
     model.deploy(replicas=8, **fields)
     assert model.placed() == placed
     assert model.errors() == ({f"no suitable node ({why})"} if why else set())
@@ -131,7 +130,6 @@ def test_scaling_in_steps_keeps_the_nodes_even(model: ModelSwarm) -> None:
 
 
 def test_drain_moves_tasks_and_pause_keeps_them(model: ModelSwarm) -> None:
-    """SWM-21."""
     model.deploy(replicas=3)
     model.deploy(name="each", Mode=GLOBAL)
     model.change_node(0, availability=Availability.DRAIN)
@@ -145,7 +143,6 @@ START_FIRST = {"Order": "start-first"}
 
 @pytest.mark.parametrize("obstacle", [Phase.STARTING, Phase.FAILED])
 def test_a_drain_with_start_first_keeps_a_task_until_its_successor_runs(model: ModelSwarm, obstacle: Phase) -> None:
-    """SWM-21."""
     model.deploy(UpdateConfig=START_FIRST)
     model.deploy(name="each", Mode=GLOBAL, UpdateConfig=START_FIRST)
     model.behaviour = lambda task, _: obstacle if task.origin.replaces else Phase.RUNNING
@@ -218,7 +215,6 @@ def test_nodes_that_return_one_by_one_after_a_mass_failure_keep_their_tasks() ->
 
 
 def test_an_engine_that_stops_has_time_to_return_and_its_tasks_are_orphaned_after_a_day(model: ModelSwarm) -> None:
-    """SWM-20."""
     model.deploy(replicas=3)
     model.down(0, STOPPED)
     model.wait(14)
@@ -240,7 +236,6 @@ def test_an_engine_that_stops_has_time_to_return_and_its_tasks_are_orphaned_afte
     ],
 )
 def test_restarts_follow_the_policy(model: ModelSwarm, policy: dict, task_count: int) -> None:
-    """SWM-13."""
     model.deploy(image="bad", RestartPolicy=policy)
     assert (model.web.tasks_made, len(model.views.tasks)) == (task_count, min(task_count, 5))
     model.deploy(RestartPolicy=policy)
@@ -285,14 +280,12 @@ def test_tasks_that_succeed_at_once_are_a_crash_loop_unless_their_delay_is_long(
 
 
 def test_a_node_on_which_a_service_fails_is_avoided(model: ModelSwarm) -> None:
-    """SWM-23."""
     model.behaviour = lambda task, _: Phase.FAILED if task.node_id == node_key(0) else Phase.RUNNING
     model.deploy()
     assert (model.placed(), model.web.tasks_made) == ([0, 1, 0], 6)
 
 
 def test_an_update_keeps_its_pace(model: ModelSwarm) -> None:
-    """SWM-12."""
     model.deploy(replicas=5)
     model.deploy(9, replicas=5, image="v2", UpdateConfig={"Parallelism": 2, "Delay": 10 * SECOND_NS})
     for updated, state in ((2, "updating"), (4, "updating"), (5, "completed")):
@@ -314,7 +307,6 @@ def test_an_update_keeps_its_pace(model: ModelSwarm) -> None:
 def test_a_failing_update_does_what_its_policy_says(
     model: ModelSwarm, policy: dict, state: str, remaining: int
 ) -> None:
-    """SWM-12."""
     model.deploy(replicas=4)
     model.deploy(replicas=4, image="bad", UpdateConfig={"Parallelism": 1, **policy})
     assert (model.web.update.state.value, model.images()) == (state, ["v1"] * remaining)
@@ -322,7 +314,6 @@ def test_a_failing_update_does_what_its_policy_says(
 
 @pytest.mark.parametrize("order", ["start-first", "stop-first"])
 def test_a_task_that_fails_right_after_its_start_is_rolled_back_at_once(model: ModelSwarm, order: str) -> None:
-    """SWM-12."""
     model.deploy(replicas=1)
     (old,) = model.live()
     model.deploy(0.1, replicas=1, image="v2", UpdateConfig={"FailureAction": "rollback", "Order": order})

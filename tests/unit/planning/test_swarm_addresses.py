@@ -41,7 +41,6 @@ VETH = HostInterface(name="eth0", kind="veth", addresses=("10.1.1.1",))
 def test_addresses_are_found_as_by_dockerd(
     fields: dict[str, str], interfaces: tuple[HostInterface, ...], expected: tuple[str, str, str] | str
 ) -> None:
-    """SWM-01."""
     request = AddressRequest(**fields)
     if isinstance(expected, str):
         with pytest.raises(Rejected) as refused:
@@ -54,7 +53,6 @@ def test_addresses_are_found_as_by_dockerd(
 
 @given(st.text(max_size=40) | st.from_regex(r"(tcp://)?[0-9a-f:.\[\]]{0,20}(:[0-9]{0,6})?", fullmatch=True))
 def test_any_text_is_an_address_or_refused(text: str) -> None:
-    """SWM-01."""
     try:
         node_addresses(AddressRequest(listen=text, advertise=text), (LO, ETH0))
     except Rejected:
@@ -64,7 +62,6 @@ def test_any_text_is_an_address_or_refused(text: str) -> None:
 
 @given(st.text(max_size=40))
 def test_what_other_nodes_send_is_checked_before_it_is_used(text: str) -> None:
-    """SWM-02."""
     if is_address(text):
         split_address(text, 2377)
     assert is_address(f"10.0.0.1:{len(text)}")
@@ -79,6 +76,5 @@ def test_what_other_nodes_send_is_checked_before_it_is_used(text: str) -> None:
     ],
 )
 def test_pools_that_give_no_subnets(pools: tuple[str, ...], size: int, message: str) -> None:
-    """SWM-01."""
     with pytest.raises(Rejected, match=message.replace("(", r"\(")):
         address_pools(InitSwarm(pools=pools, subnet_size=size))

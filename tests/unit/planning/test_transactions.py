@@ -146,7 +146,7 @@ def test_an_exit_gives_back_what_a_connect_was_about_to_use() -> None:
 
 
 def test_an_end_gives_back_an_address_on_a_network_that_is_younger_than_the_container() -> None:
-    """NET-04: such a container knows its network only by name."""
+    """Such a container knows its network only by name."""
     host = world()
     state = replace(host.container(WEB), networks=(NetworkAttachment(name="front"),))
     assert transactions.occupied_networks(state, host.find_network) == (NETWORKS["front"],)

@@ -80,7 +80,7 @@ def test_who_is_not_there_is_not_found(reference: str) -> None:
 
 
 def test_a_linked_container_has_a_name_by_its_link() -> None:
-    """CTR-44: it follows the name of the linking container, and disappears with the link."""
+    """It follows the name of the linking container, and disappears with the link."""
     link = Link(container_id=ContainerID(FULL), name="db", alias="store")
     view, memory = containers((FULL, "db"))
     memory.execute(msgspec.structs.replace(lives.create(), container_id=NAMED, name="web", links=(link,)))

@@ -53,7 +53,7 @@ async def test_what_one_manager_decides_all_have_and_calls_at_once_are_one_entry
 
 
 async def test_a_follower_takes_commands_and_shows_what_they_did(tmp_path: Path, autojump_clock: object) -> None:
-    """WIN-14: except those that carry a term."""
+    """Except those that carry a term."""
     async with network(tmp_path) as net:
         await net.found(3)
         leader = await net.leader()

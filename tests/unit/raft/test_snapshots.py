@@ -1,4 +1,4 @@
-"""Snapshots are sealed segments: who gives them, what is checked, and what an interruption leaves (WIN-13, SWM-19)."""
+"""Snapshots are sealed segments: who gives them, what is checked, and what an interruption leaves."""
 
 from __future__ import annotations
 

@@ -22,7 +22,7 @@ def exec_of(name: str, status: ExecStatus, container: ContainerID = HERE, ended_
 
 
 def test_an_exec_is_kept_for_five_minutes_after_its_end() -> None:
-    """EXE-08: those of a removed container are removed by the next sweep, unless they still run."""
+    """Those of a removed container are removed by the next sweep, unless they still run."""
     execs = [
         exec_of("old", ExecStatus.EXITED, ended_s=300),
         exec_of("young", ExecStatus.EXITED, ended_s=299),

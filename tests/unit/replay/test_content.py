@@ -29,7 +29,6 @@ class Why:
 async def test_a_layer_is_kept_until_its_last_user_is_removed(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """IMG-26."""
     registry = MemoryRegistry()
     first, second = image_of(BASE), image_of(BASE, TOP)
     for tag, image in (("1", first), ("2", second)):
@@ -60,7 +59,6 @@ async def test_a_layer_is_kept_until_its_last_user_is_removed(
 
 
 async def test_a_lease_keeps_content_until_a_prune(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """IMG-26."""
     registry = MemoryRegistry()
     image = image_of(BASE)
     registry.push("docker.io/library/alpine", "1", image)
@@ -78,7 +76,7 @@ async def test_a_lease_keeps_content_until_a_prune(tmp_path: Path, capsys: pytes
 async def test_discarded_content_that_was_never_used_is_explained(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """IMG-26: one event for everything that a collection finds, and none if there is nothing."""
+    """One event for everything that a collection finds, and none if there is nothing."""
     why = Why(tmp_path, capsys)
 
     async def orphaned(engine: TestEngine) -> None:

@@ -1,4 +1,4 @@
-"""WIN-08: `replay fork` computes alternative histories with a model of the host, and changes nothing."""
+"""`replay fork` computes alternative histories with a model of the host, and changes nothing."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""WIN-08: planning with `replay fork`: a removal, another network, a drain; and requests that would be refused."""
+"""Planning with `replay fork`: a removal, another network, a drain; and requests that would be refused."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""WIN-03: a signed head that is stored elsewhere detects a log that was rewritten or shortened."""
+"""A signed head that is stored elsewhere detects a log that was rewritten or shortened."""
 
 from __future__ import annotations
 
@@ -135,7 +135,6 @@ def test_the_head_of_a_damaged_log_is_not_signed(log: Path, ask: Asked) -> None:
 def test_erasing_a_key_makes_values_unreadable_and_the_log_still_verifies(
     log: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """WIN-15."""
     root, owner, other = log.parent, "container:" + "ab" * 32, "container:" + "cd" * 32
 
     async def within(work):

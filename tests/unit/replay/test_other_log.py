@@ -24,7 +24,6 @@ def autojump_clock() -> Iterator[trio.testing.MockClock]:
 async def test_the_first_event_that_differs_is_named(
     tmp_path: Path, autojump_clock: object, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """WIN-13."""
     async with network(tmp_path) as net:
         await net.found(2)
         leader = await net.leader()

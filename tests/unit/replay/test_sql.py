@@ -1,4 +1,4 @@
-"""WIN-43: `replay sql` and `replay export --sqlite`. tests/e2e/replay/test_auditing.py runs the queries of the
+"""`replay sql` and `replay export --sqlite`. tests/e2e/replay/test_auditing.py runs the queries of the
 guide."""
 
 from __future__ import annotations

@@ -63,7 +63,6 @@ def places(replay: Replay, moment: str) -> dict[str, str]:
 
 
 def test_what_if_predicts_the_drain(replay: Replay) -> None:
-    """WIN-25."""
     moves = replay.json("fork", BEFORE, "--what-if", "node update --availability drain host2")["tasks"]
     assert [move["would"] for move in moves] == ["not fit", "move", "move"]
     assert "insufficient resources on 2 nodes" in moves[0]["detail"]
@@ -128,7 +127,6 @@ def test_the_saved_views_of_services_are_those_that_the_log_yields(replay: Repla
 
 
 def test_sql_has_the_tasks_of_the_swarm_beside_a_manager(replay: Replay) -> None:
-    """WIN-43."""
     tasks = replay.json("sql", "select * from tasks")
     assert sum(task["service"] == "web" and task["state"] == "running" for task in tasks) == 6
     assert {task["exit_code"] for task in tasks if task["state"] == "failed"} == {3}

@@ -40,7 +40,6 @@ def made(tmp_path: Path) -> tuple[NodeIdentity, Clock, certificates.Root]:
 
 
 def test_a_certificate_is_renewed_after_half_of_its_life(tmp_path: Path) -> None:
-    """SWM-07."""
     identity, clock, _ = made(tmp_path)
     clock.days = 44
     assert not identity.needs_renewal
@@ -55,7 +54,7 @@ def test_a_certificate_is_renewed_after_half_of_its_life(tmp_path: Path) -> None
 
 
 async def test_another_root_makes_a_new_certificate_due(tmp_path: Path) -> None:
-    """SWM-07: the reply of the leader is on disk before it is used."""
+    """The reply of the leader is on disk before it is used."""
     identity, _, root = made(tmp_path)
     following = certificates.new_root(utc(BEGIN_NS))
     roots = (following.trust.certificate, root.trust.certificate)
@@ -76,7 +75,7 @@ async def test_another_root_makes_a_new_certificate_due(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("ahead_s", [1, 3500])
 async def test_a_certificate_for_an_hour_is_not_renewed_without_pause(tmp_path: Path, ahead_s: int) -> None:
-    """SWM-07: neither the hour by which it is backdated nor a clock that is ahead makes a new certificate due."""
+    """Neither the hour by which it is backdated nor a clock that is ahead makes a new certificate due."""
     identity, clock, root = made(tmp_path)
     clock.days = ahead_s / 86400
     certificate = certificates.sign(

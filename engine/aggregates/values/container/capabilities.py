@@ -23,7 +23,7 @@ DEFAULT = tuple(
         "AUDIT_WRITE"
     ).split()
 )
-"""The capabilities of a container by default (SEC-01)."""
+"""The capabilities of a container by default."""
 
 
 def normalize(names: Iterable[str], option: str) -> tuple[str, ...]:

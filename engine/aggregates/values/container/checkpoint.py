@@ -1,4 +1,4 @@
-"""A checkpoint: the saved processes of a container (CTR-45)."""
+"""A checkpoint: the saved processes of a container."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""User namespaces: ranges that map ids of containers to ids of the host, as in /proc/<pid>/uid_map (SEC-10)."""
+"""User namespaces: ranges that map ids of containers to ids of the host, as in /proc/<pid>/uid_map."""
 
 from __future__ import annotations
 

@@ -24,7 +24,7 @@ MASKED_PATHS = (
 TRUE, FALSE = ("1", "t", "T", "true", "TRUE", "True"), ("0", "f", "F", "false", "FALSE", "False")
 """Boolean values that Go's strconv.ParseBool accepts."""
 READONLY_PATHS = ("/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger")
-"""MASKED_PATHS are hidden from a container and READONLY_PATHS are read-only in it, by default (SEC-03)."""
+"""MASKED_PATHS are hidden from a container and READONLY_PATHS are read-only in it, by default."""
 
 
 def security_option(host: HostConfig, name: str) -> str:

@@ -1,4 +1,4 @@
-"""The SELinux labels of a container (SEC-05). Pure.
+"""The SELinux labels of a container. Pure.
 
 A label is `user:role:type:level`. The type separates containers from the host. The level has two categories that no
 other container has, which separates containers from each other. Source: moby daemon/create.go (generateSecurityOpt),

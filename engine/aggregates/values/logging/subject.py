@@ -1,4 +1,4 @@
-"""What log drivers add to a container's output: the tag (LOG-08), and labels and environment variables (LOG-01).
+"""What log drivers add to a container's output: the tag, and labels and environment variables.
 
 Pure. Environment variables may be secret; a user publishes some of them to the log driver with the `env` options. The
 results of this module go to the log driver, never into an event. Source: moby daemon/logger/loginfo.go,

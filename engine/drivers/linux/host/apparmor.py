@@ -1,4 +1,4 @@
-"""AppArmor: detects it, and writes and loads the profile `docker-default` (SEC-04).
+"""AppArmor: detects it, and writes and loads the profile `docker-default`.
 
 The runtime applies profiles by name, this one or a user's. The rules have the same effect as moby's template (moby
 profiles/apparmor/template.go): they forbid what root in a container must not do, even if another protection has a gap.

@@ -1,4 +1,4 @@
-"""Moves the process of an ordinary user into the user and mount namespaces of a rootless engine (SEC-11).
+"""Moves the process of an ordinary user into the user and mount namespaces of a rootless engine.
 
 The supervisor outlives the engine, so its namespaces are joined if it runs. Otherwise new ones are created. The process
 keeps its pid, its descriptors and the host's network. See docs/internals/design/rootless.md.

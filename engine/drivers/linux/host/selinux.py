@@ -1,4 +1,4 @@
-"""SELinux on the host: the labels that its policy has for containers, and the labels of files (SEC-05)."""
+"""SELinux on the host: the labels that its policy has for containers, and the labels of files."""
 
 from __future__ import annotations
 

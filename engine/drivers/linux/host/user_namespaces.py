@@ -1,4 +1,4 @@
-"""User namespaces: resolves `userns-remap`, and creates namespaces for containers (SEC-10).
+"""User namespaces: resolves `userns-remap`, and creates namespaces for containers.
 
 Owns: reading /etc/passwd, /etc/group, /etc/subuid and /etc/subgid as dockerd does; the user `dockremap`, which is
 created for `default`; a network namespace owned by a new user namespace; and the check whether the host supports

@@ -1,6 +1,6 @@
 """The driver local: converts its options for the writer, and finds and decodes its entries.
 
-linux/supervisor/logs/local.py has the format. Caches of other drivers (LOG-06) have the same one.
+linux/supervisor/logs/local.py has the format. Caches of other drivers have the same one.
 """
 
 from __future__ import annotations

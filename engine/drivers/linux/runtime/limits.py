@@ -1,4 +1,4 @@
-"""Applies new limits to a running container's cgroup: all of them, or none (CTR-28).
+"""Applies new limits to a running container's cgroup: all of them, or none.
 
 Owns: the order of writes that the kernel accepts, undoing them after an error, and reclaiming memory before a lower
 limit. With cgroup v2, the kernel would kill the container instead of refusing a limit below its usage.

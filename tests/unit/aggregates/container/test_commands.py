@@ -218,7 +218,7 @@ def test_a_report_is_news_once_and_stale_for_ever(status: Status, name: str) -> 
 
 
 def test_what_a_commit_froze_is_thawed_with_its_last_outcome() -> None:
-    """CTR-34: the last outcome thaws the container, except after a pause by a user. If it is still being frozen, it is
+    """The last outcome thaws the container, except after a pause by a user. If it is still being frozen, it is
     thawed afterwards."""
     running = live(*LIVES[S.RUNNING])
     second = replace(COMMIT, commit_id="c2")
@@ -235,7 +235,7 @@ def test_what_a_commit_froze_is_thawed_with_its_last_outcome() -> None:
 
 
 def test_a_stop_that_is_overdue_becomes_a_kill_once() -> None:
-    """CTR-10, EVT-05: the kill is a separate event; an overdue restart still starts the container again."""
+    """The kill is a separate event; an overdue restart still starts the container again."""
     assert outcome(DECIDER, live(*LIVES[S.RUNNING]), OVERDUE) == "nothing"
     assert outcome(DECIDER, live(*LIVES[S.RUNNING], stop()), OVERDUE) == "kill_requested"
     assert outcome(DECIDER, live(*LIVES[S.RUNNING], stop(), OVERDUE), OVERDUE) == "nothing"
@@ -244,7 +244,6 @@ def test_a_stop_that_is_overdue_becomes_a_kill_once() -> None:
 
 
 def test_a_note_changes_nothing_and_is_dropped_after_the_removal() -> None:
-    """EVT-03."""
     running = live(*LIVES[S.RUNNING])
     assert outcome(DECIDER, running, NOTE) == "noted"
     assert live(*LIVES[S.RUNNING], NOTE) == running
@@ -538,7 +537,7 @@ def test_what_starts_again_with_the_engine(policy: str, ending: tuple[Command, .
     ],
 )
 def test_the_end_of_the_engine_is_no_stop_by_a_user(ending: tuple[Command, ...], again: bool) -> None:
-    """SYS-13: it does not start again immediately, but with the next engine, unless a user stopped it."""
+    """It does not start again immediately, but with the next engine, unless a user stopped it."""
     state = live(create(restart_policy=RestartPolicy(name="unless-stopped")), START, started(), *ending)
     assert state.status is S.EXITED
     assert restarts_at_boot(state) is again
@@ -566,7 +565,7 @@ def test_a_restart_policy_does_not_go_with_removal_at_the_end() -> None:
 
 
 def test_the_limits_of_a_running_container_wait_for_the_kernel() -> None:
-    """CTR-28: an intent, then an outcome; until then the old limits apply."""
+    """An intent, then an outcome; until then the old limits apply."""
     state = live(*LIVES[S.RUNNING], UPDATE)
     assert (state.updating is not None, state.host.memory) == (True, 0)
     assert outcome(DECIDER, state, UPDATE) == NO
@@ -659,14 +658,14 @@ def test_a_forced_removal_asks_for_the_kill_and_waits_for_the_exit() -> None:
 
 
 def test_a_network_that_a_stopped_container_is_on_already_is_kept_as_it_is() -> None:
-    """NET-05: as in moby, where only a running container has an endpoint that conflicts."""
+    """As in moby, where only a running container has an endpoint that conflicts."""
     again = c.ConnectContainer(container_id=ID, at=NOW, attachment=ATTACHED)
     for status in (S.CREATED, S.EXITED, S.RESTARTING):
         assert DECIDER.decide(live(*LIVES[status]), again) == ()
 
 
 def test_a_network_that_is_younger_than_its_container_is_left_by_name() -> None:
-    """NET-05: a container may refer to a network that is created later."""
+    """A container may refer to a network that is created later."""
     state = replace(live(*LIVES[S.CREATED]), networks=(NetworkAttachment(name="late"),))
     leave = c.DisconnectContainer(container_id=ID, at=NOW, network_id=OTHER, name="late")
     for event in DECIDER.decide(state, leave):
@@ -675,7 +674,7 @@ def test_a_network_that_is_younger_than_its_container_is_left_by_name() -> None:
 
 
 def test_a_request_follows_its_networks_name_until_the_container_has_been_there() -> None:
-    """NET-05: a container that was connected while stopped knows the network by its name. If the network is removed, a
+    """A container that was connected while stopped knows the network by its name. If the network is removed, a
     new one with the same name replaces it, and the container can be disconnected by that name."""
     stopped = live(*LIVES[S.EXITED])
     (connected,) = DECIDER.decide(stopped, c.ConnectContainer(container_id=ID, at=NOW, attachment=WISH))
@@ -689,7 +688,7 @@ def test_a_request_follows_its_networks_name_until_the_container_has_been_there(
 
 
 def test_leaving_a_network_twice_at_once_is_leaving_it_once() -> None:
-    """NET-05: a second request waits for the first one."""
+    """A second request waits for the first one."""
     leave = c.DisconnectContainer(container_id=ID, at=NOW, network_id=ATTACHED.network_id)
     state = live(*LIVES[S.RUNNING])
     events = DECIDER.decide(state, leave)
@@ -700,7 +699,7 @@ def test_leaving_a_network_twice_at_once_is_leaving_it_once() -> None:
 
 
 def test_the_network_none_is_alone() -> None:
-    """NET-05: 400, as in moby."""
+    """The response is 400, as in moby."""
     state = replace(live(*LIVES[S.CREATED]), networks=(NetworkAttachment(name="none", network_id="e5" * 32),))
     with pytest.raises(Rejected) as refused:
         DECIDER.decide(state, CONNECT)
@@ -708,7 +707,7 @@ def test_the_network_none_is_alone() -> None:
 
 
 def test_what_belongs_to_a_running_container_is_refused_by_any_other() -> None:
-    """EXE-04: an exec that is requested during the removal of its container is not created."""
+    """An exec that is requested during the removal of its container is not created."""
     require = c.RequireRunning(container_id=ID, requested_name="web")
     assert DECIDER.decide(live(*LIVES[S.RUNNING]), require) == ()
     for status in set(Status) - {S.RUNNING, S.ABSENT, S.REMOVED}:
@@ -716,7 +715,7 @@ def test_what_belongs_to_a_running_container_is_refused_by_any_other() -> None:
 
 
 def test_a_forced_removal_waits_for_a_process_that_has_no_pid() -> None:
-    """CTR-18: after a restart, the engine may find the exit of a process that it never saw. A removal does not lose the
+    """After a restart, the engine may find the exit of a process that it never saw. A removal does not lose the
     exit."""
     removing = live(create(), START, started(pid=0), remove(force=True))
     assert removing.alive

@@ -41,7 +41,6 @@ GELF_TCP = {"gelf-address": "tcp://127.0.0.1:12201"}
     ],
 )
 def test_log_options_of_docker_are_taken(driver: str, options: dict[str, str]) -> None:
-    """LOG-01, LOG-02, LOG-04, LOG-05, LOG-06"""
     check_log_options(LogConfig(type=driver, config=options))
 
 
@@ -118,14 +117,12 @@ def test_log_options_of_docker_are_taken(driver: str, options: dict[str, str]) -
     ],
 )
 def test_log_options_are_refused_with_dockers_message(driver: str, options: dict[str, str], message: str) -> None:
-    """LOG-03"""
     with pytest.raises(Rejected) as caught:
         check_log_options(LogConfig(type=driver, config=options))
     assert (caught.value.reason, caught.value.message) == (Reason.INVALID, message)
 
 
 def test_a_bad_pattern_is_refused() -> None:
-    """LOG-01"""
     with pytest.raises(Rejected, match="error parsing regexp"):
         check_log_options(LogConfig(type="json-file", config={"env-regex": "("}))
 
@@ -145,12 +142,10 @@ DEFAULT = LogConfig(type="syslog", config={"tag": "d", "cache-max-size": "1m"})
 def test_the_daemons_options_belong_to_its_driver_and_those_of_the_cache_to_all(
     configured: LogConfig, merged: LogConfig
 ) -> None:
-    """LOG-03, LOG-06"""
     assert with_daemon_defaults(configured, DEFAULT) == merged
 
 
 def test_a_cache_is_kept_for_drivers_that_cannot_be_read_unless_it_is_switched_off() -> None:
-    """LOG-06"""
     assert [name for name in sorted(DRIVERS) if reads_from_cache(LogConfig(type=name))] == [
         "awslogs",
         "fluentd",

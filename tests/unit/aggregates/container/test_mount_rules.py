@@ -61,7 +61,7 @@ def test_a_bind_is_read_as_docker_reads_it(spec: str, point: MountPoint) -> None
 
 
 def test_a_destination_alone_is_a_volume_without_a_name() -> None:
-    """CTR-39: docker-py sends `volumes=["/b"]` in this form."""
+    """docker-py sends `volumes=["/b"]` in this form."""
     point = parse_bind("/b/", "", lambda: "made")
     assert (point.type, point.destination, point.name, point.anonymous) == ("volume", "/b", "made", True)
     for spec in ("b", "/", ""):

@@ -1,4 +1,4 @@
-"""RES-08: limits that the host does not support are dropped, and the client gets moby's warning."""
+"""Limits that the host does not support are dropped, and the client gets moby's warning."""
 
 from __future__ import annotations
 

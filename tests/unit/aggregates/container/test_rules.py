@@ -235,7 +235,6 @@ def test_processors_that_are_not_in_a_row_are_listed() -> None:
 
 
 def test_a_read_write_layer_can_be_limited_on_any_file_system() -> None:
-    """IMG-23."""
     host = HostConfig(storage_opt={"SIZE": "20M"})
     check(ContainerConfig(), host, FACTS)
     assert (host.limit_bytes, HostConfig().limit_bytes) == (20 << 20, 0)
@@ -265,7 +264,6 @@ def test_the_default_isolation_may_be_named() -> None:
 
 @pytest.mark.parametrize("host", [HostConfig(privileged=True), HostConfig(security_opt=("systempaths=unconfined",))])
 def test_system_paths_are_protected_unless_the_user_says_otherwise(host: HostConfig) -> None:
-    """SEC-03."""
     assert "/proc/kcore" in masked_paths(HostConfig())
     assert "/proc/sys" in readonly_paths(HostConfig())
     assert masked_paths(host) == readonly_paths(host) == ()

@@ -18,19 +18,17 @@ from engine.lib.errors import Rejected
     ],
 )
 def test_a_link_is_a_container_and_an_alias(text: str, meant: tuple[str, str]) -> None:
-    """CTR-44."""
     assert parse_link(text) == meant
 
 
 @pytest.mark.parametrize("text", ["", "db:", ":database", "a:b:c"])
 def test_what_is_no_link(text: str) -> None:
-    """CTR-44."""
     with pytest.raises(Rejected, match="links"):
         parse_link(text)
 
 
 def test_variables_describe_ports_and_environment() -> None:
-    """CTR-44: tcp first, each port separately, without HOME and PATH."""
+    """TCP first, each port separately, without HOME and PATH."""
     environment = variables("/web/my-db", "172.17.0.2", ("PATH=/bin", "PASS=a=b", "FLAG"), ("53/udp", "5432/tcp"))
     assert environment == (
         "MY_DB_PORT=tcp://172.17.0.2:5432",
@@ -48,7 +46,6 @@ def test_variables_describe_ports_and_environment() -> None:
 
 
 def test_consecutive_ports_are_also_listed_as_a_range() -> None:
-    """CTR-44."""
     environment = variables("/web/db", "10.0.0.1", (), ("82/tcp", "80/tcp", "81/tcp", "90/tcp"))
     assert "DB_PORT=tcp://10.0.0.1:80" in environment
     assert "DB_PORT_80_TCP_START=tcp://10.0.0.1:80" in environment
@@ -57,12 +54,11 @@ def test_consecutive_ports_are_also_listed_as_a_range() -> None:
 
 
 def test_without_ports_there_is_the_name() -> None:
-    """CTR-44."""
     assert variables("/web/db", "10.0.0.1", (), ()) == ("DB_NAME=/web/db",)
 
 
 def test_a_new_address_takes_the_place_of_the_old_one_and_nothing_else_changes() -> None:
-    """CTR-44: lines that the engine did not write are kept, even with the same name."""
+    """Lines that the engine did not write are kept, even with the same name."""
     text = hosts(
         hostname="web",
         addresses=["172.17.0.3"],

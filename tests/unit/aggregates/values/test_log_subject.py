@@ -1,4 +1,4 @@
-"""Tags and attributes of a log (LOG-01, LOG-08): Go's templates for a container, and Go's error messages."""
+"""Tags and attributes of a log: Go's templates for a container, and Go's error messages."""
 
 from __future__ import annotations
 
@@ -40,7 +40,6 @@ WEB = LogSubject(
     ],
 )
 def test_a_tag_is_the_containers(text: str, filled: str) -> None:
-    """LOG-08"""
     assert tag(replace(WEB, config={"tag": text, "env": "STAGE"})) == filled
 
 
@@ -64,14 +63,12 @@ def test_a_tag_is_the_containers(text: str, filled: str) -> None:
     ],
 )
 def test_a_tag_that_can_not_be_filled_in_is_refused_with_gos_message(text: str, message: str) -> None:
-    """LOG-08"""
     with pytest.raises(TemplateError) as caught:
         tag(replace(WEB, config={"tag": text}))
     assert str(caught.value) == message
 
 
 def test_attributes_are_the_labels_and_variables_that_were_asked_for() -> None:
-    """LOG-01"""
     options = {"labels": "tier,none", "labels-regex": "^com[.]example", "env": "EMPTY,NONE", "env-regex": "^ST"}
     actual = attributes(replace(WEB, config=options))
     assert actual == {"tier": "front", "com.example.app": "shop", "EMPTY": "", "STAGE": "prod"}
@@ -80,6 +77,5 @@ def test_attributes_are_the_labels_and_variables_that_were_asked_for() -> None:
 
 
 def test_entries_of_files_have_a_tag_only_when_one_was_asked_for() -> None:
-    """LOG-01, LOG-02"""
     assert file_attributes(replace(WEB, config={"labels": "tier"})) == {"tier": "front"}
     assert file_attributes(replace(WEB, config={"tag": "{{.Name}}"})) == {"tag": "web"}

@@ -77,7 +77,6 @@ def test_a_rendered_manifest_is_read_back_the_same() -> None:
     ],
 )
 def test_a_manifest_for_a_registry_speaks_one_vocabulary(below: str, manifest: str, names: list[str]) -> None:
-    """IMG-07."""
     config = Descriptor(media_type=DOCKER_CONFIG, digest=Digest(ONE), size=7)
     layers = [Descriptor(media_type=kind, digest=Digest(TWO), size=9) for kind in (below, DOCKER_LAYER_GZIP)]
     media_type, body = render_for_registry(config, layers)

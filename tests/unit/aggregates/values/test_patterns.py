@@ -11,7 +11,7 @@ HOPELESS = ("^(a|a)*$", "^(a+)+$", "^" + "a*" * 60 + "b")
 
 
 def test_no_pattern_takes_for_ever() -> None:
-    """CTR-01: a filter `name=` cannot block the engine."""
+    """A filter `name=` cannot block the engine."""
     for pattern in HOPELESS:
         assert compiled(pattern).search("a" * 4000 + "!") is None
 

@@ -454,8 +454,6 @@ async def test_tls_trusts_the_hosts_own_certs_d_and_nobody_else(tmp_path: Path) 
 
 
 async def test_a_token_for_a_push_is_for_writing_and_for_a_mount_also_for_reading_there() -> None:
-    """IMG-07, API-20."""
-
     def handle(request: Any) -> None:
         if request.path.startswith("/token"):
             return answer(request, 200, json.dumps({"token": "t-0-k"}).encode())
@@ -482,7 +480,6 @@ async def test_a_token_for_a_push_is_for_writing_and_for_a_mount_also_for_readin
 
 
 async def test_a_manifest_is_put_again_when_the_registry_was_busy() -> None:
-    """IMG-05."""
     received: list[bytes] = []
 
     def handle(request: Any) -> None:
@@ -505,7 +502,6 @@ async def test_a_manifest_is_put_again_when_the_registry_was_busy() -> None:
     ],
 )
 async def test_who_does_not_pull_hears_the_registrys_own_refusal(status: int, code: str, fault: ErrorKind) -> None:
-    """IMG-19."""
     body = json.dumps({"errors": [{"code": code, "message": "not for you"}]}).encode()
     with serving(lambda request: answer(request, status, body)) as server:
         async with impatient() as client:
@@ -524,7 +520,7 @@ async def test_an_error_is_read_whatever_the_case_of_its_keys() -> None:
 
 
 async def test_a_token_that_is_not_enough_is_reported_as_docker_hub_means_it() -> None:
-    """IMG-01, IMG-07: a 401 with `insufficient_scope` does not ask for a password."""
+    """A 401 with `insufficient_scope` does not ask for a password."""
     body = json.dumps({"errors": [{"code": "UNAUTHORIZED", "message": "authentication required"}]}).encode()
 
     def handle(request: Any) -> None:
@@ -549,7 +545,7 @@ async def test_a_token_that_is_not_enough_is_reported_as_docker_hub_means_it() -
 
 @pytest.mark.parametrize("body", [b"\xff", b"[" * 100_000, b"{}{}", b"5"])
 async def test_answers_that_make_no_sense_are_failures_and_no_bugs(body: bytes) -> None:
-    """IMG-03, IMG-04: a registry and its token server may send any data."""
+    """A registry and its token server may send any data."""
 
     def handle(request: Any) -> None:
         if request.path.startswith("/token"):

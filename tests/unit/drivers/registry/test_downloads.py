@@ -17,7 +17,6 @@ async def read(client: Any, url: str) -> tuple[int, bytes]:
 
 
 async def test_a_url_is_read_with_the_size_that_its_server_reports() -> None:
-    """IMG-16."""
     with serving(lambda request: answer(request, 200, b"a tar")) as server:
         async with impatient() as client:
             assert await read(client, f"http://{server.address}/root.tar?x=1") == (5, b"a tar")
@@ -35,7 +34,6 @@ async def test_a_url_is_read_with_the_size_that_its_server_reports() -> None:
     ],
 )
 async def test_a_refusal_includes_the_servers_message(status: int, fault: ErrorKind) -> None:
-    """IMG-16."""
     with serving(lambda request: answer(request, status, b" no such thing\n")) as server:
         async with impatient() as client:
             with pytest.raises(DriverError) as refused:
@@ -46,7 +44,6 @@ async def test_a_refusal_includes_the_servers_message(status: int, fault: ErrorK
 
 
 async def test_an_invalid_or_unreachable_url_is_refused_with_a_message() -> None:
-    """IMG-16."""
     async with impatient() as client:
         for url, message in (
             ("ftp://host/x", 'unsupported protocol scheme "ftp"'),

@@ -16,8 +16,6 @@ FOUND = {"name": "white/whale", "description": "big", "star_count": 7, "is_offic
 
 
 async def test_a_search_asks_for_the_term_and_gives_what_was_found() -> None:
-    """IMG-17."""
-
     def handle(request: Any) -> None:
         return answer(request, 200, json.dumps({"num_results": 1, "query": "x", "results": [FOUND]}).encode())
 
@@ -32,8 +30,6 @@ async def test_a_search_asks_for_the_term_and_gives_what_was_found() -> None:
 
 
 async def test_credentials_go_to_who_demands_them() -> None:
-    """IMG-17."""
-
     def handle(request: Any) -> None:
         if not request.headers.get("Authorization"):
             return answer(request, 401, b"", WWW_Authenticate='Basic realm="sea"')
@@ -55,7 +51,6 @@ async def test_credentials_go_to_who_demands_them() -> None:
     ],
 )
 async def test_what_is_no_answer_is_refused(status: int, body: bytes, message: str) -> None:
-    """IMG-17."""
     with serving(lambda request: answer(request, status, body)) as server:
         async with impatient() as client:
             with pytest.raises(DriverError, match=message) as refused:
@@ -64,7 +59,6 @@ async def test_what_is_no_answer_is_refused(status: int, body: bytes, message: s
 
 
 async def test_a_registry_that_is_not_there_is_bad_input() -> None:
-    """IMG-17."""
     nobody = f"127.0.0.1:{free_port()}"
     async with impatient() as client:
         with pytest.raises(DriverError, match=f'invalid registry endpoint "http://{nobody}/v1/"') as refused:

@@ -64,7 +64,7 @@ async def upload_large(registry: ResumingRegistry) -> None:
 
 
 async def test_a_broken_upload_goes_on_from_what_the_registry_has() -> None:
-    """IMG-05, IMG-07: the registry is asked again after each interruption. Attempts are only limited if there is no
+    """The registry is asked again after each interruption. Attempts are only limited if there is no
     progress."""
     registry = ResumingRegistry([2_000_000, 1_000_000, 500_000, 500_000, 500_000, 500_000])
     await upload_large(registry)
@@ -78,14 +78,13 @@ async def test_a_broken_upload_goes_on_from_what_the_registry_has() -> None:
 
 @pytest.mark.parametrize("registry", [ResumingRegistry([1_000_000], states=False), ResumingRegistry([9], refuses=1)])
 async def test_a_registry_that_can_not_resume_gets_the_blob_anew(registry: ResumingRegistry) -> None:
-    """IMG-05: a registry that has forgotten the upload, and one that does not accept ranges."""
+    """A registry that has forgotten the upload, and one that does not accept ranges."""
     await upload_large(registry)
     assert registry.has == LARGE
     assert [method for method, _, _ in registry.asked].count("POST") == 2
 
 
 async def test_an_upload_that_never_gets_further_is_given_up() -> None:
-    """IMG-05."""
     registry = ResumingRegistry([1_000_000, *[0] * 20])
     with pytest.raises(DriverError):
         await upload_large(registry)

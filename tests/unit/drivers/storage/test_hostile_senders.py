@@ -60,7 +60,7 @@ LINK, FOLDER = stat.S_IFLNK | 0o777, stat.S_IFDIR | 0o755
 
 
 async def test_no_name_leads_out_of_the_context(trees: LinuxBuildTrees, tmp_path: Path) -> None:
-    """BLD-04: with `..`, absolute paths, links that were sent before, or a hard link to a file outside."""
+    """With `..`, absolute paths, links that were sent before, or a hard link to a file outside."""
     outside = tmp_path / "outside"
     outside.mkdir()
     (outside / "victim").write_text("mine")
@@ -85,7 +85,7 @@ async def test_no_name_leads_out_of_the_context(trees: LinuxBuildTrees, tmp_path
 
 
 async def test_a_sender_can_not_say_what_a_files_digest_is(trees: LinuxBuildTrees) -> None:
-    """BLD-07: a wrong digest would put other contents into the keys of steps."""
+    """A wrong digest would put other contents into the keys of steps."""
     from engine.formats.llb.keys import Selection
 
     forged = {b"trusted.ishmael.sha256": b"x" * 32, b"user.note": b"kept"}
@@ -96,7 +96,7 @@ async def test_a_sender_can_not_say_what_a_files_digest_is(trees: LinuxBuildTree
 
 
 async def test_random_packets_fail_their_own_transfer(trees: LinuxBuildTrees, tmp_path: Path) -> None:
-    """BLD-08: with changed bytes, and packets that are lost, duplicated or out of order."""
+    """With changed bytes, and packets that are lost, duplicated or out of order."""
     chance = random.Random(22)
     intact = context(entry("f", size=4), entry("d", FOLDER), entry("d/g", size=4), entry("l", LINK, "f"), files=4)
     for number in range(60):
@@ -128,7 +128,7 @@ async def test_a_second_name_may_come_before_the_contents(trees: LinuxBuildTrees
 
 
 async def test_only_the_same_list_is_an_unchanged_context(trees: LinuxBuildTrees) -> None:
-    """BLD-07: however it is cut into pieces."""
+    """However it is cut into pieces."""
     first, second = entry("a", size=4), entry("b", size=4)
     await trees.synchronize(PART, None, Sender(context(first, second, files=2)))
     for entries in ((first, second), (first,)):

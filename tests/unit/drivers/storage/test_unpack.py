@@ -244,7 +244,7 @@ def test_random_damage_never_ends_in_anything_but_a_refusal(tmp_path: Path) -> N
 
 
 def test_an_archive_without_its_last_padding_is_accepted(tmp_path: Path) -> None:
-    """BLD-01: the docker CLI sends such a context if the Dockerfile is outside of it."""
+    """The docker CLI sends such a context if the Dockerfile is outside of it."""
     intact = archive(("a", {}), ("b", {}), data=b"text")
     end = intact.rindex(b"text") + len(b"text")
     for step in (65_536, 7):

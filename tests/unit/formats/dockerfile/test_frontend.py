@@ -21,7 +21,7 @@ PARSE_ERROR = "dockerfile parse error on line"
 
 
 def test_steps_have_buildkits_names() -> None:
-    """BLD-03: the names that `docker build` prints."""
+    """The names that `docker build` prints."""
     built = build_text("FROM busybox AS one\nRUN make\nWORKDIR /app\nFROM scratch\nCOPY --from=one /app /\n")
     digest = built.operations[0]
     assert isinstance(digest, Source)
@@ -166,7 +166,7 @@ def test_copy_link_is_merged_onto_the_stage() -> None:
     ],
 )  # fmt: skip
 def test_errors_name_their_lines(text: str, message: str, places: list[list[int]]) -> None:
-    """BLD-03: BuildKit's messages, with the same positions."""
+    """BuildKit's messages, with the same positions."""
     with pytest.raises(DockerfileError) as raised:
         build_text(text)
     assert str(raised.value) == message
@@ -174,7 +174,7 @@ def test_errors_name_their_lines(text: str, message: str, places: list[list[int]
 
 
 def test_check_reports_all_findings_at_once() -> None:
-    """BLD-03: `docker build --check` also works for a file with an error."""
+    """`docker build --check` also works for a file with an error."""
     text = (
         "FROM busybox as one\nMAINTAINER me\nCMD x\nENV a b\nCOPY $from /x\nWORKDIR here\nEXPOSE 80/TCP\nUSER ${x?}\n"
     )

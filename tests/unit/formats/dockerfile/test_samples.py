@@ -28,6 +28,6 @@ def samples() -> Iterator[tuple[str, str, dict[str, str], str]]:
     ("title", "digest", "options", "text"), list(samples()), ids=[sample[0] for sample in samples()]
 )
 def test_the_graph_is_buildkits(title: str, digest: str, options: dict[str, str], text: str) -> None:
-    """BLD-03: every instruction with its flags."""
+    """Every instruction with its flags."""
     result = build_text(text, options).graph.result
     assert (result.digest if result else "-") == digest

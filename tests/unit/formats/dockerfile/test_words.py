@@ -35,7 +35,7 @@ ENVIRONMENT = {"a": "one", "empty": "", "path": "/usr/lib/libc.so.6", "é": "acc
     ],
 )
 def test_variables_quotes_and_escapes(text: str, expected: str) -> None:
-    """BLD-05: all operators."""
+    """All operators."""
     assert expand(text, ENVIRONMENT).text == expected
 
 

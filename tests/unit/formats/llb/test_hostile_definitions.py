@@ -22,7 +22,7 @@ def field(number: int, content: bytes) -> bytes:
 
 
 def test_random_damage_ends_in_a_refusal_or_a_checked_graph() -> None:
-    """BLD-08: the definition of a real build, with bytes changed, removed, duplicated and inserted."""
+    """The definition of a real build, with bytes changed, removed, duplicated and inserted."""
     definition, chance = to_definition(image_and_run()), random.Random(22)
     for _ in range(TRIES):
         body = bytearray(definition)
@@ -47,7 +47,6 @@ def test_random_damage_ends_in_a_refusal_or_a_checked_graph() -> None:
 
 
 def test_messages_that_hold_themselves_do_not_exhaust_the_stack() -> None:
-    """BLD-08."""
     body = b""
     for _ in range(20_000):
         body = field(3, body)
@@ -56,7 +55,7 @@ def test_messages_that_hold_themselves_do_not_exhaust_the_stack() -> None:
 
 
 def test_requests_of_random_bytes_are_refused_with_a_message() -> None:
-    """BLD-08: for every message that a client may send first."""
+    """For every message that a client may send first."""
     chance = random.Random(7)
     for kind in (pb.SolveRequest, pb.BridgeSolveRequest, pb.ReturnRequest, pb.StatusRequest, pb.PruneRequest):
         for _ in range(TRIES // 10):
@@ -68,7 +67,7 @@ def test_requests_of_random_bytes_are_refused_with_a_message() -> None:
 
 @pytest.mark.slow
 def test_messages_of_very_many_small_parts_are_refused() -> None:
-    """BLD-08: also if they are spread over the operations of a graph."""
+    """Also if they are spread over the operations of a graph."""
     many = b"\x4a\0" * (ELEMENTS_MAX + 1)
     with pytest.raises(ValueError, match="too many elements"):
         decode(many, pb.SolveRequest)

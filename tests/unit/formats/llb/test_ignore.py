@@ -9,7 +9,7 @@ from engine.lib.errors import Rejected
 
 
 def test_the_file_is_cleaned() -> None:
-    """BLD-04: comments, blank lines and slashes are removed."""
+    """Comments, blank lines and slashes are removed."""
     text = b"\xef\xbb\xbf# no\n  a/b/  \n/c\n! /d/../e \n\n/\n # yes\n.."
     assert parse_ignore_file(text) == ("a/b", "c", "!e", "/", "# yes", "..")
 

@@ -42,7 +42,7 @@ def test_a_limit_is_there_when_it_was_asked_for(fields: dict[str, Any], expected
 
 
 def test_limits_per_device_name_the_devices_by_number() -> None:
-    """RES-05: the paths are the host's; the caller has looked up the numbers."""
+    """The paths are the host's; the caller has looked up the numbers."""
     host = Resources(
         blkio_weight_device=(WeightDevice(path="/dev/a", weight=20),),
         blkio_device_read_bps=(ThrottleDevice(path="/dev/a", rate=1), ThrottleDevice(path="/dev/b", rate=2)),

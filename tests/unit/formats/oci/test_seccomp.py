@@ -93,7 +93,7 @@ def test_what_is_no_profile_is_refused(text: bytes | str) -> None:
 
 
 def test_a_profile_that_says_nothing_is_no_filter() -> None:
-    """SEC-03: as in moby."""
+    """As in moby."""
     assert load("{}") is None
 
 
@@ -110,13 +110,13 @@ def test_a_profile_that_says_nothing_is_no_filter() -> None:
     ],
 )
 def test_profiles_that_contradict_themselves_are_refused(text: str, message: str) -> None:
-    """SEC-03: with moby's message, if there is one."""
+    """With moby's message, if there is one."""
     with pytest.raises(Rejected, match=message):
         load(text)
 
 
 def test_notifications_are_refused() -> None:
-    """SEC-03: nothing would answer them, and the process would wait without end."""
+    """Nothing would answer them, and the process would wait without end."""
     with pytest.raises(Rejected, match="SCMP_ACT_NOTIFY is not implemented") as caught:
         load('{"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [{"name": "mkdir", "action": "SCMP_ACT_NOTIFY"}]}')
     assert caught.value.reason is Reason.NOT_IMPLEMENTED

@@ -248,7 +248,7 @@ def test_a_container_with_the_hosts_uts_has_no_hostname_of_its_own() -> None:
 
 
 def test_the_domain_name_is_a_sysctl_and_one_asked_for_as_such_wins() -> None:
-    """CTR-02: every runtime supports sysctls, but many ignore the field for the domain name."""
+    """Every runtime supports sysctls, but many ignore the field for the domain name."""
     config = {"domainname": "example.org"}
     assert spec_of(config=config)["linux"]["sysctl"] == {"kernel.domainname": "example.org"}
     sysctls = {"sysctls": {"kernel.domainname": "other"}}
@@ -281,7 +281,7 @@ def test_mounts_are_made_from_the_shallowest_to_the_deepest() -> None:
 
 
 def test_a_subpath_and_an_images_layers_are_left_to_the_native_runtime_to_resolve() -> None:
-    """VOL-13: a path that is resolved here could become a symbolic link before it is mounted."""
+    """A path that is resolved here could become a symbolic link before it is mounted."""
     mount = mount_at(spec_of(mounts=(point("/m", type="volume", subpath="sub", lowers=("/a", "/b")),)), "/m")
     assert (mount["source"], mount["subpath"], mount["lowers"]) == ("/src", "sub", ["/a", "/b"])
 

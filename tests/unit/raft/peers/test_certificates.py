@@ -41,7 +41,6 @@ def signed(root: certificates.Root = ROOT, role: Role = Role.WORKER) -> bytes:
 
 
 def test_a_node_is_who_its_certificate_says() -> None:
-    """SWM-07."""
     identity = certificates.identity_of(signed(role=Role.MANAGER))
     assert identity[:3] == ("n", Role.MANAGER, "c")
     assert identity.not_after - NOW == datetime.timedelta(hours=1)
@@ -51,7 +50,6 @@ def test_a_node_is_who_its_certificate_says() -> None:
 
 
 def test_a_token_names_its_root() -> None:
-    """SWM-02."""
     token = certificates.join_token(ROOT.trust.certificate, b"\1" * 16)
     assert token.startswith("SWMTKN-1-")
     assert [len(part) for part in token.split("-")] == [6, 1, 50, 25]
@@ -61,7 +59,7 @@ def test_a_token_names_its_root() -> None:
 
 
 def test_a_root_that_a_user_brings_is_checked() -> None:
-    """SWM-07: with Docker's message."""
+    """With Docker's message."""
     other = certificates.new_root(NOW)
     pem, key = ROOT.trust.certificate, ROOT.key.decode()
     assert certificates.root_of(pem, key, NOW).trust == ROOT.trust

@@ -86,7 +86,7 @@ async def echoes(address: tuple[str, int], keys: Credentials) -> bool:
 
 
 async def test_nodes_of_one_cluster_talk_and_others_do_not() -> None:
-    """SWM-02: both sides check certificates."""
+    """Both sides check certificates."""
     foreign = certificates.new_root(NOW)
     async with served(keys_of(Role.MANAGER)) as address:
         assert await echoes(address, keys_of(Role.WORKER))
@@ -102,7 +102,7 @@ async def test_nodes_of_one_cluster_talk_and_others_do_not() -> None:
 
 
 async def test_a_node_that_trusts_only_the_old_root_talks_to_one_that_has_the_next() -> None:
-    """SWM-07: the next root is cross-signed."""
+    """The next root is cross-signed."""
     following = certificates.new_root(NOW)
     renewed = keys_of(Role.MANAGER, following, following, ROOT)
     cross = certificates.cross_signed(ROOT, following.trust).encode()
@@ -139,7 +139,7 @@ async def test_whatever_unauthenticated_peers_send_fails_alone(monkeypatch: pyte
 
 
 async def test_silent_connections_lock_no_node_out() -> None:
-    """SWM-02: they are more than the port accepts, and all are younger than the node that is joining from elsewhere."""
+    """They are more than the port accepts, and all are younger than the node that is joining from elsewhere."""
     async with served(keys_of(Role.MANAGER)) as address:
         joining = await trio.open_tcp_stream(*address, local_address="127.0.0.2")
         silent = [await trio.open_tcp_stream(*address) for _ in range(2 * server.UNAUTHENTICATED_MAX)]

@@ -170,7 +170,6 @@ def gone(request: Any, body: bytes) -> None:
 async def test_an_unavailable_layer_fails_the_pull(
     tmp_path: Path, handle: Callable[[Any, bytes], None], message: str
 ) -> None:
-    """IMG-04, IMG-05."""
     async with engine_of(tmp_path, GOOD, of_layer(handle)) as (engine, stub):
         assert message in await refusal_of(engine, stub)
         others = sum(len(blob) for blob in GOOD.blobs.values()) - LAYER["size"] + len(GOOD.manifest)
@@ -222,7 +221,6 @@ def promised_otherwise(request: Any) -> None:
 async def test_an_invalid_manifest_is_refused_before_anything_is_fetched(
     tmp_path: Path, handle: Callable[[Any], None], message: str
 ) -> None:
-    """IMG-04."""
     async with engine_of(tmp_path, GOOD, of_manifest(handle)) as (engine, stub):
         answer = await refusal_of(engine, stub)
         assert message in answer, answer
@@ -231,7 +229,6 @@ async def test_an_invalid_manifest_is_refused_before_anything_is_fetched(
 
 
 async def test_a_refused_token_is_reported_and_not_requested_endlessly(tmp_path: Path) -> None:
-    """IMG-03."""
     paths: list[str] = []
 
     def instead(request: Any, stub: Stub) -> bool:
@@ -270,7 +267,7 @@ def bad_layers() -> Iterator[tuple[str, bytes, str]]:
 
 @pytest.mark.parametrize(("layer", "message"), [pytest.param(*rest, id=name) for name, *rest in bad_layers()])
 async def test_a_layer_that_is_hostile_or_damaged_is_refused(tmp_path: Path, layer: bytes, message: str) -> None:
-    """IMG-22: its digests are right, but its content is invalid."""
+    """Its digests are right, but its content is invalid."""
     image = image_of(layer_of({"bin": None}), layer)
     async with engine_of(tmp_path / "engine", image, as_it_is) as (engine, stub):
         answer = await refusal_of(engine, stub)
@@ -293,7 +290,6 @@ async def test_data_after_the_end_of_a_layer_is_read_and_not_kept(tmp_path: Path
 
 
 async def test_more_layers_than_an_overlay_takes_are_refused_before_they_are_fetched(tmp_path: Path) -> None:
-    """IMG-21."""
     image = image_of(*(layer_of({f"f{number}": b""}) for number in range(500)))
     async with engine_of(tmp_path, image, as_it_is) as (engine, stub):
         assert await refusal_of(engine, stub) == "max depth exceeded: an image can have at most 499 layers"
@@ -302,7 +298,6 @@ async def test_more_layers_than_an_overlay_takes_are_refused_before_they_are_fet
 
 
 async def test_a_manifest_and_a_configuration_must_agree(tmp_path: Path) -> None:
-    """IMG-04."""
     image = image_of(layer_of({"a": b""}), layer_of({"b": b""}))
     manifest = json.loads(image.manifest)
     manifest["layers"].pop()

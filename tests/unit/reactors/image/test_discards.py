@@ -33,7 +33,6 @@ class FullLog:
 
 
 async def test_on_a_full_disk_content_is_discarded_before_it_is_recorded(tmp_path: Path) -> None:
-    """IMG-26."""
     storage = LinuxStorage(str(tmp_path))
     blob = await storage.blobs.ingest(once(b"of no use"))
     log = FullLog(Path(storage.blobs.path(blob.digest)))

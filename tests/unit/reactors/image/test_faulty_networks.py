@@ -58,7 +58,6 @@ def seeds() -> list[str]:
 async def test_a_pull_completes_or_reports_an_error_and_the_next_succeeds(
     registry: TestRegistry, tmp_path: Path, seed: str
 ) -> None:
-    """IMG-05, IMG-30."""
     outcomes: list[str] = []
     with faulty_proxy(registry.address, seed, rate=0.6) as proxy:
         async with RegistryClient(RegistryPolicy(), backoff_s=(0.0,) * 4, silence_s=1.5) as client:

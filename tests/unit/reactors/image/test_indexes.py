@@ -52,7 +52,7 @@ async def both(engine: TestEngine) -> None:
 
 
 async def test_a_name_stays_with_the_platform_that_runs_here(tmp_path: Path) -> None:
-    """IMG-04, IMG-08: the other image is listed as a manifest of the same entry, and a second pull changes nothing."""
+    """The other image is listed as a manifest of the same entry, and a second pull changes nothing."""
     registry = MemoryRegistry()
     index = multi(registry)
     async with running_engine(tmp_path, registry_port=registry) as engine:
@@ -82,7 +82,7 @@ async def test_a_name_stays_with_the_platform_that_runs_here(tmp_path: Path) -> 
 
 
 async def test_the_platform_that_runs_here_takes_the_name_when_it_comes(tmp_path: Path) -> None:
-    """IMG-04: also by digest."""
+    """Also by digest."""
     registry = MemoryRegistry()
     index = multi(registry)
     async with running_engine(tmp_path, registry_port=registry) as engine:
@@ -97,7 +97,7 @@ async def test_the_platform_that_runs_here_takes_the_name_when_it_comes(tmp_path
 
 
 async def test_a_removal_and_a_prune_take_the_parts_with_the_name(tmp_path: Path) -> None:
-    """IMG-12, IMG-18: a prune of dangling images keeps them, and so does a second name."""
+    """A prune of dangling images keeps them, and so does a second name."""
     registry = MemoryRegistry()
     multi(registry)
     async with running_engine(tmp_path, registry_port=registry) as engine:
@@ -119,7 +119,7 @@ async def test_a_removal_and_a_prune_take_the_parts_with_the_name(tmp_path: Path
 
 
 async def test_single_platforms_are_removed_and_the_name_stays_with_the_others(tmp_path: Path) -> None:
-    """IMG-12: only by force; the name is removed with the last one."""
+    """Only by force; the name is removed with the last one."""
     registry = MemoryRegistry()
     index = multi(registry)
     amd = urllib.parse.quote('{"os":"linux","architecture":"amd64"}')
@@ -144,7 +144,7 @@ async def test_single_platforms_are_removed_and_the_name_stays_with_the_others(t
 
 
 async def test_a_complete_index_is_pushed_with_all_its_images(tmp_path: Path) -> None:
-    """IMG-07: byte for byte, also after a restart of the engine."""
+    """Byte for byte, also after a restart of the engine."""
     registry = MemoryRegistry()
     index = multi(registry)
     async with running_engine(tmp_path, registry_port=registry) as engine:
@@ -163,7 +163,7 @@ async def test_a_complete_index_is_pushed_with_all_its_images(tmp_path: Path) ->
 
 
 async def test_an_incomplete_index_pushes_one_image_with_a_notice(tmp_path: Path) -> None:
-    """IMG-07: the image for the host, or for the requested platform."""
+    """The image for the host, or for the requested platform."""
     registry = MemoryRegistry()
     index = multi(registry, s390x=on("s390x", BASE))
     async with running_engine(tmp_path, registry_port=registry) as engine:
@@ -188,7 +188,7 @@ async def test_an_incomplete_index_pushes_one_image_with_a_notice(tmp_path: Path
 
 
 async def test_an_existing_image_joins_an_index_that_arrives_later(tmp_path: Path) -> None:
-    """IMG-04, IMG-07: existing content is not pulled again."""
+    """Existing content is not pulled again."""
     registry = MemoryRegistry()
     registry.push(NAME, "mine", AMD64)
     index = multi(registry)
@@ -202,7 +202,6 @@ async def test_an_existing_image_joins_an_index_that_arrives_later(tmp_path: Pat
 
 
 async def test_a_tag_that_stands_for_a_newer_index_leaves_the_old_parts_dangling(tmp_path: Path) -> None:
-    """IMG-04, IMG-18."""
     registry = MemoryRegistry()
     multi(registry)
     newer = image_of(layer_of({"newer": b""}), oci=True)
@@ -231,7 +230,7 @@ def members(archive: bytes) -> dict[str, bytes]:
 
 
 async def test_an_index_is_saved_loaded_and_pushed_with_the_digest_it_had(tmp_path: Path) -> None:
-    """IMG-14, IMG-15: the name is reported once, and Docker's own table contains the image that runs here."""
+    """The name is reported once, and Docker's own table contains the image that runs here."""
     registry = MemoryRegistry()
     index = multi(registry, s390x=on("s390x", BASE))
     async with running_engine(tmp_path / "one", registry_port=registry) as engine:
@@ -255,7 +254,7 @@ async def test_an_index_is_saved_loaded_and_pushed_with_the_digest_it_had(tmp_pa
 
 
 async def test_single_platforms_are_saved_and_loaded(tmp_path: Path) -> None:
-    """IMG-14, IMG-15: one as a single image, several as the index; missing ones are refused."""
+    """One as a single image, several as the index; missing ones are refused."""
     registry = MemoryRegistry()
     index = multi(registry)
     native = ARM.replace("arm64", "amd64")

@@ -112,7 +112,7 @@ async def test_a_layer_that_is_not_what_the_configuration_says_fails_the_load(tm
 
 @pytest.mark.parametrize("wrap", [bytes, gzip.compress, lzma.compress])
 async def test_an_archive_may_come_in_chunks(tmp_path: Path, wrap: Callable[[bytes], bytes]) -> None:
-    """IMG-15: the docker CLI sends it this way, because it does not know the length."""
+    """The docker CLI sends it this way, because it does not know the length."""
     body = wrap(image_of(BASE, layer_of({"noise": os.urandom(700_000)})).docker_archive("mine:v1"))
     async with running_engine(tmp_path) as engine:
         status, _, answer = await engine.served.ask(
@@ -126,7 +126,7 @@ async def test_an_archive_may_come_in_chunks(tmp_path: Path, wrap: Callable[[byt
 async def test_a_client_that_leaves_in_the_middle_of_its_archive_leaves_nothing(
     tmp_path: Path, *, chunked: bool, polite: bool
 ) -> None:
-    """IMG-15. polite: the client ends its input and reads the answer."""
+    """Polite: the client ends its input and reads the answer."""
     body = image_of(BASE, layer_of({"noise": os.urandom(3_000_000)})).docker_archive("mine:v1")
     length = b"Transfer-Encoding: chunked" if chunked else b"Content-Length: %d" % len(body)
     sent = b"POST /images/load HTTP/1.1\r\nHost: d\r\n%b\r\n\r\n" % length
@@ -202,7 +202,7 @@ async def test_an_import_becomes_an_image_with_the_changes_asked_for(tmp_path: P
 
 
 async def test_complete_layers_survive_a_crash_during_a_load(tmp_path: Path) -> None:
-    """IMG-26: they are leased, and the lease ends with the load that has brought all of them."""
+    """They are leased, and the lease ends with the load that has brought all of them."""
     image = image_of(BASE, TOP)
     chain = chain_ids([DiffID(diff_id) for diff_id in image.diff_ids])
 
@@ -222,7 +222,7 @@ async def test_complete_layers_survive_a_crash_during_a_load(tmp_path: Path) -> 
 
 
 async def test_the_layers_of_a_failed_load_are_discarded_at_once(tmp_path: Path) -> None:
-    """IMG-26: an invalid archive is not loaded again."""
+    """An invalid archive is not loaded again."""
     image = image_of(BASE, TOP)
     image.layers = [BASE, BASE]
     async with running_engine(tmp_path) as engine:

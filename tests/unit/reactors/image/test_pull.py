@@ -44,7 +44,6 @@ def history(engine: TestEngine, kind: str) -> list[Recorded]:
 
 
 async def test_a_pull_reports_each_layer_and_tags_the_image(tmp_path: Path) -> None:
-    """IMG-01, IMG-02."""
     registry = MemoryRegistry()
     image = image_of(BASE, TOP, Cmd=["/bin/sh"], Labels={"a": "b"})
     manifest_digest = registry.push("docker.io/library/alpine", "3.20", image)
@@ -81,7 +80,6 @@ async def test_a_pull_reports_each_layer_and_tags_the_image(tmp_path: Path) -> N
 
 
 async def test_a_second_pull_says_that_the_image_is_up_to_date_and_fetches_nothing(tmp_path: Path) -> None:
-    """IMG-01, IMG-02."""
     registry = MemoryRegistry()
     registry.push("docker.io/library/alpine", "latest", image_of(BASE))
     async with running_engine(tmp_path, registry_port=registry) as engine:
@@ -93,7 +91,6 @@ async def test_a_second_pull_says_that_the_image_is_up_to_date_and_fetches_nothi
 
 
 async def test_layers_that_are_here_already_are_not_fetched_again(tmp_path: Path) -> None:
-    """IMG-02."""
     registry = MemoryRegistry()
     first, second = image_of(BASE), image_of(BASE, TOP)
     registry.push("docker.io/library/alpine", "1", first)
@@ -108,7 +105,6 @@ async def test_layers_that_are_here_already_are_not_fetched_again(tmp_path: Path
 
 
 async def test_an_index_gives_the_image_of_the_wanted_platform(tmp_path: Path) -> None:
-    """IMG-04."""
     registry = MemoryRegistry()
     native, other = image_of(BASE), _for_architecture("arm64")
     index = registry.push_index("docker.io/library/multi", "latest", {"linux/amd64": native, "linux/arm64": other})
@@ -126,7 +122,6 @@ async def test_an_index_gives_the_image_of_the_wanted_platform(tmp_path: Path) -
 
 
 async def test_a_pull_by_digest_keeps_the_digest_and_gives_no_tag(tmp_path: Path) -> None:
-    """IMG-29."""
     registry = MemoryRegistry()
     manifest_digest = registry.push("docker.io/library/alpine", "latest", image_of(BASE))
     async with running_engine(tmp_path, registry_port=registry) as engine:
@@ -139,7 +134,6 @@ async def test_a_pull_by_digest_keeps_the_digest_and_gives_no_tag(tmp_path: Path
 
 
 async def test_without_a_tag_every_tag_is_pulled(tmp_path: Path) -> None:
-    """IMG-29."""
     registry = MemoryRegistry()
     registry.push("127.0.0.1:5000/app", "one", image_of(BASE))
     registry.push("127.0.0.1:5000/app", "two", image_of(BASE, TOP))
@@ -192,7 +186,7 @@ async def test_a_blob_with_the_wrong_digest_fails_the_pull_and_leaves_nothing(tm
 
 
 async def test_a_resumed_blob_with_the_wrong_digest_is_fetched_again(tmp_path: Path) -> None:
-    """IMG-04, IMG-05: the existing part differs from the registry's blob."""
+    """The existing part differs from the registry's blob."""
     registry = breaking_registry()
     async with running_engine(tmp_path, registry_port=registry) as engine:
         assert "error" in (await engine.lines("POST", pull("alpine")))[-1]
@@ -204,7 +198,6 @@ async def test_a_resumed_blob_with_the_wrong_digest_is_fetched_again(tmp_path: P
 
 
 async def test_only_layers_beyond_the_download_limit_wait(tmp_path: Path) -> None:
-    """IMG-02, IMG-05."""
     registry = MemoryRegistry()
     registry.push("docker.io/library/alpine", "latest", image_of(*(layer_of({f"{n}": b""}) for n in range(4))))
     async with running_engine(tmp_path, registry_port=registry) as engine:
@@ -332,7 +325,7 @@ class StuckRegistry(MemoryRegistry):
 
 
 async def test_an_interrupted_pull_resumes_after_a_restart(tmp_path: Path) -> None:
-    """IMG-26: the received content is leased, partial and complete, and the restart does not delete it."""
+    """The received content is leased, partial and complete, and the restart does not delete it."""
     registry = StuckRegistry()
     registry.push("docker.io/library/alpine", "latest", LARGE)
     registry.breaks[LARGE_BLOB] = [3 << 20]
@@ -372,7 +365,7 @@ async def test_an_interrupted_pull_resumes_after_a_restart(tmp_path: Path) -> No
 
 
 async def test_the_partial_copy_of_a_complete_blob_is_discarded(tmp_path: Path) -> None:
-    """IMG-26: also if the interrupted pull has nothing left to do."""
+    """Also if the interrupted pull has nothing left to do."""
     registry = breaking_registry()
     async with running_engine(tmp_path, registry_port=registry) as engine:
         assert "error" in (await engine.lines("POST", pull("alpine")))[-1]
@@ -384,7 +377,6 @@ async def test_the_partial_copy_of_a_complete_blob_is_discarded(tmp_path: Path) 
 
 
 async def test_leftovers_of_a_pull_are_discarded_when_the_tag_has_moved(tmp_path: Path) -> None:
-    """IMG-26."""
     registry = breaking_registry()
     async with running_engine(tmp_path, registry_port=registry) as engine:
         assert "error" in (await engine.lines("POST", pull("alpine")))[-1]

@@ -35,7 +35,6 @@ async def load(engine: TestEngine, image: TestImage, *tags: str) -> None:
 
 
 async def test_a_pulled_image_is_pushed_with_the_digests_it_came_with(tmp_path: Path) -> None:
-    """IMG-07."""
     registry = MemoryRegistry()
     image = image_of(BASE, TOP, oci=True, compress="zstd")
     manifest_digest = registry.push("docker.io/library/alpine", "latest", image)
@@ -60,7 +59,7 @@ async def test_a_pulled_image_is_pushed_with_the_digests_it_came_with(tmp_path: 
 
 
 async def test_a_loaded_archives_layers_are_compressed_once_and_remembered(tmp_path: Path) -> None:
-    """IMG-07: also after a restart, for another registry and for the next image with the layer; rmi releases their
+    """Also after a restart, for another registry and for the next image with the layer; rmi releases their
     space."""
     registry = MemoryRegistry()
     image = image_of(BASE, TOP)
@@ -97,7 +96,7 @@ async def test_a_loaded_archives_layers_are_compressed_once_and_remembered(tmp_p
 
 
 async def test_a_saved_and_loaded_image_is_pushed_with_the_digests_it_came_with(tmp_path: Path) -> None:
-    """IMG-07: also if the registry had uncompressed layers."""
+    """Also if the registry had uncompressed layers."""
     registry = MemoryRegistry()
     image = image_of(BASE, TOP, oci=True, compress="none")
     manifest_digest = registry.push("127.0.0.1:5000/app", "latest", image)
@@ -112,7 +111,6 @@ async def test_a_saved_and_loaded_image_is_pushed_with_the_digests_it_came_with(
 
 
 async def test_without_a_tag_every_tag_is_pushed_and_a_shared_layer_once(tmp_path: Path) -> None:
-    """IMG-07."""
     registry = MemoryRegistry()
     async with running_engine(tmp_path, registry_port=registry) as engine:
         await load(engine, image_of(BASE), f"{REPOSITORY}:one")
@@ -127,7 +125,6 @@ async def test_without_a_tag_every_tag_is_pushed_and_a_shared_layer_once(tmp_pat
 
 
 async def test_a_layer_is_mounted_from_a_repository_that_has_it(tmp_path: Path) -> None:
-    """IMG-07."""
     registry = MemoryRegistry()
     async with running_engine(tmp_path, registry_port=registry) as engine:
         await load(engine, image_of(BASE), f"{REPOSITORY}:latest")
@@ -147,7 +144,6 @@ async def test_a_layer_is_mounted_from_a_repository_that_has_it(tmp_path: Path) 
     ],
 )
 async def test_a_missing_image_is_refused_in_the_stream(tmp_path: Path, name: str, tag: str, refusal: str) -> None:
-    """IMG-07."""
     async with running_engine(tmp_path) as engine:
         await load(engine, image_of(TOP), f"{REPOSITORY}:latest")
         lines = await push(engine, name, tag)
@@ -160,7 +156,6 @@ async def test_a_missing_image_is_refused_in_the_stream(tmp_path: Path, name: st
 
 
 async def test_a_refused_manifest_fails_the_push_and_no_digest_is_recorded(tmp_path: Path) -> None:
-    """IMG-07."""
     registry = MemoryRegistry()
     registry.refuse = "denied: requested access to the resource is denied"
     async with running_engine(tmp_path, registry_port=registry) as engine:
@@ -171,7 +166,7 @@ async def test_a_refused_manifest_fails_the_push_and_no_digest_is_recorded(tmp_p
 
 
 async def test_a_client_that_leaves_ends_its_push_and_what_was_compressed_stays(tmp_path: Path) -> None:
-    """IMG-07, IMG-30: it is used in the next attempt."""
+    """It is used in the next attempt."""
     registry = MemoryRegistry()
     image = image_of(layer_of({"noise": bytes(100_000)}))
     async with running_engine(tmp_path, registry_port=registry) as engine:
@@ -194,7 +189,7 @@ async def test_a_client_that_leaves_ends_its_push_and_what_was_compressed_stays(
 
 
 async def test_pushes_at_once_compress_a_layer_once_and_send_it_to_a_repository_once(tmp_path: Path) -> None:
-    """IMG-07: two pushes to one registry and one to another; the second one waits, and finds the layer there."""
+    """Two pushes to one registry and one to another; the second one waits, and finds the layer there."""
     registry = MemoryRegistry()
     image = image_of(BASE)
     async with running_engine(tmp_path, registry_port=registry) as engine:
@@ -224,7 +219,6 @@ async def test_pushes_at_once_compress_a_layer_once_and_send_it_to_a_repository_
 
 
 async def test_a_waiting_push_uploads_the_layer_of_a_cancelled_one(tmp_path: Path) -> None:
-    """IMG-07, IMG-30."""
     registry = MemoryRegistry()
     async with running_engine(tmp_path, registry_port=registry) as engine:
         await load(engine, image_of(BASE), f"{REPOSITORY}:latest", f"{REPOSITORY}:v2")
@@ -247,7 +241,6 @@ async def test_a_waiting_push_uploads_the_layer_of_a_cancelled_one(tmp_path: Pat
 
 
 async def test_at_most_five_layers_are_uploaded_at_a_time(tmp_path: Path) -> None:
-    """IMG-05."""
     registry = MemoryRegistry()
     image = image_of(*(layer_of({f"f{number}": b"x"}) for number in range(7)))
     manifest_digest = registry.push("docker.io/library/many", "latest", image)

@@ -53,7 +53,7 @@ async def is_empty(engine: TestEngine) -> bool:
 async def test_new_content_survives_a_concurrent_removal(
     tmp_path: Path, verb: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """IMG-15, IMG-16: the removal ends after the blobs have arrived, but before the image is created."""
+    """The removal ends after the blobs have arrived, but before the image is created."""
     path, body = ("/images/load", image_of(BASE, TOP).docker_archive("app:v1")) if verb == "load" else (IMPORT, BASE)
     async with running_engine(tmp_path) as engine:
         await engine.lines("POST", path, body, headers=TAR)
@@ -73,7 +73,7 @@ async def test_new_content_survives_a_concurrent_removal(
 
 
 async def test_held_content_of_a_removed_image_is_discarded_afterwards(tmp_path: Path) -> None:
-    """IMG-07, IMG-12: a push continues although its image is removed."""
+    """A push continues although its image is removed."""
     registry = MemoryRegistry()
     async with running_engine(tmp_path, registry_port=registry) as engine:
         await engine.lines("POST", "/images/load", image_of(BASE).docker_archive("app:v1"), headers=TAR)
@@ -99,7 +99,7 @@ async def test_held_content_of_a_removed_image_is_discarded_afterwards(tmp_path:
 async def test_the_later_of_two_concurrent_removals_discards_their_shared_layer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """IMG-12: also if the log is slow to record the end of the first."""
+    """Also if the log is slow to record the end of the first."""
     async with running_engine(tmp_path) as engine:
         for name, top in (("one", b"1"), ("two", b"2")):
             archive = image_of(BASE, layer_of({"top": top})).docker_archive(name)
