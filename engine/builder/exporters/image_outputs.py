@@ -28,6 +28,7 @@ from engine.builder.session.sessions import Sessions
 from engine.drivers.interfaces.build_trees import is_layer
 from engine.drivers.interfaces.storage import ImageArchives, LoadedLayer, SavedImage, SavedIndex
 from engine.eventlog.store import StateStore
+from engine.formats.dockerfile.interface import LintWarning
 from engine.lib.clock import SECOND_NS
 from engine.lib.gocompat.rfc3339 import fixed_time_of
 from engine.planning.image.requests import PushRequest
@@ -36,6 +37,7 @@ from engine.reactors.image.reactor import ImageReactor
 from engine.reactors.image.registrar import SourceIndex
 
 DIGEST, CONFIG_DIGEST = "containerimage.digest", "containerimage.config.digest"
+NO_INLINE_CACHE = "an image with rewrite-timestamp=true gets no inline cache: use --cache-to type=registry or local"
 
 
 class BuildResults(msgspec.Struct, frozen=True, kw_only=True):
@@ -81,6 +83,9 @@ class ImageExporter:
             with_default or not attestation.is_default for group in built.attestations for attestation in group
         )
         name_fields = {"image.name": ",".join(map(str, output.names))} if output.names else {}
+        if products[0].cache != built.products[0].cache:
+            async with build.vertex_progress("exporting the inline cache", self._store.clock) as progress:
+                progress.warn(LintWarning(short=NO_INLINE_CACHE))
         if output.kind in STORED and not (is_index or output.push or _has_custom_manifest(output)):
             image_id = await self._packer.to_image(build, products[0], _tags(output), is_last=is_last)
             return name_fields | {DIGEST: image_id, CONFIG_DIGEST: image_id}
@@ -193,7 +198,8 @@ class ImageExporter:
 def _with_epoch(output: Output, product: Product) -> Product:
     epoch_s = output.epoch(product.image.epoch_s)
     latest_s = epoch_s if output.rewrite_times else None
-    return replace(product, image=replace(product.image, epoch_s=epoch_s), latest_s=latest_s)
+    cache = product.cache if latest_s is None else ""  # Rewritten layers are not those on which the steps have run.
+    return replace(product, image=replace(product.image, epoch_s=epoch_s), latest_s=latest_s, cache=cache)
 
 
 def _commands(output: Output, layout: Layout, number: int, add: AddImage) -> list[Command]:

@@ -286,6 +286,15 @@ def test_a_build_is_reproducible(engine: Engine, tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+def test_rewritten_layers_are_not_offered_as_a_cache(engine: Engine, tmp_path: Path) -> None:
+    folder = write(tmp_path / "context", {"Dockerfile": "FROM busybox\nRUN touch /f\n"})
+    output = "type=image,name=rewritten,rewrite-timestamp=true"
+    progress = build(engine, folder, "--build-arg=SOURCE_DATE_EPOCH=1000", "--cache-to=type=inline", "-o", output)
+    assert "gets no inline cache" in progress
+    assert b"ishmael.cache" not in engine.request("GET", "/images/rewritten/get")[1]
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("option", "message"),
     [
