@@ -36,8 +36,8 @@ def then(method: Callable[..., Any], other: Callable[[], Awaitable[None]]) -> Ca
         return layer
 
     @asynccontextmanager
-    async def loading(*arguments: Any) -> AsyncIterator[Any]:
-        async with method(*arguments) as images:
+    async def loading(*arguments: Any, **keywords: Any) -> AsyncIterator[Any]:
+        async with method(*arguments, **keywords) as images:
             await other()
             yield images
 

@@ -193,9 +193,10 @@ class LinuxImageArchives:
         """Return whether a stored blob is this layer. A blob is not checked on arrival if its layer is unpacked."""
         if not await self._blobs.has(blob.digest):
             return False
-        if blob.digest != diff_id:
+        expected = Digest(diff_id)
+        if blob.digest != expected:
             blob = await self.compress_layer(blob.digest, claim, codec=Codec(name="uncompressed"))
-        return blob.digest == diff_id
+        return blob.digest == expected
 
     async def _store_image(
         self, image: FoundImage, layers: tuple[LoadedLayer, ...], archive: Archive, claim: Claim
