@@ -23,6 +23,8 @@ from tests.support.servers.registry import tool
 pytestmark = pytest.mark.root
 ENDS_THE_ENGINE = "/log writer"
 """An engine that cannot write its log must end."""
+OF_REQUESTS = ("serve_api/", "/end of a watch")
+"""A task that works for one request ends that request, and does not come back. The second belongs to `logs -f`."""
 
 TRIES = 50
 """A task that waits for a thread cannot be woken; usually this lasts only a moment."""
@@ -105,7 +107,7 @@ def test_no_task_takes_the_engine_with_it(engine: BreakableEngine) -> None:
                 broken.add(name)
                 print("broke", name, due.waits)
                 check(engine, name)
-                if name in survivors and "serve_api/" not in name:
+                if name in survivors and not any(part in name for part in OF_REQUESTS):
                     print("waiting for", name)
                     engine.wait_for(lambda name=name: name in map(name_of, engine.tasks()))
     assert len(broken & survivors) > 30, "the engine has that many tasks"
