@@ -100,7 +100,7 @@ def test_no_module_assigns_to_a_library(modules: Modules) -> None:
                 assert target.partition(".")[0] not in foreign, f"{path} assigns to {target}"
 
 
-def test_what_the_adapter_needs_of_hypercorn() -> None:
+def test_hypercorn_still_has_the_internals_that_the_adapter_uses() -> None:
     assert parameters(H11Protocol) == "app config context task_group connection_state ssl client server send"
     assert parameters(HTTPStream) == "app config context task_group ssl client server send stream_id"
     assert parameters(TaskGroup.spawn_app) == "self app config scope send"
@@ -113,12 +113,12 @@ def test_what_the_adapter_needs_of_hypercorn() -> None:
     assert "if not self.closed:" in inspect.getsource(HTTPStream.app_send)
 
 
-def test_what_the_adapter_needs_of_quart() -> None:
+def test_quart_still_has_the_internals_that_the_adapter_uses() -> None:
     assert parameters(TrioASGIHTTPConnection._create_request_from_scope) == "self send"
     assert parameters(TrioASGIHTTPConnection.handle_request) == "self nursery request send"
 
 
-def test_what_the_adapter_needs_of_sigstore() -> None:
+def test_sigstore_still_has_the_internals_that_the_adapter_uses() -> None:
     from sigstore.models import TransparencyLogEntry
     from sigstore.verify import Verifier
 

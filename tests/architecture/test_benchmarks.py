@@ -60,7 +60,7 @@ def test_both_tables_name_the_client() -> None:
         assert "docker CLI 28.2.2, whose own start takes 30 ms" in table.replace("\n", " ")
 
 
-def test_the_soak_test_tells_a_leak_from_a_cache_that_fills() -> None:
+def test_the_soak_test_distinguishes_a_leak_from_a_growing_cache() -> None:
     importlib.import_module("benchmarks.soak.__main__")
     samples = [
         dict.fromkeys(verdict.MEASURES, 50.0)

@@ -9,7 +9,7 @@ import pytest
 ROOT = Path(__file__).parents[2]
 
 
-def test_man_pages_and_completions_are_those_of_the_commands() -> None:
+def test_man_pages_and_completions_match_the_commands() -> None:
     pytest.importorskip("shtab", reason="`make setup` installs it")
     from scripts.reference import commands
 

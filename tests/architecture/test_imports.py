@@ -60,16 +60,16 @@ def test_the_contracts_of_the_import_linter_are_kept() -> None:
     assert "0 broken" in ran.stdout
 
 
-def test_no_modules_import_each_other_in_a_circle() -> None:
+def test_there_are_no_import_cycles() -> None:
     assert cycles(imports()) == []
 
 
-def test_circles_are_found_where_there_are_some() -> None:
+def test_the_cycle_check_finds_a_known_cycle() -> None:
     graph = {"a": frozenset({"b"}), "b": frozenset({"c"}), "c": frozenset({"a", "os"}), "d": frozenset({"a"})}
     assert cycles(graph) == [["a", "b", "c"]]
 
 
-def test_values_know_no_aggregate() -> None:
+def test_values_import_no_aggregate() -> None:
     imported = {other for _, other in importing(VALUES) if within(other, "engine.aggregates")}
     assert {other for other in imported if not within(other, VALUES)} == set()
 
@@ -84,14 +84,14 @@ def test_the_core_of_raft_imports_nothing_of_the_engine_but_itself() -> None:
     assert [pair for pair in importing(RAFT_CORE) if not within(pair[1], RAFT_CORE)] == []
 
 
-def test_drivers_know_values_and_no_events() -> None:
+def test_drivers_import_values_but_no_events() -> None:
     imported = {other for _, other in importing("engine.drivers") if within(other, "engine.aggregates")}
     # Which configurations a host accepts, and the table of log drivers.
     allowed = (VALUES, "engine.aggregates.container.rules", "engine.aggregates.container.log_options")
     assert {other for other in imported if not within(other, *allowed)} == set()
 
 
-def test_driver_interfaces_know_no_implementation() -> None:
+def test_driver_interfaces_import_no_implementation() -> None:
     imported = {other for _, other in importing("engine.drivers.interfaces") if within(other, "engine.drivers")}
     assert {other for other in imported if not within(other, "engine.drivers.interfaces")} == set()
 

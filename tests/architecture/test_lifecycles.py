@@ -44,7 +44,7 @@ def test_every_event_has_a_row(lifecycle: Lifecycle) -> None:
 
 
 @each_lifecycle
-def test_no_row_says_twice_what_an_event_does(lifecycle: Lifecycle) -> None:
+def test_no_event_is_listed_both_as_a_transition_and_as_keeping_the_status(lifecycle: Lifecycle) -> None:
     twice = [
         (status, event)
         for event, statuses in lifecycle.unmoved.items()
@@ -60,7 +60,7 @@ def test_every_row_names_its_owner(lifecycle: Lifecycle) -> None:
 
 
 @each_lifecycle
-def test_every_status_is_reachable_and_every_way_comes_to_an_end(lifecycle: Lifecycle) -> None:
+def test_every_status_is_reachable_and_can_reach_a_final_status(lifecycle: Lifecycle) -> None:
     steps: dict = {}
     for (before, _), (after, _) in lifecycle.transitions.items():
         steps.setdefault(before, set()).add(after)
@@ -78,7 +78,7 @@ def test_every_status_is_reachable_and_every_way_comes_to_an_end(lifecycle: Life
 
 
 @each_lifecycle
-def test_nothing_follows_an_end_but_a_new_beginning(lifecycle: Lifecycle) -> None:
+def test_no_event_follows_a_final_status_unless_it_is_also_the_initial_status(lifecycle: Lifecycle) -> None:
     following = {before for before, _ in lifecycle.transitions} | set().union(*lifecycle.unmoved.values(), set())
     assert following & lifecycle.ends <= {lifecycle.begin}
 
@@ -87,6 +87,6 @@ def test_the_pages_of_lifecycles_are_current() -> None:
     assert lifecycles.stale(ROOT) == [], "run `python -m scripts.reference.lifecycles`"
 
 
-def test_a_page_without_marks_is_not_drawn_into() -> None:
+def test_a_page_without_diagram_markers_is_rejected() -> None:
     with pytest.raises(ValueError, match="marks"):
         lifecycles.container_page("# Nothing to see")

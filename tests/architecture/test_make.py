@@ -57,7 +57,7 @@ def test_only_a_listed_skip_passes_in_ci(reason: str, status: int, tmp_path: Pat
 
 
 @pytest.mark.parametrize("verb", ["install", "uninstall"])
-def test_an_installation_without_root_says_so_at_once(verb: str, tmp_path: Path) -> None:
+def test_an_installation_without_root_fails_at_once_with_a_message(verb: str, tmp_path: Path) -> None:
     as_user = ["unshare", "--map-user=1000"] if os.geteuid() == 0 else []
     command = [*as_user, sys.executable, "-m", "scripts.package", verb, "--prefix", str(tmp_path)]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)

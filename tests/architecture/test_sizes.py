@@ -65,7 +65,7 @@ def test_the_engine_has_few_modules_beside_its_packages() -> None:
     assert len(loose) <= LOOSE_MODULES_MAX
 
 
-def test_no_folder_has_so_many_modules_that_it_cannot_be_surveyed() -> None:
+def test_no_folder_has_too_many_modules() -> None:
     folders = Counter(path.parent for root in ("engine", "replay", "tests") for path in (ROOT / root).rglob("*.py"))
     assert {str(folder.relative_to(ROOT)) for folder, count in folders.items() if count > FOLDER_MODULES_MAX} == set()
 

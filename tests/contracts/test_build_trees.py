@@ -77,7 +77,7 @@ def names(directory: Path) -> list[str]:
     return sorted(str(path.relative_to(directory)) for path in directory.rglob("*"))
 
 
-async def test_a_context_becomes_roots_and_is_copied(storage: LinuxStorage, trees: LinuxBuildTrees) -> None:
+async def test_context_files_are_owned_by_root_and_can_be_copied(storage: LinuxStorage, trees: LinuxBuildTrees) -> None:
     await trees.receive(CONTEXT, archive({"app/": None, "app/main.py": b"print()", "notes": b"x"}))
     await trees.edit(STEP, (), [copy("/app", "/srv/")], [(CONTEXT,)])
     copied = where(storage, STEP) / "srv/main.py"
@@ -107,7 +107,9 @@ async def test_an_owner_whose_id_is_out_of_range_is_refused(trees: LinuxBuildTre
         await trees.edit(STEP, (BASE,), [copy("file", "/", owner=owner)], [(CONTEXT,)])
 
 
-async def test_wildcards_directories_owners_and_modes(storage: LinuxStorage, trees: LinuxBuildTrees) -> None:
+async def test_copy_supports_wildcards_directories_owners_and_modes(
+    storage: LinuxStorage, trees: LinuxBuildTrees
+) -> None:
     await trees.receive(CONTEXT, archive({"a.txt": b"a", "b.txt": b"b", "c.md": b"c"}))
     await trees.receive(BASE, archive({"etc/passwd": b"sailor:x:1000:1001::/:/bin/sh\n"}))
     owner = Owner(user=User(by_name=NamedUser(name="sailor", input=-1)))
@@ -126,7 +128,7 @@ async def test_wildcards_directories_owners_and_modes(storage: LinuxStorage, tre
     assert [(docs.parent / name).stat().st_mode & 0o7777 for name in ("symbolic", "numeric")] == [0o755, 0o711]
 
 
-async def test_links_lead_nowhere_but_into_the_tree(
+async def test_symlinks_cannot_lead_out_of_the_tree(
     storage: LinuxStorage, trees: LinuxBuildTrees, tmp_path: Path
 ) -> None:
     outside = tmp_path / "outside"
@@ -143,7 +145,9 @@ async def test_links_lead_nowhere_but_into_the_tree(
     assert NEXT not in await trees.snapshots()
 
 
-async def test_files_directories_links_and_removals(storage: LinuxStorage, trees: LinuxBuildTrees) -> None:
+async def test_file_actions_create_and_remove_files_directories_and_links(
+    storage: LinuxStorage, trees: LinuxBuildTrees
+) -> None:
     def on(**action: object) -> FileAction:
         return FileAction(input=-1, secondary_input=-1, **action)  # type: ignore[arg-type]
 
@@ -161,7 +165,7 @@ async def test_files_directories_links_and_removals(storage: LinuxStorage, trees
         await trees.edit(NEXT, (BASE, STEP), [on(rm=Remove(path="/old"))], ())
 
 
-async def test_an_archive_is_unpacked_where_that_is_asked(storage: LinuxStorage, trees: LinuxBuildTrees) -> None:
+async def test_copy_unpacks_an_archive_on_request(storage: LinuxStorage, trees: LinuxBuildTrees) -> None:
     packed = b"".join([chunk async for chunk in archive({"in/side": b"1"})])
     await trees.receive(CONTEXT, archive({"x.tar": packed, "plain": b"2"}))
     await trees.edit(STEP, (), [copy("x.tar", "/", unpack=True), copy("plain", "/p", unpack=True)], [(CONTEXT,)])
@@ -204,7 +208,7 @@ async def test_a_snapshot_becomes_a_layer_and_stays(storage: LinuxStorage, trees
     assert empty.diff_id == EMPTY_TAR
 
 
-async def test_a_process_has_a_snapshot_to_write_to(storage: LinuxStorage, trees: LinuxBuildTrees) -> None:
+async def test_a_build_process_writes_to_its_own_snapshot(storage: LinuxStorage, trees: LinuxBuildTrees) -> None:
     await trees.receive(BASE, archive({"f": b"text"}))
     rootfs = await trees.begin(STEP, (BASE,))
     Path(rootfs.upper, "new").write_text("by a process")
@@ -221,7 +225,9 @@ async def test_a_process_has_a_snapshot_to_write_to(storage: LinuxStorage, trees
     assert refused.value.kind is ErrorKind.NOT_FOUND
 
 
-async def test_what_a_power_cut_may_have_harmed_is_not_used(storage: LinuxStorage, trees: LinuxBuildTrees) -> None:
+async def test_a_snapshot_that_a_power_cut_may_have_damaged_is_not_used(
+    storage: LinuxStorage, trees: LinuxBuildTrees
+) -> None:
     await trees.recover()
     await trees.write(BASE, {"f": b""})
     assert await trees.recover() == (BASE,)
@@ -231,7 +237,7 @@ async def test_what_a_power_cut_may_have_harmed_is_not_used(storage: LinuxStorag
     assert await trees.recover() == (BASE,)
 
 
-async def test_a_new_directory_that_contents_are_copied_into_is_roots(
+async def test_a_destination_directory_created_by_a_copy_is_owned_by_root(
     storage: LinuxStorage, trees: LinuxBuildTrees
 ) -> None:
     """As in BuildKit; directories below it keep their owners."""
@@ -279,7 +285,7 @@ SMUGGLED: dict[str, Callable[[Path], object]] = {
 
 
 @pytest.mark.parametrize("what", SMUGGLED)
-async def test_a_layer_has_only_what_its_digest_covers(
+async def test_a_layer_contains_only_data_that_its_digest_covers(
     storage: LinuxStorage, trees: LinuxBuildTrees, what: str
 ) -> None:
     """Otherwise a Dockerfile could change the layer of an image that is built or pulled later."""

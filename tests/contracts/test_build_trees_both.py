@@ -51,7 +51,7 @@ async def test_a_snapshot_exists_until_it_is_discarded(trees: BuildTrees) -> Non
     assert refused.value.kind is ErrorKind.NOT_FOUND
 
 
-async def test_what_is_copied_is_read_and_digested_like_its_source(trees: BuildTrees) -> None:
+async def test_a_copy_has_the_same_contents_and_digest_as_its_source(trees: BuildTrees) -> None:
     await trees.receive(CONTEXT, archive({"app/": None, "app/main": b"1", "notes": b"2"}))
     await trees.edit(STEP, (), [copy("/app", "/srv/"), copy("notes", "/srv/n")], [(CONTEXT,)])
     assert await trees.read((STEP,), ["/srv/main", "/srv/n", "/srv/none"]) == {"/srv/main": b"1", "/srv/n": b"2"}
@@ -86,7 +86,7 @@ async def test_equal_snapshots_are_equal_layers(trees: BuildTrees) -> None:
     assert (await trees.store(STEP, second, layer.chain_id)).chain_id != layer.chain_id
 
 
-async def test_files_are_described_and_trees_subtracted(trees: BuildTrees) -> None:
+async def test_trees_can_be_listed_and_subtracted(trees: BuildTrees) -> None:
     await trees.write(BASE, {"same": b"1"})
     await trees.write(CONTEXT, {"same": b"1", "new": b"22"})
     await trees.subtract(STEP, (BASE,), (CONTEXT,))

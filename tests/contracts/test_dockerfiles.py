@@ -77,7 +77,7 @@ async def test_the_sandbox_changes_no_result(is_classic: bool) -> None:
     ],
     ids=["CPU time", "shared memory", "result"],
 )
-async def test_a_limit_is_named(
+async def test_exceeding_a_limit_gives_an_error_that_names_the_limit(
     monkeypatch: pytest.MonkeyPatch, limit: str, value: int, text: str, message: str
 ) -> None:
     monkeypatch.setattr(driver, limit, value)

@@ -96,7 +96,7 @@ async def test_only_the_same_folder_is_restored(files: SnapshotFiles, config: Pa
         await files.restore_folder("one", folder._replace(identity="other"))
 
 
-async def test_a_folder_that_is_created_again_is_another_one(linux: SnapshotFiles, config: Path) -> None:
+async def test_a_recreated_folder_counts_as_a_different_folder(linux: SnapshotFiles, config: Path) -> None:
     folder = await take(linux, config, "one")
     config.rmdir()
     config.mkdir()  # ext4 gives it the same inode.
@@ -115,7 +115,7 @@ async def test_the_root_of_another_share_is_another_folder(linux: SnapshotFiles,
             await linux.restore_folder("one", folder)
 
 
-async def test_a_restore_takes_back_every_change_and_touches_nothing_else(linux: SnapshotFiles, config: Path) -> None:
+async def test_a_restore_reverts_every_change_and_touches_nothing_else(linux: SnapshotFiles, config: Path) -> None:
     fill(config)
     for name in ("same", "rewritten", "twin-1", "twin-2", "now-a-folder", "shared"):
         (config / name).write_text("old")
@@ -147,7 +147,7 @@ async def test_a_restore_takes_back_every_change_and_touches_nothing_else(linux:
     assert await linux.find_folder(str(config)) == folder
 
 
-async def test_a_snapshot_shares_only_what_is_unchanged(linux: SnapshotFiles, config: Path) -> None:
+async def test_snapshots_share_only_unchanged_files(linux: SnapshotFiles, config: Path) -> None:
     fill(config)
     for name in ("a/twin", "b/twin", "a.same", "rewritten"):
         (config / name).write_text(name[:3])
@@ -199,7 +199,7 @@ async def test_a_folder_that_is_too_large_is_refused_before_the_copy(linux: Snap
     assert not stored(config, "one").parent.exists()
 
 
-async def test_a_file_counts_once_wherever_its_other_names_are(linux: SnapshotFiles, config: Path) -> None:
+async def test_a_file_with_hard_links_is_counted_once(linux: SnapshotFiles, config: Path) -> None:
     (config / "film").write_bytes(bytes(LIMIT_BYTES * 2 // 3))
     os.link(config / "film", config / "same")
     await take(linux, config, "one")
@@ -227,7 +227,9 @@ async def test_a_folder_that_grows_too_large_during_the_copy_is_refused(linux: S
         ("config/file", "not a directory"),
     ],
 )
-async def test_places_that_are_refused(linux: SnapshotFiles, config: Path, path: str, reason: str) -> None:
+async def test_unsuitable_paths_are_refused_with_a_reason(
+    linux: SnapshotFiles, config: Path, path: str, reason: str
+) -> None:
     (config / "inner").mkdir()
     (config / "file").touch()
     (config.parent / "link").symlink_to(config)
@@ -252,7 +254,7 @@ async def test_no_mount_is_crossed(linux: SnapshotFiles, config: Path, tmp_path:
 
 
 @pytest.mark.slow
-async def test_links_that_are_swapped_in_during_a_restore_lead_nowhere(linux: SnapshotFiles, config: Path) -> None:
+async def test_symlinks_swapped_in_during_a_restore_are_not_followed(linux: SnapshotFiles, config: Path) -> None:
     """The attacker is a process of the host, which unlike a container can also plant hard links."""
     outside = config.with_name("outside")
     outside.mkdir(0o700)

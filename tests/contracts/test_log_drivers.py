@@ -50,7 +50,7 @@ class RuntimeWithIntercom(RuntimeFixture):
 
 
 @pytest.mark.root
-async def test_a_driver_in_the_table_gets_a_containers_output(tmp_path: Path, layer: Path) -> None:
+async def test_a_custom_log_driver_receives_a_containers_output(tmp_path: Path, layer: Path) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as intercom:
         intercom.bind(str(tmp_path / "intercom"))
         intercom.settimeout(DEADLINE_S)
@@ -65,7 +65,7 @@ async def test_a_driver_in_the_table_gets_a_containers_output(tmp_path: Path, la
         assert message.endswith(b": all hands\n")
 
 
-def test_its_options_are_checked_like_those_of_the_others() -> None:
+def test_the_options_of_a_custom_log_driver_are_validated() -> None:
     table = {driver.record.name: driver.record for driver in (*LOG_DRIVERS, INTERCOM)}
     check_log_options(LogConfig(type="intercom", config={"intercom-socket": "/run/intercom", "tag": "x"}), table)
     for config, message in (

@@ -51,9 +51,7 @@ async def whole(stream: AsyncIterator[bytes]) -> bytes:
     return b"".join([part async for part in stream])
 
 
-async def test_a_manifest_and_its_blobs_come_as_they_were_pushed(
-    registry: TestRegistry, client: RegistryClient
-) -> None:
+async def test_a_manifest_and_its_blobs_are_pulled_unchanged(registry: TestRegistry, client: RegistryClient) -> None:
     image = image_of(layer_of({"f": b"x" * 100_000}))
     pushed = registry.push("a/image", "1", image)
     reference = parse(f"{registry.address}/a/image:1")
@@ -157,7 +155,7 @@ async def either(request: pytest.FixtureRequest, private: TestRegistry) -> Async
             yield opened, private.address
 
 
-async def test_what_is_pushed_can_be_pulled_and_mounted(either: tuple[Registry, str]) -> None:
+async def test_a_pushed_image_can_be_pulled_and_its_blobs_mounted(either: tuple[Registry, str]) -> None:
     """A small blob is sent when its upload is completed, a large one is streamed before."""
     client, address = either
     image = image_of(layer_of({"f": b"z" * 200_000}), layer_of({"large": random.Random(7).randbytes(6_000_000)}))

@@ -139,7 +139,7 @@ async def gone(place: Place, launch: Launch) -> None:
 @pytest.mark.parametrize(
     ("args", "code"), [(("true",), 0), (("sh", "-c", "exit 42"), 42), (("sh", "-c", "exit 255"), 255)]
 )
-async def test_exit_codes_are_the_processes_own(place: Place, args: tuple[str, ...], code: int) -> None:
+async def test_the_exit_code_of_the_process_is_reported(place: Place, args: tuple[str, ...], code: int) -> None:
     launch = place.launch(*args)
     await place.runtime.start(launch)
     assert (await exit_of(place.runtime, launch)).exit_code == code
@@ -172,7 +172,7 @@ async def test_start_is_idempotent_by_id_and_run(place: Place) -> None:
     assert [running.pid for running in (await place.runtime.list()).running] == [pid]
 
 
-async def test_a_second_run_beside_the_first_is_refused(place: Place) -> None:
+async def test_a_second_concurrent_run_is_refused(place: Place) -> None:
     launch = place.launch("sleep", "60")
     await place.runtime.start(launch)
     with pytest.raises(DriverError, match="is already running"):
@@ -180,7 +180,7 @@ async def test_a_second_run_beside_the_first_is_refused(place: Place) -> None:
     assert [running.run for running in (await place.runtime.list()).running] == [1]
 
 
-async def test_an_exit_is_kept_until_it_is_forgotten_and_its_group_goes_with_it(place: Place) -> None:
+async def test_an_exit_and_its_cgroup_are_kept_until_the_exit_is_forgotten(place: Place) -> None:
     launch = place.launch("true")
     await place.runtime.start(launch)
     exit_ = await exit_of(place.runtime, launch)
@@ -215,7 +215,7 @@ async def test_exec_reports_its_own_exit_and_ends_with_its_container(place: Plac
     assert (await exit_of(place.runtime, launch, stays.exec_id)).exit_code == 137
 
 
-async def test_an_exec_that_can_not_run_says_so_and_spares_the_container(place: Place) -> None:
+async def test_an_exec_that_cannot_start_reports_an_error_and_the_container_keeps_running(place: Place) -> None:
     launch = place.launch("sleep", "60")
     await place.runtime.start(launch)
     with pytest.raises(DriverError) as caught:
@@ -225,7 +225,7 @@ async def test_an_exec_that_can_not_run_says_so_and_spares_the_container(place: 
     assert len((await place.runtime.list()).running) == 1
 
 
-async def test_an_exec_in_nothing_is_refused(place: Place) -> None:
+async def test_an_exec_without_a_running_container_is_refused(place: Place) -> None:
     launch = place.launch("true")
     with pytest.raises(DriverError, match="is not running"):
         await place.runtime.execute(place.exec_of(launch, "true"))
@@ -242,7 +242,7 @@ async def test_a_frozen_container_ends_once_it_is_thawed(place: Place) -> None:
     assert (await exit_of(place.runtime, launch)).exit_code == 137
 
 
-async def test_what_does_not_run_is_neither_frozen_nor_updated(place: Place) -> None:
+async def test_a_stopped_container_cannot_be_frozen_thawed_or_updated(place: Place) -> None:
     launch = place.launch("true")
     for refused in (place.runtime.freeze, place.runtime.thaw):
         with pytest.raises(DriverError, match="is not running") as caught:
@@ -253,7 +253,7 @@ async def test_what_does_not_run_is_neither_frozen_nor_updated(place: Place) -> 
     assert caught.value.kind is ErrorKind.CONFLICT
 
 
-async def test_a_new_engine_finds_what_runs_and_what_ended(place: Place) -> None:
+async def test_a_new_engine_finds_running_and_exited_containers(place: Place) -> None:
     stays, ends = place.launch("sleep", "60"), place.launch("sleep", "60")
     for launch in (stays, ends):
         await place.runtime.start(launch)
@@ -306,7 +306,7 @@ async def attached_before_the_start(place: Place, launch: Launch, client: socket
     return ends[0]
 
 
-async def test_who_attaches_before_the_start_hears_all_of_it(place: Place) -> None:
+async def test_a_client_attached_before_the_start_receives_all_output(place: Place) -> None:
     """The Streams port: the passed socket is duplicated, and the stream ends with the output."""
     launch = place.launch("echo", "ahoy")
     local_end, remote_end = socket.socketpair()
@@ -319,7 +319,7 @@ async def test_who_attaches_before_the_start_hears_all_of_it(place: Place) -> No
         await place.runtime.drained(launch.container_id, launch.run)
 
 
-async def test_a_client_that_has_gone_holds_nobody_up(place: Place) -> None:
+async def test_a_disconnected_client_does_not_block_the_container(place: Place) -> None:
     launch = place.launch("echo", "ahoy")
     local_end, remote_end = socket.socketpair()
     local_end.close()
@@ -329,7 +329,7 @@ async def test_a_client_that_has_gone_holds_nobody_up(place: Place) -> None:
 
 
 @pytest.mark.parametrize("cancelled", [False, True])
-async def test_a_start_whose_prerequisite_does_not_succeed_is_no_run(place: Place, cancelled: bool) -> None:
+async def test_a_start_whose_prerequisite_fails_leaves_no_process_and_no_exit(place: Place, cancelled: bool) -> None:
     launch, ends = place.launch("true"), []
     await place.runtime.list()  # as an engine does first
 

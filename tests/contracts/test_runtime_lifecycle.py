@@ -109,7 +109,7 @@ async def test_exec_runs_inside_and_reports_its_own_exit(port: RuntimeFixture) -
     assert [r.exec_id for r in (await port.runtime.list()).running] == [""]
 
 
-async def test_a_killed_exec_spares_its_container(port: RuntimeFixture) -> None:
+async def test_killing_an_exec_does_not_kill_its_container(port: RuntimeFixture) -> None:
     launch = port.launch("sleep", "60")
     await port.runtime.start(launch)
     command = port.exec_of(launch, "sleep", "60")
@@ -134,7 +134,7 @@ async def test_exec_is_confined_like_its_container(port: RuntimeFixture) -> None
 
 
 @pytest.mark.parametrize(("program", "code"), [("nosuchcmd", 127), ("/etc/notes", 126)])
-async def test_an_exec_that_can_not_run_says_so_and_spares_the_container(
+async def test_an_exec_that_cannot_start_reports_an_error_and_the_container_keeps_running(
     port: RuntimeFixture, program: str, code: int
 ) -> None:
     launch = port.launch("sleep", "60")

@@ -94,7 +94,7 @@ async def test_half_close_ends_stdin_and_output_still_flows(port: RuntimeFixture
     assert (await port.exit_of(launch)).exit_code == 0
 
 
-async def test_early_input_comes_before_what_the_socket_holds(port: RuntimeFixture) -> None:
+async def test_input_read_before_the_attach_is_delivered_before_later_input(port: RuntimeFixture) -> None:
     launch = port.launch("cat", stdio=Stdio(open_stdin=True, stdin_once=True))
     async with trio.open_nursery() as nursery:
         attachment = Attachment(port, nursery, launch.container_id, stdin=True, early_input=b"first ")
@@ -129,7 +129,7 @@ async def test_a_large_input_is_passed_whole(port: RuntimeFixture) -> None:
         assert await attachment.client.read_all() == f"{digest}  -\n".encode()
 
 
-async def test_a_terminal_is_the_containers_own_with_its_size(port: RuntimeFixture) -> None:
+async def test_a_container_gets_its_own_terminal_with_the_requested_size(port: RuntimeFixture) -> None:
     launch = port.launch(
         "sh", "-c", "tty; stty size; test -c /dev/console && echo console", stdio=Stdio(tty=True, height=33, width=99)
     )
@@ -225,7 +225,7 @@ async def test_two_clients_get_the_same_output(port: RuntimeFixture) -> None:
     assert logged(launch).encode() == expected
 
 
-async def test_exec_streams_are_its_own(port: RuntimeFixture) -> None:
+async def test_an_exec_has_its_own_streams(port: RuntimeFixture) -> None:
     launch = port.launch("sleep", "60")
     await port.runtime.start(launch)
     command = port.exec_of(launch, "sh", "-c", "cat; echo err >&2", stdio=Stdio(open_stdin=True, stdin_once=True))
@@ -281,7 +281,7 @@ async def test_a_killed_copier_is_replaced_and_output_goes_on(port: RuntimeFixtu
     assert logged(launch) == "one\ntwo\n"
 
 
-async def test_the_copier_ends_without_work_and_returns_with_it(port: RuntimeFixture) -> None:
+async def test_the_copier_exits_when_idle_and_restarts_on_demand(port: RuntimeFixture) -> None:
     for word in ("one", "two"):
         with trio.fail_after(DEADLINE_S):
             while (await port.runtime._connection.request(HELLO, {}))["copier"]:

@@ -92,7 +92,9 @@ async def test_the_freeze_is_entered_once_and_a_discarded_snapshot_is_gone(files
         await files.copy([TreeCopy("three", from_snapshot_id="one")], Progress())
 
 
-async def test_a_copy_has_the_tree_as_it_is_during_the_freeze(linux: SnapshotFiles, data: Path, tmp_path: Path) -> None:
+async def test_a_copy_contains_the_tree_as_it_was_during_the_freeze(
+    linux: SnapshotFiles, data: Path, tmp_path: Path
+) -> None:
     fill(data)
     os.setxattr(data / "b", "trusted.overlay.opaque", b"y")
     with socket.socket(socket.AF_UNIX) as listener, contextlib.chdir(data):

@@ -97,7 +97,7 @@ async def test_an_oci_layout_keeps_its_manifest(storage: LinuxStorage) -> None:
     assert nameless.references == ()
 
 
-async def test_what_is_saved_loads_again_the_same(storage: LinuxStorage, tmp_path: Path) -> None:
+async def test_a_saved_image_loads_unchanged(storage: LinuxStorage, tmp_path: Path) -> None:
     first, second = two_layers(), two_layers(oci=True)
     (loaded,) = await load(storage, stream(first.docker_archive("one:1", "one:2")))
     (two,) = await load(storage, stream(second.oci_archive("docker.io/library/two:1")))
@@ -128,7 +128,7 @@ async def test_layers_shared_by_links_are_found(storage: LinuxStorage) -> None:
     assert [layer.diff_id for layer in loaded.layers] == image.diff_ids
 
 
-async def test_an_archive_that_lies_is_refused_and_leaves_nothing(storage: LinuxStorage) -> None:
+async def test_an_inconsistent_archive_is_refused_and_leaves_nothing(storage: LinuxStorage) -> None:
     image = two_layers(oci=True)
     name = next(iter(image.blobs))
     image.blobs[name] = b"something else"
@@ -162,7 +162,7 @@ async def test_an_import_is_one_plain_layer(storage: LinuxStorage) -> None:
     assert unpacked.size == 1
 
 
-async def test_what_becomes_a_blob_is_claimed_before(storage: LinuxStorage) -> None:
+async def test_a_digest_is_claimed_before_its_blob_is_stored(storage: LinuxStorage) -> None:
     """Otherwise a concurrent removal could delete existing content."""
     claimed: list[str] = []
 
@@ -197,7 +197,9 @@ def early_trees(storage: LinuxStorage) -> dict[int, set[str]]:
 
 
 @pytest.mark.parametrize("compress", ["", "gzip", "zstd"])
-async def test_layers_are_unpacked_while_their_archive_still_comes(storage: LinuxStorage, compress: str) -> None:
+async def test_layers_are_unpacked_while_the_archive_is_still_being_received(
+    storage: LinuxStorage, compress: str
+) -> None:
     image = image_of(layer_of({"a": b"1"}), layer_of({"b": b"2", ".wh.a": b""}), oci=True, compress=compress)
     archive, seen = image.oci_archive("app:1"), dict[int, set[str]]()
 
@@ -220,7 +222,7 @@ async def test_layers_are_unpacked_while_their_archive_still_comes(storage: Linu
     assert os.listdir(storage.layout.temporary) == []
 
 
-async def test_what_was_unpacked_early_and_not_wanted_is_gone_with_its_archive(storage: LinuxStorage) -> None:
+async def test_unused_layers_that_were_unpacked_early_are_deleted_with_their_archive(storage: LinuxStorage) -> None:
     """A tar that is not a layer, a hostile one, and layers that no image uses."""
     image = two_layers()
     out = io.BytesIO(image.docker_archive("app:1"))

@@ -79,7 +79,7 @@ async def place(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator
         nursery.cancel_scope.cancel()
 
 
-async def test_a_blob_is_read_until_it_is_discarded(place: Place) -> None:
+async def test_a_blob_is_readable_until_it_is_discarded(place: Place) -> None:
     assert await place.blobs.has(BLOB)
     assert await place.blobs.read(BLOB) == CONFIG
     assert (await place.layers.inventory()).blobs == (BLOB,)
@@ -89,14 +89,14 @@ async def test_a_blob_is_read_until_it_is_discarded(place: Place) -> None:
     assert await place.layers.inventory() == StorageInventory()
 
 
-async def test_a_blob_that_is_not_there_is_not_found(place: Place) -> None:
+async def test_reading_a_missing_blob_fails_with_not_found(place: Place) -> None:
     assert not await place.blobs.has(MISSING)
     with pytest.raises(DriverError) as refused:
         await place.blobs.read(MISSING)
     assert refused.value.kind is ErrorKind.NOT_FOUND
 
 
-async def test_a_read_write_layer_is_there_until_it_is_discarded(place: Place) -> None:
+async def test_a_read_write_layer_exists_until_it_is_discarded(place: Place) -> None:
     first = await place.rootfs.prepare(ONE, (), volatile=False)
     assert await place.rootfs.prepare(ONE, (), volatile=False) == first
     second = await place.rootfs.prepare(TWO, (), volatile=False)
@@ -145,7 +145,7 @@ async def test_the_oldest_rotated_files_of_a_log_are_deleted(place: Place) -> No
     assert await place.folders.discard_rotated(log, 2) == [2]
 
 
-async def test_a_file_that_is_not_there_is_not_changed(place: Place) -> None:
+async def test_changing_a_missing_file_does_not_create_it(place: Place) -> None:
     """A container that never ran has no files yet. Changing them must not fail."""
 
     def unasked(text: str) -> str:
@@ -156,7 +156,7 @@ async def test_a_file_that_is_not_there_is_not_changed(place: Place) -> None:
     await place.folders.edit(ONE, "hosts", unasked)
 
 
-async def test_a_volume_is_there_until_it_is_removed(place: Place) -> None:
+async def test_a_volume_exists_until_it_is_removed(place: Place) -> None:
     path = await place.volumes.create(SEA, {})
     assert await place.volumes.create(SEA, {}) == path
     for _ in range(2):

@@ -76,7 +76,7 @@ def running(rootfs: RootFilesystem, place: Path) -> Iterator[int]:
         process.wait()
 
 
-async def test_stat_speaks_gos_file_modes(storage: LinuxStorage) -> None:
+async def test_stat_returns_file_modes_in_gos_format(storage: LinuxStorage) -> None:
     rootfs = await rootfs_of(storage, layer_of({"dir": None, "dir/file": b"12345"}))
     os.symlink("../../../dir/./file", f"{rootfs.upper}/link")
     os.mkfifo(f"{rootfs.upper}/fifo", 0o640)
@@ -207,7 +207,7 @@ async def test_volumes_of_a_stopped_container_are_part_of_it(storage: LinuxStora
         await storage.files.extract(root, "/locked", stream(layer_of({"x": b""})), **requests)
 
 
-async def test_a_running_containers_files_are_those_it_sees(storage: LinuxStorage, tmp_path: Path) -> None:
+async def test_file_operations_on_a_running_container_see_its_mounts(storage: LinuxStorage, tmp_path: Path) -> None:
     rootfs = await rootfs_of(storage, busybox_layer())
     with running(rootfs, tmp_path / "merged") as pid:
         root = root_of(rootfs, pid=pid)
@@ -289,7 +289,7 @@ async def test_a_bind_of_proc_leads_to_no_file_of_the_host(
         await tar_of(storage.files.archive(root, f"{destination}/{os.getpid()}/root{secret}"))
 
 
-async def test_a_container_that_has_made_proc_its_root_shows_nothing_of_it(storage: LinuxStorage) -> None:
+async def test_a_container_that_made_proc_its_root_exposes_no_file_of_proc(storage: LinuxStorage) -> None:
     rootfs = await rootfs_of(storage, layer_of({"a": None}))
     command = [sys.executable, "-c", "import os; os.chroot('/proc/sys'); print(flush=True); os.read(0, 1)"]
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:

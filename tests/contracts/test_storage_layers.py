@@ -92,7 +92,7 @@ async def test_a_blob_is_found_under_its_digest(storage: LinuxStorage) -> None:
     assert seen[-1] == (len(data), len(data))
 
 
-async def test_a_blob_of_another_digest_or_size_leaves_nothing(storage: LinuxStorage) -> None:
+async def test_a_blob_with_the_wrong_digest_or_size_leaves_nothing(storage: LinuxStorage) -> None:
     with pytest.raises(DriverError) as refused:
         await storage.blobs.ingest(stream(b"one"), Digest(digest(b"other")))
     assert refused.value.kind is ErrorKind.INVALID
@@ -114,7 +114,7 @@ async def test_a_cancelled_ingest_leaves_nothing(storage: LinuxStorage) -> None:
     assert nothing_left(storage)
 
 
-async def test_an_ingest_that_breaks_off_is_gone_on_with_where_it_was(storage: LinuxStorage) -> None:
+async def test_an_interrupted_ingest_resumes_at_its_offset(storage: LinuxStorage) -> None:
     data = os.urandom(3_500_000)
     name = Digest(digest(data))
 
@@ -138,7 +138,7 @@ async def test_an_ingest_that_breaks_off_is_gone_on_with_where_it_was(storage: L
 
 
 @pytest.mark.parametrize("wrong", ["byte", "length"])
-async def test_what_came_wrong_is_not_gone_on_with(storage: LinuxStorage, wrong: str) -> None:
+async def test_a_corrupt_ingest_is_discarded_and_not_resumed(storage: LinuxStorage, wrong: str) -> None:
     data = os.urandom(2 << 20)
     name = Digest(digest(data))
     bad = data[:-1] + bytes([data[-1] ^ 1]) if wrong == "byte" else data + b"more"
@@ -177,7 +177,7 @@ async def test_a_waiting_caller_takes_over_when_another_is_cancelled(storage: Li
 
 
 @pytest.mark.parametrize("compress", ["gzip", "zstd", "none"])
-async def test_layers_unpack_side_by_side_and_make_one_root(
+async def test_layers_are_unpacked_in_parallel_and_form_one_root_file_system(
     storage: LinuxStorage, compress: str, tmp_path: Path
 ) -> None:
     chain = await unpacked(
@@ -198,13 +198,15 @@ async def test_layers_unpack_side_by_side_and_make_one_root(
     assert layer.size == 3
 
 
-async def test_unpacking_twice_is_unpacking_once(storage: LinuxStorage) -> None:
+async def test_unpacking_a_layer_is_idempotent(storage: LinuxStorage) -> None:
     layer = layer_of({"f": b"x"})
     assert await unpacked(storage, layer) == await unpacked(storage, layer)
     assert len((await storage.layers.inventory()).layers) == 1
 
 
-async def test_a_layer_waits_for_the_one_below_also_when_another_gives_that_up(storage: LinuxStorage) -> None:
+async def test_a_layer_waits_for_its_parent_even_if_another_unpack_of_the_parent_is_cancelled(
+    storage: LinuxStorage,
+) -> None:
     for attempt in range(8):  # after the first one ends, any of the others may continue first
         lower, upper = layer_of({f"lower{attempt}": b"l" * 100_000}), layer_of({f"upper{attempt}": b"u"})
         blobs = [(await storage.blobs.ingest(stream(content))).digest for content in (lower, upper)]
@@ -221,7 +223,7 @@ async def test_a_layer_waits_for_the_one_below_also_when_another_gives_that_up(s
         assert len((await storage.layers.inventory()).layers) == 2 * (attempt + 1)
 
 
-async def test_a_layer_that_is_not_the_promised_one_leaves_nothing(storage: LinuxStorage) -> None:
+async def test_a_layer_with_an_unexpected_digest_leaves_nothing(storage: LinuxStorage) -> None:
     blob, kind = compressed(layer_of({"f": b"x"}), "gzip")
     descriptor = await storage.blobs.ingest(stream(blob))
     with pytest.raises(DriverError, match="don't match image configuration") as refused:
@@ -231,7 +233,7 @@ async def test_a_layer_that_is_not_the_promised_one_leaves_nothing(storage: Linu
     assert nothing_left(storage)
 
 
-async def test_the_fork_server_stays_for_the_next_layer_but_not_for_ever(storage: LinuxStorage) -> None:
+async def test_the_fork_server_is_reused_for_the_next_layer_and_exits_when_idle(storage: LinuxStorage) -> None:
     others = children()
     await unpacked(storage, layer_of({"first": b"1"}))
     (server,) = children() - others
@@ -307,7 +309,7 @@ async def test_a_root_over_a_missing_layer_is_refused(storage: LinuxStorage) -> 
     assert refused.value.kind is ErrorKind.NOT_FOUND
 
 
-async def test_a_layer_of_another_boot_is_made_again_unless_durable(storage: LinuxStorage) -> None:
+async def test_a_layer_from_an_earlier_boot_is_unpacked_again_unless_it_was_synced(storage: LinuxStorage) -> None:
     chain = await unpacked(storage, layer_of({"f": b"x"}), layer_of({"g": b"y"}))
     meta = Path(storage.layout.layer(chain[0]), "meta.json")
     current = await storage.layers.meta(chain[0])
@@ -323,7 +325,7 @@ async def test_a_layer_of_another_boot_is_made_again_unless_durable(storage: Lin
     assert await storage.layers.possibly_damaged() == ()
 
 
-async def test_the_sweeper_abandons_what_an_earlier_run_left_and_nothing_else(tmp_path: Path) -> None:
+async def test_the_sweeper_deletes_only_temporary_files_of_earlier_runs(tmp_path: Path) -> None:
     def create(storage: LinuxStorage) -> str:
         path = storage.layout.new_temporary("layer")
         os.mkdir(path)
@@ -337,7 +339,7 @@ async def test_the_sweeper_abandons_what_an_earlier_run_left_and_nothing_else(tm
     assert not os.path.exists(leftover)
 
 
-async def test_the_grounds_of_an_earlier_version_are_deleted(tmp_path: Path) -> None:
+async def test_the_obsolete_grounds_folder_of_an_earlier_version_is_deleted(tmp_path: Path) -> None:
     (tmp_path / "grounds" / "ground").mkdir(parents=True)
     storage = LinuxStorage(str(tmp_path))
     storage.layout.abandon_temporaries()
@@ -346,9 +348,7 @@ async def test_the_grounds_of_an_earlier_version_are_deleted(tmp_path: Path) -> 
     assert storage.layout.trash_is_empty()
 
 
-async def test_sweeping_waits_for_what_is_being_taken_in(
-    storage: LinuxStorage, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_sweeping_waits_for_running_ingests(storage: LinuxStorage, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("engine.drivers.linux.storage.store.SWEEP_INTERVAL_S", 0.01)
     thrown_away = storage.layout.new_temporary("layer")
     os.mkdir(thrown_away)
@@ -380,7 +380,7 @@ HIDING = [
 
 
 @pytest.mark.parametrize(("what", "upper", "seen"), HIDING, ids=[case[0] for case in HIDING])
-async def test_a_layer_hides(
+async def test_an_upper_layer_hides_files_of_the_layer_below(
     storage: LinuxStorage, tmp_path: Path, what: str, upper: dict[str, bytes | None], seen: dict[str, list[str]]
 ) -> None:
     lower = layer_of({"d": None, "d/old": b"old", "d/kept": b""})
@@ -422,7 +422,7 @@ def tar_of_odd_files() -> bytes:
     return out.getvalue()
 
 
-async def test_a_data_root_stays_with_the_driver_that_it_began_with(tmp_path: Path) -> None:
+async def test_a_data_root_keeps_its_original_storage_driver(tmp_path: Path) -> None:
     for name in ("new", "old", "told"):
         (tmp_path / name).mkdir()
     assert await storage_driver(str(tmp_path / "new"), "") == "overlay2"
@@ -434,7 +434,7 @@ async def test_a_data_root_stays_with_the_driver_that_it_began_with(tmp_path: Pa
     assert await storage_driver(str(tmp_path / "old"), "") == "overlay2"
 
 
-async def test_where_no_overlay_can_be_mounted_there_are_copies(tmp_path: Path) -> None:
+async def test_layers_are_copied_if_overlayfs_cannot_be_mounted(tmp_path: Path) -> None:
     """The data root is on an overlay itself, as in a container."""
     for name in ("lower", "upper", "work", "merged"):
         (tmp_path / name).mkdir()

@@ -49,7 +49,7 @@ async def test_a_volume_is_a_directory_until_it_is_removed(volumes: LocalVolumes
     assert await volumes.list() == ()
 
 
-async def test_a_name_may_be_as_long_as_the_file_system_has_them(volumes: LocalVolumes) -> None:
+async def test_a_volume_name_may_have_the_maximum_length_of_a_file_name(volumes: LocalVolumes) -> None:
     name = VolumeName("v" * 255)
     path = await volumes.create(name, {})
     await volumes.remove(name)
@@ -65,9 +65,7 @@ async def test_a_name_may_be_as_long_as_the_file_system_has_them(volumes: LocalV
         ({"size": "1g"}, "quota size requested but no quota support"),
     ],
 )
-async def test_options_that_make_no_sense_are_refused(
-    volumes: LocalVolumes, options: dict[str, str], message: str
-) -> None:
+async def test_invalid_options_are_refused(volumes: LocalVolumes, options: dict[str, str], message: str) -> None:
     with pytest.raises(DriverError) as refused:
         await volumes.create(NAME, options)
     assert (refused.value.kind, refused.value.message) == (ErrorKind.INVALID, message)
@@ -141,7 +139,7 @@ async def test_an_empty_volume_is_filled_from_the_image_once(volumes: LocalVolum
     assert not os.path.exists(f"{path}/below")
 
 
-async def test_a_fill_that_was_cut_short_begins_again(volumes: LocalVolumes, tmp_path: Path) -> None:
+async def test_an_interrupted_copy_up_starts_again(volumes: LocalVolumes, tmp_path: Path) -> None:
     image = tmp_path / "image"
     (image / "data").mkdir(parents=True)
     (image / "data/whole").write_text("x")
@@ -187,7 +185,7 @@ async def test_a_sparse_file_keeps_its_holes_in_a_volume(volumes: LocalVolumes, 
     assert copy.read_bytes() == source.read_bytes()
 
 
-async def test_a_fill_that_fails_keeps_what_others_wrote_meanwhile(volumes: LocalVolumes, tmp_path: Path) -> None:
+async def test_a_failed_copy_up_keeps_files_that_others_wrote_meanwhile(volumes: LocalVolumes, tmp_path: Path) -> None:
     (tmp_path / "image/data").mkdir(parents=True)
     (tmp_path / "image/data/too-large").write_bytes(b"x" * (2 << 20))
     path = Path(await volumes.mount(NAME, {"type": "tmpfs", "device": "tmpfs", "o": "size=1m"}))

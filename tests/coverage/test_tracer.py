@@ -50,7 +50,7 @@ def missing(data_file: Path, program: Path) -> tuple[list[int], dict[int, tuple[
     return measurement.analysis2(str(program))[3], branches
 
 
-def test_a_killed_process_has_the_coverage_that_coverage_py_finds_in_one_that_exits(tmp_path: Path) -> None:
+def test_a_killed_process_has_the_same_coverage_as_coverage_py_reports_for_a_normal_exit(tmp_path: Path) -> None:
     program = tmp_path / "program.py"
     program.write_text(PROGRAM)
     subprocess.run([sys.executable, "-m", "coverage", "run", "--branch", program], cwd=tmp_path, check=True)

@@ -104,7 +104,7 @@ def test_an_engine_starts_whatever_file_is_damaged(engine: Engine, seed: int) ->
         raise
 
 
-def test_what_is_whole_of_a_damaged_log_is_served(engine: Engine) -> None:
+def test_the_intact_part_of_a_damaged_log_is_served(engine: Engine) -> None:
     """One event in the middle is changed, and the projections are deleted. Everything before it can be read, but
     nothing can be changed."""
     restore(engine)

@@ -153,7 +153,7 @@ def check_content(engine: Engine, world: StateAt) -> None:
         assert actual == size, f"{chain_id} has {actual} bytes instead of {size}"
 
 
-def test_a_pull_that_a_kill_cut_off_goes_on_from_what_it_had() -> None:
+def test_a_pull_interrupted_by_a_kill_resumes_from_the_downloaded_data() -> None:
     """With partial and complete blobs."""
     image = image_of(SHARED, layer_of({"big": NOISE.randbytes(6_000_000)}))
     first, second = (layer["digest"] for layer in json.loads(image.manifest)["layers"])

@@ -52,7 +52,7 @@ def cut(engine: Engine, method: str, path: str, after_s: float) -> int:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("step", range(STEPS))
-def test_a_start_has_happened_or_not_and_a_removal_too(engine: Engine, step: int) -> None:
+def test_start_and_removal_are_atomic_under_a_kill(engine: Engine, step: int) -> None:
     command = " ".join(Workload(lines=ENDLESS).command[2:])
     engine.out("create", "--name", "victim", "-p", "80", "-v", "/anonymous", "busybox", "sh", "-c", command)
     started = cut(engine, "POST", "/containers/victim/start", step * STEP_S)
@@ -74,7 +74,7 @@ def test_a_start_has_happened_or_not_and_a_removal_too(engine: Engine, step: int
 
 
 @pytest.mark.parametrize("step", range(0, STEPS, 2))
-def test_a_commit_has_happened_or_not_and_the_container_runs_on(engine: Engine, step: int) -> None:
+def test_a_commit_is_atomic_under_a_kill_and_the_container_keeps_running(engine: Engine, step: int) -> None:
     """The image is complete or does not exist, and the container is not frozen."""
     engine.cli("run", "-d", "--name", "victim", "busybox", "sh", "-c", "echo kept > /file; exec sleep 1000")
     engine.wait_for(lambda: engine.cli("exec", "victim", "test", "-s", "/file", check=False).returncode == 0)

@@ -272,7 +272,9 @@ def revive(place: Place) -> None:
         ("roll back", "in report.child_fds", "supervisor"),  # the old container was created, but not started
     ],
 )
-def test_deaths_that_once_left_something(place: Place, operation: str, point: str, victim: str) -> None:
+def test_kill_points_that_once_leaked_resources_are_clean(
+    place: Place, operation: str, point: str, victim: str
+) -> None:
     _, before, behind = rehearse(place, operation)
     request, call, met = strike(place, operation, point, victim)
     check(place, request, call, victim, before, behind)

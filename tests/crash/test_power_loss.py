@@ -97,7 +97,7 @@ def machine() -> Iterator[Machine]:
 
 
 @pytest.mark.slow
-def test_no_acknowledged_object_is_lost_with_the_power(machine: Machine) -> None:
+def test_a_power_loss_loses_no_acknowledged_object(machine: Machine) -> None:
     engine = machine.engine
     heads: list[tuple[int, str]] = []
     for loss in range(LOSSES):

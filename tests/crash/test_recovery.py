@@ -80,7 +80,7 @@ def kill_process(pid: int) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("end", ["stop", "kill"])
-def test_containers_run_on_while_the_engine_is_away(engine: Engine, end: str) -> None:
+def test_containers_keep_running_while_the_engine_is_down(engine: Engine, end: str) -> None:
     run(engine, "worker", Workload(lines=ENDLESS), "-p", "80")
     pid = state_of(engine, "worker")["Pid"]
     log = log_of(engine, "worker")
@@ -174,7 +174,7 @@ def test_a_shortage_of_memory_while_the_engine_is_dead_is_reported_by_the_next_o
 
 
 @pytest.mark.slow
-def test_a_policy_starts_again_what_ended_while_the_engine_was_dead(engine: Engine) -> None:
+def test_a_restart_policy_restarts_a_container_that_exited_while_the_engine_was_down(engine: Engine) -> None:
     run(engine, "always", Workload(lines=ENDLESS), "--restart", "always")
     run(engine, "never", Workload(lines=ENDLESS))
     pids = [state_of(engine, name)["Pid"] for name in ("always", "never")]
@@ -190,7 +190,7 @@ def test_a_policy_starts_again_what_ended_while_the_engine_was_dead(engine: Engi
 
 
 @pytest.mark.slow
-def test_a_container_that_removes_itself_does_so_after_an_exit_nobody_saw(engine: Engine) -> None:
+def test_an_auto_remove_container_is_removed_if_it_exited_while_the_engine_was_down(engine: Engine) -> None:
     run(engine, "brief", Workload(lines=41), "--rm", "-v", "/anonymous")
     run(engine, "victim", Workload(lines=ENDLESS), "--rm")
     brief, victim = (state_of(engine, name)["Pid"] for name in ("brief", "victim"))
@@ -204,7 +204,7 @@ def test_a_container_that_removes_itself_does_so_after_an_exit_nobody_saw(engine
 
 
 @pytest.mark.slow
-def test_an_exec_that_runs_on_or_ends_while_the_engine_is_dead_is_known_after(engine: Engine) -> None:
+def test_execs_that_run_or_exit_while_the_engine_is_down_are_recovered(engine: Engine) -> None:
     run(engine, "host", Workload(lines=ENDLESS))
     ids = {}
     for name, seconds in (("short", "0.5"), ("long", "1000")):
@@ -271,7 +271,7 @@ def test_with_the_supervisor_gone_its_containers_are_ended_and_reported_lost(
 
 
 @pytest.mark.slow
-def test_the_engine_outlives_that_starting_supervisors_are_killed_too(new_engine: Engine) -> None:
+def test_the_engine_survives_repeated_kills_of_starting_supervisors(new_engine: Engine) -> None:
     """The kernel may do this when memory is short: one supervisor after the other is killed."""
     new_engine.out("run", "--rm", "busybox", "true")  # an idle engine has no supervisor
     killed, deadline = set[int](), time.monotonic() + DEADLINE_S
@@ -321,7 +321,7 @@ def answers(engine: Engine, until: str) -> dict[str, bytes]:
     return bodies
 
 
-def test_without_any_view_or_cache_the_answers_are_the_same_bytes(new_engine: Engine) -> None:
+def test_responses_are_identical_after_all_views_and_caches_are_deleted(new_engine: Engine) -> None:
     populate(new_engine)
     settled_without_leaks(new_engine)
     until = f"{time.time():.9f}"

@@ -70,7 +70,7 @@ def leaking_files(engine: Engine) -> list[str]:
     return leaks
 
 
-def test_no_secret_stands_in_a_file_a_process_title_or_the_debug_log(engine: Engine, tmp_path: Path) -> None:
+def test_no_secret_appears_in_a_file_a_process_title_or_the_debug_log(engine: Engine, tmp_path: Path) -> None:
     with standing_in(engine.name), running_registry(tmp_path, users={"user": PASSWORD}) as registry:
         registry.push("thing", "latest", image_of(layer_of({"file": b"content"})))
         use_secrets(engine, registry.address)
@@ -90,7 +90,7 @@ def test_no_secret_stands_in_a_file_a_process_title_or_the_debug_log(engine: Eng
     assert not [secret for secret in SECRETS if any(form in log for form in forms(secret))]
 
 
-def test_the_values_of_a_removed_container_can_not_be_opened_any_more(engine: Engine) -> None:
+def test_the_values_of_a_removed_container_can_no_longer_be_decrypted(engine: Engine) -> None:
     engine.out("run", "--name", "gone", "-e", f"SECRET={ENVIRONMENT}", "busybox", "true")
     owner = f"container:{engine.json('/containers/gone/json')['Id']}".encode()
     keys = engine.data_root / "keys.db"

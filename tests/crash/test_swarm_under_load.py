@@ -128,7 +128,7 @@ def test_no_acknowledged_write_is_lost_with_the_leader(managers: Hosts) -> None:
     check(managers, writers.acknowledged)
 
 
-def test_a_manager_without_room_holds_up_nobody(managers: Hosts) -> None:
+def test_a_manager_with_a_full_disk_does_not_block_the_swarm(managers: Hosts) -> None:
     """It takes part again when there is room."""
     full, *others = managers.engines
     with small_disk(full) as ballast:

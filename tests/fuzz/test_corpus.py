@@ -19,11 +19,11 @@ def test_every_target_has_a_corpus() -> None:
     assert {folder.name for folder in CORPUS.iterdir()} == set(TARGETS)
 
 
-def test_quadratic_time_is_noticed() -> None:
+def test_the_fuzzer_detects_quadratic_time() -> None:
     with pytest.raises(AssertionError, match="then"):
         check_growth(lambda data: [data.count(b"a") for _ in range(len(data))], b"a")
 
 
-def test_memory_without_a_bound_is_noticed() -> None:
+def test_the_fuzzer_detects_unbounded_memory() -> None:
     with pytest.raises(AssertionError, match="bytes for"):
         check_growth(lambda data: bytes(data[0] << 18), b"a")

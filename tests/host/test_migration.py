@@ -143,7 +143,7 @@ def test_nothing_is_lost_without_force_and_a_failed_migration_continues(host: Sy
     assert (take_events(host, 4), add_order(host)) == (RESTART, 4)
 
 
-def test_a_removal_keeps_docker_off_and_a_second_migration_takes_nothing_stale(host: SystemdHost) -> None:
+def test_a_removal_keeps_docker_off_and_a_second_migration_uses_no_stale_data(host: SystemdHost) -> None:
     run = "docker run -d --init --name db --network shop --restart always -v /data app sleep 9999"
     host.out(f"docker tag busybox app; docker network create shop; {run}; docker exec db sh -c 'echo old >/data/file'")
     host.install(package(1))

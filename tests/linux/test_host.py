@@ -32,5 +32,5 @@ def test_the_file_system_of_a_path_has_dockers_name(tmp_path: Path, path: str, k
     assert LinuxHost(tmp_path).file_system(path) == kind
 
 
-def test_where_nothing_can_be_read_nothing_is_claimed(tmp_path: Path) -> None:
+def test_an_unreadable_file_system_type_is_reported_as_unknown(tmp_path: Path) -> None:
     assert LinuxHost(tmp_path).file_system("/srv") == "<unknown>"

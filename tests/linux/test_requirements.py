@@ -23,7 +23,7 @@ def test_rights_and_kernels_that_are_missing_are_named() -> None:
     assert "needs Linux 5.15 or later, and this is 4.19.0-25" in missing_kernel("4.19.0-25")
 
 
-def test_an_apparmor_without_its_parser_is_worth_a_line(tmp_path: Path) -> None:
+def test_apparmor_without_its_parser_gives_a_warning(tmp_path: Path) -> None:
     """Containers would run unconfined without any notice."""
     (tmp_path / "sys/module/apparmor/parameters").mkdir(parents=True)
     (tmp_path / "sys/kernel/security/apparmor").mkdir(parents=True)
@@ -57,7 +57,7 @@ def test_missing_libnftables_is_reported_with_its_package(tmp_path: Path) -> Non
 
 
 @pytest.mark.root
-def test_an_engine_without_rights_says_which(tmp_path: Path) -> None:
+def test_an_engine_names_the_rights_that_it_lacks(tmp_path: Path) -> None:
     status, lines = start(tmp_path, ("setpriv", "--bounding-set=-sys_admin", "--inh-caps=-all"))
     assert (status, len(lines)) == (1, 1), lines
     assert "CAP_SYS_ADMIN" in lines[0]

@@ -57,7 +57,7 @@ def test_the_labels_come_from_the_loaded_policy(tmp_path: Path) -> None:
 
 
 @pytest.mark.root
-def test_a_tree_is_labelled_but_not_where_its_links_lead(tmp_path: Path) -> None:
+def test_labelling_a_tree_does_not_follow_symlinks(tmp_path: Path) -> None:
     """`z` and `Z`."""
     label = "system_u:object_r:container_file_t:s0"
     for folder in ("tree/inner", "outside"):

@@ -20,7 +20,7 @@ def test_ranges_follow_each_other_in_the_container() -> None:
     assert [outside(ranges, inside) for inside in (0, 9, 10, 29, 30)] == [1000, 1009, 5000, 5019, None]
 
 
-def test_lines_of_a_user_by_name_and_by_number(tmp_path: Path) -> None:
+def test_subuid_lines_match_a_user_by_name_and_by_number(tmp_path: Path) -> None:
     """Lines of other users, and invalid lines, are ignored."""
     (tmp_path / "subuid").write_text("me:500:10\n# me:1:1\nother:600:10\n1000:100:5\nme:x:1\n")
     assert user_namespaces.subordinate(tmp_path / "subuid", "me", "1000") == [(100, 5), (500, 10)]

@@ -44,6 +44,6 @@ async def test_a_dead_share_fails_only_its_own_paths(tmp_path: Path, monkeypatch
 
 
 @pytest.mark.parametrize("name", ["loop", "missing/a", "a" * 300, "a/" * 3000, "\0"])
-async def test_a_path_that_leads_nowhere_is_left_to_the_caller(tmp_path: Path, name: str) -> None:
+async def test_a_nonexistent_path_is_reported_as_missing_without_an_error(tmp_path: Path, name: str) -> None:
     (tmp_path / "loop").symlink_to("loop")
     assert not await exists(f"{tmp_path}/{name}")

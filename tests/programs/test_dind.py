@@ -92,11 +92,11 @@ def test_a_job_builds_and_runs_over_tls_also_after_a_restart(host: Engine) -> No
     assert "Traceback" not in host.cli("logs", "docker").stderr
 
 
-def test_without_a_folder_for_certificates_it_listens_on_2375(host: Engine) -> None:
+def test_without_a_certificate_folder_dind_listens_on_2375(host: Engine) -> None:
     start_service(host, "--env=DOCKER_TLS_CERTDIR=", "dind")
     wait_for_service(host, "--env=DOCKER_TLS_CERTDIR=")
     assert job(host, "echo $DOCKER_HOST", "--env=DOCKER_TLS_CERTDIR=").stdout == "tcp://docker:2375\n"
 
 
-def test_without_privileges_it_says_what_to_do(host: Engine) -> None:
+def test_without_privileges_dind_says_what_to_do(host: Engine) -> None:
     assert "run this container with --privileged" in host.cli("run", "--rm", "dind", check=False).stderr

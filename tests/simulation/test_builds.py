@@ -21,7 +21,7 @@ from tests.simulation.test_regressions import World, play
 from tests.support.served_engine import CAUSE
 
 
-def test_a_build_does_not_lend_its_session_for_ever(tmp_path: Path) -> None:
+def test_a_build_keeps_its_session_open_for_other_builds_only_for_a_limited_time(tmp_path: Path) -> None:
     borrowed = solving("", step(op.Source(identifier="local://context", attributes={"local.session": "lent"})))
     image = solving("", step(op.Source(identifier=f"docker-image://{IMAGE}")))
 

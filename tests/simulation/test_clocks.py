@@ -115,7 +115,7 @@ def test_the_start_period_of_a_health_check_is_as_long_as_it_was_asked_for(
 
 @pytest.mark.slow
 @jumps
-def test_a_long_run_gives_the_policy_its_patience_back_and_a_short_one_does_not(
+def test_a_long_run_resets_the_restart_backoff_and_a_short_one_does_not(
     tmp_path: Path, set_clock: Callable[[int], None], jump_ns: int
 ) -> None:
     async def story(world: World) -> None:
@@ -152,7 +152,7 @@ def test_an_exec_can_be_asked_for_its_exit_code_when_the_clock_was_set_forward(
     play(tmp_path, story)
 
 
-async def test_retention_doubts_a_clock_that_jumps_forward_for_a_day(
+async def test_retention_ignores_a_forward_clock_jump_for_a_day(
     autojump_clock: object, set_clock: Callable[[int], None]
 ) -> None:
     """Removed events cannot be restored when the clock is corrected."""

@@ -34,7 +34,7 @@ NOT_ASKED_FOR = {
 
 
 @pytest.mark.parametrize("name", sorted({*Drivers.__struct_fields__} - {"begin", "let_go", *NOT_ASKED_FOR}))
-async def test_a_simulated_driver_has_the_verbs_of_its_port(name: str) -> None:
+async def test_a_simulated_driver_has_all_methods_of_its_interface(name: str) -> None:
     async with trio.open_nursery() as nursery:
         machine = Machine(Random(1), nursery, lambda: 1)
         driver: Any = getattr(simulated_drivers(machine, Gate(), Faults(Random(1))), name)

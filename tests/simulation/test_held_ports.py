@@ -61,7 +61,7 @@ def test_a_port_is_held_from_before_the_signal_until_its_time_after_the_exit(
 
 
 @pytest.mark.parametrize("label", [None, "false"])
-def test_nothing_is_held_unless_somebody_asks(tmp_path: Path, label: str | None) -> None:
+def test_no_port_is_held_unless_a_hold_is_requested(tmp_path: Path, label: str | None) -> None:
     async def story(world: World) -> None:
         await run_web(world, label)
         await world.ask("POST", "/containers/web/restart", status=204)

@@ -87,7 +87,7 @@ def test_an_exec_does_not_run_forever_after_a_reboot(tmp_path: Path) -> None:
     play(tmp_path, story)
 
 
-def test_a_container_runs_on_although_its_network_cannot_be_taken_over(
+def test_a_container_keeps_running_although_its_network_cannot_be_adopted(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def story(world: World) -> None:
@@ -104,7 +104,7 @@ def test_a_container_runs_on_although_its_network_cannot_be_taken_over(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("frozen", [False, True])
-def test_what_belongs_to_no_container_is_removed(tmp_path: Path, frozen: bool) -> None:
+def test_resources_that_belong_to_no_container_are_removed(tmp_path: Path, frozen: bool) -> None:
     """As after the restore of an older log."""
 
     async def story(world: World) -> None:

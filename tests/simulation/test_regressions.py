@@ -126,7 +126,7 @@ def play(
         trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-def test_an_undo_that_is_refused_is_done_before_the_failure_is_reported(tmp_path: Path) -> None:
+def test_a_failed_cleanup_is_retried_before_the_start_failure_is_reported(tmp_path: Path) -> None:
     """Otherwise another container would get the port while the kernel still sends its traffic to this
     one."""
 
@@ -231,7 +231,7 @@ def test_published_ports_lead_to_the_same_endpoint_after_a_restart_of_the_engine
     play(tmp_path, story)
 
 
-def test_a_restart_that_meets_a_stop_is_answered_and_leaves_the_container_running(tmp_path: Path) -> None:
+def test_a_restart_concurrent_with_a_stop_is_answered_and_leaves_the_container_running(tmp_path: Path) -> None:
     """The later stop replaced the restart, and the client of the restart waited without end."""
 
     async def story(world: World) -> None:
@@ -247,7 +247,7 @@ def test_a_restart_that_meets_a_stop_is_answered_and_leaves_the_container_runnin
     play(tmp_path, story)
 
 
-def test_a_start_holds_nothing_on_a_network_that_was_left_in_the_same_breath(tmp_path: Path) -> None:
+def test_a_start_concurrent_with_a_disconnect_keeps_no_address_on_that_network(tmp_path: Path) -> None:
     """A start that was composed before the disconnect kept an address without an owner."""
 
     async def story(world: World) -> None:
@@ -260,7 +260,7 @@ def test_a_start_holds_nothing_on_a_network_that_was_left_in_the_same_breath(tmp
     play(tmp_path, story)
 
 
-def test_a_network_that_a_start_of_the_engine_could_not_make_again_is_made_later(tmp_path: Path) -> None:
+def test_a_network_that_could_not_be_recreated_at_engine_start_is_created_later(tmp_path: Path) -> None:
     """After a reboot, one failure left the network without its bridge until the next restart."""
 
     async def story(world: World) -> None:
@@ -299,7 +299,7 @@ async def unanswered(world: World, method: str, path: str) -> None:
         await world.ask(method, path)
 
 
-def test_a_stop_goes_on_without_its_client(tmp_path: Path) -> None:
+def test_a_stop_continues_after_its_client_disconnects(tmp_path: Path) -> None:
     """Also while it waits for a start."""
 
     async def story(world: World) -> None:
@@ -369,7 +369,7 @@ def test_a_pause_that_comes_too_late_does_not_freeze_the_next_run(tmp_path: Path
     play(tmp_path, story)
 
 
-def test_a_start_that_is_begun_again_and_fails_earlier_gives_back_what_it_had_made(tmp_path: Path) -> None:
+def test_a_repeated_start_that_fails_earlier_releases_the_resources_of_the_first_attempt(tmp_path: Path) -> None:
     """It was interrupted after its port was published, and could not open its namespace the second time."""
 
     async def story(world: World) -> None:
@@ -387,7 +387,7 @@ def test_a_start_that_is_begun_again_and_fails_earlier_gives_back_what_it_had_ma
     play(tmp_path, story)
 
 
-def test_a_kill_that_hears_late_of_its_success_does_not_thaw_the_next_run(tmp_path: Path) -> None:
+def test_a_late_kill_result_does_not_thaw_the_next_run(tmp_path: Path) -> None:
     """A frozen process is thawed after a kill. Here the next process was paused by a user."""
 
     async def story(world: World) -> None:
@@ -458,7 +458,9 @@ def test_a_volume_that_is_removed_before_it_is_made_needs_no_directory_removed(t
     play(tmp_path, story)
 
 
-def test_a_start_by_hand_leaves_a_restart_to_the_policy_and_a_restart_begins_anew(tmp_path: Path) -> None:
+def test_a_manual_start_leaves_a_pending_restart_to_the_policy_and_docker_restart_resets_the_delay(
+    tmp_path: Path,
+) -> None:
     """As in moby, a container that waits for its restart counts as running. `docker restart` resets the policy's
     delay."""
 
@@ -500,7 +502,9 @@ def test_a_build_that_is_cancelled_anywhere_leaves_no_address_and_no_process(tmp
     play(tmp_path, story)
 
 
-def test_a_start_drops_the_results_on_a_step_that_an_interrupted_build_ran_again(tmp_path: Path) -> None:
+def test_an_engine_start_drops_cache_results_that_depend_on_a_step_that_an_interrupted_build_ran_again(
+    tmp_path: Path,
+) -> None:
     command = json.dumps(Behaviour(after_s=10).words)
     store = layer_of({"Dockerfile": f"FROM {IMAGE}\nCOPY f /f\nRUN {command}\n".encode(), "f": b"text"})
 

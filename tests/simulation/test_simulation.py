@@ -58,7 +58,7 @@ AT_ONCE = max(25, -(-SEEDS // 8))
 
 @pytest.mark.timeout(0 if SAMPLES else 600)
 @pytest.mark.parametrize("first", range(0, SEEDS, AT_ONCE))
-def test_whatever_goes_wrong_nothing_is_lost_leaked_or_stuck(first: int) -> None:
+def test_nothing_is_lost_leaked_or_stuck_under_random_faults(first: int) -> None:
     """The life cycle of containers with faults: failing, wrong and slow calls, a full disk, deaths at
     any step, a lost supervisor, power failures."""
     output = simulate("--first", str(first), "--count", str(min(AT_ONCE, SEEDS - first)))
@@ -66,7 +66,7 @@ def test_whatever_goes_wrong_nothing_is_lost_leaked_or_stuck(first: int) -> None
 
 
 @pytest.mark.slow
-def test_seeds_that_once_found_something_find_nothing() -> None:
+def test_seeds_that_once_failed_pass() -> None:
     simulate(*map(str, FOUND))
 
 

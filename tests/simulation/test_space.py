@@ -37,7 +37,7 @@ def steps(world: World) -> list[FreeingStep]:
     return [event.step for event in events if isinstance(event, SpaceFreed)]
 
 
-def test_the_steps_come_in_order_and_leave_what_exists(tmp_path: Path) -> None:
+def test_cleanup_steps_run_in_order_and_keep_existing_objects(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         await pull(world, "removed", "unused")
         await world.ask("DELETE", f"/images/{REGISTRY}/removed:1", status=200)
@@ -70,7 +70,7 @@ def test_the_steps_come_in_order_and_leave_what_exists(tmp_path: Path) -> None:
     play(tmp_path, story, replace(CONFIG, keep_free="40%"))
 
 
-def test_only_as_much_goes_as_is_missing_and_a_removed_volume_goes_last(tmp_path: Path) -> None:
+def test_only_the_missing_space_is_freed_and_removed_volumes_are_deleted_last(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         await pull(world, "first", "second", "third", "first")
         await world.ask("POST", "/volumes/create", {"Name": "old"}, status=201)
@@ -109,7 +109,7 @@ def test_an_image_stays_while_a_container_is_created_from_it(tmp_path: Path) -> 
     play(tmp_path, story, CONFIG)
 
 
-def test_an_image_stays_while_a_build_reads_it_and_that_is_a_use(tmp_path: Path) -> None:
+def test_an_image_that_a_build_reads_is_kept_and_counts_as_used(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         await pull(world, "base")
         await trio.sleep(10)
@@ -184,5 +184,5 @@ def test_without_keep_free_nothing_is_deleted(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_seeds() -> None:
+def test_the_disk_space_simulation_passes_for_several_seeds() -> None:
     assert " 0 failed" in simulate("--space", "--count", "3")

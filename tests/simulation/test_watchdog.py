@@ -38,11 +38,11 @@ def run(*stuck: str, shields: int = 2, ends_after_s: float = 1.0) -> tuple[list[
     return complaints, trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
 
 
-def test_what_ends_in_time_is_not_reported() -> None:
+def test_tasks_that_end_in_time_are_not_reported() -> None:
     assert run(ends_after_s=LIMIT_S - 1) == ([], LIMIT_S - 1)
 
 
-def test_what_waits_for_ever_behind_shields_is_named_and_ends() -> None:
+def test_shielded_tasks_that_hang_are_reported_and_ended() -> None:
     """Only the waiting tasks are reported, not their parents or tasks that have ended."""
     complaints, ended = run("an exit", "a start")
     assert len(complaints) == 1
@@ -53,7 +53,7 @@ def test_what_waits_for_ever_behind_shields_is_named_and_ends() -> None:
     assert ended == LIMIT_S
 
 
-def test_what_waits_without_a_shield_is_named_too() -> None:
+def test_unshielded_tasks_that_hang_are_reported_too() -> None:
     complaints, ended = run("a client", shields=0)
     assert "'a client'" in complaints[0]
     assert ended == LIMIT_S

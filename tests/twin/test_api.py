@@ -58,7 +58,7 @@ def test_a_fixed_address(machine: ApiMachine) -> None:
     machine.connect("nb", "xa", {"IPAMConfig": {"IPv4Address": "10.77.1.100"}})
 
 
-def test_requests_that_find_nothing(machine: ApiMachine) -> None:
+def test_requests_for_missing_objects(machine: ApiMachine) -> None:
     machine.create_network("na", {})
     machine.disconnect("na", "xa", force=True)
     machine.exec("xa", {"Cmd": []})

@@ -42,7 +42,7 @@ def test_a_difference_names_the_value() -> None:
     ]
 
 
-def test_a_match_needs_the_place_both_values_and_its_conditions() -> None:
+def test_a_match_requires_the_location_both_values_and_its_conditions() -> None:
     match = Match(r"start\.status", ANY_FAULT, docker="^500$", ishmael="^400$", step="xa", history="stop", beside="a")
     difference, steps = Difference("start.status", 500, 400, {"a": 1}), ["stop()", "start('xa')"]
     assert match.covers(difference, steps)
@@ -57,7 +57,7 @@ def test_no_match_can_accept_a_loss() -> None:
     assert not Match(".*", ANY_FAULT).covers(lost, [])
 
 
-def test_every_invented_fault_is_reported() -> None:
+def test_every_injected_fault_is_reported() -> None:
     matches = difference_list().matches({"dockerd": 0, "runc": 0})
     for match in matches:
         fault = match.fault

@@ -81,7 +81,7 @@ def test_every_promise_names_tests_that_exist() -> None:
             assert f"def {name}(" in (ROOT / path).read_text(), f"{path} has no {name}"
 
 
-def test_the_table_of_trials_leaves_none_out() -> None:
+def test_the_table_of_trials_lists_every_trial() -> None:
     table = (ROOT / "docs/reliability.md").read_text().partition("| Trial |")[2].partition("\n\n")[0]
     named = re.findall(r"`([a-z-]+)`", " ".join(row.split("|")[1] for row in table.splitlines()[2:]))
     assert sorted(named) == sorted(trials())

@@ -43,7 +43,7 @@ def test_commands_are_run_or_marked(page: str) -> None:
 
 
 @pytest.mark.parametrize("page", PAGES)
-def test_what_is_not_run_has_valid_options(page: str, tmp_path: Path) -> None:
+def test_commands_that_the_guides_do_not_run_have_valid_options(page: str, tmp_path: Path) -> None:
     for step in read_steps(DOCS / page):
         if step.file.endswith("ishmael/daemon.json"):
             text = step.text

@@ -70,7 +70,7 @@ async def inventory(world: World) -> NetworkInventory:
     return await world.networking.networks.inventory()
 
 
-async def test_a_network_is_there_until_it_is_removed_however_often_it_is_asked_for(world: World) -> None:
+async def test_creating_and_removing_a_network_are_idempotent(world: World) -> None:
     spec = await world.network(18)
     await world.networking.networks.create(spec)
     assert (await inventory(world)).bridges == (spec.network_id[:12],)
@@ -92,7 +92,7 @@ async def test_the_hosts_own_interfaces_are_distinguished_from_those_of_networks
     assert any(interface.addresses for interface in interfaces if not interface.engine_made)
 
 
-async def test_what_is_joined_is_in_the_inventory_and_what_left_is_not(world: World) -> None:
+async def test_the_inventory_lists_interfaces_and_ports_from_join_until_leave(world: World) -> None:
     spec = await world.network(18)
     container = await world.container(spec, 2, WEB, DNS)
     present = await inventory(world)
@@ -115,7 +115,7 @@ async def test_interfaces_disappear_with_their_namespace_and_ports_when_withdraw
     assert (await inventory(world)).ports == ()
 
 
-async def test_a_namespace_that_somebody_holds_keeps_its_interface_though_its_owner_is_gone(world: World) -> None:
+async def test_a_shared_namespace_keeps_its_interface_after_its_owner_has_exited(world: World) -> None:
     """If the owner knows that the namespace is shared, it removes the interface."""
     container = await world.container(await world.network(18), 2)
     shared = os.dup(container.netns_fd)
@@ -200,7 +200,7 @@ async def test_a_bridge_that_is_gone_is_found_and_made_again(world: World) -> No
     assert await world.networking.inspector.inspect(ledger) == []
 
 
-async def test_a_hold_replaces_the_one_before_and_ends_by_itself(world: World) -> None:
+async def test_a_port_hold_replaces_the_previous_one_and_expires(world: World) -> None:
     sandboxes = world.networking.sandboxes
     assert await is_refused(world, 8080)
     await sandboxes.hold_ports([WEB], 120)
@@ -227,7 +227,7 @@ async def is_refused(world: World, port: int) -> bool:
     return False
 
 
-async def test_a_namespace_of_nobody_is_not_entered(world: World) -> None:
+async def test_entering_the_namespace_of_a_nonexistent_process_fails(world: World) -> None:
     nobody = 2**22 - 1
     for method in (world.networking.sandboxes.enter, world.networking.sandboxes.free_interface):
         with pytest.raises(DriverError):

@@ -26,7 +26,7 @@ def make_bridges(*names: str) -> None:
         transport.transact(route, [links.new_bridge(name) for name in names])
 
 
-def test_nobody_finds_a_link_once_its_deletion_returns(deletions: LinkDeletions) -> None:
+def test_a_deleted_link_is_gone_when_the_deletion_returns(deletions: LinkDeletions) -> None:
     names = [f"bridge{number}" for number in range(6)]
     make_bridges(*names)
     for name in names:
@@ -40,7 +40,7 @@ def test_the_name_of_a_deleted_link_is_free(deletions: LinkDeletions) -> None:
         deletions.delete("bridge")
 
 
-def test_deleting_what_is_not_there_is_no_error(deletions: LinkDeletions) -> None:
+def test_deleting_a_missing_link_succeeds(deletions: LinkDeletions) -> None:
     deletions.delete("nothing")
     deletions.delete_at(4711)
 

@@ -37,7 +37,7 @@ class Cable:
         return links.index_of(inside, join.interface)
 
 
-async def test_a_driver_of_another_kind_connects_containers(namespace: None) -> None:
+async def test_a_custom_network_driver_connects_containers(namespace: None) -> None:
     async with open_world(NetworkingOptions(pool_size=1), (*NETWORK_DRIVERS, Cable())) as world:
         assert sorted(world.networking.networks.drivers) == [
             "bridge",
@@ -57,14 +57,14 @@ async def test_a_driver_of_another_kind_connects_containers(namespace: None) -> 
         await world.networking.networks.remove(spec)
 
 
-async def test_a_driver_that_is_not_in_the_table_is_not_there(namespace: None) -> None:
+async def test_an_unknown_network_driver_is_rejected(namespace: None) -> None:
     spec = NetworkSpec(network_id=NetworkID(secrets.token_hex(32)), name="lines", driver="cable")
     networking = new_networking()
     with pytest.raises(DriverError, match='network driver "cable" is not implemented'):
         await networking.networks.create(spec)
 
 
-async def test_a_macvlan_container_is_on_the_wire_of_its_parent(namespace: None) -> None:
+async def test_a_macvlan_container_is_on_the_network_of_its_parent_interface(namespace: None) -> None:
     async with open_world() as world:
         settings = {"subnets": ("10.99.0.0/24",), "gateways": ("10.99.0.1",), "options": {"parent": "uplink"}}
         try:

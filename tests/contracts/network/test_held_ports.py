@@ -91,7 +91,7 @@ async def test_a_client_whose_packet_went_to_a_container_that_has_ended_reaches_
         await world.serve_tcp((await world.container(network, 3, *PORTS)).netns_fd, 80)
 
 
-async def test_a_hold_affects_nothing_but_the_refusals_of_its_port(world: World) -> None:
+async def test_a_port_hold_affects_only_refused_connections_to_that_port(world: World) -> None:
     """Other addresses and other hosts still refuse, and another program can use the port."""
     container = await world.container(await world.network(18), 2)
     await world.networking.sandboxes.hold_ports(PORTS, 120)

@@ -59,7 +59,7 @@ async def test_gateway_mode_nat_unprotected_lets_other_hosts_reach_unpublished_p
     assert await world.ask_tcp(world.outside_fd, container.address, 81) == "81 10.99.0.2"
 
 
-async def test_an_internal_network_reaches_its_own_and_nothing_else(world: World) -> None:
+async def test_containers_of_an_internal_network_reach_only_each_other(world: World) -> None:
     spec = await world.network(18, internal=True)
     container = await world.container(spec, 2, published(8080))
     two = await world.container(spec, 3)
@@ -108,7 +108,7 @@ async def test_with_icc_off_a_link_opens_the_exposed_ports_of_one_container(worl
     assert (await world.ask_tcp(web.netns_fd, "172.18.0.1", 9000)).startswith("9000")
 
 
-async def test_an_exposed_port_answers_and_opens_nothing(world: World) -> None:
+async def test_a_linked_container_cannot_connect_back_from_its_exposed_port(world: World) -> None:
     """The linked container cannot open connections to the linking one, even from the exposed port."""
     spec = await world.network(18, options=ICC_OFF)
     database = await world.container(spec, 2)
@@ -144,7 +144,7 @@ async def test_datagrams_in_fragments_pass_a_link(world: World, br_netfilter: st
     assert await world.inside(web.netns_fd, ask) == b"53 " + b"x" * 1900
 
 
-async def test_what_a_link_opened_follows_the_links_and_ends_with_its_container(world: World) -> None:
+async def test_firewall_rules_of_links_are_updated_and_removed_with_their_container(world: World) -> None:
     spec = await world.network(18, options=ICC_OFF)
     first, two = await world.container(spec, 2), await world.container(spec, 3)
     web = await linked(world, spec, 4, opening(first, "80/tcp"))
@@ -165,7 +165,7 @@ async def test_what_a_link_opened_follows_the_links_and_ends_with_its_container(
     assert veth not in os.popen("nft list table bridge ishmael").read()
 
 
-async def test_what_a_link_of_a_lost_container_opened_is_found_as_an_orphan(world: World) -> None:
+async def test_link_rules_of_a_lost_container_are_reported_as_orphans(world: World) -> None:
     spec = await world.network(18, options=ICC_OFF)
     database = await world.container(spec, 2)
     web = await linked(world, spec, 4, opening(database, "80/tcp"))
@@ -195,7 +195,7 @@ async def test_a_refused_join_opens_nothing(world: World) -> None:
     assert inventory.veths == (database.joins[0].endpoint.endpoint_id[:7],)
 
 
-async def test_where_containers_reach_each_other_a_link_adds_no_rules(world: World) -> None:
+async def test_a_link_adds_no_rules_if_icc_is_on(world: World) -> None:
     spec = await world.network(18)
     database = await world.container(spec, 2)
     await linked(world, spec, 4, opening(database, "80/tcp"))
@@ -250,7 +250,7 @@ async def test_a_routed_network_is_reached_at_its_own_addresses_and_only_publish
     assert container.address not in os.popen("nft list table ip ishmael").read()
 
 
-async def test_one_family_may_be_routed_and_the_other_not(world: World) -> None:
+async def test_ipv6_can_be_routed_while_ipv4_uses_nat(world: World) -> None:
     spec = await world.network(18, ipv6=True, options={"com.docker.network.bridge.gateway_mode_ipv6": "routed"})
     container = await world.container(spec, 2, published(8080), published(8080, host_ip="::"))
     await world.serve_tcp(container.netns_fd, 80)
@@ -295,7 +295,7 @@ async def test_a_port_published_on_loopback_is_not_reached_from_a_neighbour_host
 
 
 @pytest.mark.parametrize("firewall", [True, False])
-async def test_a_container_does_not_reach_what_the_host_serves_on_loopback(namespace: None, firewall: bool) -> None:
+async def test_a_container_cannot_reach_services_on_the_hosts_loopback(namespace: None, firewall: bool) -> None:
     """Also without firewall rules, and after an engine that wrote some."""
     spec = NetworkSpec(
         network_id=NetworkID("ab" * 32), name="n", driver="bridge", subnets=("172.18.0.0/16",), gateways=("172.18.0.1",)
@@ -313,7 +313,7 @@ async def test_a_container_does_not_reach_what_the_host_serves_on_loopback(names
         assert not await world.reaches(container.netns_fd, "127.0.0.1", 9000)
 
 
-async def test_a_container_cannot_speak_for_the_hosts_loopback(world: World) -> None:
+async def test_a_container_cannot_spoof_a_loopback_source_address(world: World) -> None:
     """A service that trusts 127.0.0.0/8 must not get datagrams from there that a container sent."""
     container = await world.container(await world.network(18), 2)
     heard = await world.inside(HOST, lambda: socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
@@ -335,9 +335,7 @@ async def test_a_container_cannot_speak_for_the_hosts_loopback(world: World) -> 
 
 
 @pytest.mark.parametrize("forwarding", [True, False])
-async def test_a_container_that_says_it_is_a_router_does_not_become_the_hosts(
-    namespace: None, forwarding: bool
-) -> None:
+async def test_the_host_ignores_router_advertisements_from_a_container(namespace: None, forwarding: bool) -> None:
     """CVE-2020-13401: with forwarding off, the kernel accepts routes from router advertisements."""
     async with open_world(NetworkingOptions(forwarding=forwarding, pool_size=1)) as world:
         spec = await world.network(18, ipv6=True)

@@ -186,7 +186,9 @@ async def test_a_change_of_virtual_addresses_moves_udp_flows_and_keeps_the_other
 
 @pytest.mark.parametrize("encrypted", [False, True])
 @pytest.mark.parametrize("outer", [(HOST_ADDRESS, OUTSIDE_ADDRESS), (HOST_ADDRESS6, OUTSIDE_ADDRESS6)], ids=["4", "6"])
-async def test_the_mesh_carries_both_families_over_either(outer: tuple[str, str], encrypted: bool) -> None:
+async def test_the_mesh_carries_ipv4_and_ipv6_over_tunnels_of_either_family(
+    outer: tuple[str, str], encrypted: bool
+) -> None:
     """A container on a bridge of the first host stands for a client outside."""
     if encrypted and not wireguard_family():
         pytest.skip("this kernel has no WireGuard")
@@ -350,7 +352,7 @@ async def test_the_mesh_routes_ipv6_where_the_host_allows_it(case: str) -> None:
         assert await overlays.apply(DataPath()) == {}
 
 
-async def test_ipv6_in_the_mesh_opens_no_other_way() -> None:
+async def test_ipv6_in_the_mesh_does_not_let_tasks_reach_the_host() -> None:
     async with open_world() as world:
         gateway = await world.network(18, name="docker_gwbridge")
         task = await world.container(gateway, 2)
@@ -420,7 +422,7 @@ async def test_a_host_keeps_the_route_that_its_router_has_advertised() -> None:
         await overlays.apply(DataPath())
 
 
-async def test_a_node_without_a_key_takes_no_clients_for_an_encrypted_mesh() -> None:
+async def test_a_node_without_a_key_does_not_forward_clients_into_an_encrypted_mesh() -> None:
     async with open_world() as world:
         gateway, overlays = await world.network(18), world.networking.overlays()
         ports = (MeshPort(protocol="tcp", port=80, remote={2: 1}),)

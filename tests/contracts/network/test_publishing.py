@@ -89,7 +89,7 @@ async def test_a_port_published_at_one_address_answers_only_there(world: World) 
     assert not await world.reaches(HOST, HOST_ADDRESS, 8080)
 
 
-async def test_containers_can_not_reach_what_listens_on_the_hosts_loopback(world: World) -> None:
+async def test_containers_cannot_connect_to_listeners_on_the_hosts_loopback(world: World) -> None:
     spec = await world.network(18)
     container = await world.container(spec, 2)
     await world.serve_tcp(HOST, 9000, address="127.0.0.1")
@@ -163,7 +163,7 @@ async def test_an_ipv6_host_address_leads_to_a_container_without_ipv6(world: Wor
 
 
 @pytest.mark.parametrize("others", [0, 20])
-async def test_a_udp_flow_from_before_follows_a_port_when_it_is_published_and_when_it_moves(
+async def test_an_existing_udp_flow_follows_a_port_when_it_is_published_and_when_it_moves(
     world: World, others: int
 ) -> None:
     """others: ports that are published together with it."""
@@ -190,7 +190,7 @@ async def test_a_udp_flow_from_before_follows_a_port_when_it_is_published_and_wh
         assert await ask() == "54 hello"
 
 
-async def test_connections_that_say_nothing_do_not_close_a_relayed_port_to_others(
+async def test_idle_connections_do_not_block_a_relayed_port_for_other_clients(
     namespace: None, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A client that uses all connections loses those that were idle longest."""
@@ -248,7 +248,7 @@ async def test_a_client_with_many_connections_does_not_displace_an_idle_one_of_a
             assert await idle.recv(100) == b"80 172.18.0.1"
 
 
-async def test_what_clients_of_a_relayed_port_do_at_random_ends_their_connection_alone(
+async def test_random_behaviour_of_a_relay_client_ends_only_its_own_connection(
     world: World, caplog: pytest.LogCaptureFixture
 ) -> None:
     chance = random.Random(7)
@@ -356,7 +356,7 @@ def usable() -> bool:
     return "fe80" in listed and "tentative" not in listed
 
 
-async def test_a_network_leaves_the_host_under_the_address_it_names(world: World) -> None:
+async def test_outgoing_traffic_uses_the_source_address_configured_for_the_network(world: World) -> None:
     subprocess.run(["ip", "addr", "add", "10.99.0.77/24", "dev", "uplink"], check=True)
     subprocess.run(["ip", "addr", "add", "fd99::77/64", "dev", "uplink", "nodad"], check=True)
     options = {"com.docker.network.host_ipv4": "10.99.0.77", "com.docker.network.host_ipv6": "fd99::77"}

@@ -143,30 +143,30 @@ def addresses(answer: dnslib.DNSRecord) -> list[str]:
     return [str(record.rdata) for record in answer.rr]
 
 
-async def test_the_driver_has_the_shape_of_the_port() -> None:
+async def test_the_driver_implements_the_resolver_interface() -> None:
     resolver: Resolver = new_networking().resolver
     assert resolver is not None
 
 
 @pytest.mark.parametrize("name", ["web", "WEB", "web.", "web.front", "db", "db.back.end", "Db.Back.End"])
-async def test_a_name_is_answered_in_any_case_and_with_its_network(site: Site, name: str) -> None:
+async def test_names_resolve_case_insensitively_and_with_the_network_as_suffix(site: Site, name: str) -> None:
     answer = await site.ask(name)
     assert addresses(answer) == (["172.19.0.9"] if name.lower().startswith("db") else ["172.18.0.5"])
     assert answer.rr[0].ttl == 600
     assert answer.header.ra == 1
 
 
-async def test_tcp_answers_as_udp(site: Site) -> None:
+async def test_queries_over_tcp_get_the_same_answers_as_over_udp(site: Site) -> None:
     assert addresses(await site.ask("web", tcp=True)) == ["172.18.0.5"]
 
 
-async def test_an_alias_of_several_containers_has_all_their_addresses_in_turning_order(site: Site) -> None:
+async def test_an_alias_of_several_containers_returns_all_addresses_round_robin(site: Site) -> None:
     first, second = addresses(await site.ask("www")), addresses(await site.ask("www"))
     assert sorted(first) == ["172.18.0.5", "172.18.0.6"]
     assert first == list(reversed(second))
 
 
-async def test_a_link_is_a_name_of_this_container_alone_and_hides_the_same_name(site: Site) -> None:
+async def test_a_link_alias_is_private_to_its_container_and_shadows_other_names(site: Site) -> None:
     """Also with the network's name as a suffix."""
     assert addresses(await site.ask("web")) == ["172.18.0.5"]
     networks = (site.first.network_id, site.second.network_id)
@@ -180,19 +180,19 @@ async def test_a_link_is_a_name_of_this_container_alone_and_hides_the_same_name(
     assert addresses(await site.ask("web")) == ["172.18.0.5"]
 
 
-async def test_ipv6_addresses_are_given_and_a_name_without_one_is_empty_not_unknown(site: Site) -> None:
+async def test_an_aaaa_query_returns_the_ipv6_addresses_or_an_empty_answer(site: Site) -> None:
     assert addresses(await site.ask("web", "AAAA")) == ["fd18::5"]
     empty = await site.ask("db", "AAAA")
     assert empty.header.rcode == dnslib.RCODE.NOERROR
     assert addresses(empty) == []
 
 
-async def test_mail_for_a_known_name_is_empty_not_unknown(site: Site) -> None:
+async def test_an_mx_query_for_a_known_name_gets_an_empty_answer_and_not_nxdomain(site: Site) -> None:
     answer = await site.ask("db", "MX")
     assert (answer.header.rcode, addresses(answer)) == (dnslib.RCODE.NOERROR, [])
 
 
-async def test_an_address_is_named_with_its_network(site: Site) -> None:
+async def test_a_reverse_lookup_returns_the_container_name_with_its_network(site: Site) -> None:
     assert addresses(await site.ask("5.0.18.172.in-addr.arpa", "PTR")) == ["web.front."]
     six = "5.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.8.1.d.f.ip6.arpa"
     assert addresses(await site.ask(six, "PTR")) == ["web.front."]
@@ -205,7 +205,7 @@ async def test_unknown_names_are_forwarded_by_the_host(site: Site) -> None:
     assert queries == ["example.com.", "example.org."]
 
 
-async def test_a_failing_upstream_is_passed_over(site: Site) -> None:
+async def test_a_failing_upstream_is_skipped(site: Site) -> None:
     refusing = await upstream(site.world, "127.0.0.54", code=dnslib.RCODE.REFUSED)
     await upstream(site.world, "127.0.0.55")
     resolver = site.world.networking.resolver
@@ -227,7 +227,7 @@ async def test_new_upstreams_replace_the_old_ones_and_nothing_else(site: Site) -
     assert addresses(await site.ask("web")) == ["172.18.0.5"]
 
 
-async def test_a_server_that_a_user_named_is_asked_from_the_container(site: Site) -> None:
+async def test_a_user_configured_name_server_is_queried_from_inside_the_container(site: Site) -> None:
     """The server may be on an internal network or in the container itself. The host may have another one at that
     address."""
     queries = await upstream(site.world, "127.0.0.53")
@@ -255,7 +255,7 @@ async def test_a_server_that_a_user_named_is_asked_from_the_container(site: Site
     assert queries == []
 
 
-async def test_sockets_inside_a_container_are_used_again_from_new_ports(site: Site) -> None:
+async def test_upstream_queries_from_a_container_use_fresh_source_ports(site: Site) -> None:
     """More queries than there are sockets, past an upstream that refuses them."""
     world, container = site.world, site.container
     ports = set()
@@ -321,7 +321,7 @@ async def test_no_query_is_lost_while_a_killed_resolver_is_replaced(site: Site, 
     assert resolvers(tmp_path) not in ([], [killed])
 
 
-async def test_a_stalled_resolver_holds_nobody_up_and_misses_no_change(site: Site, tmp_path: Path) -> None:
+async def test_a_stalled_resolver_blocks_no_caller_and_misses_no_change(site: Site, tmp_path: Path) -> None:
     port = site.world.networking.resolver
     other = await site.world.container(site.first, 3)
     await port.serve(other.container_id, other.netns_fd, (), [])
@@ -401,7 +401,7 @@ async def until(is_true: Callable[[], bool]) -> None:
             await trio.sleep(0.05)
 
 
-async def test_without_an_upstream_that_answers_the_question_fails(site: Site) -> None:
+async def test_a_query_gets_servfail_if_no_upstream_answers(site: Site) -> None:
     assert (await site.ask("example.com")).header.rcode == dnslib.RCODE.SERVFAIL
     resolver = site.world.networking.resolver
     await resolver.serve(site.container.container_id, site.container.netns_fd, (), [])
@@ -449,7 +449,7 @@ async def test_a_container_may_serve_port_53_itself(site: Site) -> None:
     assert await site.world.ask_udp(site.container.netns_fd, "172.18.0.2", 53) == "53 hello"
 
 
-async def test_rubbish_is_ignored(site: Site) -> None:
+async def test_malformed_packets_are_ignored(site: Site) -> None:
     for rubbish in (b"", b"x", bytes(12), os.urandom(40)):
         opened = await site.world.inside(
             site.container.netns_fd, lambda: socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
@@ -475,7 +475,7 @@ async def tell(site: Site, packets: Sequence[bytes]) -> None:
         ("c" * 70, "n" * 70, "0123456789ab."),
     ],
 )
-async def test_the_name_of_an_address_is_one_that_fits_into_an_answer(
+async def test_a_reverse_lookup_returns_a_name_that_fits_into_a_dns_answer(
     site: Site, container: str, network: str, expected: str
 ) -> None:
     """Names of containers and of networks may be longer than the 63 bytes of a label."""
@@ -490,7 +490,7 @@ async def test_the_name_of_an_address_is_one_that_fits_into_an_answer(
     assert addresses(await site.ask("5.0.20.172.in-addr.arpa", "PTR")) == [expected]
 
 
-async def test_an_address_without_a_name_that_fits_has_an_empty_answer(site: Site) -> None:
+async def test_a_reverse_lookup_gets_an_empty_answer_if_no_name_fits(site: Site) -> None:
     long = NameRecord(name="c" * 70, ipv4_address="172.18.0.5", container_name="c" * 70)
     site.world.networking.resolver.publish(site.first.network_id, [long])
     answer = await site.ask("5.0.18.172.in-addr.arpa", "PTR")
@@ -514,14 +514,16 @@ def question(*labels: bytes, flags: int = 0x0100, questions: int = 1) -> bytes:
         (question(b"web", flags=0x2800), "NOTIMP"),
     ],
 )
-async def test_what_is_no_question_is_refused_while_no_upstream_answers(site: Site, packet: bytes, code: str) -> None:
+async def test_a_message_that_is_not_a_query_is_refused_while_no_upstream_answers(
+    site: Site, packet: bytes, code: str
+) -> None:
     for exchange in (exchange_udp, exchange_tcp):
         answer = await exchange(site.world, site.container.netns_fd, RESOLVER, packet)
         assert (answer[:2], answer[3] & 0xF) == (packet[:2], getattr(dnslib.RCODE, code))
     assert addresses(await site.ask("web")) == ["172.18.0.5"]
 
 
-async def test_questions_changed_at_random_fail_alone(site: Site) -> None:
+async def test_randomly_mutated_queries_do_not_affect_other_queries(site: Site) -> None:
     """Invalid packets from outside, with bytes changed, added and removed, cause no unexpected error."""
     chance = random.Random(7)
     seeds = [
@@ -545,7 +547,7 @@ async def test_questions_changed_at_random_fail_alone(site: Site) -> None:
         assert addresses(await site.ask("web")) == ["172.18.0.5"]
 
 
-async def test_records_that_point_into_each_other_do_not_hold_the_engine_up(site: Site) -> None:
+async def test_dns_compression_loops_do_not_stall_the_engine(site: Site) -> None:
     """Each name refers to all names before it: reading all of them took seconds."""
     chain = b"".join(b"\x01a" + struct.pack(">H", 0xC000 | at) for at in range(12, 12 + 4 * 900, 4))
     records = (struct.pack(">H", 0xC000 | 12 + 4 * 899) + struct.pack(">HHIH", 1, 1, 0, 0)) * 4000
@@ -583,7 +585,7 @@ async def test_an_unexpected_error_fails_one_question_and_is_logged_once(
     assert "nobody expects this" in str(errors[0].exc_info)
 
 
-async def test_connections_that_say_nothing_do_not_keep_others_out(site: Site) -> None:
+async def test_idle_connections_do_not_block_other_clients(site: Site) -> None:
     silent = []
     for _ in range(300):
         opened = await site.world.inside(site.container.netns_fd, socket.socket)
@@ -622,7 +624,7 @@ async def test_a_reply_with_thousands_of_addresses_is_filled_up_to_the_limit(sit
     assert (reply.header.tc, len(reply.rr)) == (1, (65535 - 22) // 28)
 
 
-async def test_serving_can_stop_and_lets_the_namespace_go(site: Site) -> None:
+async def test_stop_serving_releases_the_network_namespace(site: Site) -> None:
     world, container = site.world, site.container
     await world.networking.resolver.stop_serving(container.container_id)
     await world.networking.resolver.stop_serving(container.container_id)

@@ -38,7 +38,7 @@ pytestmark = pytest.mark.root
 HOST = -1
 
 
-async def test_the_driver_has_the_shape_of_the_ports() -> None:
+async def test_the_driver_implements_the_network_interfaces() -> None:
     networking = new_networking()
     networks: Networks = networking.networks
     sandboxes: Sandboxes = networking.sandboxes
@@ -66,14 +66,14 @@ async def test_a_container_has_loopback_its_own_address_and_nothing_of_ipv6_on_e
     assert "eth0" not in addresses
 
 
-async def test_a_container_leaves_under_the_address_of_the_host(world: World) -> None:
+async def test_outgoing_traffic_is_masqueraded_with_the_hosts_address(world: World) -> None:
     spec = await world.network(18)
     container = await world.container(spec, 2)
     await world.serve_tcp(world.outside_fd, 7000)
     assert await world.ask_tcp(container.netns_fd, "10.99.0.2", 7000) == f"7000 {HOST_ADDRESS}"
 
 
-async def test_without_masquerade_a_container_leaves_under_its_own_address(world: World) -> None:
+async def test_without_masquerade_outgoing_traffic_keeps_the_containers_address(world: World) -> None:
     spec = await world.network(18, options={"com.docker.network.bridge.enable_ip_masquerade": "false"})
     container = await world.container(spec, 2)
     await world.serve_tcp(world.outside_fd, 7000)
@@ -97,7 +97,7 @@ async def test_after_leave_and_the_end_of_its_processes_nothing_of_a_container_i
     assert (await world.ask_tcp(HOST, "127.0.0.1", 8080)).startswith("80")
 
 
-async def test_leave_of_a_living_sandbox_takes_the_interface_away_and_may_be_repeated(world: World) -> None:
+async def test_leaving_with_a_running_sandbox_removes_the_interface_and_is_idempotent(world: World) -> None:
     first, second = await world.network(18), await world.network(19)
     container = await world.container(first, 2)
     extra = world.plan_join(second, container.container_id, 7, published(8080), interface="eth1")
@@ -168,7 +168,7 @@ async def test_create_is_idempotent_and_remove_leaves_nothing(world: World) -> N
     assert bridge not in os.popen("nft list ruleset").read()
 
 
-async def test_a_bridge_is_marked_as_ours_in_the_same_call_that_makes_it(
+async def test_a_bridge_is_created_and_marked_as_the_engines_in_one_netlink_call(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If the engine were killed between two calls, the bridge would be treated as a user's, and never deleted."""
@@ -215,16 +215,14 @@ async def test_a_bridge_that_the_user_made_is_used_and_never_deleted(world: Worl
         ({"com.docker.network.bridge.enable_icc": "maybe"}, "failed to parse com.docker.network.bridge.enable_icc"),
     ],
 )
-async def test_options_that_can_not_be_honoured_are_refused(
-    world: World, options: dict[str, str], message: str
-) -> None:
+async def test_unsupported_options_are_refused(world: World, options: dict[str, str], message: str) -> None:
     before = link_names()
     with pytest.raises(DriverError, match=message):
         await world.network(18, options=options)
     assert link_names() == before
 
 
-async def test_orphans_are_listed_by_their_owners_and_removed_and_foreign_things_stay(world: World) -> None:
+async def test_orphans_are_listed_by_owner_and_removed_while_foreign_objects_stay(world: World) -> None:
     os.system("ip link add br-foreign type bridge; nft add table ip foreign")
     spec = await world.network(18)
     container = await world.container(spec, 2, published(8080), published(8081, host_ip="127.0.0.1"))
@@ -337,7 +335,7 @@ async def test_the_default_route_can_move_to_another_endpoint(world: World) -> N
     assert routes.split()[:5] == ["default", "via", "172.19.0.1", "dev", "eth1"]
 
 
-async def test_a_bridge_of_an_earlier_engine_passes_to_the_new_network_of_its_name(world: World) -> None:
+async def test_a_bridge_of_an_earlier_engine_is_reused_by_the_new_network_with_its_name(world: World) -> None:
     await world.network(17, name="bridge")
     spec = await world.network(18, name="bridge")
     assert (await world.networking.networks.inventory()).bridges == (spec.network_id[:12],)
@@ -393,7 +391,7 @@ async def test_a_join_that_a_killed_engine_did_not_record_is_repeated(world: Wor
     )
 
 
-async def test_a_bridge_without_room_refuses_a_container_and_keeps_nothing_of_it(world: World) -> None:
+async def test_a_full_bridge_refuses_a_container_and_leaks_nothing(world: World) -> None:
     """A bridge of the kernel has at most 1,023 ports."""
     spec = await world.network(18)
     bridge = f"br-{spec.network_id[:12]}"

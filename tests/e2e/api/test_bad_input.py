@@ -32,7 +32,7 @@ def nothing_is_made(engine: Engine) -> Any:
 
 
 @pytest.mark.slow
-def test_an_unknown_image(engine: Engine) -> None:
+def test_create_with_an_unknown_image_returns_404(engine: Engine) -> None:
     """404 with the message that docker-py and the CLI search for."""
     assert create(engine, {"Image": "nosuch"}) == (404, "No such image: nosuch:latest")
 
@@ -50,19 +50,19 @@ def test_an_invalid_request_is_refused_before_its_image_is_pulled(engine: Engine
 
 
 @pytest.mark.parametrize("body", [{}, None, {"HostConfig": {"Memory": 1 << 30}}])
-def test_nothing_to_make(engine: Engine, body: object) -> None:
+def test_create_without_a_configuration_returns_400(engine: Engine, body: object) -> None:
     """The same as an empty body."""
     assert create(engine, body, **{"Content-Type": "application/json"})[0] == 400
 
 
 @pytest.mark.parametrize("name", ["-bad", "b@d", "a/b", "x"])
-def test_a_bad_name(engine: Engine, name: str) -> None:
+def test_an_invalid_container_name_is_refused(engine: Engine, name: str) -> None:
     status, message = create(engine, {"Image": "busybox"}, name)
     assert status == 400
     assert f"Invalid container name ({name}), only [a-zA-Z0-9][a-zA-Z0-9_.-] are allowed" in message
 
 
-def test_a_taken_name(engine: Engine) -> None:
+def test_a_container_name_that_is_in_use_is_refused(engine: Engine) -> None:
     """The message names the owner; a leading slash makes no difference."""
     _, container_id = create(engine, {"Image": "busybox"}, "ok-one")
     for name in ("ok-one", "/ok-one"):
@@ -71,7 +71,7 @@ def test_a_taken_name(engine: Engine) -> None:
         assert f'Conflict. The container name "/ok-one" is already in use by container "{container_id}"' in message
 
 
-def test_bad_json_and_a_wrong_content_type(engine: Engine) -> None:
+def test_invalid_json_and_a_wrong_content_type_are_refused(engine: Engine) -> None:
     """Each request is answered with 400."""
     kind = {"Content-Type": "application/json"}
     assert create(engine, b"{no json", **kind)[0] == 400
@@ -115,19 +115,19 @@ def test_bad_json_and_a_wrong_content_type(engine: Engine) -> None:
         ({}, {"PidMode": "nosuch"}, "PID mode"),
     ],
 )  # fmt: skip
-def test_options_that_make_no_sense(engine: Engine, body: Host, host: Host, expected_message: str) -> None:
+def test_invalid_options_are_refused(engine: Engine, body: Host, host: Host, expected_message: str) -> None:
     """The response is 400, with the reason."""
     status, message = create(engine, {"Image": "busybox", **body, "HostConfig": host})
     assert status == 400, message
     assert expected_message.lower() in message.lower()
 
 
-def test_neither_command_nor_entry_point(engine: Engine) -> None:
+def test_create_without_a_command_or_entrypoint_is_refused(engine: Engine) -> None:
     status, message = create(engine, {"Image": "busybox", "Entrypoint": [""]})
     assert (status, message) == (400, "no command specified") or "No command specified" in message
 
 
-def test_sharing_the_namespace_of_a_stopped_container(engine: Engine) -> None:
+def test_sharing_the_namespace_of_a_stopped_container_is_refused(engine: Engine) -> None:
     """409 at the start; 400 if it does not exist, because clients take 404 for a missing image."""
     create(engine, {"Image": "busybox"}, "ok-donor")
     create(engine, {"Image": "busybox", "HostConfig": {"NetworkMode": "container:ok-donor"}}, "ok-guest")
@@ -138,7 +138,7 @@ def test_sharing_the_namespace_of_a_stopped_container(engine: Engine) -> None:
     assert status == 400
 
 
-def test_an_unknown_network(engine: Engine) -> None:
+def test_an_unknown_network_is_reported(engine: Engine) -> None:
     """The start fails with 404, and the container does not change."""
     create(engine, {"Image": "busybox", "HostConfig": {"NetworkMode": "nosuch"}}, "ok-lost")
     status, body = engine.request("POST", "/containers/ok-lost/start")
@@ -146,7 +146,7 @@ def test_an_unknown_network(engine: Engine) -> None:
     assert engine.json("/containers/ok-lost/json")["State"]["Status"] == "created"
 
 
-def test_verbs_on_what_does_not_exist(engine: Engine) -> None:
+def test_operations_on_missing_objects_return_404(engine: Engine) -> None:
     """All return 404 `No such container`."""
     for method, path in [
         ("GET", "json"), ("POST", "start"), ("POST", "stop"), ("POST", "kill"), ("POST", "restart"), ("POST", "pause"),
@@ -165,7 +165,7 @@ def test_verbs_on_what_does_not_exist(engine: Engine) -> None:
     assert engine.request("POST", "/exec/nosuch/start", {})[0] == 404
 
 
-def test_verbs_in_the_wrong_state(engine: Engine) -> None:
+def test_operations_in_the_wrong_state_return_304_or_409(engine: Engine) -> None:
     """304 if nothing would change, 409 if it is impossible now."""
     create(engine, {"Image": "busybox", "Cmd": ["sleep", "1000"]}, "ok-one")
     for verb, status in (("stop", 304), ("kill", 409), ("pause", 409), ("resize?h=1&w=1", 409)):
@@ -181,7 +181,7 @@ def test_verbs_in_the_wrong_state(engine: Engine) -> None:
     assert engine.request("POST", "/containers/ok-one/start")[0] == 409
 
 
-def test_numbers_that_are_longer_than_any_machine_needs(engine: Engine) -> None:
+def test_huge_numbers_are_refused_or_accepted_at_once(engine: Engine) -> None:
     """Refused or accepted immediately, even if the number is too large to count to."""
     create(engine, {"Image": "busybox", "Cmd": ["true"]}, "ok-digits")
     digits = "9" * 5000
@@ -213,7 +213,7 @@ def test_numbers_that_are_longer_than_any_machine_needs(engine: Engine) -> None:
         engine.request("DELETE", "/containers/ok-user")
 
 
-def test_what_no_kernel_call_can_take(engine: Engine) -> None:
+def test_zero_bytes_and_invalid_interface_names_are_refused(engine: Engine) -> None:
     """Zero bytes and invalid interface names are refused before anything is created."""
     for path, body, message in (
         ("/containers/create", {"Image": "busybox", "Cmd": ["a\0b"]}, "zero byte"),
@@ -235,7 +235,7 @@ def test_what_no_kernel_call_can_take(engine: Engine) -> None:
     assert create(engine, {"Image": "busybox", "Cmd": ["printf", "\\u0000"]}, "ok-u")[0] == 201, "no zero byte"
 
 
-def test_starts_that_fail_for_what_is_too_long(engine: Engine) -> None:
+def test_a_start_with_overlong_values_fails_with_a_clear_message(engine: Engine) -> None:
     """The error message explains the cause."""
     for host, expected_message in (
         ({"Binds": [f"/{'a/' * 5000}:/x"]}, "file name too long"),
@@ -276,7 +276,7 @@ def listed(**filters: str) -> str:
     return f"/containers/json?all=1&filters={quote(encoded)}"
 
 
-def test_an_ambiguous_beginning_of_an_id(engine: Engine) -> None:
+def test_an_ambiguous_id_prefix_is_refused(engine: Engine) -> None:
     """400 if two containers match."""
     ids: list[str] = []
     while len({container_id[0] for container_id in ids}) == len(ids):
@@ -286,7 +286,7 @@ def test_an_ambiguous_beginning_of_an_id(engine: Engine) -> None:
     assert status == 400, body
 
 
-def test_an_unknown_path_and_a_version_from_the_future(engine: Engine) -> None:
+def test_unknown_paths_and_unsupported_api_versions_are_refused(engine: Engine) -> None:
     """404 `page not found`; 400 for versions that are too new or too old."""
     status, body = engine.request("GET", "/nosuch")
     assert (status, json.loads(body)["message"]) == (404, "page not found")
@@ -294,7 +294,7 @@ def test_an_unknown_path_and_a_version_from_the_future(engine: Engine) -> None:
     assert engine.request("GET", "/v1.1/info")[0] == 400
 
 
-def test_what_is_not_there_says_so(engine: Engine) -> None:
+def test_unsupported_features_return_501(engine: Engine) -> None:
     """Unsupported features return 501 with a message, never a silent success."""
     for method, path, message in (
         ("POST", "/containers/ok/checkpoints", "This experimental feature is disabled by default"),
@@ -304,7 +304,7 @@ def test_what_is_not_there_says_so(engine: Engine) -> None:
         assert message in json.loads(body)["message"]
 
 
-def test_leaving_a_swarm_that_is_none(engine: Engine) -> None:
+def test_swarm_leave_without_a_swarm_returns_503(engine: Engine) -> None:
     """503 with moby's message, which clients ignore when they clean up."""
     status, body = engine.request("POST", "/swarm/leave?force=1")
     assert (status, json.loads(body)) == (503, {"message": "This node is not part of a swarm"})

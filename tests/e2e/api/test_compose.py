@@ -83,7 +83,7 @@ secrets: {key: {file: ./key.txt}}
 """
 
 
-def test_a_project_comes_up_in_order_and_changes_only_where_its_file_did(engine: Engine, project: Project) -> None:
+def test_up_starts_services_in_order_and_recreates_only_changed_ones(engine: Engine, project: Project) -> None:
     """Compose waits for health and for the end of a job; a second `up` changes nothing."""
     project.write(compose=SHOP, db_env="GREETING=hello from the env file\n", page_txt="page\n", key_txt="key\n")
     project("up", "-d")
@@ -150,7 +150,7 @@ services:
 
 
 @pytest.mark.slow
-def test_replicas_and_looking_at_them(engine: Engine, project: Project) -> None:
+def test_services_can_be_scaled_listed_and_controlled(engine: Engine, project: Project) -> None:
     """`up --scale`, ps, top, logs, port, images, ls, kill, pause, restart of one of several."""
     project.write(compose=WORKERS)
     project("up", "-d", "--wait")
@@ -183,7 +183,7 @@ def test_replicas_and_looking_at_them(engine: Engine, project: Project) -> None:
 
 
 @pytest.mark.slow
-def test_a_profile_is_asked_for_and_shares_a_network(project: Project) -> None:
+def test_a_service_with_a_profile_runs_on_request_and_can_share_a_network_namespace(project: Project) -> None:
     """`--profile`, `network_mode: service:`, and `run` of a stopped service."""
     project.write(compose=WORKERS)
     project("up", "-d")
@@ -194,7 +194,7 @@ def test_a_profile_is_asked_for_and_shares_a_network(project: Project) -> None:
 
 
 @pytest.mark.slow
-def test_run_exec_and_copies(project: Project) -> None:
+def test_compose_run_exec_and_cp_work(project: Project) -> None:
     """One-off containers with input and exit codes; files into and out of all replicas; create, start and stop."""
     project.write(compose=WORKERS, note_txt="a note\n")
     project("create")
@@ -214,7 +214,7 @@ def test_run_exec_and_copies(project: Project) -> None:
 
 
 @pytest.mark.slow
-def test_events_of_a_project_only(engine: Engine, project: Project) -> None:
+def test_compose_events_shows_only_the_projects_events(engine: Engine, project: Project) -> None:
     project.write(compose=WORKERS)
     project("up", "-d", "web")
     with project.running("events", "--json") as events:
@@ -235,7 +235,7 @@ def test_events_of_a_project_only(engine: Engine, project: Project) -> None:
 
 
 @pytest.mark.slow
-def test_what_is_external_stays(engine: Engine, project: Project) -> None:
+def test_down_keeps_external_networks_and_volumes(engine: Engine, project: Project) -> None:
     """An existing network and volume are used, and not removed by `down -v`."""
     project.write(
         compose="""
@@ -287,7 +287,7 @@ services:
 
 
 @pytest.mark.slow
-def test_in_the_foreground(engine: Engine, project: Project) -> None:
+def test_up_in_the_foreground_shows_all_output_and_stops_on_ctrl_c(engine: Engine, project: Project) -> None:
     """Compose attaches before it starts anything, so no line is missed. It returns an exit code, and Ctrl-C stops what
     it started."""
     project.write(

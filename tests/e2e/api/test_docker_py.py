@@ -35,7 +35,7 @@ def test_run_returns_the_output(client: docker.DockerClient) -> None:
     assert client.containers.list(all=True) == []
 
 
-def test_run_raises_what_went_wrong(client: docker.DockerClient) -> None:
+def test_run_raises_an_exception_that_describes_the_failure(client: docker.DockerClient) -> None:
     """The library raises its own errors, according to status and message."""
     with pytest.raises(ContainerError) as failed:
         client.containers.run("busybox", ["sh", "-c", "echo why >&2; exit 3"], remove=True)
@@ -49,7 +49,7 @@ def test_run_raises_what_went_wrong(client: docker.DockerClient) -> None:
         time.sleep(0.01)
 
 
-def test_a_container_with_everything(client: docker.DockerClient) -> None:
+def test_container_options_are_accepted_and_shown(client: docker.DockerClient) -> None:
     """Options are accepted and shown."""
     container = client.containers.run(
         "busybox", ["sleep", "1000"], detach=True, name="full", environment={"A": "b"}, labels={"l": "v"},
@@ -68,7 +68,7 @@ def test_a_container_with_everything(client: docker.DockerClient) -> None:
     assert [listed_container.name for listed_container in client.containers.list(filters={"label": "l=v"})] == ["full"]
 
 
-def test_logs_at_once_and_as_a_stream(client: docker.DockerClient) -> None:
+def test_logs_can_be_read_whole_and_as_a_stream(client: docker.DockerClient) -> None:
     container = client.containers.run("busybox", ["sh", "-c", "echo one; echo two >&2"], detach=True)
     assert container.wait()["StatusCode"] == 0
     assert container.logs() in (b"one\ntwo\n", b"two\none\n")
@@ -77,7 +77,7 @@ def test_logs_at_once_and_as_a_stream(client: docker.DockerClient) -> None:
     assert b"".join(container.logs(stream=True, follow=True, stderr=False)) == b"one\n"
 
 
-def test_exec_run_in_its_forms(client: docker.DockerClient) -> None:
+def test_exec_run_works_in_all_its_modes(client: docker.DockerClient) -> None:
     """A code and bytes; two streams; a stream; a socket."""
     container = client.containers.run("busybox", ["sleep", "1000"], detach=True)
     assert container.exec_run(["sh", "-c", "echo out; exit 5"]) == (5, b"out\n")
@@ -114,7 +114,7 @@ def test_the_start_request_of_an_exec_decides_whether_output_is_framed(client: d
     assert (b"executable file not found" in out, err) == (True, None), "told on standard output, as by dockerd"
 
 
-def test_the_runtime_that_dockerd_calls_its_own(client: docker.DockerClient) -> None:
+def test_the_runtime_name_runc_selects_the_built_in_runtime(client: docker.DockerClient) -> None:
     """`runc` in a compose file or a flag selects the built-in runtime, unless a runtime with that name was
     added."""
     container = client.containers.run("busybox", ["sleep", "1000"], detach=True, runtime="runc")

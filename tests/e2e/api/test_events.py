@@ -65,7 +65,7 @@ def test_the_events_of_a_lifecycle_are_in_order(engine: Engine) -> None:
     assert all(message["time"] == message["timeNano"] // 10**9 for message in messages)
 
 
-def test_a_stop_that_is_ignored_is_a_kill_too(engine: Engine) -> None:
+def test_a_stop_that_times_out_emits_a_second_kill_event(engine: Engine) -> None:
     """Kill 15, kill 9, die, stop; a restart reports stop, start and restart."""
     engine.cli("run", "-d", "--name", "deaf", "busybox", "sh", "-c", "trap '' TERM; while :; do sleep 0.1; done")
     since = time.time()
@@ -240,7 +240,7 @@ def test_impossible_times_are_refused(engine: Engine) -> None:
     assert any(json.loads(line)["Action"] == "create" for line in past)
 
 
-def test_nothing_is_lost_to_a_reader_that_sleeps(engine: Engine) -> None:
+def test_a_slow_reader_misses_no_events(engine: Engine) -> None:
     """There are more events than dockerd keeps, the reader starts after all of them, and gets every one."""
     container_id = engine.out("create", "--name", "one", "busybox")
     since = time.time()

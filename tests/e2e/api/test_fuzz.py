@@ -146,7 +146,7 @@ def check(yard: Yard, operation: Operation, target: str, headers: dict[str, str]
 
 
 @pytest.mark.parametrize("operation", CONTAINERS, ids=lambda operation: operation.name)
-def test_every_operation_bears_every_request(yard: Yard, operation: Operation) -> None:
+def test_every_operation_survives_fuzzed_requests(yard: Yard, operation: Operation) -> None:
     """Invalid input gets a 4xx in Docker's format, and changes nothing."""
     if operation.path == "/containers/create":
         pytest.skip("has a test of its own below")

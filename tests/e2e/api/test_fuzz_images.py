@@ -114,7 +114,7 @@ def credentials() -> st.SearchStrategy[dict[str, str]]:
 
 
 @pytest.mark.parametrize("operation", IMAGES, ids=lambda operation: operation.name)
-def test_every_operation_bears_every_request(yard: ImageYard, operation: Operation) -> None:
+def test_every_operation_survives_fuzzed_requests(yard: ImageYard, operation: Operation) -> None:
     """Invalid input gets a 4xx in Docker's format, or an error in the stream, and changes
     nothing."""
 

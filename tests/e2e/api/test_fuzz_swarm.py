@@ -43,7 +43,7 @@ def module_engine() -> Iterator[Engine]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("operation", OPERATIONS, ids=lambda operation: operation.name)
-def test_every_operation_bears_every_request(engine: Engine, operation: Operation) -> None:
+def test_every_operation_survives_fuzzed_requests(engine: Engine, operation: Operation) -> None:
     """Invalid input gets a 4xx in Docker's format."""
 
     @bounded

@@ -76,7 +76,7 @@ KINDS: dict[str, tuple[str, dict[str, Any]]] = {
 @pytest.mark.slow
 @pytest.mark.parametrize("clients", [0, 3], ids=["idle", "busy"])
 @pytest.mark.parametrize("kind", KINDS)
-def test_who_has_read_an_attachment_to_its_end_finds_the_exit(engine: Engine, kind: str, clients: int) -> None:
+def test_the_exit_is_visible_when_the_attach_stream_ends(engine: Engine, kind: str, clients: int) -> None:
     script, fields = KINDS[kind]
 
     def wrong() -> object:
@@ -109,7 +109,7 @@ def test_a_network_is_free_once_the_output_has_ended(engine: Engine) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("script", ["exit 3", "exec >&- 2>&-; sleep 0.02; exit 3"], ids=["plain", "closed output"])
-def test_who_has_read_an_exec_to_its_end_finds_its_exit(engine: Engine, script: str) -> None:
+def test_the_exit_code_of_an_exec_is_visible_when_its_stream_ends(engine: Engine, script: str) -> None:
     container = engine.out("run", "-d", "busybox", "sleep", "1000")
 
     def wrong() -> object:
@@ -135,7 +135,7 @@ def test_logs_end_with_the_exit(engine: Engine) -> None:
     never(engine, 3, wrong)
 
 
-def test_who_attaches_as_the_process_ends_does_not_wait_for_the_next(engine: Engine) -> None:
+def test_an_attach_during_the_exit_does_not_wait_for_the_next_run(engine: Engine) -> None:
     def wrong() -> object:
         container = engine.out("run", "-d", "busybox", "sleep", "1000")
         killing = threading.Thread(target=engine.request, args=("POST", f"/containers/{container}/kill"))
@@ -151,7 +151,7 @@ def test_who_attaches_as_the_process_ends_does_not_wait_for_the_next(engine: Eng
     never(engine, 0, wrong)
 
 
-def test_who_waits_for_a_process_that_never_comes_sees_the_end(engine: Engine) -> None:
+def test_an_attach_ends_if_the_container_is_removed_or_fails_to_start(engine: Engine) -> None:
     removed = create(engine, "true")
     with hijacked(engine, f"/containers/{removed}/attach?{ALL}") as client:
         engine.request("DELETE", f"/containers/{removed}")
@@ -177,7 +177,7 @@ def test_a_process_that_closed_its_output_keeps_its_input(engine: Engine) -> Non
 
 @pytest.mark.slow
 @pytest.mark.parametrize("clients", [0, 3], ids=["idle", "busy"])
-def test_a_container_takes_its_anonymous_volumes_along(engine: Engine, clients: int) -> None:
+def test_anonymous_volumes_are_removed_with_their_container(engine: Engine, clients: int) -> None:
     def volumes() -> list[str]:
         return [volume["Name"] for volume in engine.json("/volumes")["Volumes"]]
 
@@ -190,7 +190,7 @@ def test_a_container_takes_its_anonymous_volumes_along(engine: Engine, clients: 
     never(engine, clients, wrong)
 
 
-def test_who_waits_for_a_removal_finds_the_volumes_gone(engine: Engine) -> None:
+def test_volumes_are_gone_when_a_wait_for_removal_returns(engine: Engine) -> None:
     def wrong() -> object:
         container = create(engine, "true", Volumes={"/a": {}}, HostConfig={"AutoRemove": True})
         waited: list[tuple[int, bytes]] = []
@@ -226,7 +226,7 @@ def test_an_archive_is_whole_though_its_object_is_removed_meanwhile(engine: Engi
 
 
 @pytest.mark.slow
-def test_who_stayed_attached_over_a_restart_of_the_engine_finds_the_exit(engine: Engine) -> None:
+def test_a_client_attached_across_an_engine_restart_sees_the_exit(engine: Engine) -> None:
     """Then only the copier has the client: neither the old engine nor the new one holds its connection."""
     names = [f"staying-{number}" for number in range(8)]
     script = "while test ! -e /tmp/go; do sleep 0.01; done; exit 3"
@@ -289,7 +289,7 @@ def test_docker_py_gets_the_output_of_a_container_that_removes_itself(engine: En
             assert client.containers.run("busybox", ["echo", "hi"], auto_remove=True) == b"hi\n"
 
 
-def test_a_container_that_has_just_ended_stays_until_somebody_needs_it_gone(engine: Engine) -> None:
+def test_auto_removal_is_delayed_briefly_unless_a_request_needs_the_container_gone(engine: Engine) -> None:
     def ended() -> str:
         container = engine.post("/containers/create?name=brief", {**body, "Cmd": ["echo", "hi"]})["Id"]
         engine.request("POST", f"/containers/{container}/start")

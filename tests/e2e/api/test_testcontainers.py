@@ -53,7 +53,7 @@ def fetch(engine: Engine, port: int) -> str:
     return engine.in_namespace("busybox", "wget", "-q", "-O", "-", address, check=False).stdout
 
 
-def test_services_side_by_side_on_random_ports(engine: Engine, client: docker.DockerClient) -> None:
+def test_several_services_run_on_random_ports(engine: Engine, client: docker.DockerClient) -> None:
     """The port is queried after the start; two services of the same kind do not conflict."""
     services = [service(client) for _ in range(2)]
     ports = []
@@ -89,7 +89,7 @@ def test_files_commands_and_logs(client: docker.DockerClient) -> None:
     assert container.attrs["Config"]["Labels"] == SESSION
 
 
-def test_a_network_of_the_session(client: docker.DockerClient) -> None:
+def test_a_session_network_is_created_joined_and_removed(client: docker.DockerClient) -> None:
     """Created with labels, joined with an alias, found by label, and removed after the last container."""
     network = client.networks.create("session-net", labels=SESSION)
     server = service(client, name="db")
@@ -108,7 +108,7 @@ def test_a_network_of_the_session(client: docker.DockerClient) -> None:
     assert client.networks.list(filters={"label": ["org.testcontainers=true"]}) == []
 
 
-def test_a_reaper_with_the_mounted_socket(engine: Engine, client: docker.DockerClient) -> None:
+def test_a_reaper_container_cleans_up_through_the_mounted_socket(engine: Engine, client: docker.DockerClient) -> None:
     """Like Ryuk, it runs in a container, lists by label, and removes what the session left, except itself."""
     keep = client.containers.run("busybox", ["sleep", "1000"], detach=True)
     leftovers = [service(client, volumes=["/cache"]) for _ in range(2)]

@@ -11,7 +11,7 @@ from tests.support.engine import Engine
 
 
 @pytest.mark.current_cli
-def test_an_image_that_a_container_has_mounted_stays(engine: Engine) -> None:
+def test_an_image_that_a_container_has_mounted_cannot_be_removed(engine: Engine) -> None:
     engine.cli("run", "--name", "made", "busybox", "touch", "/tmp/file")
     engine.cli("commit", "made", "files")
     mount = "type=image,src=files,dst=/files"
@@ -54,13 +54,13 @@ def test_a_linked_container_answers_to_its_alias(engine: Engine, alias: str) -> 
     assert engine.json("/containers/app/json")["HostConfig"]["Links"] == ["/db:/app/alias"]
 
 
-def test_a_working_directory_is_shown_clean(engine: Engine) -> None:
+def test_the_working_directory_is_shown_as_a_normalized_path(engine: Engine) -> None:
     for source, expected in (("/tmp/", "/tmp"), ("/tmp/./../etc//", "/etc"), ("/", "/")):
         created = engine.post("/containers/create", {"Image": "busybox", "WorkingDir": source})["Id"]
         assert engine.json(f"/containers/{created}/json")["Config"]["WorkingDir"] == expected
 
 
-def test_images_that_no_container_can_be_made_of(engine: Engine) -> None:
+def test_create_with_a_malformed_or_unknown_image_id_is_refused(engine: Engine) -> None:
     image_id = engine.json("/images/busybox/json")["Id"]
     bare = image_id.removeprefix("sha256:")
     for name, status, message in (
@@ -72,7 +72,7 @@ def test_images_that_no_container_can_be_made_of(engine: Engine) -> None:
         assert (answer[0], json.loads(answer[1])["message"]) == (status, message)
 
 
-def test_a_path_is_no_url_to_import_from(engine: Engine) -> None:
+def test_import_refuses_a_local_path_as_its_url(engine: Engine) -> None:
     assert engine.request("POST", "/images/create?fromSrc=%2Fdata%2Ffile.tar")[0] == 400
     status, body = engine.request("POST", "/images/create?fromSrc=%252Fdata%252Ffile.tar&repo=bad")
     assert (status, "invalid URL escape" in str(body)) == (400, True)

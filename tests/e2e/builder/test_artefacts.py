@@ -43,7 +43,7 @@ def files_of(engine: Engine, folder: Path, dockerfile: str) -> list[str]:
         "FROM scratch\nCOPY --from=whiteouts --parents /w/* /",
     ],
 )
-def test_whiteouts_are_no_files(engine: Engine, tmp_path: Path, dockerfile: str) -> None:
+def test_whiteouts_do_not_appear_as_files(engine: Engine, tmp_path: Path, dockerfile: str) -> None:
     assert files_of(engine, tmp_path, dockerfile) == VISIBLE
 
 

@@ -88,7 +88,9 @@ def test_a_check_fetches_no_layer(engine: Engine, tmp_path: Path, registry: Test
 
 
 @pytest.mark.slow
-def test_a_cached_step_outlives_its_base(engine: Engine, tmp_path: Path, registry: TestRegistry) -> None:
+def test_a_step_stays_cached_after_its_base_image_is_removed(
+    engine: Engine, tmp_path: Path, registry: TestRegistry
+) -> None:
     tools = publish(registry, "tools")
     dockerfile = f"FROM {registry.address}/tools\nRUN cat /proc/sys/kernel/random/uuid > /made\n"
     folder = write(tmp_path / "context", {"Dockerfile": dockerfile})

@@ -136,14 +136,14 @@ RUN --mount=from=build,src=out,dst=/m,rw touch /m/new; cat /m/f /proc/sys/kernel
     assert results[0] == results[1] != results[2]
 
 
-def test_a_step_is_no_ordinary_container_except_with_the_classic_builder(engine: Engine, tmp_path: Path) -> None:
+def test_build_steps_are_listed_as_containers_only_with_the_classic_builder(engine: Engine, tmp_path: Path) -> None:
     write(tmp_path, {"Dockerfile": "FROM busybox\nRUN ! ls /.dockerenv && ! tee /etc/hosts && ! tee /etc/resolv.conf"})
     build(engine, tmp_path)
     classic_build(engine, write(tmp_path, {"Dockerfile": "FROM busybox\nRUN ls /.dockerenv && echo >> /etc/hosts"}))
 
 
 @pytest.mark.slow
-def test_secrets_are_seen_and_never_kept(engine: Engine, tmp_path: Path) -> None:
+def test_secrets_are_available_to_a_step_and_never_stored(engine: Engine, tmp_path: Path) -> None:
     """Neither in the image nor in any file of the engine."""
     write(tmp_path, {"Dockerfile": """FROM busybox
 RUN --mount=type=secret,id=word,mode=0440,uid=7 wc -c /run/secrets/word && stat -c %u:%a /run/secrets/word
@@ -205,7 +205,7 @@ RUN --mount=type=cache,target=/cache echo {number} >> /cache/f && cat /cache/f >
 
 
 @pytest.mark.slow
-def test_other_trees_are_mounted_and_not_changed(engine: Engine, tmp_path: Path) -> None:
+def test_writes_to_bind_mounts_are_discarded_after_the_step(engine: Engine, tmp_path: Path) -> None:
     """Files written to a bind mount are lost after the step."""
     write(tmp_path, {"f": "1", "Dockerfile": """FROM busybox AS other
 RUN mkdir /d && echo 2 > /d/f
@@ -219,7 +219,7 @@ RUN --mount=type=bind,target=/context --mount=from=scratch,target=/empty cat /co
 
 
 @pytest.mark.slow
-def test_results_go_to_the_client(engine: Engine, tmp_path: Path) -> None:
+def test_build_results_can_be_exported_to_the_client(engine: Engine, tmp_path: Path) -> None:
     """Files, a tar, and the image's id."""
     context = write(tmp_path / "context", {"Dockerfile": """FROM busybox AS make
 RUN mkdir -p /out/d && echo made > /out/d/f && ln -s d/f /out/link && ln /out/d/f /out/second
@@ -324,7 +324,7 @@ def test_a_prune_keeps_what_its_filter_excludes(engine: Engine, tmp_path: Path) 
 
 
 @pytest.mark.slow
-def test_an_image_is_the_cache_of_builds_elsewhere(engine: Engine, tmp_path: Path) -> None:
+def test_an_image_can_serve_as_the_build_cache_of_another_engine(engine: Engine, tmp_path: Path) -> None:
     """An image with an inline cache is copied as an archive to an engine that has not built anything."""
     dockerfile = "FROM busybox\nCOPY f /f\nRUN head -c 9 /dev/urandom > /g\nRUN md5sum /g\n"
     folder = write(tmp_path / "context", {"Dockerfile": dockerfile})
@@ -396,14 +396,14 @@ def test_replay_names_a_prune_and_a_failure(engine: Engine, tmp_path: Path) -> N
 
 
 @pytest.mark.slow
-def test_errors_name_what_hides_a_file_or_an_image(engine: Engine, tmp_path: Path) -> None:
+def test_errors_name_the_ignore_file_or_platform_that_hides_a_file_or_an_image(engine: Engine, tmp_path: Path) -> None:
     write(tmp_path, {"Dockerfile": "FROM busybox\nCOPY f /", "f": "", ".dockerignore": "f"})
     assert '"/f": not found (.dockerignore excludes it)' in build(engine, tmp_path, check=False)
     assert "the local image has no linux/s390x" in build(engine, tmp_path, "--platform=linux/s390x", check=False)
 
 
 @pytest.mark.slow
-def test_a_file_has_one_name_unless_it_was_given_more(engine: Engine, tmp_path: Path) -> None:
+def test_files_are_hard_linked_only_where_the_source_has_hard_links(engine: Engine, tmp_path: Path) -> None:
     """`gzip` and `cron` refuse files with further names. A running container does not notice a prune."""
     write(tmp_path, {"f": "counted", "pair/x": "", "Dockerfile": """FROM busybox
 COPY f /a

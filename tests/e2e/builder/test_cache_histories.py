@@ -138,7 +138,7 @@ def test_a_warm_engine_follows_a_refresh_and_stays_there(history: History, two_s
     history.build(Build(0, two_stages))
 
 
-def test_a_stage_that_must_run_again_takes_all_its_copies_along(history: History, two_stages: Project) -> None:
+def test_rebuilding_a_stage_invalidates_all_cached_copies_from_it(history: History, two_stages: Project) -> None:
     """A minimal cache has a copy of one file of the first stage, and a changed step mounts that stage."""
     project = replace(two_stages, last=(two_stages.last[0], Instruction("program", "mount")))
     history.build(Build(0, project, export="registry"))
@@ -154,7 +154,9 @@ def test_engines_that_share_a_minimal_cache_keep_their_own_first_stages(history:
     assert tools[2:] == tools[:2]
 
 
-def test_a_time_in_the_future_does_not_win(history: History, one_stage: Project, tmp_path: Path) -> None:
+def test_a_cache_entry_dated_in_the_future_does_not_override_the_local_result(
+    history: History, one_stage: Project, tmp_path: Path
+) -> None:
     def postdate(config: dict[str, Any]) -> None:
         for step in config[FIELD]:
             step["made_at"] = step["not_before"] = (1 << 63) - 1
@@ -166,7 +168,7 @@ def test_a_time_in_the_future_does_not_win(history: History, one_stage: Project,
     assert history.build(Build(2, one_stage, imports=("local",))).facts == exported.facts, "there is no other"
 
 
-def test_a_damaged_layer_takes_the_layers_on_it_along(history: History, one_stage: Project, tmp_path: Path) -> None:
+def test_a_damaged_layer_invalidates_the_layers_above_it(history: History, one_stage: Project, tmp_path: Path) -> None:
     def lose_first_layer(config: dict[str, Any]) -> None:
         first = min(config[FIELD], key=lambda step: step["made_at"])
         layer = top(tmp_path / "cache")["layers"][config["rootfs"]["diff_ids"].index(first["layers"][0][0])]

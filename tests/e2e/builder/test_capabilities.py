@@ -126,7 +126,7 @@ ELSEWHERE = {
     "source.image meta.description meta.ignorecache constraints": "test_an_image_is_built_and_then_cached",
     "source.local.differ": "test_a_dockerfile_and_its_ignore_file_are_read_again_at_equal_size_and_time",
     "source.local.unique source.local.sharedkeyhint": "test_only_the_changed_files_of_a_context_are_sent",
-    "source.http source.http.checksum": "test_add_brings_files_behind_urls",
+    "source.http source.http.checksum": "test_add_downloads_files_from_urls",
     "source.git source.git.fullurl source.git.subdir": "test_a_context_is_a_repository",
     "cache.s3 cache.azblob": "test_an_output_that_cannot_be_written_fails_the_build",
     "source.git.httpauth": "test_a_git_server_gets_the_token_of_the_client",
@@ -137,15 +137,15 @@ ELSEWHERE = {
     "source.ocilayout exporter.image.annotations": "test_a_layout_in_a_folder_is_the_base_of_another_build",
     "source.policy": "test_a_policy_denies_and_replaces_sources",
     "source.policy.session": "test_the_policy_of_a_new_buildx_is_obeyed",
-    "exec.meta.security": "test_both_must_allow_all_privileges",
+    "exec.meta.security": "test_insecure_steps_need_permission_from_both_client_and_engine",
     "exec.mount.cache exec.mount.cache.sharing": "test_cache_mounts_outlive_builds_and_are_in_no_image",
-    "exec.mount.secret exec.secretenv": "test_secrets_are_seen_and_never_kept",
+    "exec.mount.secret exec.secretenv": "test_secrets_are_available_to_a_step_and_never_stored",
     "exec.mount.ssh": "test_an_ssh_agent_answers_a_step",
     "mergeop diffop source.buildop.llbfilename": "test_the_socket_serves_graphs_and_requests_on_one_connection",
     "platform returnmap proto.refarray exporter.image.attestations": "test_several_platforms_are_one_index",
     "reference.attestations": "test_a_scanner_writes_the_sbom",
     "exporter.sourcedateepoch": "test_a_build_is_reproducible",
-    "importcaches": "test_a_cache_spares_another_engine_all_stages",
+    "importcaches": "test_an_exported_cache_lets_another_engine_skip_all_stages",
     "cache.gha": "test_the_newest_cache_of_github_actions_is_used",
     "gc.freespacefilter": "test_the_least_recently_used_entries_are_removed_first",
     "return readfile readdir gateway.solve.evaluate": "test_an_image_is_the_frontend_and_has_no_privileges",
@@ -154,7 +154,7 @@ ELSEWHERE = {
 """Capabilities, and the start of the name of the test in another module that uses them."""
 
 
-def test_every_capability_is_accounted_for() -> None:
+def test_every_advertised_capability_has_a_test() -> None:
     tested = " ".join((*SUCCEEDING, *FAILING, BELOW, *ELSEWHERE)).split()
     assert sorted(tested) == sorted((*FRONTEND_CAPABILITIES, *GRAPH_CAPABILITIES))
     files = Path(__file__).parents[2].rglob("test_*.py")
@@ -183,7 +183,7 @@ async def solve(engine: Engine, result: Output) -> str:
 
 
 @pytest.mark.slow
-async def test_the_capabilities_of_steps(engine: Engine) -> None:
+async def test_each_advertised_step_capability_works(engine: Engine) -> None:
     errors = {name: error for name, result in SUCCEEDING.items() if (error := await solve(engine, result))}
     assert errors == {}
     assert [name for name, (result, error) in FAILING.items() if error not in await solve(engine, result)] == []
@@ -249,7 +249,7 @@ async def test_the_options_of_remote_sources(engine: Engine, tmp_path: Path) -> 
     assert errors == ["", "", ""]
 
 
-async def test_the_calls_of_a_frontend(engine: Engine) -> None:
+async def test_the_gateway_calls_of_a_frontend_work(engine: Engine) -> None:
     reference, definition = next(_references), to_definition(assemble(FILES))
     exporters = [pb.Exporter(type="moby", attributes={"name": name}) for name in ("one", "two")]
 

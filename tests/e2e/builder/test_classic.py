@@ -90,7 +90,7 @@ CMD ["cat", "made", "list"]
     assert other.count("Using cache") < again.count("Using cache")
 
 
-def test_contents_count_and_not_times(engine: Engine, tmp_path: Path) -> None:
+def test_the_cache_depends_on_file_contents_and_not_on_timestamps(engine: Engine, tmp_path: Path) -> None:
     """A rewritten file with the same content is the same file."""
     write(tmp_path, {"Dockerfile": "FROM busybox\nCOPY f g /\nRUN true", "f": "same", "g": "old"})
     build(engine, tmp_path)
@@ -163,7 +163,7 @@ def test_an_instruction_fails_inside_the_stream(client: docker.DockerClient, doc
     assert dockerfile.decode().splitlines()[-1] in next(iter(failed.value.build_log))["stream"]
 
 
-def test_an_image_from_elsewhere_is_a_cache(engine: Engine, tmp_path: Path) -> None:
+def test_an_image_from_another_engine_can_serve_as_cache(engine: Engine, tmp_path: Path) -> None:
     """`docker pull app; docker build --cache-from app` in CI needs no option in the first build."""
     dockerfile = "FROM busybox\nRUN echo made > /a\nFROM busybox\nCOPY --from=0 /a /\nRUN head -c 9 /dev/urandom > /b"
     image = printed(engine, dockerfile, "t=moved&q=1")
@@ -208,7 +208,7 @@ def test_an_invalid_dockerfile_is_refused_before_anything_is_built(engine: Engin
     assert output[0]["message"] == "Cannot locate specified Dockerfile: Dockerfile"
 
 
-def test_a_file_that_is_not_there_is_named(engine: Engine) -> None:
+def test_the_error_for_a_missing_file_names_the_file(engine: Engine) -> None:
     status, output = post(engine, {"Dockerfile": "FROM busybox\nCOPY nothing /"})
     assert status == 200
     assert "nothing" in output[-1]["error"]

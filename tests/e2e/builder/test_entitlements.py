@@ -25,7 +25,7 @@ def module_engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
         yield engine
 
 
-def test_both_must_allow_all_privileges(engine: Engine, tmp_path: Path) -> None:
+def test_insecure_steps_need_permission_from_both_client_and_engine(engine: Engine, tmp_path: Path) -> None:
     install_buildx(engine)
     write(tmp_path, {"Dockerfile": INSECURE})
     assert "security.insecure is not allowed" in engine.cli("build", str(tmp_path), check=False).stderr

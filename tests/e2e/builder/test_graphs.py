@@ -231,7 +231,7 @@ async def test_a_source_may_be_the_lowest_layers_of_an_image(engine: Engine) -> 
     assert "greater than the number of layers" in await solve(engine, lowest(layer_count + 1))
 
 
-async def test_a_result_for_other_platforms_gets_a_warning(engine: Engine) -> None:
+async def test_a_result_only_for_foreign_platforms_gets_a_warning(engine: Engine) -> None:
     async with building(engine, frontend_attributes={"platform": "linux/amd64,linux/arm64"}) as frontend:
         (warning,) = await frontend.finish(await frontend.solve(BUSYBOX))
     assert warning.short == b"Multiple platforms requested but result is not multi-platform"
@@ -246,7 +246,7 @@ async def test_a_result_for_other_platforms_gets_a_warning(engine: Engine) -> No
         ("", "amd64 arm64", "Requested platforms linux/amd64 do not match result platforms linux/amd64,linux/arm64"),
     ],
 )
-def test_platforms_are_compared_in_one_spelling(requested: str, built: str, warning: str) -> None:
+def test_platforms_are_normalized_before_they_are_compared(requested: str, built: str, warning: str) -> None:
     platforms = [op.Platform(architecture, "linux") for architecture in built.split()]
     assert platform_warning(requested, platforms, op.Platform("amd64", "linux"), is_by_platform=True) == warning
 
@@ -303,7 +303,7 @@ async def test_a_checkout_with_its_git_directory_is_cached_by_its_commit(
     assert await layers() != first
 
 
-async def test_a_frontend_that_is_not_there_is_an_error_in_the_syntax_line(engine: Engine) -> None:
+async def test_a_missing_frontend_is_an_error_in_the_syntax_line(engine: Engine) -> None:
     context = file(BUSYBOX, "/Dockerfile", b"# syntax=127.0.0.1:1/missing\nFROM busybox")
     inputs = dict.fromkeys(("context", "dockerfile"), to_definition(assemble(context)))
     async with building(engine) as frontend:

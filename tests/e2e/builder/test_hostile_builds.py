@@ -101,7 +101,9 @@ ADD f /out/
 
 
 @pytest.mark.slow
-def test_a_mounts_source_that_changes_meanwhile_stays_in_its_tree(engine: Engine, victim: Path, tmp_path: Path) -> None:
+def test_swapping_a_mount_source_for_a_symlink_cannot_escape_its_tree(
+    engine: Engine, victim: Path, tmp_path: Path
+) -> None:
     """CVE-2024-23651: two steps share a cache; one swaps a directory and a link while the other mounts it."""
     swap = f"while [ $((n+=1)) -lt 3000 ]; do ln -s {victim} /c/s; rm /c/s; mkdir /c/s; rmdir /c/s; done"
     output = build(engine, tmp_path / "context", f"""RUN --mount=type=cache,id=race,target=/c {swap} & true
@@ -125,7 +127,7 @@ def test_no_working_directory_leads_to_the_host(engine: Engine, victim: Path, tm
 
 
 @pytest.mark.slow
-def test_links_of_a_context_are_the_contexts_own(engine: Engine, victim: Path, tmp_path: Path) -> None:
+def test_symlinks_in_a_context_resolve_inside_the_context(engine: Engine, victim: Path, tmp_path: Path) -> None:
     """With both protocols. A link to the host is copied as a link, or its target does not exist."""
     folder = write(tmp_path / "context", {"f": "x"})
     (folder / "link").symlink_to(victim / "secret")
@@ -172,7 +174,7 @@ def test_a_very_deep_context_and_odd_files_are_copied_as_they_are(engine: Engine
 
 
 @pytest.mark.slow
-def test_secrets_are_nowhere_but_in_their_step(engine: Engine, tmp_path: Path) -> None:
+def test_secrets_are_visible_only_in_their_step(engine: Engine, tmp_path: Path) -> None:
     """Not in layers, the log, the image's history or configuration, or any process's title."""
     folder = write(tmp_path / "context", {"f": "x"})
     (tmp_path / "secret").write_text("swordfish-file")
@@ -247,7 +249,7 @@ RUN --mount=type=cache,id=linked,from=links,source=/link,target=/c tr a-z A-Z < 
 
 
 @pytest.mark.slow
-def test_a_secret_cannot_be_written_and_a_lock_is_taken_once(engine: Engine, tmp_path: Path) -> None:
+def test_secrets_are_read_only_and_a_step_can_mount_a_locked_cache_twice(engine: Engine, tmp_path: Path) -> None:
     locks = " ".join(f"--mount=type=cache,id=one,sharing=locked,target=/{name}" for name in "ab")
     dockerfile = f"RUN {locks} --mount=type=secret,id=s ! tee /run/secrets/s < /etc/passwd\n"
     assert "Read-only file system" in build(engine, tmp_path, dockerfile, "--secret", "id=s,env=PATH")

@@ -221,7 +221,7 @@ COPY --from=make /other /name
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("kind", "mode"), [("registry", "min"), ("local", "max"), ("inline", "min")])
-def test_a_cache_spares_another_engine_all_stages(
+def test_an_exported_cache_lets_another_engine_skip_all_stages(
     engine: Engine, tmp_path: Path, registry: str, kind: str, mode: str
 ) -> None:
     """Only `mode=max` also has the files of the first stage, for when the second one has changed."""
@@ -263,7 +263,7 @@ def test_the_newest_cache_of_github_actions_is_used(engine: Engine, tmp_path: Pa
 
 
 @pytest.mark.slow
-def test_a_damaged_cache_costs_only_its_steps(engine: Engine, tmp_path: Path) -> None:
+def test_a_damaged_cache_only_makes_its_steps_run_again(engine: Engine, tmp_path: Path) -> None:
     folder = write(tmp_path / "context", {"Dockerfile": "FROM busybox\nRUN echo whole > /f\n"})
     build(engine, folder, "-t", "whole", "--cache-to", f"type=local,dest={tmp_path}/cache")
     forget(engine, "whole")
@@ -343,7 +343,9 @@ def test_a_base_image_is_looked_up_again_unless_the_user_has_named_one(engine: E
 
 @pytest.mark.slow
 @pytest.mark.parametrize("sharing", ["shared", "private"])
-def test_cache_mounts_travel_on_request(engine: Engine, tmp_path: Path, registry: str, sharing: str) -> None:
+def test_cache_mounts_are_exported_and_imported_on_request(
+    engine: Engine, tmp_path: Path, registry: str, sharing: str
+) -> None:
     """Also through a build whose steps are all cached, and through one that fails."""
     mount = f"--mount=type=cache,target=/c,uid=65534,mode=700,sharing={sharing}"
     dockerfile = f"FROM busybox\nUSER nobody\nARG N\nRUN {mount} touch /c/$N && echo has $(ls /c). && test $N != 4\n"

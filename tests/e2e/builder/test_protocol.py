@@ -216,7 +216,7 @@ def test_an_old_cli_sends_an_archive_and_gets_files(engine: Engine, tmp_path: Pa
     assert (tmp_path / "g").read_text() == "text"
 
 
-def test_steps_reach_the_host_and_the_log_has_no_argument(engine: Engine, tmp_path: Path) -> None:
+def test_steps_reach_the_host_gateway_and_build_arguments_stay_out_of_the_log(engine: Engine, tmp_path: Path) -> None:
     """The name of a step shows the values of arguments only to the client."""
     write(tmp_path, {"Dockerfile": "FROM busybox\nARG TOKEN\nRUN grep outside /etc/hosts && test $TOKEN\n"})
     output = build(engine, tmp_path, "--add-host", "outside:host-gateway", "--build-arg", "TOKEN=swordfish")
@@ -239,7 +239,9 @@ def test_baked_targets_share_a_context_and_build_on_each_other(engine: Engine, t
 
 
 @pytest.mark.slow
-async def test_a_minimal_cache_spares_a_step_of_whose_outputs_it_has_one(engine: Engine, tmp_path: Path) -> None:
+async def test_a_minimal_cache_skips_a_step_if_it_has_the_one_output_that_is_needed(
+    engine: Engine, tmp_path: Path
+) -> None:
     process = op.Process(args=("sh", "-c", "touch /private; cat /proc/sys/kernel/random/uuid > /out/made"), cwd="/")
     mounts = (op.Mount(dest="/"), op.Mount(dest="/out", input=op.NONE, output=1))
     second_output = Output(StepDraft(operation=op.Exec(process=process, mounts=mounts), sources=(BUSYBOX,)), 1)

@@ -155,7 +155,7 @@ def test_a_git_server_gets_the_ssh_key_of_the_client(engine: Engine, tmp_path: P
 
 
 @pytest.mark.slow
-def test_add_brings_files_behind_urls(engine: Engine, server: str, tmp_path: Path) -> None:
+def test_add_downloads_files_from_urls(engine: Engine, server: str, tmp_path: Path) -> None:
     """Unchanged content uses the cache; content with a wrong checksum is refused."""
     write(tmp_path, {"app/file": "text", "context/Dockerfile": f"FROM busybox\nADD {server}/app/file /into/\n"})
     context = str(tmp_path / "context")

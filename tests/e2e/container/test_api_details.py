@@ -64,7 +64,7 @@ def test_an_unknown_image_has_the_message_that_clients_expect(engine: Engine) ->
     assert create(engine, Image="bare", Cmd=None) == (400, "no command specified")
 
 
-def test_names_are_checked_and_taken_once(engine: Engine) -> None:
+def test_names_must_be_valid_and_unique(engine: Engine) -> None:
     """Invalid names 400, names in use 409 with Docker's message; a generated name has two words; the
     same for a rename."""
     status, created = create(engine, "/web")
@@ -101,7 +101,7 @@ def test_a_container_is_found_by_id_name_and_prefix(engine: Engine) -> None:
     assert "multiple IDs found with provided prefix" in message
 
 
-def test_defaults_are_dockers(engine: Engine) -> None:
+def test_defaults_match_dockers(engine: Engine) -> None:
     """Inspect's result for a container without any options."""
     _, created = create(engine, "plain")
     inspected = engine.json("/containers/plain/json")
@@ -152,7 +152,7 @@ def test_illegal_configurations_are_refused(engine: Engine, config: dict[str, An
     assert engine.json("/containers/json?all=1") == []
 
 
-def test_a_start_and_its_refusals(engine: Engine) -> None:
+def test_start_returns_dockers_status_codes(engine: Engine) -> None:
     """204, then 304 without a body; paused 409, a body 400, unknown 404."""
     create(engine, "one")
     assert engine.request("POST", "/containers/one/start") == (204, b"")
@@ -185,7 +185,7 @@ def test_checkpoints_are_refused_as_without_experimental_mode(engine: Engine) ->
     assert start == (400, "checkpoint is only supported in experimental mode")
 
 
-def test_stop_kill_and_pause_say_what_they_cannot(engine: Engine) -> None:
+def test_stop_kill_and_pause_return_dockers_errors(engine: Engine) -> None:
     """Already stopped 304; not running 409; invalid signals 400; unpause without pause 500."""
     _status, created = create(engine, "one")
     container = created["Id"]
@@ -205,7 +205,7 @@ def test_stop_kill_and_pause_say_what_they_cannot(engine: Engine) -> None:
     assert ask(engine, "POST", "/containers/one/stop?t=x")[0] == 400
 
 
-def test_a_stop_goes_on_when_its_client_leaves(engine: Engine) -> None:
+def test_a_stop_continues_after_its_client_disconnects(engine: Engine) -> None:
     create(engine, "deaf", Cmd=["sh", "-c", "trap '' TERM; while :; do sleep 0.05; done"])
     engine.cli("start", "deaf")
     with socket.socket(socket.AF_UNIX) as client:
@@ -243,7 +243,7 @@ def waiting(engine: Engine, path: str) -> Iterator[Any]:
         yield answer
 
 
-def test_a_wait_answers_its_head_first(engine: Engine) -> None:
+def test_wait_sends_its_response_headers_before_the_exit(engine: Engine) -> None:
     """Registered before the start; next-exit, removed, not-running; any other condition is 400."""
     create(engine, "one", Cmd=["sh", "-c", "exit 5"])
     with (
@@ -262,7 +262,7 @@ def test_a_wait_answers_its_head_first(engine: Engine) -> None:
 
 
 @pytest.mark.slow
-def test_a_removal_and_its_refusals(engine: Engine) -> None:
+def test_remove_returns_dockers_status_codes(engine: Engine) -> None:
     """Running and paused 409 without force, unknown 404; this also applies to a container that restarts all the
     time."""
     create(engine, "one")
@@ -281,7 +281,7 @@ def test_a_removal_and_its_refusals(engine: Engine) -> None:
         assert ask(engine, "DELETE", f"/containers/loop{number}?force=1") == (204, None)
 
 
-def test_the_list_and_its_filters(engine: Engine) -> None:
+def test_the_container_list_can_be_filtered(engine: Engine) -> None:
     """Newest first, limits, sizes; every filter; unknown keys and values 400."""
     for name, config in (
         ("first", {"Labels": {"team": "a"}, "Cmd": ["sh", "-c", "exit 3"]}),
@@ -337,7 +337,7 @@ def test_the_list_and_its_filters(engine: Engine) -> None:
     engine.cli("rmi", "child")
 
 
-def test_a_list_of_what_runs_has_what_restarts(engine: Engine) -> None:
+def test_the_list_of_running_containers_includes_restarting_ones(engine: Engine) -> None:
     """Between two runs it counts as running, as in inspect."""
     engine.cli("run", "-d", "--name", "loops", "--restart", "always", "busybox", "false")
     engine.wait_for(lambda: engine.json("/containers/loops/json")["State"]["Restarting"])
@@ -349,7 +349,7 @@ def test_a_list_of_what_runs_has_what_restarts(engine: Engine) -> None:
         assert row["Status"].startswith("Restarting (1) ")
 
 
-def test_a_prune_of_everything_ends_well(engine: Engine) -> None:
+def test_system_prune_succeeds_and_reports_the_reclaimed_space(engine: Engine) -> None:
     """This includes the build cache."""
     engine.cli("create", "--name", "idle", "busybox")
     engine.cli("tag", "busybox", "kept")
@@ -359,7 +359,7 @@ def test_a_prune_of_everything_ends_well(engine: Engine) -> None:
     engine.cli("rmi", "kept")
 
 
-def test_files_say_what_they_cannot(engine: Engine) -> None:
+def test_file_operations_return_dockers_errors(engine: Engine) -> None:
     """Missing paths 404, not a directory 400, read-only 400; no changes are null."""
     create(engine, "one", HostConfig={"ReadonlyRootfs": True, "Tmpfs": {"/scratch": ""}})
     tar = {"Content-Type": "application/x-tar"}
@@ -385,7 +385,7 @@ def test_a_read_only_root_has_writable_volumes(engine: Engine) -> None:
 
 
 @pytest.mark.slow
-def test_prunes_exclude_each_other_and_refuse_odd_filters(engine: Engine) -> None:
+def test_concurrent_prunes_and_invalid_filters_are_refused(engine: Engine) -> None:
     """Filters, the released space, and 409 for a second prune at the same time."""
     for number in range(30):
         create(engine, f"gone{number}", Labels={"keep": "no"})
@@ -421,7 +421,7 @@ def test_annotations_and_labels(engine: Engine) -> None:
     assert listed(engine, label=["a=b"]) == ["one"]
 
 
-def test_a_platform_that_does_not_match(engine: Engine) -> None:
+def test_a_mismatched_platform_gives_an_error_or_a_warning(engine: Engine) -> None:
     """A missing requested platform is 404, an invalid one 400; without a request there is a warning."""
     body = {"Image": "busybox", "Cmd": ["true"]}
     status, message = ask(engine, "POST", "/containers/create?platform=linux/s390x", body)

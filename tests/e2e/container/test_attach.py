@@ -124,7 +124,7 @@ def test_a_hijack_answers_101_or_200(engine: Engine) -> None:
         assert client.read_streams() == {2: b"err\n"}
 
 
-def test_a_half_close_ends_the_input_alone(engine: Engine) -> None:
+def test_a_half_close_ends_only_the_input(engine: Engine) -> None:
     """Output continues; without StdinOnce, the input of a second client stays open."""
     engine.cli("create", "-i", "--name", "once", "busybox", "sh", "-c", "cat; echo after; exit 2")
     with hijacked(engine, f"/containers/once/attach?{ALL}") as client:
@@ -145,7 +145,7 @@ def test_a_half_close_ends_the_input_alone(engine: Engine) -> None:
     assert engine.json("/containers/open/json")["State"]["Running"]
 
 
-def test_detach_keys_are_each_requests_own(engine: Engine) -> None:
+def test_detach_keys_apply_per_request(engine: Engine) -> None:
     """The default, other keys by request, 400 for invalid ones; the process continues."""
     engine.cli("run", "-dit", "--name", "one", "busybox", "cat")
     with hijacked(engine, f"/containers/one/attach?{ALL}&detachKeys=a,ctrl-b") as client:
@@ -164,7 +164,7 @@ def test_detach_keys_are_each_requests_own(engine: Engine) -> None:
 
 
 @pytest.mark.slow
-def test_what_cannot_be_attached_to_says_why(engine: Engine) -> None:
+def test_a_refused_attach_reports_the_reason(engine: Engine) -> None:
     """Paused and restarting 409, unknown 404."""
     engine.cli("run", "-d", "--name", "one", "busybox", "sleep", "1000")
     engine.cli("pause", "one")

@@ -47,7 +47,7 @@ def container_id(engine: Engine, name: str) -> str:
     return str(engine.json(f"/containers/{name}/json")["Id"])
 
 
-def test_what_a_container_wrote_is_in_its_image(engine: Engine) -> None:
+def test_a_committed_image_contains_the_files_that_the_container_wrote(engine: Engine) -> None:
     """New, changed and deleted files, emptied directories, hard links, modes and attributes."""
     script = (
         "echo new > /new; echo changed > /etc/passwd; rm /etc/group; rm -r /tmp; mkdir /tmp; echo in > /tmp/fresh;"
@@ -75,7 +75,7 @@ def test_what_a_container_wrote_is_in_its_image(engine: Engine) -> None:
 
 
 @pytest.mark.slow
-def test_the_layer_is_what_its_digests_say(engine: Engine) -> None:
+def test_the_committed_layer_matches_its_digests(engine: Engine) -> None:
     """The result of `docker save` has whiteouts and opaque marks, and loads again with the same id."""
     engine.cli("run", "--name", "first", "busybox", "sh", "-c", "mkdir /home; touch /home/old")
     engine.cli("commit", "first", "first")
@@ -99,7 +99,7 @@ def test_the_layer_is_what_its_digests_say(engine: Engine) -> None:
     assert engine.out("run", "--rm", "written", "ls", "/home") == "x"
 
 
-def test_a_running_container_is_frozen_meanwhile_and_goes_on(engine: Engine) -> None:
+def test_a_running_container_is_paused_during_the_commit_and_then_resumed(engine: Engine) -> None:
     """Pause, commit with attributes, unpause; a paused container stays paused; with pause=0 there is no
     pause."""
     engine.cli("run", "-d", "--name", "writer", "busybox", "sh", "-c", "echo one > /file; exec sleep 1000")
@@ -144,7 +144,7 @@ def test_changes_are_dockerfile_instructions(engine: Engine) -> None:
     assert engine.out("run", "--rm", "front", "behind") == "in front behind"
 
 
-def test_a_body_is_the_configuration_to_begin_with(engine: Engine) -> None:
+def test_the_request_body_provides_the_base_configuration(engine: Engine) -> None:
     """Missing fields come from the container."""
     engine.cli("create", "--name", "writer", "-e", "A=1", "-w", "/tmp", "busybox", "echo", "hello")
     status, answer = commit(engine, "writer", body={"Cmd": ["echo", "from the body"], "Env": ["B=2"]})
@@ -167,7 +167,7 @@ def test_a_container_that_wrote_nothing_adds_no_layer(engine: Engine) -> None:
     assert engine.out("run", "--rm", "busybox", "echo", "still here") == "still here"
 
 
-def test_what_cannot_be_committed_leaves_nothing(engine: Engine) -> None:
+def test_a_failed_commit_leaves_nothing(engine: Engine) -> None:
     """Unknown containers 404, invalid instructions and names 400; no image, no blob, and no frozen container is
     left."""
     engine.cli("run", "-d", "--name", "writer", "busybox", "sleep", "1000")
@@ -183,7 +183,7 @@ def test_what_cannot_be_committed_leaves_nothing(engine: Engine) -> None:
     assert "commit" not in actions(engine, "writer")
 
 
-def test_commits_side_by_side_thaw_the_container_once_all_are_done(engine: Engine) -> None:
+def test_concurrent_commits_thaw_the_container_after_the_last_one(engine: Engine) -> None:
     """Each creates an image, and afterwards the container runs."""
     engine.cli("run", "-d", "--name", "writer", "busybox", "sh", "-c", "echo x > /x; exec sleep 1000")
     engine.wait_for(lambda: engine.cli("exec", "writer", "test", "-s", "/x", check=False).returncode == 0)
@@ -203,7 +203,7 @@ def test_commits_side_by_side_thaw_the_container_once_all_are_done(engine: Engin
 
 
 @pytest.mark.slow
-def test_what_lies_deeper_than_a_path_can_say_is_left_out(engine: Engine) -> None:
+def test_files_whose_path_exceeds_path_max_are_left_out(engine: Engine) -> None:
     """A container's path may have the kernel's maximal length, and its program may create even deeper ones."""
     script = "d=$(printf %0200d 0); for i in $(seq 40); do mkdir $d && cd $d; echo $i > file; done; echo x > /last"
     container = engine.out("run", "-d", "busybox", "sh", "-c", script)

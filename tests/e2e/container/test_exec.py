@@ -32,7 +32,7 @@ def create(engine: Engine, body: dict[str, Any], name: str = "host") -> tuple[in
     return refused(engine.request("POST", f"/containers/{name}/exec", body))
 
 
-def test_what_cannot_be_created_says_why(engine: Engine, host: str) -> None:
+def test_a_refused_exec_create_reports_the_reason(engine: Engine, host: str) -> None:
     """No Cmd 400, unknown user 400, unknown container 404, paused, restarting or stopped 409."""
     assert create(engine, {"Cmd": []}) == (400, "No exec command specified")
     status, message = create(engine, {"Cmd": ["true"], "User": "nobody-here"})
@@ -81,7 +81,7 @@ def test_inspect_shows_every_field(engine: Engine, host: str) -> None:
     assert refused(engine.request("POST", f"/exec/{exec_id}/start", {"Detach": True}))[0] == 404
 
 
-def test_a_start_happens_once(engine: Engine, host: str) -> None:
+def test_an_exec_can_be_started_only_once(engine: Engine, host: str) -> None:
     """Already running or finished 409, unknown 404; a detached start returns immediately without a body."""
     exec_id = engine.create_exec("host", "sleep", "1000")
     assert engine.request("POST", f"/exec/{exec_id}/start", {"Detach": True}) == (200, b"")
@@ -99,7 +99,7 @@ def test_a_start_happens_once(engine: Engine, host: str) -> None:
     assert (status, message) == (404, "No such exec instance: nothing")
 
 
-def test_a_command_that_is_not_there(engine: Engine, host: str) -> None:
+def test_a_command_that_cannot_run_exits_with_126_or_127(engine: Engine, host: str) -> None:
     """The error is in the stream, and the code in inspect: 127 for a missing program, 126 for a file
     that is not a program. A detached start returns 400."""
     for command, code in (("nothing-here", 127), ("/etc", 126)):
@@ -136,7 +136,7 @@ def test_an_exec_inherits_and_overrides(engine: Engine, host: str) -> None:
     assert int(unprivileged.split()[1], 16) < int(privileged.split()[1], 16)
 
 
-def test_the_size_of_a_terminal(engine: Engine, host: str) -> None:
+def test_the_terminal_of_an_exec_can_be_resized(engine: Engine, host: str) -> None:
     """Set with ConsoleSize of create or start, or with resize during the run. Before the start it is
     400, and so are invalid sizes. Clients before 1.42 have no ConsoleSize."""
     size = ("sh", "-c", "read x; stty size")
@@ -170,7 +170,7 @@ def test_the_size_of_a_terminal(engine: Engine, host: str) -> None:
     assert engine.request("POST", "/containers/still/resize?h=1&w=1")[0] == 409
 
 
-def test_the_size_given_at_create_is_there_from_the_start(engine: Engine) -> None:
+def test_the_terminal_size_given_at_create_applies_from_the_start(engine: Engine) -> None:
     """HostConfig.ConsoleSize, since 1.42."""
     body = {"Image": "busybox", "Tty": True, "Cmd": ["stty", "size"], "HostConfig": {"ConsoleSize": [33, 77]}}
     for prefix, expected in (("", "33 77"), ("/v1.41", "stty: standard input")):
@@ -182,7 +182,7 @@ def test_the_size_given_at_create_is_there_from_the_start(engine: Engine) -> Non
         assert engine.out("logs", container).strip() == expected
 
 
-def test_who_has_read_to_the_end_finds_the_exit_code(engine: Engine, host: str) -> None:
+def test_the_exit_code_is_available_when_the_stream_ends(engine: Engine, host: str) -> None:
     """The CLI queries it as soon as the stream ends. This also applies to a process without output."""
     for number in range(12):
         exec_id = engine.create_exec("host", "sh", "-c", f"echo out; exit {number}", AttachStdout=True)
@@ -222,7 +222,7 @@ def begun(engine: Engine, command: list[str]) -> tuple[str, socket.socket]:
     ("command", "output"),
     [(["sh", "-c", "echo out; echo err >&2; sleep 1"], b"out\n"), (["nosuchcommand"], b"executable file not found")],
 )
-def test_output_comes_behind_the_head_and_not_with_it(
+def test_output_is_not_sent_together_with_the_response_headers(
     engine: Engine, host: str, command: list[str], output: bytes
 ) -> None:
     """docker-py reads the headers with a buffer, and the rest without it. On a busy machine it runs late."""
@@ -237,7 +237,7 @@ def test_output_comes_behind_the_head_and_not_with_it(
             received += client.recv(65536)
 
 
-def test_a_client_that_reads_nothing_holds_nobody_up(engine: Engine, host: str) -> None:
+def test_a_client_that_never_reads_does_not_block_others(engine: Engine, host: str) -> None:
     exec_id, client = begun(engine, ["echo", "out"])
     with client:
         engine.wait_for(lambda: engine.json(f"/exec/{exec_id}/json")["ExitCode"] == 0)

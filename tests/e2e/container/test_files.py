@@ -66,7 +66,7 @@ def test_anonymous_volumes_go_with_their_container(engine: Engine) -> None:
     assert engine.out("volume", "ls", "-q") == ""
 
 
-def test_a_directory_of_the_host(engine: Engine, tmp_path: Path) -> None:
+def test_a_host_directory_can_be_bind_mounted(engine: Engine, tmp_path: Path) -> None:
     """Read-write, :ro, a single file. Missing directories are created for -v and refused for --mount."""
     (tmp_path / "file").write_text("from the host\n")
     engine.cli("run", "--rm", "-v", f"{tmp_path}:/c", "busybox", "sh", "-c", "cp /c/file /c/copy")
@@ -111,7 +111,7 @@ def test_volumes_from_another_container(engine: Engine) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("running", [True, False])
-def test_cp_both_ways(engine: Engine, tmp_path: Path, running: bool) -> None:
+def test_cp_copies_into_and_out_of_a_container(engine: Engine, tmp_path: Path, running: bool) -> None:
     """A file, a directory, a new name; into a running and into a stopped container."""
     (tmp_path / "tree/deep").mkdir(parents=True)
     (tmp_path / "tree/deep/leaf").write_text("leaf\n")
@@ -273,7 +273,7 @@ def test_volume_commands(engine: Engine) -> None:
     assert engine.out("volume", "ls", "-q") == ""
 
 
-def test_a_copy_of_everything_has_nothing_that_the_kernel_makes_up(engine: Engine, tmp_path: Path) -> None:
+def test_a_copy_of_the_root_has_empty_proc_sys_and_dev(engine: Engine, tmp_path: Path) -> None:
     """A copy of a running container's root has empty /proc, /sys and /dev; their files can be copied by
     name."""
     engine.cli("run", "-d", "--name", "box", "-v", "data:/data", "busybox", "sh", "-c", "echo x > /data/x; sleep 1000")
@@ -297,7 +297,7 @@ def test_cp_gives_files_to_the_containers_user(engine: Engine, tmp_path: Path) -
         engine.cli("rm", container)
 
 
-def test_the_export_of_a_running_container_worries_no_kernel(engine: Engine, tmp_path: Path) -> None:
+def test_exporting_a_running_container_mounts_no_second_overlay(engine: Engine, tmp_path: Path) -> None:
     """A second overlay on the layers to which the container writes would cause a kernel warning."""
     script = "echo new > /new; sleep 1000"
     container = engine.out("run", "-d", "-v", "/inner", "--tmpfs", "/scratch", "busybox", "sh", "-c", script)

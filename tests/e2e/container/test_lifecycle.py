@@ -69,7 +69,7 @@ def test_kill_sends_any_signal(engine: Engine) -> None:
     assert "is not running" in refused
 
 
-def test_restart_runs_the_same_container_anew(engine: Engine) -> None:
+def test_restart_starts_the_same_container_with_a_new_process(engine: Engine) -> None:
     """The same id, a new process, both outputs in the log; RestartCount does not change."""
     run_until_ready(engine, "again", OBEDIENT)
     before = state(engine, "again")
@@ -130,7 +130,7 @@ def test_wait_shows_the_exit_code_of_each(engine: Engine) -> None:
     assert engine.request("POST", "/containers/past/wait?condition=never")[0] == 400
 
 
-def test_on_failure_restarts_as_often_as_it_may(engine: Engine) -> None:
+def test_on_failure_restarts_up_to_its_maximum_count(engine: Engine) -> None:
     """Three times, then it stays stopped with its last exit code."""
     engine.cli("run", "-d", "--restart", "on-failure:3", "--name", "weak", "busybox", "sh", "-c", "echo try; exit 5")
     actual = engine.wait_for(
@@ -190,7 +190,7 @@ def test_update_changes_limits_of_a_running_container(engine: Engine) -> None:
     assert engine.json("/containers/grown/json")["HostConfig"]["RestartPolicy"]["Name"] == "always"
 
 
-def test_rm_refuses_the_running_and_forces_on_request(engine: Engine) -> None:
+def test_rm_refuses_a_running_container_unless_forced(engine: Engine) -> None:
     engine.cli("run", "-d", "--name", "busy", "busybox", "sleep", "1000")
     refused = engine.cli("rm", "busy", check=False)
     assert "stop the container before removing or force remove" in refused.stderr
@@ -249,7 +249,7 @@ def test_inspect_shows_every_option(engine: Engine) -> None:
     ("options", "code"),
     [(("--entrypoint", "/etc"), 126), (("--network", "nosuch"), 125)],
 )
-def test_a_start_that_fails_takes_its_container_with_it(engine: Engine, options: tuple[str, ...], code: int) -> None:
+def test_a_failed_start_removes_a_container_with_rm(engine: Engine, options: tuple[str, ...], code: int) -> None:
     """With `--rm`, the container is removed when the client gets the error, and there is no second error."""
     failed = engine.cli("run", "--rm", *options, "busybox", check=False)
     assert failed.returncode == code

@@ -55,7 +55,7 @@ def kill_copier(engine: Engine) -> None:
     os.kill(copier, signal.SIGKILL)
 
 
-def test_json_file_lines_carry_what_was_asked_for_and_the_event_log_does_not(engine: Engine) -> None:
+def test_json_file_entries_have_the_requested_attributes_and_the_event_log_does_not(engine: Engine) -> None:
     options = {"labels": "tier", "labels-regex": "^com[.]", "env": "STAGE", "env-regex": "^SEC", "tag": "{{.Name}}!"}
     run(engine, "json-file", options, "echo", "hi", flags="--label tier=a --label com.x=b -e STAGE=c -e SECRET=hush")
     path = Path(engine.out("inspect", "-f", "{{.LogPath}}", "web"))
@@ -74,7 +74,7 @@ def test_rotated_files_are_compressed_and_read_back(engine: Engine) -> None:
     assert engine.out("logs", "--tail", "3000", "web") == "\n".join(map(str, range(2001, 5001)))
 
 
-def test_a_local_log_is_read_in_every_way(engine: Engine) -> None:
+def test_a_local_log_supports_all_read_options(engine: Engine) -> None:
     script = "echo two >&2; read go; echo one; head -c 40000 /dev/zero | tr '\\0' x; echo; printf last"
     options = ["--log-driver=local", "--log-opt=labels=tier", "--log-opt=max-size=30k", "--label=tier=a"]
     engine.cli("run", "-di", "--name", "web", *options, "busybox", "sh", "-c", script)
@@ -107,7 +107,7 @@ def test_following_a_local_log_goes_through_rotations_to_the_end(engine: Engine)
     assert first + rest == [str(number) for number in range(1, 12001)]
 
 
-def test_none_keeps_nothing_and_says_so(engine: Engine) -> None:
+def test_the_none_driver_stores_nothing_and_logs_reports_an_error(engine: Engine) -> None:
     run(engine, "none", {}, "echo", "hi")
     status, body = engine.request("GET", "/containers/web/logs?stdout=1")
     assert (status, json.loads(body)["message"]) == (501, "configured logging driver does not support reading")
@@ -208,7 +208,7 @@ def test_fluentd_gets_records_and_acknowledges_them(engine: Engine) -> None:
 
 
 @pytest.mark.slow
-def test_a_server_that_is_not_there_fails_the_start_unless_it_is_not_waited_for(engine: Engine) -> None:
+def test_an_unreachable_log_server_fails_the_start_unless_the_connection_is_asynchronous(engine: Engine) -> None:
     """As with moby's drivers, which connect before the container starts."""
     with socket_in(engine.name, TCP) as free:
         address = f"127.0.0.1:{free.getsockname()[1]}"
@@ -251,7 +251,7 @@ def test_the_cache_rotates_as_configured(engine: Engine) -> None:
     assert engine.out("logs", "--tail", "2", "web") == "4999\n5000"
 
 
-def test_a_stalled_server_holds_up_its_own_container_and_no_other(engine: Engine) -> None:
+def test_a_stalled_log_server_blocks_only_its_own_container(engine: Engine) -> None:
     """In mode blocking the output of that container is not read; non-blocking drops the oldest entries
     instead."""
     with socket_in(engine.name, TCP) as stalled:

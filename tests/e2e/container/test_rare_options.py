@@ -103,7 +103,9 @@ def test_a_range_of_host_ports_gives_way_to_fixed_ports_and_to_programs(engine: 
     assert "0.0.0.0:9002" in engine.out("port", "one", "80")
 
 
-def test_a_chain_of_shared_networks_has_the_first_ones_files_also_when_stopped(engine: Engine, tmp_path: Path) -> None:
+def test_a_chain_of_shared_network_namespaces_uses_the_first_containers_etc_files(
+    engine: Engine, tmp_path: Path
+) -> None:
     engine.cli("run", "-d", "--name=first", "--hostname=pod", *SLEEP)
     engine.cli("run", "-d", "--name=second", "--network=container:first", *SLEEP)
     assert engine.out("run", "--name=third", "--network=container:second", "busybox", "cat", "/etc/hostname") == "pod"
@@ -123,14 +125,14 @@ def test_an_exec_that_a_pause_refused_can_start_later(engine: Engine) -> None:
     engine.post(start, {"Detach": True})
 
 
-def test_an_image_that_names_no_system_runs(engine: Engine) -> None:
+def test_an_image_without_an_os_field_runs(engine: Engine) -> None:
     image = busybox_image()
     image.config = json.dumps(json.loads(image.config) | {"os": ""}).encode()
     engine.request("POST", "/images/load", image.docker_archive("bare:latest"))
     engine.cli("run", "bare", "true")
 
 
-def test_an_empty_home_becomes_the_users(engine: Engine) -> None:
+def test_an_empty_home_variable_is_set_to_the_users_home(engine: Engine) -> None:
     assert "HOME=/root" in engine.out("run", "-e", "HOME=", "busybox", "env").split()
 
 

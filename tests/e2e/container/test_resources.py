@@ -143,7 +143,7 @@ def test_block_io_by_device(engine: Engine) -> None:
 
 
 @pytest.mark.current_cli
-def test_a_device_that_is_not_there_fails_the_start(engine: Engine) -> None:
+def test_a_missing_device_fails_the_start(engine: Engine) -> None:
     """With the message of moby's stat."""
     if not has("blkio/blkio.throttle.read_bps_device", "io"):
         pytest.skip("this kernel throttles no devices")
@@ -172,7 +172,7 @@ def test_a_device_that_is_not_there_fails_the_start(engine: Engine) -> None:
         ({"Ulimits": [{"Name": "nofile", "Soft": 9, "Hard": 8}]}, "ulimit soft limit must be less than or equal"),
     ],
 )
-def test_limits_that_make_no_sense_are_refused(engine: Engine, host: dict[str, Any], message: str) -> None:
+def test_invalid_limits_are_refused(engine: Engine, host: dict[str, Any], message: str) -> None:
     """400 with Docker's message, and no container."""
     status, body = create(engine, **host)
     assert status == 400
@@ -180,7 +180,7 @@ def test_limits_that_make_no_sense_are_refused(engine: Engine, host: dict[str, A
     assert not engine.json("/containers/json?all=1")
 
 
-def test_what_the_kernel_lacks_is_dropped_with_a_warning(engine: Engine) -> None:
+def test_limits_that_the_kernel_does_not_support_are_dropped_with_a_warning(engine: Engine) -> None:
     """The container is created without the value, and the response has a warning."""
     lacking = {"OomKillDisable": True, "MemorySwappiness": 10} if V2 else {"BlkioWeight": 300}
     if not V2 and Path("/sys/fs/cgroup/blkio/blkio.weight").exists():
@@ -194,7 +194,7 @@ def test_what_the_kernel_lacks_is_dropped_with_a_warning(engine: Engine) -> None
     assert create(engine, Memory=64 * MIB)[1]["Warnings"] == []
 
 
-def test_published_ports_on_the_hosts_network_are_warned_of(engine: Engine) -> None:
+def test_publishing_ports_on_the_host_network_gives_a_warning(engine: Engine) -> None:
     _, body = create(engine, NetworkMode="host", PortBindings={"80/tcp": [{"HostPort": "8080"}]})
     assert body["Warnings"] == ["Published ports are discarded when using host network mode"]
 
@@ -254,7 +254,7 @@ def test_an_update_that_the_kernel_refuses_leaves_nothing_behind(engine: Engine)
     assert "update failed" in engine.replay("log").stdout
 
 
-def test_an_update_against_what_is_set_is_a_conflict(engine: Engine) -> None:
+def test_an_update_that_conflicts_with_existing_settings_returns_409(engine: Engine) -> None:
     """409 with Docker's message."""
     run(engine, "box-n", "--cpus", "1", "-m", "64m")
     for given, message in (
@@ -276,7 +276,7 @@ def test_an_update_waits_for_the_next_start_of_a_stopped_container(engine: Engin
     assert read(engine, "later", "memory", "memory.limit_in_bytes", "memory.max") == str(32 * MIB)
 
 
-def test_what_an_update_can_not_change_is_reported(engine: Engine) -> None:
+def test_settings_that_an_update_cannot_change_are_reported(engine: Engine) -> None:
     """Ignored, with a warning."""
     run(engine, "box-w")
     status, body = update(engine, "box-w", CgroupParent="/elsewhere", SecurityOpt=["x"], Binds=[], CpuShares=100)
@@ -335,7 +335,7 @@ def test_a_document_of_stats_has_dockers_keys(engine: Engine) -> None:
     assert (document["blkio_stats"]["io_wait_time_recursive"] is None) == V2
 
 
-def test_one_shot_is_one_reading_of_now(engine: Engine) -> None:
+def test_one_shot_stats_return_a_single_current_sample(engine: Engine) -> None:
     """There is no previous sample, and no wait of a second."""
     run(engine, "busy", "--network", "host")
     document = engine.json("/containers/busy/stats?stream=0&one-shot=1")
@@ -345,7 +345,7 @@ def test_one_shot_is_one_reading_of_now(engine: Engine) -> None:
     assert "networks" not in document, "the host's own interfaces are not the container's"
 
 
-def test_a_stream_goes_on_over_a_restart_and_ends_with_the_container(engine: Engine) -> None:
+def test_a_stats_stream_continues_across_a_restart_and_ends_with_the_container(engine: Engine) -> None:
     """Empty documents while it is stopped; the stream ends with its removal."""
     run(engine, "busy")
     stream = Stream(engine, "busy")
@@ -364,7 +364,7 @@ def test_a_stream_goes_on_over_a_restart_and_ends_with_the_container(engine: Eng
     stream.close()
 
 
-def test_a_container_that_does_not_run_has_one_empty_document(engine: Engine) -> None:
+def test_stats_of_a_stopped_container_are_one_empty_document(engine: Engine) -> None:
     """Also in a stream."""
     engine.cli("create", "--name", "idle", "busybox", "true")
     stream = Stream(engine, "idle")
@@ -383,7 +383,7 @@ def test_a_container_that_does_not_run_has_one_empty_document(engine: Engine) ->
 # -- out of memory -----------------------------------------------------------------------------------------------------
 
 
-def test_an_eater_in_a_group_of_the_containers_own_counts(engine: Engine) -> None:
+def test_an_oom_kill_in_a_child_cgroup_counts_for_the_container(engine: Engine) -> None:
     """A shortage in a cgroup that the container created counts for the container."""
     group = "/sys/fs/cgroup" if V2 else "/sys/fs/cgroup/memory"
     prepare = "mkdir init; echo 1 > init/cgroup.procs; echo +memory > cgroup.subtree_control;" if V2 else ""
@@ -398,7 +398,7 @@ def test_an_eater_in_a_group_of_the_containers_own_counts(engine: Engine) -> Non
     assert (state["OOMKilled"], state["ExitCode"]) == (True, 0)
 
 
-def test_a_limit_that_the_host_does_not_have(engine: Engine) -> None:
+def test_a_ulimit_above_the_hosts_maximum_fails_the_start(engine: Engine) -> None:
     """With runc's message."""
     failed = engine.cli("run", "--rm", "--ulimit", "nofile=99999999999", "busybox", "true", check=False)
     assert failed.returncode == 125

@@ -17,7 +17,7 @@ def test_run_rm_echoes_and_leaves_no_container(engine: Engine) -> None:
     assert engine.out("ps", "-aq") == ""
 
 
-def test_what_is_piped_in_comes_out_and_the_end_of_input_ends_it(engine: Engine) -> None:
+def test_piped_input_is_echoed_and_eof_ends_the_container(engine: Engine) -> None:
     """Half-closing the connection reaches the process as end of file."""
     assert engine.out("run", "-i", "--rm", "busybox", "cat", data="x\n") == "x"
     text = "a line of text\n" * 200_000
@@ -33,7 +33,7 @@ def test_the_two_streams_stay_apart(engine: Engine) -> None:
     ("command", "code"),
     [(("true",), 0), (("sh", "-c", "exit 1"), 1), (("sh", "-c", "exit 42"), 42), (("sh", "-c", "kill -9 $$"), 137)],
 )
-def test_run_exits_as_the_command_does(engine: Engine, command: tuple[str, ...], code: int) -> None:
+def test_run_exits_with_the_commands_exit_code(engine: Engine, command: tuple[str, ...], code: int) -> None:
     """No process in the container can kill pid 1, so a child of the shell is killed with -9."""
     if code == 137:
         command = ("sh", "-c", "sh -c 'kill -9 $$'; exit $?")
@@ -90,12 +90,12 @@ def test_init_forwards_signals_and_reaps(engine: Engine) -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("command", "code"), [("exit 0", 0), ("exit 1", 1), ("kill -9 $$", 137), ("kill $$", 143)])
-def test_exec_exits_as_its_command_does(engine: Engine, command: str, code: int) -> None:
+def test_exec_exits_with_the_commands_exit_code(engine: Engine, command: str, code: int) -> None:
     engine.cli("run", "-d", "--name", "host", "busybox", "sleep", "1000")
     assert engine.cli("exec", "host", "sh", "-c", command, check=False).returncode == code
 
 
-def test_exec_of_what_is_not_there_or_not_executable(engine: Engine) -> None:
+def test_exec_of_a_missing_or_non_executable_command_fails(engine: Engine) -> None:
     """127 and 126, with a reason in the stream."""
     engine.cli("run", "-d", "--name", "host", "busybox", "sleep", "1000")
     missing = engine.cli("exec", "host", "nosuchcommand", check=False)
@@ -127,7 +127,7 @@ def test_exec_takes_input_user_directory_and_environment(engine: Engine) -> None
     assert "unable to find user nosuchuser" in unknown.stderr + unknown.stdout
 
 
-def test_exec_in_the_background_runs_on(engine: Engine) -> None:
+def test_a_detached_exec_keeps_running(engine: Engine) -> None:
     """-d returns immediately."""
     engine.cli("run", "-d", "--name", "host", "busybox", "sleep", "1000")
     engine.cli("exec", "-d", "host", "sh", "-c", "echo done > /tmp/mark; sleep 1000")
@@ -146,7 +146,7 @@ def test_exec_needs_a_running_container(engine: Engine) -> None:
     assert b"is paused, unpause the container before exec" in body
 
 
-def test_attach_shows_what_comes_from_now_on(engine: Engine) -> None:
+def test_attach_shows_only_new_output(engine: Engine) -> None:
     """The attach ends with the container's exit code."""
     script = "while [ ! -e /tmp/go ]; do sleep 0.02; done; echo late; exit 7"
     engine.cli("run", "-d", "--name", "slow", "busybox", "sh", "-c", script)

@@ -33,7 +33,9 @@ def test_a_read_only_container_can_not_write_its_generated_files(engine: Engine)
         (("--tmpfs", "/new"), "1777"),
     ],
 )
-def test_a_tmpfs_has_the_mode_of_what_it_covers(engine: Engine, arguments: tuple[str, ...], expected: str) -> None:
+def test_a_tmpfs_has_the_mode_of_the_directory_that_it_covers(
+    engine: Engine, arguments: tuple[str, ...], expected: str
+) -> None:
     place = "/new" if "/new" in arguments else "/root"
     set_up = engine.out("run", "-d", "busybox", "sh", "-c", "mkdir -p /root; chmod 700 /root")
     engine.cli("wait", set_up)
@@ -92,7 +94,9 @@ def test_cgroups_are_writable_where_asked_for(engine: Engine, option: str, writa
 
 
 @pytest.mark.parametrize(("version", "below"), [("v1.43", "rw"), ("v1.44", "ro")])
-def test_what_is_below_a_read_only_bind(engine: Engine, tmp_path: Path, version: str, below: str) -> None:
+def test_submounts_of_a_read_only_bind_are_writable_only_for_old_api_versions(
+    engine: Engine, tmp_path: Path, version: str, below: str
+) -> None:
     """Writable for clients before API 1.44, as in that version."""
     body = {"Image": "busybox", "Cmd": ["cat", "/proc/mounts"], "HostConfig": {"Binds": ["/dev:/seen:ro"]}}
     status, answer = engine.request("POST", f"/{version}/containers/create", body)
@@ -103,7 +107,7 @@ def test_what_is_below_a_read_only_bind(engine: Engine, tmp_path: Path, version:
     engine.cli("rm", container)
 
 
-def test_recursive_read_only_can_be_insisted_on(engine: Engine) -> None:
+def test_recursive_read_only_can_be_forced(engine: Engine) -> None:
     option = "type=bind,src=/dev,dst=/seen,readonly,bind-recursive=readonly,bind-propagation=rprivate"
     output = run(engine, "--mount", option, "busybox", "grep", " /seen/pts ", "/proc/mounts")
     assert output.split()[3].startswith("ro")
@@ -123,7 +127,7 @@ def test_a_path_that_ends_in_a_dot_and_a_slash_copies_the_contents(engine: Engin
     assert archive.startswith(b"./\0")
 
 
-def test_an_image_must_meet_every_value_of_a_filter_of_time(engine: Engine) -> None:
+def test_an_image_must_match_every_value_of_a_time_filter(engine: Engine) -> None:
     container = engine.out("create", "busybox")
     ids = [engine.post(f"/commit?container={container}&repo=timed&tag={tag}")["Id"] for tag in "abcde"]
     times = [engine.json(f"/images/{image}/json")["Created"] for image in ids]

@@ -360,7 +360,7 @@ def clear(engine: Engine) -> None:
             assert engine.request("DELETE", f"/networks/{network['Id']}")[0] == 204
 
 
-def test_the_engine_does_what_the_model_does() -> None:
+def test_the_engine_matches_the_reference_model() -> None:
     with running_engine() as engine:
         SideBySide.engine = engine
         phases = (Phase.generate,) if RUNS else (Phase.explicit, Phase.generate, Phase.shrink)

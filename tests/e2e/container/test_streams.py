@@ -63,7 +63,7 @@ def test_logs_keep_the_streams_apart(engine: Engine) -> None:
     assert engine.request("GET", "/containers/both/logs?stderr=1")[1] == b"\x02\0\0\0\0\0\0\x04err\n"
 
 
-def test_no_output_is_no_logs_and_a_rotated_log_is_whole(engine: Engine) -> None:
+def test_the_none_driver_has_no_logs_and_rotated_logs_have_no_gaps(engine: Engine) -> None:
     """`none` stores nothing; max-size keeps the newest lines over all files."""
     engine.cli("run", "--name", "mute", "--log-driver", "none", "busybox", "echo", "hi")
     assert "configured logging driver does not support reading" in engine.cli("logs", "mute", check=False).stderr
@@ -204,7 +204,7 @@ def test_a_signal_to_the_client_reaches_the_container(engine: Engine) -> None:
 
 
 @pytest.mark.slow
-def test_a_client_that_dies_takes_nobody_along(engine: Engine) -> None:
+def test_a_killed_client_affects_neither_the_container_nor_other_clients(engine: Engine) -> None:
     """An attached client is killed while it gets output; the container is not affected."""
     script = "i=0; while [ $i -lt 200000 ]; do echo line $i; i=$((i+1)); done; echo end"
     client = subprocess.Popen(
@@ -223,7 +223,7 @@ def test_a_client_that_dies_takes_nobody_along(engine: Engine) -> None:
 
 
 @pytest.mark.slow
-def test_many_at_once(engine: Engine) -> None:
+def test_concurrent_clients_each_get_all_output(engine: Engine) -> None:
     """Eight clients run a container, attach to one, and follow one log at the same time. Each gets everything."""
     engine.cli("run", "-d", "--name", "one", "-i", "busybox", "sh", "-c", "read go; seq 1000")
     command = [tool("docker"), "logs", "-f", "one"]

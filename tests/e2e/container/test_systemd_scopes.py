@@ -42,7 +42,7 @@ def scope_of(container_id: str) -> str:
     return f"docker-{container_id}.scope"
 
 
-def test_limits_are_the_groups_and_the_units_and_outlive_a_reload(engine: Engine) -> None:
+def test_limits_apply_to_the_cgroup_and_the_unit_and_survive_a_reload(engine: Engine) -> None:
     """`systemctl daemon-reload` writes the unit's values, which are the same."""
     assert engine.json("/info")["CgroupDriver"] == "systemd"
     container_id = engine.out(
@@ -88,7 +88,7 @@ def test_devices_are_denied_before_and_after_a_reload(engine: Engine) -> None:
     assert engine.out("exec", "held", "head", "-c", "1", "/dev/zero") == "\0"
 
 
-def test_a_scope_goes_with_its_container_and_comes_again(engine: Engine) -> None:
+def test_a_scope_is_removed_at_the_exit_and_created_again_at_the_next_start(engine: Engine) -> None:
     """Stopped, restarted, removed: no unit is left, not even a failed one."""
     container_id = engine.out("run", "-d", "--name", "again", "-m", "16m", "busybox", "sleep", "1000")
     unit = scope_of(container_id)
@@ -133,7 +133,7 @@ def test_a_start_that_fails_leaves_no_scope(engine: Engine) -> None:
     engine.wait_for(lambda: shown(unit, "LoadState") == ["not-found"])
 
 
-def test_a_unit_whose_group_went_before_systemd_looked_goes_too(engine: Engine) -> None:
+def test_short_lived_containers_leave_no_systemd_unit(engine: Engine) -> None:
     """Many containers end shortly after their start. If systemd noticed a group too late, its unit would stay."""
     names = [f"short-{number}" for number in range(12)]
     for name in names:
@@ -145,7 +145,7 @@ def test_a_unit_whose_group_went_before_systemd_looked_goes_too(engine: Engine) 
     engine.wait_for(lambda: all(shown(unit, "LoadState") == ["not-found"] for unit in units))
 
 
-def test_a_parent_is_a_slice(engine: Engine) -> None:
+def test_the_cgroup_parent_is_a_systemd_slice(engine: Engine) -> None:
     """The scope is in that slice; other values are refused with Docker's message."""
     container_id = engine.out(
         "run", "-d", "--name", "inner", "--cgroup-parent", "tests-docker.slice", "busybox", "sleep", "1000"

@@ -90,7 +90,7 @@ def test_detach_keys_can_be_chosen(engine: Engine) -> None:
     assert engine.out("ps", "--format", "{{.Names}}") == "kept"
 
 
-def test_keys_that_no_client_holds_back_detach_too(engine: Engine) -> None:
+def test_the_engine_detects_detach_keys_if_the_client_does_not(engine: Engine) -> None:
     """The CLI detects the keys itself; for other clients the engine does."""
     engine.cli("run", "-dit", "--name", "kept", "busybox", "cat")
     with contextlib.closing(socket.socket(socket.AF_UNIX)) as client:
@@ -134,7 +134,7 @@ def test_detach_from_an_exec(engine: Engine) -> None:
     assert "sleep 777" in engine.out("top", "host")
 
 
-def test_logs_of_a_terminal_are_its_bytes(engine: Engine) -> None:
+def test_logs_of_a_terminal_contain_its_raw_output(engine: Engine) -> None:
     """Raw, with the terminal's carriage returns."""
     engine.cli("run", "-t", "--name", "raw", "busybox", "sh", "-c", "echo one; echo two")
     assert engine.request("GET", "/containers/raw/logs?stdout=1&stderr=1")[1] == b"one\r\ntwo\r\n"

@@ -74,7 +74,7 @@ def check(engine: BreakableEngine, last: str) -> None:
 
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-def test_no_task_takes_the_engine_with_it(engine: BreakableEngine) -> None:
+def test_a_failure_in_any_task_does_not_end_the_engine(engine: BreakableEngine) -> None:
     engine.cli("network", "create", "site")
     engine.cli(
         "run", "-d", "--name", "web", "--network", "site", "-p", "[::1]:8080:80", "-p", "[::1]:8080:80/udp",

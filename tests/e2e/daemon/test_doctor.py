@@ -92,7 +92,7 @@ def nft(engine: Engine, command: str) -> None:
 
 
 @pytest.mark.slow
-def test_nothing_differs_while_containers_run(engine: Engine) -> None:
+def test_the_doctor_finds_no_drift_while_containers_run(engine: Engine) -> None:
     serve(engine)
     engine.cli("network", "create", "--internal", "yard")
     engine.cli("volume", "create", "-o", "type=tmpfs", "-o", "device=tmpfs", "scratch")
@@ -141,7 +141,7 @@ def test_a_bridge_without_its_route_gets_it_again(engine: Engine) -> None:
 
 
 @pytest.mark.slow
-def test_elements_and_rules_of_the_firewall_are_put_right(engine: Engine) -> None:
+def test_firewall_rules_and_set_elements_are_repaired(engine: Engine) -> None:
     """A deleted element, a deleted rule, an additional rule, and a whole table."""
     serve(engine)
     element, rule = "firewall element", "firewall rule"
@@ -158,7 +158,7 @@ def test_elements_and_rules_of_the_firewall_are_put_right(engine: Engine) -> Non
 
 
 @pytest.mark.slow
-def test_published_ports_lead_where_the_log_says(engine: Engine) -> None:
+def test_published_ports_are_repaired_to_match_the_log(engine: Engine) -> None:
     """A missing port, one without a target, and one with a wrong target (moby#32048)."""
     serve(engine)
     with repaired_unasked(engine, ("published port", "missing"), ("published port", "stray")):
@@ -188,7 +188,7 @@ def test_the_tables_of_a_swarm_and_of_links_are_restored() -> None:
 
 
 @pytest.mark.slow
-def test_stray_links_go_and_what_may_be_somebody_elses_stays(engine: Engine) -> None:
+def test_stray_interfaces_are_deleted_unless_another_program_may_own_them(engine: Engine) -> None:
     """Only bridges with the engine's mark are deleted, because dockerd uses the same names."""
     add_stray_bridge(engine)
     engine.in_namespace("ip", "link", "add", "veth0123456", "type", "veth", "peer", "name", "peer0")
@@ -262,7 +262,7 @@ def veth_of_log(engine: Engine) -> str:
     return f"veth{joined[-1][:7]}"
 
 
-def test_a_host_on_which_no_container_can_start_is_not_fine(tmp_path: Path) -> None:
+def test_the_doctor_reports_a_host_on_which_no_container_can_start(tmp_path: Path) -> None:
     (profile := tmp_path / "seccomp.json").write_text(
         '{"defaultAction": "SCMP_ACT_ALLOW", "syscalls": [{"names": ["capset"], "action": "SCMP_ACT_ERRNO"}]}'
     )

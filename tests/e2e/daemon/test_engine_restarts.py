@@ -35,7 +35,7 @@ def away(engine: Engine, how: str) -> None:
 
 @pytest.mark.slow
 @BOTH_WAYS
-def test_containers_go_on_and_are_still_in_reach(engine: Engine, how: str) -> None:
+def test_containers_keep_running_and_stay_reachable(engine: Engine, how: str) -> None:
     """The same process, published port, names on the network, exec, logs and stop work as before."""
     engine.cli("network", "create", "yard")
     engine.cli("run", "-d", "--name", "web", "--network", "yard", "-p", "8080:80", "busybox", "sh", "-c", SERVE)
@@ -65,7 +65,7 @@ def test_containers_go_on_and_are_still_in_reach(engine: Engine, how: str) -> No
 
 
 @BOTH_WAYS
-def test_what_ends_meanwhile_is_reported(engine: Engine, how: str) -> None:
+def test_exits_while_the_engine_is_down_are_reported(engine: Engine, how: str) -> None:
     """Exit code, every line of output, the removal with --rm, the restart by policy."""
     wait = "while [ ! -e /v/go ]; do sleep 0.02; done; "
     engine.cli("run", "-d", "--name", "ends", "-v", "vol:/v", "busybox", "sh", "-c", f"{wait} echo told; exit 7")
@@ -88,7 +88,7 @@ def test_what_ends_meanwhile_is_reported(engine: Engine, how: str) -> None:
 
 @pytest.mark.slow
 @BOTH_WAYS
-def test_a_restart_policy_goes_on_where_it_was(engine: Engine, how: str) -> None:
+def test_a_restart_policy_keeps_its_state_across_an_engine_restart(engine: Engine, how: str) -> None:
     """The current delay keeps its deadline, the next one is twice as long, and the count continues."""
     loop = engine.out("run", "-d", "--name", "loop", "--restart", "always", "busybox", "false")
     engine.wait_for(lambda: engine.json("/containers/loop/json")["RestartCount"] >= 3)
@@ -104,7 +104,7 @@ def test_a_restart_policy_goes_on_where_it_was(engine: Engine, how: str) -> None
 
 @pytest.mark.slow
 @BOTH_WAYS
-def test_a_failing_streak_goes_on_where_it_was(engine: Engine, how: str) -> None:
+def test_a_failing_health_streak_continues_across_an_engine_restart(engine: Engine, how: str) -> None:
     """Failures before the engine's end are counted."""
     probe = ("--health-cmd", "test -e /well", "--health-interval", "100ms", "--health-retries", "1000")
     engine.cli("run", "-d", "--name", "ill", *probe, "busybox", "sleep", "1000")

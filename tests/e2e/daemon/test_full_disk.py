@@ -117,7 +117,7 @@ def test_a_full_disk_refuses_work_with_a_message_and_loses_nothing(small: tuple[
     assert verified.returncode == 0, verified.stdout + verified.stderr
 
 
-def test_what_the_log_has_room_for_goes_on_on_a_full_disk(small: tuple[Engine, Disk]) -> None:
+def test_operations_that_only_need_the_log_work_on_a_full_disk(small: tuple[Engine, Disk]) -> None:
     """A stop is carried out and its exit is recorded, even if an engine starts while the disk is full."""
     engine, disk = small
     engine.cli("run", "-d", "--init", "--name", "ends", "busybox", "sleep", "1000")
@@ -168,7 +168,9 @@ def test_an_engine_that_was_stopped_starts_on_a_full_disk_or_says_why_not(small:
     assert engine.replay("verify").returncode == 0
 
 
-def test_who_filled_the_disk_is_named_and_its_space_comes_back(small: tuple[Engine, Disk], tmp_path: Path) -> None:
+def test_the_container_that_filled_the_disk_is_named_and_its_space_can_be_freed(
+    small: tuple[Engine, Disk], tmp_path: Path
+) -> None:
     engine, disk = small
     with standing_in(engine.name), running_registry(tmp_path) as registry:
         registry.push("app", "v1", IMAGE)

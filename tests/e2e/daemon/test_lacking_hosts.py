@@ -53,13 +53,15 @@ def refusal(guest: GuestEngine, *options: str) -> str:
         ("cgroup", "--cgroupns=private", "a cgroup namespace"),
     ],
 )
-def test_without_a_kind_of_namespace(guest: GuestEngine, kind: str, option: str, feature: str) -> None:
+def test_a_missing_namespace_type_is_reported_with_a_remedy(
+    guest: GuestEngine, kind: str, option: str, feature: str
+) -> None:
     with without_namespaces(guest, kind):
         assert f"{feature}: no space left on device: {RAISE_LIMIT}" in refusal(guest, option)
     guest.cli("run", "--rm", option, "busybox", "true")
 
 
-def test_with_read_only_sysctls(guest: GuestEngine) -> None:
+def test_read_only_sysctls_are_reported_with_a_remedy(guest: GuestEngine) -> None:
     with changed(guest, "mount --bind -o ro /proc/sys /proc/sys", "umount --lazy /proc/sys"):
         message = refusal(guest)
     assert "/proc/sys/net/" in message
@@ -67,14 +69,14 @@ def test_with_read_only_sysctls(guest: GuestEngine) -> None:
 
 
 @pytest.mark.slow
-def test_a_build_gets_the_same_message(guest: GuestEngine, tmp_path: Path) -> None:
+def test_a_build_reports_missing_host_features_like_a_run(guest: GuestEngine, tmp_path: Path) -> None:
     install_buildx(guest)
     (tmp_path / "Dockerfile").write_text("FROM busybox\nRUN --network=none true\n")
     with without_namespaces(guest, "ipc"):
         assert RAISE_LIMIT in guest.cli("build", str(tmp_path), check=False).stderr
 
 
-def test_with_a_sysfs_that_is_partly_covered() -> None:
+def test_a_partly_covered_sysfs_is_reported_with_a_remedy() -> None:
     """LXC does that to a guest without nesting. The kernel then refuses a new sysfs, which would show everything."""
     with contextlib.closing(GuestEngine(outside="mount -t tmpfs none /sys/class")) as guest:
         guest.start()

@@ -154,7 +154,7 @@ def test_old_containers_follow_the_hosts_name_servers(host: Host) -> None:
     assert has_followed != ("resolv.conf was left alone" in host.why("plain"))
 
 
-def test_a_container_gets_ids_of_its_own(host: Host) -> None:
+def test_a_container_gets_its_own_id_range_after_an_upgrade(host: Host) -> None:
     script = "cat /proc/self/uid_map /www/index.html; touch /www/new /new; stat -c %u /www/new /bin/busybox"
     output = host.engine.out("run", "--rm", *OWN, "-v", "pages:/www", "busybox", "sh", "-ec", script)
     assert output.split() == ["0", str(BASE), "65536", "page", "0", "0"]
@@ -174,7 +174,7 @@ def test_a_read_only_socket_denies_and_names_the_container(host: Host) -> None:
     assert "The container intruder was denied container.stop" in host.why("web")
 
 
-def test_a_port_is_held(host: Host) -> None:
+def test_a_port_is_held_during_a_restart_after_an_upgrade(host: Host) -> None:
     options = ("--name", "slow", "--label", "ishmael.hold-ports=true", "-p", "8091:80", "--tmpfs", "/www")
     host.engine.cli("run", "-d", "--init", *options, "busybox", "sh", "-c", f"sleep 1; {SERVE}")
     host.engine.cli("restart", "slow")
@@ -197,7 +197,7 @@ def test_an_old_container_is_stopped_measured_and_restored(host: Host) -> None:
     assert host.has_former_supervisor()
 
 
-def test_the_remedy_of_a_refusal_works(host: Host, tmp_path: Path) -> None:
+def test_the_remedy_suggested_by_a_refusal_works(host: Host, tmp_path: Path) -> None:
     """The policy of `client` starts it as soon as the engine is back, which must not keep the former supervisor."""
     engine = host.engine
     engine.cli("stop", *engine.out("ps", "-q").split())

@@ -82,7 +82,7 @@ def test_metrics_count_what_happened_and_the_dashboard_uses_them(
     assert [name for name in used if f"\n{name}" not in text] == []
 
 
-def test_the_address_of_metrics_has_health_and_no_api(engine: Engine) -> None:
+def test_the_metrics_address_serves_health_but_not_the_api(engine: Engine) -> None:
     with contextlib.ExitStack() as silent:
         for _ in range(200):
             silent.enter_context(connected(engine, 9323))

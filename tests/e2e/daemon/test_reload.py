@@ -48,7 +48,7 @@ def told(engine: Engine, since: float) -> list[dict[str, Any]]:
 
 
 @pytest.mark.slow
-def test_a_reload_is_in_force_and_reported(engine: Engine, file: Path) -> None:
+def test_a_reload_takes_effect_and_is_reported(engine: Engine, file: Path) -> None:
     """`docker info` shows the new values, and so does the event daemon/reload. Removed keys get their defaults,
     flags stay, and the log names options that need a restart."""
     since = time.time()
@@ -110,7 +110,7 @@ def test_a_reload_is_in_force_and_reported(engine: Engine, file: Path) -> None:
         ('{"max-concurrent-uploads": 3}', "max-concurrent-uploads"),
     ],
 )
-def test_a_file_that_cannot_be_used_changes_nothing(engine: Engine, file: Path, text: str, message: str) -> None:
+def test_an_invalid_configuration_file_changes_nothing(engine: Engine, file: Path, text: str, message: str) -> None:
     """The engine logs the error, there is no event, and the engine continues."""
     since, seen = time.time(), len(engine.log.read_text())
     before = engine.json("/info")["Labels"]
@@ -122,7 +122,7 @@ def test_a_file_that_cannot_be_used_changes_nothing(engine: Engine, file: Path, 
     assert told(engine, since) == []
 
 
-def test_where_every_task_is_can_be_asked(engine: Engine) -> None:
+def test_sigusr1_dumps_the_stacks_of_all_tasks(engine: Engine) -> None:
     """In a file below the exec root that only root can read, whose name is logged; it contains no values."""
     engine.cli("run", "-d", "--name", "quiet", "-e", "PASSWORD=quiet44", "busybox", "sleep", "1000")
     seen = len(engine.log.read_text())

@@ -42,11 +42,11 @@ def test_containers_run_with_networks_volumes_and_terminals(guest: GuestEngine) 
 @pytest.mark.parametrize(
     "option", ["--privileged", "--network=host", "--pid=host", "--ipc=host", "--device=/dev/zero:/z"]
 )
-def test_containers_get_parts_of_the_guest(guest: GuestEngine, option: str) -> None:
+def test_options_that_share_parts_of_the_guest_system_work(guest: GuestEngine, option: str) -> None:
     guest.cli("run", "--rm", option, "busybox", "true")
 
 
-def test_what_a_user_namespace_may_not_do_is_explained(guest: GuestEngine) -> None:
+def test_operations_forbidden_in_a_user_namespace_are_explained(guest: GuestEngine) -> None:
     assert "has the ids up to 0:0" in guest.cli("run", "--rm", "-u", "7", "busybox", "true", check=False).stderr
     refusal = guest.cli("create", "--volume=/usr:/src:ro,idmap", "busybox", check=False).stderr
     assert "an engine in a user namespace" in refusal

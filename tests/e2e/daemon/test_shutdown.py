@@ -41,7 +41,7 @@ def state(engine: Engine, name: str) -> tuple[str, int]:
 
 
 @pytest.mark.slow
-def test_containers_get_their_signal_and_their_time(engine: Engine) -> None:
+def test_containers_get_their_stop_signal_and_their_stop_timeout(engine: Engine) -> None:
     """The container's timeout may exceed the engine's limit, which is then raised. This also applies to a
     paused container. Then SIGKILL follows."""
     pids = [run(engine, "patient", PATIENT), run(engine, "stubborn", STUBBORN, "--stop-timeout", "2")]
@@ -63,7 +63,7 @@ def test_containers_get_their_signal_and_their_time(engine: Engine) -> None:
 
 
 @pytest.mark.slow
-def test_the_next_engine_starts_what_policies_want(engine: Engine) -> None:
+def test_the_next_engine_starts_containers_according_to_their_restart_policies(engine: Engine) -> None:
     """The engine's end is not a stop by a user; a container that waits for a restart is stopped,
     too."""
     for policy in POLICIES:
@@ -85,7 +85,7 @@ def test_the_next_engine_starts_what_policies_want(engine: Engine) -> None:
     assert state(engine, "stopped-unless-stopped") == ("exited", 137)
 
 
-def test_an_engine_that_dies_over_it_is_gone_on_for(engine: Engine) -> None:
+def test_the_next_engine_finishes_a_shutdown_that_a_crash_interrupted(engine: Engine) -> None:
     """The stop was requested, so the next engine repeats it. Then the restart policy applies."""
     before = run(engine, "web", ASKED_TWICE, "--restart", "unless-stopped", "--stop-timeout", "300")
     assert engine.process is not None
@@ -133,7 +133,7 @@ def log_of(engine: Engine) -> str:
 
 
 @pytest.mark.slow
-def test_containers_end_in_reverse_with_the_host_but_outlive_the_engine(
+def test_containers_stop_in_reverse_order_at_host_shutdown_but_outlive_the_engine(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """With live-restore, the engine asks systemd why it is being stopped."""

@@ -67,7 +67,7 @@ def test_the_guide_to_an_unattended_host(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_only_a_start_whose_cause_can_pass_is_tried_again(tmp_path: Path) -> None:
+def test_a_failed_start_is_retried_only_if_its_cause_is_temporary(tmp_path: Path) -> None:
     """A device, an address and the source of a bind mount come late; a command does not."""
     device, source, program = tmp_path / "device", tmp_path / "source", tmp_path / "bin/sleep"
     device.symlink_to("/dev/null")

@@ -88,7 +88,7 @@ def test_two_engines_leave_each_other_alone(engine: Engine, second: Engine) -> N
     second.start()
 
 
-def test_subnets_of_another_engine_are_taken(engine: Engine, second: Engine) -> None:
+def test_subnets_of_another_engine_count_as_in_use(engine: Engine, second: Engine) -> None:
     """Otherwise both would route the same addresses."""
     for member in (engine, second):
         for name in ("one", "two"):
@@ -109,7 +109,7 @@ def test_the_bridge_of_another_engine_is_refused(engine: Engine, tmp_path: Path)
     assert doctor(engine) == (0, [])
 
 
-def test_a_port_of_a_container_whose_engine_is_stopped_stays_its_own(engine: Engine, second: Engine) -> None:
+def test_the_port_of_a_container_stays_reserved_while_its_engine_is_stopped(engine: Engine, second: Engine) -> None:
     serve(engine, "first", 8080)
     engine.stop()
     try:
@@ -120,7 +120,7 @@ def test_a_port_of_a_container_whose_engine_is_stopped_stays_its_own(engine: Eng
         engine.start()
 
 
-def test_an_emptied_data_root_knows_its_old_bridges(tmp_path: Path) -> None:
+def test_an_engine_with_an_emptied_data_root_deletes_its_old_bridges(tmp_path: Path) -> None:
     """An engine that lost its data still recognizes its bridges, and deletes them."""
     with running_engine() as engine:
         engine.cli("network", "create", "lost")
@@ -132,7 +132,7 @@ def test_an_emptied_data_root_knows_its_old_bridges(tmp_path: Path) -> None:
         assert doctor(engine) == (0, [])
 
 
-def test_the_bridge_of_an_engine_that_is_no_more_is_taken_over() -> None:
+def test_the_bridge_of_a_removed_engine_is_taken_over() -> None:
     """Both roots of the old engine were deleted, so docker0 has no owner."""
     with running_engine() as engine:
         command = ("network", "inspect", "-f", "{{range .IPAM.Config}}{{.Subnet}}{{end}}", "bridge")

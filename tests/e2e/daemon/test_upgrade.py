@@ -33,7 +33,7 @@ def engine(request: pytest.FixtureRequest) -> Iterator[Engine]:
         engine.close()
 
 
-def test_everything_that_was_there_is_there(engine: Engine) -> None:
+def test_all_objects_survive_an_upgrade(engine: Engine) -> None:
     """In the data root that a release wrote."""
     output = engine.out("ps", "-a", "--format", "{{.Names}} {{.Image}} {{.Status}}").splitlines()
     assert [line.split()[:3] for line in output] == [
@@ -47,7 +47,7 @@ def test_everything_that_was_there_is_there(engine: Engine) -> None:
 
 
 @pytest.mark.slow
-def test_a_container_runs_as_it_did(engine: Engine) -> None:
+def test_an_existing_container_runs_unchanged_after_an_upgrade(engine: Engine) -> None:
     assert "PASSWORD=secret" in engine.json("/containers/greeter/json")["Config"]["Env"]
     before = engine.out("logs", "greeter").count("hello")
     started = engine.cli("start", "-a", "greeter", check=False)
@@ -56,7 +56,7 @@ def test_a_container_runs_as_it_did(engine: Engine) -> None:
 
 
 @pytest.mark.slow
-def test_its_history_is_explained_and_verified(engine: Engine) -> None:
+def test_the_old_history_can_be_explained_and_verified_after_an_upgrade(engine: Engine) -> None:
     assert "its own program ended with exit code 3" in engine.replay("why", "greeter").stdout
     assert "created as 'greeter' from hello:1" in engine.replay("why", "--all", "greeter").stdout
     verified = engine.replay("verify")
@@ -64,7 +64,7 @@ def test_its_history_is_explained_and_verified(engine: Engine) -> None:
 
 
 @pytest.mark.slow
-def test_its_swarm_runs_tasks(engine: Engine) -> None:
+def test_an_existing_swarm_runs_tasks_after_an_upgrade(engine: Engine) -> None:
     engine.wait_for(lambda: engine.cli("node", "ls", "--format", "{{.Status}}", check=False).stdout == "Ready\n")
     assert engine.out("secret", "ls", "--format", "{{.Name}}") == "token"
     assert "a setting" in engine.out("config", "inspect", "--pretty", "settings")

@@ -103,7 +103,7 @@ def test_the_largest_users_are_named_when_nothing_is_left_to_free() -> None:
 
 
 @pytest.mark.slow
-def test_the_guide_and_the_last_use(tmp_path: Path) -> None:
+def test_the_disk_guide_works_and_prune_filters_by_last_use(tmp_path: Path) -> None:
     with running_engine(config_flag(tmp_path)) as engine:
         engine.load_busybox()
         install_cli_plugins(engine)

@@ -38,7 +38,7 @@ def update(guide: Guide, engine: Engine, registry: TestRegistry) -> None:
     assert engine.replay("verify").returncode == 0
 
 
-def test_a_bad_update_goes_back_and_the_data_moves_to_another_host(
+def test_a_bad_update_is_rolled_back_and_the_data_moves_to_another_host(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PATH", f"{os.environ['PATH']}:{Path(tool('restic')).parent}")

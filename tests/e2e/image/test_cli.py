@@ -84,7 +84,7 @@ async def test_save_load_and_import(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-async def test_a_private_registry_wants_a_login(tmp_path: Path) -> None:
+async def test_a_private_registry_requires_a_login(tmp_path: Path) -> None:
     async with session(tmp_path, users={"me": "secret"}) as (docker, registry, _):
         registry.push("app", "latest", image_of(layer_of({"a": b"a"})))
         name = f"{registry.address}/app"

@@ -113,7 +113,7 @@ def files_of(docker: Engine | Dockerd, name: str, place: Path) -> dict[str, Any]
 
 
 @pytest.mark.parametrize("guarded", [pytest.param(False, marks=pytest.mark.slow), True])
-def test_digests_stay_over_a_registry_and_dockerd(
+def test_digests_are_preserved_through_a_registry_and_dockerd(
     images: Engine, dockerd: Dockerd, tmp_path: Path, guarded: bool
 ) -> None:
     """Pushed, pulled by dockerd, pushed by it, and pulled again. guarded: with TLS and
@@ -148,7 +148,9 @@ def test_digests_stay_over_a_registry_and_dockerd(
 
 
 @pytest.mark.slow
-def test_what_dockerd_made_comes_and_goes_unchanged(images: Engine, dockerd: Dockerd, tmp_path: Path) -> None:
+def test_an_image_made_by_dockerd_is_pulled_and_pushed_unchanged(
+    images: Engine, dockerd: Dockerd, tmp_path: Path
+) -> None:
     """Imported by dockerd, pushed, pulled, and pushed by this engine."""
     source = tmp_path / "root.tar"
     source.write_bytes(odd_files())
@@ -168,7 +170,7 @@ def test_what_dockerd_made_comes_and_goes_unchanged(images: Engine, dockerd: Doc
 
 @pytest.mark.slow
 @pytest.mark.parametrize("image", [image_of(*LAYERS), image_of(*LAYERS, oci=True)])
-def test_identifiers_stay_over_archives_and_dockerd(
+def test_ids_are_preserved_through_archives_and_dockerd(
     images: Engine, dockerd: Dockerd, tmp_path: Path, image: TestImage
 ) -> None:
     """Loaded, saved, loaded by dockerd, saved by it, and loaded again."""

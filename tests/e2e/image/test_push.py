@@ -95,7 +95,7 @@ def test_a_committed_and_an_imported_image_can_be_pulled_again(
     assert pushed(images.out("push", f"{name}:imported")) == manifest_digest
 
 
-def test_pushes_that_docker_refuses(images: Engine, registry: TestRegistry) -> None:
+def test_invalid_pushes_are_refused_as_in_docker(images: Engine, registry: TestRegistry) -> None:
     """Unknown repository, unknown tag, and no registry at the address."""
     images.cli("tag", "busybox", f"{registry.address}/box:v1")
     before = images.json("/images/busybox/json")["RepoDigests"]
@@ -113,7 +113,7 @@ def test_pushes_that_docker_refuses(images: Engine, registry: TestRegistry) -> N
     assert images.json("/images/busybox/json")["RepoDigests"] == before
 
 
-def test_a_registry_with_a_password_takes_pushes_of_those_who_know_it(images: Engine, tmp_path: Path) -> None:
+def test_a_private_registry_accepts_pushes_only_with_the_password(images: Engine, tmp_path: Path) -> None:
     with registry_beside(images, tmp_path, users={"jonah": "whale"}) as registry:
         name = f"{registry.address}/secret:v1"
         images.cli("tag", "busybox", name)

@@ -76,7 +76,7 @@ def test_an_image_may_have_more_layers_than_dockers_classic_store_takes(images: 
     assert images.out("images", "-q", "deep") == ""
 
 
-def test_run_pulls_what_is_missing(images: Engine, tmp_path: Path) -> None:
+def test_run_pulls_a_missing_image(images: Engine, tmp_path: Path) -> None:
     """After a 404 of create, the CLI pulls the image and repeats the request."""
     with registry_beside(images, tmp_path) as registry:
         manifest = registry.push("app", "v1", IMAGE)
@@ -149,7 +149,7 @@ def test_a_registry_is_searched(images: Engine) -> None:
     assert "connection refused" in images.cli("search", "127.0.0.1:1/whale", check=False).stderr
 
 
-def test_headers_for_the_registry_are_handed_on(images: Engine) -> None:
+def test_custom_headers_are_forwarded_to_the_registry(images: Engine) -> None:
     """`X-Meta-...` of a pull, a push and a search; invalid credentials are ignored."""
     with standing_in(images.name), serving(lambda request: answer(request, 404, b"{}")) as server:
         images.cli("tag", "busybox", f"{server.address}/app:v1")
@@ -168,7 +168,7 @@ def test_headers_for_the_registry_are_handed_on(images: Engine) -> None:
         images.cli("rmi", f"{server.address}/app:v1")
 
 
-def test_a_registry_that_is_not_there(images: Engine) -> None:
+def test_an_unreachable_registry_is_reported(images: Engine) -> None:
     """An error message, and nothing is left."""
     done = images.cli("pull", "127.0.0.1:1/app", check=False)
     assert done.returncode == 1

@@ -52,7 +52,7 @@ def told_nowhere(engine: Engine, *secrets: str) -> None:
         assert matches == "", f"{secret} stands in {matches}"
 
 
-def test_a_registry_behind_tls_that_wants_a_password_and_a_certificate(
+def test_a_tls_registry_can_require_a_password_and_a_client_certificate(
     images: Engine, etc: Path, tmp_path: Path
 ) -> None:
     """New files in certs.d are used by the next request."""

@@ -48,7 +48,7 @@ def layers_of(document: str) -> list[str]:
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("compress", "oci"), [("gzip", False), ("gzip", True), ("zstd", True)])
-def test_digests_stay_over_registry_archive_and_skopeo(
+def test_digests_are_preserved_through_registry_archive_and_skopeo(
     images: Engine, skopeo: Any, tmp_path: Path, compress: str, oci: bool
 ) -> None:
     """Pull, save, load, push; skopeo reads the archive and the pushed image."""
@@ -73,7 +73,7 @@ def test_digests_stay_over_registry_archive_and_skopeo(
 
 
 @pytest.mark.slow
-def test_what_skopeo_writes_is_loaded_and_pushed(images: Engine, skopeo: Any, tmp_path: Path) -> None:
+def test_an_archive_written_by_skopeo_is_loaded_and_pushed(images: Engine, skopeo: Any, tmp_path: Path) -> None:
     """OCI layouts, compressed by skopeo, and archives in Docker's format."""
     image = image_of(*LAYERS, oci=True, Cmd=["cat", "/hello"])
     with registry_beside(images, tmp_path) as registry:
@@ -97,7 +97,7 @@ def test_what_skopeo_writes_is_loaded_and_pushed(images: Engine, skopeo: Any, tm
             remove_all(images)
 
 
-def test_an_index_stays_whole_over_archive_and_skopeo(images: Engine, skopeo: Any, tmp_path: Path) -> None:
+def test_an_index_is_preserved_through_archive_and_skopeo(images: Engine, skopeo: Any, tmp_path: Path) -> None:
     """Both platforms pulled, saved, loaded and pushed; skopeo copies all of it."""
     native, other = image_of(*LAYERS, oci=True), image_of(LAYERS[1], oci=True)
     other.config = other.config.replace(b"amd64", b"arm64")

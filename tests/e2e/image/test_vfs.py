@@ -38,7 +38,7 @@ def inside() -> Iterator[Engine]:
             subprocess.run(["rm", "-rf", str(engine.root)], check=True)
 
 
-def test_containers_are_whole_copies(inside: Engine) -> None:
+def test_each_container_gets_a_full_copy_of_its_image(inside: Engine) -> None:
     """Run, restart, diff, commit, and the files that each container wrote."""
     engine = inside
     assert engine.out("info", "--format", "{{.Driver}}") == "vfs"
@@ -56,7 +56,7 @@ def test_containers_are_whole_copies(inside: Engine) -> None:
 
 
 @pytest.mark.slow
-def test_images_of_many_layers_come_whole(tmp_path: Path) -> None:
+def test_images_with_many_layers_are_copied_completely(tmp_path: Path) -> None:
     with running_engine("--storage-driver", "vfs") as engine:
         for number in range(6):
             layers = [layer_of({f"{number}-{index}": b"x"}) for index in range(5)]
@@ -70,7 +70,7 @@ def test_images_of_many_layers_come_whole(tmp_path: Path) -> None:
 
 @pytest.mark.slow
 @pytest.mark.current_cli
-def test_files_volumes_and_limits_are_as_over_an_overlay(inside: Engine, tmp_path: Path) -> None:
+def test_files_volumes_and_limits_work_as_with_overlayfs(inside: Engine, tmp_path: Path) -> None:
     """`docker cp`, copy-up, image mounts, read-only roots, and nothing is left behind."""
     engine = inside
     (tmp_path / "file").write_text("copied\n")

@@ -50,7 +50,7 @@ def test_an_empty_list_of_port_bindings_publishes_on_a_free_port(engine: Engine)
     assert all(int(binding["HostPort"]) > 0 for binding in bindings)
 
 
-def test_a_container_is_on_the_networks_it_names_and_not_on_the_default_too(engine: Engine) -> None:
+def test_a_container_with_named_networks_does_not_join_the_default_network(engine: Engine) -> None:
     for name in ("t1", "t2"):
         engine.cli("network", "create", name)
     first = create(
@@ -66,7 +66,7 @@ def test_a_container_is_on_the_networks_it_names_and_not_on_the_default_too(engi
 
 
 @pytest.mark.parametrize("version", ["/v1.43", "/v1.44", "/v1.51"])
-def test_a_mac_address_of_the_whole_container_is_its_main_interfaces(engine: Engine, version: str) -> None:
+def test_the_container_wide_mac_address_applies_to_its_main_interface(engine: Engine, version: str) -> None:
     expected = "02:42:ac:11:00:99"
     inspected = create(engine, version, MacAddress=expected)
     assert inspected["NetworkSettings"]["Networks"]["bridge"]["MacAddress"] == expected
@@ -119,18 +119,18 @@ def test_a_name_server_on_an_internal_network_is_asked(engine: Engine) -> None:
             serving.kill()
 
 
-def test_networks_are_listed_with_a_slash_behind_them_too(engine: Engine) -> None:
+def test_the_network_list_accepts_a_trailing_slash(engine: Engine) -> None:
     assert {network["Name"] for network in engine.json("/v1.44/networks/")} >= {"bridge", "host", "none"}
     assert engine.json("/networks/") == engine.json("/networks")
 
 
-def test_free_addresses_of_a_subnet_that_64_bits_cannot_count(engine: Engine) -> None:
+def test_the_count_of_free_addresses_is_capped_at_64_bits(engine: Engine) -> None:
     engine.cli("network", "create", "--ipv6", "--subnet", "fd97::/48", "wide")
     status = engine.json("/networks/wide")["Status"]["IPAM"]["Subnets"]["fd97::/48"]
     assert status["DynamicIPsAvailable"] == 2**64 - 1
 
 
-def test_on_the_hosts_network_the_hosts_names_are_known(engine: Engine) -> None:
+def test_a_container_on_the_host_network_gets_the_hosts_etc_hosts_entries(engine: Engine) -> None:
     """The container gets the host's file at its start. If it has additional names, it gets its own file."""
     command = ("run", "--rm", "--network", "host")
     assert engine.out(*command, "busybox", "cat", "/etc/hosts") == Path("/etc/hosts").read_text().rstrip("\n")
@@ -138,7 +138,7 @@ def test_on_the_hosts_network_the_hosts_names_are_known(engine: Engine) -> None:
 
 
 @pytest.mark.slow
-def test_a_container_that_turns_ipv6_off_has_no_address_of_it() -> None:
+def test_a_container_that_disables_ipv6_gets_no_ipv6_address() -> None:
     with running_engine("--ipv6", "--fixed-cidr-v6=fd98::/64") as engine:
         gateway = engine.out("run", "--rm", "--add-host", "hg:host-gateway", "busybox", "cat", "/etc/hosts")
         assert [line.split()[0] for line in gateway.splitlines() if line.endswith("hg")] == ["172.17.0.1", "fd98::1"]

@@ -77,7 +77,7 @@ def default_routes(engine: Engine, network: str) -> list[str]:
 
 
 @pytest.mark.slow
-def test_default_routes_lead_to_another_gateway_than_the_bridge() -> None:
+def test_the_default_gateway_can_differ_from_the_bridge_address() -> None:
     """--default-gateway, --default-gateway-v6; on a user's network with auxiliary addresses."""
     flags = (
         "--bip=192.168.90.1/24", "--default-gateway=192.168.90.2", "--ipv6", "--bip6=fd90::1/64",
@@ -106,7 +106,7 @@ def test_default_routes_lead_to_another_gateway_than_the_bridge() -> None:
         assert "Address already in use" in refused(engine, "--default-gateway=192.168.90.1")
 
 
-def test_what_changes_is_followed_at_the_next_start_and_the_rest_stays() -> None:
+def test_changed_settings_apply_at_the_next_engine_start_and_the_network_keeps_its_id() -> None:
     """The id stays the same, so existing containers can start again."""
     with running_engine("--bip=192.168.90.1/24") as engine:
         engine.cli("create", "--name", "old", "busybox", "cat", "/sys/class/net/eth0/mtu")
@@ -128,7 +128,7 @@ def test_what_changes_is_followed_at_the_next_start_and_the_rest_stays() -> None
         assert engine.replay("verify").returncode == 0
 
 
-def test_while_containers_are_on_it_the_default_network_stays_as_it_is() -> None:
+def test_the_default_network_is_not_reconfigured_while_containers_use_it() -> None:
     with running_engine("--bip=192.168.90.1/24") as engine:
         engine.cli("run", "-d", "--name", "up", "busybox", "sleep", "1000")
         restart(engine, "--bip=192.168.95.1/24")
@@ -176,7 +176,7 @@ def test_without_a_default_network_containers_have_loopback_alone() -> None:
 
 
 @pytest.mark.slow
-def test_what_can_not_be_is_refused_at_the_start() -> None:
+def test_invalid_bridge_settings_are_refused_at_engine_start() -> None:
     with running_engine() as engine:
         assert "bridge device with non default name none0 must be created manually" in refused(engine, "--bridge=none0")
         assert "mutually exclusive" in refused(engine, "--bridge=br7", "--bip=10.0.0.1/24")
@@ -205,7 +205,7 @@ def test_new_networks_get_the_options_of_their_driver() -> None:
 
 
 @pytest.mark.slow
-def test_a_docker0_that_is_there_and_bridges_without_addresses() -> None:
+def test_an_existing_docker0_and_bridges_without_addresses_are_used() -> None:
     """An existing docker0 keeps its address. An administrator's bridge needs only a range, and fe80::/64 is one."""
     engine = Engine()
     engine.in_namespace("ip", "link", "add", "docker0", "type", "bridge")

@@ -42,7 +42,7 @@ def test_an_interface_has_the_name_and_the_sysctls_that_its_endpoint_asked_for(e
     assert read(engine, "/proc/sys/net/ipv4/conf/front/log_martians") == "1"
 
 
-def test_a_named_interface_uses_up_only_its_own_name(engine: Engine) -> None:
+def test_a_custom_interface_name_reserves_only_that_name(engine: Engine) -> None:
     for name in ("one", "two", "three"):
         engine.cli("network", "create", name)
     networks = ("--network", f"name=one,driver-opt={NAME}=eth1", "--network", "two")
@@ -60,14 +60,14 @@ def test_an_interface_without_ipv6_gets_no_such_address(engine: Engine) -> None:
     assert "inet6" not in engine.out("exec", "web", "ip", "address", "show", "eth0")
 
 
-def test_a_network_may_have_its_own_prefix(engine: Engine) -> None:
+def test_a_network_can_set_its_own_interface_name_prefix(engine: Engine) -> None:
     """The option is `container_iface_prefix`."""
     engine.cli("network", "create", "-o", "com.docker.network.container_iface_prefix=lan", "one")
     engine.cli("run", "-d", "--name", "web", "--network", "one", "busybox", "sleep", "1000")
     assert interfaces(engine) == ["lan0", "lo"]
 
 
-def test_what_can_not_be_asked_of_an_interface(engine: Engine) -> None:
+def test_invalid_endpoint_options_are_refused(engine: Engine) -> None:
     """400 with Docker's message; if the kernel refuses a value, the start fails and leaves nothing."""
     engine.cli("network", "create", "one")
 
@@ -113,7 +113,7 @@ def test_a_routed_network_is_reached_at_its_own_addresses(engine: Engine) -> Non
 
 
 @pytest.mark.slow
-def test_a_network_says_where_its_ports_are_published(engine: Engine) -> None:
+def test_a_network_can_set_the_host_address_for_published_ports(engine: Engine) -> None:
     """The option is `host_binding_ipv4`, which the address of a single port overrides."""
     option = "com.docker.network.bridge.host_binding_ipv4"
     engine.cli("network", "create", "-o", f"{option}=127.0.0.1", "near")

@@ -154,7 +154,7 @@ def test_firewalld(site: Site) -> None:
         assert "ishmael" not in site.run("nft list ruleset; ls -R /etc/firewalld | grep -v '.old$'").lower()
 
 
-def test_flushes_docker_and_hand_written_chains(site: Site) -> None:
+def test_the_firewall_copes_with_flushes_dockers_rules_and_hand_written_chains(site: Site) -> None:
     start(site)
     site.run("nft flush ruleset")
     site.host.cli("run", "--rm", "-p", "8081:80", "busybox", "true")

@@ -47,7 +47,9 @@ def test_direct_routing_opens_published_ports_and_a_mark_opens_all(engine: Engin
 
 
 @pytest.mark.slow
-def test_a_routed_network_has_the_ports_without_being_the_gateway(engine: Engine, outside: Neighbour) -> None:
+def test_a_routed_network_opens_published_ports_even_if_it_is_not_the_default_gateway(
+    engine: Engine, outside: Neighbour
+) -> None:
     engine.cli("network", "create", "-o", "com.docker.network.bridge.gateway_mode_ipv4=routed", "routed")
     serve(engine, "web", "-p", "8080:80")
     engine.cli("network", "connect", "routed", "web")
@@ -71,7 +73,7 @@ def test_a_removal_during_a_connect_leaves_no_port(engine: Engine, network: str)
     assert "Traceback" not in engine.log.read_text()
 
 
-def test_a_lease_on_a_containers_file_holds_nobody_up(engine: Engine) -> None:
+def test_a_file_lease_held_in_a_container_does_not_block_the_engine(engine: Engine) -> None:
     engine.cli("network", "create", "front")
     serve(engine, "web")
     with open(engine.json("/containers/web/json")["HostsPath"]) as file:

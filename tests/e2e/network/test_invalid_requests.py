@@ -32,7 +32,7 @@ def test_a_small_subnet_is_exhausted_and_every_address_comes_back(engine: Engine
 
 
 @pytest.mark.parametrize("subnet", ["10.92.0.0/33", "10.92.0/24", "nonsense", "10.92.0.1/24", ""])
-def test_subnets_that_are_none(engine: Engine, subnet: str) -> None:
+def test_invalid_subnets_are_refused(engine: Engine, subnet: str) -> None:
     body = {"Name": "wrong", "IPAM": {"Config": [{"Subnet": subnet}]}}
     status, message = ask(engine, "/networks/create", body)
     assert (status, message.startswith("invalid network config:")) == (400, True)
@@ -57,7 +57,7 @@ def test_when_every_pool_is_in_use_the_next_network_is_refused(engine: Engine) -
         assert engine.request("DELETE", f"/networks/{name}")[0] == 204
 
 
-def test_names_without_end(engine: Engine) -> None:
+def test_very_long_names_leave_nothing_behind(engine: Engine) -> None:
     """Accepted or refused, and the kernel has nothing that cannot be removed."""
     links = engine.in_namespace("ip", "-o", "link").stdout.count(": br-")
     name = "n" * 10_000
@@ -73,7 +73,7 @@ def test_names_without_end(engine: Engine) -> None:
     assert name not in {volume["Name"] for volume in engine.json("/volumes")["Volumes"] or ()}
 
 
-def test_connections_that_can_not_be(engine: Engine) -> None:
+def test_invalid_network_connections_are_refused(engine: Engine) -> None:
     """Twice, to the host's network, to a missing network, of a missing container."""
     engine.cli("network", "create", "yard")
     engine.cli("run", "-d", "--name", "web", "--network", "yard", "busybox", "sleep", "1000")
@@ -117,7 +117,7 @@ def test_volumes_that_can_not_be_mounted_fail_the_start_and_leave_nothing(
 
 @pytest.mark.slow
 @pytest.mark.parametrize("host", ["x" * 70 + ".example", "a..b"])
-def test_names_of_servers_that_dns_cannot_say_have_no_address(engine: Engine, host: str) -> None:
+def test_server_names_that_are_invalid_in_dns_fail_with_no_such_host(engine: Engine, host: str) -> None:
     """A label is empty or has more than 63 bytes: log servers, registries, archives to import."""
     for driver, scheme in (("syslog", "udp://"), ("syslog", "tcp+tls://"), ("gelf", "tcp://"), ("fluentd", "")):
         config = {f"{driver}-address": f"{scheme}{host}:514"}
@@ -149,6 +149,6 @@ def test_a_bridge_belongs_to_one_network(engine: Engine, name: str) -> None:
     assert engine.out("run", "--rm", "busybox", "cat", "/sys/class/net/eth0/operstate") == "up"
 
 
-def test_a_bridge_has_one_subnet_of_a_family(engine: Engine) -> None:
+def test_a_bridge_has_at_most_one_subnet_per_address_family(engine: Engine) -> None:
     body = {"Name": "two", "IPAM": {"Config": [{"Subnet": "10.93.0.0/24"}, {"Subnet": "10.94.0.0/24"}]}}
     assert ask(engine, "/networks/create", body) == (403, "bridge driver doesn't support multiple subnets")

@@ -27,7 +27,7 @@ def endpoint(engine: Engine, network: str) -> dict[str, Any]:
     return settings
 
 
-def test_both_families_side_by_side(engine: Engine) -> None:
+def test_a_network_can_have_ipv4_and_ipv6(engine: Engine) -> None:
     """A subnet from the host's own range, a static address, names in both families."""
     engine.cli("network", "create", "--ipv6", "dual")
     pools = [config["Subnet"] for config in engine.json("/networks/dual")["IPAM"]["Config"]]
@@ -46,7 +46,7 @@ def test_both_families_side_by_side(engine: Engine) -> None:
     assert "Address already in use" in refused.stderr
 
 
-def test_ipv6_alone(engine: Engine) -> None:
+def test_a_network_can_be_ipv6_only(engine: Engine) -> None:
     """There are no IPv4 addresses; names, the default route and published ports work."""
     subnet = "2001:db8:6::/64"
     body = {"Name": "six", "EnableIPv4": False, "EnableIPv6": True, "IPAM": {"Config": [{"Subnet": subnet}]}}
@@ -67,7 +67,7 @@ def test_ipv6_alone(engine: Engine) -> None:
         assert engine.in_namespace("busybox", "wget", "-qO-", url).stdout == PAGE
 
 
-def test_ports_are_published_outside_and_containers_leave_under_the_hosts_address(engine: Engine) -> None:
+def test_ipv6_ports_are_published_and_outgoing_traffic_is_masqueraded(engine: Engine) -> None:
     """Source addresses are not changed for published ports; outgoing packets are masqueraded."""
     # The first connection must not wait for duplicate address detection on the bridge.
     detections = "/proc/sys/net/ipv6/conf/default/dad_transmits"

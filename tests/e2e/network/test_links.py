@@ -65,7 +65,7 @@ def test_an_exec_needs_the_linked_container_to_run(engine: Engine) -> None:
 
 
 @pytest.mark.slow
-def test_hosts_follow_a_linked_container_to_its_next_address(engine: Engine) -> None:
+def test_etc_hosts_follows_a_linked_container_to_its_new_address(engine: Engine) -> None:
     """While the linking container runs; other lines of the file are kept."""
     run(engine, "db")
     run(engine, "web", "--link", "db")
@@ -84,7 +84,7 @@ def test_hosts_follow_a_linked_container_to_its_next_address(engine: Engine) -> 
     assert hosts(engine, "web")["mine"] == "10.1.2.3"
 
 
-def test_links_that_cannot_be_made(engine: Engine) -> None:
+def test_invalid_links_are_refused(engine: Engine) -> None:
     """Refused at create with Docker's message, and nothing is created."""
     run(engine, "shared", "--network", "host")
     for host, message in (
@@ -130,7 +130,7 @@ def test_a_start_needs_the_linked_container_to_run(engine: Engine) -> None:
     assert engine.json("/containers/web/json")["HostConfig"]["Links"] == ["/db:/web/database"]
 
 
-def test_a_link_is_taken_back_and_follows_names(engine: Engine) -> None:
+def test_a_link_can_be_removed_and_follows_renames(engine: Engine) -> None:
     """`rm --link`, and renaming either container; the containers are not removed."""
     run(engine, "db")
     run(engine, "web", "--link", "db:database")
@@ -162,7 +162,7 @@ def test_linked_containers_are_started_first_with_the_engine(engine: Engine) -> 
 
 
 @pytest.mark.slow
-def test_links_on_a_user_defined_network_are_names_of_ones_own(engine: Engine) -> None:
+def test_links_on_a_user_defined_network_are_private_aliases(engine: Engine) -> None:
     """Only the linking container resolves them; there are no variables and no entries in hosts."""
     engine.cli("network", "create", "back")
     run(engine, "db", "--network", "back", "-e", "PASSWORD=quiet43")

@@ -56,7 +56,7 @@ def test_a_link_opens_the_exposed_ports_and_nothing_else(engine: Engine) -> None
     assert 'iifname "veth' not in rules(engine)
 
 
-def test_what_a_link_opens_follows_the_linked_container(engine: Engine) -> None:
+def test_the_rules_of_a_link_follow_the_linked_container(engine: Engine) -> None:
     """When its address changes, after a crash of the engine, and until the link is removed."""
     before = serve(engine, "db", "--expose", "80")
     run(engine, "web", "--link", "db")

@@ -30,7 +30,7 @@ def reached(engine: Engine, outside: Neighbour) -> None:
 
 
 @pytest.mark.slow
-def test_a_container_is_on_the_wire_under_its_own_addresses(engine: Engine) -> None:
+def test_a_container_is_on_the_parent_network_with_its_own_addresses(engine: Engine) -> None:
     """Other hosts and other containers reach it, the latter by name; the host does not. The default route is
     the network's."""
     with neighbour(engine) as outside:
@@ -73,7 +73,7 @@ def test_modes(engine: Engine, mode: str, output: str) -> None:
 
 
 @pytest.mark.slow
-def test_a_running_container_comes_and_goes_also_after_a_restart_of_the_engine(engine: Engine) -> None:
+def test_a_running_container_connects_and_disconnects_also_after_an_engine_restart(engine: Engine) -> None:
     with neighbour(engine) as outside:
         on_the_wire(engine)
         engine.cli("run", "-d", "--name", "other", "busybox", "sleep", "1000")
@@ -99,7 +99,7 @@ def links(engine: Engine) -> set[str]:
     return {link["ifname"] for link in json.loads(engine.in_namespace("ip", "-j", "link").stdout)}
 
 
-def test_parents_and_modes_that_can_not_be(engine: Engine) -> None:
+def test_invalid_parents_and_modes_are_refused(engine: Engine) -> None:
     """Docker's message, and nothing is half created."""
     with neighbour(engine):
         before = links(engine)
@@ -143,7 +143,7 @@ def test_ipvlan_where_the_kernel_has_it_and_a_clear_error_elsewhere(engine: Engi
         clear_wire(engine)
 
 
-def test_a_vlan_of_an_interface_is_made_for_its_network_and_goes_with_it(engine: Engine) -> None:
+def test_a_vlan_interface_is_created_and_removed_with_its_network(engine: Engine) -> None:
     """`parent=cable0.10`; the neighbouring host receives the container's packets only on VLAN 10."""
     with neighbour(engine) as outside:
         vlan = ("link", "add", "link", "cable0", "name", "probe0", "type", "vlan", "id", "9")
@@ -167,7 +167,7 @@ def test_a_vlan_of_an_interface_is_made_for_its_network_and_goes_with_it(engine:
 
 
 @pytest.mark.parametrize("driver", ["macvlan", "ipvlan"])
-def test_a_network_without_a_parent_is_a_wire_of_its_own(engine: Engine, driver: str) -> None:
+def test_a_network_without_a_parent_is_an_isolated_segment(engine: Engine, driver: str) -> None:
     """With a dummy interface as the parent, containers reach each other, also by name, but no other
     host."""
     with neighbour(engine):

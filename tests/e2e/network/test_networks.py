@@ -27,7 +27,7 @@ def address(engine: Engine, name: str, network: str = "bridge") -> str:
     return ip_address
 
 
-def test_a_published_port_answers_from_here_and_from_outside(engine: Engine) -> None:
+def test_a_published_port_answers_the_host_and_other_hosts(engine: Engine) -> None:
     """From loopback, the host's own address, and another machine; from none of them after the stop."""
     serve(engine, "web", "-p", "8080:80")
     with neighbour(engine) as outside:
@@ -43,14 +43,14 @@ def test_a_published_port_answers_from_here_and_from_outside(engine: Engine) -> 
         engine.wait_for(lambda: outside.fetch(f"http://{outside.address}:8080/") == "page of web\n")
 
 
-def test_a_port_published_on_loopback_stays_there(engine: Engine) -> None:
+def test_a_port_published_on_loopback_is_not_reachable_from_outside(engine: Engine) -> None:
     serve(engine, "web", "-p", "127.0.0.1:8081:80")
     with neighbour(engine) as outside:
         assert fetch_locally(engine, "http://127.0.0.1:8081/") == "page of web\n"
         assert outside.fetch(f"http://{outside.address}:8081/") == ""
 
 
-def test_a_port_chosen_by_the_engine(engine: Engine) -> None:
+def test_the_engine_can_choose_the_host_port(engine: Engine) -> None:
     """An ephemeral port, one for each exposed port with -P."""
     serve(engine, "web", "-p", "80")
     host_port = engine.out("port", "web", "80").splitlines()[0].rpartition(":")[2]
@@ -60,7 +60,7 @@ def test_a_port_chosen_by_the_engine(engine: Engine) -> None:
     assert {line.split(" ")[0] for line in engine.out("port", "all").splitlines()} == {"80/tcp", "53/udp"}
 
 
-def test_an_ephemeral_port_that_another_program_holds_is_passed_over(engine: Engine) -> None:
+def test_an_ephemeral_port_that_another_program_holds_is_skipped(engine: Engine) -> None:
     """The log does not know of it, but the kernel does. The container gets another port without an error."""
     engine.cli("run", "-d", "--name", "before", "-p", "80", "busybox", "sleep", "1000")
     last = int(engine.out("port", "before", "80").splitlines()[0].rpartition(":")[2])
@@ -98,7 +98,7 @@ def test_containers_reach_each_other_and_their_own_host(engine: Engine) -> None:
 
 
 @pytest.mark.slow
-def test_names_are_looked_up_on_a_network_of_ones_own(engine: Engine) -> None:
+def test_container_names_resolve_on_a_user_defined_network(engine: Engine) -> None:
     """Name, alias, short id and names outside; on the default bridge there are no names."""
     network_id = engine.out("network", "create", "yard")
     assert len(network_id) == 64
@@ -135,7 +135,7 @@ def test_connect_and_disconnect_a_running_container(engine: Engine) -> None:
     assert engine.json("/networks/yard")["Containers"] == {}
 
 
-def test_networks_are_apart(engine: Engine) -> None:
+def test_networks_are_isolated_from_each_other(engine: Engine) -> None:
     """A container on one network cannot reach another network; `--internal` has no way out."""
     engine.cli("network", "create", "one")
     engine.cli("network", "create", "--internal", "two")
@@ -162,7 +162,7 @@ def test_a_chosen_subnet_and_address(engine: Engine) -> None:
 
 
 @pytest.mark.slow
-def test_a_container_that_was_on_a_network_wants_that_one(engine: Engine) -> None:
+def test_a_new_network_with_the_same_name_does_not_replace_a_containers_removed_network(engine: Engine) -> None:
     """For a container that was connected to a network, another network with the same name does not
     replace it. For a container that never ran, it does."""
     engine.cli("network", "create", "yard")
@@ -184,7 +184,7 @@ def test_a_container_that_was_on_a_network_wants_that_one(engine: Engine) -> Non
 
 
 @pytest.mark.slow
-def test_who_shares_a_network_stays_without_one_when_its_owner_ends(engine: Engine) -> None:
+def test_a_container_sharing_a_network_namespace_loses_the_interface_when_the_owner_exits(engine: Engine) -> None:
     """Only the next container gets the address."""
     engine.cli("network", "create", "--subnet", "10.78.0.0/24", "plan")
     fixed = ("--network", "plan", "--ip", "10.78.0.9")

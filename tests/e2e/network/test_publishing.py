@@ -34,7 +34,7 @@ def test_a_range_is_published_port_by_port(engine: Engine) -> None:
 
 
 @pytest.mark.slow
-def test_everybody_who_may_reaches_a_published_port(engine: Engine) -> None:
+def test_a_published_port_is_reachable_by_all_permitted_clients(engine: Engine) -> None:
     """From outside, from loopback, from the same and another network, and from the container itself; an
     internal network cannot reach it. All of this also after a kill -9 of the engine."""
     engine.cli("network", "create", "other")
@@ -54,7 +54,7 @@ def test_everybody_who_may_reaches_a_published_port(engine: Engine) -> None:
             engine.start()
 
 
-def test_the_source_address_is_seen(engine: Engine) -> None:
+def test_the_container_sees_the_clients_source_address(engine: Engine) -> None:
     """The address of another host is not changed."""
     serve(engine, "-p", "8111:80", command=SERVE.replace("httpd -f", "httpd -f -vv"))
     with neighbour(engine) as outside:
@@ -89,13 +89,13 @@ def test_a_refused_start_leaves_nothing_published(engine: Engine) -> None:
     engine.wait_for(lambda: fetch_locally(engine, "http://127.0.0.1:8120/") == PAGE)  # its server must start, too
 
 
-def test_an_address_that_is_not_the_hosts(engine: Engine) -> None:
+def test_publishing_on_an_address_that_the_host_lacks_fails(engine: Engine) -> None:
     engine.cli("create", "--name", "web", "-p", "192.0.2.77:8130:80", "busybox", "sleep", "1000")
     status, body = engine.request("POST", "/containers/web/start")
     assert (status, "cannot assign requested address" in json.loads(body)["message"]) == (500, True)
 
 
-def test_sctp_is_let_through_like_the_others(engine: Engine) -> None:
+def test_sctp_ports_are_published_like_tcp_and_udp_ports(engine: Engine) -> None:
     """This needs no kernel module on the host, only on machines that use SCTP."""
     serve(engine, "-p", "8131:80/sctp")
     assert engine.out("port", "web").splitlines()[0] == "80/sctp -> 0.0.0.0:8131"

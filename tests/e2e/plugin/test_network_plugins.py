@@ -123,7 +123,9 @@ def is_published(engine: Engine) -> bool:
 
 
 @pytest.mark.slow
-def test_a_driver_has_its_own_addresses_and_leaves_the_gateway_to_the_engine(engine: Engine, wire: Wire) -> None:
+def test_a_driver_can_assign_its_own_addresses_while_the_engine_provides_the_gateway(
+    engine: Engine, wire: Wire
+) -> None:
     engine.cli("network", "create", "-d", "wire", "--ipam-driver=null", "net")
     engine.cli(*WEB, "-p8080:80", *SERVE)
     seen = engine.out("exec", "web", "ip", "address", "show", "eth0")
@@ -175,7 +177,7 @@ def test_a_failure_at_any_call_fails_only_its_request(engine: Engine, wire: Wire
 
 
 @pytest.mark.slow
-def test_a_crash_during_a_call_is_made_good(engine: Engine, wire: Wire) -> None:
+def test_the_engine_recovers_from_a_crash_during_a_plugin_call(engine: Engine, wire: Wire) -> None:
     def crashing(method: str, *arguments: str) -> None:
         killed = wire.kill_engine_after(method)
         engine.cli(*arguments, check=False)
@@ -216,7 +218,7 @@ def test_an_address_whose_answer_is_lost_is_released_or_reported(engine: Engine,
 
 
 @pytest.mark.slow
-def test_a_plugin_that_was_away_hears_what_it_has_missed(engine: Engine, wire: Wire, address: Path) -> None:
+def test_a_plugin_that_was_down_receives_the_calls_that_it_missed(engine: Engine, wire: Wire, address: Path) -> None:
     """The plugin forgets its addresses, and a container and a network end without it."""
     engine.cli("network", "create", "--ipam-driver=wire", "net")
     engine.cli(*WEB, *SERVE)

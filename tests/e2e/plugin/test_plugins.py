@@ -90,9 +90,7 @@ def test_a_plugins_volume_is_mounted_from_first_to_last_use(engine: Engine, nas:
     assert os.listdir(tmp_path) == []
 
 
-def test_volumes_are_filled_found_in_the_plugin_and_forgotten_by_force(
-    engine: Engine, nas: Stub, tmp_path: Path
-) -> None:
+def test_plugin_volumes_are_filled_discovered_and_removed_by_force(engine: Engine, nas: Stub, tmp_path: Path) -> None:
     engine.cli("run", "--rm", "--mount", "src=new,dst=/etc,volume-driver=nas", "busybox", "true")
     shutil.copytree(tmp_path / "new", tmp_path / "shared")
     assert engine.out("volume", "ls", "-q").split() == ["new", "shared"]

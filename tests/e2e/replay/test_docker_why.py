@@ -19,7 +19,7 @@ def plugins(engine: Engine) -> None:
 
 
 @pytest.mark.slow
-def test_it_explains_an_exit_in_the_time_zone_of_the_user(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_docker_why_explains_an_exit_in_the_users_time_zone(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
     engine.cli("run", "--name", "job", "busybox", "sh", "-c", "echo out of cheese; exit 3", check=False)
     monkeypatch.setenv("TZ", "XYZ-3")
     answer = engine.out("why", "job")
@@ -30,7 +30,7 @@ def test_it_explains_an_exit_in_the_time_zone_of_the_user(engine: Engine, monkey
 
 
 @pytest.mark.slow
-def test_errors_are_those_of_the_engine(engine: Engine) -> None:
+def test_docker_why_shows_the_engines_errors(engine: Engine) -> None:
     missing = engine.cli("why", "nothing", check=False)
     assert (missing.returncode, missing.stdout) == (1, "")
     assert missing.stderr.startswith("Error response from daemon: ") and "nothing" in missing.stderr
@@ -41,7 +41,7 @@ def test_errors_are_those_of_the_engine(engine: Engine) -> None:
 
 
 @pytest.mark.slow
-def test_it_reaches_the_engine_that_the_cli_has_chosen(engine: Engine) -> None:
+def test_docker_why_uses_the_engine_that_the_cli_has_selected(engine: Engine) -> None:
     engine.cli("context", "create", "why", "--docker", f"host={engine.host}")
     environment = {name: value for name, value in engine.environment.items() if name != "DOCKER_HOST"}
 
@@ -55,7 +55,7 @@ def test_it_reaches_the_engine_that_the_cli_has_chosen(engine: Engine) -> None:
 
 
 @pytest.mark.slow
-def test_the_cli_has_its_help_and_completes_it(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_cli_shows_help_and_completions_for_docker_why(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PATH", os.path.dirname(tool("docker")), prepend=":")
     assert "Explain the state of a container" in engine.out("--help")
     assert engine.out("help", "why") == engine.out("why", "--help")

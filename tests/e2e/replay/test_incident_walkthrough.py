@@ -94,7 +94,7 @@ def test_the_last_output_is_part_of_the_answer(engine: Engine) -> None:
     engine.cli("rm", "it")
 
 
-def test_another_address_than_before_is_mentioned(engine: Engine) -> None:
+def test_a_changed_ip_address_is_mentioned(engine: Engine) -> None:
     engine.cli("network", "create", "--subnet", "10.98.0.0/24", "shop")
     engine.cli("run", "-d", "--name", "it", "--network", "shop", "busybox", "sleep", "1000")
     engine.cli("kill", "it")

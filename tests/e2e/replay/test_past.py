@@ -71,7 +71,7 @@ def past(engine: Engine) -> Iterator[Then]:
 
 
 @pytest.mark.slow
-def test_a_read_at_a_position_or_time_returns_the_response_of_then(engine: Engine, past: Then) -> None:
+def test_a_read_at_a_position_or_time_returns_the_response_as_it_was_then(engine: Engine, past: Then) -> None:
     for moment in (past.position, past.time):
         for path, answer in past.answers.items():
             found = read(engine, path, moment)
@@ -108,6 +108,6 @@ def test_unsupported_reads_of_the_past_are_refused(engine: Engine, method: str, 
     assert len(json.loads(body)["message"]) > 20
 
 
-def test_before_the_first_event_there_was_nothing(engine: Engine) -> None:
+def test_a_read_before_the_first_event_shows_no_objects(engine: Engine) -> None:
     for path in ("/containers/json?all=1", "/images/json", "/networks"):
         assert read(engine, path, "1970-01-02") == []

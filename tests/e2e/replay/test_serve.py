@@ -65,7 +65,7 @@ def click_when_there(engine: Engine, browser: Browser, selector: str) -> None:
     browser.settle()
 
 
-def test_a_report_tells_failed_from_stopped_and_has_the_last_output(
+def test_a_report_distinguishes_failed_from_stopped_and_has_the_last_output(
     engine: Engine, browser: Browser, tmp_path: Path
 ) -> None:
     def service(name: str, script: str, *options: str) -> None:
@@ -166,7 +166,9 @@ def wait_for_text(engine: Engine, browser: Browser, selector: str, pattern: str)
     assert browser.run("tabs.scrollWidth <= tabs.clientWidth"), "a tab is cut off"
 
 
-def test_removed_has_sizes_and_a_search_and_does_not_offer_to_undo_updates(engine: Engine, browser: Browser) -> None:
+def test_the_removed_view_has_sizes_and_a_search_and_offers_no_undo_of_updates(
+    engine: Engine, browser: Browser
+) -> None:
     for version in (1, 2, 3):
         deploy(engine, "blog", version)
     engine.cli("run", "--rm", "-vorders:/data", "busybox", "sh", "-c", "head -c 2048000 /dev/urandom > /data/all")
@@ -236,7 +238,7 @@ def test_a_rollback_says_what_it_replaces_and_asks_first(engine: Engine, browser
     assert "for a client at 127.0.0.1" in " ".join(engine.replay("why", "forum").stdout.split())
 
 
-def test_disk_names_what_takes_the_space(engine: Engine, browser: Browser) -> None:
+def test_the_disk_view_shows_what_uses_the_space(engine: Engine, browser: Browser) -> None:
     script = "head -c 30000000 /dev/urandom > /data/all; head -c 2048000 /dev/urandom > /own"
     engine.cli("run", "--name=writer", "-vphotos:/data", "busybox", "sh", "-c", script)
     engine.request("POST", "/snapshots/create?of=photos&name=monday")
@@ -332,7 +334,7 @@ def test_an_open_page_drops_its_oldest_events_and_keeps_what_the_user_sees(engin
         assert browser.text("#event").startswith("Select an event")
 
 
-def test_disk_says_that_the_engine_is_stopped(engine: Engine, browser: Browser) -> None:
+def test_the_disk_view_says_that_the_engine_is_stopped(engine: Engine, browser: Browser) -> None:
     with serving(engine) as url:
         engine.stop()
         try:
@@ -343,7 +345,9 @@ def test_disk_says_that_the_engine_is_stopped(engine: Engine, browser: Browser) 
             engine.start()
 
 
-def test_removed_says_that_a_pruned_image_needs_a_pull(engine: Engine, browser: Browser, tmp_path: Path) -> None:
+def test_the_removed_view_says_that_a_pruned_image_needs_a_pull(
+    engine: Engine, browser: Browser, tmp_path: Path
+) -> None:
     engine.cli("create", "busybox")
     with standing_in(engine.name), running_registry(tmp_path) as registry:
         registry.push("app", "1", image_of(layer_of({"a": b"a" * 1000})))

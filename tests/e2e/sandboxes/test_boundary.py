@@ -60,7 +60,7 @@ def _below(pattern: str) -> Iterator[Path]:
     return Path("/sys/fs/cgroup").glob(pattern)
 
 
-def test_it_has_all_rights_in_its_own_namespaces(engine: Engine) -> None:
+def test_a_sandbox_has_all_capabilities_in_its_own_namespaces(engine: Engine) -> None:
     """Mounts, namespaces, links, sysctls and cgroups, as an engine needs them."""
     start(engine, "job", "-v", "/data")
     script = f"""{AS_AN_ENGINE}
@@ -76,7 +76,7 @@ def test_it_has_all_rights_in_its_own_namespaces(engine: Engine) -> None:
     assert engine.out("exec", "--privileged", "job", "id", "-u") == "0"
 
 
-def test_it_has_only_harmless_devices(engine: Engine) -> None:
+def test_a_sandbox_has_only_harmless_devices(engine: Engine) -> None:
     """No disk and no /dev/mem, not by mknod, by devtmpfs, or as a node in its image."""
     disk = next(Path("/sys/class/block").iterdir()).joinpath("dev").read_text()
     layer = io.BytesIO()
@@ -103,7 +103,7 @@ def test_it_has_only_harmless_devices(engine: Engine) -> None:
     engine.cli("rmi", "nodes")
 
 
-def test_it_cannot_make_the_kernel_run_a_program(engine: Engine) -> None:
+def test_a_sandbox_cannot_make_the_kernel_run_a_program(engine: Engine) -> None:
     """`core_pattern`, `modprobe`, `uevent_helper` and `release_agent`, also through mounts of its own."""
     script = """
         mkdir /p /s /c /n /d; mount -t proc proc /p; mount -t sysfs sysfs /s
@@ -138,7 +138,7 @@ for number in {[numbers[name] for name in expected]}:
     assert dict(zip(expected, results, strict=True)) == expected
 
 
-def test_it_cannot_raise_its_limits_and_harms_no_other(engine: Engine) -> None:
+def test_a_sandbox_cannot_raise_its_limits_or_harm_other_containers(engine: Engine) -> None:
     """It lifts every limit that it finds, then fills its memory and its table of processes."""
     start(engine, "other", *LIMITS)
     start(engine, "job", *LIMITS)
@@ -161,7 +161,7 @@ def test_it_cannot_raise_its_limits_and_harms_no_other(engine: Engine) -> None:
     assert inside(engine, "other", "dd if=/dev/zero of=/dev/null bs=30M count=1; sleep 0 & wait; echo well") == ["well"]
 
 
-def test_limits_of_disks_hold_because_it_cannot_leave_their_cgroup(engine: Engine) -> None:
+def test_disk_limits_hold_because_a_sandbox_cannot_leave_its_cgroup(engine: Engine) -> None:
     """On v1, they do not apply to the cgroups below."""
     script = """
         mkdir /b; mount -t cgroup -o blkio none /b && mkdir /b/free && echo left
@@ -170,7 +170,7 @@ def test_limits_of_disks_hold_because_it_cannot_leave_their_cgroup(engine: Engin
     assert shell(engine, script, *SANDBOX) == []
 
 
-def test_it_cannot_reach_the_files_of_another(engine: Engine, tmp_path: Path) -> None:
+def test_a_sandbox_cannot_reach_the_files_of_another_sandbox(engine: Engine, tmp_path: Path) -> None:
     """Not even if a mistake has mounted the engine's data or the host's /proc. Read-only stays read-only."""
     pid = start(engine, "other", "-v", "theirs:/data")
     inside(engine, "other", "echo secret > /data/file")
@@ -183,7 +183,7 @@ def test_it_cannot_reach_the_files_of_another(engine: Engine, tmp_path: Path) ->
     assert shell(engine, script, *SANDBOX, *mounts) == []
 
 
-def test_docker_cp_does_not_lend_it_the_rights_of_the_host(engine: Engine) -> None:
+def test_docker_cp_does_not_give_a_sandbox_the_rights_of_the_host(engine: Engine) -> None:
     """It can mount the kernel's files, which only their owner protects, at the paths that are copied."""
     start(engine, "job")
     inside(
@@ -204,7 +204,7 @@ def test_docker_cp_does_not_lend_it_the_rights_of_the_host(engine: Engine) -> No
         os.chown("/sys/kernel", before.st_uid, before.st_gid)
 
 
-def test_its_frames_and_links_do_not_get_past_the_list(engine: Engine, internet: Internet) -> None:
+def test_forged_frames_and_macvlan_interfaces_do_not_bypass_the_egress_list(engine: Engine, internet: Internet) -> None:
     """Forged frames, a macvlan on its own interface, and one on the host's."""
     engine.cli("network", "create", "--ipv6", "dual")
     peer = Box(engine, "peer", "", "dual", "--sysctl", "net.ipv4.ip_forward=1")
@@ -243,7 +243,7 @@ def add_inner_network(engine: Engine, box: Box, name: str) -> str:
     return str(inner)
 
 
-def test_the_list_holds_for_a_network_inside_also_for_names(engine: Engine) -> None:
+def test_the_egress_list_applies_to_nested_networks_including_dns(engine: Engine) -> None:
     """An inner container gets the sandbox's name server, which therefore has no loopback address."""
     inner = add_inner_network(engine, Box(engine, "box", LIST, "bridge", *SANDBOX), "box")
     script = f"""
@@ -257,7 +257,7 @@ def test_the_list_holds_for_a_network_inside_also_for_names(engine: Engine) -> N
     assert "example.org" in why(engine, "box")
 
 
-def test_it_is_managed_like_any_container_and_leaves_nothing(engine: Engine, tmp_path: Path) -> None:
+def test_a_sandbox_is_managed_like_any_container_and_leaves_nothing(engine: Engine, tmp_path: Path) -> None:
     """Exec, top, cp, update, pause and stop, although it has frozen a cgroup of its own."""
     start(engine, "job", "--memory=64m")
     container_id = engine.json("/containers/job/json")["Id"]
@@ -283,7 +283,7 @@ def test_it_is_managed_like_any_container_and_leaves_nothing(engine: Engine, tmp
 
 
 @pytest.mark.parametrize("command", [("kill",), ("restart", "-t", "0"), ("exec", "job", "touch")])
-def test_its_cgroups_are_no_work_for_the_supervisor(engine: Engine, command: tuple[str, ...]) -> None:
+def test_nested_cgroups_of_a_sandbox_cause_no_work_for_the_supervisor(engine: Engine, command: tuple[str, ...]) -> None:
     """The supervisor has one thread for all containers. It would thaw each cgroup by a write, and then remove it."""
     count = 500
     engine.cli("run", "-d", "--name=job", *SANDBOX, "busybox", "sh", "-c", "until rm /job; do sleep 0.1; done")
@@ -304,7 +304,7 @@ def test_its_cgroups_are_no_work_for_the_supervisor(engine: Engine, command: tup
 
 
 @pytest.mark.slow
-def test_the_number_of_its_cgroups_is_limited(engine: Engine) -> None:
+def test_the_number_of_cgroups_in_a_sandbox_is_limited(engine: Engine) -> None:
     """They take memory of the kernel that no limit covers. v2 refuses more, and on v1 the engine counts them."""
     start(engine, "other")
     inside(engine, "other", f"cd {FREEZER}; seq 100 | xargs mkdir")
@@ -331,7 +331,7 @@ def test_an_exec_that_has_frozen_itself_can_be_killed(engine: Engine) -> None:
     assert inside(engine, "job", f"cat {FREEZER}/a/{state}") == [frozen]
 
 
-def test_an_old_client_can_create_one(engine: Engine) -> None:
+def test_an_old_client_can_create_a_sandbox(engine: Engine) -> None:
     """Before API 1.41, the default on v1 was the host's cgroup namespace. Other containers keep it."""
     for name, options, mode in (("job", ["userns=auto"], "private"), ("plain", [], "private" if IS_V2 else "host")):
         body = {"Image": "busybox", "Cmd": ["true"], "HostConfig": {"Privileged": True, "SecurityOpt": options}}
@@ -339,14 +339,14 @@ def test_an_old_client_can_create_one(engine: Engine) -> None:
         assert engine.json(f"/containers/{name}/json")["HostConfig"]["CgroupnsMode"] == mode
 
 
-def test_what_would_give_it_the_host_is_refused(engine: Engine) -> None:
+def test_options_that_would_give_a_sandbox_access_to_the_host_are_refused(engine: Engine) -> None:
     for option in ("--cgroupns=host", "--network=host", "--pid=host", "--userns=host"):
         assert "conflicting options: userns=auto and the host's" in refusal(
             engine, "create", *SANDBOX, option, "busybox"
         )
 
 
-def test_an_export_does_not_read_what_it_has_mounted_on_its_root(engine: Engine) -> None:
+def test_an_export_does_not_read_file_systems_that_a_sandbox_mounted_on_its_root(engine: Engine) -> None:
     """An export reads as the host's root, so it must not see the kernel's files."""
     start(engine, "job")
     inside(engine, "job", "mkdir /t; mount -t proc proc /t; mount --bind /t/tty /")
@@ -356,7 +356,7 @@ def test_an_export_does_not_read_what_it_has_mounted_on_its_root(engine: Engine)
         assert "bin/sh" in tar.getnames()
 
 
-def test_the_hosts_user_namespace_has_a_right_of_its_own(tmp_path: Path) -> None:
+def test_using_the_hosts_user_namespace_needs_a_separate_permission(tmp_path: Path) -> None:
     """If containers get a range by default, also in another spelling of the request."""
     rules = [
         {"containers": ["admin"], "allow": ["container.*"]},

@@ -23,7 +23,7 @@ def connection_from(pid: int, address: str) -> socket.socket:
 
 
 @pytest.mark.slow
-def test_a_new_list_holds_also_for_a_network_inside(engine: Engine, internet: Internet) -> None:
+def test_an_updated_egress_list_also_applies_to_nested_networks(engine: Engine, internet: Internet) -> None:
     """Forbidden connections are cut, allowed ones continue, and names follow the list."""
     install_cli_plugins(engine)
     box = Box(engine, "box", f"example.com:80,*.example.net:80,{EVIL}:80", "bridge", *SANDBOX)
@@ -77,7 +77,7 @@ def test_an_exec_is_killed_with_children_in_other_namespaces_and_cgroups(engine:
         ),
     ],
 )
-def test_one_that_outgrows_its_size_is_stopped_and_disturbs_no_other(engine: Engine, script: str) -> None:
+def test_a_sandbox_that_exceeds_its_size_is_stopped_without_disturbing_others(engine: Engine, script: str) -> None:
     """Also if it has hidden the files from itself, or writes them through an overlay as an engine does."""
     install_cli_plugins(engine)
     limited = ("--storage-opt=size=8M", "-v", "/data", "--restart=always")

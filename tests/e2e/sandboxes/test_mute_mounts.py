@@ -60,7 +60,7 @@ def pid_of(engine: Engine, name: str) -> int:
     return int(engine.json(f"/containers/{name}/json")["State"]["Pid"])
 
 
-def test_an_exec_in_a_mute_root_holds_up_neither_the_engine_nor_its_restart(engine: Engine) -> None:
+def test_an_exec_in_an_unresponsive_root_blocks_neither_the_engine_nor_its_restart(engine: Engine) -> None:
     container_id = start(engine, "mute", "root")
     pid = pid_of(engine, "mute")
     with ThreadPoolExecutor() as clients:
@@ -101,7 +101,7 @@ def test_health_probes_that_cannot_be_killed_do_not_pile_up(engine: Engine) -> N
 
 
 @pytest.mark.slow
-def test_every_operation_on_a_mute_root_ends_while_pings_are_answered(engine: Engine, tmp_path: Path) -> None:
+def test_every_operation_on_an_unresponsive_root_ends_while_pings_are_answered(engine: Engine, tmp_path: Path) -> None:
     container_id = start(engine, "mute", "root", "--health-cmd=true", "--health-interval=1s")
     start(engine, "folder", "folder")
     pid = pid_of(engine, "mute")
@@ -156,7 +156,7 @@ def test_every_operation_on_a_mute_root_ends_while_pings_are_answered(engine: En
 
 
 @pytest.mark.slow
-def test_an_upload_and_a_start_that_reach_a_mute_mount_end(engine: Engine) -> None:
+def test_an_upload_and_a_start_on_an_unresponsive_mount_do_not_hang(engine: Engine) -> None:
     container_id = start(engine, "mute", "root", "--ipc=shareable", kind=["--privileged"])  # A sandbox cannot share.
     start(engine, "folder", "folder")
     engine.cli("create", "--name=guest", "--ipc=container:mute", "busybox", "true")

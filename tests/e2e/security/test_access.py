@@ -108,13 +108,13 @@ def test_a_handshake_has_a_limit(engine: Engine, folder: Path) -> None:
         assert b"OK" not in exchange(wire, b"GET /_ping HTTP/1.0\r\n\r\n")
 
 
-def test_a_long_request_that_follows_the_handshake_at_once_is_no_part_of_it(engine: Engine, folder: Path) -> None:
+def test_a_long_request_right_after_the_handshake_does_not_count_toward_its_limit(engine: Engine, folder: Path) -> None:
     request = b"GET /_ping HTTP/1.0\r\nX-Long: " + 200_000 * b"x" + b"\r\n\r\n"
     for _ in range(20):
         assert b"OK" in exchange(secure(engine, folder, "carol"), request)
 
 
-def test_strangers_do_not_keep_clients_out(engine: Engine, folder: Path) -> None:
+def test_unauthenticated_connections_do_not_lock_clients_out(engine: Engine, folder: Path) -> None:
     assert b"OK" not in exchange(connected(engine, 2376), b"GET /_ping HTTP/1.0\r\n\r\n")
     with contextlib.ExitStack() as stack:
         for count in range(300):
@@ -198,7 +198,9 @@ def chain(engine: Engine, folder: Path) -> Iterator[tuple[Stub, Stub]]:
             yield first, second
 
 
-def test_plugins_judge_requests_and_responses_in_order(engine: Engine, folder: Path, chain: tuple[Stub, Stub]) -> None:
+def test_authorization_plugins_check_requests_and_responses_in_order(
+    engine: Engine, folder: Path, chain: tuple[Stub, Stub]
+) -> None:
     first, second = chain
     assert remote(engine, folder, "carol", "run", "busybox", "echo", "hello").stdout == "hello\n"
     assert {(request["User"], request["UserAuthNMethod"]) for request in second.asked("AuthZReq")} == {("carol", "TLS")}

@@ -53,14 +53,14 @@ def test_rules_for_users_and_the_exemption_of_root_do_not_apply(engine: Engine, 
     assert DENIED in create_volume(engine, "plain", option)
 
 
-def test_a_child_cgroup_with_the_id_of_another_container_gives_nothing(engine: Engine) -> None:
+def test_a_child_cgroup_named_after_another_container_does_not_grant_its_rights(engine: Engine) -> None:
     victim = engine.out("run", "-d", "--network=none", "--name=trusted", "busybox", "sleep", "1000")
     options = ("--name=mallory", "--security-opt=writable-cgroups=true", "-e", f"VICTIM={victim}")
     assert DENIED in create_volume(engine, "child_cgroup", *options)
     assert "The container mallory was denied volume.create" in " ".join(engine.replay("why").stdout.split())
 
 
-def test_nested_namespaces_hide_nothing(engine: Engine) -> None:
+def test_nested_namespaces_do_not_hide_a_clients_container(engine: Engine) -> None:
     unconfined = ("--security-opt=seccomp=unconfined", "--security-opt=apparmor=unconfined")
     assert DENIED in create_volume(engine, "nested_namespaces", *unconfined)
     assert "Mountpoint" in create_volume(engine, "nested_namespaces", "--name=trusted", *unconfined)
@@ -95,7 +95,7 @@ def test_root_on_the_host_is_exempt_also_with_mounts_of_its_own(engine: Engine) 
     subprocess.run(["unshare", "--mount", tool("docker"), "volume", "create"], env=engine.environment, check=True)
 
 
-def test_a_container_changes_lists_only_with_the_right_and_never_its_own(engine: Engine) -> None:
+def test_a_container_changes_egress_lists_only_with_permission_and_never_its_own(engine: Engine) -> None:
     """The rights to update and to kill containers include neither egress lists nor execs."""
 
     def ask(client: str, request: str) -> str:

@@ -187,7 +187,7 @@ def test_the_guide(engine: Engine, tmp_path: Path) -> None:
         guide.run(engine)
 
 
-def test_only_what_is_listed_is_reached_in_both_families(engine: Engine, internet: Internet) -> None:
+def test_only_listed_destinations_are_reachable_over_ipv4_and_ipv6(engine: Engine, internet: Internet) -> None:
     """Names, CNAMEs, addresses and ranges; neighbours and published ports; refusals in `why`."""
     engine.cli("network", "create", "--ipv6", "dual")
     peer = Box(engine, "peer", "none", "dual")
@@ -230,7 +230,7 @@ def test_the_host_and_the_metadata_service_need_an_entry_of_their_own(engine: En
     assert box.reaches(EVIL, 80)
 
 
-def test_dns_carries_nothing_out(engine: Engine, internet: Internet) -> None:
+def test_dns_cannot_be_used_to_exfiltrate_data(engine: Engine, internet: Internet) -> None:
     """No other name server, and no data in names, in their case, or in the rest of an allowed query."""
     box = Box(engine, "box", LIST)
     stuffed = dnslib.DNSRecord.question("eXaMpLe.CoM")
@@ -302,7 +302,7 @@ def test_a_list_opens_no_way_out_of_an_internal_network(engine: Engine, internet
     assert box.resolve("www.example.net") == [CDN]
 
 
-def test_forged_packets_get_nowhere(engine: Engine, internet: Internet) -> None:
+def test_forged_packets_are_dropped(engine: Engine, internet: Internet) -> None:
     """Forged IP and MAC addresses, a neighbour as a router, fragments, VLAN tags, IPv6."""
     engine.cli("network", "create", "--ipv6", "dual")
     peer = Box(engine, "peer", "", "dual", "--sysctl", "net.ipv4.ip_forward=1")
@@ -372,7 +372,7 @@ def test_icmp_errors_pass_only_for_its_own_flows(engine: Engine, internet: Inter
     assert (b"<own>" in frames, b"<foreign>" in frames) == (True, False)
 
 
-def test_it_answers_the_host_also_on_a_flow_that_is_older(engine: Engine) -> None:
+def test_a_container_answers_the_host_on_a_flow_that_is_older_than_the_container(engine: Engine) -> None:
     """A client that keeps its UDP socket, or repeats its SYN, must reach the next container with the address."""
     engine.cli("network", "create", "--subnet", "10.9.0.0/24", "-o", "com.docker.network.bridge.name=fixed", "fixed")
     earlier, bridge = Box(engine, "earlier", LIST, "fixed", "--ip", "10.9.0.9"), ("dev", "fixed")
@@ -403,7 +403,7 @@ def test_it_answers_the_host_also_on_a_flow_that_is_older(engine: Engine) -> Non
         assert echo(box) == b"hello"
 
 
-def test_net_admin_in_a_user_namespace_does_not_help(internet: Internet) -> None:
+def test_net_admin_in_a_user_namespace_does_not_bypass_the_list(internet: Internet) -> None:
     """It can change its own addresses and rules, but cannot get an interface on one of the host's."""
     box = Box(internet.engine, "box", LIST, "bridge", "--cap-add", "NET_ADMIN", "--security-opt", "userns=auto")
     assert (box.resolve("example.com"), box.reaches(GOOD, 80)) == ([GOOD, GOOD6], True)
@@ -432,7 +432,7 @@ def test_net_admin_in_a_user_namespace_does_not_help(internet: Internet) -> None
 
 
 @pytest.mark.current_cli
-def test_there_is_no_moment_without_the_list(engine: Engine, internet: Internet) -> None:
+def test_the_list_is_enforced_at_every_moment(engine: Engine, internet: Internet) -> None:
     """Neither at the start, nor while `network connect` adds an interface."""
     engine.cli("network", "create", "second")
     first_act = ("busybox", "nslookup", "-timeout=1", "-retry=1", "stolen.example.org", NAME_SERVER)
@@ -467,7 +467,7 @@ def test_there_is_no_moment_without_the_list(engine: Engine, internet: Internet)
         engine.cli(*change)
 
 
-def test_it_holds_without_an_engine_and_without_a_ruleset(engine: Engine, internet: Internet) -> None:
+def test_the_list_is_enforced_without_an_engine_and_after_a_ruleset_flush(engine: Engine, internet: Internet) -> None:
     """A killed engine, a killed resolver, and `nft flush ruleset`."""
     box, ending = Box(engine, "box", LIST), Box(engine, "ending", LIST)
     engine.kill()
@@ -577,7 +577,7 @@ def test_a_forbidden_flow_carries_nothing_more(engine: Engine, internet: Interne
     assert b"stolen" not in frames
 
 
-def test_a_recording_ends_with_a_list(engine: Engine) -> None:
+def test_setting_a_list_ends_the_recording(engine: Engine) -> None:
     """What was recorded does not count as refused, and the list also holds in the next run."""
     box = Box(engine, "box", "record")
     assert box.resolve("example.com")
@@ -621,13 +621,13 @@ def test_the_log_stays_small_under_a_scan(engine: Engine) -> None:
         ({"SecurityOpt": ["egress=example.com"]}, "is not HOST:PORT"),
     ],
 )
-def test_what_cannot_be_enforced_is_refused(engine: Engine, options: dict[str, object], reason: str) -> None:
+def test_a_list_that_cannot_be_enforced_is_refused(engine: Engine, options: dict[str, object], reason: str) -> None:
     body = {"Image": "busybox", "Cmd": ["true"], "HostConfig": {"SecurityOpt": [f"egress={LIST}"], **options}}
     status, answer = engine.request("POST", "/containers/create", body)
     assert (status, reason in answer.decode()) == (400, True), answer
 
 
-def test_other_networks_and_shared_namespaces(engine: Engine) -> None:
+def test_other_networks_and_shared_namespaces_do_not_bypass_the_list(engine: Engine) -> None:
     """A network that bypasses the firewall is refused, and a container that joins gets the same list."""
     engine.cli("network", "create", "-d", "macvlan", "-o", "parent=cable0", "--subnet", "192.0.2.0/24", "wire")
     Box(engine, "box", LIST)

@@ -123,7 +123,7 @@ def test_the_interpreter_of_the_supervisor_can_not_be_written(engine: Engine) ->
         assert engine.out("exec", container, "/proc/self/exe", *arguments) == "EROFS"
 
 
-def test_an_exec_on_its_way_can_not_be_looked_into(engine: Engine) -> None:
+def test_a_starting_exec_exposes_neither_its_binary_nor_its_descriptors(engine: Engine) -> None:
     """CVE-2019-5736, CVE-2016-9962: before it runs its program, an exec reveals neither its binary nor its
     descriptors."""
     script = "while :; do for p in /proc/[0-9]*; do readlink $p/exe; ls -l $p/fd; done 2>/dev/null; done >/seen"
@@ -145,7 +145,7 @@ def test_a_console_that_is_a_link_is_refused(engine: Engine) -> None:
     assert "/dev/console is a symbolic link" in done.stderr
 
 
-def test_a_dev_that_is_a_link_changes_no_bind(engine: Engine, tmp_path: Path) -> None:
+def test_a_symlink_at_dev_changes_no_bind_mount(engine: Engine, tmp_path: Path) -> None:
     """CVE-2026-41579: the start replaces `null` in /dev, also for a container that could not write there itself."""
     (tmp_path / "null").write_text("of the host")
     done = engine.run_with_link("dev", "/data", "-u", "nobody", "-v", f"{tmp_path}:/data")
@@ -163,7 +163,7 @@ def test_devices_of_the_host_are_left_as_they_are(engine: Engine) -> None:
         assert (now.st_ino, now.st_mode, now.st_ctime_ns) == (original.st_ino, original.st_mode, original.st_ctime_ns)
 
 
-def test_a_null_device_that_is_swapped_unmasks_nothing(engine: Engine) -> None:
+def test_replacing_dev_null_does_not_unmask_paths(engine: Engine) -> None:
     """CVE-2025-31133: while /dev/null of a shared /dev is replaced by a link, containers start with masks or not at
     all."""
     swap = "while :; do ln -sf /proc/sysrq-trigger /d/new; mv /d/new /d/null; done"
@@ -174,7 +174,7 @@ def test_a_null_device_that_is_swapped_unmasks_nothing(engine: Engine) -> None:
             assert output is None or set(output.split()) == {"0"}
 
 
-def test_what_lies_at_proc_is_the_kernels(engine: Engine, tmp_path: Path) -> None:
+def test_no_other_file_system_can_be_mounted_over_proc(engine: Engine, tmp_path: Path) -> None:
     """CVE-2019-16884, CVE-2019-19921, CVE-2025-52881: no other file system may replace procfs or one of its files."""
     for place in ("/proc", "/proc/sys", "/proc/self/attr", "/proc/version"):
         done = engine.cli("run", "--rm", "-v", f"{tmp_path}:{place}", "busybox", "true", check=False)
@@ -272,7 +272,7 @@ def aimed(entries: tuple[tarfile.TarInfo, ...], place: Path) -> bytes:
     return layer(*members)
 
 
-def test_archives_write_nowhere_else(engine: Engine, tmp_path: Path) -> None:
+def test_archives_cannot_write_outside_their_destination(engine: Engine, tmp_path: Path) -> None:
     """The same entries in a layer, and copied into a stopped and a running container."""
     (tmp_path / "victim").write_text("untouched")
     archives = [aimed(entries, tmp_path) for entries in EVIL]
@@ -292,7 +292,7 @@ def test_archives_write_nowhere_else(engine: Engine, tmp_path: Path) -> None:
                 engine.request("DELETE", f"/images/{tag}")
 
 
-def test_device_nodes_of_an_image_open_nothing(engine: Engine) -> None:
+def test_device_nodes_of_an_image_cannot_be_opened(engine: Engine) -> None:
     """The device rules refuse a node from a layer, or one that was copied into the container."""
     nodes = (
         entry("mem", tarfile.CHRTYPE, devmajor=1, devminor=1),
@@ -311,7 +311,7 @@ def allocated_bytes(folder: Path) -> int:
     return int(subprocess.run(["du", "-sxB1", folder], capture_output=True, check=False).stdout.split()[0])
 
 
-def test_a_file_of_holes_takes_no_room(engine: Engine) -> None:
+def test_a_sparse_file_in_a_layer_takes_no_disk_space(engine: Engine) -> None:
     """A layer of a few bytes that declares a terabyte."""
     out = io.BytesIO()
     with tarfile.open(fileobj=out, mode="w", format=tarfile.PAX_FORMAT) as tar:
@@ -336,7 +336,7 @@ def test_a_file_of_holes_takes_no_room(engine: Engine) -> None:
     assert allocated_bytes(engine.root) - before < 256 << 20
 
 
-def test_setuid_programs_of_a_volume_give_nothing_with_no_new_privileges(engine: Engine) -> None:
+def test_setuid_programs_of_a_volume_gain_no_privileges_with_no_new_privileges(engine: Engine) -> None:
     """With the option a setuid program does not change the user; without it, it does."""
     engine.cli(
         "run", "--rm", "-v", "tools:/t", *HOST_PROGRAMS, "busybox", "sh", "-c", "cp /usr/bin/id /t; chmod 4755 /t/id"
@@ -366,7 +366,7 @@ def test_no_release_agent_can_be_set(engine: Engine) -> None:
         "net/../kernel/core_pattern", "fs.mqueue.//.//.kernel.core_pattern",
     ],
 )  # fmt: skip
-def test_a_sysctl_leads_to_no_parameter_of_the_host(engine: Engine, name: str) -> None:
+def test_a_sysctl_cannot_change_a_parameter_of_the_host(engine: Engine, name: str) -> None:
     """CVE-2022-0811: the name begins like that of a namespaced sysctl, but leads elsewhere."""
     parameter = Path("/proc/sys/kernel/core_pattern")
     before = parameter.read_text()
@@ -382,7 +382,7 @@ def test_a_sysctl_leads_to_no_parameter_of_the_host(engine: Engine, name: str) -
         parameter.write_text(before)
 
 
-def test_the_session_keyring_is_the_containers(engine: Engine) -> None:
+def test_a_container_has_its_own_session_keyring(engine: Engine) -> None:
     """Keys of the host's session cannot be read, even without a filter; an exec has the container's keyring."""
     open_ = ("--security-opt", "seccomp=unconfined", "--security-opt", "systempaths=unconfined")
     script = "grep -o '_ses.[0-9a-f]*\\|_ses$' /proc/keys | sort -u"
@@ -392,7 +392,7 @@ def test_the_session_keyring_is_the_containers(engine: Engine) -> None:
         assert f"_ses.{container}" in engine.out("exec", container, "sh", "-c", script).split()
 
 
-def test_nothing_inheritable_and_no_group_of_the_host(engine: Engine) -> None:
+def test_processes_get_no_inheritable_capabilities_and_no_groups_of_the_host(engine: Engine) -> None:
     """CVE-2022-29162, CVE-2022-24769: inheritable and ambient sets are empty, for the first process and for execs."""
     script = "grep -E '^(CapInh|CapAmb|Groups)' /proc/self/status"
     with detached(engine, "-u", "nobody", "busybox", "sleep", "1000") as container:

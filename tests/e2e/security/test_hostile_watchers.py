@@ -68,7 +68,9 @@ def test_an_exec_shows_nothing_of_the_host(engine: Engine, arguments: tuple[str,
 
 
 @pytest.mark.parametrize("arguments", WATCHERS.values(), ids=WATCHERS)
-def test_a_start_in_shared_pids_shows_nothing_of_the_host(engine: Engine, arguments: tuple[str, ...]) -> None:
+def test_a_start_in_a_shared_pid_namespace_exposes_nothing_of_the_host(
+    engine: Engine, arguments: tuple[str, ...]
+) -> None:
     """An exec in the other container does not reveal anything either."""
     with watched(engine, *arguments) as (container, lines):
         for _ in range(TIMES // 4):
@@ -78,7 +80,7 @@ def test_a_start_in_shared_pids_shows_nothing_of_the_host(engine: Engine, argume
 
 
 @pytest.mark.parametrize("runtime", ["native", "runc"])
-def test_nothing_that_enters_shows_anything_of_the_host(runtime: str) -> None:
+def test_no_process_that_enters_a_container_exposes_anything_of_the_host(runtime: str) -> None:
     """All kinds of execs, health probes, copies and containers with shared pids, alternately. With runc the process
     belongs to runc: it joins its cgroup shortly after its start, and has the path of the state folder in its
     environment."""
@@ -112,7 +114,7 @@ def test_an_exec_has_no_memory_of_the_supervisor(engine: Engine) -> None:
     assert [line for line in lines if line.startswith("found")] == []
 
 
-def test_execs_that_are_stopped_on_their_way_end(engine: Engine) -> None:
+def test_execs_that_get_sigstop_while_starting_do_not_hang(engine: Engine) -> None:
     """A process of the container sends SIGSTOP to every process that it sees. Execs start or fail, and `rm -f` removes
     all."""
     script = """if True:
@@ -159,7 +161,7 @@ def test_a_tracer_that_takes_the_socket_of_an_exec_can_send_nothing(engine: Engi
     assert engine.out("logs", container).split() == ["waiting", "BrokenPipeError", "1"]
 
 
-def test_who_shares_pids_has_a_proc_of_its_own_shape(engine: Engine) -> None:
+def test_a_container_that_shares_a_pid_namespace_keeps_its_own_proc_masks(engine: Engine) -> None:
     """The procfs belongs to the other container, but masked and read-only paths are each container's own."""
     neighbour = engine.out("run", "-d", "--privileged", "busybox", "sleep", "1000")
     script = "ps | grep -c 'sleep 1000'; readlink /proc/self; wc -c < /proc/keys; : > /proc/sys/kernel/domainname"

@@ -160,7 +160,7 @@ SETS = pytest.mark.parametrize(
 
 
 @SETS
-def test_a_container_is_the_same_by_either_runtime(engine: Engine, options: str) -> None:
+def test_a_container_has_the_same_isolation_under_both_runtimes(engine: Engine, options: str) -> None:
     """With every option that changes the isolation."""
     native, reference = (told(engine, inside(engine, runtime, *shlex.split(options), SCRIPT)) for runtime in RUNTIMES)
     for name in REPORT:
@@ -168,7 +168,7 @@ def test_a_container_is_the_same_by_either_runtime(engine: Engine, options: str)
 
 
 @pytest.mark.parametrize("options", ["", "-u 1234:5", "--privileged", "-t", "-w /etc -e A=B"])
-def test_an_exec_is_the_same_by_either_runtime(engine: Engine, options: str) -> None:
+def test_an_exec_has_the_same_isolation_under_both_runtimes(engine: Engine, options: str) -> None:
     """The same isolation as the container, with more privileges only for --privileged."""
     script = "; ".join(REPORT[name] for name in ("child", "limits", "written", "environment"))
     script += "; pwd; ls /proc/self/fd"
@@ -180,7 +180,7 @@ def test_an_exec_is_the_same_by_either_runtime(engine: Engine, options: str) -> 
     assert output[0] == output[1]
 
 
-def test_the_default_sandbox_is_dockers(engine: Engine) -> None:
+def test_the_default_isolation_matches_dockers(engine: Engine) -> None:
     """Fourteen capabilities, a filter, masked and read-only paths, few devices."""
     output = told(engine, inside(engine, "native", SCRIPT))
     process = "\n".join(output["process"])
@@ -198,7 +198,7 @@ def test_the_default_sandbox_is_dockers(engine: Engine) -> None:
     assert not nodes & {"./fuse", "./sda", "./vda", "./loop0", "./mem", "./kmsg"}
 
 
-def test_what_a_vpn_needs_is_allowed(engine: Engine) -> None:
+def test_operations_that_a_vpn_needs_are_allowed(engine: Engine) -> None:
     """The tun device, which runc allows regardless of the specification."""
     command = "mkdir -p /dev/net && mknod /dev/net/tun c 10 200 && (: < /dev/net/tun)"
     output = engine.cli("run", "--rm", "--cap-add", "NET_ADMIN", "busybox", "sh", "-c", command, check=False)
@@ -227,7 +227,7 @@ def worked(output: str) -> list[str]:
 
 
 @pytest.mark.parametrize("runtime", RUNTIMES)
-def test_what_must_not_work_does_not(engine: Engine, runtime: str) -> None:
+def test_forbidden_operations_fail_under_both_runtimes(engine: Engine, runtime: str) -> None:
     """One container tries all of them; none succeeds, with either runtime."""
     assert worked(inside(engine, runtime, ATTEMPTS)) == []
 
@@ -249,7 +249,7 @@ def test_nothing_of_the_host_is_seen(engine: Engine, tmp_path: Path) -> None:
         assert inside(engine, "native", f"readlink /proc/self/ns/{kind}") != namespaces[kind]
 
 
-def test_exec_is_held_like_the_container(engine: Engine) -> None:
+def test_an_exec_is_confined_like_its_container(engine: Engine) -> None:
     """An exec has the same sets, filter, mounts and cgroup; more only with --privileged."""
     engine.cli("run", "-d", "--name", "held", "busybox", "sleep", "1000")
     status = "grep -E '^(Cap|Seccomp:|NoNewPrivs)' /proc/self/status; cat /proc/self/cgroup"

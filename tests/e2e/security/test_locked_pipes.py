@@ -40,7 +40,7 @@ def assert_others_are_served(engine: Engine) -> None:
 
 
 @pytest.mark.parametrize("attempt", ["the first thread", "its successor"])
-def test_locked_output_is_copied_when_it_is_free_again(engine: Engine, attempt: str) -> None:
+def test_output_in_a_locked_pipe_is_copied_once_the_pipe_is_unlocked(engine: Engine, attempt: str) -> None:
     engine.cli("run", "-d", "busybox", "sleep", "999")  # both attempts have the same copier
     _, copier = engine.supervisor_and_copier()
     os.kill(copier, signal.SIGSTOP)  # so that it finds output in a pipe that is locked
@@ -54,7 +54,7 @@ def test_locked_output_is_copied_when_it_is_free_again(engine: Engine, attempt: 
     assert engine.out("logs", "-f", container) == "before\nafter"
 
 
-def test_input_for_a_locked_pipe_waits_alone(engine: Engine) -> None:
+def test_input_for_a_locked_pipe_blocks_nothing_else(engine: Engine) -> None:
     container = engine.out("run", "-d", "-i", *HOST_PROGRAMS, "busybox", *locker(engine, 0))
     wait_until_locked(engine)
     with hijacked(engine, f"/containers/{container}/attach?stream=1&stdin=1&stdout=1") as client:

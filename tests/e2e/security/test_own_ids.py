@@ -153,7 +153,7 @@ def test_the_guide(restartable: Engine, etc: Path, tmp_path: Path) -> None:
 
 
 @pytest.mark.current_cli
-def test_a_container_with_a_range_has_everything_that_others_have(engine: Engine) -> None:
+def test_a_container_with_its_own_id_range_supports_all_usual_features(engine: Engine) -> None:
     """Its files, a terminal, an init, names, health checks and execs."""
     engine.cli("network", "create", "sea")
     mounts = ("-v", "etc:/etc", "--tmpfs", "/scratch", "--mount", "type=image,src=busybox,dst=/image")
@@ -196,7 +196,7 @@ def test_no_id_of_a_range_reaches_the_data_root_or_an_archive(engine: Engine) ->
     assert max(max(owner(path)) for path in engine.data_root.glob("[rvc]*/*/**/*")) < SIZE
 
 
-def test_a_range_lasts_until_the_removal(restartable: Engine) -> None:
+def test_an_id_range_stays_allocated_until_the_container_is_removed(restartable: Engine) -> None:
     """Over restarts and a crash of the engine. Without a free range, nothing is created or started."""
     engine = restartable
     set_pool(engine, 2)
@@ -274,7 +274,7 @@ def test_mounts_are_locked(engine: Engine, tmp_path: Path) -> None:
     assert shell(engine, "hostname new; hostname", *OWN, *ALL_RIGHTS) == ["new"]
 
 
-def test_a_reused_range_inherits_nothing(engine: Engine) -> None:
+def test_a_reused_id_range_gives_no_access_to_its_previous_holders_files(engine: Engine) -> None:
     """The files that undo keeps of its last holder, and that one's volume, are not the new holder's."""
     set_pool(engine, 1)
     sleeper(engine, "earlier", *OWN, "-v", "private:/private")
@@ -390,7 +390,7 @@ def test_the_owner_of_a_folder_is_the_containers_user(
 
 @with_and_without_range
 @pytest.mark.parametrize("user", ["0:0", "999:998"])
-def test_nothing_of_root_can_be_planted_through_a_mapped_folder(
+def test_no_file_owned_by_root_can_be_created_through_a_mapped_folder(
     engine: Engine, project: Path, userns: tuple[str, ...], user: str
 ) -> None:
     """The container's root tries every id, and a setuid program of root that is there already."""
@@ -506,7 +506,7 @@ def test_a_source_that_is_replaced_by_a_link_is_refused(engine: Engine, project:
         ({"VolumesFrom": ["any:idmap"]}, "invalid mode: idmap"),
     ],
 )
-def test_what_cannot_be_enforced_is_not_created(engine: Engine, host: dict[str, object], message: str) -> None:
+def test_create_refuses_options_that_cannot_be_enforced(engine: Engine, host: dict[str, object], message: str) -> None:
     """With the reason."""
     body = {"Image": "busybox", "HostConfig": {"SecurityOpt": ["userns=auto"], **host}}
     status, answer = engine.request("POST", "/containers/create", body)
@@ -514,7 +514,7 @@ def test_what_cannot_be_enforced_is_not_created(engine: Engine, host: dict[str, 
     assert message in json.loads(answer)["message"]
 
 
-def test_what_cannot_be_enforced_is_not_started(engine: Engine, tmp_path: Path) -> None:
+def test_start_refuses_options_that_cannot_be_enforced(engine: Engine, tmp_path: Path) -> None:
     """Shared namespaces, volumes outside the data root, ids outside the range, other file systems."""
     sleeper(engine, "own", *OWN, "--ipc", "shareable")
     engine.cli("volume", "create", "-o", "type=none", "-o", "o=bind", "-o", f"device={tmp_path}", "folder")

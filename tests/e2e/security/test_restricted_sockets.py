@@ -191,7 +191,7 @@ def test_a_denial_names_the_container(engine: Engine, read_only: Engine) -> None
     assert "The container proxy was denied" in " ".join(engine.replay("why").stdout.split())
 
 
-def test_a_flood_of_streams_takes_only_the_containers_own_share(engine: Engine, read_only: Engine) -> None:
+def test_a_flood_of_streams_uses_only_that_containers_quota(engine: Engine, read_only: Engine) -> None:
     connections = ("-e", f"CONNECTIONS={LIMITS.connections + 100}", "--ulimit=nofile=2048")
     hostile = run_client(engine, read_only.socket, "flood GET /events", "-d", *connections)
     engine.wait_for(lambda: "flooded" in engine.out("logs", hostile), 60)

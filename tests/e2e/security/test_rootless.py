@@ -105,7 +105,7 @@ def test_the_log_names_the_user_and_the_tools_find_it(own: RootlessEngine) -> No
         "--read-only --init -t -u 1000:1000 -v data:/data --domainname=example.org",
     ],
 )
-def test_containers_and_execs_run_with(own: RootlessEngine, options: str) -> None:
+def test_containers_and_execs_run_with_various_options(own: RootlessEngine, options: str) -> None:
     name = own.out("run", "-d", "--device=/dev/zero:/dev/nought", *options.split(), "busybox", "sleep", "1000")
     assert own.out("exec", name, "sh", "-c", "ls /sys/class >/dev/null && head -c3 /dev/nought") == "\0\0\0"
     assert "sleep 1000" in own.out("top", name)
@@ -144,7 +144,7 @@ def test_a_replaced_folder_stays_replaced_in_builds_commits_and_archives(
     assert b"user.ishmael" not in archive
 
 
-def test_what_needs_cgroups_or_root_says_so(own: RootlessEngine) -> None:
+def test_features_that_need_cgroups_or_root_report_an_error(own: RootlessEngine) -> None:
     assert "Limitation discarded" in own.cli("run", "--rm", "-m", "20m", "busybox", "true").stderr
     assert "without cgroups" in own.cli("pause", "web", check=False).stderr
     assert "rootless" in own.cli("swarm", "init", check=False).stderr

@@ -67,7 +67,7 @@ def test_options_of_the_volumes_of_a_service_are_encrypted(engine: Engine) -> No
     engine.cli("swarm", "leave", "--force")
 
 
-def test_what_stays_in_the_log_after_forgetting(engine: Engine) -> None:
+def test_forgetting_erases_secrets_but_leaves_labels_and_arguments_in_the_log(engine: Engine) -> None:
     """docs/guides/undo.md lists it."""
     engine.cli("volume", "create", "-o", "type=cifs", "-o", "device=//nas/share?password=swordfish", "nas")
     assert engine.json("/volumes/nas")["Options"]["device"] == "//nas/share?password=swordfish"

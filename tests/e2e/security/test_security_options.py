@@ -19,7 +19,7 @@ FORBIDS_MKDIR = {
 }
 
 
-def test_a_profile_of_a_file_is_sent_and_obeyed(engine: Engine, tmp_path: Path) -> None:
+def test_a_seccomp_profile_from_a_file_is_enforced(engine: Engine, tmp_path: Path) -> None:
     """The CLI sends the content of the file; it also applies to execs. unconfined and builtin are names."""
     profile = tmp_path / "profile.json"
     profile.write_text(json.dumps(FORBIDS_MKDIR))
@@ -45,7 +45,7 @@ def test_a_profile_of_a_file_is_sent_and_obeyed(engine: Engine, tmp_path: Path) 
         ),
     ],
 )
-def test_a_bad_profile_starts_nothing(engine: Engine, profile: str, message: str) -> None:
+def test_an_invalid_seccomp_profile_prevents_the_start(engine: Engine, profile: str, message: str) -> None:
     """With Docker's message, and the container does not change."""
     host = {"SecurityOpt": [f"seccomp={profile}"]}
     _, body = engine.request("POST", "/containers/create", {"Image": "busybox", "Cmd": ["true"], "HostConfig": host})
@@ -56,7 +56,7 @@ def test_a_bad_profile_starts_nothing(engine: Engine, profile: str, message: str
     assert engine.json(f"/containers/{container}/json")["State"]["Status"] == "created"
 
 
-def test_the_engines_own_profile_is_a_files(tmp_path: Path) -> None:
+def test_the_engines_default_seccomp_profile_can_be_set_from_a_file(tmp_path: Path) -> None:
     """--seccomp-profile and --no-new-privileges apply to all containers, and info shows
     them."""
     profile = tmp_path / "profile.json"
@@ -117,7 +117,7 @@ def test_unknown_security_options_are_refused(engine: Engine) -> None:
     assert engine.out("info", "-f", "{{.SecurityOptions}}").count("selinux") == 0
 
 
-def test_namespaces_of_others(engine: Engine) -> None:
+def test_pid_ipc_and_network_namespaces_can_be_shared(engine: Engine) -> None:
     """PID, IPC and network of a running container; shareable, private and none; the host's."""
     engine.cli(
         "run", "-d", "--name", "donor", "--ipc", "shareable", "busybox", "sh", "-c", "echo x >/dev/shm/w; sleep 999"
@@ -190,7 +190,7 @@ def test_devices_and_rules(engine: Engine) -> None:
         assert message in json.loads(answer)["message"]
 
 
-def test_devices_of_others_are_refused(engine: Engine) -> None:
+def test_unavailable_gpus_and_cdi_devices_are_refused(engine: Engine) -> None:
     """This host has no GPU; with Docker's message for a missing driver."""
     gpus = engine.cli("run", "--rm", "--gpus", "all", "busybox", "true", check=False)
     assert 'could not select device driver "" with capabilities: [[gpu]]' in gpus.stderr
@@ -198,7 +198,7 @@ def test_devices_of_others_are_refused(engine: Engine) -> None:
     assert "unresolvable CDI devices vendor.com/class=one" in cdi.stderr
 
 
-def test_sysctls_of_a_namespace_only(engine: Engine) -> None:
+def test_only_namespaced_sysctls_are_accepted(engine: Engine) -> None:
     """Sysctls that are not namespaced are refused."""
     options = ("--sysctl", "net.ipv4.ip_forward=0", "--sysctl", "fs.mqueue.msg_max=7")
     script = "cat /proc/sys/net/ipv4/ip_forward /proc/sys/fs/mqueue/msg_max"
@@ -248,7 +248,7 @@ def test_apparmor_confines(confining: Engine) -> None:
     engine.wait_for(lambda: engine.out("inspect", "-f", "{{.State.Status}}", "held") == "exited")
 
 
-def test_what_is_hidden_is_reported(engine: Engine) -> None:
+def test_inspect_shows_masked_and_read_only_paths(engine: Engine) -> None:
     """Inspect shows masked paths, including the defaults; privileged containers have none."""
 
     def paths(*options: str) -> tuple[list[str] | None, list[str] | None]:

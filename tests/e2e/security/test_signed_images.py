@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from tests.e2e.image.test_registry import registry_beside, remove_all
-from tests.e2e.plugin.test_plugins import refusal
+from tests.e2e.plugin.test_the_signature_policy_applies_to_plugins import refusal
 from tests.support.clients.cli_plugins import install_cli_plugins
 from tests.support.clients.compose import Project, install_plugin
 from tests.support.clients.cosign import COSIGN_ENVIRONMENT, Cosign, cosign_in_guides, major_version, set_policy
@@ -236,7 +236,7 @@ def test_other_kinds_of_keys(shop: Shop, engine: Engine, tmp_path: Path) -> None
         engine.cli("pull", shop.publish(kind, small(kind), kind, bundle=True))
 
 
-def test_signatures_of_other_things_do_not_count(shop: Shop, engine: Engine) -> None:
+def test_signatures_by_other_keys_or_for_other_images_are_refused(shop: Shop, engine: Engine) -> None:
     assert "not made with a trusted key" in refusal(engine, "pull", shop.publish("other", small("other"), "other"))
 
     genuine = shop.signature("web", BUSYBOX)
@@ -351,7 +351,7 @@ def test_a_name_does_not_make_an_image_signed(shop: Shop, engine: Engine, tmp_pa
     assert "has no name" in refusal(engine, "create", engine.out("commit", "source"))
 
 
-def test_a_verdict_lasts_as_long_as_its_signer_is_trusted(shop: Shop, engine: Engine) -> None:
+def test_an_image_stays_verified_only_while_its_signer_is_trusted(shop: Shop, engine: Engine) -> None:
     """Also through a restart and an undo. An image from before the policy needs a pull."""
     name = shop.publish("lasting", small("lasting"), "shop")
     set_policy(engine, None)
@@ -371,7 +371,7 @@ def test_a_verdict_lasts_as_long_as_its_signer_is_trusted(shop: Shop, engine: En
         assert "cannot read the key /no/such.pub" in refusal(engine, verb, name)
 
 
-def test_undo_pulls_only_what_is_signed(shop: Shop, engine: Engine) -> None:
+def test_undo_pulls_only_signed_images(shop: Shop, engine: Engine) -> None:
     image = small("undone")
     name = shop.publish("undone", image)
     set_policy(engine, None)
@@ -383,7 +383,9 @@ def test_undo_pulls_only_what_is_signed(shop: Shop, engine: Engine) -> None:
 
 
 @pytest.mark.parametrize("buildkit", ["1", "0"])
-def test_builds(shop: Shop, engine: Engine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, buildkit: str) -> None:
+def test_the_signature_policy_applies_to_builds(
+    shop: Shop, engine: Engine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, buildkit: str
+) -> None:
     monkeypatch.setenv("DOCKER_BUILDKIT", buildkit)
 
     def build(dockerfile: str, *flags: str) -> str:
@@ -404,7 +406,7 @@ def test_builds(shop: Shop, engine: Engine, tmp_path: Path, monkeypatch: pytest.
     assert build(f"FROM {signed}").startswith("0 ")
 
 
-def test_tasks(shop: Shop, engine: Engine) -> None:
+def test_the_signature_policy_applies_to_swarm_tasks(shop: Shop, engine: Engine) -> None:
     """A task pulls an image that is here without a verdict, although its digest is pinned."""
     set_policy(engine, None)
     for path in ("web", "unsigned"):
@@ -420,7 +422,7 @@ def test_tasks(shop: Shop, engine: Engine) -> None:
         engine.cli("swarm", "leave", "--force")
 
 
-def test_plugins(shop: Shop, engine: Engine, tmp_path: Path) -> None:
+def test_the_signature_policy_applies_to_plugins(shop: Shop, engine: Engine, tmp_path: Path) -> None:
     name = shop.name("plugin")
     (tmp_path / "rootfs").mkdir()
     interface = {"socket": "plugin.sock", "types": ["docker.volumedriver/1.0"]}
@@ -436,7 +438,7 @@ def test_plugins(shop: Shop, engine: Engine, tmp_path: Path) -> None:
     engine.cli("plugin", "rm", name)
 
 
-def test_a_mirror_serves_signatures_but_the_name_decides(shop: Shop, engine: Engine) -> None:
+def test_a_mirror_serves_signatures_but_the_image_name_selects_the_policy(shop: Shop, engine: Engine) -> None:
     key = {"key": shop.cosign.public_key("shop")}
     mirrors = {"registry-mirrors": [f"http://{shop.registry.address}"]}
     config = Path(engine.flags[0].partition("=")[2])

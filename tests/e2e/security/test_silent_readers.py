@@ -30,7 +30,7 @@ def resident_bytes(engine: Engine) -> int:
     return int(Path(f"/proc/{engine.process.pid}/statm").read_text().split()[1]) * 4096
 
 
-def test_readers_that_never_read_hold_up_nobody(engine: Engine) -> None:
+def test_clients_that_never_read_do_not_block_other_clients(engine: Engine) -> None:
     options = ("--log-opt", "max-size=5m", "--log-opt", "max-file=2")
     engine.cli("run", "-d", "--name", "loud", *options, "busybox", "sh", "-c", FLOOD)
     engine.wait_for(lambda: engine.request("GET", "/containers/loud/logs?stdout=1&tail=1")[1])

@@ -60,7 +60,7 @@ def errors_of(engine: Engine, runtime: str, calls: list[tuple[str | int, ...]], 
     return json.loads(engine.out("run", "--rm", *chosen, *HOST_PROGRAMS, *options, *program))
 
 
-def test_the_default_profile_refuses_families_whatever_their_upper_bits(engine: Engine, runtime: str) -> None:
+def test_the_default_profile_refuses_socket_families_whatever_their_upper_bits(engine: Engine, runtime: str) -> None:
     families = [family | high for family in (socket.AF_VSOCK, socket.AF_ALG, socket.AF_INET) for high in (0, HIGH)]
     calls = [("x86_64", SOCKET, family, STREAM, 0) for family in families]
     calls += [("i386", SOCKET_I386, family, STREAM) for family in families]

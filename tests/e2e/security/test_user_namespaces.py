@@ -46,7 +46,7 @@ def status(engine: Engine, container: str) -> dict[str, str]:
     return {name: value.strip() for name, _, value in (line.partition(":") for line in text.splitlines())}
 
 
-def test_root_inside_is_another_user_outside(engine: Engine) -> None:
+def test_root_in_the_container_is_an_unprivileged_user_on_the_host(engine: Engine) -> None:
     """uid_map, the process on the host, the engine's roots, info; each container has its own namespace."""
     assert "name=userns" in engine.json("/info")["SecurityOptions"]
     assert engine.json("/info")["DockerRootDir"] == str(engine.root / "data" / OWNER)
@@ -84,7 +84,7 @@ def test_files_belong_to_the_containers_root(engine: Engine) -> None:
     assert engine.out("diff", "files").split() == ["A", "/scratch", "A", "/vol"]
 
 
-def test_the_hosts_files_are_strangers(engine: Engine, tmp_path: Path) -> None:
+def test_files_of_the_hosts_root_are_inaccessible_to_the_containers_root(engine: Engine, tmp_path: Path) -> None:
     """A bind keeps the host's owners. The container's root cannot read files that only the host's root may
     read."""
     (tmp_path / "secret").write_text("of the host")
@@ -103,7 +103,7 @@ def test_the_owner_of_a_bind_can_be_mapped(engine: Engine, tmp_path: Path) -> No
     assert ((tmp_path / "new").stat().st_uid, (tmp_path / "new").stat().st_gid) == (1000, 1001)
 
 
-def test_it_is_root_in_its_own_namespaces(engine: Engine) -> None:
+def test_a_remapped_container_is_root_in_its_own_namespaces(engine: Engine) -> None:
     """It can change its own network, hostname and sysctls; terminals, devices and limits work as usual."""
     can = ("--cap-add", "NET_ADMIN", "--cap-add", "SYS_ADMIN", "--security-opt", "seccomp=unconfined")
     script = "ip addr add 10.9.9.9/32 dev lo && ip link set eth0 mtu 1400 && hostname new && hostname"
@@ -129,7 +129,7 @@ def test_it_is_root_in_its_own_namespaces(engine: Engine) -> None:
     assert output == "500"
 
 
-def test_what_is_mounted_stays_as_it_is(engine: Engine, tmp_path: Path) -> None:
+def test_read_only_and_masked_mounts_cannot_be_changed_from_inside(engine: Engine, tmp_path: Path) -> None:
     """With all capabilities inside, a read-only bind stays read-only and a masked path masked."""
     tmp_path.chmod(0o777)
     can = ("--cap-add", "ALL", "--security-opt", "seccomp=unconfined", "-v", f"{tmp_path}:/host:ro")
@@ -142,7 +142,7 @@ def test_what_is_mounted_stays_as_it_is(engine: Engine, tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-def test_networks_work_as_ever(engine: Engine) -> None:
+def test_networking_works_with_remapped_users(engine: Engine) -> None:
     """Names, published ports, none, and namespaces shared between containers."""
     engine.cli("network", "create", "sea")
     engine.cli(
@@ -175,7 +175,7 @@ def test_networks_work_as_ever(engine: Engine) -> None:
         assert output.split() == [namespaces[kind], namespaces["user"]]
 
 
-def test_execs_are_in_it(engine: Engine) -> None:
+def test_execs_run_in_the_containers_user_namespace(engine: Engine) -> None:
     """As root, as another user, with a terminal, with input; with the container's capabilities."""
     engine.cli("run", "-d", "--name", "held", "busybox", "sleep", "1000")
     assert engine.out("exec", "held", "id", "-u") == "0"
@@ -188,7 +188,7 @@ def test_execs_are_in_it(engine: Engine) -> None:
 
 
 @pytest.mark.parametrize("running", [False, True], ids=["stopped", "running"])
-def test_copies_know_the_containers_owners(engine: Engine, running: bool) -> None:
+def test_cp_uses_the_user_ids_as_seen_in_the_container(engine: Engine, running: bool) -> None:
     """`docker cp` in both directions, into the root and into a volume: archives contain the ids of the
     container."""
     engine.cli("create", "--name", "target", "-v", "data:/data", "busybox", "sleep", "1000")
@@ -213,7 +213,7 @@ def test_copies_know_the_containers_owners(engine: Engine, running: bool) -> Non
     assert (Path(engine.json("/volumes/data")["Mountpoint"]) / "file").stat().st_uid == BASE + 12
 
 
-def test_an_image_made_of_it_has_the_containers_owners(engine: Engine) -> None:
+def test_a_committed_image_has_the_user_ids_as_seen_in_the_container(engine: Engine) -> None:
     """The committed image contains no mapped ids."""
     engine.cli("run", "--name", "maker", "busybox", "sh", "-c", "echo x > /made && chown 3:4 /made")
     engine.cli("commit", "maker", "made")
@@ -237,14 +237,16 @@ def test_an_image_made_of_it_has_the_containers_owners(engine: Engine) -> None:
         ),
     ],
 )
-def test_what_does_not_go_together_is_refused(engine: Engine, options: tuple[str, ...], message: str) -> None:
+def test_options_incompatible_with_remapping_are_refused(
+    engine: Engine, options: tuple[str, ...], message: str
+) -> None:
     """With Docker's message."""
     done = engine.cli("create", *options, "busybox", check=False)
     assert done.returncode in (1, 125)
     assert message.lower() in done.stderr.lower()
 
 
-def test_the_hosts_user_namespace_for_one_container(engine: Engine) -> None:
+def test_one_container_can_opt_into_the_hosts_user_namespace(engine: Engine) -> None:
     """--userns=host: privileged containers, the host's network and pids are allowed; the files are the same."""
     options = ("--userns", "host", "--privileged", "--network", "host", "--pid", "host")
     script = "cat /proc/self/uid_map; readlink /proc/self/ns/user; stat -c %u / /bin/busybox /etc/hosts"
@@ -259,7 +261,7 @@ def test_the_hosts_user_namespace_for_one_container(engine: Engine) -> None:
     assert "belongs to another user namespace" in mixed.stderr
 
 
-def test_it_goes_on_over_a_restart_of_the_engine(engine: Engine) -> None:
+def test_a_remapped_container_survives_an_engine_restart(engine: Engine) -> None:
     """Adopted, stopped, and started again, its files have the same owners."""
     engine.cli("run", "-d", "--name", "lasting", "busybox", "sh", "-c", "echo $$ >> /starts; sleep 1000")
     engine.restart()
@@ -268,7 +270,7 @@ def test_it_goes_on_over_a_restart_of_the_engine(engine: Engine) -> None:
     engine.wait_for(lambda: engine.out("exec", "lasting", "cat", "/starts").split() == ["1", "1"])
 
 
-def test_the_default_user_is_made(tmp_path: Path) -> None:
+def test_the_default_user_dockremap_is_created_if_missing(tmp_path: Path) -> None:
     """`default` is dockremap. It is created if it is missing, with ids above those of all other users."""
     etc = copy_of_etc(tmp_path / "etc", subuid="somebody:100000:65536\n", subgid="somebody:100000:65536\n")
     with running_engine("--userns-remap", "default", etc=etc, owner="165536.165536") as engine:

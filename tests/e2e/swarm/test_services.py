@@ -260,7 +260,7 @@ def test_service_ps_says_why_a_task_does_not_run(node: Engine) -> None:
 
 
 @pytest.mark.slow
-def test_the_credentials_of_a_registry_reach_the_node_sealed(node: Engine, tmp_path: Path) -> None:
+def test_registry_credentials_reach_the_node_encrypted(node: Engine, tmp_path: Path) -> None:
     with standing_in(node.name), running_registry(tmp_path, users={"ann": "open-sesame"}) as registry:
         image = f"{registry.address}/private:1"
         registry.push("private", "1", image_of(busybox_layer(), Cmd=["/bin/true"]))

@@ -86,7 +86,7 @@ def test_a_worker_joins_and_leaves(hosts: Hosts) -> None:
 
 
 @pytest.mark.slow
-def test_the_swarm_goes_on_without_its_leader(managers: Hosts) -> None:
+def test_the_swarm_keeps_working_after_its_leader_is_killed(managers: Hosts) -> None:
     """After a kill -9; the old leader returns as a follower."""
     old, *others = managers.engines
     old.cli("secret", "create", "before", "-", data="x")
@@ -175,7 +175,7 @@ def test_without_a_majority_reads_go_on_and_writes_say_why(managers: Hosts) -> N
     assert "u" in secrets(alone)
 
 
-def test_one_survivor_goes_on_alone(managers: Hosts) -> None:
+def test_a_single_surviving_manager_can_force_a_new_cluster(managers: Hosts) -> None:
     """With all its data; managers of the old history cannot join."""
     survivor, *lost = managers.engines
     survivor.cli("secret", "create", "s", "-", data="x")
@@ -205,7 +205,7 @@ def test_a_new_root_reaches_every_node(hosts: Hosts) -> None:
 
 
 @pytest.mark.slow
-def test_each_manager_wants_the_unlock_key(managers: Hosts) -> None:
+def test_each_manager_requires_the_unlock_key(managers: Hosts) -> None:
     """The others go on meanwhile."""
     first, second, _ = managers.engines
     first.cli("swarm", "update", "--autolock=true")
@@ -218,7 +218,7 @@ def test_each_manager_wants_the_unlock_key(managers: Hosts) -> None:
 
 
 @pytest.mark.slow
-def test_a_manager_with_a_damaged_log_goes_on_as_an_engine(managers: Hosts) -> None:
+def test_a_manager_with_a_damaged_swarm_log_keeps_working_as_a_plain_engine(managers: Hosts) -> None:
     """It says why it takes no part, and can leave and join again."""
     first, second, _ = managers.engines
     first.cli("secret", "create", "s", "-", data="x")
@@ -235,7 +235,7 @@ def test_a_manager_with_a_damaged_log_goes_on_as_an_engine(managers: Hosts) -> N
     assert secrets(second) == ["s", "t"]
 
 
-def test_a_port_that_is_taken_leaves_no_half_a_manager(hosts: Hosts) -> None:
+def test_a_join_that_finds_its_port_taken_leaves_no_partial_manager(hosts: Hosts) -> None:
     manager, other, _ = hosts.engines
     manager.cli("swarm", "init")
     token = manager.out("swarm", "join-token", "-q", "manager")
@@ -248,7 +248,7 @@ def test_a_port_that_is_taken_leaves_no_half_a_manager(hosts: Hosts) -> None:
     manager.cli("secret", "create", "s", "-", data="x")
 
 
-def test_who_may_not_join(hosts: Hosts) -> None:
+def test_unauthorized_nodes_cannot_join(hosts: Hosts) -> None:
     """And a failed attempt leaves nothing."""
     manager, other, _ = hosts.engines
     manager.cli("swarm", "init")

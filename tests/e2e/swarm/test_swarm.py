@@ -62,7 +62,7 @@ def test_init_makes_this_node_the_leader(manager: Engine) -> None:
     assert "already part of a swarm" in refusal(manager, "swarm", "init")
 
 
-def test_a_swarm_is_there_after_a_restart(manager: Engine) -> None:
+def test_a_swarm_survives_an_engine_restart(manager: Engine) -> None:
     """Also after a kill -9."""
     manager.cli("secret", "create", "password", "-", data="hunter2")
     manager.cli("config", "create", "motd", "-", data="hello")
@@ -98,7 +98,7 @@ def test_tokens_and_the_root_are_rotated(manager: Engine) -> None:
     assert manager.out("swarm", "join-token", "-q", "manager") != of_manager, "tokens name the root"
 
 
-def test_locked_managers_want_their_key_after_a_restart(manager: Engine) -> None:
+def test_locked_managers_require_their_key_after_a_restart(manager: Engine) -> None:
     manager.cli("secret", "create", "password", "-", data="hunter2")
     manager.cli("swarm", "update", "--autolock=true")
     key = manager.out("swarm", "unlock-key", "-q")
@@ -126,7 +126,7 @@ def test_the_last_manager_neither_leaves_nor_is_demoted_nor_removed(manager: Eng
 
 
 @pytest.mark.slow
-def test_events_of_the_cluster_are_in_the_one_feed(manager: Engine) -> None:
+def test_cluster_events_appear_in_the_ordinary_event_stream(manager: Engine) -> None:
     """With the scope `swarm`, and in the log after a restart."""
     node = manager.out("node", "ls", "-q")
     manager.cli("node", "update", "--availability", "drain", node)

@@ -226,7 +226,7 @@ def test_a_pause_of_six_seconds_costs_no_task(hosts: Hosts) -> None:
 
 
 @pytest.mark.long
-def test_a_manager_whose_whole_disk_went_back_counts_for_the_majority_again(hosts: Hosts) -> None:
+def test_a_manager_restored_from_an_old_disk_image_counts_for_the_majority_again(hosts: Hosts) -> None:
     hosts.make_swarm(3)
     leader, other, restored = hosts.engines
     restored.stop()

@@ -23,7 +23,7 @@ def exists(engine: Engine, volume: str) -> bool:
     return engine.request("GET", f"/volumes/{volume}")[0] == 200
 
 
-def test_a_stranded_volume_survives_containers_that_mount_it_by_name(engine: Engine) -> None:
+def test_an_orphaned_anonymous_volume_survives_containers_that_mount_it_by_name(engine: Engine) -> None:
     volume = write_to_anonymous_volume(engine, "old", "-v", "/data")
     engine.cli("rm", "old")
     assert read(engine, volume) == "precious"

@@ -30,7 +30,7 @@ FAULTS = {
 
 
 @pytest.mark.slow
-def test_an_update_that_cannot_start_goes_back_without_a_snapshot(tmp_path: Path) -> None:
+def test_an_update_that_cannot_start_is_rolled_back_without_a_snapshot(tmp_path: Path) -> None:
     with running_engine("--folder-snapshot-limit=1m") as engine:
         install_cli_plugins(engine)
         compose.install_plugin(engine)

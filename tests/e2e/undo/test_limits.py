@@ -34,7 +34,7 @@ def kept_names(engine: Engine) -> list[str]:
 
 
 @pytest.mark.timeout(300)
-def test_a_writer_gets_the_space_of_kept_files(small_disk_engine: Engine) -> None:
+def test_kept_files_are_deleted_when_a_writer_needs_the_space(small_disk_engine: Engine) -> None:
     """Kept data has filled its share, and 950 MB arrive at 100 MB/s."""
     engine = small_disk_engine
     for number in range(4):
@@ -58,7 +58,7 @@ def test_a_writer_gets_the_space_of_kept_files(small_disk_engine: Engine) -> Non
 
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("settings", [{}, {"disk": {"keep-free": "10%"}}] if IS_FULL_TRIAL else [{}], ids=str)
-def test_a_container_gets_the_space_of_kept_files(settings: dict[str, object]) -> None:
+def test_a_container_gets_disk_space_by_evicting_kept_files(settings: dict[str, object]) -> None:
     """Kept data has filled its share, and a container writes at 100 MB/s into all the space that it takes."""
     with engine_on_small_disk(1000 * MB, settings) as engine:
         engine.load_busybox()
@@ -109,7 +109,7 @@ def test_jobs_that_write_nothing_do_not_displace_data(tmp_path: Path) -> None:
         assert kept_names(engine)[2:] == ["data", "db"]
 
 
-def test_an_image_without_layers_is_pulled_and_time_ends(tmp_path: Path) -> None:
+def test_undo_pulls_an_image_without_kept_layers_and_records_expire(tmp_path: Path) -> None:
     flag = undo_flag(tmp_path, {**ANY_DISK, "min-free-for-images": "100%"})
     with running_engine(flag) as engine, standing_in(engine.name):
         with running_registry(tmp_path) as registry:

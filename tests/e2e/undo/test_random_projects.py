@@ -165,7 +165,7 @@ def project(engine: Engine, tmp_path: Path) -> Iterator[compose.Project]:
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_a_rollback_returns_to_what_ran_and_forward_to_the_update(
+def test_a_rollback_restores_the_previous_state_and_a_second_one_the_update(
     engine: Engine, project: compose.Project, seed: int
 ) -> None:
     chance = random.Random(seed)
@@ -197,7 +197,7 @@ def test_a_rollback_returns_to_what_ran_and_forward_to_the_update(
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_an_undo_returns_to_what_ran(engine: Engine, project: compose.Project, seed: int) -> None:
+def test_an_undo_restores_the_previous_state(engine: Engine, project: compose.Project, seed: int) -> None:
     chance = random.Random(seed)
     file = rendered(random_file(chance))
     removal = chance.choice(("down", "down -v", "down -v --rmi all", "rm -fsv"))

@@ -240,7 +240,7 @@ def test_a_rollback_of_a_container_can_be_rolled_back(engine: Engine) -> None:
     assert "TOKEN=second-secret" in inspect(engine, "web")["Config"]["Env"]
 
 
-def test_a_rollback_takes_the_moments_of_replay(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_rollback_accepts_the_same_time_formats_as_replay(engine: Engine, monkeypatch: pytest.MonkeyPatch) -> None:
     """A time of day is in the user's zone, which is not the engine's."""
     run_web(engine, "one")
     clock = datetime.now(timezone(timedelta(hours=9))).strftime("%H:%M:%S.%f")
@@ -255,13 +255,13 @@ def test_a_rollback_takes_the_moments_of_replay(engine: Engine, monkeypatch: pyt
         assert error in engine.cli("rollback", "--to", moment, "web", check=False).stderr
 
 
-def test_a_rollback_says_that_it_takes_a_protection_away(engine: Engine) -> None:
+def test_a_rollback_warns_if_it_removes_a_protection(engine: Engine) -> None:
     run_web(engine, "secret")
     run_web(engine, "secret", SecurityOpt=["no-new-privileges"])
     assert "replace web: security options" in engine.out("rollback", "--dry-run", "web")
 
 
-def test_old_secrets_are_encrypted_survive_a_restart_and_go_with_their_deployment(engine: Engine) -> None:
+def test_old_secrets_are_encrypted_survive_a_restart_and_are_erased_with_their_deployment(engine: Engine) -> None:
     for number in range(8):
         run_web(engine, f"secret-number-{number}")
     engine.wait_for(lambda: [row["Number"] for row in engine.json("/deployments/web")] == [2, 3, 4, 5, 6, 7, 8])
@@ -276,7 +276,7 @@ def test_old_secrets_are_encrypted_survive_a_restart_and_go_with_their_deploymen
     engine.wait_for(lambda: container_keys(engine) == 0 and not engine.json("/deployments"))
 
 
-def test_nothing_changes_if_something_is_in_the_way(engine: Engine) -> None:
+def test_a_rollback_changes_nothing_if_it_meets_a_conflict(engine: Engine) -> None:
     engine.post("/volumes/create", {"Name": "data", "Labels": {"ishmael.snapshot": "on-replace"}})
     for secret in ("one", "two"):
         run_web(engine, secret, Binds=["data:/data"])
@@ -315,7 +315,7 @@ def test_containers_stay_if_their_predecessors_could_not_run(engine: Engine, tmp
     engine.post("/deployments/web/rollback?detach=1")
 
 
-def test_a_port_of_the_replaced_container_is_not_in_the_way(engine: Engine) -> None:
+def test_a_port_of_the_replaced_container_is_not_a_conflict(engine: Engine) -> None:
     for secret, ports in (("one", ("8080", "8081")), ("two", ("8080",))):
         run_web(engine, secret, PortBindings={"80/tcp": [{"HostPort": port} for port in ports]})
     with standing_in(engine.name), socket.create_server(("", 8081)):
@@ -324,7 +324,7 @@ def test_a_port_of_the_replaced_container_is_not_in_the_way(engine: Engine) -> N
     engine.post("/deployments/web/rollback?detach=1")
 
 
-def test_a_program_is_in_the_way_only_on_the_address_of_a_port(engine: Engine) -> None:
+def test_a_host_program_conflicts_with_a_port_only_on_the_same_address(engine: Engine) -> None:
     run_web(engine, "one", PortBindings={"80/tcp": [{"HostIp": "127.0.0.1", "HostPort": "8080"}]})
     run_web(engine, "two")
     for address in ("127.0.0.1", ""):
@@ -368,7 +368,7 @@ def test_a_container_stays_if_the_static_address_of_its_predecessor_has_no_subne
         ("run -d --name backup -v data:/data busybox sleep 1000", "stop container backup first"),
     ],
 )
-def test_a_rollback_copes_with_what_others_do_while_it_stops_containers(
+def test_a_rollback_copes_with_concurrent_requests_while_it_stops_containers(
     engine: Engine, command: str, obstacle: str
 ) -> None:
     def run(service: str, *arguments: str) -> str:
@@ -407,9 +407,7 @@ def test_a_pruned_anonymous_volume_comes_back(engine: Engine) -> None:
     assert engine.out("exec", "web", "ls", "/cache") == "entry"
 
 
-def test_what_an_update_removes_before_its_first_change_is_part_of_the_deployment(
-    engine: Engine, tmp_path: Path
-) -> None:
+def test_containers_that_an_update_removes_first_are_restored_by_the_rollback(engine: Engine, tmp_path: Path) -> None:
     project = compose.Project(engine, tmp_path)
     project.write(compose=TIERS.format(version=1, db="scale: 2", more=CACHE))("up", "-d")
     before = running(engine)
@@ -418,7 +416,7 @@ def test_what_an_update_removes_before_its_first_change_is_part_of_the_deploymen
     assert running(engine) == before
 
 
-def test_undo_does_not_forget_what_an_unfinished_update_has_removed(engine: Engine, tmp_path: Path) -> None:
+def test_undo_keeps_the_objects_that_an_unfinished_update_has_removed(engine: Engine, tmp_path: Path) -> None:
     project = compose.Project(engine, tmp_path)
     project.write(compose=TIERS.format(version=1, db="", more=""))("up", "-d")
     before = running(engine)

@@ -104,7 +104,7 @@ def module_engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
 
 
 @BOTH_SOURCES
-def test_a_failed_update_that_is_retried_goes_back_with_its_data(
+def test_a_failed_update_that_is_retried_is_rolled_back_with_its_data(
     engine: Engine, tmp_path: Path, has_folder: bool
 ) -> None:
     history = Histories(RealHost(engine, tmp_path, has_folder=has_folder))

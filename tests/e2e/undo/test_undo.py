@@ -73,7 +73,7 @@ def test_a_dry_run_warns_that_the_owner_of_a_namespace_does_not_run(engine: Engi
 
 
 @pytest.mark.slow
-def test_a_container_returns_as_it_was(engine: Engine) -> None:
+def test_a_removed_container_is_restored_unchanged(engine: Engine) -> None:
     """With its id, environment, files, output, volumes, address and port, also after a restart."""
     engine.post("/networks/create", {"Name": "front"})
     script = "echo $PASSWORD | tee -a /file /data/file >> /anonymous/file; echo $PASSWORD; exec sleep 1000"
@@ -128,7 +128,7 @@ def test_on_request_a_network_gets_another_subnet_if_its_automatic_one_was_taken
     assert f"default via {pool['Gateway']}" in engine.out("exec", "web", "ip", "route")
 
 
-def test_what_was_taken_meanwhile_is_named_and_nothing_changes(engine: Engine) -> None:
+def test_undo_names_conflicting_objects_and_changes_nothing(engine: Engine) -> None:
     ports = {"80/tcp": [{"HostPort": "8080"}]}
     subnet = {"Config": [{"Subnet": "10.77.0.0/24"}]}
     engine.post("/networks/create", {"Name": "front", "IPAM": subnet})
@@ -153,7 +153,7 @@ def test_what_was_taken_meanwhile_is_named_and_nothing_changes(engine: Engine) -
 
 
 @pytest.mark.parametrize("address", ["127.0.0.1", "0.0.0.0"])
-def test_a_program_is_in_the_way_only_on_the_address_of_a_port(engine: Engine, address: str) -> None:
+def test_a_host_program_conflicts_with_a_port_only_on_the_same_address(engine: Engine, address: str) -> None:
     create(engine, "web", PortBindings={"80/tcp": [{"HostIp": address, "HostPort": "8080"}]})
     engine.post("/containers/web/start")
     remove(engine, "1.1", "/containers/web?force=1")
@@ -173,7 +173,7 @@ def test_a_successor_is_replaced_although_it_has_the_port(engine: Engine) -> Non
     assert [row["Id"] for row in engine.json("/containers/json")] == [old]
 
 
-def test_a_name_with_two_meanings_needs_a_type(engine: Engine) -> None:
+def test_an_ambiguous_name_needs_a_type(engine: Engine) -> None:
     for name in ("cloud", "db"):
         create(engine, name, labels={"com.docker.compose.project": "cloud", "com.docker.compose.config-hash": "1"})
     remove(engine, "1.1", "/containers/cloud", "/containers/db")
@@ -192,7 +192,7 @@ def test_an_empty_volume_is_restored_with_a_hint_at_its_predecessor(engine: Engi
     assert orders.read_text() == "all orders"
 
 
-def test_another_volume_with_the_same_name_is_said(engine: Engine) -> None:
+def test_undo_reports_another_volume_with_the_same_name(engine: Engine) -> None:
     create(engine, "db", Binds=["data:/data"])
     remove(engine, "1.1", "/containers/db", "/volumes/data")
     assert engine.post("/undo/restore?name=db&dry-run=1")["Warnings"] == []
@@ -221,7 +221,7 @@ def test_forgetting_erases_files_and_keys(engine: Engine) -> None:
     assert refusal(engine) == "there is nothing to restore that root has removed"
 
 
-def test_what_is_not_kept_is_said(engine: Engine) -> None:
+def test_undo_explains_why_an_object_was_not_kept(engine: Engine) -> None:
     engine.post("/volumes/create", {"Name": "data"})
     remove(engine, "1.1", "/volumes/data")
     create(engine, "job", AutoRemove=True)
@@ -238,7 +238,7 @@ def test_what_is_not_kept_is_said(engine: Engine) -> None:
 
 
 @pytest.mark.slow
-def test_a_last_removal_that_is_not_kept_hides_earlier_ones(engine: Engine, tmp_path: Path) -> None:
+def test_undo_does_not_skip_a_last_removal_that_was_not_kept(engine: Engine, tmp_path: Path) -> None:
     create(engine, "pod", labels={"io.kubernetes.pod.uid": "1"})
     engine.post("/volumes/create", {"Name": "data"})
     engine.cli("snapshot", "create", "--name", "old", "data")
@@ -255,7 +255,7 @@ def test_a_last_removal_that_is_not_kept_hides_earlier_ones(engine: Engine, tmp_
         assert refusal(engine).startswith(f"{name} cannot be restored")
 
 
-def test_a_dry_run_lists_what_the_prune_then_removes(engine: Engine) -> None:
+def test_a_dry_run_lists_exactly_the_objects_that_the_prune_removes(engine: Engine) -> None:
     """And a protected object stays, while an image's label protects nothing."""
     keep = {"ishmael.keep": "true"}
     create(engine, "vault", labels=keep)
@@ -284,7 +284,7 @@ def test_a_dry_run_lists_what_the_prune_then_removes(engine: Engine) -> None:
     remove(engine, "1.1", "/containers/heir", "/images/child")
 
 
-def test_a_system_prune_is_foreseen_and_taken_back(engine: Engine) -> None:
+def test_a_system_prune_can_be_previewed_and_undone(engine: Engine) -> None:
     """With what only its stopped containers used."""
     engine.post("/networks/create", {"Name": "front"})
     job = create(engine, "job", "sh", "-c", "echo result > /anonymous/file", Binds=["/anonymous"], NetworkMode="front")

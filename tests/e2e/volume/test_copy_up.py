@@ -45,7 +45,7 @@ def test_a_volume_is_filled_when_create_answers(engine: Engine) -> None:
     assert look(engine, "www", "/v", "/v/www") == "33 755\n33 750"
 
 
-def test_what_is_changed_between_create_and_start_stays(engine: Engine) -> None:
+def test_changes_to_a_volume_between_create_and_start_are_kept(engine: Engine) -> None:
     """An init service changes the volume's owner. The app was created together with it, as compose does."""
     engine.cli("create", "--name", "app", "-v", "www:/data", "site", "stat", "-c", "%u", "/data/www/page")
     engine.cli("run", "--rm", "-v", "www:/v", "busybox", "chown", "-R", "1000", "/v")
@@ -54,19 +54,19 @@ def test_what_is_changed_between_create_and_start_stays(engine: Engine) -> None:
     assert engine.cli("start", "-a", "app", check=False).returncode, "a start fills nothing"
 
 
-def test_volumes_of_a_container_that_never_ran(engine: Engine) -> None:
+def test_volumes_of_a_container_that_never_ran_are_filled(engine: Engine) -> None:
     engine.cli("create", "--name", "src", "-v", "/data", "site")
     assert engine.out("run", "--rm", "--volumes-from", "src", "busybox", "ls", "/data/www") == "page"
 
 
-def test_an_empty_part_of_a_volume_is_filled(engine: Engine) -> None:
+def test_an_empty_volume_subpath_is_filled(engine: Engine) -> None:
     engine.cli("run", "--rm", "-v", "parts:/v", "busybox", "mkdir", "/v/empty", "/v/full", "/v/full/own")
     for part, expected in (("empty", "www"), ("full", "own")):
         mount = f"type=volume,src=parts,dst=/data,volume-subpath={part}"
         assert engine.out("run", "--rm", "--mount", mount, "site", "ls", "/data") == expected
 
 
-def test_nothing_is_copied_where_that_is_not_wanted(engine: Engine) -> None:
+def test_nothing_is_copied_if_copy_up_is_not_wanted(engine: Engine) -> None:
     engine.cli("create", "-v", "bare:/data:nocopy", "site")
     assert list(data(engine, "bare").iterdir()) == []
     engine.cli("run", "--rm", "-v", "used:/v", "busybox", "touch", "/v/mine")
@@ -79,7 +79,7 @@ def test_nothing_is_copied_where_that_is_not_wanted(engine: Engine) -> None:
     ["overlay", *(pytest.param(kind, marks=pytest.mark.long) for kind in ("vfs", "remapped"))],
     indirect=True,
 )
-def test_a_create_that_an_engine_did_not_live_to_see_is_finished(engine: Engine) -> None:
+def test_the_next_engine_finishes_a_copy_up_that_a_crash_interrupted(engine: Engine) -> None:
     """The intent has no outcome: the next engine fills the volume completely."""
     engine.cli("run", "--name", "many", "busybox", "sh", "-c", "mkdir /m; for i in $(seq 3000); do echo > /m/$i; done")
     engine.cli("commit", "many", "many")

@@ -54,7 +54,7 @@ def test_a_start_that_fails_leaves_no_mount(engine: Engine) -> None:
     gone(engine)
 
 
-def test_files_of_a_container_that_does_not_run_are_those_of_its_volumes(engine: Engine, tmp_path: Path) -> None:
+def test_cp_on_a_stopped_container_sees_its_volumes(engine: Engine, tmp_path: Path) -> None:
     """`docker cp` mounts a bind with options while it reads."""
     (tmp_path / "file").write_text("of the device\n")
     bind = ("-o", "type=none", "-o", "o=bind", "-o", f"device={tmp_path}")
@@ -70,7 +70,7 @@ def test_files_of_a_container_that_does_not_run_are_those_of_its_volumes(engine:
 
 
 @pytest.mark.slow
-def test_what_ended_while_the_engine_was_away_is_given_back_at_the_start(engine: Engine) -> None:
+def test_volumes_of_containers_that_exited_while_the_engine_was_down_are_unmounted_at_its_start(engine: Engine) -> None:
     """And it is not drift."""
     engine.cli(*SCRATCH)
     for name in ("ends", "stays"):
@@ -90,7 +90,7 @@ def test_what_ended_while_the_engine_was_away_is_given_back_at_the_start(engine:
     gone(engine)
 
 
-def test_a_mount_that_nobody_uses_is_a_stray_one(engine: Engine) -> None:
+def test_an_unused_mount_is_reported_as_stray(engine: Engine) -> None:
     engine.cli(*SCRATCH)
     subprocess.run(["mount", "-t", "tmpfs", "stray", place(engine)], check=True)
     (outcome,) = engine.json("/drift")

@@ -69,7 +69,7 @@ def test_a_folder_is_consistent_with_the_volumes_of_its_container(engine: Engine
 
 
 @pytest.mark.slow
-def test_what_is_refused(engine: Engine, config: Path) -> None:
+def test_unsupported_folder_snapshots_are_refused(engine: Engine, config: Path) -> None:
     bind = {"type": "none", "o": "bind", "device": str(config)}
     engine.post("/volumes/create", {"Name": "bound", "DriverOpts": bind})
     engine.cli("create", "-v", f"{config}:/config:ro", "-v", "/etc:/host", "busybox")
@@ -99,7 +99,7 @@ def test_what_is_refused(engine: Engine, config: Path) -> None:
 
 
 @pytest.mark.slow
-def test_a_label_for_what_cannot_have_snapshots_is_refused_while_the_old_version_runs(
+def test_a_snapshot_label_on_an_unsuitable_path_is_refused_while_the_old_version_runs(
     engine: Engine, config: Path
 ) -> None:
     (config.parent / "file").touch()

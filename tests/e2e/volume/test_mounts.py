@@ -27,7 +27,7 @@ def mounted(engine: Engine, mount: str, *command: str, check: bool = True) -> An
     return engine.cli("run", "--rm", "--mount", mount, "busybox", *command, check=check)
 
 
-def test_a_part_of_a_volume(engine: Engine) -> None:
+def test_a_volume_subpath_can_be_mounted(engine: Engine) -> None:
     """A directory or a file of it. Missing ones are not created; links inside the volume are followed."""
     fill = "mkdir -p /v/sub/deep; echo one > /v/sub/file; ln -s sub /v/link; echo outside > /v/outside"
     engine.cli("run", "--rm", "-v", "data:/v", "busybox", "sh", "-c", fill)
@@ -154,7 +154,7 @@ def test_volumes_of_another_container(engine: Engine, tmp_path: Path) -> None:
     assert create(engine, VolumesFrom=["donor:nocopy"]) == (400, "invalid mode: nocopy")
 
 
-def test_what_the_engine_writes_lies_in_what_the_user_mounts(engine: Engine) -> None:
+def test_generated_files_are_mounted_on_top_of_the_users_mounts(engine: Engine) -> None:
     """A volume or a tmpfs at /etc contains the container's own /etc/hosts; one at /sbin contains the init
     program."""
     for options in (("-v", "etc:/etc"), ("--tmpfs", "/etc")):
@@ -171,7 +171,7 @@ def test_a_file_is_not_mounted_onto_a_directory(engine: Engine) -> None:
         assert "not a directory: Are you trying to mount a directory onto a file (or vice-versa)?" in failed.stderr
 
 
-def test_propagation_needs_a_mount_that_propagates(engine: Engine, tmp_path: Path) -> None:
+def test_propagation_needs_a_shared_or_slave_source_mount(engine: Engine, tmp_path: Path) -> None:
     def run(mode: str) -> str:
         return engine.cli("run", "--rm", "-v", f"{tmp_path}/below:/m:{mode}", "busybox", "true", check=False).stderr
 

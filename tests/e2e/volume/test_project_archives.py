@@ -77,7 +77,7 @@ def test_a_project_moves_to_a_second_engine_through_restic(engine: Engine, tmp_p
         project("down")
 
 
-def test_an_import_writes_only_a_whole_archive_and_only_where_it_is_told(engine: Engine, tmp_path: Path) -> None:
+def test_an_import_writes_only_a_complete_archive_and_only_to_its_destination(engine: Engine, tmp_path: Path) -> None:
     config, target = tmp_path / "config", tmp_path / "target"
     labels = {f"com.docker.compose.{key}": "shop" for key in ("project", "service", "config-hash")}
     body = {"Image": "busybox", "Labels": labels | {"ishmael.snapshot": "/config"}}
@@ -180,7 +180,7 @@ def test_a_backup_warns_of_a_volume_that_compose_would_not_find_again(engine: En
     assert "(/var/lib/db in db) is anonymous" in warning
 
 
-def test_a_project_without_data_to_save_is_told_why(engine: Engine, tmp_path: Path) -> None:
+def test_a_snapshot_of_a_project_without_data_is_refused_with_the_reason(engine: Engine, tmp_path: Path) -> None:
     route = "/snapshots/create?project=shop"
     assert "`docker compose create`" in refusal(engine, "POST", route)
     engine.cli("create", "--name", "db", *OF_SHOP, "-v", f"{tmp_path}:/config", "busybox")

@@ -48,7 +48,7 @@ async def storage(xfs: Path) -> AsyncIterator[LinuxStorage]:
     await storage.workers.launcher.retire(idle_s=0)
 
 
-async def test_a_read_write_layer_takes_what_it_was_given_and_no_more(xfs: Path, storage: LinuxStorage) -> None:
+async def test_a_read_write_layer_cannot_exceed_its_quota(xfs: Path, storage: LinuxStorage) -> None:
     """Each container has its own limit, beside those of volumes, also after a restart. Without the option there
     is none."""
     assert quota.supported(str(xfs))
@@ -94,7 +94,7 @@ def engine(tmp_path: Path, xfs: Path) -> Iterator[Engine]:
 
 
 @pytest.mark.slow
-def test_a_container_says_that_its_disk_is_full_and_the_others_have_theirs(engine: Engine) -> None:
+def test_a_container_that_fills_its_quota_does_not_affect_others(engine: Engine) -> None:
     """`--storage-opt size=`."""
     write = ("busybox", "dd", "if=/dev/zero", "of=/big", "bs=1M", "count=30")
     limited = engine.cli("run", "--name", "small", "--storage-opt", "size=20M", *write, check=False)
@@ -106,7 +106,7 @@ def test_a_container_says_that_its_disk_is_full_and_the_others_have_theirs(engin
 
 
 @pytest.mark.slow
-def test_a_volume_holds_what_it_was_made_for_and_no_more(engine: Engine) -> None:
+def test_a_volume_cannot_exceed_its_quota(engine: Engine) -> None:
     """`--opt size=`, also after a restart. A volume that is created at its first use has its own limit."""
     engine.cli("volume", "create", "--opt", "size=8M", "small")
     fill = ("sh", "-c", "dd if=/dev/zero of=/data/$(date +%s%N) bs=1M count=6")

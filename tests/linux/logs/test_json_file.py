@@ -64,7 +64,7 @@ def rotated(tmp_path: Path) -> Path:
     return path
 
 
-async def test_all_files_are_read_from_the_oldest(rotated: Path) -> None:
+async def test_all_files_are_read_oldest_first(rotated: Path) -> None:
     assert await read(rotated, LogQuery()) == [f"line {n}" for n in range(30)]
 
 
@@ -89,7 +89,7 @@ async def test_since_and_until_are_inclusive_bounds(rotated: Path) -> None:
     assert texts == [f"line {n}" for n in range(8, 22)]
 
 
-async def test_streams_are_chosen(tmp_path: Path) -> None:
+async def test_stdout_and_stderr_can_be_selected(tmp_path: Path) -> None:
     path = tmp_path / "x-json.log"
     path.write_bytes(line(1) + line(2, stream="stderr") + line(3))
     assert await read(path, LogQuery(stdout=False)) == ["line 2"]
@@ -247,7 +247,7 @@ def test_lines_are_framed_and_marked_as_asked() -> None:
     assert marked == (b"2023-11-14T22:13:20.500000000Z a=1,b=2+x one\n2023-11-14T22:13:21.000000000Z  partial\n")
 
 
-def test_times_of_any_writer_are_made_comparable() -> None:
+def test_timestamps_of_any_writer_are_normalized() -> None:
     assert fixed_time("2023-11-14T22:13:20Z") == "2023-11-14T22:13:20.000000000Z"
     assert fixed_time("2023-11-14T22:13:20.123456789Z") == "2023-11-14T22:13:20.123456789Z"
     assert fixed_time("2023-11-15T00:13:20.25+02:00") == "2023-11-14T22:13:20.250000000Z"

@@ -84,7 +84,7 @@ async def test_a_torn_tail_is_left_out(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "garbage", [b"\xff" * 30, b"\0\0\0\x09 not protobuf at all, is it", bytes(range(256)) * 4, b"\0" * 50]
 )
-async def test_reading_goes_on_behind_garbage(tmp_path: Path, garbage: bytes) -> None:
+async def test_reading_continues_after_garbage(tmp_path: Path, garbage: bytes) -> None:
     path = tmp_path / "container.log"
     Writer(path).write(6)
     intact = path.read_bytes()
@@ -126,7 +126,7 @@ async def test_a_log_whose_directory_was_never_made_is_empty(tmp_path: Path) -> 
 
 
 @pytest.mark.parametrize("follow", [False, True])
-async def test_what_is_open_is_read_to_its_end_also_when_the_log_is_removed(tmp_path: Path, follow: bool) -> None:
+async def test_an_open_log_is_read_to_its_end_even_if_it_is_removed(tmp_path: Path, follow: bool) -> None:
     """docker-py's `run` with `remove` requests the log before it removes the container, and reads it afterwards."""
     path = tmp_path / "place" / "container.log"
     path.parent.mkdir()

@@ -37,13 +37,15 @@ def claims(tmp_path: Path) -> str:
         (f"2:pids:/docker/{WEB}\n1:cpu,memory:/\n0::/", V1, WEB),
     ],
 )
-def test_only_the_claimed_path_counts(claims: str, cgroups: str, roots: dict[str, str], expected: str) -> None:
+def test_only_the_claimed_cgroup_path_identifies_a_container(
+    claims: str, cgroups: str, roots: dict[str, str], expected: str
+) -> None:
     assert container_in(cgroups + "\n", roots, claims) == expected
 
 
 @pytest.mark.parametrize(
     ("cgroups", "roots"), [("2:pids:/\n1:memory:/\n0::/user.slice\n", V1), (f"0::/docker/{WEB}/{INNER}\n", V2)]
 )
-def test_an_ambiguous_place_is_no_answer(claims: str, cgroups: str, roots: dict[str, str]) -> None:
+def test_an_ambiguous_cgroup_path_is_an_error(claims: str, cgroups: str, roots: dict[str, str]) -> None:
     with pytest.raises(DriverError):
         container_in(cgroups, roots, claims)

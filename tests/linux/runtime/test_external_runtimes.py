@@ -58,7 +58,7 @@ async def test_a_mount_that_only_the_native_runtime_can_make_is_refused(port: Ru
         await port.runtime.start(launch)
 
 
-async def test_exec_signals_and_the_bundles_end(port: RuntimeFixture, binary: str) -> None:
+async def test_exec_and_signals_work_and_bundles_are_deleted(port: RuntimeFixture, binary: str) -> None:
     launch = port.launch("sleep", "60", runtime=binary)
     await port.runtime.start(launch)
     command = port.exec_of(launch, "sh", "-c", "echo inside > /tmp/note; exit 4")
@@ -72,7 +72,7 @@ async def test_exec_signals_and_the_bundles_end(port: RuntimeFixture, binary: st
             await trio.sleep(0.02)
 
 
-async def test_a_terminal(port: RuntimeFixture, binary: str) -> None:
+async def test_a_container_can_have_a_terminal(port: RuntimeFixture, binary: str) -> None:
     launch = port.launch("sh", "-c", "tty", stdio=Stdio(tty=True), runtime=binary)
     await port.run(launch)
     assert logged(launch) == "/dev/pts/0\r\n"
@@ -94,7 +94,7 @@ async def test_shared_propagation_is_refused(port: RuntimeFixture, binary: str) 
         await port.runtime.start(launch)
 
 
-async def test_an_apparmor_profile_reaches_it(port: RuntimeFixture, binary: str) -> None:
+async def test_an_apparmor_profile_is_passed_to_the_runtime(port: RuntimeFixture, binary: str) -> None:
     """Through the specification; without AppArmor the runtime itself refuses it."""
     if apparmor.parser_of():
         pytest.skip("this host has AppArmor: tests/e2e/security/test_security_options.py")

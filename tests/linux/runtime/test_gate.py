@@ -34,7 +34,7 @@ async def waiting(launch: Launch) -> int:
     return pid
 
 
-async def test_it_mounts_nothing_and_becomes_the_container(port: RuntimeFixture) -> None:
+async def test_a_process_at_the_gate_has_mounted_nothing_and_later_becomes_the_container(port: RuntimeFixture) -> None:
     launch, seen = port.launch("ls", "/proc/self/fd"), []
 
     async def look() -> None:
@@ -59,7 +59,7 @@ async def test_the_driver_does_not_remember_the_cgroup_of_a_failed_start(port: R
     assert port.runtime.cgroup_of(launch.container_id) != path
 
 
-async def test_one_that_is_killed_has_not_run(port: RuntimeFixture) -> None:
+async def test_a_process_killed_at_the_gate_records_no_exit(port: RuntimeFixture) -> None:
     launch = port.launch("true")
 
     async def kill() -> None:
@@ -71,7 +71,7 @@ async def test_one_that_is_killed_has_not_run(port: RuntimeFixture) -> None:
     await until(lambda: not cgroups_of(launch.container_id))
 
 
-async def test_it_dies_with_the_supervisor(port: RuntimeFixture) -> None:
+async def test_a_process_at_the_gate_dies_with_the_supervisor(port: RuntimeFixture) -> None:
     launch = port.launch("true")
 
     async def kill() -> None:
@@ -85,7 +85,7 @@ async def test_it_dies_with_the_supervisor(port: RuntimeFixture) -> None:
     assert os.listdir(launch.rootfs.work) == []
 
 
-async def test_none_is_begun_early_in_a_shared_pid_namespace(port: RuntimeFixture) -> None:
+async def test_no_process_is_started_early_in_a_shared_pid_namespace(port: RuntimeFixture) -> None:
     owner, pid = await sleeper(port)
     shared_pid = HostConfig(pid_mode=f"container:{owner.container_id}")
     for host, shared in (
@@ -101,7 +101,7 @@ async def test_none_is_begun_early_in_a_shared_pid_namespace(port: RuntimeFixtur
         await port.runtime.start(launch, look)
 
 
-async def test_a_start_does_not_share_the_end_of_a_cancelled_one(port: RuntimeFixture) -> None:
+async def test_a_start_is_not_affected_by_the_exit_of_a_cancelled_start(port: RuntimeFixture) -> None:
     launch = port.launch("echo", "ahoy")
 
     async def cancel() -> None:

@@ -22,7 +22,7 @@ def groups(tmp_path: Path) -> ContainerGroups:
     return ContainerGroups(str(tmp_path / "claims"), HostFacts(version=2, unified=str(tmp_path)))
 
 
-async def test_to_thaw_a_group_that_has_gone_is_a_conflict(groups: ContainerGroups, tmp_path: Path) -> None:
+async def test_thawing_a_deleted_cgroup_is_a_conflict(groups: ContainerGroups, tmp_path: Path) -> None:
     """Killing a container also thaws it. If it ends at that moment, this must not fail."""
     with pytest.raises(DriverError, match="is not running") as absent:
         await groups.set_frozen("absent", frozen=False)
@@ -35,7 +35,7 @@ async def test_to_thaw_a_group_that_has_gone_is_a_conflict(groups: ContainerGrou
     assert absent.value.kind is going.value.kind is ErrorKind.CONFLICT
 
 
-async def test_to_update_a_group_that_has_gone_is_a_conflict(groups: ContainerGroups, tmp_path: Path) -> None:
+async def test_updating_a_deleted_cgroup_is_a_conflict(groups: ContainerGroups, tmp_path: Path) -> None:
     """The limits then apply to the next run."""
     group = tmp_path / "docker/going"
     group.mkdir(parents=True)
@@ -45,7 +45,7 @@ async def test_to_update_a_group_that_has_gone_is_a_conflict(groups: ContainerGr
     assert going.value.kind is ErrorKind.CONFLICT
 
 
-async def test_a_group_removed_while_its_claim_is_read_is_nobodys(groups: ContainerGroups, tmp_path: Path) -> None:
+async def test_a_cgroup_removed_while_its_claim_is_read_is_skipped(groups: ContainerGroups, tmp_path: Path) -> None:
     """The next supervisor removes cgroups while the engine lists them. This once ended the engine."""
     claims = tmp_path / "claims"
     claims.mkdir()

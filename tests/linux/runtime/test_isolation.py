@@ -34,7 +34,7 @@ async def status(port: RuntimeFixture, **options: object) -> dict[str, str]:
     return {name: value.strip() for name, _, value in (line.partition(":") for line in text.splitlines())}
 
 
-async def test_fourteen_capabilities_and_a_filter(port: RuntimeFixture) -> None:
+async def test_the_default_is_fourteen_capabilities_and_a_seccomp_filter(port: RuntimeFixture) -> None:
     fields = await status(port)
     assert [fields[f"Cap{name}"] for name in ("Eff", "Prm", "Bnd")] == ["00000000a80425fb"] * 3
     assert fields["CapAmb"] == fields["CapInh"] == "0" * 16
@@ -57,7 +57,7 @@ async def test_unconfined_has_no_filter(port: RuntimeFixture) -> None:
     assert (await status(port, host=replace(PRIVATE, security_opt=("seccomp=unconfined",))))["Seccomp"] == "0"
 
 
-async def test_the_filter_refuses_what_dockers_refuses(port: RuntimeFixture) -> None:
+async def test_the_seccomp_filter_refuses_the_same_calls_as_dockers(port: RuntimeFixture) -> None:
     text = await inside(port, "mount -t tmpfs x /tmp 2>&1; unshare -U true 2>&1; swapoff /x 2>&1; dmesg 2>&1 | head -1")
     assert text.count("Operation not permitted") + text.count("permission denied") >= 4
 
@@ -72,7 +72,7 @@ async def test_masked_paths_are_empty_and_readonly_ones_are_not_writable(port: R
     assert text.count("Read-only file system") == 3
 
 
-async def test_the_usual_devices_and_no_others(port: RuntimeFixture) -> None:
+async def test_only_the_default_devices_exist(port: RuntimeFixture) -> None:
     text = await inside(
         port, "ls -F /dev | tr '\\n' ' '; echo; mknod /dev/mine b 7 0; cat /dev/mine; head -c 3 /dev/zero | wc -c"
     )
@@ -92,7 +92,7 @@ async def test_the_hosts_mounts_and_descriptors_stay_outside(port: RuntimeFixtur
     assert descriptors.strip() == "4"  # 0, 1, 2 and the directory that ls reads
 
 
-async def test_namespaces_are_its_own(port: RuntimeFixture) -> None:
+async def test_a_container_has_its_own_namespaces(port: RuntimeFixture) -> None:
     text = await inside(
         port, "for n in pid ipc uts net mnt cgroup; do readlink /proc/self/ns/$n; done; echo $$; hostname"
     )
@@ -101,7 +101,7 @@ async def test_namespaces_are_its_own(port: RuntimeFixture) -> None:
     assert lines[6] == "1"
 
 
-async def test_only_loopback_and_it_is_up(port: RuntimeFixture) -> None:
+async def test_the_only_interface_is_loopback_and_it_is_up(port: RuntimeFixture) -> None:
     text = await inside(port, "ip -o addr; ping -c1 -W2 127.0.0.1 | grep -c '1 packets received'")
     assert "127.0.0.1/8" in text
     assert text.splitlines()[-1] == "1"
@@ -192,7 +192,7 @@ async def test_sysctls_and_shm_size(port: RuntimeFixture) -> None:
     assert " 1024 " in text
 
 
-async def test_privileged_has_everything(port: RuntimeFixture) -> None:
+async def test_a_privileged_container_is_not_restricted(port: RuntimeFixture) -> None:
     host = replace(PRIVATE, privileged=True)
     fields = await status(port, host=host)
     assert int(fields["CapEff"], 16).bit_count() >= 39
@@ -253,7 +253,7 @@ async def test_a_pid_that_is_no_longer_the_containers_is_refused(port: RuntimeFi
         await port.runtime.execute(stale)
 
 
-async def test_with_the_hosts_pids_everything_of_the_container_ends_with_its_first_process(
+async def test_with_the_hosts_pid_namespace_all_processes_end_with_the_first_one(
     port: RuntimeFixture,
 ) -> None:
     launch = port.launch("sh", "-c", "sleep 61 & echo $!", host=replace(PRIVATE, pid_mode="host"))

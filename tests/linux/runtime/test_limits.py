@@ -19,7 +19,7 @@ def test_limits_are_written_in_the_order_given(tmp_path: Path) -> None:
     assert (tmp_path / "cpu.weight").read_text() == "50"
 
 
-def test_a_limit_that_is_refused_takes_back_those_before_it(tmp_path: Path) -> None:
+def test_a_refused_limit_reverts_the_limits_written_before_it(tmp_path: Path) -> None:
     (tmp_path / "pids.max").write_text("max\n")
     (tmp_path / "cpu.weight").mkdir()
     with pytest.raises(OSError, match="directory"):
@@ -41,7 +41,7 @@ def picky(monkeypatch: pytest.MonkeyPatch, refuses: Callable[[str, bytes], bool]
     return written
 
 
-def test_memory_grows_although_its_limit_is_above_swaps_at_first(
+def test_the_memory_limit_can_be_raised_above_the_old_swap_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     memory, swap = tmp_path / "memory.limit_in_bytes", tmp_path / "memory.memsw.limit_in_bytes"

@@ -12,7 +12,7 @@ from engine.drivers.linux.host.cgroups import HostFacts
 from engine.drivers.linux.runtime.meter import LinuxMeter
 
 
-async def test_a_group_of_v2_that_has_gone_is_no_sample(tmp_path: Path) -> None:
+async def test_a_deleted_v2_cgroup_is_skipped_when_sampling(tmp_path: Path) -> None:
     """A container that ends between two samples does not affect the samples of the others."""
     (tmp_path / "here").mkdir()
     (tmp_path / "here/cpu.stat").write_text("usage_usec 7\nuser_usec 4\nsystem_usec 3\n")

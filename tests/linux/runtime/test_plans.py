@@ -57,7 +57,7 @@ def test_a_group_plan_names_every_hierarchy_and_denies_devices_first() -> None:
     assert cgroup_plan.group_plan(V2, "/docker/x", {})["into"] == "/cg/docker/x"
 
 
-def test_a_device_program_ends_with_the_last_rule_that_names_everything() -> None:
+def test_a_wildcard_device_rule_replaces_the_rules_before_it() -> None:
     everything = compile_rules([DeviceRule(allow=False), DeviceRule(allow=True)])
     assert len(everything) == 8 * 8
     assert len(compile_rules([DeviceRule(allow=False), DeviceRule(allow=True, type="c", major=1, minor=3)])) == 8 * 13

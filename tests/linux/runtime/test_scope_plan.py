@@ -19,12 +19,12 @@ from engine.drivers.linux.runtime.scope_plan import INFINITY, Scope
         ("-.slice", ""),
     ],
 )
-def test_a_slice_lies_in_the_slices_of_its_name(name: str, path: str) -> None:
+def test_a_slice_is_nested_in_the_parent_slices_that_its_name_implies(name: str, path: str) -> None:
     assert scope_plan.slice_path(name) == path
 
 
 @pytest.mark.parametrize("name", ["a", "a--b.slice", "-a.slice", ".slice", "a/b.slice"])
-def test_what_is_no_slice_is_refused(name: str) -> None:
+def test_an_invalid_slice_name_is_refused(name: str) -> None:
     with pytest.raises(ValueError, match="invalid slice name"):
         scope_plan.slice_path(name)
 
@@ -61,12 +61,12 @@ def test_a_scope_is_parsed_from_runcs_form_and_from_its_path() -> None:
         ),
     ],
 )
-def test_limits_have_properties(resources: dict[str, Any], expected: dict[str, Any]) -> None:
+def test_limits_are_converted_to_unit_properties(resources: dict[str, Any], expected: dict[str, Any]) -> None:
     assert {name: value for name, (_, value) in scope_plan.properties(resources, "io.weight")} == expected
 
 
 @pytest.mark.parametrize(("limits", "tasks"), [({}, INFINITY), ({"pids": {"limit": 50}}, 50)])
-def test_a_new_scope_has_no_limit_of_processes_but_the_one_asked_for(limits: dict[str, Any], tasks: int) -> None:
+def test_a_new_scope_has_no_task_limit_unless_one_is_requested(limits: dict[str, Any], tasks: int) -> None:
     """systemd's own DefaultTasksMax is for services."""
     assert dict(scope_plan.properties(scope_plan.complete(limits), "io.weight"))["TasksMax"] == ("t", tasks)
 

@@ -93,7 +93,7 @@ def test_dockers_profile_allows_and_refuses(docker: bytes) -> None:
     assert [run(docker, socket, family) == ALLOW for family in (2, 40, 39, 38)] == [True, False, True, False]
 
 
-def test_only_a_filter_that_lets_the_last_steps_pass_is_loaded_early() -> None:
+def test_a_filter_is_loaded_early_only_if_it_allows_the_remaining_setup_calls() -> None:
     """Otherwise a strict profile would have to allow more than with runc."""
     docker = profiles.for_process(default_profile(), frozenset(capabilities.DEFAULT), "x86_64", (6, 1))
     assert filter_of(docker, "x86_64").early
@@ -130,12 +130,12 @@ def test_conditions_on_one_argument_are_alternatives(docker: bytes) -> None:
     assert [run(program, 1, 0, value) == ALLOW for value in (1, 2, 3)] == [True, True, False]
 
 
-def test_what_can_not_be_expressed_is_refused() -> None:
+def test_profiles_that_cannot_be_compiled_are_refused() -> None:
     with pytest.raises(ValueError, match="SCMP_ACT_NOTIFY"):
         compile_filter({"defaultAction": "SCMP_ACT_NOTIFY"}, "x86_64")
 
 
-def test_calls_newer_than_the_profile_do_not_exist(docker: bytes) -> None:
+def test_system_calls_newer_than_the_profile_return_enosys(docker: bytes) -> None:
     """After ENOSYS a libc uses the old system call instead; after EPERM it fails."""
     no_such_call = ACTIONS["SCMP_ACT_ERRNO"] | 38
     for audit in (X86_64, X86):

@@ -92,7 +92,7 @@ async def managed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncItera
         nursery.cancel_scope.cancel()
 
 
-async def test_a_scope_is_there_when_its_job_is_done(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_scope_exists_when_its_job_is_done(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with managed(tmp_path, monkeypatch) as manager:
         limits = [("MemoryMax", ("t", 9)), ("AllowedCPUs", ("ay", b"\x01"))]
         await systemd.start_scope(SCOPE, 7, limits, description="x")
@@ -128,9 +128,7 @@ async def test_a_failed_job_is_reported(tmp_path: Path, monkeypatch: pytest.Monk
     assert refusal.message == "error creating systemd unit `docker-x.scope`: got `failed`"
 
 
-async def test_what_is_not_there_can_be_stopped_and_not_changed(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_missing_unit_can_be_stopped_but_not_changed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     refusal: DriverError | None = None
     async with managed(tmp_path, monkeypatch):
         await systemd.stop_scope(SCOPE)
@@ -142,7 +140,7 @@ async def test_what_is_not_there_can_be_stopped_and_not_changed(
     assert refusal.message == "SetUnitProperties: Unit docker-x.scope not loaded."
 
 
-async def test_a_unit_whose_group_is_gone_already_goes_with_its_container(
+async def test_a_unit_whose_cgroup_is_already_gone_is_removed_with_its_container(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """systemd checks whether the cgroup is empty. If the cgroup was removed before, it keeps the unit."""
@@ -161,7 +159,7 @@ async def test_a_unit_whose_group_is_gone_already_goes_with_its_container(
         assert manager.asked == ["StopUnit"], "it is gone, and nobody is asked"
 
 
-async def test_without_systemd_there_is_a_sentence(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_missing_systemd_gives_a_clear_error(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(systemd, "SYSTEM_BUS", str(tmp_path / "no-bus"))
     monkeypatch.setattr(systemd, "PRIVATE", str(tmp_path / "nobody"))
     with pytest.raises(DriverError, match="cannot talk to systemd"):
@@ -188,7 +186,7 @@ async def test_a_bus_that_does_not_answer_fails_the_call(tmp_path: Path, monkeyp
 
 
 @pytest.mark.root
-async def test_a_start_for_which_systemd_was_too_slow_may_be_tried_again(
+async def test_a_start_that_timed_out_in_systemd_can_be_retried(
     port: RuntimeFixture, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(systemd, "SYSTEM_BUS", str(tmp_path / "bus"))

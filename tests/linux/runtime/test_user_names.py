@@ -63,7 +63,7 @@ def test_unknown_users_are_refused_with_dockers_message(user: str, message: str)
 
 
 @given(number=st.integers(1, ID_MAX), sign=st.sampled_from(["", "+"]), zeros=st.integers(0, 30))
-def test_a_number_is_never_a_name(number: int, sign: str, zeros: int) -> None:
+def test_a_numeric_user_is_never_looked_up_as_a_name(number: int, sign: str, zeros: int) -> None:
     text = f"{sign}{'0' * zeros}{number}"
     hostile = files(f"{text}:x:0:0::/root:/bin/sh\n", f"{text}:x:0:{text}\n")
     assert resolve_user(f"{text}:{text}", [text], hostile) == (number, number, (number,), "/")

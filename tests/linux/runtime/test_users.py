@@ -68,7 +68,7 @@ async def test_files_that_are_mounted_are_read_each_time(port: RuntimeFixture, t
 
 
 @pytest.mark.parametrize("kind", ["directory", "fifo", "device"])
-async def test_what_is_no_file_of_users_is_not_opened(port: RuntimeFixture, kind: str) -> None:
+async def test_a_passwd_that_is_not_a_regular_file_is_not_opened(port: RuntimeFixture, kind: str) -> None:
     """The container can create any kind of file there, and health checks read it repeatedly: no descriptor may leak."""
     identities = LinuxIdentities(Launcher(), trio.CapacityLimiter(1))
     launch = port.launch("sleep", "60")
@@ -87,7 +87,7 @@ async def test_what_is_no_file_of_users_is_not_opened(port: RuntimeFixture, kind
     assert len(os.listdir("/proc/self/fd")) <= before
 
 
-async def test_a_number_that_no_id_can_be_hurts_only_who_asks_for_it(port: RuntimeFixture) -> None:
+async def test_an_out_of_range_id_in_passwd_fails_only_lookups_of_that_user(port: RuntimeFixture) -> None:
     identities = LinuxIdentities(Launcher(), trio.CapacityLimiter(1))
     launch = port.launch("sleep", "60")
     pid = await port.runtime.start(launch)
@@ -99,7 +99,7 @@ async def test_a_number_that_no_id_can_be_hurts_only_who_asks_for_it(port: Runti
     assert (await look_up(identities, "ahab", launch, pid)).uid == 11
 
 
-async def test_a_container_that_has_written_its_users_does_not_get_those_of_its_image(tmp_path: Path) -> None:
+async def test_a_container_that_changed_its_passwd_does_not_get_the_cached_users_of_its_image(tmp_path: Path) -> None:
     identities = LinuxIdentities(Launcher(), trio.CapacityLimiter(1))
     rootfs = RootFilesystem(lowers=(str(tmp_path / "lower"),), upper=str(tmp_path / "upper"), work="")
     (tmp_path / "upper").mkdir()

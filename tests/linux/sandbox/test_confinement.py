@@ -85,7 +85,7 @@ async def test_trees_on_one_mount_show_nothing_of_their_parents(launcher: Launch
     assert await run_code(launcher, code, first=first, second=second) == ["link", "own"]
 
 
-async def test_the_ways_out_of_a_root_are_closed(launcher: Launcher, tree: Path) -> None:
+async def test_a_worker_cannot_escape_its_root(launcher: Launcher, tree: Path) -> None:
     disk = os.stat(tree).st_dev
     with socket.create_server(("127.0.0.1", 0)) as server:
         statements = [
@@ -150,7 +150,7 @@ async def test_a_worker_reaches_no_other_through_its_process_group(launcher: Lau
         assert await victim.outcome() == os.nice(0)
 
 
-async def test_what_is_only_read_cannot_be_changed(launcher: Launcher, tree: Path) -> None:
+async def test_read_only_trees_cannot_be_changed(launcher: Launcher, tree: Path) -> None:
     statements = ["os.read(0, 1)", "os.fchmod(0, 0o4777)", "open('/proc/self/fd/0', 'w')", "os.chmod(tree, 0o777)"]
     task = Task(f"{INTRUDER}:attempt", dict, object, MOST_RIGHTS, (NO_LANDLOCK,))
     with open(tree.parent / "marker") as blob:

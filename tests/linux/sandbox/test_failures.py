@@ -39,7 +39,7 @@ async def test_a_task_whose_module_is_missing_fails_alone(launcher: Launcher) ->
     assert await run_code(launcher, "result = 1") == 1
 
 
-async def test_a_tree_that_is_missing_is_named_unless_it_is_optional(launcher: Launcher, tmp_path: Path) -> None:
+async def test_a_missing_tree_is_reported_unless_it_is_optional(launcher: Launcher, tmp_path: Path) -> None:
     with pytest.raises(DriverError, match=f"{tmp_path}/gone: no such file or directory") as failure:
         await launcher.run(RUN_CODE({"code": "", "tree": Bind(f"{tmp_path}/gone")}))
     assert failure.value.errno == errno.ENOENT

@@ -58,7 +58,7 @@ SHIPPING = ["open(credentials)", "socket.create_connection(('127.0.0.1', port))"
 
 
 @pytest.mark.parametrize(("process", "user", "allowed"), [("copier", 65534, NEEDED), ("shipper", 0, NEEDED + SHIPPING)])
-def test_it_can_do_only_what_logs_need(
+def test_the_log_process_has_only_the_rights_that_logging_needs(
     tmp_path: Path, process: str, user: int, allowed: list[str], has_landlock: bool
 ) -> None:
     (tmp_path / "secret").touch(0o644)

@@ -85,7 +85,7 @@ async def until(fact: Callable[[], object]) -> None:
             await trio.sleep(0.01)
 
 
-async def test_only_the_program_remains(port: RuntimeFixture) -> None:
+async def test_only_the_execs_program_remains_after_its_start(port: RuntimeFixture) -> None:
     launch, first, namespace = await inhabited(port)
     command = port.exec_of(launch, "sh", "-c", "echo here; exec sleep 50")
     async with attached(port, command) as client:
@@ -97,7 +97,9 @@ async def test_only_the_program_remains(port: RuntimeFixture) -> None:
 
 @pytest.mark.parametrize("uid", [0, 1000])
 @pytest.mark.parametrize("no_new_privileges", [False, True])
-async def test_it_has_the_containers_filter(port: RuntimeFixture, uid: int, no_new_privileges: bool) -> None:
+async def test_an_exec_has_the_containers_seccomp_filter(
+    port: RuntimeFixture, uid: int, no_new_privileges: bool
+) -> None:
     """Although the filter is loaded before the fork into the container."""
     launch, _ = await sleeper(port)
     command = port.exec_of(launch, "sh", "-c", "cat /proc/self/status; echo over")
@@ -112,7 +114,7 @@ async def test_it_has_the_containers_filter(port: RuntimeFixture, uid: int, no_n
     assert b"NoNewPrivs:\t%d" % no_new_privileges in text.splitlines()
 
 
-async def test_it_enters_its_working_directory(port: RuntimeFixture) -> None:
+async def test_an_exec_enters_its_working_directory(port: RuntimeFixture) -> None:
     launch, _ = await sleeper(port)
     command = port.exec_of(launch, "sh", "-c", "pwd; exec sleep 50")
     command = replace(command, process={**command.process, "cwd": "/etc"})
@@ -121,7 +123,7 @@ async def test_it_enters_its_working_directory(port: RuntimeFixture) -> None:
         assert await trio.to_thread.run_sync(client.recv, 100) == b"/etc\n"
 
 
-async def test_one_that_fails_leaves_no_process(port: RuntimeFixture) -> None:
+async def test_a_failed_exec_leaves_no_process(port: RuntimeFixture) -> None:
     launch, first, namespace = await inhabited(port)
     command = port.exec_of(launch, "nosuchcmd")
     async with attached(port, command):

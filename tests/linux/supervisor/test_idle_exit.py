@@ -31,7 +31,7 @@ async def until_dismissed(port: RuntimeFixture) -> None:
             await trio.sleep(0.01)
 
 
-async def test_a_supervisor_stays_for_a_process_and_for_its_exit(port: RuntimeFixture) -> None:
+async def test_a_supervisor_stays_while_it_has_a_process_or_an_unforgotten_exit(port: RuntimeFixture) -> None:
     await until_dismissed(port)
     assert not (await port.runtime.list()).running
     assert port.runtime._connection.dismissed

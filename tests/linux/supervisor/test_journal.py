@@ -25,7 +25,7 @@ def test_an_exit_is_read_as_it_was_recorded(tmp_path: Path) -> None:
     assert not path.exists()
 
 
-def test_no_damage_to_a_file_makes_it_another_exit(tmp_path: Path) -> None:
+def test_a_damaged_file_is_never_read_as_a_different_exit(tmp_path: Path) -> None:
     opened, path = journal(tmp_path)
     intact = path.read_bytes()
     damaged = [intact[:length] for length in range(len(intact))]

@@ -8,7 +8,7 @@ from importlib import resources
 from engine.drivers.linux.supervisor import kernel
 
 
-def test_the_numbers_of_system_calls_are_the_kernels() -> None:
+def test_system_call_numbers_match_the_kernels() -> None:
     tables = json.loads((resources.files("engine.drivers.linux.seccomp") / "data/syscalls.json").read_text())
     for name, numbers in kernel.NUMBERS_BY_MACHINE.items():
         assert numbers == tuple(tables[f"SCMP_ARCH_{machine.upper()}"][name] for machine in kernel.MACHINES)

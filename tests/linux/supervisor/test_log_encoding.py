@@ -24,7 +24,7 @@ def encode(*chunks: bytes, attrs: bytes = b"") -> bytes:
     return b"".join(encoder.feed(chunk, NOW) for chunk in chunks) + encoder.finish(NOW)
 
 
-def test_an_entry_has_dockers_bytes() -> None:
+def test_an_entry_is_byte_identical_to_dockers() -> None:
     expected = b'{"log":"a\\u003cb\\u003e \\u0026 \\"q\\" \\\\ \\u0009\\r\\n","stream":"stdout","attrs":{"k":"v"},'
     assert encode(b'a<b> & "q" \\ \t\r\n', attrs=b'{"k":"v"}') == expected + b'"time":"2023-11-14T22:13:20.12Z"}\n'
 
@@ -39,7 +39,7 @@ def test_invalid_bytes_become_replacement_characters_one_each() -> None:
 
 
 @given(st.lists(st.binary(max_size=200), max_size=8))
-def test_any_output_comes_back_whole_whatever_the_chunks(chunks: list[bytes]) -> None:
+def test_any_output_round_trips_however_it_is_chunked(chunks: list[bytes]) -> None:
     lines = [json.loads(line) for line in encode(*chunks).splitlines()]
     joined = b"".join(chunks)
     text = joined.decode("utf-8", "surrogateescape")

@@ -62,7 +62,7 @@ def plan(driver: str, **options: str) -> dict:
         ("rfc5424micro", b"<30>1 2023-11-14T23:13:20.120456+01:00 ship 0123456789ab 7 0123456789ab - "),
     ],
 )
-def test_syslog_speaks_the_format_that_was_asked_for(form: str, before: bytes) -> None:
+def test_syslog_uses_the_requested_format(form: str, before: bytes) -> None:
     messages = syslog.Syslog(plan("syslog", syslog_format=form))
     assert messages("stdout", [(b"one", None), (b"", None), (b"t w o", None)], NOW) == [
         before + b"one\n",
@@ -148,7 +148,7 @@ def test_journald_gets_dockers_fields() -> None:
     )
 
 
-def test_local_entries_have_dockers_bytes() -> None:
+def test_local_entries_are_byte_identical_to_dockers() -> None:
     """A protobuf LogEntry between its lengths, as in moby."""
     attrs = plan("local", labels="tier")["attrs"]
     entry = local.encode([(b"hello", None)], b"stdout", NOW, attrs)
@@ -164,7 +164,7 @@ def test_local_entries_have_dockers_bytes() -> None:
 
 
 @given(st.lists(st.binary(max_size=300), max_size=8), st.integers(min_value=1, max_value=50))
-def test_any_output_comes_back_from_a_local_log_whatever_the_chunks(chunks: list[bytes], step: int) -> None:
+def test_any_output_round_trips_through_a_local_log_however_it_is_chunked(chunks: list[bytes], step: int) -> None:
     lines = Lines()
     data = b"".join(local.encode(lines.feed(chunk), b"stdout", NOW, b"") for chunk in chunks)
     data += local.encode(lines.finish(), b"stdout", NOW, b"")

@@ -79,7 +79,7 @@ def outlet(loop: Loop, to: dict, fd: int = -1, on_room: Callable[[], None] = lam
     return Outlet(served({"server": to, "queue": {**queue({}, **merged), **limits}}, loop), fd, loop, on_room)  # type: ignore[arg-type]
 
 
-def test_it_connects_by_itself_when_there_is_something_to_send(loop: Loop, listening: Listening) -> None:
+def test_the_outlet_connects_when_it_has_data_to_send(loop: Loop, listening: Listening) -> None:
     sender = outlet(loop, listening.server)
     sender.enqueue([b"one\n", b"two\n"])
     done: list[int] = []
@@ -115,7 +115,7 @@ def test_a_slow_server_fills_the_queue_and_free_space_is_reported(loop: Loop, li
     assert received[0] == b"".join(entries) * (written // len(entries))
 
 
-def test_what_a_lost_server_has_not_taken_goes_to_the_next_one(loop: Loop, listening: Listening) -> None:
+def test_unsent_entries_are_delivered_after_a_reconnect(loop: Loop, listening: Listening) -> None:
     sender = outlet(loop, listening.server)
     sender.enqueue([b"first\n"])
     turn_until(loop, lambda: sender._sock)
@@ -133,7 +133,7 @@ def test_what_a_lost_server_has_not_taken_goes_to_the_next_one(loop: Loop, liste
     assert sender.lost == 0
 
 
-def test_a_ring_drops_the_oldest(loop: Loop, listening: Listening) -> None:
+def test_a_ring_buffer_drops_the_oldest_entries(loop: Loop, listening: Listening) -> None:
     """Mode non-blocking."""
     listening.close()
     sender = outlet(loop, listening.server, lossy=True, limit=1000)
@@ -154,7 +154,9 @@ def test_a_ring_can_be_limited_to_a_number_of_entries(loop: Loop, listening: Lis
     assert sender.lost == 30
 
 
-def test_patience_ends_and_output_flows_again(loop: Loop, listening: Listening) -> None:
+def test_a_blocking_outlet_drops_messages_after_its_retries_so_that_output_continues(
+    loop: Loop, listening: Listening
+) -> None:
     """Mode blocking; like moby's drivers, the outlet drops a message after a number of attempts."""
     listening.close()
     room: list[int] = []
@@ -167,7 +169,7 @@ def test_patience_ends_and_output_flows_again(loop: Loop, listening: Listening) 
     assert sender.lost == 400
 
 
-def test_an_ended_process_is_not_held_up_for_ever(
+def test_an_exited_process_does_not_wait_for_its_log_server_for_ever(
     loop: Loop, listening: Listening, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("engine.drivers.linux.supervisor.logs.outlet.LEAVE_S", 0.1)
@@ -203,7 +205,7 @@ def test_unacknowledged_entries_are_sent_again(loop: Loop, listening: Listening)
     assert sender.lost == 0
 
 
-def test_what_waits_is_found_by_the_next_copier(loop: Loop, listening: Listening) -> None:
+def test_queued_entries_are_found_by_the_next_copier(loop: Loop, listening: Listening) -> None:
     """The first copier is killed; the supervisor has kept the data that its server had not accepted."""
     spool_fd = os.memfd_create("spool")
     listening.close()
@@ -235,7 +237,7 @@ def test_what_waits_is_found_by_the_next_copier(loop: Loop, listening: Listening
     st.lists(st.tuples(st.integers(0, 3), st.lists(st.binary(max_size=50), max_size=5)), max_size=20),
     st.integers(0, 100),
 )
-def test_a_spool_gives_back_what_is_not_done_whatever_happened(steps: list, limit: int) -> None:
+def test_a_spool_returns_all_unfinished_entries_after_any_sequence_of_operations(steps: list, limit: int) -> None:
     """Compared with a list; an incomplete entry at the end is ignored."""
     fd = os.memfd_create("spool")
     with unittest.mock.patch("engine.drivers.linux.supervisor.logs.spool.DEAD_SIZE_MAX", limit):
@@ -253,7 +255,7 @@ def test_a_spool_gives_back_what_is_not_done_whatever_happened(steps: list, limi
     os.close(fd)
 
 
-def test_datagrams_to_nobody_are_lost_and_nothing_else(loop: Loop) -> None:
+def test_datagrams_without_a_listener_are_dropped_without_blocking(loop: Loop) -> None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as free:
         free.bind(("127.0.0.1", 0))
         port = free.getsockname()[1]
@@ -264,7 +266,7 @@ def test_datagrams_to_nobody_are_lost_and_nothing_else(loop: Loop) -> None:
     turn_until(loop, lambda: done)
 
 
-def test_a_datagram_that_is_too_big_goes_as_a_file(loop: Loop, tmp_path: Path) -> None:
+def test_an_oversized_datagram_is_sent_as_a_file(loop: Loop, tmp_path: Path) -> None:
     """The journal accepts this."""
     path = str(tmp_path / "socket")
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as receiver:
@@ -350,7 +352,7 @@ def test_a_handshake_that_does_not_end_is_a_failure(
     thread.join()
 
 
-def test_tls_is_spoken_and_the_server_checked(loop: Loop, listening: Listening, tmp_path: Path) -> None:
+def test_tls_is_used_and_the_server_is_verified(loop: Loop, listening: Listening, tmp_path: Path) -> None:
     """The scheme is `tcp+tls`."""
     cert, context = certificate(tmp_path)
     received: list[bytes] = []

@@ -62,7 +62,7 @@ def test_a_failure_is_logged_and_the_other_handlers_are_called(capsys: pytest.Ca
         os.close(good)
 
 
-def test_a_handler_that_only_fails_is_left_alone_and_called_again_later(
+def test_a_handler_that_keeps_failing_is_suspended_and_retried_later(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """This happens to a listener when there are no free descriptors. Without a pause it would use all CPU time, and if
@@ -94,7 +94,7 @@ def test_a_handler_that_only_fails_is_left_alone_and_called_again_later(
         os.close(pipe)
 
 
-def test_a_descriptor_that_rests_can_be_let_go(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_suspended_descriptor_can_be_unwatched(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(loop_module, "SUSPEND_S", 0.01)
     loop, calls = Loop(), []
     pipe = a_pipe_that_is_ready()

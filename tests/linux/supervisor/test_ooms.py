@@ -65,7 +65,7 @@ def test_kills_before_the_watch_are_reported_and_none_after_it(watched: Watched)
     assert watched.told == [("web", 1)]
 
 
-def test_a_group_that_can_not_be_watched_is_not(watched: Watched) -> None:
+def test_a_cgroup_that_cannot_be_watched_is_ignored(watched: Watched) -> None:
     """If the kernel lacks the controller, the container runs anyway."""
     watched.ooms.watch(watched.process("nowhere"))
     watched.loop.run_once(0)

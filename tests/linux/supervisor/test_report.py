@@ -15,7 +15,7 @@ def test_a_note_is_read_as_it_was_written() -> None:
 
 @given(st.lists(st.binary() | st.integers().map(b"%d".__mod__)).map(b" ".join))
 @example(b"error " + b"9" * 5000 + b" -1 x")
-def test_whatever_a_container_writes_there_has_numbers_in_range(data: bytes) -> None:
+def test_values_parsed_from_any_report_are_in_range(data: bytes) -> None:
     read = Note(data)
     assert 0 <= read.exit_code < 256
     assert 0 <= read.errno < 256

@@ -16,7 +16,7 @@ def counters(root: Path, facts: HostFacts, files: dict[str, str]) -> dict[str, i
     return of_cgroup(group_plan(facts, "/web", {}))
 
 
-def test_version_2_gives_only_what_its_controllers_count(tmp_path: Path) -> None:
+def test_cgroup_v2_reports_only_the_counters_of_its_controllers(tmp_path: Path) -> None:
     facts = HostFacts(version=2, unified=str(tmp_path))
     assert counters(tmp_path, facts, {}) == {}
     assert counters(tmp_path, facts, {"web/cpu.stat": "usage_usec 7\nuser_usec 5\n"}) == {"cpu_ns": 7000}
@@ -37,7 +37,7 @@ def test_version_2_gives_only_what_its_controllers_count(tmp_path: Path) -> None
     }
 
 
-def test_version_1_does_not_claim_that_nothing_was_written(tmp_path: Path) -> None:
+def test_cgroup_v1_does_not_report_zero_bytes_written(tmp_path: Path) -> None:
     hierarchies = tuple(
         Hierarchy(name=name, mountpoint=f"{tmp_path}/{name}", options=name, controllers=tuple(name.split(",")))
         for name in ("cpu,cpuacct", "blkio")

@@ -193,7 +193,7 @@ def costs(folder: Path, count: int) -> dict[str, Cost]:
     return measured
 
 
-def test_no_route_grows_faster_than_the_host_or_keeps_the_loop(tmp_path: Path) -> None:
+def test_no_route_scales_worse_than_linearly_or_blocks_the_event_loop(tmp_path: Path) -> None:
     small, large = costs(tmp_path / "small", N), costs(tmp_path / "large", 10 * N)
     findings = []
     for request, cost in large.items():

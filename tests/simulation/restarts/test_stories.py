@@ -183,7 +183,7 @@ def test_a_start_that_was_interrupted_waits_for_its_dependencies_again(tell: Any
     tell(story)
 
 
-def test_circles_and_missing_or_stopped_dependencies_delay_nothing(tell: Any) -> None:
+def test_cycles_and_missing_or_stopped_dependencies_delay_nothing(tell: Any) -> None:
     async def story(site: Site) -> None:
         await site.run("hen", f"egg:{HEALTHY}")
         await site.run("egg", f"hen:{HEALTHY}")
@@ -199,7 +199,7 @@ def test_circles_and_missing_or_stopped_dependencies_delay_nothing(tell: Any) ->
 
 
 @pytest.mark.slow
-def test_a_shared_namespace_is_awaited_without_a_limit_and_shared_volumes_with_one(tell: Any) -> None:
+def test_the_wait_for_a_shared_namespace_has_no_time_limit_unlike_that_for_shared_volumes(tell: Any) -> None:
     async def story(site: Site) -> None:
         await site.run("vpn", PortBindings={"80/tcp": [{"HostPort": "8080"}]})
         await site.run("client", NetworkMode="container:vpn")
@@ -216,7 +216,7 @@ def test_a_shared_namespace_is_awaited_without_a_limit_and_shared_volumes_with_o
 
 
 @pytest.mark.slow
-def test_a_user_overrides_the_wait(tell: Any) -> None:
+def test_a_users_start_or_stop_overrides_the_wait_for_dependencies(tell: Any) -> None:
     async def story(site: Site) -> None:
         for name in ("db", "first", "second"):
             await site.run(name, "" if name == "db" else f"db:{HEALTHY}")
@@ -289,7 +289,9 @@ def test_a_dependent_that_does_not_end_delays_a_shutdown_only_for_a_while(tell: 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("shutdown", [False, True])
-def test_retries_do_not_use_up_the_policy_and_a_users_start_has_none(tell: Any, shutdown: bool) -> None:
+def test_start_retries_do_not_count_against_the_policy_and_a_manual_start_is_not_retried(
+    tell: Any, shutdown: bool
+) -> None:
     async def story(site: Site) -> None:
         await site.run("db", policy="on-failure:1", Binds=["data:/data"])
         site.world.refuse("mount volume", times=6)

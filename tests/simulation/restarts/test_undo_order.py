@@ -142,7 +142,7 @@ def test_a_rollback_does_not_wait_for_ever(tell: Any) -> None:
     tell(story)
 
 
-def test_a_rollback_starts_what_ran_in_the_target(tell: Any) -> None:
+def test_a_rollback_starts_the_containers_that_ran_in_the_target_deployment(tell: Any) -> None:
     """Also if the user has stopped the update. Neither a completed job nor a service that was stopped before."""
 
     async def story(site: Site) -> None:

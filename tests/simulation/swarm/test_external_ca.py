@@ -98,7 +98,7 @@ async def test_a_swarm_rotates_to_an_external_ca_and_back(swarm: Swarm) -> None:
 
 @pytest.mark.slow
 @given(1)
-async def test_no_reply_and_no_request_is_more_than_an_error(swarm: Swarm) -> None:
+async def test_damaged_replies_and_requests_cause_only_ordinary_errors(swarm: Swarm) -> None:
     draw, key, authority = Random(7), certificates.new_key(), swarm.leader.manager.authority
 
     def damage(data: bytes) -> bytes:

@@ -61,7 +61,7 @@ async def test_a_worker_does_not_obey_a_former_manager(swarm: Swarm) -> None:
 
 
 @given(1, 1)
-async def test_a_certificate_of_a_manager_that_the_log_does_not_have_gives_no_commands(swarm: Swarm) -> None:
+async def test_a_manager_certificate_that_is_not_in_the_log_cannot_send_commands(swarm: Swarm) -> None:
     first, worker = swarm.hosts
     credentials = identity_of(worker).credentials
     forged = credentials._replace(
@@ -94,7 +94,7 @@ async def test_a_worker_fills_neither_the_log_nor_the_port_and_takes_no_other_id
 
 
 @given(1, 1)
-async def test_nobody_stores_what_clients_cannot_read(swarm: Swarm) -> None:
+async def test_values_that_clients_cannot_read_are_not_stored(swarm: Swarm) -> None:
     (first, worker), huge = swarm.hosts, 2**64 - 1
     frames = (await identity_of(worker).dial(first.address)).frames
     csi = (CsiNode(plugin="p", node_id="n", volumes_max=huge),)
@@ -113,7 +113,7 @@ async def test_nobody_stores_what_clients_cannot_read(swarm: Swarm) -> None:
 
 
 @given(2, others=1)
-async def test_a_stranger_does_not_keep_managers_from_finding_each_other(swarm: Swarm) -> None:
+async def test_an_unknown_peer_does_not_keep_managers_from_finding_each_other(swarm: Swarm) -> None:
     """Without a majority, a request to join waits for seconds before its token is looked at."""
     first, second, stranger = swarm.hosts
     nowhere = NodeAddresses(listen="", advertise="", local="")

@@ -67,7 +67,7 @@ async def test_broken_paths_of_an_encrypted_network_are_reported_in_time_and_cle
 
 @pytest.mark.slow
 @given(1, 1)
-async def test_a_peer_that_is_frozen_or_down_is_no_broken_path(swarm: Swarm) -> None:
+async def test_a_frozen_or_down_peer_is_not_reported_as_a_broken_path(swarm: Swarm) -> None:
     manager, worker = swarm.hosts
     await share_network(manager)
     await trio.sleep(10)
@@ -107,7 +107,7 @@ async def test_a_manager_that_advances_but_stays_behind_is_reported(swarm: Swarm
 
 @pytest.mark.slow
 @given(1, 1)
-async def test_a_certificate_near_its_end_and_stuck_tasks_show_on_their_node(swarm: Swarm) -> None:
+async def test_an_expiring_certificate_and_stuck_tasks_are_reported_on_their_node(swarm: Swarm) -> None:
     manager, worker = swarm.hosts
     near_its_end = property(lambda _: (0, worker.clock.now_ns() + 10**9))
     with patch("engine.swarm.reactor.SwarmReactor.certificate_validity", near_its_end):

@@ -69,7 +69,7 @@ def recoveries(host: Host) -> list[bool]:
 
 @pytest.mark.slow
 @given(3)
-async def test_a_follower_whose_disk_went_back_catches_up_under_the_same_leader(swarm: Swarm) -> None:
+async def test_a_follower_restored_from_an_old_disk_catches_up_under_the_same_leader(swarm: Swarm) -> None:
     leader, restored, other = swarm.hosts
     for folder, count, recorded in (("", 2, 1), ("cluster", 40, 2)):  # The second one needs a snapshot of the log.
         restore = restored.snapshot(folder)
@@ -88,7 +88,7 @@ async def test_a_follower_whose_disk_went_back_catches_up_under_the_same_leader(
 
 @pytest.mark.slow
 @given(3)
-async def test_a_manager_does_not_elect_a_leader_that_lacks_what_it_has_forgotten(swarm: Swarm) -> None:
+async def test_a_restored_manager_does_not_elect_a_leader_that_lacks_acknowledged_entries(swarm: Swarm) -> None:
     leader, restored, behind = swarm.hosts
     restore = restored.snapshot("cluster")
     await behind.stay_off()
@@ -144,7 +144,7 @@ async def test_a_node_that_gets_no_assignments_is_down_and_its_tasks_go_elsewher
 
 @pytest.mark.slow
 @given(3, 1)
-async def test_a_long_time_without_a_leader_costs_no_task(swarm: Swarm) -> None:
+async def test_a_long_time_without_a_leader_loses_no_task(swarm: Swarm) -> None:
     first, *followers, worker = swarm.hosts
     await deploy(first, "each", GLOBAL)
     await trio.sleep(2)
@@ -188,7 +188,7 @@ async def test_a_job_runs_again_after_a_restore(swarm: Swarm) -> None:
 
 
 @given(1, 1)
-async def test_a_task_that_was_stopped_in_a_lost_future_has_not_completed(swarm: Swarm) -> None:
+async def test_a_task_stopped_in_history_that_a_restore_discarded_does_not_count_as_completed(swarm: Swarm) -> None:
     manager, worker = swarm.hosts
     policy = {"Condition": "on-failure", "Delay": 10**9}
     await deploy(
@@ -205,7 +205,7 @@ async def test_a_task_that_was_stopped_in_a_lost_future_has_not_completed(swarm:
 
 
 @given(1, 1)
-async def test_an_attachment_from_a_lost_future_keeps_its_address(swarm: Swarm) -> None:
+async def test_an_attachment_from_history_that_a_restore_discarded_keeps_its_address(swarm: Swarm) -> None:
     manager, worker = swarm.hosts
     await must(manager, "POST", "/networks/create", {"Name": "net", "Driver": "overlay", "Attachable": True})
     await trio.sleep(1)
@@ -452,7 +452,7 @@ async def test_a_node_that_comes_back_keeps_the_tasks_that_have_no_replacement(s
 
 
 @given(1, 2)
-async def test_a_task_is_stopped_only_when_the_rules_of_all_nodes_have_lost_it(swarm: Swarm) -> None:
+async def test_a_task_is_stopped_only_after_all_nodes_have_removed_it_from_their_rules(swarm: Swarm) -> None:
     manager, worker, slow = swarm.hosts
     template = {
         "ContainerSpec": {"Image": IMAGE, "Args": FOREVER.words},

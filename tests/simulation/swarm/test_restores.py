@@ -138,7 +138,7 @@ async def go_back_to_being_alone(swarm: Swarm, folder: str, managers: int) -> No
 
 @pytest.mark.slow
 @given(1, others=2)
-async def test_a_log_from_when_its_manager_was_alone_does_not_make_it_lead(swarm: Swarm) -> None:
+async def test_a_manager_restored_to_a_single_manager_log_does_not_become_leader(swarm: Swarm) -> None:
     first = swarm.hosts[0]
     await go_back_to_being_alone(swarm, "cluster", managers=3)
     assert "older than what it has acknowledged" in first.status.error
@@ -148,7 +148,7 @@ async def test_a_log_from_when_its_manager_was_alone_does_not_make_it_lead(swarm
 
 
 @given(1, others=1)
-async def test_the_first_of_two_managers_votes_for_the_one_that_its_restored_log_lacks(swarm: Swarm) -> None:
+async def test_a_restored_manager_votes_for_a_manager_that_its_log_does_not_know(swarm: Swarm) -> None:
     await go_back_to_being_alone(swarm, "cluster", managers=2)
     assert swarm.leader is None
     swarm.heal()
@@ -157,7 +157,7 @@ async def test_the_first_of_two_managers_votes_for_the_one_that_its_restored_log
 
 
 @given(1)
-async def test_the_only_manager_reports_new_events_after_its_log_went_back(swarm: Swarm) -> None:
+async def test_the_only_manager_reports_new_events_after_its_log_was_restored(swarm: Swarm) -> None:
     [only] = swarm.hosts
     await trio.sleep(1)
     restore = only.snapshot("cluster")
@@ -176,7 +176,7 @@ async def test_the_only_manager_reports_new_events_after_its_log_went_back(swarm
 
 @pytest.mark.slow
 @given(1, others=2)
-async def test_a_data_root_from_when_its_manager_was_alone_reports_the_split(swarm: Swarm) -> None:
+async def test_a_manager_restored_to_a_single_manager_data_root_reports_the_split(swarm: Swarm) -> None:
     first, second, _ = swarm.hosts
     await go_back_to_being_alone(swarm, "", managers=3)
     swarm.heal()

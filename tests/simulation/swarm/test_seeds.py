@@ -23,7 +23,7 @@ SEEDS = sorted({*range(sample_size(10, long=50)), *FOUND})
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("part", range(2))
-def test_whatever_goes_wrong_the_swarm_is_linearizable_and_comes_to_rest(part: int) -> None:
+def test_the_swarm_is_linearizable_and_converges_under_random_faults(part: int) -> None:
     assert "; 0 failed" in simulate("--swarm", *map(str, SEEDS[part::2]))
 
 
@@ -34,7 +34,7 @@ def test_a_seed_is_repeatable() -> None:
 
 
 @pytest.mark.slow
-def test_whatever_goes_wrong_services_end_as_asked_and_nothing_runs_twice() -> None:
+def test_services_converge_and_no_task_runs_twice_under_random_faults() -> None:
     """Seed 3 found a task that is taken from its node while its start is committed."""
     assert "; 0 failed" in simulate("--services", "1", "2", "3", "4")
 
@@ -45,5 +45,5 @@ def test_wrong_clocks_and_slow_managers_harm_no_service() -> None:
 
 
 @pytest.mark.slow
-def test_a_swarm_in_trouble_reports_what_is_true_and_recovers() -> None:
+def test_a_swarm_with_faults_reports_its_true_state_and_recovers() -> None:
     assert "; 0 failed" in simulate("--trouble", "1", "2", "3")

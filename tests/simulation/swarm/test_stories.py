@@ -70,7 +70,7 @@ async def go_on_alone(host: Host, **options: object) -> None:
 
 
 @given(3)
-async def test_the_checker_catches_a_leader_that_reads_its_own_fold(swarm: Swarm) -> None:
+async def test_the_checker_catches_a_leader_that_serves_stale_local_reads(swarm: Swarm) -> None:
     old, clients = swarm.leader, Clients()
     await clients.begin(old)
     old.freeze()
@@ -187,7 +187,7 @@ async def test_a_majority_of_the_old_history_is_warned_until_it_demotes_the_one_
 
 
 @given(1)
-async def test_a_fork_tries_its_port_first_and_takes_the_settings_that_it_is_given(swarm: Swarm) -> None:
+async def test_force_new_cluster_checks_its_port_first_and_applies_the_given_settings(swarm: Swarm) -> None:
     [only] = swarm.hosts
     await only.peers.listen(only.address, 3000)
     with pytest.raises(Refused, match="address already in use"):
@@ -202,7 +202,7 @@ async def test_a_fork_tries_its_port_first_and_takes_the_settings_that_it_is_giv
 
 
 @given(1, others=1)
-async def test_a_manager_that_never_got_the_log_neither_answers_nor_goes_on_alone(swarm: Swarm) -> None:
+async def test_a_manager_that_never_got_the_log_neither_answers_nor_forces_a_new_cluster(swarm: Swarm) -> None:
     first, new = swarm.hosts
     token = (await must(first, "GET", "/swarm"))["JoinTokens"]["Manager"]
     body = {**addresses(new), "AdvertiseAddr": "192.0.2.9", "RemoteAddrs": [first.address], "JoinToken": token}
@@ -290,7 +290,7 @@ async def test_a_fork_that_a_crash_interrupts_is_finished_and_names_its_uncertai
 
 
 @given(3, others=1)
-async def test_a_join_goes_on_with_the_next_manager_if_one_is_cut_off(swarm: Swarm) -> None:
+async def test_a_join_continues_with_the_next_manager_if_one_is_cut_off(swarm: Swarm) -> None:
     first, _, cut_off, new = swarm.hosts
     token = (await must(first, "GET", "/swarm"))["JoinTokens"]["Worker"]
     swarm.switch.blocked = {frozenset((cut_off.address, host.address)) for host in swarm.hosts[:2]}
@@ -444,7 +444,7 @@ async def test_a_worker_warns_once_of_each_reason_while_the_swarm_has_no_leader(
 
 
 @given(1, 2)
-async def test_only_the_node_that_holds_up_a_rotation_needs_one(swarm: Swarm) -> None:
+async def test_only_the_node_that_holds_up_a_ca_rotation_shows_needs_rotation(swarm: Swarm) -> None:
     """`docker node ls` says "Needs Rotation" of a node whose TLSInfo is not the swarm's."""
     leader, _, away = swarm.hosts
     node_id = away.status.node_id

@@ -19,7 +19,7 @@ from tests.simulation.swarm.test_stories import create, events, given
 
 
 @given(1, 1)
-async def test_a_clock_that_differs_is_a_condition_and_a_slow_network_is_none(swarm: Swarm) -> None:
+async def test_clock_skew_raises_a_condition_but_a_slow_network_does_not(swarm: Swarm) -> None:
     _, worker = swarm.hosts
     for skew_s, expected in ((10, "10 seconds ahead of"), (-30, "30 seconds behind")):
         worker.clock.set_by_ns = skew_s * 10**9
@@ -136,7 +136,7 @@ async def test_a_leader_that_is_always_a_little_late_still_notices_a_dead_node(s
 
 
 @given(1, 1)
-async def test_a_leader_says_so_while_it_is_too_late_to_notice_a_dead_node(swarm: Swarm) -> None:
+async def test_a_leader_reports_when_it_is_too_slow_to_detect_a_dead_node(swarm: Swarm) -> None:
     leader, worker = swarm.hosts
     with late_ticks(3):
         await worker.stay_off()

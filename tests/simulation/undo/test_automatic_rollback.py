@@ -46,7 +46,9 @@ async def refusal(shop: Shop) -> str:
 
 
 @pytest.mark.parametrize(("label", "data"), [("rollback", DAMAGED), ("rollback-with-data", ORDERS)])
-def test_a_failed_update_goes_back_and_is_reported_until_a_later_one_is_good(tell: Any, label: str, data: int) -> None:
+def test_a_failed_update_is_rolled_back_and_reported_until_a_later_one_succeeds(
+    tell: Any, label: str, data: int
+) -> None:
     async def story(shop: Shop) -> None:
         await shop.up(replace(BAD, on_failure=label))
         cause = "the update of shop has failed: shop-migrate-1 has exited with code 1. It was rolled back"
@@ -69,7 +71,7 @@ async def up_without_a_snapshot(shop: Shop, file: ComposeFile) -> None:
 
 
 @pytest.mark.parametrize("label", ["rollback", "rollback-with-data"])
-def test_an_update_whose_snapshot_fails_goes_back_to_the_containers_before_it(tell: Any, label: str) -> None:
+def test_an_update_whose_snapshot_fails_is_rolled_back_to_the_previous_containers(tell: Any, label: str) -> None:
     async def story(shop: Shop) -> None:
         await shop.up(ComposeFile(2))
         await trio.sleep(60)
@@ -84,7 +86,7 @@ def test_an_update_whose_snapshot_fails_goes_back_to_the_containers_before_it(te
     tell(story)
 
 
-def test_an_update_that_never_starts_does_not_go_back_to_an_untried_migration(tell: Any) -> None:
+def test_an_update_that_never_starts_is_not_rolled_back_to_an_untried_migration(tell: Any) -> None:
     async def story(shop: Shop) -> None:
         await shop.up(replace(BAD, fault=""))
         shop.write(DAMAGED)
@@ -117,7 +119,7 @@ def test_an_undo_of_an_update_without_a_snapshot_ends_its_condition(tell: Any) -
     tell(story)
 
 
-def test_an_update_that_is_only_created_is_left_alone(tell: Any) -> None:
+def test_an_update_that_is_created_but_not_started_is_left_alone(tell: Any) -> None:
     async def story(shop: Shop) -> None:
         await shop.up(BAD, start=False)
         assert await reports(shop) == []
@@ -126,7 +128,7 @@ def test_an_update_that_is_only_created_is_left_alone(tell: Any) -> None:
     tell(story)
 
 
-def test_the_label_of_the_failed_deployment_counts(tell: Any) -> None:
+def test_the_label_of_the_failed_deployment_decides_about_the_rollback(tell: Any) -> None:
     async def story(shop: Shop) -> None:
         await shop.up(replace(BAD, fault=""))
         await trio.sleep(60)
@@ -137,7 +139,7 @@ def test_the_label_of_the_failed_deployment_counts(tell: Any) -> None:
     tell(story)
 
 
-def test_each_start_by_a_client_postpones_it_but_no_restart_by_the_policy(tell: Any) -> None:
+def test_a_manual_start_postpones_the_rollback_but_a_restart_by_the_policy_does_not(tell: Any) -> None:
     async def story(shop: Shop) -> None:
         await shop.up(CRASHING)
         for _ in range(4):
@@ -158,7 +160,7 @@ def test_each_start_by_a_client_postpones_it_but_no_restart_by_the_policy(tell: 
         ("POST", "/containers/create?name=shop-new-1", "a client has created or removed containers since the update"),
     ],
 )
-def test_a_later_change_by_a_client_cancels_it_for_good(tell: Any, method: str, path: str, reason: str) -> None:
+def test_a_later_change_by_a_client_cancels_the_rollback(tell: Any, method: str, path: str, reason: str) -> None:
     async def story(shop: Shop) -> None:
         await shop.up(CRASHING)
         labels = shop.world.state("shop-db-1").config.labels | {"com.docker.compose.service": "new"}
@@ -172,7 +174,7 @@ def test_a_later_change_by_a_client_cancels_it_for_good(tell: Any, method: str, 
 
 
 @pytest.mark.parametrize("name", ["shop-app-1", "shop-migrate-1"])
-def test_removing_a_container_cancels_it(tell: Any, name: str) -> None:
+def test_removing_a_container_cancels_the_rollback(tell: Any, name: str) -> None:
     async def story(shop: Shop) -> None:
         await shop.up(CRASHING)
         await shop.world.ask("DELETE", f"/containers/{name}", status=204)
@@ -183,7 +185,7 @@ def test_removing_a_container_cancels_it(tell: Any, name: str) -> None:
 
 
 @pytest.mark.slow
-def test_it_does_not_act_after_a_boot_but_after_a_crash(tell: Any) -> None:
+def test_a_pending_rollback_runs_after_a_crash_but_not_after_a_reboot(tell: Any) -> None:
     async def story(shop: Shop) -> None:
         await shop.up(BAD)
         shop.world.lives.die()
@@ -197,7 +199,7 @@ def test_it_does_not_act_after_a_boot_but_after_a_crash(tell: Any) -> None:
     tell(story)
 
 
-def test_it_does_not_act_during_a_shutdown(tell: Any) -> None:
+def test_no_rollback_runs_during_a_shutdown(tell: Any) -> None:
     async def story(shop: Shop) -> None:
         await shop.up(BAD)
         await shop.world.lives.engine.stop_containers()
@@ -208,7 +210,7 @@ def test_it_does_not_act_during_a_shutdown(tell: Any) -> None:
 
 
 @pytest.mark.parametrize("how", ["rollback", "undo", "undo of one container"])
-def test_what_a_rollback_or_an_undo_has_brought_back_stays(tell: Any, how: str) -> None:
+def test_a_deployment_restored_by_a_rollback_or_an_undo_is_not_rolled_back(tell: Any, how: str) -> None:
     async def story(shop: Shop) -> None:
         machine = shop.world.machine
         await shop.up(replace(BAD, fault=""))
@@ -232,7 +234,9 @@ def test_what_a_rollback_or_an_undo_has_brought_back_stays(tell: Any, how: str) 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(("pause_s", "is_retry"), [(600, True), (DAY_S // 2, False)])
-def test_data_goes_back_only_to_before_this_update_and_its_retries(tell: Any, pause_s: int, is_retry: bool) -> None:
+def test_data_is_restored_only_to_the_state_before_this_update_and_its_retries(
+    tell: Any, pause_s: int, is_retry: bool
+) -> None:
     async def story(shop: Shop) -> None:
         await shop.up(ComposeFile(2, "failed migration"))
         await shop.skip_time(pause_s)
@@ -257,7 +261,7 @@ def test_data_that_a_rollback_has_replaced_is_not_from_this_update(tell: Any) ->
     tell(story)
 
 
-def test_without_a_snapshot_it_only_reports(tell: Any) -> None:
+def test_without_a_snapshot_a_failed_update_is_only_reported(tell: Any) -> None:
     async def story(shop: Shop) -> None:
         await shop.up(BAD)
         assert "has no data to restore" in await refusal(shop)
@@ -299,7 +303,7 @@ def test_an_image_that_fails_every_night_is_reported_every_night(tell: Any) -> N
 
 
 @pytest.mark.parametrize("undo", [True, False])
-def test_a_container_without_compose_that_keeps_crashing_goes_back(tell: Any, undo: bool) -> None:
+def test_a_crashing_container_outside_compose_is_rolled_back(tell: Any, undo: bool) -> None:
     async def story(shop: Shop) -> None:
         ask, ids = shop.world.ask, []
         for behaviour in (Behaviour(), Behaviour(after_s=1, code=1)):
@@ -332,7 +336,7 @@ def test_the_time_for_an_unhealthy_update_is_not_prolonged_by_its_restarts(tell:
     tell(story)
 
 
-def test_it_waits_for_a_restart_that_is_in_progress(tell: Any) -> None:
+def test_the_rollback_waits_for_a_restart_in_progress(tell: Any) -> None:
     async def story(shop: Shop) -> None:
         await shop.up(replace(BAD, fault=""))
         machine, app_id = shop.world.machine, shop.world.state("shop-app-1").container_id

@@ -41,7 +41,7 @@ def test_a_rollback_whose_restore_fails_returns_to_the_former_state(tell: Any) -
 
 
 @pytest.mark.slow
-def test_a_folder_is_held_and_left_alone_until_somebody_asks(tell: Any) -> None:
+def test_a_folder_whose_restore_failed_is_left_alone_until_the_user_requests_a_rollback(tell: Any) -> None:
     async def story(shop: Shop) -> None:
         await shop.up(ComposeFile(2, "damage"))
         shop.world.machine.failing_restores = 2

@@ -29,7 +29,7 @@ async def remove_web_and_data(world: World) -> None:
     await world.ask("DELETE", "/volumes/data", status=204)
 
 
-def test_files_and_keys_go_when_their_time_is_over(tmp_path: Path) -> None:
+def test_kept_files_and_keys_are_deleted_when_they_expire(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         await remove_web_and_data(world)
         assert world.lives.engine is not None
@@ -44,7 +44,7 @@ def test_files_and_keys_go_when_their_time_is_over(tmp_path: Path) -> None:
     play(tmp_path, story)
 
 
-def test_kept_files_go_even_if_the_log_has_no_room(tmp_path: Path) -> None:
+def test_kept_files_are_deleted_even_if_the_log_has_no_room(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         await remove_web_and_data(world)
         await trio.sleep(10)
@@ -69,7 +69,7 @@ def test_a_volume_whose_removal_fails_keeps_its_folder(tmp_path: Path) -> None:
     play(tmp_path, story)
 
 
-def test_an_update_does_not_look_at_everything_that_is_kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_update_does_not_scan_all_kept_objects(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A CI machine has a thousand kept containers, and many of them had the same name."""
     seen: set[int] = set()
 

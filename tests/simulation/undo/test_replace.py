@@ -50,7 +50,7 @@ def names(objects: Any) -> list[str]:
     return sorted(item["Name"] for item in objects)
 
 
-def test_the_successors_are_kept_and_can_return(tmp_path: Path) -> None:
+def test_replaced_objects_are_kept_and_can_be_restored(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         old = await up(world, OLD_BYTES)
         await down(world)
@@ -142,7 +142,7 @@ def test_the_successors_return_if_the_restore_fails_after_all(tmp_path: Path) ->
     play(tmp_path, story)
 
 
-def test_an_image_loses_only_the_tag(tmp_path: Path) -> None:
+def test_a_replaced_image_loses_only_its_tag(tmp_path: Path) -> None:
     async def story(world: World) -> None:
         await world.create("db")
         await world.ask("POST", f"/images/create?fromImage={REGISTRY}/other:1", status=200)

@@ -163,7 +163,7 @@ def test_replaced_data_stays_for_seven_days_whatever_the_limit(tell: Any) -> Non
 
 
 @pytest.mark.parametrize(("code", "error"), [(1, "has crashed 3 times"), (0, "has exited")])
-def test_a_target_that_does_not_stay_up_is_taken_back_with_the_data(tell: Any, code: int, error: str) -> None:
+def test_a_rollback_whose_target_crashes_is_reverted_with_its_data(tell: Any, code: int, error: str) -> None:
     async def story(shop: Shop) -> None:
         machine, old_id = shop.world.machine, shop.world.state("shop-app-1").container_id
         await shop.up(ComposeFile(2, "damage"))
@@ -197,7 +197,7 @@ def test_a_label_on_a_service_applies_to_the_update_that_adds_it(tell: Any, labe
     tell(story, is_marked=False, undo=UndoConfig(enabled=undo))
 
 
-def test_a_marked_project_goes_back_although_undo_is_turned_off(tell: Any) -> None:
+def test_a_marked_project_is_rolled_back_although_undo_is_turned_off(tell: Any) -> None:
     async def story(shop: Shop) -> None:
         await shop.down()
         await shop.up(ComposeFile(2, "damage"))
@@ -222,7 +222,7 @@ def test_an_undo_of_the_project_takes_the_place_of_its_deployment(tell: Any) -> 
     tell(story)
 
 
-def test_one_container_goes_further_back_each_time(tell: Any) -> None:
+def test_each_rollback_of_a_single_container_goes_one_version_further_back(tell: Any) -> None:
     async def story(shop: Shop) -> None:
         for version in (2, 3):
             await shop.up(ComposeFile(version))
@@ -250,7 +250,7 @@ def test_clients_cannot_replace_containers_during_a_rollback(tell: Any) -> None:
     tell(story)
 
 
-def test_a_container_that_starts_on_the_restored_data_does_not_block_the_way_back(tell: Any) -> None:
+def test_a_container_that_starts_on_the_restored_data_does_not_block_reverting_the_rollback(tell: Any) -> None:
     async def story(shop: Shop) -> None:
         await shop.up(ComposeFile(2, "damage"))
         await shop.world.create("backup", Binds=["shop_data:/data"])
@@ -264,7 +264,7 @@ def test_a_container_that_starts_on_the_restored_data_does_not_block_the_way_bac
     tell(story)
 
 
-def test_a_lasting_error_of_the_system_ends_the_rollback(tell: Any) -> None:
+def test_a_persistent_system_error_ends_the_rollback(tell: Any) -> None:
     async def story(shop: Shop) -> None:
         await shop.up(ComposeFile(2))
         go_on = shop.world.hold("signal")

@@ -82,7 +82,7 @@ def of_cluster(*commands: Command) -> Story:
     return Story(cluster.DECIDER, "c").when(CREATE, *commands)
 
 
-def test_an_update_names_the_version_that_was_read() -> None:
+def test_an_update_must_name_the_current_version() -> None:
     """docker-py compares this message."""
     message = "rpc error: code = Unknown desc = update out of sequence"
     of_cluster(update(version=7)).rejected(Reason.SYSTEM, message)
@@ -95,7 +95,7 @@ def test_a_certificate_is_valid_for_at_least_an_hour() -> None:
     of_cluster(update(certificate_expiry_ns=HOUR_NS - 1)).rejected(Reason.INVALID, message)
 
 
-def test_a_rotated_token_leaves_the_other_one() -> None:
+def test_rotating_one_join_token_keeps_the_other() -> None:
     state = of_cluster(update(worker_token=sealed("fresh"))).then(
         ClusterUpdated(at=2, spec=SwarmSpec()), ClusterTokensRotated(worker_token=sealed("fresh"))
     )
@@ -134,7 +134,7 @@ def test_a_cluster_keeps_the_address_family_of_its_tunnels_and_its_managers() ->
     assert (state.tunnel_version, set(state.managers)) == (6, {ONE, OTHER})
 
 
-def test_the_last_manager_stays() -> None:
+def test_the_last_manager_cannot_be_demoted() -> None:
     message = "rpc error: code = FailedPrecondition desc = attempting to demote the last manager of the swarm"
     drop = DropManager(cluster_id="c", node_id=ONE)
     of_cluster(drop).rejected(Reason.INVALID, message)
@@ -173,7 +173,9 @@ def after(decider: Decider[Any], *commands: Command) -> Any:
         ((WORKER,), ReportManager(node_id=ONE, at=4, peer=5, address="10.0.0.1:2377"), "manager_changed"),
     ],
 )
-def test_what_may_happen_to_a_node(life: tuple[Command, ...], command: Command, expected: str) -> None:
+def test_node_commands_are_accepted_or_refused_by_state(
+    life: tuple[Command, ...], command: Command, expected: str
+) -> None:
     assert outcome(node.DECIDER, after(node.DECIDER, *life), command) == expected
 
 
@@ -182,7 +184,7 @@ def test_a_node_that_is_back_no_longer_says_why_it_was_down() -> None:
     assert after(node.DECIDER, WORKER, READY, DOWN, READY).message == ""
 
 
-def test_only_what_users_change_makes_a_new_version_of_a_node() -> None:
+def test_only_changes_by_users_increase_the_version_of_a_node() -> None:
     """An update conflicts with the update of another client, not with a heartbeat."""
     drain = NodeSpec(role=Role.WORKER, availability=Availability.DRAIN)
     update_node = UpdateNode(node_id=ONE, at=5, version=1, spec=drain)
@@ -217,12 +219,12 @@ def test_only_labels_of_secrets_and_configs_change(decider: Decider[Any], create
 
 
 @pytest.mark.parametrize("name", ["", "-a", "a-", "a b", "ä", "a" * 65])
-def test_names_that_are_none(name: str) -> None:
+def test_invalid_secret_names_are_refused(name: str) -> None:
     create = secret.CreateSecret(id=ONE, at=1, name=name, labels={}, value=sealed("x"), templating=None)
     assert outcome(secret.DECIDER, secret.DECIDER.initial(ONE), create) == "no: invalid"
 
 
-def test_a_name_is_taken_once_of_each_kind() -> None:
+def test_names_are_unique_per_kind() -> None:
     memory = Memory()
     memory.execute(ReserveName(kind=NameKind.SECRET, name="db", owner=ONE))
     memory.execute(ReserveName(kind=NameKind.CONFIG, name="db", owner=OTHER))

@@ -23,11 +23,11 @@ def test_a_new_condition_is_raised() -> None:
     assert decide(HEALTHY, ReportConditions(conditions=(DISK,))) == (ConditionRaised(condition=DISK),)
 
 
-def test_other_numbers_in_the_cause_are_no_event() -> None:
+def test_changed_numbers_in_the_cause_produce_no_event() -> None:
     assert decide(FULL, ReportConditions(conditions=(replace(DISK, cause="8 MiB are free"),))) == ()
 
 
-def test_another_severity_is_raised_again() -> None:
+def test_a_changed_severity_raises_the_condition_again() -> None:
     milder = replace(DISK, severity=Severity.WARNING)
     assert decide(FULL, ReportConditions(conditions=(milder,))) == (ConditionRaised(condition=milder),)
 

@@ -22,11 +22,11 @@ def found(*differences: Difference) -> tuple[DriftState, tuple[Event, ...]]:
     return when(drift.initial("host"), drift.ReportDrift(at=1, differences=differences))
 
 
-def test_nothing_found_is_no_event() -> None:
+def test_a_check_without_findings_produces_no_event() -> None:
     assert found() == (drift.initial("host"), ())
 
 
-def test_what_is_found_is_open_until_it_is_repaired() -> None:
+def test_a_finding_stays_open_until_it_is_repaired() -> None:
     state, events = found(VETH, BRIDGE)
     assert events == (DriftFound(at=1, differences=(VETH, BRIDGE)),)
     state, events = when(state, drift.ReportRepaired(at=2, difference=VETH))
@@ -35,14 +35,14 @@ def test_what_is_found_is_open_until_it_is_repaired() -> None:
     assert when(state, drift.ReportRepaired(at=3, difference=VETH))[1] == ()
 
 
-def test_what_can_not_be_repaired_stays_open_and_is_found_once() -> None:
+def test_an_unrepairable_finding_stays_open_and_is_recorded_once() -> None:
     state, _ = found(BRIDGE)
     state, events = when(state, drift.ReportUnmended(at=2, difference=BRIDGE, error="it has ports"))
     assert events == (DriftLeft(at=2, difference=BRIDGE, error="it has ports"),)
     assert when(state, drift.ReportDrift(at=3, differences=(BRIDGE,)))[1] == ()
 
 
-def test_what_others_repaired_has_ended() -> None:
+def test_a_finding_that_was_repaired_externally_is_closed() -> None:
     state, _ = found(BRIDGE)
     state, events = when(state, drift.ReportDrift(at=2, differences=(VETH,)))
     assert events == (DriftEnded(at=2, differences=(BRIDGE,)), DriftFound(at=2, differences=(VETH,)))

@@ -62,7 +62,7 @@ def test_every_command_in_every_status(status: ExecStatus) -> None:
     assert tuple(outcome(DECIDER, state, command) for command in (START, STARTED, EXITED, REMOVE)) == TABLE[status]
 
 
-def test_an_exec_keeps_its_command_line_sealed() -> None:
+def test_the_command_line_of_an_exec_is_stored_encrypted() -> None:
     state = (
         Story(DECIDER, ID)
         .when(CREATE)
@@ -103,5 +103,5 @@ def test_an_id_is_used_once() -> None:
         DECIDER.decide(after(CREATE), CREATE)
 
 
-def test_history_forgets_execs_early() -> None:
+def test_exec_events_have_low_retention() -> None:
     assert {event.RETENTION for event in DECIDER.events} == {Retention.LOW}

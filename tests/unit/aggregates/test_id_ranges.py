@@ -48,7 +48,7 @@ class Leases:
         ("me:200000:100", "", []),
     ],
 )
-def test_the_pool_has_the_ids_that_both_files_give_to_its_user_alone(
+def test_the_pool_has_the_ids_that_subuid_and_subgid_give_only_to_its_user(
     subuid: str, subgid: str, spans: list[tuple[int, int]]
 ) -> None:
     assert list(pool_of("me", subuid, subgid).spans) == spans
@@ -83,7 +83,7 @@ IDS = st.sampled_from((0, 1, 999, 1000, SIZE - 1))
 
 
 @given(owner=IDS | st.just(BASE + 1), user=IDS, other=IDS, has_range=st.booleans())
-def test_only_the_user_becomes_the_owner_and_nobody_else_root(
+def test_only_the_containers_user_maps_to_the_owner_and_no_other_id_maps_to_root(
     owner: int, user: int, other: int, has_range: bool
 ) -> None:
     base = own_range(BASE) if has_range else ALL_IDS
@@ -106,7 +106,7 @@ def test_a_host_that_cannot_map_ids_refuses_both_options() -> None:
 
 
 @pytest.mark.parametrize("privileged", [False, True])
-def test_the_hint_at_an_exemption_warns_if_that_gives_the_host_away(privileged: bool) -> None:
+def test_the_hint_about_an_exemption_warns_if_it_gives_access_to_the_host(privileged: bool) -> None:
     host = HostConfig(security_opt=("userns=auto",), network_mode="host", privileged=privileged)
     with pytest.raises(Rejected, match="--userns=host exempts") as refusal:
         check_ids(host, (), RuleFacts(cpus=frozenset({0})), "")

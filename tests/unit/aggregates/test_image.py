@@ -105,11 +105,11 @@ def test_an_image_has_every_name_once() -> None:
     Story(DECIDER, ID).when(ADD, RECORD, RECORD).then()
 
 
-def test_a_name_can_be_taken_away_again() -> None:
+def test_a_name_can_be_removed_from_an_image() -> None:
     assert Story(DECIDER, ID).when(ADD, NAME, UNNAME).then(ImageUntagged(reference=TAG)).references == frozenset()
 
 
-def test_a_repository_digest_can_be_taken_away_like_a_tag() -> None:
+def test_a_repository_digest_can_be_removed_like_a_tag() -> None:
     state = after(ADD, RECORD, UntagImage(image_id=ID, reference=DIGEST))
     assert state.repository_digests == frozenset()
 
@@ -120,7 +120,7 @@ def test_a_removal_takes_every_name_away_first() -> None:
     assert (state.references, state.repository_digests) == (frozenset(), frozenset())
 
 
-def test_a_removed_image_leaves_nothing_behind_and_may_come_again() -> None:
+def test_a_removed_image_leaves_no_state_and_can_be_added_again() -> None:
     assert Story(DECIDER, ID).when(ADD, REMOVE, REMOVED).then(ImageRemoved(layers=(CHAIN,))) == DECIDER.initial(ID)
     assert after(ADD, REMOVE, REMOVED, ADD).status is ImageStatus.READY
 

@@ -24,11 +24,11 @@ def reserve(owner: str, kind: NameKind = NameKind.CONTAINER, name: str = "web") 
     return ReserveName(kind=kind, name=name, owner=owner)
 
 
-def test_a_free_name_is_taken() -> None:
+def test_a_free_name_can_be_claimed() -> None:
     assert Story(DECIDER, KEY).when(reserve(ONE)).then(NameReserved(owner=ONE)).owner == ONE
 
 
-def test_a_name_taken_twice_by_one_owner_is_taken_once() -> None:
+def test_claiming_a_name_twice_is_idempotent() -> None:
     Story(DECIDER, KEY).when(reserve(ONE), reserve(ONE)).then()
 
 
@@ -45,7 +45,7 @@ def test_a_name_taken_twice_by_one_owner_is_taken_once() -> None:
         (NameKind.IMAGE, "docker.io/library/a:1", f"docker.io/library/a:1 is already the name of image {ONE[:12]}"),
     ],
 )
-def test_a_name_of_somebody_else_is_refused(kind: NameKind, name: str, message: str) -> None:
+def test_a_name_with_another_owner_is_refused(kind: NameKind, name: str, message: str) -> None:
     story = Story(DECIDER, f"{kind.value}/{name}")
     story.when(reserve(ONE, kind, name), reserve(OTHER, kind, name)).rejected(Reason.CONFLICT, message)
 
@@ -55,16 +55,16 @@ def test_a_tag_moves_from_image_to_image() -> None:
     assert story.then(NameReserved(owner=OTHER)).owner == OTHER
 
 
-def test_moving_a_name_to_its_owner_is_nothing() -> None:
+def test_moving_a_name_to_its_owner_produces_no_event() -> None:
     Story(DECIDER, KEY).when(reserve(ONE), MoveName(kind=NameKind.CONTAINER, name="web", owner=ONE)).then()
 
 
-def test_the_owner_gives_its_name_back() -> None:
+def test_the_owner_can_release_its_name() -> None:
     story = Story(DECIDER, KEY).when(reserve(ONE), ReleaseName(kind=NameKind.CONTAINER, name="web", owner=ONE))
     assert DECIDER.terminal(story.then(NameReleased(owner=ONE)))
 
 
-def test_nobody_gives_back_the_name_of_another() -> None:
+def test_only_the_owner_can_release_a_name() -> None:
     Story(DECIDER, KEY).when(reserve(ONE), ReleaseName(kind=NameKind.CONTAINER, name="web", owner=OTHER)).then()
 
 

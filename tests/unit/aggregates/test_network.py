@@ -86,11 +86,11 @@ def test_every_command_in_every_status(status: NetworkStatus) -> None:
     assert tuple(outcome(DECIDER, state, command) for command in commands) == TABLE[status]
 
 
-def test_a_creation_is_settled_by_either_outcome() -> None:
+def test_a_creation_is_settled_by_success_or_failure() -> None:
     assert [after(*LIVES[status]).settled for status in NetworkStatus] == [False, False, True, True, True, True]
 
 
-def test_a_creation_that_the_kernel_refused_says_why_and_is_over() -> None:
+def test_a_creation_that_the_kernel_refused_ends_with_the_reason() -> None:
     state = Story(DECIDER, ID).when(CREATE, FAILED).then(NetworkCreateFailed(error="EPERM"))
     assert state.error == "EPERM"
     assert DECIDER.terminal(state)
@@ -106,7 +106,7 @@ def test_the_first_address_is_the_first_after_the_gateway() -> None:
     assert endpoint.mac_address == "02:42:ac:12:00:02"
 
 
-def test_a_network_of_both_families_gives_an_address_of_each() -> None:
+def test_a_dual_stack_network_allocates_an_address_of_each_family() -> None:
     endpoint = after(create(V4, V6, enable_ipv6=True), READY, allocate()).endpoints[ONE]
     assert (endpoint.ipv4_address, endpoint.ipv6_address, endpoint.ipv6_prefix_length, endpoint.ipv6_gateway) == (
         "172.18.0.2",
@@ -131,7 +131,7 @@ def test_networks_without_a_bridge_give_no_mac(driver: str) -> None:
     assert after(command, READY, allocate()).endpoints[ONE].mac_address == ""
 
 
-def test_an_address_asked_for_is_given_and_a_taken_one_is_not() -> None:
+def test_a_requested_address_is_allocated_unless_it_is_taken() -> None:
     assert after(CREATE, READY, allocate(address="172.18.0.5")).endpoints[ONE].ipv4_address == "172.18.0.5"
     Story(DECIDER, ID).when(CREATE, READY, allocate(), allocate(OTHER, address="172.18.0.2")).rejected(
         Reason.FORBIDDEN, "Address already in use"
@@ -148,18 +148,18 @@ def test_an_address_asked_for_is_given_and_a_taken_one_is_not() -> None:
         ("fish", Reason.INVALID, "invalid IPv4 address: fish"),
     ],
 )
-def test_the_gateway_the_ends_and_strangers_are_never_given(address: str, reason: Reason, message: str) -> None:
+def test_reserved_and_out_of_range_addresses_are_rejected(address: str, reason: Reason, message: str) -> None:
     Story(DECIDER, ID).when(CREATE, READY, allocate(address=address)).rejected(reason, message)
 
 
-def test_a_gateway_is_kept_however_it_is_written() -> None:
+def test_the_gateway_is_reserved_in_any_spelling() -> None:
     odd = replace(V6, gateway="fd00::0001")
     Story(DECIDER, ID).when(create(odd), READY, allocate(ipv6_address="fd00::1")).rejected(
         Reason.FORBIDDEN, "Address already in use"
     )
 
 
-def test_a_full_network_says_so() -> None:
+def test_a_full_network_reports_that_no_address_is_left() -> None:
     commands = [allocate(f"{number:064x}") for number in range(5)]
     Story(DECIDER, ID).when(CREATE, READY, *commands, allocate()).rejected(
         Reason.UNAVAILABLE, "no available addresses on this pool"
@@ -201,7 +201,7 @@ def test_a_predefined_network_is_not_removed() -> None:
     )
 
 
-def test_a_network_that_is_gone_takes_nobody() -> None:
+def test_a_removed_network_refuses_new_endpoints() -> None:
     Story(DECIDER, ID).when(*LIVES[NetworkStatus.REMOVING], allocate()).rejected(
         Reason.NOT_FOUND, "network back not found"
     )
@@ -211,7 +211,7 @@ OTHERWISE = NetworkSettings(name="back", driver="bridge", pools=(Pool(subnet="10
 REDEFINE, RETIRE = RedefineNetwork(network_id=ID, settings=OTHERWISE), RetireNetwork(network_id=ID, at=3)
 
 
-def test_a_predefined_network_is_created_anew_by_other_settings_and_remembers_the_old_until_it_is() -> None:
+def test_a_redefined_predefined_network_keeps_its_old_settings_until_it_is_ready() -> None:
     changed = after(create(predefined=True), READY, REDEFINE)
     assert (changed.status, changed.settings) == (NetworkStatus.CREATING, OTHERWISE)
     assert changed.before is not None
@@ -224,7 +224,7 @@ def test_a_predefined_network_is_created_anew_by_other_settings_and_remembers_th
 
 
 @pytest.mark.parametrize("command", [REDEFINE, RETIRE])
-def test_a_network_with_containers_or_of_a_user_stays_as_it_is(command: Command) -> None:
+def test_a_network_in_use_or_a_user_defined_one_is_not_redefined_or_retired(command: Command) -> None:
     for life in ((create(predefined=True), READY, allocate()), (CREATE, READY)):
         state = after(*life)
         assert DECIDER.decide(state, command) == ()
@@ -249,7 +249,7 @@ def test_a_preferred_address_is_allocated_only_if_it_is_free(preferred: str, exp
     assert state.endpoints[ONE].ipv4_address == expected
 
 
-def test_only_the_request_that_is_open_can_end() -> None:
+def test_only_the_open_plugin_request_can_be_ended() -> None:
     asked, other = (Grant(plugin=name, kind=GrantKind.NETWORK) for name in "ab")
     begin = grants.BeginRequest(network_id=ID, grant=asked)
     Story(grants.DECIDER, ID).when(begin, grants.ReportRequestEnded(network_id=ID, grant=other)).then()
@@ -265,7 +265,7 @@ def test_a_plugin_gets_the_options_that_the_log_has_masked() -> None:
     assert stored.opened(lambda value: value.box) == complete
 
 
-def test_a_network_that_is_redefined_remembers_what_the_kernel_still_has() -> None:
+def test_a_redefined_network_remembers_the_settings_that_the_kernel_still_has() -> None:
     first = CREATE.settings
     changes = (RedefineNetwork(network_id=ID, settings=replace(first, options={"mtu": mtu})) for mtu in "12")
     memory = Memory()

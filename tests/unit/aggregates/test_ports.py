@@ -45,7 +45,7 @@ def ports_of(*commands: ReservePorts | ReleasePorts, owner: str = ONE) -> list[t
     return [(port.host_ip, port.host_port) for port in state.held.get(owner, ())]
 
 
-def test_a_port_asked_for_is_given() -> None:
+def test_a_requested_port_is_allocated() -> None:
     assert ports_of(reserve(ONE, *both(8080, 8080))) == [(V4, 8080), (V6, 8080)]
 
 
@@ -74,7 +74,7 @@ def test_a_port_that_is_taken_is_refused(existing: str, requested: str, address:
         (one_port(first=8080), one_port(first=8081)),
     ],
 )
-def test_what_does_not_overlap_is_given(existing: PortRequest, requested: PortRequest) -> None:
+def test_ports_that_do_not_overlap_are_allocated(existing: PortRequest, requested: PortRequest) -> None:
     assert ports_of(reserve(ONE, existing), reserve(OTHER, requested), owner=OTHER) == [
         (requested.host_ip, requested.first_port)
     ]
@@ -92,11 +92,11 @@ def test_a_container_asks_once_for_each_port() -> None:
     )
 
 
-def test_a_container_that_holds_ports_asks_in_vain_for_more_and_is_not_refused() -> None:
+def test_a_second_reservation_by_the_same_container_is_ignored() -> None:
     given(reserve(ONE, one_port()), reserve(ONE, one_port(first=99))).then()
 
 
-def test_no_requests_are_no_event() -> None:
+def test_an_empty_reservation_produces_no_event() -> None:
     given(reserve(ONE)).then()
 
 
@@ -125,12 +125,12 @@ def test_a_container_port_published_twice_gets_two_ephemeral_ports() -> None:
     assert ports == [(V4, 32768), (V6, 32768), (V4, 32769), (V6, 32769)]
 
 
-def test_ephemeral_ports_rest_before_they_are_given_again() -> None:
+def test_released_ephemeral_ports_are_not_reused_at_once() -> None:
     commands = [reserve(ONE, one_port(first=0)), ReleasePorts(container_id=ONE)] * 3
     assert ports_of(*commands, reserve(ONE, one_port(first=0))) == [(V4, 32771)]
 
 
-def test_ephemeral_ports_begin_anew_at_the_end_of_their_range() -> None:
+def test_ephemeral_ports_wrap_around_at_the_end_of_their_range() -> None:
     commands = [reserve(ONE, one_port(first=0), first=40000, last=40001), ReleasePorts(container_id=ONE)] * 2
     assert ports_of(*commands, reserve(ONE, one_port(first=0), first=40000, last=40001)) == [(V4, 40000)]
 
@@ -139,7 +139,7 @@ def test_ephemeral_ports_of_other_programs_are_avoided() -> None:
     assert ports_of(reserve(ONE, one_port(first=0), avoid={32768, 32769})) == [(V4, 32770)]
 
 
-def test_when_all_ephemeral_ports_are_held_nobody_gets_one() -> None:
+def test_allocation_fails_when_all_ephemeral_ports_are_taken() -> None:
     given(
         reserve(ONE, one_port(first=0), first=40000, last=40000),
         reserve(OTHER, one_port(first=0), first=40000, last=40000),
@@ -162,7 +162,7 @@ def test_the_ledger_never_ends() -> None:
     assert not DECIDER.terminal(state)
 
 
-def test_a_port_of_a_routed_network_takes_none_of_the_hosts() -> None:
+def test_a_port_of_a_routed_network_reserves_no_host_port() -> None:
     routed = replace(one_port(), routed=True)
     assert ports_of(reserve(ONE, routed)) == [(V4, 0)]
     assert ports_of(reserve(ONE, routed), reserve(OTHER, one_port()), owner=OTHER) == [(V4, 8080)]

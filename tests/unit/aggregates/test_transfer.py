@@ -46,7 +46,7 @@ def test_a_transfer_that_failed_says_why() -> None:
     assert (state.status, state.error) == (TransferStatus.FAILED, "no route to host")
 
 
-def test_what_is_leased_is_named_once_and_kept_until_the_image_has_it() -> None:
+def test_leased_content_is_recorded_once_and_held_until_the_transfer_is_done() -> None:
     story = Story(DECIDER, "t1").when(BEGIN, LEASE)
     state = story.then(LEASED)
     assert (state.blobs, state.layers) == ({BLOB}, {LAYER})
@@ -65,7 +65,7 @@ def test_a_lease_outlives_its_transfer_until_it_is_released() -> None:
     assert (state.status, state.blobs, state.error) == (TransferStatus.FAILED, frozenset(), "cut")
 
 
-def test_what_leased_nothing_or_shall_keep_nothing_has_just_failed() -> None:
+def test_a_failed_transfer_that_keeps_no_content_holds_no_lease() -> None:
     Story(DECIDER, "t1").when(BEGIN, CUT).then(TransferFailed(error="cut"))
     state = Story(DECIDER, "t1").when(BEGIN, LEASE, FAILED).then(TransferFailed(error="no route to host"))
     assert (state.blobs, state.layers) == (frozenset(), frozenset())
@@ -74,7 +74,7 @@ def test_what_leased_nothing_or_shall_keep_nothing_has_just_failed() -> None:
 
 @pytest.mark.parametrize("first", [(), (BEGIN, DONE), (BEGIN, FAILED)])
 @pytest.mark.parametrize("report", [DONE, FAILED])
-def test_an_outcome_nobody_waits_for_changes_nothing(first: tuple, report: object) -> None:
+def test_an_outcome_for_a_transfer_that_is_not_running_changes_nothing(first: tuple, report: object) -> None:
     story = Story(DECIDER, "t1").when(*first, report)
     story.then()
 

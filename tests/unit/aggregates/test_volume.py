@@ -65,7 +65,7 @@ def test_every_command_in_every_status(status: VolumeStatus) -> None:
     assert tuple(outcome(DECIDER, state, command) for command in commands) == TABLE[status]
 
 
-def test_a_volume_is_made_with_what_was_asked() -> None:
+def test_a_volume_is_created_with_the_requested_settings() -> None:
     state = (
         Story(DECIDER, "data")
         .when(CREATE)
@@ -74,7 +74,7 @@ def test_a_volume_is_made_with_what_was_asked() -> None:
     assert (state.driver, state.options, state.labels, state.created_at) == ("local", {"type": "nfs"}, {"a": "b"}, 1)
 
 
-def test_making_it_again_keeps_the_old_one_as_it_is() -> None:
+def test_creating_an_existing_volume_changes_nothing() -> None:
     Story(DECIDER, "data").when(CREATE, CREATE).then()
 
 
@@ -91,17 +91,17 @@ def test_a_volume_in_use_is_not_removed() -> None:
     )
 
 
-def test_a_container_uses_a_volume_once_however_often_it_says_so() -> None:
+def test_referencing_a_volume_twice_counts_once() -> None:
     Story(DECIDER, "data").when(CREATE, USE).then(VolumeReferenced(container_id=ONE))
     Story(DECIDER, "data").when(CREATE, USE, USE).then()
 
 
-def test_the_last_user_leaving_lets_it_be_removed() -> None:
+def test_a_volume_can_be_removed_after_its_last_user_is_gone() -> None:
     Story(DECIDER, "data").when(CREATE, USE, LEAVE).then(VolumeReleased(container_id=ONE))
     Story(DECIDER, "data").when(CREATE, USE, LEAVE, REMOVE).then(VolumeRemoveRequested(at=2))
 
 
-def test_a_volume_that_is_not_there_is_reported_with_dockers_message() -> None:
+def test_a_missing_volume_is_reported_with_dockers_message() -> None:
     Story(DECIDER, "data").when(REMOVE).rejected(Reason.NOT_FOUND, "get data: no such volume")
 
 

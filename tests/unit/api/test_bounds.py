@@ -25,7 +25,7 @@ WORK = {
 
 
 @pytest.mark.parametrize("work", WORK.values(), ids=WORK)
-def test_it_takes_little_time(work: Callable[[], object]) -> None:
+def test_costly_input_takes_little_cpu_time(work: Callable[[], object]) -> None:
     assert cpu_time_s(work) < 0.5
 
 

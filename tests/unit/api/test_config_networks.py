@@ -25,7 +25,7 @@ async def create(engine: TestEngine, *bodies: dict[str, Any]) -> dict[str, Any]:
     return inspected
 
 
-async def test_a_configuration_takes_nothing_and_is_no_network(tmp_path: Path) -> None:
+async def test_a_configuration_network_reserves_no_subnet_and_is_not_pruned(tmp_path: Path) -> None:
     async with running_engine(tmp_path) as engine:
         inspected = await create(engine, CONFIG)
         assert (inspected["Driver"], inspected["Scope"], inspected["ConfigOnly"]) == ("null", "local", True)
@@ -86,7 +86,7 @@ USER = "user-specified configurations are not supported if the network depends o
         ({"ConfigFrom": {"Network": "kept"}, "Options": {"a": "b"}}, "network driver options are not supported if"),
     ],
 )
-async def test_what_does_not_go_together_is_forbidden(tmp_path: Path, body: dict[str, Any], message: str) -> None:
+async def test_incompatible_options_are_forbidden(tmp_path: Path, body: dict[str, Any], message: str) -> None:
     async with running_engine(tmp_path) as engine:
         await create(engine, CONFIG)
         status, answer = await engine.ask("POST", "/networks/create", {"Name": "x", **body})

@@ -42,7 +42,7 @@ def macs(requests: NetworkRequests) -> dict[str, str]:
 
 
 @pytest.mark.parametrize("version", [(1, 43), (1, 44), (1, 51)])
-def test_the_containers_mac_address_is_that_of_its_main_network(version: tuple[int, int]) -> None:
+def test_the_container_wide_mac_address_applies_to_the_main_network(version: tuple[int, int]) -> None:
     requests = meant(version, mac=MAC)
     assert macs(requests) == {"bridge": MAC}
     assert bool(requests.warnings) is (version >= (1, 44))
@@ -50,7 +50,7 @@ def test_the_containers_mac_address_is_that_of_its_main_network(version: tuple[i
     assert macs(meant(version, "default", mac=MAC, default={})) == {"bridge": MAC}
 
 
-def test_a_mac_address_that_is_no_networks_is_refused() -> None:
+def test_a_container_wide_mac_address_without_a_matching_network_is_refused() -> None:
     for version in ((1, 44), (1, 51)):
         with pytest.raises(Rejected, match="must match the identity of a network"):
             meant(version, "site", mac=MAC, other={})
@@ -61,12 +61,12 @@ def test_a_mac_address_that_is_no_networks_is_refused() -> None:
         meant((1, 43), "host", mac=MAC)
 
 
-def test_mac_addresses_where_an_api_has_none_are_ignored() -> None:
+def test_mac_address_fields_that_the_api_version_lacks_are_ignored() -> None:
     assert macs(meant((1, 52), "site", mac=MAC, site={})) == {"site": ""}
     assert macs(meant((1, 43), "site", site={"mac_address": MAC})) == {"site": ""}
 
 
-def test_sysctls_of_eth0_are_the_main_networks() -> None:
+def test_sysctls_of_eth0_apply_to_the_main_network() -> None:
     requests = meant((1, 47), sysctls={"net.ipv4.conf.eth0.forwarding": "1", "net.ipv4.ip_forward": "1"})
     assert requests.host.sysctls == {"net.ipv4.ip_forward": "1"}
     endpoint = (requests.networking.endpoints_config or {})["bridge"]

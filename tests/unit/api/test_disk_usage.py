@@ -60,7 +60,7 @@ async def test_layers_that_images_share_count_once(tmp_path: Path) -> None:
         assert all(row["VirtualSize"] == row["Size"] > 0 for row in older["Images"])
 
 
-async def test_what_containers_stand_on_is_not_reclaimable(tmp_path: Path) -> None:
+async def test_images_that_containers_use_are_not_reclaimable(tmp_path: Path) -> None:
     """Even if the image is removed and only its layers are left."""
     async with running_engine(tmp_path) as engine:
         await pulled(engine, "web:1", image_of(BASE, layer_of({"web": bytes(2_000)})))
@@ -76,7 +76,7 @@ async def test_what_containers_stand_on_is_not_reclaimable(tmp_path: Path) -> No
         assert (row.get("SizeRw", 0), row["SizeRootFs"]) == (0, 12_000)
 
 
-async def test_requests_that_come_together_share_one_measurement(tmp_path: Path) -> None:
+async def test_concurrent_requests_share_one_measurement(tmp_path: Path) -> None:
     """No request fails, and the disk is read once."""
     async with running_engine(tmp_path) as engine, trio.open_nursery() as nursery:
         trees = CountingTrees(engine.volumes)
@@ -101,7 +101,7 @@ async def test_requests_that_come_together_share_one_measurement(tmp_path: Path)
         assert len(trees.asked) == 2
 
 
-async def test_a_container_at_rest_is_measured_again_only_when_something_wrote_to_it(tmp_path: Path) -> None:
+async def test_a_stopped_container_is_measured_again_only_after_a_write(tmp_path: Path) -> None:
     """By `docker cp`, or by its start."""
     async with running_engine(tmp_path) as engine, trio.open_nursery() as nursery:
         await pulled(engine, "web:1", image_of(BASE))

@@ -60,7 +60,7 @@ async def test_past_events_are_sent_between_since_and_until() -> None:
         assert json.loads(body)["message"] == "`since` time (5) cannot be after `until` time (2)"
 
 
-async def test_info_counts_who_follows() -> None:
+async def test_info_counts_event_listeners() -> None:
     """The number of clients that currently follow `/events`."""
     feed, _ = told()
     async with served(views=with_feed(feed)) as engine:
@@ -113,7 +113,7 @@ async def test_the_content_type_is_negotiated(accepted: str) -> None:
         ({"volume": ["data"]}, ["create"]),
     ],
 )
-async def test_filters_choose(filters: dict[str, Any], actions: list[str]) -> None:
+async def test_filters_select_events(filters: dict[str, Any], actions: list[str]) -> None:
     feed, _ = told()
     async with served(views=with_feed(feed)) as engine:
         query = urllib.parse.urlencode({"since": "0", "until": "9", "filters": json.dumps(filters)})
@@ -123,7 +123,7 @@ async def test_filters_choose(filters: dict[str, Any], actions: list[str]) -> No
         assert (status, json.loads(body)) == (400, {"message": "invalid filter"})
 
 
-async def test_what_comes_is_streamed_as_it_happens_and_ends_at_until() -> None:
+async def test_new_events_are_streamed_until_the_until_time() -> None:
     feed, story = told()
 
     def begin(path: str) -> socket.socket:
@@ -164,7 +164,7 @@ async def test_the_docker_cli_prints_events() -> None:
         assert await in_thread(lambda: run(engine.path)) == "container create\ncontainer pause\nvolume create\n"
 
 
-async def test_a_reader_goes_on_behind_the_last_message_it_has_seen() -> None:
+async def test_a_reader_resumes_after_the_last_message_it_has_seen() -> None:
     """With a query parameter or a header, as JSON lines with cursors or as server-sent events."""
     feed, story = told()
 
@@ -201,7 +201,7 @@ async def test_a_reader_goes_on_behind_the_last_message_it_has_seen() -> None:
         ("after=0&since=1", "cannot be used together"),
     ],
 )
-async def test_a_cursor_that_cannot_be_is_refused(query: str, message: str) -> None:
+async def test_an_invalid_cursor_is_refused(query: str, message: str) -> None:
     feed, _ = told()
     async with served(views=with_feed(feed)) as engine:
         status, _, body = await engine.ask("GET", f"/events?{query}")

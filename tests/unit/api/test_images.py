@@ -87,7 +87,7 @@ async def test_a_list_shows_names_sizes_and_users(tmp_path: Path) -> None:
         }
 
 
-async def test_images_without_a_name_are_none_to_old_clients(tmp_path: Path) -> None:
+async def test_old_clients_see_untagged_images_as_none(tmp_path: Path) -> None:
     async with running_engine(tmp_path) as engine:
         manifest_digest = await pulled(engine, "alpine", image_of(BASE))
         await pulled(engine, "alpine", image_of(TOP))
@@ -249,7 +249,7 @@ async def test_removing_an_image_in_use_fails_with_dockers_message(tmp_path: Pat
         )
 
 
-async def test_a_forced_removal_keeps_the_layers_a_stopped_container_stands_on(tmp_path: Path) -> None:
+async def test_a_forced_removal_keeps_the_layers_that_a_stopped_container_uses(tmp_path: Path) -> None:
     async with running_engine(tmp_path) as engine:
         image = image_of(BASE)
         await pulled(engine, "alpine", image)
@@ -286,7 +286,7 @@ async def test_prune_removes_dangling_images_and_optionally_all_unused_ones(tmp_
         assert (await engine.ask("POST", "/images/prune"))[1] == {"ImagesDeleted": None, "SpaceReclaimed": 0}
 
 
-async def test_what_is_not_there_says_so(tmp_path: Path) -> None:
+async def test_a_missing_image_is_reported(tmp_path: Path) -> None:
     async with running_engine(tmp_path) as engine:
         await pulled(engine, "alpine", image_of(BASE))
         for method, path in (("GET", "nothing/json"), ("GET", "alpine:9/history"), ("DELETE", "nothing")):

@@ -217,7 +217,7 @@ async def container(engine: TestEngine, name: str, mode: str = "bridge") -> str:
     return container_id
 
 
-async def test_a_container_that_does_not_run_is_connected_and_disconnected_on_paper(tmp_path: Path) -> None:
+async def test_a_stopped_container_is_connected_and_disconnected_only_in_its_configuration(tmp_path: Path) -> None:
     async with running_engine(tmp_path, prepare=defaults) as engine:
         container_id = await container(engine, "web1")
         await engine.ask("POST", "/networks/create", {"Name": "web"})
@@ -236,7 +236,7 @@ async def test_a_container_that_does_not_run_is_connected_and_disconnected_on_pa
         assert answer == {"NetworksDeleted": ["web"]}
 
 
-async def test_connects_that_can_not_be_are_refused(tmp_path: Path) -> None:
+async def test_invalid_connects_are_refused(tmp_path: Path) -> None:
     async with running_engine(tmp_path, prepare=defaults) as engine:
         await container(engine, "plain")
         await container(engine, "hosted", mode="host")
@@ -262,7 +262,7 @@ async def test_connects_that_can_not_be_are_refused(tmp_path: Path) -> None:
         assert status == 200, "as in Docker, a stopped container can be connected to a network that does not exist yet"
 
 
-async def test_a_beginning_that_several_ids_have_is_ambiguous(tmp_path: Path) -> None:
+async def test_a_prefix_shared_by_several_ids_is_ambiguous(tmp_path: Path) -> None:
     async with running_engine(tmp_path) as engine:
         for number in range(17):  # more than there are hexadecimal digits
             subnet = {"Config": [{"Subnet": f"10.7.{number}.0/24"}]}

@@ -71,7 +71,7 @@ def test_both_shapes_of_filters_are_read(text: str) -> None:
 
 
 @pytest.mark.parametrize("text", ["x", "[]", '{"a":"b"}', '{"a":{"b":"c"}}', '{"a":[1]}'])
-def test_filters_that_are_none_are_refused(text: str) -> None:
+def test_invalid_filters_are_refused(text: str) -> None:
     with pytest.raises(Rejected, match=r"^invalid filter$") as refused:
         filters.parse(text)
     assert refused.value.reason is Reason.INVALID
@@ -95,7 +95,7 @@ def test_filters_have_limits() -> None:
         assert cpu_time_s(partial(check_patterns_are_refused, many)) < 0.5
 
 
-def test_ranges_of_ports_are_not_counted_out() -> None:
+def test_port_ranges_in_filters_are_not_expanded() -> None:
     wide = filters.Filters({"expose": tuple(f"0-65535/{protocol}" for protocol in range(filters.VALUES_MAX))})
     assert cpu_time_s(lambda: ContainerFilter(wide, None)) < 0.5
 
@@ -135,12 +135,12 @@ def test_filters_match_as_mobys_do() -> None:
         ("-10s", 2_000_000_000 * NS + 10 * NS),
     ],
 )
-def test_moments_are_read_in_every_form(text: str, time_ns: int) -> None:
+def test_timestamps_are_parsed_in_every_format(text: str, time_ns: int) -> None:
     assert timestamps.timestamp_ns(text, now_ns=2_000_000_000 * NS) == time_ns
 
 
 @pytest.mark.parametrize("text", ["yesterday", "10 m", "2023-13-01", "1h-3m", "12:00", "1.2.3"])
-def test_what_is_no_moment_is_refused(text: str) -> None:
+def test_an_invalid_timestamp_is_refused(text: str) -> None:
     with pytest.raises(Rejected, match="failed to parse value as time or duration"):
         timestamps.timestamp_ns(text, now_ns=0)
 
@@ -306,7 +306,7 @@ def test_the_status_column_is_dockers() -> None:
     assert format_status("created", now_ns=now) == "Created"
 
 
-def test_frames_have_the_head_of_stdcopy() -> None:
+def test_frames_have_the_stdcopy_header() -> None:
     assert frame(2, b"oops") == b"\x02\x00\x00\x00\x00\x00\x00\x04oops"
 
 
@@ -315,7 +315,7 @@ def test_structs_of_bodies_keep_their_defaults() -> None:
 
 
 @pytest.mark.parametrize("text", ["9" * 40, "-" + "9" * 19, "9" * 5000, "9" * 30 + "h", "99999999999h"])
-def test_moments_beyond_the_log_are_refused(text: str) -> None:
+def test_timestamps_beyond_the_range_of_the_log_are_refused(text: str) -> None:
     with pytest.raises(Rejected, match="failed to parse value as time or duration"):
         timestamps.timestamp_ns(text, now_ns=2_000_000_000 * NS)
 
@@ -337,7 +337,7 @@ def test_endless_nesting_is_refused(body: bytes) -> None:
         decode_json(body, ContainerConfig)
 
 
-def test_bytes_that_are_no_text_are_read_as_by_go() -> None:
+def test_invalid_utf8_is_decoded_as_in_go() -> None:
     assert decode_json(b'{"Hostname": "a\xffb"}', ContainerConfig).hostname == "a\ufffdb"
 
 
@@ -346,7 +346,7 @@ def test_bad_base64_within_credentials_is_refused() -> None:
         decode_credentials(base64.urlsafe_b64encode(b'{"auth": "\xc3\xbc"}').decode())
 
 
-def test_keys_are_those_that_a_plugin_in_go_reads() -> None:
+def test_json_keys_are_case_folded_as_in_go() -> None:
     config = decode_json('{"Uſer": "1000", "Hoﬆname": "x"}'.encode(), ContainerConfig)
     assert (config.user, config.hostname) == ("1000", "")
 

@@ -25,7 +25,7 @@ def found(app: EngineApp, method: str, path: str) -> tuple[str, dict[str, str]]:
 
 
 @pytest.mark.parametrize(("method", "path"), PATHS, ids=lambda part: str(part))
-def test_every_path_leads_somewhere(app: EngineApp, method: str, path: str) -> None:
+def test_every_path_has_a_route(app: EngineApp, method: str, path: str) -> None:
     assert found(app, method, re.sub(r"\{[^}]*\}", "abc", path))
 
 
@@ -39,7 +39,7 @@ def test_no_path_is_claimed_twice(app: EngineApp) -> None:
     assert not {claim for claim in claims if claims.count(claim) > 1}
 
 
-def test_asking_for_the_head_of_an_archive_makes_no_archive(app: EngineApp) -> None:
+def test_a_head_request_for_an_archive_creates_no_archive(app: EngineApp) -> None:
     head, get = (found(app, method, "/containers/abc/archive")[0] for method in ("HEAD", "GET"))
     assert head != get
 

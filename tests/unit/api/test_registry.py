@@ -39,7 +39,7 @@ async def test_an_images_platform_is_read_from_its_configuration(tmp_path: Path)
         assert (await engine.ask("GET", "/distribution/alpine/json"))[1]["Platforms"] is None
 
 
-async def test_an_index_shows_every_platform_as_it_stands_there(tmp_path: Path) -> None:
+async def test_an_index_lists_every_platform_unchanged(tmp_path: Path) -> None:
     registry = MemoryRegistry()
     kind = "application/vnd.oci.image.index.v1+json"
     windows = {"architecture": "amd64", "os": "windows", "os.version": "10.0.17763.1", "os.features": ["win32k"]}
@@ -54,7 +54,7 @@ async def test_an_index_shows_every_platform_as_it_stands_there(tmp_path: Path) 
     assert descriptor["Platforms"] == [*platforms, {"architecture": "", "os": ""}]
 
 
-async def test_what_the_registry_has_not_is_404_and_a_bad_name_400(tmp_path: Path) -> None:
+async def test_an_unknown_image_is_404_and_an_invalid_name_400(tmp_path: Path) -> None:
     async with running_engine(tmp_path) as engine:
         assert await engine.ask("GET", "/distribution/nosuch/json") == (
             404,

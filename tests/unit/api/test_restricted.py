@@ -76,7 +76,7 @@ def test_new_fields_are_hidden_at_every_depth() -> None:
     assert fields.select(document, fields.CONTAINER) == shown
 
 
-def test_a_client_waits_for_what_it_has_spent_and_others_do_not() -> None:
+def test_a_client_over_its_budget_waits_and_others_do_not() -> None:
     async def scenario() -> None:
         budgets = Budgets()
         budgets.of("greedy").spend(BURST_S + 10)

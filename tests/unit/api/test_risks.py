@@ -36,7 +36,7 @@ def test_parameters_that_give_more_need_a_further_action(action: str, query: dic
     assert not further or further in RISKS
 
 
-def test_rules_that_give_more_than_they_seem_are_warned_of() -> None:
+def test_rules_that_grant_more_than_they_appear_to_get_a_warning() -> None:
     rules = [
         Rule(users=("*",), allow=("container.list", "image.pull", "container.top")),
         Rule(name="nodes", users=("carol",), allow=("swarm.join", "volume.*"), deny=("*.create", "*.inspect")),

@@ -195,7 +195,7 @@ async def test_a_connection_serves_many_requests() -> None:
 @pytest.mark.parametrize(
     "noise", [b"\x00\xff\n\n", b"GET / HTTP/1.1\r\n\r\n", b"GET /\xe9 HTTP/1.1\r\nHost: d\r\n\r\n"]
 )
-async def test_noise_ends_its_own_connection_only(noise: bytes) -> None:
+async def test_garbage_ends_only_its_own_connection(noise: bytes) -> None:
     def talk(path: str) -> bytes:
         with contextlib.closing(connected(path)) as sock:
             sock.sendall(noise)
@@ -232,7 +232,7 @@ class Bodies:
             return json_response({"bytes": len(await request.body)})
 
 
-async def test_a_body_waits_for_its_route() -> None:
+async def test_a_body_is_not_read_until_its_route_asks_for_it() -> None:
     bodies = Bodies()
     size = 64 << 20
     sent = [0]
@@ -264,7 +264,7 @@ async def test_a_body_waits_for_its_route() -> None:
         assert json.loads(answer[0].partition(b"\r\n\r\n")[2]) == {"bytes": size}
 
 
-async def test_a_route_that_answers_early_is_heard_by_a_client_that_still_sends() -> None:
+async def test_an_early_response_reaches_a_client_that_is_still_sending() -> None:
     def talk(path: str) -> bytes:
         with contextlib.closing(connected(path)) as sock:
             sock.sendall(b"PUT /refuse HTTP/1.1\r\nHost: d\r\nContent-Length: 4000000\r\n\r\n")
@@ -391,7 +391,7 @@ async def test_a_request_that_a_shutdown_interrupts_gets_no_status() -> None:
         assert sock.recv(100) == b""
 
 
-async def test_a_progress_stream_fails_with_a_status_before_and_a_line_after_its_first_message() -> None:
+async def test_a_progress_stream_fails_with_a_status_before_its_first_message_and_with_an_error_line_after_it() -> None:
     async with served(Endless().register) as engine:
         status, _, body = await engine.ask("POST", "/progress/early")
         assert (status, json.loads(body)) == (404, {"message": "no such image"})
@@ -508,7 +508,7 @@ async def test_the_stream_content_type_follows_tty_and_version() -> None:
             assert b"application/vnd.docker.%s-stream" % kind in answer, target
 
 
-async def test_info_shows_what_the_host_and_the_configuration_are() -> None:
+async def test_info_describes_the_host_and_the_configuration() -> None:
     async with served() as engine:
         _, _, body = await engine.ask("GET", "/info")
         info = json.loads(body)

@@ -19,7 +19,9 @@ from engine.planning.container.status import status_of
         (Status.STARTING, 0, "created"),
     ],
 )
-def test_a_restart_by_policy_is_one_until_the_process_runs(status: Status, restart_count: int, word: str) -> None:
+def test_a_container_restarted_by_its_policy_shows_restarting_until_the_process_runs(
+    status: Status, restart_count: int, word: str
+) -> None:
     """A client that waits for `exited` must not mistake a restart for the end."""
     state = ContainerState(container_id=ContainerID("c"), status=status, restart_count=restart_count)
     assert status_of(state) == word

@@ -18,5 +18,5 @@ from engine.api.http.targets import clean_target
         ("/images/.hidden/json", b"", ""),
     ],
 )
-def test_the_clean_target(path: str, query: bytes, expected: str) -> None:
+def test_the_request_target_is_normalized(path: str, query: bytes, expected: str) -> None:
     assert clean_target(path, query) == expected

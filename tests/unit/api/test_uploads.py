@@ -69,7 +69,7 @@ BODY = os.urandom(500_000)
 
 
 @pytest.mark.parametrize("chunked", [True, False])
-async def test_requests_behind_a_body_are_answered_on_its_connection(*, chunked: bool) -> None:
+async def test_requests_after_a_body_are_answered_on_the_same_connection(*, chunked: bool) -> None:
     upload = framed(BODY, chunked=chunked)
     async with served(route) as engine:
         for cut in (len(upload), 10, 70_000):
@@ -122,7 +122,7 @@ async def test_a_refused_body_ends_its_connection(fields: tuple[bytes, ...]) -> 
 @pytest.mark.parametrize(
     "cut", [framed(BODY, chunked=False)[:-1], framed(BODY, chunked=True)[:-1], framed(BODY, chunked=True)[:200_000]]
 )
-async def test_a_body_that_is_cut_off_is_an_error_and_nothing_else(cut: bytes) -> None:
+async def test_a_truncated_body_is_an_ordinary_error(cut: bytes) -> None:
     async with served(route) as engine:
         (responses,) = await answers(engine, cut)
         assert responses.startswith(b"400 ")

@@ -55,7 +55,7 @@ def _in_memory(options: Mapping[str, str]) -> Mapping[str, str]:
 MEMORY = VolumeDriver(name="memory", check=_check_memory, local_options=_in_memory)
 
 
-async def test_a_volume_driver_is_a_record_in_a_table(tmp_path: Path) -> None:
+async def test_a_custom_volume_driver_can_be_registered(tmp_path: Path) -> None:
     """The driver says what is mounted; users see the options that they gave."""
 
     def with_memory(app: object, settings: LiveSettings) -> None:
@@ -72,7 +72,7 @@ async def test_a_volume_driver_is_a_record_in_a_table(tmp_path: Path) -> None:
         assert (status, answer["message"]) == (400, "create other: megabytes must be a number")
 
 
-async def test_without_a_name_it_is_anonymous(tmp_path: Path) -> None:
+async def test_a_volume_without_a_name_is_anonymous(tmp_path: Path) -> None:
     async with running_engine(tmp_path) as engine:
         for body in (None, {}):
             status, created = await engine.ask("POST", "/volumes/create", body)
@@ -101,7 +101,7 @@ async def test_invalid_volume_requests_are_refused(
         assert (await engine.ask("GET", "/volumes"))[1]["Volumes"] == []
 
 
-async def test_a_volume_in_use_stays_and_an_unused_one_goes_with_its_directory(tmp_path: Path) -> None:
+async def test_a_volume_in_use_stays_and_an_unused_one_is_removed_with_its_directory(tmp_path: Path) -> None:
     async with running_engine(tmp_path) as engine:
         await engine.ask("POST", "/volumes/create", {"Name": "data"})
         await engine.execute(ReferenceVolume(name=VolumeName("data"), container_id=USER))
@@ -154,7 +154,7 @@ async def test_lists_are_filtered(tmp_path: Path) -> None:
         assert (await engine.ask("GET", f"/volumes?{query(size=['1'])}"))[0] == 400
 
 
-async def test_disk_usage_shows_sizes_old_and_new(tmp_path: Path) -> None:
+async def test_disk_usage_shows_sizes_in_the_old_and_the_new_format(tmp_path: Path) -> None:
     async with running_engine(tmp_path) as engine:
         _, created = await engine.ask("POST", "/volumes/create", {"Name": "data"})
         (Path(created["Mountpoint"]) / "file").write_bytes(bytes(700))

@@ -17,7 +17,7 @@ from engine.projections.builds import Builds
 LARGE = "x" * 1_000_000
 
 
-def test_builds_with_large_options_displace_each_other_but_no_small_one() -> None:
+def test_builds_with_large_options_evict_each_other_but_not_small_builds() -> None:
     builds = Builds()
     cause = Cause(actor="test", correlation="")
     for number in range(10):

@@ -35,20 +35,20 @@ PATTERNS = st.text("ab*$1{}(\\", max_size=6)
 
 
 @given(DOCUMENTS)
-def test_any_cache(body: bytes) -> None:
+def test_any_cache_document_is_parsed_or_refused(body: bytes) -> None:
     with suppress(Rejected):
         parse_cache(body)
 
 
 @given(st.dictionaries(st.sampled_from((CONFIG, BASE_CONFIG, EPOCH, PLATFORMS)), DOCUMENTS))
-def test_any_result_of_a_frontend(metadata: dict[str, bytes]) -> None:
+def test_any_frontend_result_is_parsed_or_refused(metadata: dict[str, bytes]) -> None:
     with suppress(Rejected):
         for image in images_of(pb.Result(metadata=metadata), lambda _: Graph(), Platform(os="linux")):
             with_layers(image.config, (), 1, image.base_config)
 
 
 @given(st.dictionaries(ATTRIBUTES, st.text(max_size=12), max_size=2))
-def test_any_attributes(attributes: dict[str, str]) -> None:
+def test_any_attributes_are_parsed_or_refused(attributes: dict[str, str]) -> None:
     with suppress(Rejected):
         attestations_of(attributes)
         output_of(exporter := Exporter(type="image", attributes=attributes), 0)
@@ -56,7 +56,7 @@ def test_any_attributes(attributes: dict[str, str]) -> None:
 
 
 @given(st.integers(0, 3), st.integers(0, 3), PATTERNS, PATTERNS, PATTERNS)
-def test_any_policy(action: int, kind: int, pattern: str, update: str, source: str) -> None:
+def test_any_policy_is_parsed_or_refused(action: int, kind: int, pattern: str, update: str, source: str) -> None:
     rule = PolicyRule(action=action, selector=Selector(identifier=pattern, kind=kind), update=Source(identifier=update))
     with suppress(Rejected):
         checked(Source(identifier=source), (rule,))

@@ -76,7 +76,7 @@ async def test_an_unexpected_error_ends_each_request_for_the_step(autojump_clock
 
 
 @pytest.mark.parametrize(("inputs", "starters"), [((), ["first"]), ((("other context",),), ["first", "second"])])
-async def test_a_shared_step_outlives_its_starter_only_with_its_inputs(
+async def test_a_shared_step_outlives_the_build_that_started_it_only_if_its_inputs_are_available(
     autojump_clock: MockClock, inputs: Any, starters: list[str]
 ) -> None:
     started = []

@@ -67,14 +67,14 @@ async def test_the_newest_result_that_is_not_from_the_future_wins(
     assert await runner.choose(*map(result, imported)) == chosen
 
 
-async def test_a_limit_in_the_future_puts_no_result_out_of_date() -> None:
+async def test_a_not_before_time_in_the_future_invalidates_no_result() -> None:
     runner = Runner()
     runner.keep(result(20))
     assert await runner.choose(result(10, not_before=NOW + 1)) == 20
     assert await runner.choose() == 20
 
 
-async def test_a_result_without_a_run_is_not_used_for_a_process() -> None:
+async def test_a_result_without_a_run_id_is_not_used_for_a_process() -> None:
     assert await Runner().choose(replace(result(10), run="")) is None
 
 

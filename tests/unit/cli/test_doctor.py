@@ -8,7 +8,7 @@ from engine.cli import doctor
 from engine.config.daemon import ConfigError
 
 
-def test_a_client_that_may_only_read_is_told_what_was_not_tried(
+def test_a_read_only_client_is_told_which_checks_were_skipped(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     def request(_socket: str, method: str, path: str, **_: object) -> bytes:

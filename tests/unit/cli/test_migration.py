@@ -82,7 +82,7 @@ def test_only_running_containers_can_be_lost() -> None:
     assert "job does not exist in Docker" in unknown
 
 
-def test_the_units_of_an_administrator_come_back_however_often_a_step_is_repeated(
+def test_an_administrators_units_are_restored_however_often_a_step_is_repeated(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(units, "FOLDER", tmp_path)
@@ -102,7 +102,7 @@ def test_the_units_of_an_administrator_come_back_however_often_a_step_is_repeate
     assert {path: path.read_text() for path in tmp_path.rglob("*") if path.is_file()} == before
 
 
-def test_a_fingerprint_follows_the_files_but_no_link(tmp_path: Path) -> None:
+def test_a_fingerprint_covers_files_but_follows_no_symlink(tmp_path: Path) -> None:
     (tmp_path / "volume/deep").mkdir(parents=True)
     (tmp_path / "volume/link").symlink_to(tmp_path)
     (tmp_path / "volume/deep/file").write_text("1")
@@ -172,7 +172,7 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
 
 @pytest.mark.parametrize("step", [migrate.Step.STOP_DOCKER, migrate.Step.START_DOCKER])
 @pytest.mark.parametrize(("dockerd_pid", "stopped"), [("7", []), ("0", list(units.DOCKER))])
-async def test_the_way_back_stops_the_stand_in_but_no_running_docker(
+async def test_reverting_stops_the_stand_in_unit_but_not_a_running_docker(
     host: Host, step: migrate.Step, dockerd_pid: str, stopped: list[str]
 ) -> None:
     host.dockerd_pid = dockerd_pid
@@ -186,7 +186,7 @@ async def test_docker_does_not_start_beside_containers_of_an_unfinished_import(h
     assert units.has_stand_in()
 
 
-async def test_the_way_back_stops_nothing_if_the_volumes_do_not_fit(host: Host) -> None:
+async def test_reverting_stops_nothing_if_the_volumes_do_not_fit(host: Host) -> None:
     await host.go_back(migrate.Step.DONE, dry_run=True)
     host.volume_bytes = 1 << 62
     with pytest.raises(ConfigError, match=r"the copy needs .* Nothing was changed"):
@@ -210,7 +210,9 @@ async def test_a_volume_of_an_earlier_attempt_is_copied_back(host: Host, monkeyp
     assert json.loads((host.root / migrate.FILE).read_text())["volumes"] == {}
 
 
-async def test_a_recreated_anonymous_volume_goes_back_into_dockers(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_recreated_anonymous_volume_is_copied_back_into_dockers_original_volume(
+    host: Host, monkeypatch: pytest.MonkeyPatch
+) -> None:
     host.db = with_volume("db", NEW)
     monkeypatch.setattr(migrate.volumes, "fingerprints", AsyncMock(side_effect=lambda *_: {NEW: "1", OLD: "2"}))
     monkeypatch.setattr(migrate.volumes, "copy_back", copy_back := AsyncMock())
@@ -249,7 +251,7 @@ async def test_networks_and_tags_of_an_earlier_migration_are_refused(tmp_path: P
         await checks.check_room(engine("new"), engine("old"), str(tmp_path))
 
 
-async def test_a_failed_copy_gives_its_room_back(tmp_path: Path) -> None:
+async def test_a_failed_copy_frees_its_disk_space(tmp_path: Path) -> None:
     launcher = AsyncMock()
     launcher.run.side_effect = [DriverError("copy", "no space left on device"), None]
     with pytest.raises(DriverError, match="no space"):

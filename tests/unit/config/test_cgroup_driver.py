@@ -42,7 +42,7 @@ def test_the_systemd_driver_requires_systemd(version: str, systemd: bool) -> Non
         with_cgroup_driver(DaemonConfig(cgroup_driver="systemd"), host(version, systemd=systemd))
 
 
-def test_systemds_parent_is_a_slice() -> None:
+def test_the_cgroup_parent_for_systemd_is_a_slice() -> None:
     with pytest.raises(ConfigError, match=r'should be a valid slice named as "xxx.slice"'):
         with_cgroup_driver(DaemonConfig(cgroup_parent="/x"), host("2", systemd=True))
     with_cgroup_driver(DaemonConfig(cgroup_parent="/x"), host("1", systemd=False))

@@ -182,7 +182,7 @@ def test_a_second_engine_on_the_same_pidfile_is_refused(tmp_path: Path) -> None:
         assert path.read_text() == str(os.getpid())
 
 
-def test_a_unix_socket_has_mode_0660_and_its_file_ends_with_it(tmp_path: Path) -> None:
+def test_a_unix_socket_has_mode_0660_and_its_file_is_deleted_on_close(tmp_path: Path) -> None:
     path = tmp_path / "new" / "engine.sock"
     sockets = open_listeners([f"unix://{path}"], group="no-such-group")
     assert stat.S_IMODE(path.stat().st_mode) == 0o660
@@ -192,7 +192,7 @@ def test_a_unix_socket_has_mode_0660_and_its_file_ends_with_it(tmp_path: Path) -
     assert not path.exists()
 
 
-async def test_a_served_sockets_file_ends_with_the_engine(tmp_path: Path) -> None:
+async def test_the_socket_file_is_deleted_when_the_engine_ends(tmp_path: Path) -> None:
     path = tmp_path / "engine.sock"
     sockets = open_listeners([f"unix://{path}"], group="")
     async with trio.open_nursery() as nursery:
@@ -210,7 +210,7 @@ def test_a_socket_left_over_by_a_dead_engine_is_replaced(tmp_path: Path) -> None
     close_listeners(open_listeners([f"unix://{path}"], group=""))
 
 
-def test_the_empty_folder_of_an_early_bind_mount_gives_way_to_the_socket(tmp_path: Path) -> None:
+def test_an_empty_folder_left_by_an_early_bind_mount_is_replaced_by_the_socket(tmp_path: Path) -> None:
     path = tmp_path / "engine.sock"
     (path / "data").mkdir(parents=True)
     with pytest.raises(ConfigError, match="Directory not empty"):
@@ -281,7 +281,7 @@ def test_hosts_in_the_file_add_to_the_sockets_of_systemd() -> None:
         ('{"debug": true}', "-H fd:// $OPTIONS --debug", "both as a flag and"),
     ],
 )
-def test_validation_refuses_what_the_service_would(
+def test_validate_refuses_the_configurations_that_the_service_would_refuse(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],

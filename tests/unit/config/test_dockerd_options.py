@@ -113,7 +113,7 @@ def test_unimplemented_options_are_refused_by_name(text: str, message: str) -> N
     assert message in str(refused.value)
 
 
-def test_values_mean_what_they_mean_to_dockerd() -> None:
+def test_values_have_the_same_meaning_as_in_dockerd() -> None:
     assert load("-H", "unix:///a", "-H", "/a", "-H", "unix:///b").hosts == ("unix:///a", "unix:///b")
     assert load("-H", "").hosts == load(text='{"hosts": []}').hosts == ("unix:///var/run/docker.sock",)
     assert load("--label", "a=1", "--label", "a=1").labels == ("a=1",)

@@ -86,6 +86,6 @@ def test_an_expression_must_match_the_whole_identity() -> None:
         ({"default": {**KEY, "signed-as": "example.com"}}, "only in an entry for a repository"),
     ],
 )
-def test_invalid_policies(policy: dict[str, object], message: str) -> None:
+def test_invalid_policies_are_refused(policy: dict[str, object], message: str) -> None:
     with pytest.raises(Exception, match=message):
         read({"default": "accept", **policy})

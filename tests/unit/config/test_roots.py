@@ -92,7 +92,7 @@ def test_remapped_roots_are_closed_to_all_but_the_containers_root(tmp_path: Path
         assert (mode(runtime.parent), mode(runtime)) == (0o700, 0o700)
 
 
-def test_one_folder_may_hold_all_that_is_configured(tmp_path: Path) -> None:
+def test_one_folder_may_hold_all_configured_paths(tmp_path: Path) -> None:
     """The pidfile is written before the roots are checked."""
     root = made(tmp_path / "all", "engine.pid", "run")
     others = (f"{root}/engine.pid", f"{root}/run/docker.sock")

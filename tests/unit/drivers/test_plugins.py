@@ -63,7 +63,7 @@ async def test_a_broken_plugin_fails_only_its_call(folder: Path) -> None:
 
 
 @given(st.sampled_from([200, 404, 500]), st.binary() | st.from_regex(rb'\{"[eE]rr":(null|\d+|".*"|\[\])\}'))
-def test_any_response_is_an_answer_or_an_error(status: int, body: bytes) -> None:
+def test_any_plugin_response_gives_a_result_or_an_error(status: int, body: bytes) -> None:
     with contextlib.suppress(DriverError):
         assert decode("Get", status, body, Answer) == Answer()
 
@@ -108,7 +108,7 @@ def test_any_answer_of_a_network_plugin_is_refused_or_fit_for_the_kernel(answer:
 
 
 @given(st.lists(st.binary() | st.integers(1, 20).map(lambda size: b"\x10" + b"\xff" * size + b"\x01")), st.binary())
-def test_any_log_of_a_plugin_is_entries_or_an_error(entries: list[bytes], rest: bytes) -> None:
+def test_any_plugin_log_gives_entries_or_an_error(entries: list[bytes], rest: bytes) -> None:
     with contextlib.suppress(DriverError):
         LocalFormat().plugin_entries(b"".join(len(entry).to_bytes(4) + entry for entry in entries) + rest)
 

@@ -62,7 +62,7 @@ def test_any_line_is_one_valid_event(lines: list[bytes]) -> None:
     assert len(service.lines) == len(lines)
 
 
-def test_a_batch_that_is_refused_for_good_does_not_hold_up_the_rest() -> None:
+def test_a_permanently_refused_batch_does_not_block_later_ones() -> None:
     with shipping(Collector(400), [b"a", b"b"]):
         pass
 

@@ -51,7 +51,7 @@ async def test_a_rejected_call_appends_nothing_and_leaves_no_trace(tmp_path: Pat
         assert [(recorded.position, recorded.version) for recorded in committed.recorded] == [(1, 1)]
 
 
-async def test_a_command_that_changes_nothing_answers_once_what_it_saw_is_durable(tmp_path: Path) -> None:
+async def test_a_command_without_events_returns_once_the_state_that_it_saw_is_durable(tmp_path: Path) -> None:
     async with counters(tmp_path).running() as application:
         order: list[str] = []
         disk = trio.Event()
@@ -85,7 +85,7 @@ async def test_a_command_that_changes_nothing_answers_once_what_it_saw_is_durabl
         assert sorted(order) == ["add", "nothing"]
 
 
-async def test_a_refusal_answers_once_what_it_was_decided_on_is_durable(tmp_path: Path) -> None:
+async def test_a_refusal_returns_once_the_state_that_it_was_based_on_is_durable(tmp_path: Path) -> None:
     """If the commit of that state fails, the command is decided again."""
     async with counters(tmp_path).running() as application:
         disk = trio.Event()
@@ -151,7 +151,7 @@ async def test_a_caller_cancelled_while_its_events_wait_misses_only_the_answer(t
         assert committed.recorded[0].version == 2
 
 
-async def test_what_waits_when_the_block_is_cancelled_is_still_committed(tmp_path: Path) -> None:
+async def test_queued_events_are_committed_even_if_the_block_is_cancelled(tmp_path: Path) -> None:
     with trio.CancelScope() as scope:
         async with counters(tmp_path).running() as application:
             scope.cancel()
@@ -199,7 +199,7 @@ async def test_missing_or_damaged_views_are_rebuilt(tmp_path: Path, damage: str)
         assert application.live(COUNTER) == ("a",)
 
 
-async def test_views_of_another_log_are_not_believed(tmp_path: Path) -> None:
+async def test_views_of_another_log_are_not_used(tmp_path: Path) -> None:
     for name, amount in (("one", 5), ("two", 7)):
         async with counters(tmp_path / name, totals=Totals()).running() as application:
             await application.execute(Add(name=name, amount=amount), cause=CAUSE)
@@ -252,7 +252,7 @@ async def test_positions_are_found_by_time(tmp_path: Path) -> None:
         assert application.position_before(times[-1] + 1) == 9
 
 
-async def test_on_a_full_disk_calls_fail_and_nothing_they_decided_remains(tmp_path: Path) -> None:
+async def test_on_a_full_disk_calls_fail_and_their_events_are_discarded(tmp_path: Path) -> None:
     totals = Totals()
     async with counters(tmp_path, totals=totals).running() as application:
         await application.execute(Add(name="a"), cause=CAUSE)
@@ -318,7 +318,7 @@ def test_a_disk_that_refuses_to_grow_the_file_loses_nothing_that_was_acknowledge
     assert trio.run(reopened) == acknowledged + 10
 
 
-async def test_an_event_that_was_never_announced_fails_its_own_call_only(tmp_path: Path) -> None:
+async def test_an_unregistered_event_fails_only_its_own_call(tmp_path: Path) -> None:
     mute = msgspec.structs.replace(COUNTER, events=COUNTER.events[1:])
     async with counters(tmp_path, decider=mute).running() as application:
         with pytest.raises(KeyError):
@@ -326,7 +326,7 @@ async def test_an_event_that_was_never_announced_fails_its_own_call_only(tmp_pat
         assert (await application.execute(End(name="a"), cause=CAUSE)).position == 1
 
 
-async def test_what_the_block_raises_comes_out_as_it_is(tmp_path: Path) -> None:
+async def test_an_exception_from_the_block_propagates_unchanged(tmp_path: Path) -> None:
     with pytest.raises(ZeroDivisionError):
         async with counters(tmp_path).running() as application:
             await application.execute(Add(name="a"), cause=CAUSE)
@@ -335,7 +335,7 @@ async def test_what_the_block_raises_comes_out_as_it_is(tmp_path: Path) -> None:
         assert application.state(COUNTER, "a").total == 1
 
 
-async def test_a_projection_that_fails_is_a_bug_that_ends_the_engine_and_not_the_log(tmp_path: Path) -> None:
+async def test_a_failing_projection_ends_the_engine_but_leaves_the_log_intact(tmp_path: Path) -> None:
     class Broken(Totals):
         def apply(self, recorded: Recorded) -> None:
             super().apply(recorded)

@@ -187,7 +187,7 @@ async def test_past_states_start_from_the_nearest_snapshot(sealed: Path) -> None
         assert living.states == folded.states
 
 
-async def test_without_archived_history_no_states_are_made(tmp_path: Path) -> None:
+async def test_no_state_snapshots_are_written_without_archived_history(tmp_path: Path) -> None:
     async def refuse(arguments: list[str]) -> SegmentEntry | None:
         raise AssertionError(arguments)
 
@@ -196,7 +196,7 @@ async def test_without_archived_history_no_states_are_made(tmp_path: Path) -> No
         await Archiver(application, tmp_path / "events.db", Policy(), SteppingClock(), refuse, [COUNTER]).run_once()
 
 
-async def test_states_that_other_code_has_made_are_created_again(
+async def test_state_snapshots_written_by_other_code_are_rebuilt(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with counters(tmp_path, totals=Totals()).running() as application:
@@ -279,7 +279,7 @@ async def test_a_crash_at_any_step_of_archiving_leaves_the_old_state_or_the_new(
     assert verify(dead / "events.db").whole
 
 
-async def test_a_manifest_that_somebody_breaks_meanwhile_ends_no_engine(
+async def test_a_manifest_corrupted_at_run_time_does_not_end_the_engine(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with counters(tmp_path, totals=Totals()).running() as application:
@@ -317,7 +317,7 @@ async def test_commands_continue_while_history_is_archived(tmp_path: Path) -> No
         assert application.state(COUNTER, "asked").total == answered
 
 
-async def test_a_segment_that_forgets_still_proves_what_it_forgot(
+async def test_a_segment_still_verifies_after_retention_deletes_events_from_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """If the history exceeds its limit, all events of removed objects are deleted from the oldest
@@ -369,7 +369,7 @@ def segments(directory: Path) -> list[Path]:
     return sorted((directory / FOLDER).glob("*.segment"))
 
 
-async def test_verify_names_a_segment_that_is_gone_and_goes_on_behind_it(sealed: Path) -> None:
+async def test_verify_names_a_missing_segment_and_continues_after_it(sealed: Path) -> None:
     segments(sealed)[1].unlink()
     result = verify(sealed / "events.db")
     assert [finding.kind for finding in result.findings] == ["lost"]

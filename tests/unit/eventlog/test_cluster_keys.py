@@ -14,7 +14,7 @@ KEYS = NodeKeys(values=b"v" * 32, node=b"a private key", certificate=b"a certifi
 UNLOCK = b"u" * 32
 
 
-def test_a_locked_file_wants_the_right_key(tmp_path: Path) -> None:
+def test_a_locked_file_requires_the_right_key(tmp_path: Path) -> None:
     file = KeyFile(tmp_path / "cluster/keys", SystemEntropy())
     file.write(KEYS)
     assert file.read() == KEYS

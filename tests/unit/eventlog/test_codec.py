@@ -41,7 +41,7 @@ UPCASTERS = {
 @pytest.mark.parametrize("event_type", EVENTS, ids=lambda event: event.NAME)
 @settings(max_examples=15, deadline=None, suppress_health_check=list(HealthCheck))
 @given(data=st.data())
-def test_every_event_comes_back_as_it_went(event_type: type[Event], data: st.DataObject) -> None:
+def test_every_event_round_trips(event_type: type[Event], data: st.DataObject) -> None:
     event = data.draw(structs(event_type))
     cause = data.draw(values(Cause))
     time_ns = data.draw(st.integers(0, 2**63 - 1))
@@ -60,7 +60,7 @@ def test_every_state_survives_a_snapshot(decider, data: st.DataObject) -> None:
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(state), type=state_type) == state
 
 
-def test_stored_names_are_unique_and_say_their_aggregate() -> None:
+def test_stored_event_names_are_unique_and_name_their_aggregate() -> None:
     assert len({event.NAME for event in EVENTS}) == len(EVENTS)
     for decider in EVERY_DECIDER:
         for event in decider.events:
@@ -76,7 +76,7 @@ def test_two_events_of_one_name_are_refused() -> None:
 
 
 @pytest.mark.parametrize("version", [1, 2, 3])
-def test_a_stored_sample_of_every_version_is_lifted_to_the_newest(version: int) -> None:
+def test_a_stored_sample_of_every_version_is_upcast_to_the_newest(version: int) -> None:
     state = (SAMPLES / f"sample.renamed@{version}.msgpack").read_bytes()
     codec = EventCodec([Renamed], UPCASTERS)
     assert codec.decode(f"sample.renamed@{version}", state) == (
@@ -100,7 +100,7 @@ def test_a_version_from_the_future_or_without_an_upcaster_is_refused() -> None:
 
 
 @pytest.mark.parametrize("state", [b"", b"\xc1", b"\x95", msgspec.msgpack.encode((1, "", "", "", {"words": 3}))])
-def test_bytes_that_are_no_event_are_an_error_of_the_log(state: bytes) -> None:
+def test_undecodable_bytes_raise_a_log_error(state: bytes) -> None:
     with pytest.raises(LogError):
         EventCodec([Renamed]).decode("sample.renamed@3", state)
 

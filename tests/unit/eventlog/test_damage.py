@@ -109,7 +109,7 @@ async def test_the_log_of_a_newer_version_is_not_called_damaged(archived: Path) 
     assert "damaged" not in salvaged.statement
 
 
-async def test_a_read_only_log_refuses_what_it_cannot_read_with_the_reason(archived: Path) -> None:
+async def test_a_read_only_log_refuses_unreadable_events_with_the_reason(archived: Path) -> None:
     segments(archived)[0].unlink()
     with contextlib.closing(ReadOnlyLog(archived, Salvaged(position=50, statement="the reason"))) as log:
         with pytest.raises(DriverError, match="the reason") as refusal:
@@ -276,7 +276,7 @@ async def test_keys_that_cannot_be_opened_are_not_taken_for_damaged(tmp_path: Pa
     assert [path.name for path in tmp_path.iterdir()] == ["keys.db"]
 
 
-async def test_a_key_whose_erasure_has_failed_is_unusable_and_goes_with_the_next_one(tmp_path: Path) -> None:
+async def test_a_key_whose_erasure_failed_is_unusable_and_is_erased_with_the_next_one(tmp_path: Path) -> None:
     async with Vault(tmp_path / "keys.db", SystemEntropy()).running() as vault:
         encrypted = await vault.encrypt("container:1", b"value")
         vault._opened.execute("PRAGMA query_only=ON")

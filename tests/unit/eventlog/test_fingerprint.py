@@ -21,23 +21,23 @@ def names(fold: object) -> set[str]:
     return {str(file).rpartition("/engine/")[2] for file in files_of(fold)}  # type: ignore[arg-type]
 
 
-def test_a_changed_aggregate_costs_nothing_of_another() -> None:
+def test_changing_one_aggregate_does_not_invalidate_the_snapshots_of_another() -> None:
     assert "aggregates/image/image.py" in names(BY_NAME["image"])
     assert "aggregates/image/image.py" not in names(BY_NAME["container"]) | names(BY_NAME["network"]) | names(Networks)
 
 
-def test_rules_that_only_decide_do_not_change_states() -> None:
+def test_changing_decision_rules_does_not_invalidate_state_snapshots() -> None:
     assert {"aggregates/container/state.py", "aggregates/values/container/config.py"} <= names(BY_NAME["container"])
     assert "aggregates/container/decide.py" not in names(BY_NAME["container"])
 
 
-def test_a_changed_upcaster_costs_everything() -> None:
+def test_changing_an_upcaster_invalidates_all_snapshots() -> None:
     assert all({"eventlog/codec.py", "eventlog/upcasters.py"} <= names(fold) for fold in FOLDS)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("fold", FOLDS, ids=lambda fold: getattr(fold, "name", "") or fold.__name__)
-def test_everything_that_folding_code_imports_counts(fold: object) -> None:
+def test_the_fingerprint_covers_every_import_of_the_folding_code(fold: object) -> None:
     paths = modules()
     files = files_of(fold)  # type: ignore[arg-type]
     for module, path in paths.items():

@@ -80,9 +80,7 @@ async def test_the_write_ahead_log_does_not_grow_with_history(tmp_path: Path, mo
         assert max(sizes) < 2_000_000, "600 commits of three to six pages would be 10 MB"
 
 
-async def test_somebody_who_reads_the_log_at_leisure_holds_up_nobody(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_slow_reader_of_the_log_blocks_no_writer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "WAL_COMMITS", 8)
     async with counters(tmp_path).running() as application:
         await application.execute(Add(name="a"), cause=CAUSE)
@@ -115,7 +113,7 @@ async def test_an_open_log_verifies_at_any_moment(tmp_path: Path) -> None:
             done = True
 
 
-async def test_views_that_can_not_be_written_stop_nobody(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_failure_to_write_views_blocks_no_command(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     totals = Totals()
     async with counters(tmp_path, totals=totals).running() as application:
         application._derived._views._opened.execute("ALTER TABLE views DROP COLUMN digest")
@@ -154,7 +152,7 @@ async def test_a_log_that_lost_its_tail_is_reported_at_the_start(
         "DELETE FROM chain WHERE first = 5",
     ],
 )
-async def test_nothing_is_appended_to_a_log_whose_end_does_not_prove_itself(tmp_path: Path, statement: str) -> None:
+async def test_a_log_whose_end_fails_verification_is_not_appended_to(tmp_path: Path, statement: str) -> None:
     async with counters(tmp_path).running() as application:
         for _ in range(5):
             await application.execute(Add(name="a"), cause=CAUSE)

@@ -49,7 +49,7 @@ groups = st.builds(
 
 @settings(max_examples=40, deadline=None)
 @given(st.lists(groups, min_size=1, max_size=6), st.sampled_from((len(NAMES), 2048)))
-def test_memory_file_and_model_agree_whatever_happens(life: list[Group], cached: int) -> None:
+def test_memory_file_and_model_agree_after_any_sequence_of_operations(life: list[Group], cached: int) -> None:
     with tempfile.TemporaryDirectory() as directory:
         trio.run(live, Path(directory), life, LogOptions(folds=cached))
 

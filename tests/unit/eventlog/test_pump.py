@@ -16,7 +16,7 @@ from engine.eventlog.pump import Pump
 from tests.support.models.counter import CAUSE, COUNTER, Add, Added, CounterState, End, Ended, counters
 
 
-async def test_a_subscriber_sees_the_past_and_then_the_future_without_a_gap(tmp_path: Path) -> None:
+async def test_a_subscriber_gets_old_and_then_new_events_without_a_gap(tmp_path: Path) -> None:
     async with counters(tmp_path).running() as application:
         await application.execute(Add(name="a", amount=5), cause=CAUSE)
         seen: list[int] = []
@@ -63,7 +63,7 @@ async def test_a_subscriber_that_lags_behind_the_ring_reads_the_log_and_skips_no
         assert len(seen) >= 1500
 
 
-async def test_a_subscriber_after_the_head_waits_for_what_comes(tmp_path: Path) -> None:
+async def test_a_subscriber_at_the_head_waits_for_new_events(tmp_path: Path) -> None:
     async with counters(tmp_path).running() as application:
         events = application.pump.subscribe(after=0)
         with trio.move_on_after(0.02):
@@ -71,7 +71,7 @@ async def test_a_subscriber_after_the_head_waits_for_what_comes(tmp_path: Path) 
             pytest.fail("there was nothing to see")
 
 
-async def test_until_answers_at_once_when_the_state_is_there_already(tmp_path: Path) -> None:
+async def test_until_returns_at_once_if_the_state_already_matches(tmp_path: Path) -> None:
     async with counters(tmp_path).running() as application:
         await application.execute(Add(name="a", amount=3), cause=CAUSE)
         state = await application.pump.until(COUNTER, "a", lambda state: state.total == 3)
@@ -93,7 +93,7 @@ async def test_until_sees_states_in_the_middle_of_a_transaction(tmp_path: Path) 
         assert application.pump._waiters == {}
 
 
-async def test_until_returns_when_the_stream_ends_without_what_was_waited_for(tmp_path: Path) -> None:
+async def test_until_returns_if_the_stream_ends_before_the_predicate_holds(tmp_path: Path) -> None:
     async with counters(tmp_path).running() as application:
         answers: list[CounterState] = []
 
@@ -131,7 +131,7 @@ async def test_a_predicate_that_fails_fails_its_own_caller(tmp_path: Path) -> No
             await application.execute(Add(name="a"), cause=CAUSE)
 
 
-async def test_a_subscriber_of_one_kind_sleeps_through_the_others_and_misses_none_of_its_own() -> None:
+async def test_a_subscriber_of_one_kind_is_not_woken_by_others_and_misses_none_of_its_own() -> None:
     """Even if more events than the ring holds are appended while it sleeps; it need not read the log then, either."""
 
     def read(after: int, limit: int) -> list[Recorded]:
@@ -163,7 +163,7 @@ async def test_a_subscriber_of_one_kind_sleeps_through_the_others_and_misses_non
     assert seen == ["network:n", "volume:v"] * 3
 
 
-async def test_a_subscriber_of_single_events_sleeps_through_the_others_of_their_kind() -> None:
+async def test_a_subscriber_of_single_event_types_is_not_woken_by_other_events_of_that_kind() -> None:
     def refuse(*arguments: object) -> Any:
         raise AssertionError(arguments)
 

@@ -54,7 +54,7 @@ async def test_erasing_a_key_erases_its_values_and_no_others_and_leaves_no_key_i
             keys.decrypt(encrypted)
 
 
-async def test_a_value_does_not_open_for_another_owner_or_when_a_byte_changed(tmp_path: Path) -> None:
+async def test_a_value_cannot_be_decrypted_by_another_owner_or_after_a_byte_changed(tmp_path: Path) -> None:
     async with vault(tmp_path).running() as keys:
         encrypted = await keys.encrypt(OWNER, b"one")
         other = await keys.encrypt("container:77", b"two")
@@ -116,7 +116,7 @@ async def test_on_a_full_disk_nothing_is_encrypted_with_a_key_that_is_not_stored
         assert keys.decrypt(encrypted) == b"later"
 
 
-async def test_encrypting_and_erasing_one_owner_at_the_same_time_leaves_one_of_both(tmp_path: Path) -> None:
+async def test_concurrent_encryption_and_erasure_leave_memory_and_disk_consistent(tmp_path: Path) -> None:
     async with vault(tmp_path).running() as keys:
         for number in range(20):
             owner = f"container:{number}"
@@ -135,7 +135,7 @@ async def test_keys_are_private_to_their_owner(tmp_path: Path) -> None:
             assert os.stat(path).st_mode & 0o077 == 0
 
 
-async def test_a_key_from_the_stock_is_on_disk_before_it_is_used(tmp_path: Path) -> None:
+async def test_a_pregenerated_key_is_on_disk_before_it_is_used(tmp_path: Path) -> None:
     async with Vault(tmp_path / "keys.db", SystemEntropy()).running() as keys:
         owners = [f"container:{await keys.new_container_id()}" for _ in range(3)]
         written = keys._opened.total_changes

@@ -13,6 +13,6 @@ def test_a_refusal_by_the_host_is_no_internal_error() -> None:
     assert "load its module" in describe_unexpected(OSError(errno.EAFNOSUPPORT, "Address family not supported"))
 
 
-def test_a_bug_is_one() -> None:
+def test_an_unexpected_exception_is_an_internal_error() -> None:
     for error in (KeyError("x"), OSError(errno.EBADF, "Bad file descriptor")):
         assert describe_unexpected(error) == f"internal error: {error!r}"

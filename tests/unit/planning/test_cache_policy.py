@@ -22,7 +22,7 @@ def ids(prune: Prune) -> list[str]:
     return [record.id for record in chosen(EVERYTHING, prune, DISK, NOW)]
 
 
-def test_a_plain_prune_spares_what_images_share_and_builds_use() -> None:
+def test_a_plain_prune_keeps_entries_that_images_share_or_builds_use() -> None:
     assert ids(Prune()) == ["old", "mount", "new"]
     assert ids(Prune(all=True)) == ["shared", "old", "mount", "new"]
 

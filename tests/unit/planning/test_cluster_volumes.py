@@ -77,7 +77,7 @@ def test_an_update_keeps_the_publication_a_drain_moves_it_and_a_pause_only_keeps
 
 
 @pytest.mark.parametrize("claimed", ["", "0"])
-def test_a_node_cannot_have_a_volume_under_the_id_of_another_or_of_all(claimed: str) -> None:
+def test_a_node_cannot_get_a_volume_by_claiming_another_nodes_id_or_a_wildcard(claimed: str) -> None:
     model = ModelSwarm(2)
     description = NodeDescription(csi=(CsiNode(plugin="san:latest", node_id=claimed),))
     model.execute(ReportNodeReady(node_id=node_key(1), at=model.now, description=description, address=""))

@@ -51,7 +51,7 @@ def views() -> Views:
     return Views.empty(EventsFeed())
 
 
-def test_only_pulled_images_that_nobody_has_named_or_used_lately_go_oldest_first(views: Views) -> None:
+def test_only_pulled_images_without_own_tags_or_recent_use_are_collected_oldest_first(views: Views) -> None:
     add_image(views, "older", use=ImageUse(used_at=NOW, is_pulled=True))
     add_image(views, "oldest", use=ImageUse(used_at=1, is_pulled=True))
     add_image(views, "recent", use=ImageUse(used_at=NOW + 1, is_pulled=True))
@@ -61,7 +61,7 @@ def test_only_pulled_images_that_nobody_has_named_or_used_lately_go_oldest_first
     assert collectable(views, "held") == ["oldest", "older"]
 
 
-def test_an_image_stays_for_what_needs_it(views: Views) -> None:
+def test_an_image_that_is_still_needed_is_not_collected(views: Views) -> None:
     index = {Digest("index"): Membership(index=blob("index"), manifest=blob("manifest"))}
     for name in ("base", "parent", "deployed", "unused"):
         add_image(views, name)
@@ -102,18 +102,18 @@ def test_the_oldest_rotated_files_of_all_containers_go_first() -> None:
 
 
 @pytest.mark.parametrize(("free", "is_pending"), [(100, True), (95, True), (89, False), (150, False)])
-def test_freed_space_is_waited_for_unless_a_writer_takes_the_rest(free: int, is_pending: bool) -> None:
+def test_space_that_is_being_freed_is_awaited_unless_a_writer_uses_up_the_rest(free: int, is_pending: bool) -> None:
     assert disk.is_space_pending(DiskSpace(total=1000, free=100), DiskSpace(total=1000, free=free), 100) is is_pending
 
 
-def test_the_disk_is_read_often_only_while_little_is_free_and_that_shrinks() -> None:
+def test_the_disk_is_polled_often_only_while_free_space_is_low_and_shrinking() -> None:
     def interval(before_mib: int, now_mib: int) -> float:
         return interval_s(DiskSpace(total=0, free=before_mib << 20), DiskSpace(total=0, free=now_mib << 20))
 
     assert [interval(110, 100), interval(100, 100), interval(3000, 2048), interval(9999, 9000)] == [0.1, 0.5, 1, 2.5]
 
 
-def test_days_are_a_unit() -> None:
+def test_durations_can_be_given_in_days() -> None:
     assert DiskConfig(keep_free="20GB", images_unused_for="1d12h").images_unused_for_ns == 36 * 3600 * 10**9
 
 

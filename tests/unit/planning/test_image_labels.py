@@ -25,7 +25,7 @@ def unhealthy(image_labels: dict[str, str], own_labels: dict[str, str], policy: 
     )
 
 
-def test_an_image_neither_asks_for_restarts_nor_evades_them() -> None:
+def test_image_labels_can_neither_request_nor_disable_restarts() -> None:
     assert not needs_restart(unhealthy({"ishmael.on-unhealthy": "restart"}, {}), "none")
     for labels in ({"ishmael.on-unhealthy": "none"}, {COMPOSE + "oneoff": "True"}):
         assert needs_restart(unhealthy(labels, {}, "always"), "restart")
@@ -37,7 +37,7 @@ def test_an_image_does_not_join_a_compose_project() -> None:
     assert (project_of(state.config.labels), has_dependencies(state)) == ("", False)
 
 
-def test_an_image_does_not_pose_as_a_task_which_nothing_protects() -> None:
+def test_an_image_cannot_pose_as_a_swarm_task_to_lose_its_protection() -> None:
     assert unhealthy({"com.docker.swarm.task.id": "1"}, {"ishmael.keep": "true"}).is_protected
     assert not unhealthy({"io.kubernetes.pod.uid": "1", "com.hashicorp.nomad.alloc_id": "1"}, {}).config.labels
 

@@ -29,7 +29,7 @@ def test_a_configuration_network_has_no_operator_fields() -> None:
         config_networks.check(CreateNetworkBody(name="a", config_only=True, internal=True))
 
 
-def test_an_invalid_tag_is_the_clients_mistake() -> None:
+def test_an_invalid_tag_is_a_client_error() -> None:
     with pytest.raises(Rejected, match="invalid tag format") as refusal:
         tag_reference("web", "-1")
     assert refusal.value.reason is Reason.INVALID

@@ -73,7 +73,9 @@ def history_of(verdicts: str) -> HistoryState:
         ("stopped", {**EXITED, "exit_code": 1}, 60, "good"),
     ],
 )
-def test_verdicts(views: Views, activity: str, fields: dict[str, Any], after_s: int, verdict: str) -> None:
+def test_deployments_get_the_right_verdicts(
+    views: Views, activity: str, fields: dict[str, Any], after_s: int, verdict: str
+) -> None:
     add(views, "app", **fields)
     member = replace(APP, activity=Activity(activity))
     assert assess([member], views, Periods(60, 60, 300), 0, after_s * SECOND_NS).verdict.value == verdict
@@ -83,7 +85,7 @@ def test_verdicts(views: Views, activity: str, fields: dict[str, Any], after_s: 
     ("verdicts", "number", "skipped"),
     [("good good good", 2, []), ("good untried failed good", 1, [3, 2]), ("untried untried failed failed", 2, [3])],
 )
-def test_the_target(verdicts: str, number: int, skipped: list[int]) -> None:
+def test_the_right_deployment_is_chosen_as_rollback_target(verdicts: str, number: int, skipped: list[int]) -> None:
     target, others = choose_target(history_of(verdicts), [ContainerState(container_id="app")], "", with_data=False)
     assert (target.number, [each.number for each in others]) == (number, skipped)
 
@@ -93,13 +95,13 @@ def test_a_failed_deployment_is_never_the_target() -> None:
         choose_target(history_of("failed good"), [], "", with_data=False)
 
 
-def test_failed_deployments_go_first_and_the_target_stays(views: Views) -> None:
+def test_failed_deployments_are_dropped_first_and_the_target_is_kept(views: Views) -> None:
     add(views, "app")
     history = history_of("good good untried failed untried failed")
     assert [each.number for each in targets.drops(history, views, DaemonConfig(deployments_kept=2), 0)] == [4, 1]
 
 
-def test_an_image_of_a_deployment_has_one_record_beyond_its_time(views: Views) -> None:
+def test_an_image_of_a_deployment_keeps_one_record_after_its_expiry(views: Views) -> None:
     views.deployments.settle("deployment:container/app", history_of("good"))
     for name in ("earlier", "last", "tag"):
         image = RemovedImage(added=Mock(ImageAdded), deleted=name != "tag")

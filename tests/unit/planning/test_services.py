@@ -92,7 +92,7 @@ def test_an_encrypted_network_needs_nodes_with_wireguard(model: ModelSwarm) -> N
     assert model.errors() == {"no suitable node (no WireGuard for encrypted networks on 3 nodes)"}
 
 
-def test_a_leader_whose_clock_is_behind_does_not_wait_for_it(model: ModelSwarm) -> None:
+def test_a_leader_whose_clock_is_behind_restarts_delays_from_its_own_time(model: ModelSwarm) -> None:
     model.now += 3600 * SECOND_NS
     model.deploy(1, image="bad")
     leader = ModelSwarm()
@@ -285,7 +285,7 @@ def test_a_node_on_which_a_service_fails_is_avoided(model: ModelSwarm) -> None:
     assert (model.placed(), model.web.tasks_made) == ([0, 1, 0], 6)
 
 
-def test_an_update_keeps_its_pace(model: ModelSwarm) -> None:
+def test_an_update_respects_its_parallelism_and_delay(model: ModelSwarm) -> None:
     model.deploy(replicas=5)
     model.deploy(9, replicas=5, image="v2", UpdateConfig={"Parallelism": 2, "Delay": 10 * SECOND_NS})
     for updated, state in ((2, "updating"), (4, "updating"), (5, "completed")):
@@ -304,7 +304,7 @@ def test_an_update_keeps_its_pace(model: ModelSwarm) -> None:
         ({"FailureAction": "rollback", "Order": "start-first"}, "rollback_completed", 4),
     ],
 )
-def test_a_failing_update_does_what_its_policy_says(
+def test_a_failing_update_follows_its_failure_action(
     model: ModelSwarm, policy: dict, state: str, remaining: int
 ) -> None:
     model.deploy(replicas=4)
@@ -481,7 +481,7 @@ def test_a_new_leader_continues_any_prefix_of_the_log_to_the_same_end(story: lis
 
 @EXAMPLES
 @given(STORIES)
-def test_after_any_story_what_is_asked_for_runs_and_can_be_removed(story: list) -> None:
+def test_after_any_history_the_requested_tasks_run_and_can_be_removed(story: list) -> None:
     model = lived(story)
     for number in range(3):
         model.up(number)

@@ -61,7 +61,7 @@ def test_any_text_is_an_address_or_refused(text: str) -> None:
 
 
 @given(st.text(max_size=40))
-def test_what_other_nodes_send_is_checked_before_it_is_used(text: str) -> None:
+def test_addresses_from_other_nodes_are_validated_before_use(text: str) -> None:
     if is_address(text):
         split_address(text, 2377)
     assert is_address(f"10.0.0.1:{len(text)}")
@@ -75,6 +75,6 @@ def test_what_other_nodes_send_is_checked_before_it_is_used(text: str) -> None:
         (("rubbish",), 24, "invalid JSON"),
     ],
 )
-def test_pools_that_give_no_subnets(pools: tuple[str, ...], size: int, message: str) -> None:
+def test_pools_that_yield_no_subnets_are_refused(pools: tuple[str, ...], size: int, message: str) -> None:
     with pytest.raises(Rejected, match=message.replace("(", r"\(")):
         address_pools(InitSwarm(pools=pools, subnet_size=size))

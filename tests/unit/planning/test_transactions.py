@@ -37,21 +37,21 @@ def refused(host: World, *commands) -> Rejected:
     return caught.value
 
 
-def test_a_container_is_made_with_its_name_and_its_hold_on_volumes() -> None:
+def test_creating_a_container_claims_its_name_and_references_its_volumes() -> None:
     host = world()
     host.check()
     assert host.memory.state("name", "container/web").owner == WEB
     assert host.memory.state("volume", "data").references == {WEB}
 
 
-def test_a_name_that_is_taken_leaves_no_container_and_no_hold_on_a_volume() -> None:
+def test_a_name_conflict_leaves_no_container_and_no_volume_reference() -> None:
     host = world()
     assert not host.create(DB, "web", published=False, auto_remove=False, always=False)
     assert host.container(DB).status is Status.ABSENT
     assert host.memory.state("volume", "data").references == {WEB}
 
 
-def test_an_image_that_is_gone_leaves_the_name_free() -> None:
+def test_a_missing_image_leaves_the_name_free() -> None:
     host = World()
     assert host.remove_image(IMAGES[0])
     assert not host.create(WEB, "web", published=False, auto_remove=False, always=False)
@@ -127,7 +127,7 @@ def test_a_second_start_changes_nothing_at_all() -> None:
 
 
 @pytest.mark.parametrize("end", ["exited", "start failed"])
-def test_an_end_gives_every_address_and_port_back(end: str) -> None:
+def test_an_exit_releases_every_address_and_port(end: str) -> None:
     host = world(published=True)
     assert host.start(WEB)
     if end == "exited":
@@ -139,20 +139,20 @@ def test_an_end_gives_every_address_and_port_back(end: str) -> None:
     assert host.memory.state("ports", "host").held == {}
 
 
-def test_an_exit_gives_back_what_a_connect_was_about_to_use() -> None:
+def test_an_exit_releases_the_address_of_a_pending_connect() -> None:
     attachment = NetworkAttachment(name="late", network_id="d3" * 32)
     state = replace(world().container(WEB), connecting=(attachment,))
     assert "d3" * 32 in transactions.occupied_networks(state, lambda reference: None)
 
 
-def test_an_end_gives_back_an_address_on_a_network_that_is_younger_than_the_container() -> None:
+def test_an_exit_releases_an_address_on_a_network_created_after_the_container() -> None:
     """Such a container knows its network only by name."""
     host = world()
     state = replace(host.container(WEB), networks=(NetworkAttachment(name="front"),))
     assert transactions.occupied_networks(state, host.find_network) == (NETWORKS["front"],)
 
 
-def test_a_removal_gives_name_and_volume_back() -> None:
+def test_a_removal_releases_the_name_and_the_volume() -> None:
     host = world()
     assert host.remove(WEB, force=False)
     assert host.removed(WEB)
@@ -161,14 +161,14 @@ def test_a_removal_gives_name_and_volume_back() -> None:
     assert host.create(DB, "web", published=False, auto_remove=False, always=False)
 
 
-def test_a_new_name_frees_the_old_one() -> None:
+def test_a_rename_frees_the_old_name() -> None:
     host = world()
     assert host.rename(WEB, "db")
     host.check()
     assert host.memory.state("name", "container/web").owner == ""
 
 
-def test_a_new_name_that_is_taken_leaves_the_old_one() -> None:
+def test_a_rename_to_a_taken_name_keeps_the_old_name() -> None:
     host = world()
     assert host.create(DB, "db", published=False, auto_remove=False, always=False)
     error = refused(host, *transactions.rename(host.container(WEB), "db"))
@@ -207,7 +207,7 @@ def test_a_container_answers_to_its_name_its_aliases_its_short_id_and_its_hostna
 @pytest.mark.slow
 @settings(max_examples=120, suppress_health_check=list(HealthCheck))
 @given(data=st.data())
-def test_whatever_happens_nothing_is_held_by_the_dead(data: st.DataObject) -> None:
+def test_stopped_and_removed_containers_hold_no_resources_after_any_history(data: st.DataObject) -> None:
     host = World()
     choices = steps(host)
     for name in data.draw(histories(choices)):

@@ -58,7 +58,7 @@ def record(name: str, actor: str = CLI, at_s: int = 0, trace: str = "") -> KeptS
         (record("a", OVER_SSH.format(1)), record("b", OVER_SSH.format(2), 60), 2),
     ],
 )
-def test_a_command_is_known_by_its_process_or_its_trace(first: KeptState, second: KeptState, count: int) -> None:
+def test_a_command_is_identified_by_its_process_or_its_trace(first: KeptState, second: KeptState, count: int) -> None:
     assert len(removals_of([first, second])) == count
 
 
@@ -118,13 +118,13 @@ def test_objects_of_several_types_may_share_a_name_only_within_one_removal() -> 
         (10, {"v1": 50, "a": 30}, ["a", "b"]),
     ],
 )
-def test_volumes_give_way_last(free: int, sizes: dict[str, int], discarded: list[str]) -> None:
+def test_volumes_are_discarded_last(free: int, sizes: dict[str, int], discarded: list[str]) -> None:
     records = [record("v1"), record("a"), record("b")]
     discards = limits.over_space(records, sizes, UndoConfig(), DiskSpace(total=1000, free=free))
     assert [discard.kept_id for discard in discards] == discarded
 
 
-def test_a_project_stays_whole_if_an_older_volume_frees_enough() -> None:
+def test_a_project_is_kept_whole_if_discarding_an_older_volume_frees_enough() -> None:
     records = [record("v1"), record("a"), record("v2")]
     discards = limits.over_space(records, {"v1": 200, "a": 1, "v2": 100}, UndoConfig(), DiskSpace(total=1000, free=500))
     assert [discard.kept_id for discard in discards] == ["v1"]

@@ -95,7 +95,7 @@ LIFECYCLES = {lifecycle.name: lifecycle for lifecycle in (CONTAINER, *OTHERS)}
 
 
 @pytest.mark.parametrize("decider", [d for d in ALL_DECIDERS if d.name in LIFECYCLES], ids=lambda d: d.name)
-def test_a_stream_ends_with_the_events_that_its_decider_calls_endings_and_with_no_others(decider: Decider[Any]) -> None:
+def test_a_stream_ends_only_with_the_events_that_its_decider_declares_as_endings(decider: Decider[Any]) -> None:
     for (before, event), (after, _) in LIFECYCLES[decider.name].transitions.items():
         state = msgspec.structs.replace(decider.initial("x"), status=after)
         assert decider.terminal(state) == (event in decider.endings), (before, event)
@@ -125,7 +125,7 @@ async def test_a_view_whose_restore_fails_is_rebuilt(tmp_path: Path) -> None:
     assert totals.totals == {"a": 2}
 
 
-async def test_a_view_made_by_other_code_is_rebuilt(tmp_path: Path) -> None:
+async def test_a_view_written_by_other_code_is_rebuilt(tmp_path: Path) -> None:
     async with counters(tmp_path, totals=Totals()).running() as application:
         await application.execute(Add(name="a"), cause=CAUSE)
     with sqlite3.connect(tmp_path / "views.db") as database:
@@ -136,7 +136,7 @@ async def test_a_view_made_by_other_code_is_rebuilt(tmp_path: Path) -> None:
         assert totals.told == 1
 
 
-async def test_a_new_view_is_folded_from_the_beginning_while_others_go_on_from_where_they_were(tmp_path: Path) -> None:
+async def test_a_new_view_is_folded_from_the_beginning_while_others_resume(tmp_path: Path) -> None:
     async with counters(tmp_path, totals=Totals()).running() as application:
         await application.execute(Add(name="a", amount=5), cause=CAUSE)
 

@@ -58,7 +58,7 @@ def containers(*pairs: tuple[str, str], at: int = 0) -> tuple[Containers, Memory
     return view, memory
 
 
-def test_a_container_is_found_by_id_then_name_then_beginning() -> None:
+def test_a_container_is_found_by_id_then_name_then_prefix() -> None:
     view, _ = containers((FULL, "cd"), (TWIN, FULL[:12]), (NAMED, "web"))
     assert view.find(FULL).container_id == FULL
     assert view.find("web").container_id == NAMED
@@ -68,13 +68,13 @@ def test_a_container_is_found_by_id_then_name_then_beginning() -> None:
     assert view.find("cd3").container_id == NAMED
 
 
-def test_a_beginning_of_several_containers_is_ambiguous() -> None:
+def test_a_prefix_of_several_containers_is_ambiguous() -> None:
     view, _ = containers((FULL, "one"), (TWIN, "two"))
     assert refusal(view.find, "ab") == (Reason.INVALID, "multiple IDs found with provided prefix: ab")
 
 
 @pytest.mark.parametrize("reference", ["nobody", "", "/", "AB1"])
-def test_who_is_not_there_is_not_found(reference: str) -> None:
+def test_an_unknown_container_is_not_found(reference: str) -> None:
     view, _ = containers((FULL, "one"))
     assert refusal(view.find, reference) == (Reason.NOT_FOUND, f"No such container: {reference}")
 
@@ -153,7 +153,7 @@ def images(*commands) -> Images:
         "sha256:e5e5",
     ],
 )
-def test_an_image_is_found_by_id_name_digest_and_beginning(reference: str) -> None:
+def test_an_image_is_found_by_id_name_digest_and_prefix(reference: str) -> None:
     assert images(test_image.NAME, test_image.RECORD).find(reference).image_id == test_image.ID
 
 
@@ -176,7 +176,7 @@ def test_a_missing_image_has_the_message_that_makes_the_cli_pull(reference: str,
     assert refusal(images().find, reference) == (Reason.NOT_FOUND, f"No such image: {expected}")
 
 
-def test_who_has_a_name_is_known() -> None:
+def test_the_owner_of_a_tag_can_be_looked_up() -> None:
     assert images(test_image.NAME).owner(test_image.TAG) == test_image.ID
     assert images(test_image.NAME, test_image.UNNAME).owner(test_image.TAG) == ""
     assert images(test_image.NAME, test_image.REMOVE, test_image.REMOVED).owner(test_image.TAG) == ""
@@ -201,7 +201,7 @@ def networks(*named: tuple[str, str], ready: bool = True) -> Networks:
     return view
 
 
-def test_a_network_is_found_by_id_then_name_then_beginning() -> None:
+def test_a_network_is_found_by_id_then_name_then_prefix() -> None:
     view = networks((FULL, "cd"), (TWIN, "back"), (NAMED, "front"))
     assert view.find(FULL).network_id == FULL
     assert view.find("back").network_id == TWIN
@@ -209,12 +209,12 @@ def test_a_network_is_found_by_id_then_name_then_beginning() -> None:
     assert view.find("cd3").network_id == NAMED
 
 
-def test_a_network_that_is_not_there_or_failed_is_not_found() -> None:
+def test_a_missing_or_failed_network_is_not_found() -> None:
     assert refusal(networks((FULL, "x")).find, "y") == (Reason.NOT_FOUND, "network y not found")
     assert networks((FULL, "x"), ready=False).lookup("x") is None
 
 
-def test_a_beginning_of_several_networks_is_refused() -> None:
+def test_a_prefix_of_several_networks_is_refused() -> None:
     assert refusal(networks((FULL, "x"), (TWIN, "y")).find, "ab")[0] is Reason.INVALID
 
 
@@ -265,7 +265,7 @@ def _try(find, reference: str):
 
 @settings(max_examples=80, suppress_health_check=list(HealthCheck))
 @given(data=st.data())
-def test_a_view_rebuilt_or_restored_is_the_view_that_followed(data: st.DataObject) -> None:
+def test_a_rebuilt_or_restored_view_equals_the_live_view(data: st.DataObject) -> None:
     host = World()
     choices = steps(host)
     following = [view() for view in VIEWS]

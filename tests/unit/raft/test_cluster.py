@@ -35,7 +35,7 @@ def autojump_clock() -> Iterator[trio.testing.MockClock]:
         yield trio.testing.MockClock(autojump_threshold=0)
 
 
-async def test_what_one_manager_decides_all_have_and_calls_at_once_are_one_entry(
+async def test_all_managers_get_the_leaders_events_and_concurrent_calls_share_one_entry(
     tmp_path: Path, autojump_clock: object
 ) -> None:
     async with network(tmp_path) as net:
@@ -52,7 +52,7 @@ async def test_what_one_manager_decides_all_have_and_calls_at_once_are_one_entry
         assert len({manager.log.application._recorder.chain_hash for manager in managers}) == 1
 
 
-async def test_a_follower_takes_commands_and_shows_what_they_did(tmp_path: Path, autojump_clock: object) -> None:
+async def test_a_follower_accepts_commands_and_shows_their_results(tmp_path: Path, autojump_clock: object) -> None:
     """Except those that carry a term."""
     async with network(tmp_path) as net:
         await net.found(3)
@@ -67,9 +67,7 @@ async def test_a_follower_takes_commands_and_shows_what_they_did(tmp_path: Path,
             await follower.log.execute(Add(name="a"), cause=CAUSE, term=leader.log.node.term)
 
 
-async def test_without_a_majority_writes_say_so_and_what_is_known_can_be_read(
-    tmp_path: Path, autojump_clock: object
-) -> None:
+async def test_without_a_majority_writes_fail_and_reads_still_work(tmp_path: Path, autojump_clock: object) -> None:
     async with network(tmp_path) as net:
         await net.found(3)
         leader = await net.leader()
@@ -87,7 +85,7 @@ async def test_without_a_majority_writes_say_so_and_what_is_known_can_be_read(
         assert leader.log.application.state(COUNTER, "a").total == 1
 
 
-async def test_a_deposed_leaders_events_are_taken_back_and_its_calls_decided_again(
+async def test_a_deposed_leaders_events_are_discarded_and_its_calls_decided_again(
     tmp_path: Path, autojump_clock: object
 ) -> None:
     async with network(tmp_path) as net:
@@ -178,7 +176,7 @@ async def test_a_group_takes_no_more_calls_when_it_is_large(tmp_path: Path, auto
         assert max(sizes) < 3 << 20
 
 
-async def test_replay_proves_a_managers_log(tmp_path: Path, autojump_clock: object) -> None:
+async def test_replay_verifies_a_managers_log(tmp_path: Path, autojump_clock: object) -> None:
     async with network(tmp_path) as net:
         await net.found(3)
         for number in range(20):
@@ -244,7 +242,7 @@ async def test_one_survivor_becomes_a_new_cluster_with_all_that_it_has(tmp_path:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", range(0, SEEDS, 5))
-def test_whatever_goes_wrong_no_acknowledged_event_is_lost(first: int) -> None:
+def test_no_acknowledged_event_is_lost_under_random_faults(first: int) -> None:
     """SIGKILL between any two steps, interrupted and slow networks; `python -m tests.unit.raft.cluster SEED` repeats a
     seed."""
     done = subprocess.run(

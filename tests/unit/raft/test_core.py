@@ -66,7 +66,7 @@ def test_a_newcomer_takes_a_snapshot_that_is_older_than_its_membership() -> None
     assert newcomer.ready().snapshot == snapshot
 
 
-def test_a_follower_gets_another_snapshot_when_what_follows_the_first_is_gone() -> None:
+def test_a_follower_gets_another_snapshot_if_the_entries_after_the_first_are_compacted() -> None:
     raft = leader()
     raft.log.snapshot = Snapshot(1, 1, BOTH)
     raft.progress[TWO].await_snapshot(1)
@@ -143,7 +143,7 @@ def test_terms_of_entries_are_known_when_their_data_has_left_memory() -> None:
         assert log.entries(first, len(entries))[0] == entries[first - 1]
 
 
-def test_what_is_proposed_during_a_write_counts_once_it_is_written_itself() -> None:
+def test_an_entry_proposed_during_a_write_counts_only_once_it_is_written_itself() -> None:
     raft = member(configuration=Configuration((ONE,)), pre_vote=False)
     raft.campaign()
     turn(raft)

@@ -23,13 +23,13 @@ def test_seeds_that_once_failed_pass(fault: str) -> None:
 
 
 @pytest.mark.parametrize("first", range(0, SEEDS, 100))
-def test_whatever_goes_wrong_members_agree_and_recover(first: int) -> None:
+def test_members_agree_and_recover_under_random_faults(first: int) -> None:
     """Lost, delayed, duplicated and interrupted messages; pauses; deaths before and after the disk; changes of
     membership."""
     assert [outcome for outcome in map(run, range(first, first + 100)) if outcome.wrong] == []
 
 
-def test_a_leaders_own_state_is_found_out_as_a_wrong_read() -> None:
+def test_the_checker_catches_stale_reads_from_a_leaders_own_state() -> None:
     """A leader that was paused does not know that it was replaced. This tests the checker."""
     wrong = [outcome.wrong for outcome in (run(seed, reads="own state") for seed in range(100)) if outcome.wrong]
     assert wrong
@@ -55,5 +55,5 @@ def read(called: int, answered: int, value: str) -> Operation:
         ([write(1, NEVER, "a"), write(2, 3, "b"), read(4, 5, "a"), read(6, 7, "b")], False),
     ],
 )
-def test_histories_are_judged(history: list[Operation], fine: bool) -> None:
+def test_the_linearizability_checker_classifies_known_histories(history: list[Operation], fine: bool) -> None:
     assert is_linearizable(history, "") == fine

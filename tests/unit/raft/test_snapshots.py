@@ -72,7 +72,7 @@ async def check(net: Network, total: int) -> None:
         assert {file.name for file in archive.folder.iterdir()} == {segment.name for segment in archive.segments}
 
 
-async def test_a_new_manager_fetches_from_a_follower_and_goes_on_with_the_tail(tmp_path: Path, given: Given) -> None:
+async def test_a_new_manager_fetches_from_a_follower_and_continues_with_the_tail(tmp_path: Path, given: Given) -> None:
     async with network(tmp_path) as net:
         first, _ = await net.found(2)
         await write_history(net)
@@ -101,7 +101,7 @@ async def test_a_subscriber_of_a_manager_that_was_far_behind_misses_nothing(tmp_
         await check(net, 800)
 
 
-async def test_an_interrupted_transfer_goes_on_after_its_last_segment(tmp_path: Path, given: Given) -> None:
+async def test_an_interrupted_transfer_resumes_after_its_last_segment(tmp_path: Path, given: Given) -> None:
     async with network(tmp_path) as net:
         [first] = await net.found(1)
         await write_history(net)

@@ -35,7 +35,7 @@ def entry(term: int, index: int, *rows: tuple[str, int]) -> Entry:
     return Entry(term, index, encode_rows(stored) if stored else b"")
 
 
-def test_what_another_leader_replaced_leaves_no_trace(tmp_path: Path) -> None:
+def test_entries_that_another_leader_replaced_leave_no_trace(tmp_path: Path) -> None:
     with opened(tmp_path) as recorder:
         recorder.bootstrap(ONE)
         recorder.write([entry(1, 2, ("a", 1)), entry(1, 3, ("a", 2), ("b", 1))], HardState(1, ONE, 1))
@@ -74,7 +74,7 @@ def test_a_restart_finds_terms_members_and_the_uncommitted_tail(tmp_path: Path) 
         assert recorder.configuration() == Configuration((ONE,), (TWO,))
 
 
-def test_a_commit_is_written_down_before_views_stand_on_it(tmp_path: Path) -> None:
+def test_the_commit_index_is_stored_before_views_depend_on_it(tmp_path: Path) -> None:
     with opened(tmp_path) as recorder:
         recorder.bootstrap(ONE)
         recorder.write([entry(1, 2, ("a", 1))], HardState(1, ONE, 1))

@@ -59,12 +59,12 @@ def test_failures_in_the_start_period_do_not_count() -> None:
     assert judge(starting, result(1), in_start_period=True, retries=1) == (S.STARTING, 0)
 
 
-def test_a_container_that_was_healthy_can_fail_in_its_start_period() -> None:
+def test_a_container_that_was_healthy_can_become_unhealthy_in_its_start_period() -> None:
     healthy = Health(status=S.HEALTHY)
     assert judge(healthy, result(1), in_start_period=True, retries=1) == (S.UNHEALTHY, 1)
 
 
-def test_as_many_failures_in_a_row_as_retries_make_unhealthy() -> None:
+def test_as_many_consecutive_failures_as_retries_make_a_container_unhealthy() -> None:
     health = Health(status=S.HEALTHY)
     seen = []
     for _ in range(3):

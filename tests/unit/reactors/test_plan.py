@@ -108,7 +108,7 @@ def test_every_status_has_a_plan(status: Status) -> None:
 
 
 @given(walks)
-def test_a_plan_is_total_and_asks_for_nothing_twice(states: list[ContainerState]) -> None:
+def test_a_plan_exists_for_every_state_and_has_no_duplicate_effects(states: list[ContainerState]) -> None:
     for state in states:
         effects = plan(state)
         assert len(set(effects)) == len(effects)  # hashable, because effects are keys of tasks
@@ -142,7 +142,7 @@ OUTCOMES: dict[type[Effect], tuple[str, ...]] = {
 
 
 @given(walks)
-def test_every_outcome_of_an_effect_takes_it_from_the_plan(states: list[ContainerState]) -> None:
+def test_every_outcome_of_an_effect_removes_it_from_the_plan(states: list[ContainerState]) -> None:
     """Repeating plans therefore ends: no effect stays in the plan."""
     for state in states:
         for effect in plan(state):

@@ -119,7 +119,7 @@ def test_a_supervisor_that_agrees_with_the_log_needs_no_repair(states: list[Cont
 
 
 @pytest.mark.parametrize("status", sorted(ALIVE_OR_STARTING, key=lambda status: status.value))
-def test_another_run_s_process_does_not_count(status: Status) -> None:
+def test_a_process_of_another_run_does_not_count(status: Status) -> None:
     state = lives.live(*lives.LIVES[status])
     other = Inventory(running=(Running(container_id=state.container_id, run=state.run + 1, pid=7),))
     expected = () if state.starting else (Finding(container_id=state.container_id, kind="lost"),)

@@ -41,7 +41,7 @@ def test_each_field_is_blamed_on_the_event_that_set_it() -> None:
     }
 
 
-def test_a_field_that_went_away_and_came_back_is_blamed_on_its_return() -> None:
+def test_a_field_that_was_removed_and_set_again_is_blamed_on_the_last_event() -> None:
     story = went({"a": {"b": 1}}, {"a": None}, {"a": {"b": 1}})
     assert [(attribution.path, attribution.recorded.position) for attribution in blame(story)] == [("a.b", 3)]
     assert blame(went({"a": 1}, {"a": None})) == []
@@ -63,7 +63,7 @@ def test_blame_names_the_requester_and_ignores_case() -> None:
         ("oom", 3), ("oom=true", 3), ("gone", 4), ("absent", None), ("status=paused", None), ("absent=", 1),
     ],
 )  # fmt: skip
-def test_bisect_finds_the_first_event_after_which_it_holds(text: str, position: int | None) -> None:
+def test_bisect_finds_the_first_event_after_which_the_predicate_holds(text: str, position: int | None) -> None:
     states = went(
         {"status": "created", "code": 0, "oom": False, "ends": []},
         {"status": "running", "code": 0, "oom": False, "ends": [{"ip": "1"}]},

@@ -72,7 +72,7 @@ def test_log_filters_by_object_actor_name_time_and_number(replay: Replay) -> Non
     assert {event["correlation"] for event in replay.lines("log", "--correlation", correlation)} == {correlation}
 
 
-def test_show_finds_an_object_by_id_part_of_an_id_and_name_also_when_it_is_gone(replay: Replay) -> None:
+def test_show_finds_an_object_by_id_prefix_or_name_also_after_its_removal(replay: Replay) -> None:
     for word in (WEB, WEB[:6], "web", "/web", f"container:{WEB}", "container:web"):
         detail = replay.json("show", word)
         assert detail["stream"] == f"container:{WEB}"
@@ -92,7 +92,7 @@ def test_an_unknown_or_ambiguous_object_exits_with_1(replay: Replay) -> None:
     assert "2 ids" in replay.complaint
 
 
-def test_at_shows_what_docker_would_have_shown_then(replay: Replay) -> None:
+def test_at_shows_the_docker_output_of_that_time(replay: Replay) -> None:
     assert "NAMES" in replay("at", "@0", "ps", "-a")
     then = replay("at", f"@{replay.marks['web runs']}", "ps")
     assert "0.0.0.0:8080->80/tcp" in then
@@ -108,7 +108,7 @@ def test_at_shows_what_docker_would_have_shown_then(replay: Replay) -> None:
     assert replay.json("at", "@1", "networks") == []
 
 
-def test_at_inspect_is_the_state_then_by_position_or_time(replay: Replay) -> None:
+def test_at_inspect_shows_the_state_at_a_position_or_time(replay: Replay) -> None:
     position = replay.marks["web runs"]
     state = replay.json("at", f"@{position}", "inspect", "web")
     assert (state["status"], state["pid"]) == ("running", 4711)
@@ -160,7 +160,7 @@ def test_encrypted_values_are_never_printed(replay: Replay, question: list[str])
     assert "<sealed>" in replay("show", "web")
 
 
-def test_verify_passes_says_the_head_and_finds_a_flipped_byte(replay: Replay, tmp_path: Path) -> None:
+def test_verify_passes_prints_the_head_and_finds_a_flipped_byte(replay: Replay, tmp_path: Path) -> None:
     report = replay.json("verify")
     assert report["whole"] is True
     assert replay.code == 0
@@ -295,7 +295,7 @@ def test_networks_and_volumes_are_explained(replay: Replay) -> None:
     assert volume["verdict"].startswith("Volume data exists: user 1000 created it ")
 
 
-def test_a_log_that_is_not_there_is_named(replay: Replay) -> None:
+def test_a_missing_log_is_named_in_the_error(replay: Replay) -> None:
     replay("--log", "/nowhere/events.db", "why", "web")
     assert replay.code == 2
     assert "there is no log at /nowhere/events.db: specify the log" in replay.complaint
@@ -326,7 +326,7 @@ def test_failures_since_a_moment_are_listed(replay: Replay) -> None:
     assert (replay("why", "--since", "@1", "web"), replay.code) == ("", 2)
 
 
-def test_a_copy_does_not_claim_the_present(replay: Replay) -> None:
+def test_a_copied_log_is_not_described_as_the_present_state(replay: Replay) -> None:
     assert "Up 3 years" not in (listed := replay("at", "now", "ps"))
     assert "lone" in listed
     assert replay.complaint.startswith("replay: the log ends on 14 November 2023 at ")
@@ -353,7 +353,7 @@ def test_a_comparison_with_a_time_before_the_log_begins_with_the_log(replay: Rep
     assert (replay.code, replay.complaint.startswith("the log begins on 14 Nov")) == (0, True)
 
 
-def test_the_log_of_a_running_engine_is_about_the_present(replay: Replay, tmp_path: Path) -> None:
+def test_the_log_of_a_running_engine_is_described_as_the_present_state(replay: Replay, tmp_path: Path) -> None:
     path = Path(shutil.copy(replay.path, tmp_path / "events.db"))
     with (tmp_path / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)

@@ -85,7 +85,7 @@ def test_failures_before_the_part_that_is_reported_are_left_out() -> None:
 
 
 @pytest.mark.parametrize(("kind", "times"), [("rollback", 1), ("disk", 2)])
-def test_a_condition_that_returns_is_a_new_failure_unless_it_is_about_the_same_update(kind: str, times: int) -> None:
+def test_a_recurring_condition_is_a_new_failure_unless_it_is_about_the_same_update(kind: str, times: int) -> None:
     """The condition of an update is cleared by `docker compose down`, and raised again by `docker undo`."""
     incident = Incident()
     condition = Condition(kind=kind, subject="shop/2", cause="it has failed", remedy="Repair it.")

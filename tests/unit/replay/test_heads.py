@@ -66,7 +66,7 @@ def rewrite(log: Path) -> None:
     database.close()
 
 
-def test_a_head_kept_elsewhere_proves_a_rewrite(log: Path, ask: Asked, tmp_path: Path) -> None:
+def test_an_externally_stored_head_proves_a_rewrite(log: Path, ask: Asked, tmp_path: Path) -> None:
     heads_file = tmp_path / "heads"
     heads_file.write_text("# one a day\n" + ask("head")[1])
     assert ask("verify", "--head", str(heads_file))[0] == 0
@@ -77,7 +77,7 @@ def test_a_head_kept_elsewhere_proves_a_rewrite(log: Path, ask: Asked, tmp_path:
     assert "rewritten" in out
 
 
-def test_a_head_kept_elsewhere_proves_a_lost_tail(log: Path, ask: Asked) -> None:
+def test_an_externally_stored_head_proves_a_lost_tail(log: Path, ask: Asked) -> None:
     head = ask("head")[1].strip()
     with sqlite3.connect(log) as database:
         first = database.execute("SELECT MAX(first) FROM chain").fetchone()[0]
@@ -112,7 +112,7 @@ def test_the_key_is_private_made_once_and_never_replaced(log: Path, ask: Asked) 
     assert key.read_text() == "no key"
 
 
-def test_verify_says_that_a_missing_end_needs_a_head(ask: Asked) -> None:
+def test_verify_says_that_only_a_head_can_reveal_a_lost_tail(ask: Asked) -> None:
     assert "from the end of the log can be detected only with a head" in ask("verify")[1]
     assert "from the end of the log" not in ask("verify", "--head", ask("head")[1].strip())[1]
 

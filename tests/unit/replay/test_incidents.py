@@ -492,7 +492,7 @@ def test_a_lower_limit_explains_a_lack_of_memory() -> None:
     assert "its limit of 64 MiB" in incident.why().verdict
 
 
-def test_what_changed_while_it_ran_is_mentioned() -> None:
+def test_changes_made_while_the_container_ran_are_mentioned() -> None:
     incident = Incident()
     incident.run()
     incident.wait(3600)
@@ -518,7 +518,7 @@ def test_an_update_that_failed_is_not_reported_as_a_change() -> None:
     ]
 
 
-def test_a_recording_is_not_called_the_list_after_another_was_set() -> None:
+def test_a_recorded_egress_list_is_not_shown_as_current_after_another_was_set() -> None:
     incident = Incident()
     incident.run(egress="record")
     incident.reach("example.com:80")
@@ -528,7 +528,7 @@ def test_a_recording_is_not_called_the_list_after_another_was_set() -> None:
     assert (facts.get("its list"), facts["learned list"]) == (None, "egress=example.com:80")
 
 
-def test_the_end_of_a_neighbour_and_what_people_did_inside_are_mentioned() -> None:
+def test_the_exit_of_a_neighbour_and_execs_by_users_are_mentioned() -> None:
     incident = Incident()
     incident.run("db")
     incident.run("elsewhere", networks=("bridge",))
@@ -554,7 +554,7 @@ def test_a_neighbour_that_is_being_ended_is_mentioned_before_it_has_exited(verb:
     assert changes(incident) == [f"carol (as root) {verb} db, on the same network"]
 
 
-def test_another_image_than_the_last_container_of_that_name_had_is_mentioned() -> None:
+def test_an_image_change_since_the_last_container_of_that_name_is_mentioned() -> None:
     incident = Incident()
     incident.run()
     incident.remove(force=True)
@@ -565,7 +565,7 @@ def test_another_image_than_the_last_container_of_that_name_had_is_mentioned() -
     assert changes(incident) == ["carol (as root) replaced the container: image nginx:2 instead of nginx:1"]
 
 
-def test_an_end_has_the_time_that_the_log_has() -> None:
+def test_an_exit_is_reported_with_the_time_of_its_event_in_the_log() -> None:
     """The process ended 56 milliseconds before its end was recorded, in the second before."""
     incident = Incident()
     incident.run()

@@ -58,7 +58,7 @@ AFTERNOON = datetime(2026, 12, 17, 15, 30, tzinfo=CET)
         ("2026-12-17T09:00Z", "17 10:00"),
     ],
 )
-def test_a_time_is_that_of_the_readers_zone(text: str, expected: str) -> None:
+def test_a_time_is_interpreted_in_the_readers_time_zone(text: str, expected: str) -> None:
     """A time of day means its last occurrence."""
     actual = parse_time(text, int(AFTERNOON.timestamp()) * SECOND, zone=CET)
     assert f"{datetime.fromtimestamp(actual // SECOND, CET):%d %H:%M}" == expected

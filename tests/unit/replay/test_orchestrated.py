@@ -133,7 +133,7 @@ def test_an_allocation_needs_only_the_default_label(reference: str) -> None:
     ]
 
 
-def test_the_beginning_of_two_allocations_is_refused() -> None:
+def test_a_prefix_of_two_allocations_is_refused() -> None:
     incident = Incident()
     incident.create("one", labels=in_allocation())
     incident.create("two", labels=in_allocation(ALLOCATION.replace("77b2", "0000")))

@@ -59,7 +59,7 @@ def test_the_timeline_has_each_event_of_each_log_once_in_the_order_of_time(repla
     assert re.search(story, replay("log", "--since", BEFORE, *others), re.DOTALL)
 
 
-def test_why_joins_what_the_swarm_saw_with_what_the_node_knows(replay: Replay, others: list[str]) -> None:
+def test_why_combines_the_log_of_the_swarm_with_that_of_the_node(replay: Replay, others: list[str]) -> None:
     assert "the leader no longer heard from it" in replay("why", "host1")
     assert "own log" not in replay("why", "host1")
     assert "Its own log shows that its engine crashed or was killed" in replay("why", "host1", *others)
@@ -129,7 +129,7 @@ def split_roots(tmp_path_factory: pytest.TempPathFactory) -> list[Path]:
     return [host.disk for host in play(tmp_path_factory.mktemp("split"), 3, split).hosts]
 
 
-def test_a_leader_by_force_was_not_elected(replay: Replay, split_roots: list[Path]) -> None:
+def test_a_leader_by_force_new_cluster_is_not_described_as_elected(replay: Replay, split_roots: list[Path]) -> None:
     replay.path = split_roots[2]
     assert "It forced a new cluster with `swarm init --force-new-cluster`." in replay("why", "swarm")
     output = replay("why")

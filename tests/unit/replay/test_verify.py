@@ -169,7 +169,7 @@ def test_a_damaged_schema_is_damage(log: Path, tmp_path: Path, text: bytes, dama
     assert not verify(tmp_path / "events.db").whole
 
 
-def test_a_file_that_is_no_database_is_damage_and_not_a_crash(tmp_path: Path) -> None:
+def test_a_file_that_is_not_a_database_is_reported_as_damage(tmp_path: Path) -> None:
     path = tmp_path / "events.db"
     path.write_bytes(b"this was a log once" * 1000)
     assert kinds(verify(path)) == [(0, "file")]
@@ -211,7 +211,7 @@ def test_any_flipped_bit_of_a_stored_event_is_found_with_its_position(log: Path,
 
 
 @pytest.mark.slow
-def test_any_flipped_bit_of_the_file_leaves_the_events_as_they_were_or_is_found(log: Path, tmp_path: Path) -> None:
+def test_any_flipped_bit_of_the_file_is_harmless_or_detected(log: Path, tmp_path: Path) -> None:
     """Record headers, row ids, page headers, indexes: after any change, the events are unchanged or the damage is
     found."""
     original = (log / "events.db").read_bytes()

@@ -53,7 +53,7 @@ def test_a_certificate_is_renewed_after_half_of_its_life(tmp_path: Path) -> None
         identity.check_expiry()
 
 
-async def test_another_root_makes_a_new_certificate_due(tmp_path: Path) -> None:
+async def test_a_new_root_certificate_makes_a_renewal_due(tmp_path: Path) -> None:
     """The reply of the leader is on disk before it is used."""
     identity, _, root = made(tmp_path)
     following = certificates.new_root(utc(BEGIN_NS))
@@ -74,7 +74,7 @@ async def test_another_root_makes_a_new_certificate_due(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("ahead_s", [1, 3500])
-async def test_a_certificate_for_an_hour_is_not_renewed_without_pause(tmp_path: Path, ahead_s: int) -> None:
+async def test_a_one_hour_certificate_is_not_renewed_continuously(tmp_path: Path, ahead_s: int) -> None:
     """Neither the hour by which it is backdated nor a clock that is ahead makes a new certificate due."""
     identity, clock, root = made(tmp_path)
     clock.days = ahead_s / 86400

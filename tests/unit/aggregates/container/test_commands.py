@@ -212,12 +212,12 @@ def test_a_request_is_accepted_or_refused_as_the_table_says(status: Status, name
 
 @pytest.mark.parametrize("name", REPORTS)
 @pytest.mark.parametrize("status", [s for s in Status if s is not S.ABSENT], ids=lambda status: status.value)
-def test_a_report_is_news_once_and_stale_for_ever(status: Status, name: str) -> None:
+def test_a_report_produces_events_once_and_is_ignored_when_stale(status: Status, name: str) -> None:
     state = live(*LIVES[status])
     assert outcome(DECIDER, state, REPORTS[name]) == TOLD.get(status, {}).get(name, "nothing")
 
 
-def test_what_a_commit_froze_is_thawed_with_its_last_outcome() -> None:
+def test_a_container_frozen_by_commits_is_thawed_when_the_last_one_ends() -> None:
     """The last outcome thaws the container, except after a pause by a user. If it is still being frozen, it is
     thawed afterwards."""
     running = live(*LIVES[S.RUNNING])
@@ -243,14 +243,14 @@ def test_a_stop_that_is_overdue_becomes_a_kill_once() -> None:
     assert outcome(DECIDER, live(*LIVES[S.RUNNING], RESTART, exited()), OVERDUE) == "nothing"
 
 
-def test_a_note_changes_nothing_and_is_dropped_after_the_removal() -> None:
+def test_a_note_changes_no_state_and_is_dropped_after_the_removal() -> None:
     running = live(*LIVES[S.RUNNING])
     assert outcome(DECIDER, running, NOTE) == "noted"
     assert live(*LIVES[S.RUNNING], NOTE) == running
     assert outcome(DECIDER, live(*LIVES[S.REMOVED]), NOTE) == "nothing"
 
 
-def test_a_report_about_a_container_that_never_was_is_refused() -> None:
+def test_a_report_about_an_unknown_container_is_refused() -> None:
     Story(DECIDER, ID).when(REPORT_REMOVED).rejected(Reason.NOT_FOUND, f"No such container: {ID}")
 
 
@@ -312,7 +312,7 @@ def test_a_refusal_has_dockers_message(status: Status, command: Command, reason:
 # -- starts --------------------------------------------------------------------------------------------------------
 
 
-def test_a_first_start_that_fails_leads_back_to_created_and_a_later_one_to_exited() -> None:
+def test_a_failed_first_start_returns_to_created_and_a_later_one_to_exited() -> None:
     assert live(create(), START, failed()).status is S.CREATED
     assert live(*LIVES[S.STARTING_AGAIN], failed(2)).status is S.EXITED
 
@@ -348,7 +348,9 @@ def test_a_report_about_an_earlier_run_changes_nothing(report: Command) -> None:
         (HealthConfig(test=("CMD", "true")), HealthStatus.STARTING),
     ],
 )
-def test_a_container_that_is_probed_starts_out_starting(check: HealthConfig | None, status: HealthStatus) -> None:
+def test_a_container_with_a_health_check_begins_with_health_starting(
+    check: HealthConfig | None, status: HealthStatus
+) -> None:
     command = replace(create(), config=ContainerConfig(cmd=("x",), healthcheck=check))
     assert live(command, START, started()).health.status is status
 
@@ -375,13 +377,13 @@ def test_a_second_stop_that_is_due_sooner_wins() -> None:
     assert state.stop.deadline == NOW + SECOND
 
 
-def test_a_stop_without_a_deadline_gives_way_to_one_with() -> None:
+def test_a_stop_with_a_deadline_overrides_one_without() -> None:
     state = live(*LIVES[S.RUNNING], stop(deadline=0), stop())
     assert state.stop is not None
     assert state.stop.deadline == NOW + 10 * SECOND
 
 
-def test_a_stop_after_a_restart_calls_the_new_start_off() -> None:
+def test_a_stop_during_a_restart_cancels_the_new_start() -> None:
     state = live(*LIVES[S.RUNNING], RESTART, stop(), exited())
     assert (state.status, state.manually_stopped) == (S.EXITED, True)
 
@@ -396,32 +398,32 @@ def test_a_restart_is_one_stop_and_a_start_that_is_due_at_once() -> None:
     assert (state.status, state.manually_stopped) == (S.RESTARTING, False)
 
 
-def test_a_restart_does_not_remove_a_container_that_is_removed_at_its_end() -> None:
+def test_a_restart_does_not_remove_an_auto_remove_container() -> None:
     assert live(create(auto_remove=True), START, started(), RESTART, exited()).status is S.RESTARTING
 
 
 @pytest.mark.parametrize("ending", [(), (stop(),), (kill(),)])
-def test_the_end_of_a_container_that_is_removed_at_its_end_asks_for_that(ending: tuple[Command, ...]) -> None:
+def test_the_exit_of_an_auto_remove_container_requests_its_removal(ending: tuple[Command, ...]) -> None:
     events = history(create(auto_remove=True), START, started(), *ending, exited())
     assert events[-1] == e.ContainerRemoveRequested(at=NOW, volumes=True, auto=True)
 
 
-def test_a_failed_start_of_a_container_that_is_removed_at_its_end_removes_it() -> None:
+def test_a_failed_start_removes_an_auto_remove_container() -> None:
     state = live(create(auto_remove=True), START, failed())
     assert (state.status, state.remove_volumes) == (S.REMOVING, True)
 
 
 @pytest.mark.parametrize("signal", [9, 15])
-def test_a_kill_that_means_an_end_keeps_the_restart_policy_away(signal: int) -> None:
+def test_a_kill_with_a_terminating_signal_suppresses_the_restart_policy(signal: int) -> None:
     state = live(create(restart_policy=ALWAYS), START, started(), kill(signal), exited())
     assert (state.status, state.manually_stopped) == (S.EXITED, True)
 
 
-def test_a_signal_that_is_only_a_message_leaves_the_restart_policy_in_force() -> None:
+def test_a_kill_with_a_non_terminating_signal_keeps_the_restart_policy() -> None:
     assert live(create(restart_policy=ALWAYS), START, started(), kill(1), exited()).status is S.RESTARTING
 
 
-def test_a_container_with_a_stop_signal_of_its_own_is_ended_by_that() -> None:
+def test_a_custom_stop_signal_counts_as_a_terminating_signal() -> None:
     command = replace(create(restart_policy=ALWAYS), config=ContainerConfig(cmd=("x",), stop_signal="SIGUSR1"))
     assert live(command, START, started(), kill(10), exited()).status is S.EXITED
     assert live(command, START, started(), kill(15), exited()).status is S.RESTARTING
@@ -438,7 +440,7 @@ def test_a_lost_exit_is_reported_as_lost() -> None:
     assert history(*LIVES[S.RUNNING], lost)[-1] == e.ContainerExited(run=1, at=NOW, exit_code=255, lost=True)
 
 
-def test_an_end_is_reported_no_earlier_than_its_start() -> None:
+def test_the_exit_time_is_never_before_the_start_time() -> None:
     """The exit of a process may be observed before its start is reported."""
     ended = live(create(), START, started(at=NOW + 5), exited(at=NOW + 3))
     assert (ended.started_at, ended.finished_at) == (NOW + 5, NOW + 5)
@@ -448,7 +450,7 @@ def test_an_end_is_reported_no_earlier_than_its_start() -> None:
 
 
 @pytest.mark.parametrize("ending", [stop(), kill(), RESTART])
-def test_a_container_asked_to_end_while_it_is_being_frozen_is_thawed_again(ending: Command) -> None:
+def test_a_container_stopped_while_it_is_being_paused_is_thawed(ending: Command) -> None:
     story = Story(DECIDER, ID, *history(*LIVES[S.PAUSING], ending))
     state = story.when(REPORT_PAUSED).then(e.ContainerPaused(at=NOW), e.ContainerUnpauseRequested(at=NOW))
     assert state.status is S.UNPAUSING
@@ -474,7 +476,7 @@ def failing(times: int, policy: RestartPolicy, *, ran_ns: int = 0) -> list[Comma
     return commands
 
 
-def test_a_restart_policy_waits_longer_after_every_short_run_and_counts() -> None:
+def test_the_restart_delay_grows_after_each_short_run_and_restarts_are_counted() -> None:
     scheduled = [event for event in history(*failing(12, ALWAYS)) if isinstance(event, e.ContainerRestartScheduled)]
     assert [event.delay_ms for event in scheduled] == [
         *(100 * 2**n for n in range(10)),
@@ -485,7 +487,7 @@ def test_a_restart_policy_waits_longer_after_every_short_run_and_counts() -> Non
     assert all(event.due_at == NOW + event.delay_ms * MS for event in scheduled)
 
 
-def test_a_run_of_ten_seconds_gives_the_policy_its_patience_back() -> None:
+def test_a_run_of_ten_seconds_resets_the_restart_delay() -> None:
     state = live(*failing(5, ALWAYS), START, started(6), exited(6, at=NOW + 10 * SECOND))
     assert (state.restart_delay_ms, state.restart_count) == (100, 6)
 
@@ -495,17 +497,17 @@ def test_on_failure_gives_up_after_its_count() -> None:
     assert (state.status, state.restart_count) == (S.EXITED, 3)
 
 
-def test_a_start_by_a_user_lets_on_failure_count_anew() -> None:
+def test_a_manual_start_resets_the_count_of_on_failure() -> None:
     policy = RestartPolicy(name="on-failure", maximum_retry_count=3)
     state = live(*failing(5, policy))
     assert (state.status, state.restart_count, state.restart_delay_ms) == (S.RESTARTING, 1, 100)
 
 
-def test_on_failure_leaves_a_success_alone() -> None:
+def test_on_failure_does_not_restart_after_exit_code_zero() -> None:
     assert live(create(restart_policy=RestartPolicy(name="on-failure")), START, started(), exited()).status is S.EXITED
 
 
-def test_a_stop_while_the_policy_waits_calls_the_restart_off() -> None:
+def test_a_stop_during_the_restart_delay_cancels_the_restart() -> None:
     state = live(*LIVES[S.RESTARTING], stop())
     assert (state.status, state.manually_stopped, state.restart_due_at) == (S.EXITED, True, 0)
 
@@ -522,7 +524,9 @@ def test_a_stop_while_the_policy_waits_calls_the_restart_off() -> None:
         ("", (), False),
     ],
 )
-def test_what_starts_again_with_the_engine(policy: str, ending: tuple[Command, ...], again: bool) -> None:
+def test_the_restart_policy_decides_which_containers_start_with_the_engine(
+    policy: str, ending: tuple[Command, ...], again: bool
+) -> None:
     state = live(create(restart_policy=RestartPolicy(name=policy)), START, started(), *ending)
     assert restarts_at_boot(state) is again
 
@@ -536,26 +540,26 @@ def test_what_starts_again_with_the_engine(policy: str, ending: tuple[Command, .
         ((stop(shutdown=True), stop(), exited()), False),
     ],
 )
-def test_the_end_of_the_engine_is_no_stop_by_a_user(ending: tuple[Command, ...], again: bool) -> None:
+def test_an_engine_shutdown_does_not_count_as_a_manual_stop(ending: tuple[Command, ...], again: bool) -> None:
     """It does not start again immediately, but with the next engine, unless a user stopped it."""
     state = live(create(restart_policy=RestartPolicy(name="unless-stopped")), START, started(), *ending)
     assert state.status is S.EXITED
     assert restarts_at_boot(state) is again
 
 
-def test_what_never_ran_does_not_start_with_the_engine() -> None:
+def test_a_container_that_never_ran_does_not_start_with_the_engine() -> None:
     assert not restarts_at_boot(live(create(restart_policy=ALWAYS)))
 
 
 # -- the rest ------------------------------------------------------------------------------------------------------
 
 
-def test_an_update_changes_what_it_names_and_keeps_the_rest() -> None:
+def test_an_update_changes_only_the_given_fields() -> None:
     state = live(create(cpu_shares=512, memory=32 << 20), UPDATE)
     assert (state.host.memory, state.host.cpu_shares) == (64 << 20, 512)
 
 
-def test_a_restart_policy_does_not_go_with_removal_at_the_end() -> None:
+def test_a_restart_policy_conflicts_with_auto_remove() -> None:
     command = c.UpdateContainer(container_id=ID, resources=None, restart_policy=ALWAYS)
     Story(DECIDER, ID, *history(create(auto_remove=True))).when(command).rejected(
         CONFLICT,
@@ -564,7 +568,7 @@ def test_a_restart_policy_does_not_go_with_removal_at_the_end() -> None:
     )
 
 
-def test_the_limits_of_a_running_container_wait_for_the_kernel() -> None:
+def test_new_limits_of_a_running_container_count_only_after_the_kernel_applied_them() -> None:
     """An intent, then an outcome; until then the old limits apply."""
     state = live(*LIVES[S.RUNNING], UPDATE)
     assert (state.updating is not None, state.host.memory) == (True, 0)
@@ -575,12 +579,12 @@ def test_the_limits_of_a_running_container_wait_for_the_kernel() -> None:
     assert outcome(DECIDER, refused, REPORT_UPDATED) == "nothing"
 
 
-def test_limits_on_their_way_when_the_process_ends_are_the_next_runs() -> None:
+def test_limits_pending_at_the_exit_apply_to_the_next_run() -> None:
     state = live(*LIVES[S.RUNNING], UPDATE, exited())
     assert (state.status, state.updating, state.host.memory) == (S.EXITED, None, LIMITS.memory)
 
 
-def test_a_restart_policy_needs_no_kernel() -> None:
+def test_updating_the_restart_policy_takes_effect_at_once() -> None:
     command = c.UpdateContainer(container_id=ID, resources=None, restart_policy=ALWAYS)
     assert outcome(DECIDER, live(*LIVES[S.RUNNING]), command) == "updated"
 
@@ -599,7 +603,7 @@ def test_a_restart_policy_needs_no_kernel() -> None:
         ),
     ],
 )
-def test_an_update_against_what_is_set_is_refused(have: dict, fields: dict, message: str) -> None:
+def test_an_update_that_conflicts_with_existing_settings_is_refused(have: dict, fields: dict, message: str) -> None:
     command = c.UpdateContainer(container_id=ID, resources=Resources(**fields), restart_policy=None)
     Story(DECIDER, ID, *history(create(**have))).when(command).rejected(
         CONFLICT, f"Cannot update container {ID}: {'Conflicting options: ' if 'CPU' in message else ''}{message}"
@@ -620,7 +624,7 @@ def test_a_container_without_a_network_namespace_of_its_own_joins_no_network(mod
     Story(DECIDER, ID, *history(command)).when(CONNECT).rejected(INVALID, message)
 
 
-def test_a_running_container_joins_when_the_kernel_did() -> None:
+def test_a_running_container_is_connected_only_after_the_driver_reports_success() -> None:
     state = live(*LIVES[S.RUNNING], CONNECT)
     assert (state.connecting, state.networks, state.endpoints) == ((WISH,), (ATTACHED,), (HELD,))
     state = live(*LIVES[S.RUNNING], CONNECT, CONNECTED)
@@ -633,19 +637,19 @@ def test_a_join_that_failed_is_reported_until_it_succeeds() -> None:
     assert live(*LIVES[S.RUNNING], CONNECT, CONNECT_FAILED, CONNECT, CONNECTED).connect_errors == ()
 
 
-def test_a_running_container_leaves_when_the_kernel_did() -> None:
+def test_a_running_container_is_disconnected_only_after_the_driver_reports_success() -> None:
     state = live(*LIVES[S.RUNNING], DISCONNECT)
     assert (state.disconnecting, state.endpoints) == ((HELD.network_id,), (HELD,))
     state = live(*LIVES[S.RUNNING], DISCONNECT, DISCONNECTED)
     assert (state.disconnecting, state.endpoints, state.networks) == ((), (), ())
 
 
-def test_requests_about_networks_end_with_the_process() -> None:
+def test_pending_connects_and_disconnects_are_dropped_at_the_exit() -> None:
     state = live(*LIVES[S.RUNNING], CONNECT, DISCONNECT, exited())
     assert (state.connecting, state.disconnecting, state.endpoints) == ((), (), ())
 
 
-def test_the_log_of_health_keeps_five_results() -> None:
+def test_the_health_log_keeps_five_results() -> None:
     state = live(*LIVES[S.RUNNING], *[HEALTH] * 7)
     assert (len(state.health.log), state.health.status) == (5, HealthStatus.HEALTHY)
 
@@ -657,14 +661,14 @@ def test_a_forced_removal_asks_for_the_kill_and_waits_for_the_exit() -> None:
     assert live(*LIVES[S.REMOVING], exited(), REPORT_REMOVED).status is S.REMOVED
 
 
-def test_a_network_that_a_stopped_container_is_on_already_is_kept_as_it_is() -> None:
+def test_connecting_a_stopped_container_to_its_network_again_changes_nothing() -> None:
     """As in moby, where only a running container has an endpoint that conflicts."""
     again = c.ConnectContainer(container_id=ID, at=NOW, attachment=ATTACHED)
     for status in (S.CREATED, S.EXITED, S.RESTARTING):
         assert DECIDER.decide(live(*LIVES[status]), again) == ()
 
 
-def test_a_network_that_is_younger_than_its_container_is_left_by_name() -> None:
+def test_a_network_created_after_the_container_is_disconnected_by_name() -> None:
     """A container may refer to a network that is created later."""
     state = replace(live(*LIVES[S.CREATED]), networks=(NetworkAttachment(name="late"),))
     leave = c.DisconnectContainer(container_id=ID, at=NOW, network_id=OTHER, name="late")
@@ -673,7 +677,7 @@ def test_a_network_that_is_younger_than_its_container_is_left_by_name() -> None:
     assert state.networks == ()
 
 
-def test_a_request_follows_its_networks_name_until_the_container_has_been_there() -> None:
+def test_a_connection_follows_the_network_name_until_the_container_has_run_on_it() -> None:
     """A container that was connected while stopped knows the network by its name. If the network is removed, a
     new one with the same name replaces it, and the container can be disconnected by that name."""
     stopped = live(*LIVES[S.EXITED])
@@ -687,7 +691,7 @@ def test_a_request_follows_its_networks_name_until_the_container_has_been_there(
         assert DECIDER.evolve(old, disconnected).networks == ()
 
 
-def test_leaving_a_network_twice_at_once_is_leaving_it_once() -> None:
+def test_two_concurrent_disconnects_count_as_one() -> None:
     """A second request waits for the first one."""
     leave = c.DisconnectContainer(container_id=ID, at=NOW, network_id=ATTACHED.network_id)
     state = live(*LIVES[S.RUNNING])
@@ -698,7 +702,7 @@ def test_leaving_a_network_twice_at_once_is_leaving_it_once() -> None:
     assert DECIDER.evolve(state, events[0]).disconnecting == (ATTACHED.network_id,)
 
 
-def test_the_network_none_is_alone() -> None:
+def test_the_network_none_cannot_be_combined_with_another() -> None:
     """The response is 400, as in moby."""
     state = replace(live(*LIVES[S.CREATED]), networks=(NetworkAttachment(name="none", network_id="e5" * 32),))
     with pytest.raises(Rejected) as refused:
@@ -706,7 +710,7 @@ def test_the_network_none_is_alone() -> None:
     assert refused.value.reason is INVALID
 
 
-def test_what_belongs_to_a_running_container_is_refused_by_any_other() -> None:
+def test_require_running_is_refused_in_every_other_status() -> None:
     """An exec that is requested during the removal of its container is not created."""
     require = c.RequireRunning(container_id=ID, requested_name="web")
     assert DECIDER.decide(live(*LIVES[S.RUNNING]), require) == ()

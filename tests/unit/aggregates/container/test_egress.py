@@ -86,7 +86,7 @@ def test_a_wildcard_matches_only_names_below_its_domain() -> None:
     ],
     ids=str,
 )
-def test_ways_around_a_list_are_refused(changes: dict[str, Any]) -> None:
+def test_options_that_bypass_an_egress_list_are_refused(changes: dict[str, Any]) -> None:
     with pytest.raises(Rejected, match="cannot be enforced"):
         check(replace(RESTRICTED, **changes), remapped=True)
 
@@ -98,7 +98,7 @@ def test_a_refusal_names_the_option_that_is_missing() -> None:
         check_new_list(HostConfig(), "a.com:443", is_running=False)
 
 
-def test_what_stays_behind_the_list_is_accepted() -> None:
+def test_options_that_cannot_bypass_an_egress_list_are_accepted() -> None:
     check(replace(RESTRICTED, cap_add=("NET_ADMIN", "NET_RAW")), remapped=True)
     check(HostConfig(network_mode="container:guest", pid_mode="container:box"))
     check(HostConfig(privileged=True, network_mode="container:free"), "no firewall")

@@ -40,7 +40,7 @@ GELF_TCP = {"gelf-address": "tcp://127.0.0.1:12201"}
         ("journald", {"tag": "x", "cache-max-size": "1m", "cache-max-file": "2", "cache-compress": "true"}),
     ],
 )
-def test_log_options_of_docker_are_taken(driver: str, options: dict[str, str]) -> None:
+def test_dockers_log_options_are_accepted(driver: str, options: dict[str, str]) -> None:
     check_log_options(LogConfig(type=driver, config=options))
 
 
@@ -139,7 +139,7 @@ DEFAULT = LogConfig(type="syslog", config={"tag": "d", "cache-max-size": "1m"})
         (LogConfig(type="gelf", config=GELF), LogConfig(type="gelf", config={"cache-max-size": "1m", **GELF})),
     ],
 )
-def test_the_daemons_options_belong_to_its_driver_and_those_of_the_cache_to_all(
+def test_default_log_options_apply_only_to_the_default_driver_except_cache_options(
     configured: LogConfig, merged: LogConfig
 ) -> None:
     assert with_daemon_defaults(configured, DEFAULT) == merged

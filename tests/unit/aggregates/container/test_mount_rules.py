@@ -69,7 +69,7 @@ def test_a_destination_alone_is_a_volume_without_a_name() -> None:
             parse_bind(spec, "", lambda: "made")
 
 
-def test_a_volume_driver_is_for_volumes() -> None:
+def test_the_volume_driver_applies_only_to_volumes() -> None:
     assert parse_bind("data:/b", "nfs", lambda: "made").driver == "nfs"
     assert parse_bind("/a:/b", "nfs", lambda: "made").driver == ""
 
@@ -235,13 +235,13 @@ def test_a_mount_is_refused_with_dockers_message(kind: str, fields: str, message
     assert caught.value.message == f'invalid mount config for type "{kind}": {message}'
 
 
-def test_a_volume_of_the_image_gets_a_volume_of_its_own() -> None:
+def test_a_volume_declared_by_the_image_becomes_an_anonymous_volume() -> None:
     assert points({"volumes": {"/data/": {}}}) == {
         "/data": MountPoint(type="volume", destination="/data", name=NEW, driver="local", anonymous=True, copy_up=True)
     }
 
 
-def test_everything_wins_over_a_volume_of_the_image() -> None:
+def test_any_explicit_mount_overrides_a_volume_of_the_image() -> None:
     config = {"volumes": {"/a": {}, "/b": {}, "/c": {}}}
     mount_points_found = points(
         config, binds=("/x:/a",), mounts=(Mount(type="tmpfs", target="/b"),), tmpfs={"/c": "size=1m"}
@@ -286,7 +286,7 @@ def test_the_mounts_of_another_container_come_without_its_tmpfs(mode: str, writa
     assert not mount_points_found["/data"].anonymous, "the volume belongs to the donor"
 
 
-def test_a_mount_of_ones_own_wins_over_another_containers() -> None:
+def test_a_containers_own_mount_overrides_one_from_volumes_from() -> None:
     mount_points_found = points(volumes_from=("donor",), binds=("/mine:/data",), mounts_of=lambda name: DONOR)
     assert mount_points_found["/data"].source == "/mine"
 
@@ -329,7 +329,7 @@ def test_a_bind_with_the_data_root_follows_the_mounts_of_the_host(mode: str, pro
     assert point.propagation == propagation
 
 
-def test_the_password_of_a_mount_is_masked_in_the_state_and_comes_back_for_the_start() -> None:
+def test_the_password_of_a_mount_is_masked_in_the_state_and_restored_for_the_start() -> None:
     driver = {"Name": "local", "Options": {"type": "cifs", "o": "password=hunter2"}}
     mount = msgspec.convert({"Type": "volume", "Target": "/a", "VolumeOptions": {"DriverConfig": driver}}, Mount)
     masked, secrets = split_mounts([mount])

@@ -37,7 +37,7 @@ SECOND = 1_000_000_000
         ((), ("mine",), ((), ("mine",))),
     ],
 )
-def test_a_command_is_the_users_over_the_images(entrypoint: tuple | None, cmd: tuple | None, expected: tuple) -> None:
+def test_the_users_command_overrides_the_images(entrypoint: tuple | None, cmd: tuple | None, expected: tuple) -> None:
     merged = merge(ContainerConfig(entrypoint=entrypoint, cmd=cmd), IMAGE)
     assert (merged.entrypoint, merged.cmd) == expected
 
@@ -52,7 +52,7 @@ def test_a_container_without_any_command_is_refused(user: ContainerConfig, image
     assert caught.value.reason is Reason.INVALID
 
 
-def test_what_the_user_leaves_out_is_the_images() -> None:
+def test_unset_fields_come_from_the_image() -> None:
     merged = merge(ContainerConfig(), IMAGE)
     assert (merged.user, merged.working_dir, merged.stop_signal, merged.stop_timeout) == (
         "daemon",
@@ -63,7 +63,7 @@ def test_what_the_user_leaves_out_is_the_images() -> None:
     assert (merged.exposed_ports, merged.volumes, merged.on_build) == ({"80/tcp": {}}, {"/data": {}}, None)
 
 
-def test_what_the_user_says_wins_and_maps_are_joined() -> None:
+def test_the_users_values_override_the_images_and_maps_are_merged() -> None:
     user = ContainerConfig(user="me", stop_timeout=0, labels={"a": "mine"}, exposed_ports={"81/tcp": {}})
     merged = merge(user, IMAGE)
     assert (merged.user, merged.stop_timeout) == ("me", 0)
@@ -124,13 +124,13 @@ def test_a_run_of_ten_seconds_starts_the_backoff_over(ran_ns: int, delay: int) -
         ("on-failure", 0, 1, 0, True, False),
     ],
 )
-def test_which_exits_a_policy_answers_with_a_start(
+def test_the_restart_policy_decides_which_exits_cause_a_restart(
     policy: str, maximum: int, code: int, count: int, stopped: bool, again: bool
 ) -> None:
     assert wants_restart(RestartPolicy(name=policy, maximum_retry_count=maximum), code, count, stopped) is again
 
 
-def test_every_setting_of_a_health_check_is_the_users_or_else_the_images() -> None:
+def test_each_health_check_setting_falls_back_to_the_images() -> None:
     image = HealthConfig(test=("CMD", "a"), interval=1, timeout=2, start_period=3, start_interval=4, retries=5)
     user = HealthConfig(test=("CMD", "b"), interval=6, timeout=7, start_period=8, start_interval=9, retries=10)
     assert merge_health(HealthConfig(), image) == image

@@ -58,7 +58,7 @@ def lacking(*limits: str) -> ResourceFacts:
         ),
     ],
 )
-def test_what_the_host_lacks_is_dropped_with_a_warning(
+def test_limits_that_the_host_does_not_support_are_dropped_with_a_warning(
     lack: str, fields: dict[str, Any], remaining: dict[str, Any], begin: str
 ) -> None:
     resources, warnings = admitted(Resources(**fields), lacking(lack))
@@ -69,12 +69,12 @@ def test_what_the_host_lacks_is_dropped_with_a_warning(
     assert admitted(Resources(**fields), lacking()) == (Resources(**fields), ())
 
 
-def test_what_asks_for_nothing_is_dropped_in_silence() -> None:
+def test_limits_with_neutral_values_are_dropped_without_a_warning() -> None:
     requested = Resources(oom_kill_disable=False, pids_limit=0, memory_swappiness=-1)
     assert admitted(requested, lacking(*ALL_LIMITS)) == (Resources(), ())
 
 
-def test_an_oom_killer_switched_off_without_a_limit_is_warned_of() -> None:
+def test_disabling_the_oom_killer_without_a_memory_limit_gives_a_warning() -> None:
     resources, warnings = admitted(Resources(oom_kill_disable=True), lacking())
     assert resources.oom_kill_disable
     assert "this can result in the system running out of resources" in warnings[0]
@@ -89,5 +89,5 @@ def test_available_numbers_are_printed_as_ranges(numbers: tuple[int, ...], text:
     assert ranges(numbers) == text
 
 
-def test_a_list_of_processors_has_only_those_that_it_names() -> None:
+def test_a_cpu_list_contains_only_the_cpus_that_it_names() -> None:
     assert numbers("1,4-6") == {1, 4, 5, 6}

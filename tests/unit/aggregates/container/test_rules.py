@@ -165,7 +165,7 @@ def test_a_host_configuration_is_refused_with_dockers_message(host: dict, messag
         {"oom_score_adj": -1000, "blkio_weight": 10},
     ],
 )
-def test_what_is_legal_passes(host: dict) -> None:
+def test_valid_configurations_are_accepted(host: dict) -> None:
     check(ContainerConfig(), HostConfig(**host), FACTS)
 
 
@@ -200,7 +200,7 @@ KIND = "the container type network mode"
         ({"hostname": "box"}, {"uts_mode": "host"}, "conflicting options: hostname and the UTS mode"),
     ],
 )
-def test_what_does_not_go_with_a_shared_namespace(config: dict, host: dict, message: str) -> None:
+def test_options_that_conflict_with_a_shared_namespace_are_refused(config: dict, host: dict, message: str) -> None:
     assert refusal(config, host) == (Reason.INVALID, message)
 
 
@@ -224,11 +224,11 @@ def test_a_restart_policy_is_refused_with_dockers_message(name: str, count: int,
     assert caught.value.message == f"invalid restart policy: {message}"
 
 
-def test_a_count_goes_with_on_failure() -> None:
+def test_on_failure_accepts_a_maximum_retry_count() -> None:
     check_restart_policy(RestartPolicy(name="on-failure", maximum_retry_count=3))
 
 
-def test_processors_that_are_not_in_a_row_are_listed() -> None:
+def test_non_consecutive_cpus_are_listed_in_the_error() -> None:
     facts = replace(FACTS, cpus=frozenset({0, 2}))
     with pytest.raises(Rejected, match="available: 0,2"):
         check(ContainerConfig(), HostConfig(cpuset_cpus="1"), facts)

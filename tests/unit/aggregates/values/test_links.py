@@ -22,7 +22,7 @@ def test_a_link_is_a_container_and_an_alias(text: str, meant: tuple[str, str]) -
 
 
 @pytest.mark.parametrize("text", ["", "db:", ":database", "a:b:c"])
-def test_what_is_no_link(text: str) -> None:
+def test_invalid_links_are_refused(text: str) -> None:
     with pytest.raises(Rejected, match="links"):
         parse_link(text)
 
@@ -53,7 +53,7 @@ def test_consecutive_ports_are_also_listed_as_a_range() -> None:
     assert not any("90_TCP_START" in variable for variable in environment)
 
 
-def test_without_ports_there_is_the_name() -> None:
+def test_a_link_without_ports_sets_only_the_name_variable() -> None:
     assert variables("/web/db", "10.0.0.1", (), ()) == ("DB_NAME=/web/db",)
 
 

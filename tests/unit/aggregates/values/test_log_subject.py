@@ -39,7 +39,7 @@ WEB = LogSubject(
         ("{{(.ExtraAttributes nil).STAGE}}", "prod"),
     ],
 )
-def test_a_tag_is_the_containers(text: str, filled: str) -> None:
+def test_a_tag_template_is_filled_from_the_container(text: str, filled: str) -> None:
     assert tag(replace(WEB, config={"tag": text, "env": "STAGE"})) == filled
 
 

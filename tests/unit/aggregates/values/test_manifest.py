@@ -49,7 +49,7 @@ def index_of(*platforms: str, **annotations: str) -> ImageIndex:
     return index
 
 
-def test_a_chain_id_depends_on_all_that_lies_below() -> None:
+def test_a_chain_id_depends_on_all_layers_below() -> None:
     """The example from the OCI image specification, computed by hand."""
     import hashlib
 
@@ -76,7 +76,9 @@ def test_a_rendered_manifest_is_read_back_the_same() -> None:
         (DOCKER_LAYER_ZSTD, OCI_MANIFEST, [OCI_CONFIG, OCI_LAYER_ZSTD, OCI_LAYER_GZIP]),
     ],
 )
-def test_a_manifest_for_a_registry_speaks_one_vocabulary(below: str, manifest: str, names: list[str]) -> None:
+def test_a_manifest_for_a_registry_does_not_mix_docker_and_oci_media_types(
+    below: str, manifest: str, names: list[str]
+) -> None:
     config = Descriptor(media_type=DOCKER_CONFIG, digest=Digest(ONE), size=7)
     layers = [Descriptor(media_type=kind, digest=Digest(TWO), size=9) for kind in (below, DOCKER_LAYER_GZIP)]
     media_type, body = render_for_registry(config, layers)
@@ -104,7 +106,7 @@ def test_the_best_platform_is_chosen(requested: str, offered: list[str], chosen:
 
 
 @pytest.mark.parametrize("offered", [["linux/arm64"], ["linux/amd64/v2"], ["windows/amd64"], []])
-def test_an_image_for_other_machines_is_not_found(offered: list[str]) -> None:
+def test_an_image_only_for_other_platforms_is_not_found(offered: list[str]) -> None:
     with pytest.raises(Rejected, match="no matching manifest for linux/amd64 in the manifest list entries") as refused:
         choose(index_of(*offered), HOST)
     assert refused.value.reason is Reason.NOT_FOUND
@@ -125,7 +127,7 @@ def test_an_image_for_other_machines_is_not_found(offered: list[str]) -> None:
         b" " * (5 << 20),
     ],
 )
-def test_what_is_no_manifest_is_refused(body: bytes) -> None:
+def test_an_invalid_manifest_is_refused(body: bytes) -> None:
     with pytest.raises(Rejected) as refused:
         parse_manifest(body)
     assert refused.value.reason is Reason.INVALID
@@ -135,7 +137,7 @@ def test_what_is_no_manifest_is_refused(body: bytes) -> None:
     "settings",
     [{"Healthcheck": {"Interval": 2**70}}, {"Healthcheck": {"Retries": -(2**64)}}, {"StopTimeout": 10**400}],
 )
-def test_numbers_that_go_has_no_room_for_are_refused(settings: dict[str, Any]) -> None:
+def test_numbers_that_overflow_gos_integers_are_refused(settings: dict[str, Any]) -> None:
     body = json.dumps({"os": "linux", "architecture": "amd64", "rootfs": {"diff_ids": []}, "config": settings}).encode()
     with pytest.raises(Rejected, match="cannot unmarshal number"):
         parse_image_config(body)
@@ -167,12 +169,12 @@ def test_an_image_configuration_is_read_with_all_its_nulls() -> None:
 
 
 @pytest.mark.parametrize("body", [b"{}", b'{"os":"linux"}', b'{"os":"linux","rootfs":{"diff_ids":["x"]}}', b'{"os":1}'])
-def test_what_is_no_image_configuration_is_refused(body: bytes) -> None:
+def test_an_invalid_image_configuration_is_refused(body: bytes) -> None:
     with pytest.raises(Rejected):
         parse_image_config(body)
 
 
-def test_platforms_have_one_spelling() -> None:
+def test_platforms_are_normalized() -> None:
     for text, expected in (
         ("linux/aarch64/v8", "linux/arm64"), ("x86_64", "linux/amd64"), ("linux", "linux/amd64"),
         ("linux/armhf", "linux/arm/v7"), ("linux/arm", "linux/arm/v7"), ("Linux/AMD64/v1", "linux/amd64"),

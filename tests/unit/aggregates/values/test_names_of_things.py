@@ -31,7 +31,7 @@ def test_realtime_signals_are_counted_from_either_end(text: str, number: int) ->
 
 
 @pytest.mark.parametrize("text", ["", "0", "65", "-1", "SIG", "FISH", "RTMIN+31", "RTMAX-31", "9 ", "SIGSIGKILL", "²"])
-def test_what_is_no_signal_is_refused(text: str) -> None:
+def test_an_invalid_signal_is_refused(text: str) -> None:
     with pytest.raises(Rejected) as caught:
         parse_signal(text)
     assert (caught.value.reason, caught.value.message) == (Reason.INVALID, f"invalid signal: {text}")
@@ -42,7 +42,7 @@ def test_a_capability_is_known_by_any_spelling(name: str) -> None:
     assert capabilities.normalize([name], "CapAdd") == ("CAP_NET_ADMIN",)
 
 
-def test_all_capabilities_are_a_word_of_their_own() -> None:
+def test_all_is_a_keyword_for_every_capability() -> None:
     assert capabilities.normalize(["all", "CHOWN"], "CapDrop") == ("ALL", "CAP_CHOWN")
     assert set(capabilities.DEFAULT) < set(capabilities.ALL)
     assert (len(capabilities.ALL), len(capabilities.DEFAULT)) == (41, 14)
@@ -110,7 +110,7 @@ def test_a_reference_is_read_and_shown_as_docker_does(text: str, full: str, fami
         "app\n",
     ],
 )
-def test_what_is_no_reference_is_refused(text: str) -> None:
+def test_an_invalid_reference_is_refused(text: str) -> None:
     with pytest.raises(Rejected, match="invalid reference format") as caught:
         parse(text)
     assert caught.value.reason is Reason.INVALID
@@ -150,5 +150,5 @@ REFERENCES = st.builds(
 
 
 @given(reference=REFERENCES)
-def test_what_is_written_out_can_be_read_again(reference: Reference) -> None:
+def test_a_reference_round_trips_through_its_string(reference: Reference) -> None:
     assert parse(str(reference)) == reference

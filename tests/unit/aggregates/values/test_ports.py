@@ -56,7 +56,7 @@ def test_any_text_is_a_port_range_or_refused(text: str) -> None:
         ("８０", "invalid syntax"),
     ],
 )
-def test_what_is_no_port_is_refused(text: str, message: str) -> None:
+def test_an_invalid_port_is_refused(text: str, message: str) -> None:
     with pytest.raises(Rejected) as refused:
         ports.parse_port(text)
     assert message in refused.value.message
@@ -67,7 +67,7 @@ def test_the_default_protocol_is_tcp() -> None:
     assert ports.parse_port("53/UDP").protocol == "udp"
 
 
-def test_exposed_ranges_are_spelled_out_once_each() -> None:
+def test_exposed_ranges_are_expanded_without_duplicates() -> None:
     assert ports.exposed_ports(["8001-8002/udp", "80", "80/tcp", "8002/udp"]) == ("80/tcp", "8001/udp", "8002/udp")
 
 

@@ -48,7 +48,7 @@ def test_a_size_may_be_asked_for_and_must_fit_a_pool() -> None:
         subnet.choose_subnet([], size=8)
 
 
-def test_the_ipv6_pool_is_unique_local_and_pinned_to_the_host() -> None:
+def test_the_ipv6_pool_is_unique_local_and_derived_from_the_host() -> None:
     pool = subnet.unique_local_pool("host-a")
     assert pool == subnet.unique_local_pool("host-a") != subnet.unique_local_pool("host-b")
     first = subnet.choose_subnet([], [pool])
@@ -60,7 +60,7 @@ def test_the_ipv6_pool_is_unique_local_and_pinned_to_the_host() -> None:
 
 @pytest.mark.slow
 @given(st.lists(cidrs, max_size=40))
-def test_a_chosen_subnet_overlaps_nothing_and_is_the_first_that_does_not(taken: list[str]) -> None:
+def test_the_first_subnet_that_overlaps_nothing_is_chosen(taken: list[str]) -> None:
     pools = [AddressPool(base="172.16.0.0/12", size=20), AddressPool(base="192.168.0.0/16", size=24)]
     every = [net for pool in pools for net in ipaddress.ip_network(pool.base).subnets(new_prefix=pool.size)]
     free = [net for net in every if not any(net.overlaps(ipaddress.ip_network(other)) for other in taken)]
@@ -72,7 +72,7 @@ def test_a_chosen_subnet_overlaps_nothing_and_is_the_first_that_does_not(taken: 
 
 
 @given(cidrs, cidrs)
-def test_overlap_is_what_the_standard_library_says_and_symmetric(one: str, other: str) -> None:
+def test_overlap_matches_the_standard_library_and_is_symmetric(one: str, other: str) -> None:
     expected = ipaddress.ip_network(one).overlaps(ipaddress.ip_network(other))
     assert subnet.overlap(one, other) == subnet.overlap(other, one) == expected
 
@@ -110,20 +110,20 @@ def test_the_gateway_is_the_first_address_of_the_range_that_is_not_auxiliary() -
     assert subnet.make_pool("10.1.0.0/24", without_gateway=True).gateway == ""
 
 
-def test_addresses_are_given_one_after_another_and_rest_before_they_are_given_again() -> None:
+def test_addresses_are_allocated_in_order_and_not_reused_at_once() -> None:
     assert subnet.next_address(FRONT, (), "", "") == "10.1.0.2"
     assert subnet.next_address(FRONT, (), "", "10.1.0.2") == "10.1.0.3"
     assert subnet.next_address(FRONT, (), "", "10.1.0.6") == "10.1.0.2"
 
 
-def test_the_last_address_is_no_host_and_then_none_is_left() -> None:
+def test_the_broadcast_address_is_never_allocated() -> None:
     used_addresses = [f"10.1.0.{last}" for last in range(2, 7)]
     with pytest.raises(Rejected, match="no available addresses on this pool") as refused:
         subnet.next_address(FRONT, used_addresses, "", "10.1.0.4")
     assert refused.value.reason is Reason.UNAVAILABLE
 
 
-def test_a_range_bounds_what_is_given_but_not_what_may_be_asked_for() -> None:
+def test_an_ip_range_limits_automatic_allocation_but_not_requested_addresses() -> None:
     pool = Pool(subnet="10.1.0.0/24", gateway="10.1.0.1", ip_range="10.1.0.16/28")
     assert subnet.next_address(pool, (), "", "") == "10.1.0.16"
     assert subnet.next_address(pool, (), "", "10.1.0.31") == "10.1.0.16"
@@ -142,7 +142,7 @@ def test_a_range_bounds_what_is_given_but_not_what_may_be_asked_for() -> None:
         ("10.1.0", Reason.INVALID, "invalid IPv4 address"),
     ],
 )
-def test_an_address_that_can_not_be_had_is_refused(address: str, reason: Reason, message: str) -> None:
+def test_an_unavailable_address_is_refused(address: str, reason: Reason, message: str) -> None:
     with pytest.raises(Rejected, match=message) as refused:
         subnet.next_address(FRONT, ["10.1.0.5"], address, "")
     assert refused.value.reason is reason
@@ -197,7 +197,7 @@ def test_a_users_mac_address_is_normalised_or_refused() -> None:
             subnet.parse_mac_address(wrong)
 
 
-def test_a_subnet_may_be_one_address_and_no_less() -> None:
+def test_the_smallest_subnet_is_a_single_address() -> None:
     assert subnet.choose_subnet((), size=32) == "172.17.0.0/32"
     with pytest.raises(Rejected, match="invalid address pool"):
         subnet.choose_subnet((), size=33)

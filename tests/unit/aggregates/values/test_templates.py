@@ -37,7 +37,7 @@ def expand(text: str) -> str:
         ('{{urlquery "p@ss w/~"}} {{html "<&>"}}', "p%40ss+w%2F~ &lt;&amp;&gt;"),
     ],
 )
-def test_templates_yield_what_go_yields(text: str, result: str) -> None:
+def test_templates_produce_the_same_output_as_in_go(text: str, result: str) -> None:
     assert expand(text) == result
 
 

@@ -100,7 +100,7 @@ async def read_blob(client: RegistryClient, server: Any, credentials: Credential
     return b"".join([part async for part in client.blob(image_on(server), BLOB_DIGEST, credentials)])
 
 
-async def test_a_token_is_asked_for_once_and_used_for_what_it_is_for() -> None:
+async def test_a_token_is_requested_once_and_used_only_for_its_scope() -> None:
     def handle(request: Any) -> None:
         if request.path.startswith("/token"):
             body = json.dumps({"token": "t-0-k", "expires_in": 300}).encode()
@@ -178,7 +178,7 @@ async def test_a_refused_token_is_unauthorized_and_names_no_password() -> None:
     assert "whale" not in repr(refused.value.__dict__)
 
 
-async def test_a_blob_that_breaks_is_resumed_where_it_broke() -> None:
+async def test_an_interrupted_blob_download_resumes_at_its_offset() -> None:
     starts: list[int] = []
 
     def handle(request: Any) -> None:
@@ -210,7 +210,7 @@ async def test_a_server_without_ranges_is_read_from_the_start_again() -> None:
             assert await read_blob(client, server) == BLOB
 
 
-async def test_five_failures_in_a_row_are_enough() -> None:
+async def test_the_client_gives_up_after_five_consecutive_failures() -> None:
     def handle(request: Any) -> None:
         answer(request, 503, b"")
 
@@ -253,7 +253,7 @@ async def test_a_redirect_loop_is_given_up() -> None:
                 await client.manifest(image_on(server), None)
 
 
-async def test_a_manifest_must_be_what_was_promised() -> None:
+async def test_an_oversized_manifest_or_one_with_the_wrong_digest_is_refused() -> None:
     def handle(request: Any) -> None:
         if request.path.endswith("/huge"):
             return answer(request, 200, b" " * (5 << 20))
@@ -301,7 +301,7 @@ async def test_the_hub_is_asked_through_its_mirror_without_its_password() -> Non
     assert "Authorization" not in headers
 
 
-async def test_what_a_mirror_has_not_got_is_the_hubs_to_say(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_404_from_a_mirror_falls_back_to_docker_hub(monkeypatch: pytest.MonkeyPatch) -> None:
     """A mirror's 404 says nothing about Docker Hub, neither about its contents nor about its availability."""
 
     def nothing(request: Any) -> None:
@@ -318,7 +318,7 @@ async def test_what_a_mirror_has_not_got_is_the_hubs_to_say(monkeypatch: pytest.
                     await client.manifest(parse("alpine"), None)
 
 
-async def test_a_registry_that_went_away_is_reported_as_one_that_never_was_there() -> None:
+async def test_a_registry_that_went_down_is_reported_as_unreachable() -> None:
     def handle(request: Any) -> None:
         answer(request, 200, b'{"tags":["a"]}', Connection="close")
 
@@ -357,7 +357,7 @@ async def test_a_list_of_tags_that_leads_back_to_an_earlier_page_is_an_error() -
     assert len(pages) == 3
 
 
-async def test_a_cancelled_blob_gives_its_connection_up() -> None:
+async def test_a_cancelled_blob_download_closes_its_connection() -> None:
     release = threading.Event()
 
     def handle(request: Any) -> None:
@@ -430,7 +430,7 @@ def certificate(directory: Path) -> tuple[Path, Path]:
     return crt, pem
 
 
-async def test_tls_trusts_the_hosts_own_certs_d_and_nobody_else(tmp_path: Path) -> None:
+async def test_tls_trusts_the_authority_in_the_registrys_certs_d_folder_and_no_other(tmp_path: Path) -> None:
     crt, pem = certificate(tmp_path)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(crt, pem)
@@ -453,7 +453,7 @@ async def test_tls_trusts_the_hosts_own_certs_d_and_nobody_else(tmp_path: Path) 
             assert (await client.manifest(reference, None)).body == MANIFEST
 
 
-async def test_a_token_for_a_push_is_for_writing_and_for_a_mount_also_for_reading_there() -> None:
+async def test_a_push_token_has_write_scope_and_for_a_mount_also_read_scope_on_the_source() -> None:
     def handle(request: Any) -> None:
         if request.path.startswith("/token"):
             return answer(request, 200, json.dumps({"token": "t-0-k"}).encode())
@@ -501,7 +501,9 @@ async def test_a_manifest_is_put_again_when_the_registry_was_busy() -> None:
         (404, "MANIFEST_UNKNOWN", ErrorKind.NOT_FOUND),
     ],
 )
-async def test_who_does_not_pull_hears_the_registrys_own_refusal(status: int, code: str, fault: ErrorKind) -> None:
+async def test_requests_other_than_pulls_get_the_registrys_own_error_message(
+    status: int, code: str, fault: ErrorKind
+) -> None:
     body = json.dumps({"errors": [{"code": code, "message": "not for you"}]}).encode()
     with serving(lambda request: answer(request, status, body)) as server:
         async with impatient() as client:
@@ -519,7 +521,7 @@ async def test_an_error_is_read_whatever_the_case_of_its_keys() -> None:
                 await client.manifest(image_on(server), None)
 
 
-async def test_a_token_that_is_not_enough_is_reported_as_docker_hub_means_it() -> None:
+async def test_insufficient_scope_is_reported_as_access_denied() -> None:
     """A 401 with `insufficient_scope` does not ask for a password."""
     body = json.dumps({"errors": [{"code": "UNAUTHORIZED", "message": "authentication required"}]}).encode()
 
@@ -544,7 +546,7 @@ async def test_a_token_that_is_not_enough_is_reported_as_docker_hub_means_it() -
 
 
 @pytest.mark.parametrize("body", [b"\xff", b"[" * 100_000, b"{}{}", b"5"])
-async def test_answers_that_make_no_sense_are_failures_and_no_bugs(body: bytes) -> None:
+async def test_malformed_responses_are_ordinary_errors(body: bytes) -> None:
     """A registry and its token server may send any data."""
 
     def handle(request: Any) -> None:
@@ -562,7 +564,7 @@ async def test_answers_that_make_no_sense_are_failures_and_no_bugs(body: bytes) 
                 await client.login("\x7f", AHAB)
 
 
-async def test_a_name_nobody_knows_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_unresolvable_host_name_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     class Nobody(Names):
         async def getaddrinfo(self, *unused: Any, **more: Any) -> Any:
             raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
@@ -574,7 +576,7 @@ async def test_a_name_nobody_knows_is_reported(monkeypatch: pytest.MonkeyPatch) 
     assert refused.value.message == 'Get "https://registry.test/v2/": dial tcp: lookup registry.test: no such host'
 
 
-async def test_an_upload_that_breaks_begins_again_where_the_registry_says() -> None:
+async def test_an_interrupted_upload_resumes_at_the_offset_that_the_registry_reports() -> None:
     received: list[tuple[str, int]] = []
 
     def handle(request: Any) -> None:

@@ -87,7 +87,7 @@ each_request = pytest.mark.parametrize("name", REQUESTS)
 
 @each_request
 @pytest.mark.parametrize("status", [429, 503])
-async def test_an_outage_of_a_minute_passes(
+async def test_retries_outlast_an_outage_of_a_minute(
     autojump_clock: MockClock, network: Network, client: RegistryClient, name: str, status: int
 ) -> None:
     network.fault, network.until_s = partial(response, status), 61
@@ -108,7 +108,7 @@ async def test_retry_after_is_honoured(
 
 
 @each_request
-async def test_a_pause_of_hours_is_an_error_at_once(
+async def test_a_retry_after_of_hours_fails_at_once(
     autojump_clock: MockClock, network: Network, client: RegistryClient, name: str
 ) -> None:
     network.fault, network.until_s = partial(response, 429, Retry_After="21600"), 1
@@ -157,7 +157,7 @@ async def test_a_build_with_an_earlier_base_waits_only_for_seconds(
     assert trio.current_time() <= 5
 
 
-async def test_the_time_of_silent_attempts_counts_and_waits_are_logged(
+async def test_timed_out_attempts_count_against_the_retry_time_and_waits_are_logged(
     autojump_clock: MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def silent() -> None:

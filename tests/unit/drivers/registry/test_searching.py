@@ -15,7 +15,7 @@ from tests.unit.drivers.registry.test_client import AHAB, answer, impatient, ser
 FOUND = {"name": "white/whale", "description": "big", "star_count": 7, "is_official": False, "is_automated": True}
 
 
-async def test_a_search_asks_for_the_term_and_gives_what_was_found() -> None:
+async def test_a_search_sends_the_term_and_returns_the_results() -> None:
     def handle(request: Any) -> None:
         return answer(request, 200, json.dumps({"num_results": 1, "query": "x", "results": [FOUND]}).encode())
 
@@ -29,7 +29,7 @@ async def test_a_search_asks_for_the_term_and_gives_what_was_found() -> None:
     )
 
 
-async def test_credentials_go_to_who_demands_them() -> None:
+async def test_credentials_are_sent_when_the_registry_demands_them() -> None:
     def handle(request: Any) -> None:
         if not request.headers.get("Authorization"):
             return answer(request, 401, b"", WWW_Authenticate='Basic realm="sea"')
@@ -50,7 +50,7 @@ async def test_credentials_go_to_who_demands_them() -> None:
         (200, b'{"results": [{"star_count": "many"}]}', "error decoding registry search results"),
     ],
 )
-async def test_what_is_no_answer_is_refused(status: int, body: bytes, message: str) -> None:
+async def test_an_invalid_response_is_refused(status: int, body: bytes, message: str) -> None:
     with serving(lambda request: answer(request, status, body)) as server:
         async with impatient() as client:
             with pytest.raises(DriverError, match=message) as refused:
@@ -58,7 +58,7 @@ async def test_what_is_no_answer_is_refused(status: int, body: bytes, message: s
     assert refused.value.kind is ErrorKind.SYSTEM
 
 
-async def test_a_registry_that_is_not_there_is_bad_input() -> None:
+async def test_an_unreachable_registry_is_reported_as_bad_input() -> None:
     nobody = f"127.0.0.1:{free_port()}"
     async with impatient() as client:
         with pytest.raises(DriverError, match=f'invalid registry endpoint "http://{nobody}/v1/"') as refused:

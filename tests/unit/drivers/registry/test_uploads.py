@@ -63,7 +63,7 @@ async def upload_large(registry: ResumingRegistry) -> None:
             await client.push_blob(image_on(server), descriptor, source, None)
 
 
-async def test_a_broken_upload_goes_on_from_what_the_registry_has() -> None:
+async def test_an_interrupted_upload_resumes_from_the_registrys_offset() -> None:
     """The registry is asked again after each interruption. Attempts are only limited if there is no
     progress."""
     registry = ResumingRegistry([2_000_000, 1_000_000, 500_000, 500_000, 500_000, 500_000])

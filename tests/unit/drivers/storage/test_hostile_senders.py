@@ -84,7 +84,7 @@ async def test_no_name_leads_out_of_the_context(trees: LinuxBuildTrees, tmp_path
     assert ((outside / "victim").read_text(), (outside / "victim").stat().st_nlink) == ("mine", 1)
 
 
-async def test_a_sender_can_not_say_what_a_files_digest_is(trees: LinuxBuildTrees) -> None:
+async def test_a_sender_cannot_dictate_the_digest_of_a_file(trees: LinuxBuildTrees) -> None:
     """A wrong digest would put other contents into the keys of steps."""
     from engine.formats.llb.keys import Selection
 
@@ -122,12 +122,12 @@ async def test_random_packets_fail_their_own_transfer(trees: LinuxBuildTrees, tm
     assert sorted(path.name for path in tmp_path.iterdir()) == ["data"]
 
 
-async def test_a_second_name_may_come_before_the_contents(trees: LinuxBuildTrees) -> None:
+async def test_a_hard_link_may_arrive_before_the_contents_of_its_file(trees: LinuxBuildTrees) -> None:
     await trees.synchronize(PART, None, Sender(context(entry("a"), entry("b", link="a"))))
     assert await trees.read((PART,), ["b"]) == {"b": b"text"}
 
 
-async def test_only_the_same_list_is_an_unchanged_context(trees: LinuxBuildTrees) -> None:
+async def test_a_context_counts_as_unchanged_only_if_its_file_list_is_the_same(trees: LinuxBuildTrees) -> None:
     """However it is cut into pieces."""
     first, second = entry("a", size=4), entry("b", size=4)
     await trees.synchronize(PART, None, Sender(context(first, second, files=2)))

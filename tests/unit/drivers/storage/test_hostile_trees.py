@@ -53,7 +53,7 @@ async def test_a_client_cannot_ask_for_the_contents_of_a_device(storage: LinuxSt
         await storage.build_trees.send((STEP,), client)
 
 
-async def test_names_need_not_be_text(storage: LinuxStorage) -> None:
+async def test_file_names_need_not_be_valid_utf8(storage: LinuxStorage) -> None:
     name = os.fsdecode(b"\xff")
     await storage.build_trees.receive(STEP, archive({name: None}, {"stub": name}))
     os.setxattr(where(storage, STEP), f"user.{name}", b"")

@@ -8,7 +8,9 @@ import trio.testing
 from engine.drivers.linux.storage.slots import PATIENCE_S, Slots
 
 
-async def test_waiters_go_ahead_one_at_a_time_while_all_slots_are_taken(autojump_clock: trio.testing.MockClock) -> None:
+async def test_long_waiters_are_admitted_one_at_a_time_even_if_all_slots_are_taken(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     slots, started = Slots(2), []
 
     async def work(seconds: float) -> None:

@@ -77,7 +77,7 @@ DIR: dict[str, object] = {"type": tarfile.DIRTYPE, "mode": 0o755}
         [("/proc/self/root/planted", {})],
     ],
 )
-def test_nothing_is_ever_made_outside_of_the_root(tmp_path: Path, entries: list[tuple[str, dict[str, object]]]) -> None:
+def test_nothing_is_ever_created_outside_the_root(tmp_path: Path, entries: list[tuple[str, dict[str, object]]]) -> None:
     outside = tmp_path / "outside"
     outside.mkdir()
     (outside / "secret").write_text("host")
@@ -144,7 +144,7 @@ def test_a_later_entry_takes_the_place_of_an_earlier_one(tmp_path: Path) -> None
     assert sorted(os.listdir(root / "b")) == ["in", "y"]
 
 
-def test_whiteouts_hide_what_is_below_and_never_their_own_layer(tmp_path: Path) -> None:
+def test_whiteouts_hide_lower_layers_and_never_their_own_layer(tmp_path: Path) -> None:
     entries = archive(
         (".wh.gone", {}), ("kept", {"data": b"k"}), (".wh.kept", {}), (".wh.again", {}), ("again", DIR),
         ("again/in", {}), ("tree", DIR), ("tree/in", {}), (".wh.tree", {}), (".wh..wh.plnk", DIR), (".wh..wh.aufs", {}),
@@ -225,7 +225,7 @@ def test_a_damaged_archive_is_refused(data: bytes, tmp_path: Path) -> None:
         unpack(data, tmp_path / "root")
 
 
-def test_random_damage_never_ends_in_anything_but_a_refusal(tmp_path: Path) -> None:
+def test_random_damage_causes_at_most_a_refusal(tmp_path: Path) -> None:
     """A small fuzz test: after any change of the bytes, the result is files, a refusal or an error of the kernel."""
     intact = archive(
         ("d", DIR), ("d/f", {"data": b"x" * 700, "pax_headers": {"SCHILY.xattr.user.a": "b"}}),

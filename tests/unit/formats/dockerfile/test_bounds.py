@@ -37,12 +37,12 @@ def build_whatever(data: bytes) -> None:
 
 @settings(max_examples=300, deadline=None, suppress_health_check=list(HealthCheck))
 @given(st.lists(LINES, max_size=8).map(lambda lines: "FROM busybox AS s\n" + "".join(lines)))
-def test_any_instructions(text: str) -> None:
+def test_any_instructions_are_built_or_refused(text: str) -> None:
     build_whatever(text.encode(errors="surrogatepass"))
 
 
 @settings(max_examples=200, deadline=None, suppress_health_check=list(HealthCheck))
 @given(st.binary(max_size=200))
-def test_any_bytes(data: bytes) -> None:
+def test_any_bytes_are_built_or_refused(data: bytes) -> None:
     build_whatever(data)
     build_whatever(b"FROM busybox\n" + data)

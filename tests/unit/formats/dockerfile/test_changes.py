@@ -44,7 +44,7 @@ def test_an_entrypoint_drops_only_an_inherited_command() -> None:
     assert after('CMD ["new"]', 'ENTRYPOINT ["init"]', config=old).cmd == ("new",)
 
 
-def test_labels_ports_volumes_and_the_rest() -> None:
+def test_labels_ports_volumes_and_other_instructions_are_applied() -> None:
     config = after(
         'LABEL a=b "c d"="e f"', "EXPOSE 80 53/udp 8000-8002", 'VOLUME ["/data"]', "VOLUME /x /y", "USER 1:2",
         "WORKDIR /srv", "WORKDIR app", "STOPSIGNAL SIGQUIT", "ONBUILD RUN make",

@@ -73,7 +73,7 @@ def test_all_images_are_asked_for_at_once() -> None:
     ]
 
 
-def test_the_configuration_is_the_base_images_and_the_files() -> None:
+def test_the_configuration_merges_the_base_images_with_the_dockerfiles() -> None:
     built = build_text(
         "FROM custom\nARG VERSION=1\nENV V=$VERSION\nLABEL c=d\nEXPOSE 80 53/udp\nVOLUME /data\nWORKDIR logs\n"
         'STOPSIGNAL SIGINT\nHEALTHCHECK --interval=90s CMD check\nCMD ["run"]\n'
@@ -222,7 +222,7 @@ def test_call_outline_lists_the_parameters_of_a_target() -> None:
     )
 
 
-def test_a_client_needs_no_context_but_a_broken_one_is_not_sent_whole() -> None:
+def test_a_context_is_optional_but_a_broken_one_is_an_error() -> None:
     assert build_text("FROM busybox", no_context=Reason.NOT_FOUND).names
     with pytest.raises(Rejected, match="no context"):
         build_text("FROM busybox\nCOPY . /", no_context=Reason.SYSTEM)

@@ -51,7 +51,7 @@ def test_arguments(text: str, values: tuple[str, ...]) -> None:
         ("CMD " + "[" * 30_000, False),
     ],
 )
-def test_what_is_json(text: str, is_json: bool) -> None:
+def test_json_arguments_are_distinguished_from_shell_form(text: str, is_json: bool) -> None:
     assert only(text).arguments.is_json is is_json
 
 
@@ -61,7 +61,7 @@ def test_flags_end_at_the_first_other_word() -> None:
     assert line.arguments.values == ("--h", "i")
 
 
-def test_heredocs_take_the_lines_up_to_their_names() -> None:
+def test_heredocs_take_the_lines_up_to_their_delimiters() -> None:
     line = only("RUN a <<A 3<<-'B' <<\"C\"\n$x\nA\n\t1\n\tB\n\tC\nC")
     assert [(heredoc.name, heredoc.content, heredoc.is_expanded, heredoc.text) for heredoc in line.heredocs] == [
         ("A", "$x\n", True, "$x\n"),
@@ -74,7 +74,7 @@ def test_heredocs_take_the_lines_up_to_their_names() -> None:
     assert only("CMD <<A").heredocs == ()
 
 
-def test_directives_stand_before_everything_else() -> None:
+def test_directives_must_come_before_everything_else() -> None:
     assert parse(b"# escape=`\nRUN a `\n b").lines[0].arguments.values == ("a  b",)
     assert parse(b"# note\n# escape=`\nRUN a `").lines[0].arguments.values == ("a `",)
     assert parse(b"\xef\xbb\xbf#escape = `\r\nRUN a `\r\nb\r\n").escape == "`"

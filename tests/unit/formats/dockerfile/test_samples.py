@@ -27,7 +27,7 @@ def samples() -> Iterator[tuple[str, str, dict[str, str], str]]:
 @pytest.mark.parametrize(
     ("title", "digest", "options", "text"), list(samples()), ids=[sample[0] for sample in samples()]
 )
-def test_the_graph_is_buildkits(title: str, digest: str, options: dict[str, str], text: str) -> None:
+def test_the_graph_matches_buildkits(title: str, digest: str, options: dict[str, str], text: str) -> None:
     """Every instruction with its flags."""
     result = build_text(text, options).graph.result
     assert (result.digest if result else "-") == digest

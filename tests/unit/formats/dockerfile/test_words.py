@@ -79,7 +79,7 @@ def test_the_variables_that_were_looked_up_are_reported() -> None:
     assert (actual.matched, actual.unmatched) == (("a",), ("b", "none"))
 
 
-def test_rules() -> None:
+def test_expansion_options_change_escapes_and_quotes() -> None:
     assert expand("`$a \\$a", ENVIRONMENT, Rules(escape="`")).text == "$a \\one"
     assert expand("'$a' \"$a\" $none ${none:-x}", ENVIRONMENT, Rules(raw_quotes=True, keep_unset=True)).text == (
         "'$a' \"one\" $none ${none:-x}"

@@ -42,7 +42,7 @@ def image_and_run() -> Graph:
     )
 
 
-def test_bytes_are_those_of_protobuf() -> None:
+def test_the_encoding_matches_protobufs() -> None:
     source = Source(identifier="local://x", attributes={"b": "2", "a": ""})
     encoded = b"\x0a\x09local://x\x12\x05\x0a\x01a\x12\x00\x12\x06\x0a\x01b\x12\x012"
     assert encode_op(Op(source=source, platform=Platform())) == b"\x52\x00\x1a\x1a" + encoded, "the operation is last"
@@ -56,7 +56,7 @@ def test_values_and_messages_have_the_same_fields() -> None:
         assert set(value.__struct_fields__) == set(message.fields_by_name), name
 
 
-def test_a_digest_is_that_of_the_bytes() -> None:
+def test_a_digest_is_computed_from_the_encoded_bytes() -> None:
     first = vertex(Source(identifier="local://x"))
     assert first.digest == "sha256:" + hashlib.sha256(first.encoded).hexdigest()
 
@@ -67,7 +67,7 @@ def test_a_graph_round_trips_through_its_definition() -> None:
     assert from_definition(to_definition(Graph())) == Graph()
 
 
-def test_names_are_given_or_made_of_the_operation() -> None:
+def test_a_vertex_name_is_given_or_derived_from_the_operation() -> None:
     graph = image_and_run()
     assert [graph.name(digest) for digest in graph.vertices] == [
         "docker-image://docker.io/library/busybox:latest",
@@ -88,7 +88,7 @@ def test_names_are_given_or_made_of_the_operation() -> None:
         (Merge(inputs=(Reference(input=3),)), "invalid input index 3 of merge op"),
     ],
 )
-def test_operations_that_refer_to_nothing_are_refused(operation: Exec | File | Merge, message: str) -> None:
+def test_operations_with_dangling_references_are_refused(operation: Exec | File | Merge, message: str) -> None:
     base = vertex(Source(identifier="local://x"))
     first = vertex(operation, inputs=(Input(digest=base.digest),))
     graph = Graph(vertices={base.digest: base, first.digest: first}, result=Input(digest=first.digest))
@@ -96,7 +96,7 @@ def test_operations_that_refer_to_nothing_are_refused(operation: Exec | File | M
         from_definition(to_definition(graph))
 
 
-def test_definitions_with_holes_are_refused() -> None:
+def test_definitions_with_missing_vertices_are_refused() -> None:
     graph = image_and_run()
     run = list(graph.vertices.values())[1]
     with pytest.raises(Rejected, match="invalid missing input digest sha256:"):

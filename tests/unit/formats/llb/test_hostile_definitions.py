@@ -46,7 +46,7 @@ def test_random_damage_ends_in_a_refusal_or_a_checked_graph() -> None:
             assert all(step_input.digest in graph.vertices for step_input in step.inputs)
 
 
-def test_messages_that_hold_themselves_do_not_exhaust_the_stack() -> None:
+def test_recursive_messages_do_not_exhaust_the_stack() -> None:
     body = b""
     for _ in range(20_000):
         body = field(3, body)

@@ -67,7 +67,7 @@ def test_malformed_patterns_are_refused(pattern: str) -> None:
         Matcher(["!"])
 
 
-def test_no_pattern_takes_for_ever() -> None:
+def test_no_pattern_takes_excessive_time() -> None:
     assert not Matcher(["a*" * 200 + "b"]).covers("a" * 5_000)
 
 

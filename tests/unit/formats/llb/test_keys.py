@@ -48,7 +48,7 @@ def copying(**fields: object) -> Vertex:
         {"cgroup_parent": "/build"},
     ],
 )
-def test_what_does_not_change_a_result_is_not_in_its_key(changes: dict[str, object]) -> None:
+def test_settings_that_do_not_change_a_result_are_not_in_its_key(changes: dict[str, object]) -> None:
     """The same instruction with the same tree has the same key."""
     with_hosts = msgspec.structs.replace(PROCESS, extra_hosts=(HostAddress(host="db", ip="10.0.0.1"),))
     base = with_hosts if "extra_hosts" in changes else PROCESS
@@ -56,7 +56,7 @@ def test_what_does_not_change_a_result_is_not_in_its_key(changes: dict[str, obje
 
 
 @pytest.mark.parametrize("changes", [{"args": ("test",)}, {"env": ("A=1",)}, {"cwd": "/b"}, {"user": "me"}])
-def test_what_a_process_sees_is_in_its_key(changes: dict[str, object]) -> None:
+def test_everything_visible_to_a_process_is_in_its_key(changes: dict[str, object]) -> None:
     assert recipe(run(msgspec.structs.replace(PROCESS, **changes))) != recipe(run())
     assert recipe(run(platform=Platform(os="linux", architecture="arm64"))) != recipe(run())
 
@@ -86,7 +86,7 @@ def test_only_the_base_name_of_a_copys_source_is_in_its_key() -> None:
     assert recipe(copying(mode=0o600)).operation != first.operation
 
 
-def test_an_owner_by_name_adds_the_file_it_is_looked_up_in() -> None:
+def test_an_owner_given_by_name_adds_the_passwd_file_to_the_key() -> None:
     owner = Owner(user=User(by_name=NamedUser(name="bob", input=1)))
     paths = [selection.path for selection in recipe(copying(owner=owner)).readings[1].selections]
     assert paths == ["/a/b.c", "/etc/passwd"]

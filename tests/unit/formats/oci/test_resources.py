@@ -37,7 +37,7 @@ from engine.lib.errors import Reason, Rejected
         ({"blkio_weight": 300}, {"blockIO": {"weight": 300}}),
     ],
 )
-def test_a_limit_is_there_when_it_was_asked_for(fields: dict[str, Any], expected: dict[str, Any]) -> None:
+def test_a_limit_is_set_only_if_it_was_requested(fields: dict[str, Any], expected: dict[str, Any]) -> None:
     assert limits(Resources(**fields)) == expected
 
 
@@ -69,7 +69,7 @@ def test_limits_per_device_name_the_devices_by_number() -> None:
         ("a *:* rwm", {"allow": True, "type": "a", "access": "rwm"}),
     ],
 )
-def test_a_rule_of_the_users_comes_after_the_defaults(rule: str, expected: dict[str, Any]) -> None:
+def test_the_users_device_rules_come_after_the_defaults(rule: str, expected: dict[str, Any]) -> None:
     rules = device_rules([rule], (), privileged=False)
     assert rules[0] == {"allow": False, "access": "rwm"}
     assert len(rules) == 1 + len(DEFAULT_DEVICE_RULES) + 1
@@ -77,7 +77,7 @@ def test_a_rule_of_the_users_comes_after_the_defaults(rule: str, expected: dict[
 
 
 @pytest.mark.parametrize("rule", ["c 1:3", "x 1:3 r", "c one:3 r", "c 1:3 q", "c 1:3 rwmr", ""])
-def test_a_rule_that_is_none_is_refused(rule: str) -> None:
+def test_an_invalid_device_rule_is_refused(rule: str) -> None:
     with pytest.raises(Rejected, match="invalid device cgroup rule format") as caught:
         device_rules([rule], (), privileged=False)
     assert caught.value.reason is Reason.INVALID

@@ -48,7 +48,7 @@ def holds(
         ({"excludes": {"minKernel": "4.8"}}, {"kernel": (4, 8)}, False),
     ],
 )
-def test_a_rule_holds_when_its_conditions_do(rule: dict, process: dict, expected: bool) -> None:
+def test_a_rule_applies_only_if_its_conditions_hold(rule: dict, process: dict, expected: bool) -> None:
     assert holds(rule, **process) is expected
 
 
@@ -67,7 +67,7 @@ def test_a_rule_keeps_its_arguments_and_its_error() -> None:
         ("strange", []),
     ],
 )
-def test_architectures_are_the_machines_and_those_it_can_run(machine: str, expected: list[str]) -> None:
+def test_architectures_include_the_native_one_and_its_compatible_ones(machine: str, expected: list[str]) -> None:
     assert for_process(profile(), frozenset(), machine, (6, 1))["architectures"] == expected
 
 
@@ -86,13 +86,13 @@ def test_a_rule_of_the_old_form_names_one_call() -> None:
 @pytest.mark.parametrize(
     "text", [b"", b"{", b"[]", "null", b'{"syscalls": [{"names": ["x"]}]}', b'{"defaultAction": 1}']
 )
-def test_what_is_no_profile_is_refused(text: bytes | str) -> None:
+def test_an_invalid_profile_is_refused(text: bytes | str) -> None:
     with pytest.raises(Rejected, match="decoding seccomp profile failed") as caught:
         load(text)
     assert caught.value.reason is Reason.INVALID
 
 
-def test_a_profile_that_says_nothing_is_no_filter() -> None:
+def test_an_empty_profile_means_no_filter() -> None:
     """As in moby."""
     assert load("{}") is None
 

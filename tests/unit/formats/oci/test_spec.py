@@ -81,7 +81,7 @@ def mount_at(spec: dict[str, Any], destination: str) -> dict[str, Any] | None:
     return next((mount for mount in spec["mounts"] if mount["destination"] == destination), None)
 
 
-def test_a_default_container_is_what_docker_documents() -> None:
+def test_a_default_container_matches_dockers_documentation() -> None:
     """The test contains the whole document, so that no default changes by accident."""
     hardened = ["nosuid", "noexec", "nodev"]
     device = {"allow": True, "type": "c"}
@@ -179,7 +179,7 @@ def test_a_default_container_is_what_docker_documents() -> None:
     }
 
 
-def test_a_privileged_container_has_everything() -> None:
+def test_a_privileged_container_is_not_restricted() -> None:
     node = DeviceNode(path="/dev/kvm", kind="c", major=10, minor=232, mode=0o660)
     spec = spec_of(host={"privileged": True}, devices=(node,))
     assert spec["process"]["capabilities"]["bounding"] == list(capabilities.ALL)
@@ -232,7 +232,9 @@ def test_a_read_only_container_has_a_read_only_root() -> None:
         ({"network_mode": "container:x"}, Shared(network="/proc/7/ns/net"), "user", {"network": "/proc/7/ns/net"}),
     ],
 )
-def test_namespaces_are_own_joined_or_the_hosts(host: dict, shared: Shared, absent: str, joined: dict) -> None:
+def test_namespaces_are_private_joined_or_shared_with_the_host(
+    host: dict, shared: Shared, absent: str, joined: dict
+) -> None:
     actual = types_of(spec_of(host=host, shared=shared))
     everything = {"mount", "uts", "network", "pid", "ipc", "cgroup"}
     assert set(actual) == everything - {absent}
@@ -247,7 +249,7 @@ def test_a_container_with_the_hosts_uts_has_no_hostname_of_its_own() -> None:
         spec_of(config={"domainname": "example.org"}, host={"uts_mode": "host"})
 
 
-def test_the_domain_name_is_a_sysctl_and_one_asked_for_as_such_wins() -> None:
+def test_the_domain_name_is_set_by_a_sysctl_and_an_explicit_sysctl_wins() -> None:
     """Every runtime supports sysctls, but many ignore the field for the domain name."""
     config = {"domainname": "example.org"}
     assert spec_of(config=config)["linux"]["sysctl"] == {"kernel.domainname": "example.org"}
@@ -265,7 +267,7 @@ def test_the_domain_name_is_a_sysctl_and_one_asked_for_as_such_wins() -> None:
         ("none", Shared(), None),
     ],
 )
-def test_shared_memory_is_of_whose_ipc_it_is(mode: str, shared: Shared, source: str | None) -> None:
+def test_dev_shm_comes_from_the_owner_of_the_ipc_namespace(mode: str, shared: Shared, source: str | None) -> None:
     mount = mount_at(spec_of(host={"ipc_mode": mode}, shared=shared), "/dev/shm")
     assert (mount["source"] if mount is not None else None) == source
 
@@ -302,7 +304,7 @@ def test_a_subpath_and_an_images_layers_are_left_to_the_native_runtime_to_resolv
         ),
     ],
 )
-def test_a_mount_is_made_as_it_was_asked(fields: dict, kind: str, source: str, options: list[str]) -> None:
+def test_a_mount_has_the_requested_options(fields: dict, kind: str, source: str, options: list[str]) -> None:
     old_kernel = replace(TRAITS, kernel=(5, 10))  # without recursive read-only mounts
     mount = mount_at(spec_of(mounts=(point("/m", **fields),), traits=old_kernel), "/m")
     assert mount == {"destination": "/m", "type": kind, "source": source, "options": options}
@@ -317,13 +319,13 @@ def test_a_mount_is_made_as_it_was_asked(fields: dict, kind: str, source: str, o
         ((5, 12), {}, False),
     ],
 )
-def test_read_only_includes_what_is_below_where_the_kernel_can(kernel: tuple, fields: dict, recursive: bool) -> None:
+def test_read_only_is_recursive_if_the_kernel_supports_it(kernel: tuple, fields: dict, recursive: bool) -> None:
     spec = spec_of(mounts=(point("/m", **fields),), traits=replace(TRAITS, kernel=kernel))
     assert ("rro" in mount_at(spec, "/m")["options"]) is recursive
 
 
 @pytest.mark.parametrize("destination", ["/dev/shm", "/etc/hosts", "/proc", "/sys/fs/cgroup"])
-def test_a_mount_of_the_users_takes_the_place_of_a_default(destination: str) -> None:
+def test_a_users_mount_replaces_a_default_mount(destination: str) -> None:
     spec = spec_of(mounts=(point(destination),))
     sources = [mount["source"] for mount in spec["mounts"] if mount["destination"] == destination]
     assert sources == ["/src"]
@@ -339,7 +341,7 @@ def test_a_mount_of_the_users_takes_the_place_of_a_default(destination: str) -> 
         ({"init": True, "pid_mode": "host"}, TRAITS, False),
     ],
 )
-def test_an_init_is_the_first_process_where_it_is_wanted(host: dict, traits: HostTraits, used: bool) -> None:
+def test_init_is_the_first_process_if_requested(host: dict, traits: HostTraits, used: bool) -> None:
     spec = spec_of(config={"entrypoint": ("entry",)}, host=host, traits=traits)
     assert spec["process"]["args"] == (["/sbin/docker-init", "--"] if used else []) + ["entry", "sh"]
     mount = mount_at(spec, "/sbin/docker-init")
@@ -347,7 +349,7 @@ def test_an_init_is_the_first_process_where_it_is_wanted(host: dict, traits: Hos
     assert mount is None or (mount["source"], mount["options"]) == ("/usr/bin/tini", ["bind", "ro"])
 
 
-def test_a_process_runs_as_who_was_looked_up() -> None:
+def test_a_process_runs_as_the_resolved_user() -> None:
     spec = spec_of(
         config={"working_dir": "/srv", "tty": True},
         host={"oom_score_adj": 500},
@@ -371,7 +373,7 @@ def test_a_process_runs_as_who_was_looked_up() -> None:
         (("TERM=dumb",), True, [PATH, "HOSTNAME=box", "TERM=dumb", "HOME=/root"]),
     ],
 )
-def test_variables_are_dockers_own_with_the_users_over_them(env: tuple, tty: bool, merged: list[str]) -> None:
+def test_the_users_environment_overrides_dockers_default_variables(env: tuple, tty: bool, merged: list[str]) -> None:
     assert environment(env, "box", "/root", tty=tty) == merged
 
 
@@ -386,7 +388,7 @@ def test_variables_are_dockers_own_with_the_users_over_them(env: tuple, tty: boo
         (("no-new-privileges=false",), False, True, False),
     ],
 )
-def test_no_new_privileges_is_the_containers_or_the_daemons(
+def test_no_new_privileges_comes_from_the_container_or_the_daemon(
     options: tuple, privileged: bool, daemon: bool, expected: bool
 ) -> None:
     host = HostConfig(security_opt=options, privileged=privileged)
@@ -399,7 +401,7 @@ def test_seccomp_can_be_switched_off(option: str) -> None:
     assert "seccomp" not in spec_of(traits=replace(TRAITS, profile=None))["linux"]
 
 
-def test_a_profile_of_the_users_is_used_also_by_the_privileged() -> None:
+def test_a_custom_seccomp_profile_also_applies_to_a_privileged_container() -> None:
     option = 'seccomp={"defaultAction": "SCMP_ACT_LOG"}'
     for privileged in (False, True):
         spec = spec_of(host={"security_opt": (option,), "privileged": privileged})
@@ -409,7 +411,7 @@ def test_a_profile_of_the_users_is_used_also_by_the_privileged() -> None:
         spec_of(host={"security_opt": ("seccomp={",)})
 
 
-def test_the_files_of_the_system_can_be_opened_or_chosen() -> None:
+def test_masked_and_read_only_paths_can_be_removed_or_replaced() -> None:
     opened = spec_of(host={"security_opt": ("systempaths=unconfined",)})["linux"]
     assert (opened["maskedPaths"], opened["readonlyPaths"]) == ([], [])
     chosen = spec_of(host={"masked_paths": ("/proc/a",), "readonly_paths": ()})["linux"]
@@ -426,7 +428,7 @@ def test_the_thermal_counters_of_the_hosts_processors_are_masked(tmp_path: Path)
     assert spec_of(traits=traits, host={"privileged": True})["linux"]["maskedPaths"] == []
 
 
-def test_the_value_of_a_security_option_may_hold_any_sign() -> None:
+def test_the_value_of_a_security_option_may_contain_any_character() -> None:
     host = HostConfig(security_opt=("apparmor=a:b=c", "label:disable"))
     assert security_option(host, "apparmor") == "a:b=c"
     assert security_option(host, "label") == "disable"
@@ -439,7 +441,7 @@ def test_sysctls_and_annotations_are_passed_on() -> None:
     assert spec["annotations"] == {"a": "b"}
 
 
-def test_a_container_has_its_own_limits_and_else_the_daemons() -> None:
+def test_a_containers_ulimits_override_the_daemons_defaults() -> None:
     traits = replace(TRAITS, ulimits=(Ulimit(name="nofile", soft=1, hard=2), Ulimit(name="core", soft=0, hard=0)))
     limits = spec_of(host={"ulimits": (Ulimit(name="nofile", soft=5, hard=6),)}, traits=traits)["process"]["rlimits"]
     assert limits == [

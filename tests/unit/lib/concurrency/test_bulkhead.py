@@ -11,7 +11,7 @@ import trio.testing
 from engine.lib.concurrency.bulkhead import RETRY_S_MAX, Bulkhead
 
 
-async def test_an_error_ends_the_block_alone_also_out_of_a_nursery() -> None:
+async def test_an_error_ends_only_the_block_even_if_it_comes_from_a_nursery() -> None:
     async def fail() -> None:
         raise RuntimeError("inside")
 
@@ -21,7 +21,7 @@ async def test_an_error_ends_the_block_alone_also_out_of_a_nursery() -> None:
             nursery.start_soon(fail)
 
 
-async def test_cancellation_passes_with_errors_beside_it() -> None:
+async def test_cancellation_propagates_even_if_it_is_grouped_with_errors() -> None:
     bulkhead, went_on = Bulkhead("part"), False
 
     async def fail_when_cancelled() -> None:
@@ -41,7 +41,7 @@ async def test_cancellation_passes_with_errors_beside_it() -> None:
     assert not went_on
 
 
-async def test_equal_causes_are_logged_whole_once(caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_repeated_error_is_logged_in_full_only_once(caplog: pytest.LogCaptureFixture) -> None:
     bulkhead = Bulkhead("part")
     for number in range(100):
         with bulkhead.contain():
@@ -50,7 +50,7 @@ async def test_equal_causes_are_logged_whole_once(caplog: pytest.LogCaptureFixtu
     assert "100th" in caplog.records[-1].getMessage()
 
 
-async def test_work_that_fails_begins_again_ever_later(autojump_clock: trio.testing.MockClock) -> None:
+async def test_failing_work_is_restarted_with_growing_delays(autojump_clock: trio.testing.MockClock) -> None:
     begun: list[float] = []
 
     async def work() -> None:

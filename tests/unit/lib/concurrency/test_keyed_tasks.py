@@ -40,7 +40,7 @@ class Work:
         self.is_needed = False
 
 
-async def test_work_that_failed_is_tried_again_ever_later(tasks: KeyedTasks, autojump_clock: object) -> None:
+async def test_failed_work_is_retried_with_growing_delays(tasks: KeyedTasks, autojump_clock: object) -> None:
     work = Work(failures=12)
     tasks.start("key", work, lambda: work.is_needed)
     await tasks.settled("key")
@@ -51,7 +51,7 @@ async def test_work_that_failed_is_tried_again_ever_later(tasks: KeyedTasks, aut
     assert pauses[-1] == pytest.approx(RETRY_S_MAX)
 
 
-async def test_work_that_is_wanted_no_more_is_left_alone(tasks: KeyedTasks, autojump_clock: object) -> None:
+async def test_work_that_is_no_longer_wanted_is_not_retried(tasks: KeyedTasks, autojump_clock: object) -> None:
     work = Work(failures=100)
     tasks.start("key", work, lambda: len(work.times) < 3)
     await tasks.settled("key")
@@ -69,7 +69,7 @@ async def test_a_task_without_a_condition_is_tried_once(tasks: KeyedTasks) -> No
     assert "key" not in tasks
 
 
-async def test_beginning_what_runs_runs_it_once_more_if_it_is_still_wanted(tasks: KeyedTasks) -> None:
+async def test_starting_a_running_task_runs_it_once_more_if_it_is_still_wanted(tasks: KeyedTasks) -> None:
     work = Work()
     work.hold = trio.Event()
     tasks.start("key", work, lambda: True)

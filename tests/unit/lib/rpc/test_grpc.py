@@ -40,7 +40,7 @@ async def echo(call: Call) -> bytes:
     return await call.messages.one()
 
 
-async def test_a_call_is_answered_whatever_its_size() -> None:
+async def test_a_call_of_any_size_is_answered() -> None:
     async with joined(echo=echo) as caller:
         for size in (0, 1, 16_385, 3 * STREAM_WINDOW_BYTES):
             assert await caller.call("/echo", b"x" * size) == b"x" * size
@@ -100,7 +100,7 @@ async def test_many_messages_go_both_ways() -> None:
         await grpc.finish(stream)
 
 
-async def test_a_connection_that_ends_ends_its_calls() -> None:
+async def test_closing_a_connection_ends_its_calls() -> None:
     ended = trio.Event()
 
     async def wait(call: Call) -> None:
@@ -168,7 +168,7 @@ def test_repeated_metadata_that_is_not_ascii_is_quoted() -> None:
     assert grpc.strings(["ä"], "names") == (("names", "%C3%A4"), ("names-encoded", "1"))
 
 
-async def test_nothing_empty_is_sent() -> None:
+async def test_no_empty_chunk_is_sent() -> None:
     """Inside another connection it would be an empty message, which ends BuildKit's sessions."""
     local_end, remote_end = trio.testing.memory_stream_pair()
     sizes: list[int] = []

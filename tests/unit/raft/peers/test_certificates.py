@@ -40,7 +40,7 @@ def signed(root: certificates.Root = ROOT, role: Role = Role.WORKER) -> bytes:
     return certificates.sign(root, request, node_id="n", role=role, cluster_id="c", now=NOW, expiry_s=3600)
 
 
-def test_a_node_is_who_its_certificate_says() -> None:
+def test_a_node_is_identified_by_its_certificate() -> None:
     identity = certificates.identity_of(signed(role=Role.MANAGER))
     assert identity[:3] == ("n", Role.MANAGER, "c")
     assert identity.not_after - NOW == datetime.timedelta(hours=1)
@@ -49,7 +49,7 @@ def test_a_node_is_who_its_certificate_says() -> None:
     )
 
 
-def test_a_token_names_its_root() -> None:
+def test_a_join_token_names_its_root_certificate() -> None:
     token = certificates.join_token(ROOT.trust.certificate, b"\1" * 16)
     assert token.startswith("SWMTKN-1-")
     assert [len(part) for part in token.split("-")] == [6, 1, 50, 25]
@@ -58,7 +58,7 @@ def test_a_token_names_its_root() -> None:
     assert not certificates.is_token(token[:-1])
 
 
-def test_a_root_that_a_user_brings_is_checked() -> None:
+def test_a_root_certificate_supplied_by_a_user_is_validated() -> None:
     """With Docker's message."""
     other = certificates.new_root(NOW)
     pem, key = ROOT.trust.certificate, ROOT.key.decode()
@@ -136,7 +136,7 @@ def check_quick_refusal(read: Callable[[], object], message: str) -> None:
     assert cpu_time_s(attempt) < 0.2
 
 
-def test_the_key_of_a_request_is_not_loaded_unless_it_is_of_a_curve() -> None:
+def test_the_key_of_a_signing_request_is_loaded_only_if_it_is_an_elliptic_curve_key() -> None:
     request = with_slow_key("CERTIFICATE REQUEST", der(2, b"\0") + NO_NAME, der(0xA0))
     check_quick_refusal(lambda: _sign(request), "elliptic curve")
     check_quick_refusal(lambda: certificates.check_request(request), "elliptic curve")
@@ -172,7 +172,7 @@ def test_an_rsa_key_in_either_format_is_checked_without_tests_of_its_primes() ->
         certificates.root_of(root.trust.certificate, wrong.private_bytes(*unencrypted).decode(), NOW)
 
 
-def test_the_certificate_of_an_unverified_server_is_at_most_refused() -> None:
+def test_a_malformed_certificate_of_an_unverified_server_causes_at_most_a_refusal() -> None:
     """A node that joins reads it before it has a root."""
     encoded = x509.load_pem_x509_certificate(signed()).public_bytes(serialization.Encoding.DER)
     version, name = b"\xa0\3\2\1", b"\6\3\x55\4\x0b"

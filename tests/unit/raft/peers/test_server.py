@@ -113,7 +113,9 @@ async def test_a_node_that_trusts_only_the_old_root_talks_to_one_that_has_the_ne
         assert await echoes(address, renewed)
 
 
-async def test_whatever_unauthenticated_peers_send_fails_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_bad_input_from_an_unauthenticated_peer_affects_only_its_connection(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(server, "GREETING_S", 0.3)
     draw = random.Random(7)
     async with served(keys_of(Role.MANAGER)) as address:
@@ -154,7 +156,7 @@ async def test_silent_connections_lock_no_node_out() -> None:
 
 
 @pytest.mark.parametrize("decoder", [FIRST_FRAME, ROOT_REPLY, CALL_REPLY, REPORT, SESSION_MESSAGE])
-async def test_no_bytes_are_more_than_an_error(decoder: msgspec.msgpack.Decoder) -> None:
+async def test_arbitrary_bytes_cause_only_ordinary_errors(decoder: msgspec.msgpack.Decoder) -> None:
     draw = random.Random(7)
     frame = bytearray(msgspec.msgpack.encode(Call(7, b"request")))
     for _ in range(2000):

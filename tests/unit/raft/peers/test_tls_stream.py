@@ -65,7 +65,7 @@ async def test_a_truncated_stream_is_an_error_except_for_https(tmp_path: Path) -
         ("[fd00::1]:443", "fd00::1", True),
     ],
 )
-def test_no_proxy_follows_the_rules_of_go(no_proxy: str, host: str, is_direct: bool) -> None:
+def test_the_no_proxy_variable_follows_gos_rules(no_proxy: str, host: str, is_direct: bool) -> None:
     environment = {"https_proxy": "proxy:3128", "NO_PROXY": no_proxy}
     assert proxy_for("https", host, None, environment) == ("" if is_direct else "http://proxy:3128")
     assert proxy_for("http", host, None, environment) == ""

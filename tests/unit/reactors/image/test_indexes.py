@@ -51,7 +51,7 @@ async def both(engine: TestEngine) -> None:
         assert "Downloaded newer image" in lines[-1]["status"]
 
 
-async def test_a_name_stays_with_the_platform_that_runs_here(tmp_path: Path) -> None:
+async def test_a_tag_stays_with_the_native_platform(tmp_path: Path) -> None:
     """The other image is listed as a manifest of the same entry, and a second pull changes nothing."""
     registry = MemoryRegistry()
     index = multi(registry)
@@ -81,7 +81,7 @@ async def test_a_name_stays_with_the_platform_that_runs_here(tmp_path: Path) -> 
         assert [manifest["Available"] for manifest in inspected["Manifests"]] == [True, True]
 
 
-async def test_the_platform_that_runs_here_takes_the_name_when_it_comes(tmp_path: Path) -> None:
+async def test_the_native_platform_takes_over_the_tag_when_it_is_pulled(tmp_path: Path) -> None:
     """Also by digest."""
     registry = MemoryRegistry()
     index = multi(registry)
@@ -96,7 +96,7 @@ async def test_the_platform_that_runs_here_takes_the_name_when_it_comes(tmp_path
             assert (await engine.storage.layers.inventory()).blobs == ()
 
 
-async def test_a_removal_and_a_prune_take_the_parts_with_the_name(tmp_path: Path) -> None:
+async def test_removing_or_pruning_a_tag_removes_all_its_platforms(tmp_path: Path) -> None:
     """A prune of dangling images keeps them, and so does a second name."""
     registry = MemoryRegistry()
     multi(registry)
@@ -201,7 +201,7 @@ async def test_an_existing_image_joins_an_index_that_arrives_later(tmp_path: Pat
         assert inspected["Id"] == AMD64.image_id
 
 
-async def test_a_tag_that_stands_for_a_newer_index_leaves_the_old_parts_dangling(tmp_path: Path) -> None:
+async def test_a_tag_that_moves_to_a_newer_index_leaves_the_old_platforms_dangling(tmp_path: Path) -> None:
     registry = MemoryRegistry()
     multi(registry)
     newer = image_of(layer_of({"newer": b""}), oci=True)

@@ -100,7 +100,7 @@ async def test_an_invalid_archive_is_refused_and_leaves_nothing(tmp_path: Path, 
         assert isinstance(events[-1], TransferFailed)
 
 
-async def test_a_layer_that_is_not_what_the_configuration_says_fails_the_load(tmp_path: Path) -> None:
+async def test_a_layer_that_does_not_match_the_configuration_fails_the_load(tmp_path: Path) -> None:
     image = image_of(BASE)
     image.layers = [TOP]
     async with running_engine(tmp_path) as engine:

@@ -45,7 +45,7 @@ class Drivers:
             self._stored.add(digest)
 
 
-async def test_downloads(autojump_clock: MockClock) -> None:
+async def test_an_outage_of_one_registry_does_not_delay_downloads_from_another(autojump_clock: MockClock) -> None:
     drivers: Any = Drivers()
     downloads = Downloads(drivers, drivers, parallel=1)
     ended_s: dict[str, float] = {}

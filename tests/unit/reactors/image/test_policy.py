@@ -39,7 +39,7 @@ def enforcer_for(chunk_count: int) -> PolicyEnforcer:
     return PolicyEnforcer(mock.Mock(log=mock.AsyncMock()), registry, SandboxedVerifier(mock.Mock()), policy)
 
 
-async def test_a_signature_that_trickles_is_given_up(autojump_clock: trio.testing.MockClock) -> None:
+async def test_a_signature_download_that_is_too_slow_is_abandoned(autojump_clock: trio.testing.MockClock) -> None:
     with pytest.raises(PolicyError, match="took more than 60 seconds"):
         await enforcer_for(100_000).verify(parse("alpine"), [DIGEST], None, Cause(actor="test", correlation=""))
 

@@ -165,7 +165,7 @@ async def test_a_refused_manifest_fails_the_push_and_no_digest_is_recorded(tmp_p
         assert not inspected.get("RepoDigests")
 
 
-async def test_a_client_that_leaves_ends_its_push_and_what_was_compressed_stays(tmp_path: Path) -> None:
+async def test_a_client_that_leaves_ends_its_push_and_compressed_layers_are_kept(tmp_path: Path) -> None:
     """It is used in the next attempt."""
     registry = MemoryRegistry()
     image = image_of(layer_of({"noise": bytes(100_000)}))
@@ -188,7 +188,7 @@ async def test_a_client_that_leaves_ends_its_push_and_what_was_compressed_stays(
         assert f"{REPOSITORY}:latest" not in registry.manifests
 
 
-async def test_pushes_at_once_compress_a_layer_once_and_send_it_to_a_repository_once(tmp_path: Path) -> None:
+async def test_concurrent_pushes_compress_a_layer_once_and_upload_it_once_per_repository(tmp_path: Path) -> None:
     """Two pushes to one registry and one to another; the second one waits, and finds the layer there."""
     registry = MemoryRegistry()
     image = image_of(BASE)

@@ -169,7 +169,9 @@ def test_text_from_the_log_is_never_markup(tmp_path: Path, browser: Browser) -> 
 
 
 @needs_browser
-def test_a_busy_host_is_short_on_a_phone_with_its_trouble_first(tmp_path: Path, browser: Browser) -> None:
+def test_the_report_of_a_busy_host_is_short_on_a_phone_and_shows_failures_first(
+    tmp_path: Path, browser: Browser
+) -> None:
     def card(number: int) -> Card:
         tone: Tone = "failed" if number == 17 else "stopped" if number == 16 else "running"
         return Card(
