@@ -55,8 +55,8 @@ test: setup ## Run the checks and the main tests (root, ten minutes)
 test-all: test ## Run `make test`, and then the slow tests (root, 25 minutes)
 	$(PYTEST) -n $(WORKERS) -m slow --durations-file=tests/output/durations-slow.tsv
 
-trial: $(if $(NAME),setup) ## List the long trials, or run one with NAME=full-disk
-	@$(PYTHON) scripts/trial.py $(NAME)
+trial: $(if $(NAME),setup) ## List the long trials, or run one with NAME=crash MINUTES=30
+	@$(PYTHON) -m scripts.trial $(NAME)
 
 bench: setup tools ## Measure Ishmael beside dockerd and podman (root, twenty minutes)
 	$(BIN)/python -m benchmarks.comparison $(BENCH)
@@ -67,6 +67,7 @@ docs: setup ## Generate the reference, and build the site in build/site
 	$(BIN)/python -m scripts.reference.differences
 	$(BIN)/python -m scripts.reference.events
 	$(BIN)/python -m scripts.reference.lifecycles
+	$(BIN)/python -m scripts.reference.trial_results
 	$(BIN)/python -m scripts.reference.config > docs/reference/config.md
 	NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs build --strict
 

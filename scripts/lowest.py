@@ -1,4 +1,7 @@
-"""Prints the oldest versions that pyproject.toml allows, as constraints for pip. `make trial NAME=lowest` uses them."""
+"""Prints the oldest versions that pyproject.toml allows, as constraints for pip.
+
+`make trial NAME=versions PART=lowest` uses them.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,5 @@
 #!/bin/bash
-# The life of a package in guests with Debian 13 and systemd: `make trial NAME=guest-package`. The first and the second share a data
+# The life of a package in guests with Debian 13 and systemd: `make trial NAME=guest PART=package`. The first and the second share a data
 # root. The third has a running dockerd and an ordinary user. The fourth has SELinux. PARTS chooses among them, and
 # REUSE=1 takes the packages of the last run.
 set -euo pipefail

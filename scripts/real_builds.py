@@ -1,4 +1,4 @@
-"""Builds and runs real applications: `make trial NAME=real-builds`.
+"""Builds and runs real applications: `make trial NAME=applications PART=builds`.
 
 apt, pip and npm fetch the packages first, with this machine's own settings. The builds then get them from a server on
 the loopback of the engine's network namespace. Takes some minutes; the folder in the argument keeps the packages.

@@ -13,8 +13,8 @@ IS_LONG_RUN = os.environ.get("ISHMAEL_LONG") == "1"
 SAMPLES = int(os.environ.get("ISHMAEL_SAMPLES") or 0)
 """Overrides every `sample_size`, unless it is 0. Set it only for single files."""
 SEED = int(os.environ.get("ISHMAEL_SEED") or 0)
-"""The seed of random choices. In the suite it is 0, so that an old fault cannot fail an unrelated change. Each trial
-draws a new one, and prints it."""
+"""The seed of random choices. In the suite it is 0, so that an old fault cannot fail an unrelated change. Each round
+of a trial gets a new one, and prints it."""
 
 
 def sample_size(usual: int, *, long: int | None = None) -> int:

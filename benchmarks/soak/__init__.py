@@ -1,1 +1,1 @@
-"""The soak test: one engine under a mixed load for an hour (docs/reliability.md)."""
+"""The soak test: one engine under a mixed load for an hour (benchmarks/README.md)."""

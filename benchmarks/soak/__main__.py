@@ -1,7 +1,6 @@
 """Run one engine under a mixed load with faults, and fail unless what it uses levels off. Needs root.
 
-Every run leaves its samples, its chart and the engine's log in build/soak. A run of an hour that passes also
-replaces benchmarks/soak/samples.csv, and the chart and the table of docs/reliability.md.
+Every run leaves its samples, its chart and the engine's log in build/soak.
 """
 
 from __future__ import annotations
@@ -10,14 +9,13 @@ import argparse
 import contextlib
 import json
 import os
-import re
 import shutil
 import signal
 import sys
 import tempfile
 import time
 import traceback
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from pathlib import Path
 
 from benchmarks.soak import processes, samples, verdict
@@ -112,17 +110,6 @@ def prepared_soak() -> Iterator[Soak]:
         yield Soak(engine, load)
 
 
-def publish(measured: Sequence[Sample]) -> None:
-    """Put the results into the documentation."""
-    samples.write(ROOT / "benchmarks/soak/samples.csv", measured)
-    (ROOT / "docs/soak.svg").write_text(soak_chart(measured))
-    page = ROOT / "docs/reliability.md"
-    results = (
-        f"![Memory, descriptors, start times and files during the soak test](soak.svg)\n\n{verdict.table(measured)}"
-    )
-    page.write_text(re.sub(r"(?s)(?<=<!-- soak -->\n).*(?=<!-- end of soak -->)", lambda _: results, page.read_text()))
-
-
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.soak", description=__doc__)
     parser.add_argument("--minutes", type=float, default=FULL_MINUTES, help="shorter runs end before caches are full")
@@ -150,8 +137,6 @@ def main() -> int:
         problems += [f"{finding.title} {finding.text}" for finding in verdict.judge(measured) if finding.has_failed]
         if measured[-1]["seconds"] < 60 * FULL_MINUTES:
             print("The limits are meant for an hour. In a shorter run, caches still fill, and small leaks pass.")
-        elif not problems:
-            publish(measured)
     print("\n".join(f"FAILED: {problem}" for problem in problems) or "Passed.")
     return 1 if problems else 0
 

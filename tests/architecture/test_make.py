@@ -38,10 +38,13 @@ def test_the_targets_and_trials_that_pages_and_workflows_name_exist() -> None:
     text = "\n".join(texts)
     assert set(re.findall(r"(?:`|sudo |run: )make ([a-z-]+)", text)) - targets == set()
     assert set(re.findall(r"make trial NAME=([a-z-]+)", text)) - trials().keys() == set()
+    for name, part in re.findall(r"make trial NAME=([a-z-]+) PART=([a-z-]+)", text):
+        assert part in trials()[name].parts
 
 
 def test_the_scripts_of_trials_are_valid_and_name_existing_files() -> None:
-    script = "\n".join(trial.run for trial in trials().values())
+    parts = [part for trial in trials().values() for part in trial.parts.values()]
+    script = "\n".join("\n".join((part.setup, part.run, *(f": {tests}" for tests in part.tests))) for part in parts)
     subprocess.run(["bash", "-n"], input=script, text=True, check=True)
     assert [path for path in SOURCE_PATH.findall(script) if not (ROOT / path).exists()] == []
 

@@ -1,4 +1,4 @@
-"""Each node of a swarm is drained, rebooted and reactivated, and no request is lost: the trial `maintenance`."""
+"""Each node of a swarm is drained, rebooted and reactivated, and no request is lost: the trial `applications`."""
 
 from __future__ import annotations
 

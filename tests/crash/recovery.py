@@ -1,4 +1,6 @@
-"""Takes mistakes back on a PostgreSQL under load, with the real CLI and Compose: `make trial NAME=recovery`.
+"""Takes mistakes back on a PostgreSQL under load, with the real CLI and Compose.
+
+`make trial NAME=applications PART=recovery` runs it.
 
 `python -m tests.crash.recovery [ext4] [xfs] [btrfs] [rootless]` runs on some of the hosts only.
 """

@@ -1,4 +1,4 @@
-"""A real application on three managers and a worker, which fail under load: `make trial NAME=stack`.
+"""A real application on three managers and a worker, which fail under load: `make trial NAME=applications PART=stack`.
 
 The shop of stack.yml is deployed, updated, rolled back, scaled and drained; engines are killed and hosts are cut off.
 No request may fail during the updates, every acknowledged order must be in the database, the containers must be

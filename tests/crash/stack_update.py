@@ -1,4 +1,4 @@
-"""A stack of many services is updated at once with `start-first`, and loses no request: the trial `stack-update`."""
+"""A stack of many services is updated at once with `start-first`, and loses no request: the trial `applications`."""
 
 from __future__ import annotations
 

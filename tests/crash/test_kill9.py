@@ -1,6 +1,6 @@
 """kill -9 of the engine at random moments, during all kinds of requests: nothing is lost, and nothing is left over.
 
-`ISHMAEL_SAMPLES` is the number of kills (50 in the trial `crash`). `ISHMAEL_SEED` repeats a run; a failure prints
+`ISHMAEL_SAMPLES` is the number of kills. `ISHMAEL_SEED` repeats a run; a failure prints
 it. Only the choices are repeated, not their timing: a crash happens at another instruction each time.
 """
 

@@ -1,7 +1,7 @@
 """kill -9 of the engine during pulls, pushes, loads, removals and prunes: afterwards the store is intact, acknowledged
 changes exist, and an interrupted pull continues from its existing content.
 
-`ISHMAEL_SAMPLES` is the number of kills (100 in long runs), `ISHMAEL_SEED` repeats a run's choices.
+`ISHMAEL_SAMPLES` is the number of kills, `ISHMAEL_SEED` repeats a run's choices.
 """
 
 from __future__ import annotations

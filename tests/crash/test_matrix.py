@@ -5,8 +5,7 @@ driver, and the first call of each function of the supervisor and of its child p
 before or after the operation, acknowledged changes are kept, no intent is open, nothing is left over, the log verifies,
 and the operation can be repeated. A repeated build succeeds, and runs none of its finished steps again.
 
-`make trial NAME=crash-matrix` tries all of them, and writes the results for docs/reliability.md to TABLE.
-Otherwise a sample is drawn with `ISHMAEL_SEED`.
+`make trial NAME=crash PART=matrix` tries all of them. Otherwise a sample is drawn with `ISHMAEL_SEED`.
 """
 
 from __future__ import annotations
@@ -14,7 +13,6 @@ from __future__ import annotations
 import contextlib
 import copy
 import http.client
-import json
 import os
 import random
 import re
@@ -32,20 +30,19 @@ from replay.verify.hash_chain import verify
 from tests.crash.points.control import VARIABLE, Control
 from tests.crash.points.operations import OPERATIONS, Action, Buildx, Place, look, tidy
 from tests.deadlines import PATIENCE
-from tests.sampling import SEED, TRIAL, sample_size
+from tests.sampling import SEED, sample_size
 from tests.support.audit import TRASH, events_of, settled_without_leaks
-from tests.support.engine import ROOT, Engine
+from tests.support.engine import Engine
 from tests.support.network.neighbour_host import standing_in
 from tests.support.servers.registry import running_registry
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(7200)]
 
-FULL = TRIAL == "crash-matrix"
-TABLE = ROOT / ".crash-matrix.jsonl"
 SAMPLE = sample_size(1, long=2)
 """The number of points of each operation in a sample."""
-PART = os.environ.get("ISHMAEL_CRASH_PART", "1/1")
-"""The part of the points to try, of how many parts, so that several machines can share the work."""
+PART = os.environ.get("ISHMAEL_CRASH_PART", "")
+"""For example, 1/4 tries every point of every fourth operation. Without it, all get a sample."""
+SHARE, SHARES = map(int, (PART or "1/1").split("/"))
 ONLY = os.environ.get("ISHMAEL_CRASH_ONLY", "")
 """A regular expression that chooses among the deaths, each written as `point: victim`."""
 VICTIMS = ("engine", "supervisor", "both")
@@ -197,7 +194,7 @@ def without_supervisor(world: dict[str, Any], now: dict[str, Any]) -> dict[str, 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("operation", OPERATIONS)
+@pytest.mark.parametrize("operation", list(OPERATIONS)[SHARE - 1 :: SHARES])
 def test_any_process_can_die_at_any_point_of_an_operation(
     place: Place, operation: str, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
@@ -214,9 +211,7 @@ def test_any_process_can_die_at_any_point_of_an_operation(
     # A push starts no process, and an update whose exit code is lost with the supervisor has not failed.
     victims = ("engine",) if operation in ("buildx with push", AUTOMATIC) else VICTIMS
     cases = [(point, victim) for point in points for victim in victims if re.search(ONLY, f"{point}: {victim}")]
-    share, shares = map(int, PART.split("/"))
-    cases = cases[share - 1 :: shares]
-    if not FULL:
+    if not PART:
         cases = chance.sample(cases, min(SAMPLE, len(cases)))
     if len(cases) <= DEATHS_PER_ENGINE:
         met = try_deaths(place, operation, cases, before, behind)
@@ -226,7 +221,6 @@ def test_any_process_can_die_at_any_point_of_an_operation(
             with running_place(tmp_path_factory) as fresh:
                 _, before, behind = rehearse(fresh, operation)
                 met += try_deaths(fresh, operation, cases[first : first + DEATHS_PER_ENGINE], before, behind)
-    note(operation, points, len(cases), met)
     assert met >= len(cases) * 0.5 or len(cases) < 6, f"only {met} of {len(cases)} points were met again"
 
 
@@ -288,15 +282,3 @@ def test_deaths_while_a_process_waits_at_its_gate(place: Place) -> None:
         request, call, met = strike(place, "start", "after sandboxes.join", victim)
         check(place, request, call, victim, before, behind)
         assert met, "the point has another name now"
-
-
-def note(operation: str, points: list[str], cases: int, met: int) -> None:
-    """Append one line of the table."""
-    if FULL:
-        kinds = {
-            "appends": sum(point.endswith("append") or " append (" in point for point in points),
-            "effects": sum(point.startswith(("before ", "after ")) and "append" not in point for point in points),
-            "supervisor": sum(point.startswith("in ") for point in points),
-        }
-        with TABLE.open("a") as file:
-            file.write(json.dumps({"operation": operation, **kinds, "deaths": met, "cases": cases}) + "\n")

@@ -1,4 +1,6 @@
-"""Ten unattended updates of an application under requests, with PostgreSQL in a bind folder: `make trial NAME=updates`.
+"""Ten unattended updates of an application under requests, with PostgreSQL in a bind folder.
+
+`make trial NAME=applications PART=updates` runs it.
 
 Most of them are bad, and the engine is killed during some. Then the project moves through restic.
 """

@@ -1,4 +1,4 @@
-"""Labels of containers and of files. `make trial NAME=guest-package` tries them on a kernel that enforces them."""
+"""Labels of containers and of files. `make trial NAME=guest PART=package` tries them on a kernel that enforces them."""
 
 from __future__ import annotations
 

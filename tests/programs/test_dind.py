@@ -14,7 +14,7 @@ from tests.sampling import only_in_trial
 from tests.support.clients.buildx import install_buildx
 from tests.support.engine import ROOT, Engine, running_engine
 
-pytestmark = [pytest.mark.root, only_in_trial("dind")]
+pytestmark = [pytest.mark.root, only_in_trial("sandboxes")]
 CACHE = ROOT / "build/dind"
 PACKAGES = (
     "python3.13 mount netbase nftables passwd procps "

@@ -1,4 +1,7 @@
-"""The real Inspect and PostgreSQL, as their guides use them. `make trial NAME=evaluations` installs them."""
+"""The real Inspect and PostgreSQL, as their guides use them.
+
+`make trial NAME=programs PART=evaluations` installs them.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +28,7 @@ from tests.support.network.internet import engine_with_internet
 from tests.support.servers.registry import tool
 from tests.twin.twins import running_twins
 
-pytestmark = [pytest.mark.root, only_in_trial("evaluations")]
+pytestmark = [pytest.mark.root, only_in_trial("programs")]
 INSPECT = ROOT / ".tools/inspect/bin"
 DEBIAN = ROOT / "build/evaluations/debian.tar"
 RUN_S = 3000

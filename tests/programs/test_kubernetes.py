@@ -1,4 +1,7 @@
-"""Three nodes of Kubernetes, each on its own engine: `make trial NAME=kubernetes` (docs/guides/kubernetes.md)."""
+"""Three nodes of Kubernetes, each on its own engine.
+
+`make trial NAME=orchestrators PART=kubernetes` runs it (docs/guides/kubernetes.md).
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ from tests.support.servers.registry import tool
 pytestmark = [
     pytest.mark.root,
     pytest.mark.timeout(1800),
-    only_in_trial("kubernetes"),
+    only_in_trial("orchestrators"),
 ]
 
 CONTROL_PLANE = ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler")

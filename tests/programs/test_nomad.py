@@ -1,4 +1,7 @@
-"""Nomad on the engine, and on dockerd for comparison: `make trial NAME=nomad` (docs/guides/nomad.md)."""
+"""Nomad on the engine, and on dockerd for comparison.
+
+`make trial NAME=orchestrators PART=nomad` runs it (docs/guides/nomad.md).
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ from tests.sampling import only_in_trial
 pytestmark = [
     pytest.mark.root,
     pytest.mark.timeout(1800),
-    only_in_trial("nomad"),
+    only_in_trial("orchestrators"),
 ]
 
 CNI_PLUGINS = ("bridge", "firewall", "host-local", "loopback", "portmap")

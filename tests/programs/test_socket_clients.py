@@ -1,6 +1,6 @@
 """The real Traefik and Prometheus, in containers that have a read-only socket in the place of docker.sock.
 
-`make trial NAME=sockets` installs them from conda-forge.
+`make trial NAME=programs PART=sockets` installs them from conda-forge.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from tests.support.clients.compose import Project, install_plugin
 from tests.support.engine import ROOT, Engine, running_engine
 
 PROGRAMS = ROOT / ".tools/socket-clients/bin"
-pytestmark = [pytest.mark.root, only_in_trial("sockets")]
+pytestmark = [pytest.mark.root, only_in_trial("programs")]
 
 COMPOSE = """
 x-program: &program

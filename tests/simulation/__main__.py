@@ -23,9 +23,6 @@ def main() -> int:
     parser.add_argument("--count", type=int, default=0, help="how many seeds, from --first on")
     parser.add_argument("--first", type=int, default=0)
     parser.add_argument("--jobs", type=int, default=1, help="so many processes at once")
-    parser.add_argument(
-        "--seconds", type=float, default=float("inf"), help="stop after the seed that ends behind so long"
-    )
     parser.add_argument("--keep", type=Path, help="copy the log of the (last) seed here")
     parser.add_argument("--swarm", action="store_true", help="several engines that form a swarm")
     parser.add_argument("--services", action="store_true", help="a swarm that runs services")
@@ -47,8 +44,6 @@ def main() -> int:
         if outcome.wrong:
             failed.append(outcome.seed)
             print(f"seed {outcome.seed}:", *dict.fromkeys(outcome.wrong), sep="\n  ", flush=True)
-        if time.monotonic() - started_at > arguments.seconds:
-            break
     print(
         f"{done} seeds in {time.monotonic() - started_at:.0f} s: {lives} lives, {requests} requests, {events} events; "
         f"{len(failed)} failed {failed[:20]}"

@@ -9,7 +9,6 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from scripts.outline import outline
-from scripts.trial import trials
 
 ROOT = Path(__file__).parents[3]
 DECISIONS = ROOT / "docs/internals/decisions"
@@ -79,12 +78,6 @@ def test_every_promise_names_tests_that_exist() -> None:
         assert tests, promise
         for path, name in tests:
             assert f"def {name}(" in (ROOT / path).read_text(), f"{path} has no {name}"
-
-
-def test_the_table_of_trials_lists_every_trial() -> None:
-    table = (ROOT / "docs/reliability.md").read_text().partition("| Trial |")[2].partition("\n\n")[0]
-    named = re.findall(r"`([a-z-]+)`", " ".join(row.split("|")[1] for row in table.splitlines()[2:]))
-    assert sorted(named) == sorted(trials())
 
 
 def test_the_page_of_extensions_lists_the_routes_that_docker_lacks() -> None:

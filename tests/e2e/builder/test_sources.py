@@ -212,7 +212,7 @@ decision := {"allow": allow}
 @pytest.mark.slow
 def test_the_policy_of_a_new_buildx_is_obeyed(engine: Engine, server: str, tmp_path: Path) -> None:
     if "--policy" not in engine.out("buildx", "build", "--help"):
-        pytest.skip("needs buildx 0.31 or later: make trial NAME=newest-clients")
+        pytest.skip("needs buildx 0.31 or later: make trial NAME=versions PART=newest-clients")
     work = write(tmp_path / "work", {"good": "good", "bad": "bad"})
     git(work, "init", "-q", "-b", "main")
     git(work, "add", "-A")

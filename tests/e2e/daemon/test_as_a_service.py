@@ -1,4 +1,4 @@
-"""The engine as a service manager runs it, from installation to removal. The trial `guest-package` uses systemd."""
+"""The engine as a service manager runs it, from installation to removal. The trial `guest` uses systemd."""
 
 from __future__ import annotations
 

@@ -46,7 +46,7 @@ volumes:
 
 
 def test_a_project_comes_up_after_a_power_cut_and_its_hung_process_is_replaced() -> None:
-    """`make trial NAME=unattended` does the same with PostgreSQL and nginx."""
+    """`make trial NAME=applications PART=unattended` does the same with PostgreSQL and nginx."""
     with running_engine() as engine:
         shop = Shop(engine, COMPOSE)
         shop.boot_with_late_share(lambda: engine.wait_for(lambda: f"{DB} to be healthy" in shop.why(APP)))

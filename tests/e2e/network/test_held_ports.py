@@ -1,4 +1,4 @@
-"""Clients of a published port wait while its container is replaced. The trial `replacements` runs the long version."""
+"""Clients of a published port wait while its container is replaced. The trial `races` runs the long version."""
 
 from __future__ import annotations
 

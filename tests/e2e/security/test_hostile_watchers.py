@@ -20,7 +20,7 @@ from tests.support.servers.registry import tool
 pytestmark = pytest.mark.root
 HOST_PROGRAMS = ("-v", "/usr:/usr:ro", "-v", "/lib:/lib:ro", "-v", "/lib64:/lib64:ro")
 TIMES = sample_size(40)
-"""The number of processes that enter while one watches; `make trial NAME=hunt` uses thousands."""
+"""The number of processes that enter while one watches; `make trial NAME=races PART=execs` uses thousands."""
 WATCHERS = {
     "tracer": ("--cap-add", "SYS_PTRACE"),
     "user without capabilities": ("--user", "1000", "--cap-drop", "ALL"),

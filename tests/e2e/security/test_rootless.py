@@ -1,4 +1,4 @@
-"""An engine without root. It has no cgroups here; `make trial NAME=guest-package` tries the delegated ones."""
+"""An engine without root. It has no cgroups here; `make trial NAME=guest PART=package` tries the delegated ones."""
 
 from __future__ import annotations
 

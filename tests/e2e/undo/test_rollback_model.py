@@ -118,7 +118,7 @@ def test_a_failed_update_that_is_retried_is_rolled_back_with_its_data(
     assert history.host.read() == orders
 
 
-@only_in_trial("rollback")
+@only_in_trial("applications")
 @BOTH_SOURCES
 def test_the_engine_agrees_with_the_reference_model(engine: Engine, tmp_path: Path, has_folder: bool) -> None:
     limits = settings(

@@ -20,7 +20,7 @@ from hypothesis.stateful import initialize, precondition, rule, run_state_machin
 
 from engine.aggregates.deployment import RollbackRequested
 from engine.config.disk import DiskConfig
-from tests.sampling import TRIAL, sample_size
+from tests.sampling import sample_size
 from tests.simulation.drivers.storage import FREE_BYTES
 from tests.simulation.faults import SimulatedClock
 from tests.simulation.lives import EngineGoneError
@@ -242,7 +242,7 @@ class SimulatedHistories(Histories):
 @pytest.mark.parametrize("has_folder", [False, True], ids=["volume", "folder"])
 def test_the_engine_agrees_with_the_reference_model(has_folder: bool) -> None:
     limits = settings(
-        max_examples=sample_size(1000 if TRIAL == "rollback" else 10),
+        max_examples=sample_size(10),
         stateful_step_count=12,
         deadline=None,
         suppress_health_check=list(HealthCheck),

@@ -25,7 +25,7 @@ TOOLS = Path(__file__).parents[3] / ".tools" / "usr" / "bin"
 FETCHED_CLI = TOOLS.parents[1] / "cli" / "usr" / "bin" / "docker"
 """Exists only if the CLI on PATH is missing or not of the version that the tests are written for."""
 USES_CLIENTS_ON_PATH = bool(os.environ.get("ISHMAEL_CLIENTS_ON_PATH"))
-"""Set by `make trial NAME=newest-clients`."""
+"""Set by `make trial NAME=versions PART=newest-clients`."""
 
 
 def find_plugins() -> dict[str, Path]:

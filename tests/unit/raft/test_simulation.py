@@ -1,4 +1,4 @@
-"""Clusters of cores by seed. `python -m tests.unit.raft.simulation SEED` repeats one; the trial `simulate-raft` runs
+"""Clusters of cores by seed. `python -m tests.unit.raft.simulation SEED` repeats one; the trial `simulate` runs
 many."""
 
 from __future__ import annotations

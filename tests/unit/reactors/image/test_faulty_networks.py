@@ -1,7 +1,7 @@
 """Pulls over a network that drops, delays, interrupts and corrupts data, by seed: each succeeds or fails with a
 message, and the next one, over a working network, succeeds.
 
-`ISHMAEL_SAMPLES` is the number of seeds (200 in the trial `crash`), and `ISHMAEL_SEED` is the first.
+`ISHMAEL_SAMPLES` is the number of seeds, and `ISHMAEL_SEED` is the first.
 """
 
 from __future__ import annotations

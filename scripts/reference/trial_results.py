@@ -1,0 +1,130 @@
+"""Keeps the results of the trials for one commit, and writes their table into docs/reliability.md.
+
+`make trial` records its result here, and `make docs` writes the table again. Uses only the standard library.
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import tomllib
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass, field
+from enum import StrEnum
+from pathlib import Path
+
+RESULTS = "tests/trial_results.json"
+PAGE = "docs/reliability.md"
+BEGIN, END = "<!-- Written by `make trial`. Do not edit. -->\n", "<!-- End of the results. -->"
+WITHOUT_RESULTS = ("--", ".", f":!{RESULTS}", f":!{PAGE}")
+"""Selects for git all files but those that a trial writes."""
+
+
+class Verdict(StrEnum):
+    PASSED = "passed"
+    FAILED = "failed"
+    INCOMPLETE = "incomplete"
+    NOT_RUN = "not run"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Result:
+    """What has happened to one part of a trial.
+
+    Attributes:
+        rounds: The number of rounds in a complete run.
+        passed: The number of rounds that have passed.
+        failed_seeds: The seed of each round that has failed.
+        skipped_tests: The number of tests that pytest has skipped, in all rounds together.
+    """
+
+    rounds: int
+    passed: int = 0
+    failed_seeds: list[int] = field(default_factory=list)
+    skipped_tests: int = 0
+
+    @property
+    def not_run(self) -> int:
+        return self.rounds - self.passed - len(self.failed_seeds)
+
+
+def summary(results: Mapping[str, Result]) -> tuple[Verdict, list[str]]:
+    """Return the verdict on a trial, and sentences about its parts, such as "Not run: `raft` (48 of 50 rounds)."."""
+    parts = results.items()
+    lists = {
+        "Failed": [f"`{name}` (seed {seed})" for name, part in parts for seed in part.failed_seeds],
+        "Passed": [_rounds(name, part.passed, part.rounds) for name, part in parts if part.passed],
+        "Not run": [_rounds(name, part.not_run, part.rounds) for name, part in parts if part.not_run],
+        "Skipped tests": [f"{part.skipped_tests} in `{name}`" for name, part in parts if part.skipped_tests],
+    }
+    if lists["Failed"]:
+        verdict = Verdict.FAILED
+    elif lists["Passed"]:
+        verdict = Verdict.INCOMPLETE if lists["Not run"] else Verdict.PASSED
+    else:
+        verdict = Verdict.NOT_RUN
+    return verdict, [f"{title}: {', '.join(items)}." for title, items in lists.items() if items]
+
+
+def _rounds(name: str, count: int, total: int) -> str:
+    return f"`{name}`" if count == total else f"`{name}` ({count} of {total} rounds)"
+
+
+def checked_out_commit(root: Path) -> str | None:
+    """Return the commit whose code the checkout has. Return None if it has changes, or is no clone."""
+    if not (root / ".git").exists():
+        return None
+    status = _git(root, "status", "--porcelain", *WITHOUT_RESULTS)
+    if status.returncode or status.stdout:
+        return None
+    recorded, _ = _read(root)
+    # A commit that only adds results does not begin a new table.
+    if recorded and _git(root, "diff", "--quiet", recorded, "HEAD", *WITHOUT_RESULTS).returncode == 0:
+        return recorded
+    return _git(root, "rev-parse", "--short=8", "HEAD").stdout.strip()
+
+
+def record(root: Path, commit: str, trial: str, results: Mapping[str, Result]) -> None:
+    """Add a trial's results, and drop those of any other commit.
+
+    If a part has run before on this commit, a failure is kept, and otherwise the run with more rounds.
+    """
+    if not any(result.passed or result.failed_seeds for result in results.values()):
+        return
+    recorded, trials = _read(root)
+    if recorded != commit:
+        trials = {}
+    parts = trials.setdefault(trial, {})
+    for name, result in results.items():
+        parts[name] = max(result, parts.get(name, result), key=lambda each: (len(each.failed_seeds), each.passed))
+    (root / RESULTS).write_text(json.dumps({"commit": commit, "trials": trials}, default=asdict, indent=1) + "\n")
+    (root / PAGE).write_text(page(root))
+
+
+def page(root: Path) -> str:
+    """Return the text of docs/reliability.md with the current table."""
+    commit, trials = _read(root)
+    lines = [f"These are the results for the commit {commit}." if commit else "No result has been recorded yet."]
+    lines += ["", "| Trial | Result | Parts |", "|---|---|---|"]
+    for name in tomllib.loads((root / "tests/trials.toml").read_text()):
+        verdict, details = summary(trials.get(name, {}))
+        lines.append(f"| `{name}` | {verdict} | {' '.join(details)} |")
+    before, _, rest = (root / PAGE).read_text().partition(BEGIN)
+    return "".join((before, BEGIN, "\n".join(lines), "\n\n", END, rest.partition(END)[2]))
+
+
+def _read(root: Path) -> tuple[str, dict[str, dict[str, Result]]]:
+    """Return the commit, which is empty before the first result, and the results by trial and part."""
+    stored = json.loads((root / RESULTS).read_text())
+    return stored["commit"], {
+        trial: {name: Result(**result) for name, result in parts.items()} for trial, parts in stored["trials"].items()
+    }
+
+
+def _git(root: Path, *arguments: str) -> subprocess.CompletedProcess[str]:
+    return subprocess.run(["git", *arguments], cwd=root, capture_output=True, text=True, check=False)
+
+
+if __name__ == "__main__":
+    checkout = Path(__file__).parents[2]
+    (checkout / PAGE).write_text(page(checkout))
