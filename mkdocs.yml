@@ -64,7 +64,6 @@ nav:
           - guides/investigate.md
           - guides/console.md
           - guides/resource-usage.md
-          - guides/what-if.md
           - guides/auditing.md
           - guides/following-the-log.md
       - Build and test:

@@ -2,10 +2,10 @@
 
 A package imports only those below it:
 
-    cli                        one module per command; parses arguments and prints
-    fork, report, sql, verify  alternative histories, the HTML page, SQL tables, proofs and backups
-    explain                    the sentences of `replay why`
-    history                    timelines, differences, blame and statistics
-    output                     sentences for events, Docker's tables, times, JSON
-    log                        finds, reads and folds log files
+    cli                  one module per command; parses arguments and prints
+    report, sql, verify  the HTML page, SQL tables, proofs and backups
+    explain              the sentences of `replay why`
+    history              timelines, differences, blame and statistics
+    output               sentences for events, Docker's tables, times, JSON
+    log                  finds, reads and folds log files
 """

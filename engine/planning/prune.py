@@ -1,4 +1,4 @@
-"""What prunes would remove, for dry runs and for `replay fork`. Pure."""
+"""What prunes would remove, for dry runs. Pure."""
 
 from __future__ import annotations
 

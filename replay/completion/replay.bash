@@ -5,7 +5,7 @@
 #    source ~/.local/share/bash_completion/replay
 # See also: https://github.com/scop/bash-completion/blob/main/doc/configuration.md
 
-_shtab_replay_subparsers=(why why-rebuilt log at diff report serve export sql completion show blame bisect fork verify head backup stats)
+_shtab_replay_subparsers=(why why-rebuilt log at diff report serve export sql completion show blame bisect verify head backup stats)
 
 _shtab_replay_why_option_strings=(-h --help --log --json -a --all --since)
 _shtab_replay_why_rebuilt_option_strings=(-h --help --log --json)
@@ -20,7 +20,6 @@ _shtab_replay_completion_option_strings=(-h --help --log --json)
 _shtab_replay_show_option_strings=(-h --help --log --json)
 _shtab_replay_blame_option_strings=(-h --help --log --json)
 _shtab_replay_bisect_option_strings=(-h --help --log --json)
-_shtab_replay_fork_option_strings=(-h --help --log --json --what-if --without --until)
 _shtab_replay_verify_option_strings=(-h --help --log --json --expect --head --signer --against)
 _shtab_replay_head_option_strings=(-h --help --log --json --key)
 _shtab_replay_backup_option_strings=(-h --help --log --json --keys --swarm-until)
@@ -36,7 +35,7 @@ _shtab_replay_bisect_pos_0_COMPGEN=_replay_objects
 
 _shtab_replay_at_pos_1_choices=(ps images networks volumes nodes services tasks secrets configs inspect)
 _shtab_replay_completion_pos_0_choices=(bash zsh)
-_shtab_replay_pos_0_choices=(why why-rebuilt log at diff report serve export sql completion show blame bisect fork verify head backup stats)
+_shtab_replay_pos_0_choices=(why why-rebuilt log at diff report serve export sql completion show blame bisect verify head backup stats)
 
 _shtab_replay_why__h_nargs=0
 _shtab_replay_why___help_nargs=0
@@ -90,9 +89,6 @@ _shtab_replay_blame___json_nargs=0
 _shtab_replay_bisect__h_nargs=0
 _shtab_replay_bisect___help_nargs=0
 _shtab_replay_bisect___json_nargs=0
-_shtab_replay_fork__h_nargs=0
-_shtab_replay_fork___help_nargs=0
-_shtab_replay_fork___json_nargs=0
 _shtab_replay_verify__h_nargs=0
 _shtab_replay_verify___help_nargs=0
 _shtab_replay_verify___json_nargs=0

@@ -17,7 +17,6 @@ _shtab_replay_commands() {
     completion:'Print the completion script for a shell.'
     diff:'Objects that were created, removed or changed between two moments.'
     export:'All events as JSON, one per line; or the log as SQL tables.'
-    fork:'The result if something else had been requested.'
     head:'Print the signed seal of the latest commit, to be kept elsewhere.'
     log:'What happened, one event per line.'
     report:'An HTML page with all failures and events, and the state at any moment.'
@@ -123,19 +122,6 @@ _shtab_replay_export_options=(
 
 # guard to ensure default positional specs are added only once per session
 _shtab_replay_export_defaults_added=0
-
-_shtab_replay_fork_options=(
-  "(- : *)"{-h,--help}"[show this help message and exit]"
-  "*--log[the log, or its directory (default\: the running engine\'s log)\; repeat it for several nodes]:PATH:"
-  "--json[print JSON]"
-  "*--what-if[the request, as for the docker CLI\: \'rm -f web\', \'system prune -a\']:COMMAND:"
-  "*--without[leave out the request that led to this event]:POSITION:"
-  "--until[the end of the comparison (default\: now)]:MOMENT:"
-  ":when the request is made (default\: now):"
-)
-
-# guard to ensure default positional specs are added only once per session
-_shtab_replay_fork_defaults_added=0
 
 _shtab_replay_head_options=(
   "(- : *)"{-h,--help}"[show this help message and exit]"
@@ -287,7 +273,6 @@ _shtab_replay() {
         completion) _arguments -C -s $_shtab_replay_completion_options ;;
         diff) _arguments -C -s $_shtab_replay_diff_options ;;
         export) _arguments -C -s $_shtab_replay_export_options ;;
-        fork) _arguments -C -s $_shtab_replay_fork_options ;;
         head) _arguments -C -s $_shtab_replay_head_options ;;
         log) _arguments -C -s $_shtab_replay_log_options ;;
         report) _arguments -C -s $_shtab_replay_report_options ;;

@@ -87,11 +87,6 @@ def test_resource_usage(engine: Engine, tmp_path: Path) -> None:
         guide.run(engine)
 
 
-def test_what_if(engine: Engine, tmp_path: Path) -> None:
-    with Guide("guides/what-if.md", tmp_path) as guide:
-        guide.run(engine)
-
-
 def test_auditing(own_engine: Engine, tmp_path: Path) -> None:
     with Guide("guides/auditing.md", tmp_path) as guide:
         guide.run(own_engine)

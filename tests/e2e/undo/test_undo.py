@@ -267,7 +267,6 @@ def test_a_dry_run_lists_exactly_the_objects_that_the_prune_removes(engine: Engi
     engine.request("POST", "/images/load", image_of(layer_of({"a": b"a" * 1000})).docker_archive("spare:1"))
     assert engine.request("DELETE", "/containers/vault?force=1")[0] == 403
     assert engine.request("DELETE", "/volumes/safe?force=1")[0] == 403
-    assert "spare:1" in engine.replay("fork", "--what-if", "system prune -a").stdout
 
     for kind, filters in (
         ("containers", {}), ("networks", {}), ("volumes", {"all": "1"}), ("images", {"dangling": "0"}), ("build", {}),

@@ -23,9 +23,9 @@ from engine.aggregates.values.swarm.cluster import (
 )
 from engine.aggregates.values.swarm.service import Revision, ServiceSpec
 from engine.planning.network.requests import CreateNetworkBody, IPAMBody, IPAMConfigBody
-from engine.planning.swarm.model import SwarmModel, succeeds
 from engine.planning.swarm.networks import create_swarm_network
 from engine.planning.swarm.specs import checked_spec
+from tests.support.models.swarm_model import SwarmModel, succeeds
 
 
 def spec_of(name: str = "web", image: str = "v1", replicas: int = 1, **fields: Any) -> ServiceSpec:

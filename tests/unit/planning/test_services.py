@@ -20,7 +20,6 @@ from engine.aggregates.values.swarm.service import ServiceSpec
 from engine.lib.errors import Rejected
 from engine.planning.network.requests import CreateNetworkBody
 from engine.planning.swarm.assignment.assignments import Assignments
-from engine.planning.swarm.model import succeeds
 from engine.planning.swarm.networks import create_swarm_network, end_swarm_network
 from engine.planning.swarm.orchestration import orchestrator
 from engine.planning.swarm.orchestration.draft import Draft
@@ -31,6 +30,7 @@ from engine.planning.swarm.replicas import find_vacancies
 from engine.planning.swarm.specs import checked_spec, with_defaults
 from engine.projections.swarm.views import SwarmViews
 from tests.support.models.cluster_model import ModelSwarm, node_key, spec_of
+from tests.support.models.swarm_model import succeeds
 
 GLOBAL = {"Global": {}}
 JOB = {"ReplicatedJob": {"MaxConcurrent": 2, "TotalCompletions": 5}}

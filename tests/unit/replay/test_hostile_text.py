@@ -23,7 +23,7 @@ ACTOR = f"uid=1000 gid=1000 pid=412 exe=/tmp/{HOSTILE}"
 COMMAND_LINES = [
     ("log",), ("show", "web"), ("at", "@100", "ps", "-a"), ("at", "@100", "volumes"), ("at", "@100", "inspect", "web"),
     ("diff", "@1", "@100"), ("why", "web"), ("blame", "web"), ("stats",), ("report", "-o", "-"), ("show", HOSTILE),
-    ("fork", "--without", "@1"), ("sql", "select * from events"), ("sql", "select actor from requests"),
+    ("sql", "select * from events"), ("sql", "select actor from requests"),
     ("sql", f'select 1 as "{HOSTILE}"'), ("sql", f"select * from [{HOSTILE}]"),
 ]  # fmt: skip
 

@@ -62,34 +62,6 @@ def places(replay: Replay, moment: str) -> dict[str, str]:
     }
 
 
-def test_what_if_predicts_the_drain(replay: Replay) -> None:
-    moves = replay.json("fork", BEFORE, "--what-if", "node update --availability drain host2")["tasks"]
-    assert [move["would"] for move in moves] == ["not fit", "move", "move"]
-    assert "insufficient resources on 2 nodes" in moves[0]["detail"]
-    assert places(replay, BEFORE) | {move["task"]: move["after"] for move in moves} == places(replay, "now")
-
-
-@pytest.mark.parametrize(
-    ("command_line", "pattern"),
-    [
-        ("service scale web=7", r"web\.7 +start +host"),
-        ("service update --image app:v2 web", r"(with app:v2.*){6}"),
-        ("service update --reserve-memory 9g web", "not fit .*insufficient resources"),
-        ("service update --constraint-add node.hostname==host3 web", r"move +host1 \S+ +host3"),
-        ("service rm big", r"(big\.\d +stop.*){3}"),
-        ("node update --label-add a=b host1", "No task would change"),
-        ("node fail host3", "move +host3"),
-        ("node fail host1", "Too few managers"),
-        ("node rm host3", "would be refused: .*is not down"),
-        ("service rollback nope", "would be refused: service nope not found"),
-        ("service scale web=many", "'many' is not a valid number of tasks"),
-        ("service update --env-add A=1 web", "unrecognized arguments"),
-    ],
-)
-def test_what_if_supports_other_changes(replay: Replay, command_line: str, pattern: str) -> None:
-    assert re.search(pattern, replay("fork", BEFORE, "--what-if", command_line) + replay.complaint, re.DOTALL)
-
-
 def test_why_says_who_made_a_task_move(replay: Replay) -> None:
     before, now = places(replay, BEFORE), places(replay, "now")
     output = replay.json("why", next(name for name in now if now[name] not in ("", before[name])))

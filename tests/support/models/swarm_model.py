@@ -1,6 +1,6 @@
 """A swarm in memory: the real deciders, views and planners, with nodes that do at once what they are told.
 
-`replay fork` previews a change with it, and tests and benchmarks run the planners on it.
+Tests and benchmarks run the planners on it.
 """
 
 from __future__ import annotations

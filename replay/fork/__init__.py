@@ -1,1 +1,0 @@
-"""`replay fork`: an alternative history, decided by the engine's own rules with a model of the host."""
