@@ -71,8 +71,6 @@ def action_of(method: str, route: str) -> str:
     """Return `container.stop` for `POST` and `/containers/<name>/stop`."""
     method = "GET" if method in ("HEAD", "OPTIONS") else method
     segments = [segment for segment in route.split("/") if segment and not segment.startswith("<")]
-    if not segments:  # The port for network diagnostics has such a route.
-        return UNKNOWN
     if irregular := _IRREGULAR.get(f"{method} {'/'.join(segments)}"):
         return irregular
     default_verb = {"GET": "inspect" if "<" in route else "list", "DELETE": "remove"}.get(method, "update")

@@ -171,7 +171,6 @@ class DaemonConfig(msgspec.Struct, frozen=True, kw_only=True):
     sockets: tuple[SocketConfig, ...] = ()
 
     metrics_addr: str = ""
-    network_diagnostic_port: int = 0
     webhooks: tuple[Webhook, ...] = ()
 
     registry_mirrors: tuple[str, ...] = ()
@@ -298,9 +297,6 @@ def validate(config: DaemonConfig) -> DaemonConfig:
     offered_resources(config.node_generic_resources)
     for host in config.hosts:
         split_host(host)
-    port = config.network_diagnostic_port
-    if not 0 <= port <= 65535:
-        raise ConfigError(f"invalid network-diagnostic-port ({port}): value must be between 0 and 65535")
     if config.metrics_addr:
         split_host(f"tcp://{config.metrics_addr}")
     if len({hook.name for hook in config.webhooks}) < len(config.webhooks):

@@ -130,7 +130,6 @@ OPTIONS: tuple[Option, ...] = (
     _option("authorization-rules", Kind.RULES, "who may do what; see docs/guides/access.md", in_file_only=True),
     _option("sockets", Kind.SOCKETS, "extra, restricted sockets; see docs/guides/sockets.md", in_file_only=True),
     _option("plugin-dir", Kind.LIST, "folders of plugin sockets and files, instead of Docker's", key="plugin-dirs"),
-    _option("network-diagnostic-port", Kind.NUMBER, "port on 127.0.0.1 that shows the swarm's networks; 0 for none"),
     _option("metrics-addr", Kind.TEXT, "host:port for /metrics and /health, without authentication"),
     _option("webhooks", Kind.WEBHOOKS, "receivers of events; see docs/guides/monitor.md", in_file_only=True),
     _option("debug", Kind.BOOLEAN, "log at level debug", short="D"),
@@ -287,6 +286,7 @@ OPTIONS: tuple[Option, ...] = (
         key="features",
     ),
     _accept("network-control-plane-mtu", Kind.NUMBER, "swarm nodes use TCP, which discovers the MTU itself"),
+    _accept("network-diagnostic-port", Kind.NUMBER, "swarm nodes do not gossip, so there are no tables to show"),
     _accept("raw-logs", Kind.BOOLEAN, "the engine's log always has full timestamps and no colours"),
     _accept(
         "storage-opt",

@@ -40,7 +40,6 @@ RELOADABLE = (
     "max_concurrent_downloads",
     "max_concurrent_uploads",
     "max_download_attempts",
-    "network_diagnostic_port",
     "default_runtime",
     "runtimes",
 )
@@ -92,7 +91,6 @@ def attributes(config: DaemonConfig) -> dict[str, str]:
         "max-concurrent-uploads": str(config.max_concurrent_uploads),
         "max-download-attempts": str(config.max_download_attempts),
         "nri-opts": msgspec.json.encode(config.nri_opts).decode(),
-        "network-diagnostic-port": str(config.network_diagnostic_port),
         "on-unhealthy": config.on_unhealthy,
         "registry-mirrors": json.dumps(config.registry_mirrors, separators=(",", ":")),
         "runtimes": " ".join(f"{name}:{runtime.path}" for name, runtime in config.runtimes.items()),

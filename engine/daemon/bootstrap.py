@@ -228,7 +228,6 @@ async def _serve(
             metrics_app.any_host_name = not any(ip_address(sock.getsockname()[0]).is_loopback for sock in metrics)
             await nursery.start(_serve_readers, metrics_app, metrics)
         run_forever(nursery, "metrics for plugins", partial(_serve_collectors, engine))
-        run_forever(nursery, "network diagnostics", partial(_serve_diagnostics, engine))
         trio.lowlevel.add_instrument(StallReporter())
         logger.info("API listens on %s", ", ".join(config.hosts))
         systemd.notify(systemd.READY)
@@ -246,27 +245,6 @@ async def _serve(
 async def _serve_collectors(engine: Engine) -> None:
     listener = await engine.wait_for_metrics_plugin()
     await _serve_readers(engine.metrics_app(_load_metrics()), [listener])
-
-
-async def _serve_diagnostics(engine: Engine) -> None:
-    """Follow `network-diagnostic-port` through reloads. As in moby, a port that is taken is only logged."""
-    while True:
-        port = engine.config.network_diagnostic_port
-        sockets: tuple[socket.socket, ...] = ()
-        try:
-            sockets = open_listeners([f"tcp://127.0.0.1:{port}"] if port else [], group="")
-        except ConfigError as error:
-            logger.warning("no network diagnostics: %s", error)
-        if not sockets:
-            await engine.reloads.next.wait()
-            continue
-        logger.warning("network diagnostics listen on 127.0.0.1:%d, for every user of this host", port)
-        with sockets[0]:
-            async with trio.open_nursery() as nursery:
-                await nursery.start(_serve_readers, engine.diagnostic_app(), sockets)
-                while engine.config.network_diagnostic_port == port:
-                    await engine.reloads.next.wait()
-                nursery.cancel_scope.cancel()
 
 
 def _prepare(config: DaemonConfig) -> tuple[DaemonConfig, IdMap | None]:

@@ -37,7 +37,6 @@ from engine.daemon.monitoring.conditions.monitor import ConditionMonitor, Probe
 from engine.daemon.monitoring.conditions.services import ServiceCheck
 from engine.daemon.monitoring.conditions.swarm import swarm_conditions
 from engine.daemon.monitoring.conditions.updates import failed_restores, failed_updates
-from engine.daemon.monitoring.network_diagnostics import diagnostic_app
 from engine.daemon.monitoring.startup import start_tracing, start_webhooks
 from engine.daemon.reactors import Loaders, Reactors
 from engine.daemon.roots import engine_id
@@ -53,7 +52,6 @@ from engine.eventlog.write.application import Application
 from engine.lib.clock import Clock
 from engine.lib.concurrency.background import cancelled_at_exit
 from engine.lib.concurrency.bulkhead import Bulkhead, run_forever
-from engine.lib.concurrency.waiting import Notifier
 from engine.lib.entropy import Entropy
 from engine.lib.errors import LogDamaged
 from engine.operations.refusals import Refusals
@@ -128,8 +126,6 @@ class Engine:
         self._loaders = loaders
         self._tracing: tuple[Middleware, ...] = ()
         self._socket_files: Collection[str] = ()
-        self.reloads = Notifier()
-        """Notified by each reload that succeeds."""
         self.leave_clients_attached = drivers.leave_clients_attached
 
     @asynccontextmanager
@@ -234,10 +230,6 @@ class Engine:
             recovery_s,
         )
         return metrics.observe(self.app, self._reactors.swarm, nursery, after)
-
-    def diagnostic_app(self) -> EngineApp:
-        """Return the application for `--network-diagnostic-port`."""
-        return diagnostic_app(lambda: self._reactors.swarm.assignments)
 
     async def wait_for_metrics_plugin(self) -> socket.socket:
         """Wait until a metrics plugin is enabled, and return the socket at which it expects `metrics_app`."""
@@ -421,7 +413,6 @@ class Engine:
             if isinstance(error, Exception):  # a cancellation ends the engine, and the plugins with it
                 await self._configure_nri()
             raise
-        self.reloads.notify()
 
     def _apply(self, config: DaemonConfig) -> None:
         self.config = config

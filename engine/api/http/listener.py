@@ -44,7 +44,7 @@ READER_LIMITS = Limits(
     idle_s=300.0,
     request_s=60.0,
 )
-"""The limits of listeners that answer only small requests, from anybody: metrics and diagnostics."""
+"""The limits of listeners that answer only small requests, from anybody, such as that of the metrics."""
 _tls_bulkhead = Bulkhead("a TLS connection")
 
 

@@ -1,1 +1,1 @@
-"""What other systems learn about the engine: metrics, traces, webhooks and network diagnostics."""
+"""What other systems learn about the engine: metrics, traces and webhooks."""

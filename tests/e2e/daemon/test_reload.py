@@ -136,13 +136,3 @@ def test_sigusr1_dumps_the_stacks_of_all_tasks(engine: Engine) -> None:
     assert "in ContainerReactor.run" in text
     assert "Current thread" in text
     assert "quiet44" not in text
-
-
-def test_the_diagnostic_port_opens_moves_and_closes(engine: Engine, file: Path) -> None:
-    for port in (2000, 2001, 0):
-        write(file, {"network-diagnostic-port": port})
-        hang_up(engine)
-        expected = [f"127.0.0.1:{port}"] if port else []
-        engine.wait_for(lambda: engine.in_namespace("ss", "-Hltn").stdout.split()[3::5] == expected)
-        if port:
-            assert engine.in_namespace("busybox", "wget", "-qO-", f"http://{expected[0]}/ready").stdout == "OK\nOK"

@@ -18,7 +18,7 @@ from tests.support.engine import Engine, running_engine
 from tests.support.guides import Guide
 from tests.support.images import busybox_layer, image_of
 from tests.support.network.neighbour_host import standing_in
-from tests.support.plugins.servers import Stub, connected, exchange
+from tests.support.plugins.servers import Stub
 from tests.support.servers.registry import running_registry
 from tests.support.services import HEALTHY, ask, container, create, leftovers, remove_all, running, tasks
 
@@ -37,7 +37,6 @@ def swarm(sockets: Path) -> Iterator[Engine]:
         "--node-generic-resource=GPU=a",
         "--node-generic-resource=GPU=b",
         f"--plugin-dir={sockets}",
-        "--network-diagnostic-port=2000",
     ) as engine:
         engine.add_uplink()
         engine.load_busybox()
@@ -109,34 +108,6 @@ def test_each_task_gets_its_own_value_of_a_plugins_secret_and_no_log_has_it(node
             assert message in error_of(node, name)
     for file in (node.log, *node.data_root.glob("*.db*"), *node.data_root.glob("cluster/*.db*")):
         assert not re.search(b"open-sesame|" + mark, file.read_bytes()), file
-
-
-@pytest.mark.slow
-def test_the_diagnostic_port_shows_what_the_node_knows(node: Engine) -> None:
-    def get(path: str, host: str = "localhost") -> str:
-        request = f"GET {path} HTTP/1.0\r\nHost: {host}\r\n\r\n".encode()
-        return exchange(connected(node, 2000), request).partition(b"\r\n\r\n")[2].decode()
-
-    key = node.out("network", "create", "-d", "overlay", "--subnet=10.44.0.0/24", "seen")
-    assert get("/networkstats?nid=seen") == "OK\nentries: -1, qlen: -1\n"
-    create(node, "web", "--network=seen")
-    (task,) = running(node, "web", 1)
-    peers = f"OK\ntotal entries: 1\n0) {task['NodeID']} -> 192.0.2.2\n"
-    assert get("/clusterpeers") == get(f"/networkpeers?nid={key}") == peers
-    (entry,) = json.loads(get("/gettable?tname=endpoint_table&nid=seen&json=pretty&decode"))["details"]["entries"]
-    assert (entry["value"]["name"], entry["value"]["virtual_ip"]) == (f"web.1.{task['ID']}", "10.44.0.2")
-    mac = node.out("exec", container(task), "cat", "/sys/class/net/eth0/address")
-    path, record = "/getentry?tname=overlay_peer_table&nid=seen&key=", f"\n\f10.44.0.3/24\x12\x11{mac}\x1a\t192.0.2.2"
-    assert record in get(f"{path}{entry['key']}&unsafe")
-    assert base64.b64encode(record.encode()).decode() in get(path + entry["key"])
-    assert get(path + "%ff%00").startswith("FAIL")
-    assert get("/gettable").startswith("missing parameter")
-    assert "no gossip" in get("/deleteentry")
-    assert "check /help" in get("/info")
-    assert "/gettable" in get("/help")
-    assert "not allowed" in get("/clusterpeers", "rebound.example")
-    node.cli("service", "rm", "web")
-    node.cli("network", "rm", "seen")
 
 
 def test_a_service_is_created_scaled_updated_and_rolled_back(node: Engine) -> None:

@@ -82,6 +82,9 @@ def test_each_option_without_effect_is_logged() -> None:
         "the option containerd has no effect: containers run without containerd",
         "the option raw-logs has no effect: the engine's log always has full timestamps and no colours",
     ]
+    assert notes("--network-diagnostic-port=2000") == [
+        "the option network-diagnostic-port has no effect: swarm nodes do not gossip, so there are no tables to show"
+    ]
     assert notes() == []
 
 
