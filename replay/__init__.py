@@ -5,7 +5,7 @@ A package imports only those below it:
     cli                  one module per command; parses arguments and prints
     report, sql, verify  the HTML page, SQL tables, proofs and backups
     explain              the sentences of `replay why`
-    history              timelines, differences, blame and statistics
+    history              timelines, differences and blame
     output               sentences for events, Docker's tables, times, JSON
     log                  finds, reads and folds log files
 """

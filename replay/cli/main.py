@@ -17,10 +17,9 @@ from engine.lib.clock import SystemClock
 from engine.lib.printable import printable
 from engine.lib.times import MomentError
 from engine.version import ENGINE_VERSION
-from replay.cli import at, blame, completion, diff, export, integrity, log, report, show, sql, stats, why
+from replay.cli import at, blame, completion, diff, export, integrity, log, report, show, sql, why
 from replay.cli.arguments import Commands
 from replay.cli.invocation import Invocation, UsageError
-from replay.history.blame import PredicateError
 from replay.log import log_set
 from replay.log.find_log import find_log
 from replay.log.state import NotFoundError
@@ -36,7 +35,7 @@ examples:
   replay report                   a page for the browser
 
 `replay VERB --help` has more."""
-SINGLE_LOG_COMMANDS = frozenset({"backup", "export", "head", "sql", "stats"})
+SINGLE_LOG_COMMANDS = frozenset({"backup", "export", "head", "sql"})
 
 NOT_FOUND = 1
 INVALID = 2
@@ -59,7 +58,7 @@ def main(argv: Sequence[str] | None = None) -> int:
     except NotFoundError as error:
         _warn(str(error))
         return NOT_FOUND
-    except (UsageError, MomentError, PredicateError, HeadError, SqlError, LogError, OSError) as error:
+    except (UsageError, MomentError, HeadError, SqlError, LogError, OSError) as error:
         _warn(str(error))
         return INVALID
 
@@ -110,7 +109,7 @@ def parser() -> argparse.ArgumentParser:
     )
     root.add_argument("--version", action="version", version=f"Ishmael version {ENGINE_VERSION}")
     commands = Commands(root.add_subparsers(required=True, metavar="VERB", dest="command"), _common_options("log"))
-    for module in (why, log, at, diff, report, export, sql, completion, show, blame, integrity, stats):
+    for module in (why, log, at, diff, report, export, sql, completion, show, blame, integrity):
         module.add(commands)
     return root
 

@@ -16,13 +16,11 @@ from rich.text import Text
 from rich.tree import Tree
 
 from engine.aggregates.decider import Recorded
-from engine.lib.gocompat.units import human_size
 from engine.lib.printable import printable, printable_json
 from replay.explain.explanation import Explanation, Failure
 from replay.explain.rebuilt import Rebuilt
 from replay.history.blame import Blamed
 from replay.history.diff import Change
-from replay.history.stats import Stats
 from replay.log.labels import Labeller
 from replay.output import brief, event_sentences
 from replay.output.local_time import LocalTime
@@ -171,17 +169,6 @@ def blamed(out: Console, fields: Iterable[Blamed]) -> None:
         for field in fields
     ]
     table(out, Table(columns=("FIELD", "VALUE", "EVENT", "WHEN", "WHAT", "WHO"), rows=tuple(rows)))
-
-
-def stats(out: Console, result: Stats) -> None:
-    out.print(
-        f"[bold]{result.events}[/] events, {human_size(result.file_bytes)}, from {result.first} to {result.last}\n"
-    )
-    kinds = [(aggregate.kind, str(aggregate.ever), str(aggregate.living)) for aggregate in result.objects]
-    table(out, Table(columns=("OBJECT", "EVER", "LIVING"), rows=tuple(kinds)))
-    for title, counts in (("EVENT", result.names), ("WHO", result.actors), ("DAY", result.days)):
-        out.print()
-        table(out, Table(columns=(title, "EVENTS"), rows=tuple((name, str(count)) for name, count in counts)))
 
 
 def explained(out: Console, explanation: Explanation, times: LocalTime) -> None:

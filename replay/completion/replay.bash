@@ -5,7 +5,7 @@
 #    source ~/.local/share/bash_completion/replay
 # See also: https://github.com/scop/bash-completion/blob/main/doc/configuration.md
 
-_shtab_replay_subparsers=(why why-rebuilt log at diff report serve export sql completion show blame bisect verify head backup stats)
+_shtab_replay_subparsers=(why why-rebuilt log at diff report serve export sql completion show blame verify head backup)
 
 _shtab_replay_why_option_strings=(-h --help --log --json -a --all --since)
 _shtab_replay_why_rebuilt_option_strings=(-h --help --log --json)
@@ -19,11 +19,9 @@ _shtab_replay_sql_option_strings=(-h --help --log --json)
 _shtab_replay_completion_option_strings=(-h --help --log --json)
 _shtab_replay_show_option_strings=(-h --help --log --json)
 _shtab_replay_blame_option_strings=(-h --help --log --json)
-_shtab_replay_bisect_option_strings=(-h --help --log --json)
 _shtab_replay_verify_option_strings=(-h --help --log --json --expect --head --signer --against)
 _shtab_replay_head_option_strings=(-h --help --log --json --key)
 _shtab_replay_backup_option_strings=(-h --help --log --json --keys --swarm-until)
-_shtab_replay_stats_option_strings=(-h --help --log --json)
 _shtab_replay_option_strings=(-h --help --log --json --version)
 
 _shtab_replay_why_pos_0_COMPGEN=_replay_objects
@@ -31,11 +29,10 @@ _shtab_replay_log_pos_0_COMPGEN=_replay_objects
 _shtab_replay_log___object_COMPGEN=_replay_objects
 _shtab_replay_show_pos_0_COMPGEN=_replay_objects
 _shtab_replay_blame_pos_0_COMPGEN=_replay_objects
-_shtab_replay_bisect_pos_0_COMPGEN=_replay_objects
 
 _shtab_replay_at_pos_1_choices=(ps images networks volumes nodes services tasks secrets configs inspect)
 _shtab_replay_completion_pos_0_choices=(bash zsh)
-_shtab_replay_pos_0_choices=(why why-rebuilt log at diff report serve export sql completion show blame bisect verify head backup stats)
+_shtab_replay_pos_0_choices=(why why-rebuilt log at diff report serve export sql completion show blame verify head backup)
 
 _shtab_replay_why__h_nargs=0
 _shtab_replay_why___help_nargs=0
@@ -86,9 +83,6 @@ _shtab_replay_show___json_nargs=0
 _shtab_replay_blame__h_nargs=0
 _shtab_replay_blame___help_nargs=0
 _shtab_replay_blame___json_nargs=0
-_shtab_replay_bisect__h_nargs=0
-_shtab_replay_bisect___help_nargs=0
-_shtab_replay_bisect___json_nargs=0
 _shtab_replay_verify__h_nargs=0
 _shtab_replay_verify___help_nargs=0
 _shtab_replay_verify___json_nargs=0
@@ -99,9 +93,6 @@ _shtab_replay_backup__h_nargs=0
 _shtab_replay_backup___help_nargs=0
 _shtab_replay_backup___json_nargs=0
 _shtab_replay_backup___keys_nargs=0
-_shtab_replay_stats__h_nargs=0
-_shtab_replay_stats___help_nargs=0
-_shtab_replay_stats___json_nargs=0
 _shtab_replay_pos_0_nargs=A...
 _shtab_replay__h_nargs=0
 _shtab_replay___help_nargs=0

@@ -12,7 +12,6 @@ _shtab_replay_commands() {
   local _commands=(
     at:'Docker'"'"'s output at an earlier moment.'
     backup:'Copy the log and its archive, also while an engine runs; `ishmaeld restore` restores it.'
-    bisect:'The first event after which a condition was true: gone, FIELD, FIELD=VALUE, FIELD!=VALUE, FIELD~REGEX.'
     blame:'The event that last set each field of an object.'
     completion:'Print the completion script for a shell.'
     diff:'Objects that were created, removed or changed between two moments.'
@@ -23,7 +22,6 @@ _shtab_replay_commands() {
     serve:'The same page, updated as the log grows, with what runs now.'
     show:'An object and its events.'
     sql:'A query in SQLite'"'"'s dialect on tables of the log.'
-    stats:'Number and size of events.'
     verify:'Check the log'"'"'s hashes.'
     why:'The cause of a container'"'"'s end or state; also for images, networks, volumes, pods and a swarm.'
     why-rebuilt:'Why a build ran steps again: the last build, or one selected by its id or image name.'
@@ -65,17 +63,6 @@ _shtab_replay_backup_options=(
 
 # guard to ensure default positional specs are added only once per session
 _shtab_replay_backup_defaults_added=0
-
-_shtab_replay_bisect_options=(
-  "(- : *)"{-h,--help}"[show this help message and exit]"
-  "*--log[the log, or its directory (default\: the running engine\'s log)\; repeat it for several nodes]:PATH:"
-  "--json[print JSON]"
-  ":OBJECT:_replay_objects"
-  ":PREDICATE:"
-)
-
-# guard to ensure default positional specs are added only once per session
-_shtab_replay_bisect_defaults_added=0
 
 _shtab_replay_blame_options=(
   "(- : *)"{-h,--help}"[show this help message and exit]"
@@ -202,15 +189,6 @@ _shtab_replay_sql_options=(
 # guard to ensure default positional specs are added only once per session
 _shtab_replay_sql_defaults_added=0
 
-_shtab_replay_stats_options=(
-  "(- : *)"{-h,--help}"[show this help message and exit]"
-  "*--log[the log, or its directory (default\: the running engine\'s log)\; repeat it for several nodes]:PATH:"
-  "--json[print JSON]"
-)
-
-# guard to ensure default positional specs are added only once per session
-_shtab_replay_stats_defaults_added=0
-
 _shtab_replay_verify_options=(
   "(- : *)"{-h,--help}"[show this help message and exit]"
   "*--log[the log, or its directory (default\: the running engine\'s log)\; repeat it for several nodes]:PATH:"
@@ -268,7 +246,6 @@ _shtab_replay() {
       case $line[1] in
         at) _arguments -C -s $_shtab_replay_at_options ;;
         backup) _arguments -C -s $_shtab_replay_backup_options ;;
-        bisect) _arguments -C -s $_shtab_replay_bisect_options ;;
         blame) _arguments -C -s $_shtab_replay_blame_options ;;
         completion) _arguments -C -s $_shtab_replay_completion_options ;;
         diff) _arguments -C -s $_shtab_replay_diff_options ;;
@@ -279,7 +256,6 @@ _shtab_replay() {
         serve) _arguments -C -s $_shtab_replay_serve_options ;;
         show) _arguments -C -s $_shtab_replay_show_options ;;
         sql) _arguments -C -s $_shtab_replay_sql_options ;;
-        stats) _arguments -C -s $_shtab_replay_stats_options ;;
         verify) _arguments -C -s $_shtab_replay_verify_options ;;
         why) _arguments -C -s $_shtab_replay_why_options ;;
         why-rebuilt) _arguments -C -s $_shtab_replay_why_rebuilt_options ;;

@@ -1,27 +1,17 @@
-"""The successive states of one object, for `blame` and `bisect`.
-
-`blame OBJECT [FIELD]`: the event behind the value of each field. `bisect OBJECT PREDICATE`: the first event after which
-a condition was true. Both fold only one stream.
-"""
+"""`replay blame`: the event behind the value of each field of an object. It folds only that object's stream."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import msgspec
 
 from engine.aggregates.decider import Decider, Recorded
-from engine.lib.gocompat import regexp
-from engine.lib.gocompat.regexp_limits import compiled
 from replay.history.diff import fields_between
 from replay.log.reader import UnknownEvent
 from replay.output.people import is_person
 from replay.output.to_plain import plain
-
-
-class PredicateError(ValueError):
-    """The condition is invalid."""
 
 
 class Version(msgspec.Struct, frozen=True, kw_only=True):
@@ -29,12 +19,10 @@ class Version(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         state: The state as plain values.
-        has_ended: The object has ended with the event.
     """
 
     recorded: Recorded
     state: dict[str, Any]
-    has_ended: bool
 
 
 class Blamed(msgspec.Struct, frozen=True, kw_only=True):
@@ -50,9 +38,6 @@ class Blamed(msgspec.Struct, frozen=True, kw_only=True):
     actor: str
 
 
-Predicate = Callable[[Version], bool]
-
-
 def versions_of(decider: Decider[Any], history: Iterable[Recorded]) -> Iterator[Version]:
     """Yield the states of one stream, in order. Unknown events change nothing."""
     state: Any = None
@@ -61,7 +46,7 @@ def versions_of(decider: Decider[Any], history: Iterable[Recorded]) -> Iterator[
             state = decider.initial(recorded.key)
         if not isinstance(recorded.event, UnknownEvent):
             state = decider.evolve(state, recorded.event)
-        yield Version(recorded=recorded, state=plain(state), has_ended=decider.terminal(state))
+        yield Version(recorded=recorded, state=plain(state))
 
 
 def blame(versions: Iterable[Version], field: str = "") -> list[Blamed]:
@@ -109,56 +94,3 @@ def _leaves(path: str, value: Any) -> Iterator[tuple[str, Any]]:
 def _is_below(path: str, field: str) -> bool:
     path, field = path.lower(), field.lower()  # Docker's own names, such as host.Memory, have capitals.
     return not field or path == field or path.startswith(f"{field}.")
-
-
-def predicate(text: str) -> Predicate:
-    """Parse `gone`, `FIELD` (has a value), `FIELD=VALUE`, `FIELD!=VALUE` or `FIELD~REGEX`.
-
-    Fields are written as `blame` prints them.
-
-    Raises:
-        PredicateError: The text has none of these forms, or the regular expression is invalid.
-    """
-    if text == "gone":
-        return lambda version: version.has_ended
-    match = regexp.fullmatch(r"(?s)([\w.:/-]+)(?:(!=|=|~)(.*))?", text)
-    if match is None:
-        raise PredicateError(
-            f"{text!r} is not a valid condition: use gone, FIELD, FIELD=VALUE, FIELD!=VALUE or FIELD~REGEX"
-        )
-    path = match[1]
-    operator = match[2]
-    operand = match[3]
-    if not operator:
-        return lambda version: _at(version.state, path) not in (None, "", [], {}, False, 0)
-    if operator == "~":
-        try:
-            pattern = compiled(operand)
-        except regexp.PatternError as error:
-            raise PredicateError(f"{operand!r} is not a valid regular expression: {error}") from error
-        return lambda version: pattern.search(_text(_at(version.state, path))) is not None
-    return lambda version: (_text(_at(version.state, path)) == operand) == (operator == "=")
-
-
-def _at(state: Any, path: str) -> Any:
-    """Return the value at a path; None if there is none."""
-    for part in path.split("."):
-        if isinstance(state, dict):
-            state = next((value for key, value in state.items() if key.lower() == part.lower()), None)
-        elif isinstance(state, list) and part.isdecimal() and int(part) < len(state):
-            state = state[int(part)]
-        else:
-            return None
-    return state
-
-
-def _text(value: Any) -> str:
-    """Return the value in the notation of predicates: true, 5, running, "" for a missing value."""
-    if value is None:
-        return ""
-    return value if isinstance(value, str) else msgspec.json.encode(value).decode()
-
-
-def bisect(versions: Iterable[Version], holds: Predicate) -> Version | None:
-    """Return the first state for which the condition is true after it was false; None if there is none."""
-    return next((version for version in versions if holds(version)), None)

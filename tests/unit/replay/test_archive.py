@@ -47,7 +47,6 @@ COMMAND_LINES: list[tuple[str, ...]] = [
     ("diff", "MARK", "now"),
     ("why", "web"),
     ("blame", "web", "status"),
-    ("bisect", "web", "status=exited"),
     ("sql", "select * from runs"),
 ]
 

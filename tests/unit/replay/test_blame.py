@@ -1,16 +1,13 @@
-"""`blame`, `bisect` and `stats` with a short history, and fields that appear and disappear."""
+"""`blame` with a short history, and fields that appear and disappear."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from typing import Any
 
-import pytest
-
 from engine.aggregates.decider import Cause, Recorded
-from replay.history.blame import PredicateError, Version, bisect, blame, predicate
+from replay.history.blame import Version, blame
 from tests.support.models.counter import Added
-from tests.support.models.story import WEB
 from tests.unit.replay.conftest import Replay
 
 
@@ -21,7 +18,7 @@ def went(*states: dict[str, Any], actors: tuple[str, ...] = ()) -> Iterator[Vers
         recorded = Recorded(
             position=position, stream="counter:a", version=position, time_ns=position, cause=cause, event=Added()
         )
-        yield Version(recorded=recorded, state=state, has_ended=position == len(states))
+        yield Version(recorded=recorded, state=state)
 
 
 def test_each_field_is_blamed_on_the_event_that_set_it() -> None:
@@ -52,32 +49,6 @@ def test_blame_names_the_requester_and_ignores_case() -> None:
     assert [(attribution.path, attribution.actor) for attribution in blame(story, "host.memory")] == [
         ("host.Memory", "uid=7")
     ]
-    story = went({}, {"host": {"Memory": 5}})
-    assert bisect(story, predicate("host.memory=5")) is not None
-
-
-@pytest.mark.parametrize(
-    ("text", "position"),
-    [
-        ("status=running", 2), ("status!=created", 2), ("status~^exit", 3), ("code=137", 3), ("ends.0.ip=1", 2),
-        ("oom", 3), ("oom=true", 3), ("gone", 4), ("absent", None), ("status=paused", None), ("absent=", 1),
-    ],
-)  # fmt: skip
-def test_bisect_finds_the_first_event_after_which_the_predicate_holds(text: str, position: int | None) -> None:
-    states = went(
-        {"status": "created", "code": 0, "oom": False, "ends": []},
-        {"status": "running", "code": 0, "oom": False, "ends": [{"ip": "1"}]},
-        {"status": "exited", "code": 137, "oom": True, "ends": []},
-        {"status": "removed", "code": 137, "oom": True, "ends": []},
-    )
-    actual = bisect(states, predicate(text))
-    assert (actual.recorded.position if actual else None) == position
-
-
-@pytest.mark.parametrize("text", ["", "a b", "=5", "status~("])
-def test_an_invalid_predicate_is_refused(text: str) -> None:
-    with pytest.raises(PredicateError):
-        predicate(text)
 
 
 def test_blame_names_who_and_when(replay: Replay) -> None:
@@ -91,26 +62,3 @@ def test_blame_names_who_and_when(replay: Replay) -> None:
     assert "137" in text
     replay("blame", "job", "nothing.there")
     assert (replay.code, "has no field" in replay.complaint) == (1, True)
-
-
-def test_bisect_answers_with_the_event_and_the_state(replay: Replay) -> None:
-    actual = replay.json("bisect", "web", "status=running")
-    assert (actual["event"]["name"], actual["state"]["status"]) == ("container.started", "running")
-    assert replay.json("bisect", "web", "gone")["event"]["name"] == "container.removed"
-    assert "exited with 137" in replay("bisect", "job", "oom_killed")
-    replay("bisect", "web", "exit_code=99")
-    assert (replay.code, "never been true" in replay.complaint) == (1, True)
-    replay("bisect", "web", "a b")
-    assert (replay.code, "not a valid condition" in replay.complaint) == (2, True)
-
-
-def test_stats_count_everything_once(replay: Replay) -> None:
-    stats = replay.json("stats")
-    assert stats["events"] == replay.marks["end"]
-    for counts in ("names", "actors", "days"):
-        assert sum(count for _, count in stats[counts]) == stats["events"]
-    containers = next(row for row in stats["objects"] if row["kind"] == "container")
-    assert (containers["ever"], containers["living"]) == (3, 2)
-    assert [name for name, _ in stats["actors"] if name.startswith("uid=")] == ["uid=1000 exe=/usr/bin/docker"]
-    assert f"{stats['events']} events" in replay("stats")
-    assert WEB not in replay("stats")

@@ -22,7 +22,7 @@ HOSTILE = "a\n      1  2026-01-01  FORGED\r\x1b[2J\x9b31m\u202etxt\u2066\u2028b"
 ACTOR = f"uid=1000 gid=1000 pid=412 exe=/tmp/{HOSTILE}"
 COMMAND_LINES = [
     ("log",), ("show", "web"), ("at", "@100", "ps", "-a"), ("at", "@100", "volumes"), ("at", "@100", "inspect", "web"),
-    ("diff", "@1", "@100"), ("why", "web"), ("blame", "web"), ("stats",), ("report", "-o", "-"), ("show", HOSTILE),
+    ("diff", "@1", "@100"), ("why", "web"), ("blame", "web"), ("report", "-o", "-"), ("show", HOSTILE),
     ("sql", "select * from events"), ("sql", "select actor from requests"),
     ("sql", f'select 1 as "{HOSTILE}"'), ("sql", f"select * from [{HOSTILE}]"),
 ]  # fmt: skip
