@@ -7,7 +7,6 @@ again.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterable
 
 import trio
@@ -32,7 +31,6 @@ from engine.planning.builder.cache_policy import (
 from engine.projections.steps import KeptStep
 from engine.reactors.retention import RetentionPolicy
 
-log = logging.getLogger("ishmael.build")
 CLEANING = Cause(actor="reactor:build", correlation="clean-up")
 InUse = Callable[[], Iterable[str]]
 """Returns the snapshots, and the names of cache mounts, that builds currently use."""

@@ -18,8 +18,6 @@ from collections.abc import Iterator
 
 from engine.drivers.linux.supervisor.kernel import UNPRIVILEGED, mount_overlay_by_descriptors
 
-CLONE_NEWNS = 0x00020000
-CLONE_NEWUSER = 0x10000000
 CLONE_NEWNET = 0x40000000
 
 MS_RDONLY = 1
@@ -146,14 +144,6 @@ def mount(source: str, target: str, kind: str, flags: int, data: str = "") -> No
 
 def umount(target: str, flags: int = 0) -> None:
     _check(_libc.umount2(os.fsencode(target), flags), target)
-
-
-def unshare(flags: int) -> None:
-    _check(_libc.unshare(flags), "unshare")
-
-
-def setns(fd: int, kind: int) -> None:
-    _check(_libc.setns(fd, kind), "setns")
 
 
 def enter_network_namespace(fd: int) -> None:

@@ -20,7 +20,7 @@ import os
 import sys
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import msgspec
 import trio
@@ -44,7 +44,6 @@ JUMP_IGNORED_S = 86_400.0
 
 _ARCHIVE_SUFFIXES = ("segment", "segment.new", "states", "states.new")
 _LOGGER = logging.getLogger("ishmael.archive")
-T = TypeVar("T")
 
 
 class Policy(msgspec.Struct, frozen=True, kw_only=True):

@@ -7,14 +7,12 @@ decodes them. Source: grpc/grpc doc/PROTOCOL-HTTP2.md.
 from __future__ import annotations
 
 import base64
-import logging
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from urllib.parse import quote, unquote
 
 from engine.lib.rpc.http2 import Connection, Headers, Serve, Stream, StreamClosedError
 
-log = logging.getLogger("ishmael.grpc")
 MESSAGE_BYTES_MAX = 16 << 20
 """The size of one message, as in BuildKit, on both sides."""
 HEAD_BYTES = 5

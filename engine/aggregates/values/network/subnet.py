@@ -52,7 +52,6 @@ DEFAULT_POOLS = (
     *(AddressPool(base=f"172.{second}.0.0/16", size=16) for second in range(17, 32)),
     AddressPool(base="192.168.0.0/16", size=20),
 )
-GLOBAL_POOLS = (AddressPool(base="10.0.0.0/8", size=24),)
 
 
 def unique_local_pool(host_id: str) -> AddressPool:
@@ -167,7 +166,6 @@ def make_pool(
     gateway: str = "",
     ip_range: str = "",
     auxiliary: Mapping[str, str] | None = None,
-    without_gateway: bool = False,
 ) -> Pool:
     """Return a pool whose gateway is the requested one, or else its first address that is not auxiliary.
 
@@ -177,8 +175,6 @@ def make_pool(
         Rejected: UNAVAILABLE if the subnet is full.
     """
     pool = Pool(subnet=str(parse_subnet(subnet)), ip_range=ip_range, auxiliary=dict(auxiliary or {}))
-    if without_gateway:
-        return pool
     return msgspec.structs.replace(pool, gateway=gateway or next_address(pool, (), "", ""))
 
 

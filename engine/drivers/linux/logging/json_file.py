@@ -20,8 +20,6 @@ from engine.lib.gocompat import strconv
 from engine.lib.gocompat.units import decimal_bytes
 
 BLOCK_BYTES = 1 << 16
-FIRST_LINE_BYTES_MAX = 1 << 18
-"""The maximum size of a first entry: a line of 16 KiB with every byte escaped, and its attributes."""
 
 
 def plan(log: LogSpec) -> dict[str, Any]:

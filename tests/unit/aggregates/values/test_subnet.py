@@ -107,7 +107,6 @@ def test_the_gateway_is_the_first_address_of_the_range_that_is_not_auxiliary() -
     assert subnet.make_pool("10.1.0.0/24", auxiliary={"router": "10.1.0.1"}).gateway == "10.1.0.2"
     assert subnet.make_pool("10.1.0.0/24", gateway="10.1.0.254").gateway == "10.1.0.254"
     assert subnet.make_pool("fd00::/64").gateway == "fd00::1"
-    assert subnet.make_pool("10.1.0.0/24", without_gateway=True).gateway == ""
 
 
 def test_addresses_are_allocated_in_order_and_not_reused_at_once() -> None:
