@@ -25,7 +25,6 @@ from engine.lib.errors import DriverError, ErrorKind
 JSON_LINES = "application/jsonl"
 NDJSON = "application/x-ndjson"
 JSON_SEQUENCE = "application/json-seq"
-EVENT_STREAM = "text/event-stream"
 RECORD_SEPARATOR = b"\x1e"
 
 STDIN, STDOUT, STDERR = 0, 1, 2

@@ -90,8 +90,6 @@ class Guard:
             return "a request with a body"
         if len(request.query_string) > QUERY_BYTES_MAX:
             return f"a query of more than {QUERY_BYTES_MAX} bytes"
-        if "Last-Event-ID" in request.headers:
-            return "the header Last-Event-ID"
         grant = GRANTS[request.action]
         if parameters := request.args.keys() - {"filters", *grant.parameters.split()}:
             return f"the parameter {min(parameters)}"

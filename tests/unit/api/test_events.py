@@ -165,7 +165,7 @@ async def test_the_docker_cli_prints_events() -> None:
 
 
 async def test_a_reader_resumes_after_the_last_message_it_has_seen() -> None:
-    """With a query parameter or a header, as JSON lines with cursors or as server-sent events."""
+    """With the parameter `after`, each message has its cursor."""
     feed, story = told()
 
     async def ask(path: str, **headers: str) -> tuple[int, dict[str, str], bytes]:
@@ -180,16 +180,8 @@ async def test_a_reader_resumes_after_the_last_message_it_has_seen() -> None:
         for number, cursor in enumerate(cursors, 1):
             assert lines((await ask(f"/events?after={cursor}&until=9"))[2]) == seen[number:]
         story.happen("volume:data", volume.VolumeRemoved())
-        rest = lines((await ask("/events?until=9", **{"Last-Event-ID": str(cursors[-1])}))[2])
+        rest = lines((await ask(f"/events?after={cursors[-1]}&until=9"))[2])
         assert [message["Action"] for message in rest] == ["destroy"]
-        _, headers, body = await ask(
-            "/events?until=9", **{"Last-Event-ID": str(cursors[1]), "Accept": "text/event-stream"}
-        )
-        assert headers["content-type"].startswith("text/event-stream")
-        blocks = body.decode().split("\n\n")[:-1]
-        told_there = [dict(line.split(": ", 1) for line in block.splitlines()) for block in blocks]
-        assert [int(event["id"]) for event in told_there] == [cursors[2], rest[0]["cursor"]]
-        assert [json.loads(event["data"])["Action"] for event in told_there] == ["create", "destroy"]
 
 
 @pytest.mark.parametrize(

@@ -1,13 +1,13 @@
 """`/events`: past and future messages of the feed, filtered. Messages that come together are sent in one write.
 
-Extensions for clients that must not miss a message: `after=CURSOR` (or the header `Last-Event-ID`) continues after a
-message, and each message then has its `cursor`. `Accept: text/event-stream` selects server-sent events.
+An extension for clients that must not miss a message: `after=CURSOR` continues after a message, and each message then
+has its `cursor`.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Sequence
 from contextlib import nullcontext
 from functools import partial
 from itertools import chain
@@ -21,7 +21,7 @@ from engine.aggregates.catalog import CURSOR
 from engine.aggregates.system.cursor import OF_WEBHOOK, MoveCursor, RemoveCursor
 from engine.api.http.request import EngineRequest, current_request
 from engine.api.http.responses import JSON, empty, json_response
-from engine.api.http.streaming import EVENT_STREAM, JSON_LINES, JSON_SEQUENCE, NDJSON, RECORD_SEPARATOR
+from engine.api.http.streaming import JSON_LINES, JSON_SEQUENCE, NDJSON, RECORD_SEPARATOR
 from engine.api.params import Query, cause_of
 from engine.api.restricted.events import shown
 from engine.api.restricted.pacing import Budget
@@ -81,8 +81,8 @@ def blueprint(store: StateStore) -> Blueprint:
         name = Query.of(request).text("cursor")
         events_query = parse(request, now_ns, store.log.state(CURSOR, name).existing().after if name else None)
         cursor = _checked_cursor(feed, events_query.after)
-        kind = EVENT_STREAM if EVENT_STREAM in request.headers.get("Accept", "") else content_type(request)
-        render = RENDERERS.get(kind, line)
+        kind = content_type(request)
+        render = record if kind == JSON_SEQUENCE else line
         stream = partial(stream_messages, feed, events_query, now_ns, cursor, request.new_charge())
         if request.state.get("restriction") is None:
             return Response(stream(partial(encoder, render)), content_type=kind)
@@ -123,7 +123,7 @@ def parse(request: EngineRequest, now_ns: int, named_cursor: int | None = None) 
             Reason.INVALID,
             f"`since` time ({query.text('since')}) cannot be after `until` time ({query.text('until')})",
         )
-    after = cursor_of(query.text("after") or request.headers.get("Last-Event-ID", ""))
+    after = cursor_of(query.text("after"))
     after = named_cursor if after is None else after
     if after is not None and since_ns is not None:
         raise Rejected(Reason.INVALID, "`since` cannot be used together with `after` or a cursor")
@@ -153,26 +153,18 @@ def content_type(request: EngineRequest) -> str:
     return request.accept_mimetypes.best_match(offered, JSON_LINES) or JSON_LINES
 
 
-Render = Callable[[int, bytes], bytes]
-"""Formats a message from its cursor and its JSON."""
+Render = Callable[[bytes], bytes]
+"""Formats a message from its JSON."""
 
 
-def line(_cursor: int, document: bytes) -> bytes:
+def line(document: bytes) -> bytes:
     return document + b"\n"
 
 
-def record(_cursor: int, document: bytes) -> bytes:
+def record(document: bytes) -> bytes:
     """Source: RFC 7464."""
     return RECORD_SEPARATOR + document + b"\n"
 
-
-def server_sent(cursor: int, document: bytes) -> bytes:
-    """Source: the WHATWG HTML standard, 9.2."""
-    return b"id: %d\ndata: %b\n\n" % (cursor, document)
-
-
-RENDERERS: Mapping[str, Render] = {JSON_SEQUENCE: record, EVENT_STREAM: server_sent}
-"""The renderers by content type; all others send lines."""
 
 Page = tuple[bytes, ...]
 """Consecutive messages in the form in which they are sent."""
@@ -198,9 +190,7 @@ class MessageEncoder:
         return page
 
     def _page(self, render: Render, messages: Sequence[FeedMessage], query: EventsQuery) -> Page:
-        return tuple(
-            [render(message.cursor, self._document(message, query)) for message in messages if query.includes(message)]
-        )
+        return tuple([render(self._document(message, query)) for message in messages if query.includes(message)])
 
     def _document(self, message: FeedMessage, query: EventsQuery) -> bytes:
         key = (message.cursor, query.api_version < NEGOTIATED_SINCE, query.after is None)
@@ -222,7 +212,7 @@ def _encode_restricted(
         document = b""
         with budget.charging():
             if message is not None and query.includes(message):
-                document = render(message.cursor, msgspec.json.encode(_message_document(message, query)))
+                document = render(msgspec.json.encode(_message_document(message, query)))
         yield document
 
 
