@@ -26,7 +26,7 @@ _NOBODY = Cause(actor="", correlation="")
 
 
 class Activity(enum.Enum):
-    """What a container does in a deployment: it stays up, it runs to completion, or it does not run."""
+    """How a container behaves in a deployment: it stays up, it runs to completion, or it does not run."""
 
     SERVICE = "service"
     JOB = "job"
@@ -43,12 +43,13 @@ class Member(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A container of a deployment. After its removal, undo keeps its configuration and its files.
 
     Attributes:
-        role: What it has in common with its replacement: its place in a Compose project, or its name.
+        role: The name that it shares with its replacement: its place in a Compose project (`shop/web/1`), or else its
+            container name.
         exits: The number of its exits before the deployment.
         images: The image that it runs, and those that it mounts.
         networks: The networks on which it ran. To change one, Compose disconnects the old containers.
-        volumes: The creation time of each volume, in ns, which tells it from a later volume with the same name.
-        marked: The volumes that get snapshots, and such folders by their paths.
+        volumes: The creation time of each volume, in ns, which distinguishes it from a later volume with the same name.
+        marked: The names of the volumes, and the paths of the folders, that get a snapshot at each update.
         is_pruned: A prune has removed it, which does not end the deployment.
         on_failure: Its label `ishmael.on-failed-update`.
     """
@@ -71,16 +72,18 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A period in which a set of containers ran. Times are in ns.
 
     Attributes:
-        lineage: The places of the deployments before it, oldest first, and then its own. An update takes its number as
-            a new place. A rollback takes the lineage of its target.
+        lineage: The numbers of the updates that led to this version, oldest first. An update appends its own number,
+            and a rollback copies the lineage of its target. For example, if deployment 3 is a rollback to deployment 1,
+            both have `(1,)`, and the next update has `(1, 4)`.
         by: The request that has started its first container, or the reactor that has noticed it.
         is_update: It adds a container to the deployment before, and neither a rollback nor an undo has made it.
         boot_id: The boot of the host in which an update began.
         failure: Why the verdict is `FAILED`.
         failed_role: The role of the container that has failed.
-        left_out: The numbers of the last and the first deployment whose data rollbacks to this place did not restore.
+        left_out: The numbers of the last and the first deployment whose data was not restored by the rollbacks to this
+            version.
         snapshots: The snapshots of its data at its end, as `VOLUME@NAME`.
-        missing: The marked folders that got none, because they were missing or could not have snapshots.
+        missing: The marked folders that got no snapshot, because they were missing or could not have snapshots.
     """
 
     number: int
@@ -103,13 +106,13 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return {member.container_id for member in self.members}
 
     def consists_of(self, container_ids: Iterable[ContainerID]) -> bool:
-        """Return whether these are its containers, apart from pruned ones."""
+        """Return whether these are exactly the deployment's containers, apart from pruned ones."""
         required = {member.container_id for member in self.members if not member.is_pruned}
         return required <= set(container_ids) <= self.container_ids
 
     @property
     def inherited_verdict(self) -> Verdict:
-        """The verdict with which a new period of the same containers begins."""
+        """The initial verdict of a new deployment with the same containers: GOOD if this one is good, else UNTRIED."""
         return Verdict.GOOD if self.verdict is Verdict.GOOD else Verdict.UNTRIED
 
     @property
@@ -138,10 +141,10 @@ class Rollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         wanted: The containers that the project is to have.
         former: The containers before the rollback, to which it returns if it fails.
         restore: The snapshots to restore, as `VOLUME@NAME`.
-        new_volumes: The volumes that this creates, which have no data to be replaced.
-        keep_as: The name of the snapshots that get the present data.
+        new_volumes: The volumes that the rollback creates. They have no current data to save.
+        keep_as: The name of the snapshots in which the current data is saved.
         detach: Do not wait until the containers are healthy.
-        by: The request. Undo names its user for what the rollback removes.
+        by: The request. `docker undo` lists the objects that the rollback removes under this request's user.
     """
 
     to: int
@@ -159,7 +162,9 @@ class Rollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
 
 class Response(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The engine's one decision about an update with the label `ishmael.on-failed-update`. It outlives the deployment.
+    """The engine's decision whether to roll back an update that has the label `ishmael.on-failed-update`.
+
+    It is made once for each update, and is kept after the deployment is dropped.
 
     Attributes:
         number: The number of the update's deployment.
@@ -193,13 +198,16 @@ class BeginDeployment(DeploymentCommand, frozen=True, kw_only=True):
 
 
 class ReportMembers(DeploymentCommand, frozen=True, kw_only=True):
-    """These are all members of the current deployment."""
+    """Replace the list of the current deployment's members."""
 
     members: tuple[Member, ...]
 
 
 class JudgeDeployment(DeploymentCommand, frozen=True, kw_only=True):
-    """Does nothing unless an untried deployment gets a verdict, or a failed one becomes good."""
+    """Record a verdict on a deployment.
+
+    Does nothing unless an untried deployment gets a verdict, or a failed one becomes good.
+    """
 
     verdict: Verdict
     failure: str = ""
@@ -248,7 +256,7 @@ class UpdateBlocked(Event, frozen=True, kw_only=True):
 
 
 class DeploymentMembersChanged(Event, frozen=True, kw_only=True):
-    """Members of the current deployment have changed, or the command that began it has added or replaced more."""
+    """The current deployment's members have changed, for example because `compose up` went on to replace more."""
 
     NAME: ClassVar[str] = "deployment.members_changed"
     changed: tuple[Member, ...] = ()
@@ -290,7 +298,7 @@ class RollbackRequested(Event, frozen=True, kw_only=True):
 
 
 class DataRolledBack(Event, frozen=True, kw_only=True):
-    """The same transaction gives the volumes the data of the target."""
+    """A rollback restores the data of its target. The same transaction swaps the snapshots into the volumes."""
 
     NAME: ClassVar[str] = "deployment.data_rolled_back"
 
@@ -383,7 +391,7 @@ class HistoryState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
     Attributes:
         deployments: The deployments, oldest first. Unless the status is ABSENT, the last one is the current one.
-        blocked: The last update since then that could not begin. It has used up a number.
+        blocked: The last update after the current deployment that could not begin. It has used up a deployment number.
         is_data_restored: The last rollback has exchanged the volumes.
         error: Why the last rollback failed, or "".
         responses: The last `RESPONSES_KEPT` decisions about automatic rollbacks, oldest first.
@@ -408,7 +416,7 @@ class HistoryState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
     @property
     def attempted(self) -> HistoryState:
-        """This history with a blocked update as its current deployment."""
+        """This history as if the blocked update, if there is one, had become the current deployment."""
         return replace(self, deployments=(*self.deployments, self.blocked), blocked=None) if self.blocked else self
 
     @property

@@ -26,7 +26,7 @@ from engine.lib.errors import Reason, Rejected
 
 
 class ObjectKind(enum.Enum):
-    """What was removed. All but the first four are only listed."""
+    """The kind of a removed object. Only the first four kinds can be restored; the others are only listed."""
 
     CONTAINER = "container"
     NETWORK = "network"
@@ -68,7 +68,7 @@ class RemovedImage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
 
 class RemovedObject(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """An object as it was before its removal. Of the last four fields, at most the one for its kind is set.
+    """An object as it was before its removal. Of the last four fields, only the one for its kind can be set.
 
     Attributes:
         key: The object's id, or the name of a volume.
@@ -87,7 +87,7 @@ class RemovedObject(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
 
     @property
     def key_owner(self) -> str:
-        """The owner of the key that encrypts its secrets, or ""."""
+        """The owner of the key that encrypts the object's secrets, or ""."""
         if self.container is not None:
             return f"container:{self.key}"
         secrets = self.volume.secrets if self.volume else self.network.settings.secrets if self.network else None
@@ -133,7 +133,9 @@ class ReportKeptDiscarded(KeptCommand, frozen=True, kw_only=True):
 
 
 class RestoreKept(KeptCommand, frozen=True, kw_only=True):
-    """Accompanies the commands that create the object again. Rejected if its files were discarded meanwhile.
+    """Mark a record as being restored, in one transaction with the commands that create the object again.
+
+    Rejected if the object's files were discarded meanwhile.
 
     Attributes:
         needs_files: False for an image whose content is present for another reason.
@@ -146,7 +148,7 @@ class RestoreKept(KeptCommand, frozen=True, kw_only=True):
 
 
 class ReportKeptRestored(KeptCommand, frozen=True, kw_only=True):
-    """The object exists again. With an `error`, it does not, and the record stays."""
+    """Report that the object exists again. With an `error`, the restore has failed and the record stays."""
 
     error: str = ""
 
@@ -186,7 +188,7 @@ class KeptDiscardRequested(Event, frozen=True, kw_only=True):
 
 
 class KeptFilesDiscarded(Event, frozen=True, kw_only=True):
-    """The files and the key are deleted. The record stays, to say so."""
+    """The files and the key are deleted. The record stays, so that `docker undo` can report that they are gone."""
 
     NAME: ClassVar[str] = "kept.files_discarded"
 
@@ -255,7 +257,7 @@ _NOBODY = Cause(actor="", correlation="")
 
 
 class KeptState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The record of one removed object. The fields are those of `ObjectKept`, and these.
+    """The record of one removed object. It has the fields of `ObjectKept`, and the following ones.
 
     Attributes:
         size: The size of a container's or volume's files, in bytes; None until they are measured.

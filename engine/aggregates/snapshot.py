@@ -92,14 +92,14 @@ class ReportSnapshotCreated(SnapshotCommand, frozen=True, kw_only=True):
 
 
 class ReportSnapshotFailed(SnapshotCommand, frozen=True, kw_only=True):
-    """Does nothing unless the snapshot with this id is being created."""
+    """Report that a snapshot has failed. Does nothing unless the snapshot with this id is being created."""
 
     snapshot_id: str
     error: str
 
 
 class SwapSnapshot(SnapshotCommand, frozen=True, kw_only=True):
-    """Give the finished copy to the volume.
+    """Exchange the volume's files with the finished copy.
 
     Attributes:
         size_bytes: The size of the volume's present files.
@@ -112,7 +112,7 @@ class SwapSnapshot(SnapshotCommand, frozen=True, kw_only=True):
 
 
 class SwapSnapshotBack(SnapshotCommand, frozen=True, kw_only=True):
-    """Take a restore back, by exchanging the files again. Does nothing the second time."""
+    """Revert a restore by exchanging the files again. Does nothing the second time."""
 
     at: int
     size_bytes: int
@@ -169,7 +169,7 @@ class SnapshotFailed(Event, frozen=True, kw_only=True):
 
 
 class SnapshotSwapRequested(Event, frozen=True, kw_only=True):
-    """The copy is complete, and takes the place of the volume's files. No container starts on the volume meanwhile."""
+    """The copy is complete, and replaces the volume's files. No container starts on the volume meanwhile."""
 
     NAME: ClassVar[str] = "snapshot.swap_requested"
     at: int
@@ -180,13 +180,13 @@ class SnapshotSwapRequested(Event, frozen=True, kw_only=True):
 
 
 class SnapshotSwapped(Event, frozen=True, kw_only=True):
-    """The volume has the copy, and the snapshot has the volume's former files."""
+    """The files were exchanged: the volume has the copy, and the snapshot has the volume's former files."""
 
     NAME: ClassVar[str] = "snapshot.swapped"
 
 
 class SnapshotSwapFailed(Event, frozen=True, kw_only=True):
-    """The folder may be half restored. No container starts on it, and the snapshot has its former files."""
+    """A folder's restore has failed halfway. No container starts on the folder; the snapshot has its former files."""
 
     NAME: ClassVar[str] = "snapshot.swap_failed"
     error: str
@@ -236,7 +236,7 @@ SnapshotCommands = (
 
 
 class SnapshotStatus(enum.Enum):
-    """The status of a snapshot. ABANDONED is a failed one whose source is still held."""
+    """The status of a snapshot. ABANDONED means that it has failed, and still blocks starts on its source."""
 
     ABSENT = "absent"
     COPYING = "copying"
@@ -289,7 +289,7 @@ class SnapshotState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
 
     @property
     def is_stuck(self) -> bool:
-        """Whether it is a failed restore that still holds its folder."""
+        """Whether this is a failed restore that still keeps containers from starting on its folder."""
         return self.status is S.READY and bool(self.error) and not self.is_abandoned
 
     @property

@@ -17,7 +17,7 @@ from engine.aggregates.values.volume.secrets import VolumeSecrets
 from engine.lib.errors import Reason, Rejected
 
 NAME_BYTES_MAX = 255
-"""The limit of a directory's name. For longer names mkdir fails, and Docker answers 500."""
+"""The longest volume name, which is the limit of a directory's name. Beyond it, Docker answers 500."""
 
 
 class VolumeCommand(Command, frozen=True, kw_only=True):
@@ -29,7 +29,7 @@ class VolumeCommand(Command, frozen=True, kw_only=True):
 
 
 class CreateVolume(VolumeCommand, frozen=True, kw_only=True):
-    """Idempotent for the same driver: the existing volume is unchanged."""
+    """Create a volume. If it exists with the same driver, it stays unchanged."""
 
     at: int
     driver: str
@@ -66,7 +66,7 @@ class RemoveVolume(VolumeCommand, frozen=True, kw_only=True):
 
 
 class RestoreVolume(VolumeCommand, frozen=True, kw_only=True):
-    """Give the kept folder of a removed volume to the one that the same transaction has created."""
+    """Move the kept folder of a removed volume into the new volume that the same transaction has created."""
 
     kept_id: KeptID
 
@@ -199,7 +199,7 @@ class VolumeState(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def local_options(self) -> Mapping[str, str]:
-        """The options by which the volume driver mounts it."""
+        """The options with which the driver `local` mounts the volume."""
         return self.options if self.mount_options is None else self.mount_options
 
     def opened(self, decrypt: Decrypt) -> VolumeState:

@@ -26,20 +26,20 @@ def is_short(keep_free: str, disk: DiskSpace) -> bool:
 
 
 def missing_bytes(keep_free: str, disk: DiskSpace) -> int:
-    """Return how much is still to be freed, once a shortage has begun."""
+    """Return how many bytes must still be freed to end a shortage of disk space, including some headroom."""
     return max(0, int(limit_bytes(keep_free, disk.total) * HEADROOM) - disk.free)
 
 
 def is_space_pending(before: DiskSpace, now: DiskSpace, freed_bytes: int) -> bool:
     """Return whether to wait before deleting more, because the file system does not show the freed space yet.
 
-    There is no time to wait while a writer takes what is left.
+    The engine does not wait while a writer is using up the remaining space.
     """
     return before.free * SHRUNK_SHARE <= now.free < before.free + freed_bytes // 2
 
 
 def rotated_to_discard(outputs: Mapping[ContainerID, OutputFiles], needed_bytes: int) -> Mapping[ContainerID, int]:
-    """Return how many rotated files each container loses, so that the oldest of all go first."""
+    """Return how many rotated log files to delete for each container, so that the oldest of all go first."""
     files = [(file, container_id) for container_id, output in outputs.items() for file in output.rotated]
     counts: Counter[ContainerID] = Counter()
     for _, container_id in sorted(files, key=lambda pair: pair[0].written_at):
@@ -83,7 +83,7 @@ def collectable_images(views: Views, held: Collection[str], used_until_ns: int) 
 
 
 def images_of_build_cache(views: Views) -> list[ImageState]:
-    """Return the bases and the failed steps of builds that no user has pulled, named, built or loaded."""
+    """Return the untagged images that only builds have added: base images, and images of failed steps."""
     return [
         state
         for state in views.images
@@ -109,7 +109,10 @@ def needed_images(views: Views) -> Iterator[str]:
 def images_to_collect(
     views: Views, collectable: Sequence[ImageState], needed_bytes: int
 ) -> list[tuple[ImageState, int]]:
-    """Return the first images that free enough, each with the bytes that its removal frees after the earlier ones."""
+    """Return the first images whose removal frees enough space.
+
+    Each comes with the bytes that its removal frees once the earlier ones are gone.
+    """
     references = Counter(digest for state in views.images for digest in content_sizes(state))
     references.update(chain_id for container in views.containers for chain_id in container.layers)
     for record in views.kept:

@@ -48,7 +48,7 @@ class ImagePrune:
     def removals(
         self, matches: Callable[[ImageState], bool], *, only_dangling: bool
     ) -> Iterator[tuple[ImageState, Removal]]:
-        """Yield each removal when the copy has it."""
+        """Yield each image with its removal, after the removal has been applied to the copy."""
         for listed in self._images:
             state = self._images.get(listed.image_id)
             if not (state and is_prunable_image(state, self._images, only_dangling=only_dangling) and matches(state)):

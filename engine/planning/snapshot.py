@@ -27,7 +27,7 @@ FROM_OPTION = "from"
 
 
 def check_snapshot_label(labels: Mapping[str, str]) -> None:
-    """Raise Rejected(INVALID) if a volume's label would ask for snapshots in vain."""
+    """Raise Rejected(INVALID) if a volume's label asks for snapshots that cannot be taken."""
     if (value := labels.get(SNAPSHOT_LABEL, ON_REPLACE)) not in (ON_REPLACE, ""):
         raise Rejected(Reason.INVALID, f'invalid label {SNAPSHOT_LABEL}="{value}": for a volume, use "{ON_REPLACE}"')
 
@@ -102,7 +102,10 @@ def writes_to(container: ContainerState, source: str, views: Views) -> bool:
 
 
 def marked_sources(container: ContainerState | CreateContainer, views: Views) -> list[str]:
-    """Return what gets a snapshot at each update. A folder may be a huge share, so only its path marks it."""
+    """Return the volumes and folders of a container that get a snapshot at each update.
+
+    A folder may be a huge share, so it gets a snapshot only if the label names its path.
+    """
     paths, marked = marked_paths(container.config.labels or {}), []
     for point in container.mounts:
         name, volume = source_of(point, views), views.volumes.get(point.name)
@@ -120,7 +123,9 @@ def outermost_folders(names: Collection[str]) -> list[Folder]:
 
 
 def chosen_sources(names: Collection[str], views: Views) -> tuple[list[VolumeState | Folder], list[str]]:
-    """Return what names of volumes, folders or containers stand for, and a warning for each volume that is left out.
+    """Resolve names of volumes, folders or containers to the volumes and folders that get a snapshot.
+
+    The second result has a warning for each volume that is left out.
 
     Raises:
         Rejected: A name stands for nothing that can have snapshots.
@@ -150,7 +155,10 @@ def chosen_sources(names: Collection[str], views: Views) -> tuple[list[VolumeSta
 
 
 def project_data(name: str, views: Views) -> tuple[ProjectData, list[VolumeState | Folder], list[str]]:
-    """Like `chosen_sources`, for the containers and volumes of a Compose project. Also warn of what a move loses."""
+    """Like `chosen_sources`, for the containers and volumes of a Compose project.
+
+    The warnings also name the data that would be lost if the project were moved to another host.
+    """
     containers = views.containers.of_scope(f"project/{name}")
     if not containers:
         remedy = "after `docker compose down`, run `docker compose create` first"

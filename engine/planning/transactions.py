@@ -177,7 +177,10 @@ def _is_routed(settings: NetworkSettings, request: PortRequest) -> bool:
 
 
 def other_ports(state: ContainerState, ephemeral: EphemeralRange, find_network: FindNetwork) -> tuple[Command, ...]:
-    """Replace a container's automatic ports after another process was found to use them; nothing if all are fixed."""
+    """Return the commands that give a container other ephemeral ports; none if all its ports are fixed.
+
+    They are needed when another process turns out to use one of the ports.
+    """
     lookups = [(request, find_network(request.network_id)) for request in state.networks]
     networks = [(request, network) for request, network in lookups if network is not None]
     reserve = _reserve_ports(state, networks, ephemeral)

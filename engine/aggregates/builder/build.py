@@ -27,9 +27,9 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
     """A step that has a result.
 
     Attributes:
-        key: Identifies the operation, and the very results and files that it was applied to.
+        key: The cache key. It identifies the operation, and the exact results and files that it was applied to.
         operation: The digest of the operation, which is one ingredient of the key.
-        inputs: The other ingredients. That of an input covers only what the step read of it.
+        inputs: The other ingredients of the key, one for each input. Each covers only the files that the step read.
         files: The paths that the step read of each input; "" for one that was used as a whole.
         parts: The snapshots that the step wrote itself. The first has the id of its process.
         outputs: A tree for each result.

@@ -52,7 +52,10 @@ class BuildsForgotten(Event, frozen=True, kw_only=True):
 
 
 class ResultsDiscarded(Event, frozen=True, kw_only=True):
-    """Appended before anything is deleted. If a crash interrupts the deletion, the next start completes it."""
+    """Cached results are about to be deleted.
+
+    The event is appended first. If a crash interrupts the deletion, the next engine start completes it.
+    """
 
     NAME: ClassVar[str] = "build_cache.results_discarded"
     at: int
@@ -74,7 +77,7 @@ def evolve(state: BuildCacheState, event: ResultsDiscarded | BuildsForgotten) ->
 
 
 def decide(_state: BuildCacheState, command: DiscardResults | ForgetBuilds) -> tuple[Event, ...]:
-    """If there is nothing to discard, no event is appended."""
+    """Return the events for a command; none if there is nothing to discard."""
     if isinstance(command, ForgetBuilds):
         return (BuildsForgotten(at=command.at, references=command.references),)
     return (ResultsDiscarded(at=command.at, why=command.why, parts=command.parts),) if command.parts else ()

@@ -55,7 +55,7 @@ def decide_automatic(state: ContainerState, command: AutomaticCommand) -> tuple[
 
 
 def is_left_unhealthy(state: ContainerState) -> bool:
-    """Return whether a container is unhealthy, and nobody has paused it or is ending it."""
+    """Return whether a container is unhealthy, and is neither paused nor being stopped."""
     is_ending = state.stop is not None or state.kill_signal != 0 or state.manually_stopped
     is_undisturbed = state.status is Status.RUNNING and not is_ending and state.checkpointing is None
     return is_undisturbed and state.health.status is HealthStatus.UNHEALTHY

@@ -94,7 +94,7 @@ class StartContainer(ContainerCommand, frozen=True, kw_only=True):
 
 
 class ScheduleStartAtBoot(ContainerCommand, frozen=True, kw_only=True):
-    """Have the restart policy start an exited container when its dependencies are ready."""
+    """Schedule the restart policy's start of an exited container for when its dependencies are ready."""
 
     run: int
     at: int
@@ -235,7 +235,10 @@ class ReportKillOverdue(ContainerCommand, frozen=True, kw_only=True):
 
 
 class ReportEgress(ContainerCommand, frozen=True, kw_only=True):
-    """All that was refused or recorded in a run so far. Unless it is `final`, small changes are not worth an event."""
+    """Report the total refused or recorded traffic of a run so far.
+
+    Unless the report is `final`, small increases produce no event.
+    """
 
     run: int
     attempts: tuple[Attempt, ...]
@@ -380,7 +383,7 @@ class ReportConnected(ContainerCommand, frozen=True, kw_only=True):
 
 
 class ReportGatewayNeeded(ContainerCommand, frozen=True, kw_only=True):
-    """A network plugin has given a starting container no way out, so the container joins the gateway network too."""
+    """A network plugin has given a starting container no default route, so it joins the gateway network too."""
 
     attachment: NetworkAttachment
 

@@ -204,7 +204,7 @@ def _kill(state: ContainerState, command: c.KillContainer) -> Events:
 
 
 def _stop_signal(state: ContainerState) -> int:
-    """Return the signal that ends this container: that of a pending stop, or else its configured one."""
+    """Return the signal that ends this container: the signal of a pending stop, or else its configured stop signal."""
     if state.stop is not None:
         return state.stop.signal
     return parse_signal(state.config.stop_signal) if state.config.stop_signal else SIGTERM

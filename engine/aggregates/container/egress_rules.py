@@ -18,7 +18,7 @@ HostOf = Callable[[str], HostConfig]
 
 
 def check_egress(host: HostConfig, host_of: HostOf, *, obstacle: str, remapped: bool) -> None:
-    """Check a container that has a list, or shares a namespace with one that has.
+    """Check a container that has an egress list, or shares a namespace with a container that has one.
 
     Args:
         host: The container's configuration, in which other containers are named by their ids.
@@ -51,13 +51,13 @@ def check_egress(host: HostConfig, host_of: HostOf, *, obstacle: str, remapped: 
 
 
 def check_egress_network(host: HostConfig, name: str, driver: str) -> None:
-    """Raise Rejected(INVALID) if a container has a list, and its packets on a network would bypass the firewall."""
+    """Raise Rejected(INVALID) if a container has an egress list, and a network would bypass the firewall."""
     if driver not in (BRIDGE.name, NULL.name) and egress_policy(host) is not None:
         raise _unenforceable(f"network {name} has the driver {driver}, and only bridge networks are filtered")
 
 
 def check_new_list(host: HostConfig, entries: str, *, is_running: bool) -> None:
-    """Raise Rejected(INVALID) unless a container's list can be replaced by these entries."""
+    """Raise Rejected(INVALID) unless a container's egress list can be replaced by these entries."""
     policy = egress_policy(with_egress(host, entries))
     if egress_policy(host) is None:
         remedy = f"create it again with --security-opt egress={entries}"
@@ -67,12 +67,12 @@ def check_new_list(host: HostConfig, entries: str, *, is_running: bool) -> None:
 
 
 def is_egress_restricted(host: HostConfig, host_of: HostOf) -> bool:
-    """Whether a container has a list, or is in the network of one that has."""
+    """Whether a container has an egress list, or shares the network namespace of a container that has one."""
     return egress_policy(host) is not None or bool(_restricted_owner(host, lambda other: other.network_mode, host_of))
 
 
 def check_privileged_exec(host: HostConfig, host_of: HostOf) -> None:
-    """Raise Rejected(INVALID) if a list applies to the container, and the exec would have more rights than it."""
+    """Raise Rejected(INVALID) if an egress list applies, and the exec would be more privileged than its container."""
     if is_egress_restricted(host, host_of) and not is_privileged_inside(host):
         raise _unenforceable("a privileged exec can leave its network namespace")
 
@@ -95,7 +95,7 @@ def _check_privileges(host: HostConfig, *, remapped: bool) -> None:
 
 
 def _restricted_owner(host: HostConfig, mode_of: Callable[[HostConfig], str], host_of: HostOf) -> str:
-    """Return the container with a list whose namespace is shared, directly or through others; "" if there is none."""
+    """Return the container with an egress list whose namespace is shared, directly or not; "" if there is none."""
     return next((owner for owner in _owners(host, mode_of, host_of) if egress_policy(host_of(owner))), "")
 
 

@@ -61,8 +61,9 @@ class ContainerCreated(Event, frozen=True, kw_only=True):
     selinux: SecurityLabels | None = None
     links: tuple[Link, ...] = ()
     needs_copy_up: bool = msgspec.field(default=True, name="fills")
-    """Whether to fill the container's volumes from its image, as far as they have `copy_up`. Events without this field
-    come from an engine that filled volumes at the first start."""
+    """Whether to fill the container's volumes from its image, if their mounts have `copy_up`. Events without this field
+    come from an engine that filled volumes at the first start.
+    """
     earlier: EarlierRuns | None = None
     """Set if `docker undo` restores the container. Its stream then begins anew, and `at` is the original time."""
 
@@ -101,14 +102,14 @@ class ContainerStartRequested(Event, frozen=True, kw_only=True):
     at_boot: bool = False
     """The restart policy starts an exited container because the engine has started."""
     dependencies: tuple[Dependency, ...] = ()
-    """The dependencies of a start by the restart policy. If one is still pending, the time to wait for it was over."""
+    """The dependencies of a start by the restart policy. If one is still pending, the wait for it has timed out."""
 
 
 class ContainerStartDeferred(Event, frozen=True, kw_only=True):
     """A start by the restart policy is due, and waits for other containers.
 
     Attributes:
-        deadline: When it starts anyway, in ns, unless it would fail without one of them.
+        deadline: When the container starts anyway, in ns, unless the start would fail without one of those containers.
     """
 
     NAME: ClassVar[str] = "container.start_deferred"
@@ -140,7 +141,7 @@ class ContainerStartFailed(Event, frozen=True, kw_only=True):
 
     Attributes:
         port_program: The host's program that had a port which the container publishes, as `nginx (pid 412)`.
-        transient: The cause can pass, so a restart policy tries its own start again.
+        transient: The cause may be temporary (a port in use), so a start by the restart policy is retried.
         before_runtime: The runtime was not reached, so the container keeps an earlier exit code other than 0.
     """
 
@@ -162,7 +163,8 @@ class ContainerStopRequested(Event, frozen=True, kw_only=True):
         restart: Start the container again after the exit.
         shutdown: Requested by the engine's shutdown, not by a user.
         after: The names of the dependents that the shutdown has stopped first.
-        unhealthy_restart: If the engine restarts the container because it is unhealthy: which time in a row, from 1.
+        unhealthy_restart: The number of this restart among consecutive restarts of an unhealthy container, from 1. It
+            is 0 for any other stop.
     """
 
     NAME: ClassVar[str] = "container.stop_requested"
@@ -191,9 +193,9 @@ class ContainerKillRequested(Event, frozen=True, kw_only=True):
     removes: bool = False
     """The signal is the first step of a forced removal."""
     used_bytes: int = 0
-    """If the engine kills the container for exceeding `--storage-opt size`: the size of its files."""
+    """The size of the container's files, if the engine kills it for exceeding `--storage-opt size`."""
     cgroups_max: int = 0
-    """If the engine kills the container for having too many cgroups: how many it may have."""
+    """The most cgroups that the container may have, if the engine kills it for having more."""
 
 
 class ContainerPauseRequested(Event, frozen=True, kw_only=True):
@@ -297,8 +299,8 @@ class ContainerUnhealthyRestartDeferred(Event, frozen=True, kw_only=True):
     """The container is unhealthy, and the engine does not restart it yet.
 
     Attributes:
-        dependencies: The dependencies that are in trouble themselves.
-        due_at: If there are none: the time of the restart, in ns.
+        dependencies: The dependencies that are failing too.
+        due_at: The time of the restart, in ns, if no dependency is failing.
     """
 
     NAME: ClassVar[str] = "container.unhealthy_restart_deferred"
@@ -474,8 +476,8 @@ class ContainerPortsHeld(Event, frozen=True, kw_only=True):
     """New TCP connections to these ports of the host wait until something listens, instead of being refused.
 
     Attributes:
-        until: When the hold ends by itself, in ns.
-        by_label: The container's label asks for it, not the engine's default.
+        until: When the hold expires, in ns.
+        by_label: The hold was requested by the container's label, not by the engine's default.
     """
 
     NAME: ClassVar[str] = "container.ports_held"

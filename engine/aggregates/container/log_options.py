@@ -36,7 +36,7 @@ MODES = frozenset({"", "blocking", "non-blocking"})
 
 
 def _accept(options: Options) -> None:
-    """For a driver that accepts any value."""
+    """Accept any options: the check of a log driver that has no rules for their values."""
 
 
 class LogDriver(msgspec.Struct, frozen=True, kw_only=True):

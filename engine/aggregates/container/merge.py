@@ -15,11 +15,17 @@ from engine.lib.errors import Reason, Rejected
 
 _COMPOSE_LABELS = tuple(f"com.docker.compose.{name}" for name in ("config-hash", "depends_on", "oneoff"))
 _NOT_INHERITED = frozenset((TASK_LABEL, *ORCHESTRATOR_LABELS, *_COMPOSE_LABELS))
-"""The engine acts on these labels and on its own, so only the creator of a container can set them."""
+"""Labels that a container does not inherit from its image, like those that begin with `ishmael.`.
+
+The engine acts on them, so only the creator of a container may set them.
+"""
 
 
 def merge(user: ContainerConfig, image: ContainerConfig) -> ContainerConfig:
-    """Return the effective configuration. Both must have `env` set. Raises Rejected(INVALID) if there is no command."""
+    """Return the effective configuration.
+
+    Both configurations must have `env` set. Raises Rejected(INVALID) if there is no command.
+    """
     check_image_ranges(image.exposed_ports or ())
     image_labels = {
         name: value

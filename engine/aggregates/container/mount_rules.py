@@ -80,7 +80,7 @@ def requests_idmap(host: HostConfig) -> bool:
 
 
 def _id_mapped(point: MountPoint) -> MountPoint:
-    """Mark a bind. Its source must exist, because a new one would have no owner to map."""
+    """Mark a bind mount as id-mapped. Its source must exist, because a new folder would have no owner to map."""
     return replace(point, idmap=True, create_source=False)
 
 
@@ -203,7 +203,7 @@ def _destination(path: str, spec: str = "", kind: str = "") -> str:
 
 
 def from_mount(mount: Mount, new_name: NewName) -> MountPoint:
-    """One entry of HostConfig.Mounts."""
+    """Convert one entry of `HostConfig.Mounts` (`--mount`) to a mount point."""
     if mount.type in ("npipe", "cluster"):
         raise Rejected(Reason.NOT_IMPLEMENTED, f"mounts of type {mount.type} are not implemented")
     if not mount.target:
@@ -297,7 +297,7 @@ def _volume(mount: Mount, destination: str, new_name: NewName) -> MountPoint:
 
 
 def _image(mount: Mount, destination: str) -> MountPoint:
-    """Return an image's files, read-only; the caller looks up the image."""
+    """Return a read-only mount of an image's files. The caller looks up the image."""
     if not mount.source:
         raise _invalid_mount(mount, "field Source must not be empty")
     subpath = _subpath(mount, mount.image_options.subpath if mount.image_options is not None else "")
@@ -313,7 +313,7 @@ def _image(mount: Mount, destination: str) -> MountPoint:
 
 
 def _subpath(mount: Mount, subpath: str) -> str:
-    """Check that a path stays below its start, as Go's `filepath.IsLocal` does. The kernel checks links later."""
+    """Check that a subpath cannot leave its volume, as Go's `filepath.IsLocal` does. The kernel checks links later."""
     depth = 0
     for part in subpath.split("/"):
         depth += {"": 0, ".": 0, "..": -1}.get(part, 1)

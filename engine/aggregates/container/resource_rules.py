@@ -63,7 +63,7 @@ R = TypeVar("R", bound=Resources)
 
 
 class ResourceFacts(msgspec.Struct, frozen=True, kw_only=True):
-    """What the host can give to containers.
+    """The resources that the host can give to containers.
 
     Attributes:
         cpus: The CPUs that containers may use.
@@ -122,7 +122,7 @@ def admitted(resources: R, facts: ResourceFacts, *, update: bool = False) -> tup
 
 
 def with_device_changes(merged: Resources, before: Resources, update: Resources) -> Resources:
-    """Return the limits to write, with only those lists of devices that the update has.
+    """Return the limits to write, with only the per-device lists that the update sets.
 
     The kernel keeps a device's limit until it is overwritten, so a device that is no longer listed gets 0, which means
     no limit.

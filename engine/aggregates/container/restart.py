@@ -16,7 +16,7 @@ STEADY_RUN_NS = 10_000_000_000
 UNHEALTHY_DELAY_NS_MIN = 10_000_000_000
 UNHEALTHY_DELAY_NS_MAX = 300_000_000_000
 STEADY_HEALTH_NS = 600_000_000_000
-"""A container that becomes unhealthy after such a run is restarted without a delay."""
+"""A container that becomes unhealthy after a healthy run of this length is restarted without a delay."""
 
 
 def has_policy(policy: RestartPolicy) -> bool:
@@ -52,8 +52,8 @@ def next_delay_ms(previous_delay_ms: int, ran_for_ns: int) -> int:
 def retry_delay_ms(previous_delay_ms: int) -> int:
     """Return the delay after a failed start.
 
-    It doubles up to a minute, as after a crash. There is no limit on attempts, and each adds events to the log, so it
-    then grows by a second each time, up to ten minutes.
+    It doubles up to a minute, as after a crash. There is no limit on attempts, and each adds events to the log, so the
+    delay then grows by a second for each attempt, up to ten minutes.
     """
     if previous_delay_ms < DELAY_MS_MAX:
         return next_delay_ms(previous_delay_ms, ran_for_ns=0)

@@ -29,9 +29,9 @@ from engine.lib.errors import Reason, Rejected
 
 HEALTH_NS_MIN = 1_000_000
 MOUNTS_MAX = 2048
-"""Including the volumes of its image, each of which is a directory and an event."""
+"""The most mounts of a container, including its image's volumes. Each volume costs a directory and an event."""
 SIZE_BYTES_MIN = 4096
-"""One block of the usual file systems."""
+"""The smallest size limit: one block of the usual file systems."""
 HOSTNAME_LENGTH_MAX = 64
 NETNS_SYSCTL = "net."
 IPC_SYSCTLS = frozenset(
@@ -119,7 +119,7 @@ def _network_warnings(host: HostConfig, facts: RuleFacts) -> list[str]:
 
 
 def check_cgroup_parent(parent: str, driver: str) -> None:
-    """systemd accepts scopes only in slices. Raises Rejected(INVALID)."""
+    """Check that the cgroup parent is a slice if the systemd driver is used. Raises Rejected(INVALID)."""
     if parent and driver == "systemd" and (len(parent) <= len(".slice") or not parent.endswith(".slice")):
         _invalid('cgroup-parent for systemd cgroup should be a valid slice named as "xxx.slice"')
 
@@ -133,7 +133,7 @@ def _not_implemented(message: str) -> None:
 
 
 def check_environment(env: Sequence[str]) -> None:
-    """Every variable has a name. Raises Rejected(INVALID)."""
+    """Check that every environment variable has a name. Raises Rejected(INVALID)."""
     for variable in env:
         if not variable.partition("=")[0]:
             _invalid(f"invalid environment variable: {variable}")

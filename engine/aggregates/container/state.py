@@ -85,7 +85,7 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
         endpoints: The networks that are joined now.
         run: Counts the starts, including failed ones.
         settled_runs: Counts the starts that have an outcome.
-        exits: Counts the ends of the process, so that a waiter can name the one that it waits for.
+        exits: Counts the ends of the process, so that a waiting client can tell which exit it waits for.
         restart_count: Counts the restarts by the policy since the last start by a user, without retries.
     """
 
@@ -125,7 +125,7 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     pid: int = 0
     start_requested_at: int = 0
     client_start_at: int = 0
-    """When the last start was requested that the restart policy did not cause."""
+    """When the last start was requested by a client, as opposed to the restart policy."""
     started_at: int = 0
     finished_at: int = 0
     exit_code: int = 0
@@ -145,13 +145,13 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     health_since: int = 0
     """The time of the start, or of the last change of the health status."""
     recovered_at: int = 0
-    """When it was last unpaused, or passed a probe after failed ones."""
+    """When the container was last unpaused, or passed a probe after failed ones."""
     unhealthy_restarts: int = 0
     """The restarts in a row because the container was unhealthy."""
     egress: tuple[Attempt, ...] = ()
-    """What its egress list has refused or recorded in the latest run."""
+    """The traffic that the egress list has refused or recorded in the latest run."""
     is_egress_revised: bool = False
-    """Its egress list was changed during the latest run."""
+    """The container's egress list was changed during the latest run."""
 
     stop: StopIntent | None = None
     manually_stopped: bool = False
@@ -205,12 +205,15 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
 
     @property
     def addresses(self) -> tuple[tuple[str, str], ...]:
-        """(network id, address) for each address that it has now."""
+        """(network id, address) for each address that the container has now."""
         return tuple((endpoint.network_id, address) for endpoint in self.endpoints for address in endpoint.addresses)
 
     @property
     def roles(self) -> tuple[str, ...]:
-        """What it has in common with a container that replaces it: its place in a Compose project, and its name."""
+        """The names that a replacement of this container would share with it.
+
+        These are its place in a Compose project, such as `shop/web/1`, and its name.
+        """
         return tuple(filter(None, (replica_of(self.config.labels), self.name)))
 
     @property
@@ -219,7 +222,10 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
 
     @property
     def is_protected(self) -> bool:
-        """Whether a label forbids its removal. Compose, the swarm and `--rm` end their containers themselves."""
+        """Whether the label `ishmael.keep` forbids the container's removal.
+
+        The label does not protect containers that Compose, the swarm or `--rm` remove themselves.
+        """
         labels = self.config.labels or {}
         is_managed = self.host.auto_remove or TASK_LABEL in labels or project_of(labels) or is_one_off(labels)
         return is_protected(labels) and not is_managed
@@ -243,7 +249,7 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
 
     @property
     def filling(self) -> bool:
-        """Whether the image's files are still being copied into the volumes, for which requests wait."""
+        """Whether the image's files are still being copied into the volumes. Requests wait until that is done."""
         return self.needs_copy_up and self.status is Status.CREATED and any(point.copy_up for point in self.mounts)
 
     @property
@@ -260,7 +266,10 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
         return tuple(filter(None, dict.fromkeys((self.name, *aliases, short(self.container_id), self.config.hostname))))
 
     def names_of(self, endpoint: Endpoint) -> tuple[str, ...]:
-        """Return the names of one of its endpoints. The endpoint has those from before a rename."""
+        """Return the current DNS names of one of the container's endpoints.
+
+        After a rename, the endpoint itself still has the old names.
+        """
         if not self.name or endpoint.dns_names[:1] in ((), (self.name,)):
             return endpoint.dns_names
         attachments = (

@@ -33,7 +33,10 @@ class DiscardContent(Command, frozen=True, kw_only=True):
 
 
 class ContentDiscarded(Event, frozen=True, kw_only=True):
-    """Appended before anything is deleted. If a crash interrupts the deletion, the next collection completes it."""
+    """Unused blobs and layers are about to be deleted.
+
+    The event is appended first. If a crash interrupts the deletion, the next garbage collection completes it.
+    """
 
     NAME: ClassVar[str] = "content.discarded"
     why: str

@@ -22,7 +22,10 @@ from engine.aggregates.values.image.signature import Signature
 from engine.lib.errors import Reason, Rejected
 
 BUILDS_KEPT = 16
-"""Every build from the cache has the same image as its result, so the state has only the first and the newest."""
+"""The most builds that an image's state records: the first, and the newest ones.
+
+Without a limit the list would keep growing, because every fully cached build results in the same image.
+"""
 FAILED_STEP = "failed-step"
 """The origin of an image with the files of a build's failed step."""
 
@@ -112,7 +115,7 @@ class RecordRepositoryDigest(ImageCommand, frozen=True, kw_only=True):
 
 
 class RecordBaseImage(ImageCommand, frozen=True, kw_only=True):
-    """A build has fetched the image. That gives it no name, so the next build asks the registry again."""
+    """Record that a build has fetched the image. It gets no tag, so the next build asks the registry again."""
 
     base: BaseImage
 
@@ -198,7 +201,7 @@ class ImageUntagged(Event, frozen=True, kw_only=True):
     """The image has lost a tag or a repository digest.
 
     Attributes:
-        implied: The name has moved to another image, or is a digest that went with its repository's last tag.
+        implied: The name has moved to another image, or is a digest that was removed with its repository's last tag.
     """
 
     NAME: ClassVar[str] = "image.untagged"

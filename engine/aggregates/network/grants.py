@@ -1,4 +1,4 @@
-"""The ledger of what plugins keep for one network and its endpoints.
+"""The ledger of the resources, such as pools and addresses, that plugins hold for a network and its endpoints.
 
 A plugin cannot be asked what it keeps, so the log remembers it. The ledger is not part of the network's stream: it
 outlives a network that is removed while its plugin is down. For a network that spans nodes, the pools and addresses are
@@ -27,7 +27,7 @@ class GrantCommand(Command, frozen=True, kw_only=True):
 
 
 class RecordGrant(GrantCommand, frozen=True, kw_only=True):
-    """The plugin has granted something. `pool_id` is its name for a pool, which may change with a new request."""
+    """Record a grant of a plugin. `pool_id` is the plugin's name for a pool, which may change with a new request."""
 
     pool_id: str = ""
 
@@ -39,21 +39,21 @@ class ReportGrantReleased(GrantCommand, frozen=True, kw_only=True):
 
 
 class BeginRequest(GrantCommand, frozen=True, kw_only=True):
-    """Before a call that asks for a pool or an address. The grant lacks what the plugin is to choose."""
+    """Record the intent to ask a plugin for a pool or an address. Fields that the plugin chooses are still empty."""
 
 
 class ReportRequestEnded(GrantCommand, frozen=True, kw_only=True):
-    """In one transaction with `RecordGrant`, or with an error."""
+    """Report that the open request has ended: with an error, or else in one transaction with `RecordGrant`."""
 
     error: str = ""
 
 
 class ReportAnswerLost(GrantCommand, frozen=True, kw_only=True):
-    """The plugin may keep something that the engine cannot name."""
+    """Report that a plugin's response was lost, so it may hold a pool or an address that the engine does not know."""
 
 
 class WithdrawGrant(GrantCommand, frozen=True, kw_only=True):
-    """This address will not be handed out any more, so it can be released."""
+    """Mark an address as no longer in use, so that it can be released to its plugin."""
 
 
 class GrantRequested(Event, frozen=True, kw_only=True):

@@ -103,7 +103,10 @@ class NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
 
     @property
     def node_ipam(self) -> str:
-        """The IPAM driver that a node uses. On a network that spans nodes, it only checks what the leader has given."""
+        """The IPAM driver that a node uses for this network.
+
+        On a network that spans nodes it is the default driver, which only checks the addresses from the leader.
+        """
         return DEFAULT_IPAM if self.driver_record.spans_nodes else self.ipam_driver
 
     @property
@@ -161,9 +164,11 @@ class AllocateEndpoint(NetworkCommand, frozen=True, kw_only=True):
         seed: Random bytes for the MAC address, used if there is no address.
         ipv6: Whether the container has IPv6.
         preferred: Addresses that it gets if they are free and the user has requested none.
-        roles: The container's roles. The addresses that they have vacated are the next choice.
+        roles: The container's roles (`ContainerState.roles`). The addresses of earlier containers with these roles are
+            the next choice.
         avoided: The last addresses of stopped containers. They are allocated only if no other is left.
-        avoided_roles: The roles of containers that have not run yet. The same holds for what these have vacated.
+        avoided_roles: The roles of containers that have not run yet. The addresses of earlier containers with these
+            roles are avoided too.
     """
 
     endpoint_id: EndpointID
@@ -187,7 +192,7 @@ class AssignEndpoint(NetworkCommand, frozen=True, kw_only=True):
 
 
 class ReleaseEndpoint(NetworkCommand, frozen=True, kw_only=True):
-    """Does nothing if the container has no endpoint on this network."""
+    """Release a container's endpoint. Does nothing if the container has none on this network."""
 
     container_id: ContainerID
     roles: tuple[str, ...] = ()
@@ -207,7 +212,7 @@ class NetworkCreateRequested(Event, frozen=True, kw_only=True):
     settings: NetworkSettings
     predefined: bool = False
     restored: bool = False
-    """`docker undo` creates it again with its id. `at` is the original time."""
+    """`docker undo` creates the network again with its old id. `at` is then the original creation time."""
 
 
 class PoolsAssigned(Event, frozen=True, kw_only=True):
@@ -245,7 +250,7 @@ class EndpointReleased(Event, frozen=True, kw_only=True):
     endpoint_id: EndpointID
     container_id: ContainerID
     roles: tuple[str, ...] = ()
-    """The container's `project/service/number` and name. A container with one of them inherits the addresses."""
+    """The container's `project/service/number` and name. A later container with either inherits the addresses."""
 
 
 class NetworkRemoveRequested(Event, frozen=True, kw_only=True):

@@ -58,7 +58,7 @@ class UpdateCluster(ClusterCommand, frozen=True, kw_only=True):
 
     Attributes:
         version: The version that the client has read.
-        worker_token: Replaces the old one unless it is None, like `manager_token`.
+        worker_token: The new join token for workers; None keeps the old one. `manager_token` works the same way.
         unlock_key: Used if autolock needs a key and there is none, or if `rotates_unlock_key` is set.
         next_root: Starts a rotation of the root certificate.
     """
@@ -111,7 +111,7 @@ class ReportForked(ClusterCommand, frozen=True, kw_only=True):
 
 
 class RaiseProtocol(ClusterCommand, frozen=True, kw_only=True):
-    """All nodes know this version of the swarm. Does nothing unless it is higher than the recorded one."""
+    """Raise the swarm's protocol version to one that all nodes support. Does nothing unless it is higher."""
 
     protocol: int
 

@@ -118,19 +118,22 @@ class ReportLogForked(MembershipCommand, frozen=True, kw_only=True):
 
 
 class ReportQuorum(MembershipCommand, frozen=True, kw_only=True):
-    """This manager has known no leader since `lost_at`, or knows one again (0)."""
+    """Report that this manager has had no leader since `lost_at`; 0 means that it has a leader again."""
 
     lost_at: int
 
 
 class ReportRecovery(MembershipCommand, frozen=True, kw_only=True):
-    """This manager has found that its copy of the swarm's log went back in time, or has caught up since."""
+    """Report that this manager's copy of the swarm's log lacks entries that it once had, or has caught up again.
+
+    That happens, for example, when its disk is restored from a backup.
+    """
 
     recovering: bool
 
 
 class ReportLogRewound(MembershipCommand, frozen=True, kw_only=True):
-    """The only manager's log went back in time to `position`, and nobody has the later events."""
+    """Report that the only manager's log was reset to `position`, and that no node has the later events."""
 
     position: int
 
@@ -208,7 +211,7 @@ class MembershipLogForked(Event, frozen=True, kw_only=True):
 
 
 class MembershipQuorumChanged(Event, frozen=True, kw_only=True):
-    """This manager has known no leader since `lost_at`; with `regained`, until now."""
+    """This manager has had no leader since `lost_at`. With `regained`, it has one again."""
 
     NAME: ClassVar[str] = "membership.quorum_changed"
     lost_at: int
@@ -223,7 +226,7 @@ class MembershipRecoveryChanged(Event, frozen=True, kw_only=True):
 
 
 class MembershipLogRewound(Event, frozen=True, kw_only=True):
-    """The only manager's copy of the swarm's log went back in time, and goes on after `position`."""
+    """The only manager's copy of the swarm's log was reset to an older state, and continues after `position`."""
 
     NAME: ClassVar[str] = "membership.log_rewound"
     position: int

@@ -77,7 +77,7 @@ class AssignSwarmPools(SwarmNetworkCommand, frozen=True, kw_only=True):
 
 
 class ReportGuest(SwarmNetworkCommand, frozen=True, kw_only=True):
-    """A node has this container on the network. Does nothing if it is another node's."""
+    """Report that a node has attached a standalone container. Does nothing if it belongs to another node."""
 
     container_id: str
     node_id: NodeID
@@ -184,12 +184,15 @@ class SwarmNetworkState(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def needs_gateway(self) -> bool:
-        """Whether the containers of a network that spans nodes join the gateway network. A plugin says so later."""
+        """Whether containers on this network, which spans nodes, also join the gateway network.
+
+        For a plugin's network, the plugin decides that later.
+        """
         return not self.settings.internal and not self.settings.has_plugins
 
     @property
     def pools(self) -> tuple[Pool, ...]:
-        """Those from which the leader allocates addresses."""
+        """The pools from which the leader allocates addresses; none for a local driver, or until plugins answer."""
         return self.settings.pools if self.vni and not self.awaits_plugins else ()
 
     @property
@@ -204,7 +207,7 @@ class SwarmNetworkState(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def unique_names(network: SwarmNetworkState | CreateSwarmNetwork) -> tuple[str, ...]:
-    """Return what no other network may have.
+    """Return the names that a network reserves: its own name, and `vni/4097` if it has that VXLAN id.
 
     Two requests that were planned on the same state choose the same VNI, so one is refused and planned again. That also
     keeps their subnets apart, because none is planned while a network awaits its plugins.

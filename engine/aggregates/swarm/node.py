@@ -72,7 +72,7 @@ class ReportNodeDown(NodeCommand, frozen=True, kw_only=True):
 
 
 class ReportManager(NodeCommand, frozen=True, kw_only=True):
-    """A node became a manager with the Raft id `peer`, or gave up that role (0)."""
+    """Report that a node became a manager with the Raft id `peer`, or stopped being one if `peer` is 0."""
 
     at: int
     peer: int
@@ -87,14 +87,14 @@ class MoveNode(NodeCommand, frozen=True, kw_only=True):
 
 
 class ReportReplication(NodeCommand, frozen=True, kw_only=True):
-    """The leader's entries do not arrive at this manager for the reason `unreachable`, or arrive again ("")."""
+    """Report why the leader's entries do not reach this manager. An empty `unreachable` means that they do again."""
 
     at: int
     unreachable: str
 
 
 class ReportNodeConditions(NodeCommand, frozen=True, kw_only=True):
-    """Replace the list of what is wrong with a node that works."""
+    """Replace the conditions of a ready node: the problems that do not take it down."""
 
     at: int
     conditions: tuple[Condition, ...]
@@ -155,7 +155,7 @@ class NodeMoved(Event, frozen=True, kw_only=True):
 
 
 class NodeReplicationChanged(Event, frozen=True, kw_only=True):
-    """The leader's entries do not arrive at this manager for the reason `unreachable`, or arrive again ("")."""
+    """The leader's entries do not reach this manager, for the reason `unreachable`; "" means that they do again."""
 
     NAME: ClassVar[str] = "node.replication_changed"
     at: int
@@ -267,7 +267,10 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def runs_tasks(self) -> bool:
-        """Whether its running tasks count as running. What prevents starts does not stop a process."""
+        """Whether the node's running tasks count as running.
+
+        They also do on a node that cannot start containers, because that does not stop existing processes.
+        """
         return self.status is not NodeStatus.DOWN or self.message in (DISK_FULL, CANNOT_START)
 
     @property

@@ -31,7 +31,7 @@ class UpdateProgress(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     """The state of a rolling update or a rollback.
 
     Attributes:
-        slots: How many had to be updated at the start.
+        slots: How many slots had to be updated at the start.
         failed: The slots whose new task has failed.
     """
 
@@ -73,7 +73,7 @@ class RollBackService(ServiceCommand, frozen=True, kw_only=True):
     """Return to the previous spec.
 
     Attributes:
-        failure: Why the leader does it; "" if a user asks.
+        failure: Why the leader rolls back automatically; "" if a user has requested it.
     """
 
     at: int
@@ -111,7 +111,7 @@ class ReportUpdate(ServiceCommand, frozen=True, kw_only=True):
 
 
 class DropRevisions(ServiceCommand, frozen=True, kw_only=True):
-    """No task uses these revisions any more."""
+    """Delete revisions that no task uses any more."""
 
     versions: tuple[int, ...]
 
@@ -130,7 +130,7 @@ class ServiceUpdated(Event, frozen=True, kw_only=True):
     """The service has a new spec.
 
     Attributes:
-        changes: The attributes of its message in `/events`, as in the next three events.
+        changes: The attributes of the event's message in `/events`.
     """
 
     NAME: ClassVar[str] = "service.updated"
@@ -218,7 +218,7 @@ class ServiceState(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         version: Counts the changes of the spec, and is the key of the current one in `revisions`.
         previous: The key of the revision that a rollback returns to; 0 if there is none.
-        ports: The published ports as allocated, like `vips`.
+        ports: The published ports, with the numbers that the leader has allocated.
     """
 
     id: ServiceID

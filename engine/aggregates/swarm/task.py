@@ -21,7 +21,7 @@ from engine.aggregates.values.swarm.cluster import ID_LENGTH, NodeID, refused
 from engine.aggregates.values.swarm.service import NetworkAddresses, PortConfig, ServiceID, TaskID
 
 ABOUT_NODE = "its node"
-"""The beginning of each reason to end a task that lies in its node."""
+"""The prefix of every reason to end a task that is caused by the task's node."""
 
 
 class Phase(enum.Enum):
@@ -62,10 +62,12 @@ class Observation(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     exit_code: int = 0
     ports: tuple[PortConfig, ...] = ()
     is_unhealthy: bool = False
-    """It still runs, but is being stopped because of its health check."""
+    """The task still runs, but is being stopped because its health check has failed."""
     ipv6_ports: tuple[str, ...] = ()
-    """The targets of the mesh's ports on which it answers IPv6, as `80/tcp`. Only more of them are news, so that a task
-    cannot fill the log."""
+    """The target ports of the routing mesh on which the task answers IPv6, as `80/tcp`.
+
+    Only additions are recorded, so that a task cannot fill the log.
+    """
 
     def follows(self, earlier: Observation) -> bool:
         progress, earlier_progress = (
@@ -81,7 +83,7 @@ class TaskOrigin(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     Attributes:
         not_before: When it may start.
         attempts: The restarts of its slot since the spec has changed.
-        attempted_at: The times of those restarts, as far as they are within the policy's window.
+        attempted_at: The times of those restarts, if they are within the restart policy's window.
         failures: The node and the time of each recent failure of the slot.
         crashes: How many of its predecessors in a row have ended soon after their start.
     """
@@ -110,8 +112,9 @@ class VolumeAttachment(msgspec.Struct, frozen=True, kw_only=True):
 
 
 Claims = Mapping[str, int]
-"""What a task takes of its node: `cpu` (billionths), `memory` (bytes), `port:80/tcp`, and generic resources as
-`resource:SSD` or, for a named one, `resource:GPU=uuid`."""
+"""The resources that a task reserves on its node: `cpu` (billionths), `memory` (bytes), `port:80/tcp`, and generic
+resources as `resource:SSD` or, for a named one, `resource:GPU=uuid`.
+"""
 
 
 def container_of(task_id: str) -> ContainerID:
@@ -212,7 +215,7 @@ class TaskWanted(Event, frozen=True, kw_only=True):
 
 
 class TaskReinstated(Event, frozen=True, kw_only=True):
-    """The task's node is back before another one has got its replacement, so it is wanted again."""
+    """A provisional shutdown is cancelled: the task's node came back before its replacement was given a node."""
 
     NAME: ClassVar[str] = "task.reinstated"
     at: int
@@ -281,8 +284,8 @@ class TaskState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         slot: The number of a replica or completion, or in the global modes a node's id.
         given_up: The service's version at which the restart policy left the slot empty after this task; else 0.
         running_at: When it was first seen running; 0 for never.
-        provisional: It was shut down because its node was lost, and the node is not told before the leader has
-            decided whether it may keep the task.
+        provisional: The task was shut down because its node was lost. The node is not told until the leader has decided
+            whether the node may keep the task.
     """
 
     id: TaskID
@@ -317,12 +320,12 @@ class TaskState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def serves(self) -> bool:
-        """Whether it gets the connections to its service."""
+        """Whether the task receives connections to its service."""
         return self.is_wanted and self.is_running and not self.seen.is_unhealthy
 
     @property
     def is_draining(self) -> bool:
-        """Whether it is to be stopped, and some node may still send new connections to it."""
+        """Whether the task is to be stopped, but some node may still send new connections to it."""
         return self.is_running and not (self.is_wanted or self.provisional or self.is_withdrawn)
 
     @property
@@ -331,12 +334,12 @@ class TaskState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def occupies(self) -> bool:
-        """Whether it holds its claims and addresses."""
+        """Whether the task holds its reserved resources and its addresses."""
         return self.status is TaskStatus.ASSIGNED
 
     @property
     def delay_ns(self) -> int:
-        """Between its creation and its earliest start."""
+        """The time between the task's creation and its earliest start."""
         return max(0, self.origin.not_before - self.created_at)
 
     @property
@@ -345,7 +348,7 @@ class TaskState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return int(self.slot) if len(self.slot) < ID_LENGTH else 0
 
     def name_in(self, service_name: str) -> str:
-        """`web.1.<id>`, also the name of its container."""
+        """Return the task's name in a service, such as `web.1.<id>`. Its container has the same name."""
         return f"{service_name}.{self.slot}.{self.id}"
 
 

@@ -88,7 +88,10 @@ class ReportProvisionFailed(ClusterVolumeCommand, frozen=True, kw_only=True):
 
 
 class PublishVolume(ClusterVolumeCommand, frozen=True, kw_only=True):
-    """Publish a volume on a node, unless another has it under this CSI id: detaching one would detach both."""
+    """Publish a volume on a node.
+
+    Does nothing if another node has the volume under the same CSI node id, because detaching one would detach both.
+    """
 
     node_id: NodeID
     csi_node_id: str
@@ -100,7 +103,7 @@ class WithdrawVolume(ClusterVolumeCommand, frozen=True, kw_only=True):
 
 
 class ReportPublication(ClusterVolumeCommand, frozen=True, kw_only=True):
-    """The outcome of the call that was due in a state. Does nothing if the publication has moved on since."""
+    """Report the outcome of the plugin call that was due in `state`. Does nothing if the state has changed since."""
 
     node_id: NodeID
     serial: int
@@ -114,7 +117,7 @@ class RemoveClusterVolume(ClusterVolumeCommand, frozen=True, kw_only=True):
 
 
 class ForgetClusterVolume(ClusterVolumeCommand, frozen=True, kw_only=True):
-    """After the plugin has deleted it, or by force. In one transaction with `ReleaseName`."""
+    """End a volume after its plugin has deleted it, or by force, in one transaction with `ReleaseName`."""
 
 
 class ClusterVolumeCreated(Event, frozen=True, kw_only=True):
@@ -144,7 +147,7 @@ class ClusterVolumeFailed(Event, frozen=True, kw_only=True):
 
 
 class PublicationChanged(Event, frozen=True, kw_only=True):
-    """The publication on a node has begun or moved on, or has ended (None)."""
+    """A volume's publication on a node has begun or changed its state, or has ended (None)."""
 
     NAME: ClassVar[str] = "cluster_volume.publication_changed"
     at: int
@@ -343,7 +346,7 @@ def _publication(
 
 
 def call_outcome(volume: ClusterVolumeState, node_id: NodeID, at: int, error: str = "") -> ReportPublication:
-    """Return the report that the pending call of a publication has ended; without an error, in success."""
+    """Return the report that a publication's pending plugin call has ended. An empty `error` means success."""
     pending = volume.publications[node_id]
     return ReportPublication(
         volume_id=volume.id, at=at, node_id=node_id, serial=pending.serial, state=pending.state, error=error

@@ -1,4 +1,4 @@
-"""Named cursors: how far a reader of `/events` has come, kept for it by the engine."""
+"""Named cursors: the position up to which a client has read `/events`, stored for it by the engine."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from engine.lib.errors import Reason, Rejected
 from engine.lib.gocompat import regexp
 
 OF_WEBHOOK = "webhook."
-"""The beginning of names that clients can only read."""
+"""The prefix of the cursors of webhooks. Clients can read these cursors, but not change them."""
 VALID_NAME = regexp.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]{0,127}")
 
 

@@ -67,7 +67,7 @@ class ReportSupervisorLost(DaemonCommand, frozen=True, kw_only=True):
 
 
 class DiskUser(msgspec.Struct, frozen=True, kw_only=True):
-    """Something that takes space: `what` for people (`the log of container web`), and its `size` in bytes."""
+    """A user of disk space. `what` describes it (`the log of container web`), and `size` is in bytes."""
 
     what: str
     size: int

@@ -1,6 +1,6 @@
 """What the engine has deleted to keep space free on its disk. One stream, `disk:host`.
 
-Images, results of builds and what undo keeps also have the events of their own removals.
+Removed images, build results and files kept for undo also have events in their own streams.
 """
 
 from __future__ import annotations

@@ -29,7 +29,7 @@ class IdRangeCommand(Command, frozen=True, kw_only=True):
 
 
 class LeaseIdRange(IdRangeCommand, frozen=True, kw_only=True):
-    """Lease a free range of the pool, unless the container holds one of it. The container must not be running."""
+    """Lease a free range of the pool, unless the container already has one from it. It must not be running."""
 
     pool: IdPool
 

@@ -16,7 +16,10 @@ from engine.aggregates.values.ids import short
 from engine.lib.errors import NameInUseError, Reason
 
 IMPORT_PREFIX = "importing-"
-"""Until `ishmaeld import-docker` has copied a container's files, its name is this and the id that it had in Docker."""
+"""The prefix of a container's temporary name while `ishmaeld import-docker` copies its files.
+
+The rest of the name is the id that the container had in Docker.
+"""
 
 
 class NameKind(enum.Enum):
@@ -71,7 +74,7 @@ class NameState(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def name_key(kind: NameKind, name: str) -> str:
-    """Secrets, configs and services ignore the case of their names, as in swarmkit's store."""
+    """Return the key of a name's stream. Secrets, configs and services ignore case, as in swarmkit's store."""
     ignores_case = kind in (NameKind.SECRET, NameKind.CONFIG, NameKind.SERVICE)
     return f"{kind.value}/{name.lower() if ignores_case else name}"
 

@@ -12,7 +12,7 @@ import msgspec
 T = TypeVar("T")
 
 VALUES_MAX = 250_000
-"""Real documents have a few thousand. An image that exposes every port of every protocol has 200,000."""
+"""The most values in a document. Real ones have a few thousand; an image that exposes every port has 200,000."""
 
 
 def count_values(body: bytes) -> int:

@@ -51,7 +51,7 @@ class Condition(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def same_conditions(first: Iterable[Condition], second: Iterable[Condition]) -> bool:
-    """Whether both name the same problems. A cause may contain a figure that keeps changing, so it does not count."""
+    """Whether two lists have the same problems. Causes are not compared, because their figures may keep changing."""
     return {(condition.key, condition.severity) for condition in first} == {
         (condition.key, condition.severity) for condition in second
     }

@@ -42,14 +42,17 @@ class OnFailedUpdate(enum.Enum):
 
 
 def on_failed_update(labels: Mapping[str, str]) -> OnFailedUpdate:
-    """Return what a container asks for. One from before the label was checked may have any value, which means NONE."""
+    """Return the value of a container's label `ishmael.on-failed-update`.
+
+    A container from before the label was validated may have an unknown value, which counts as NONE.
+    """
     return next(
         (each for each in OnFailedUpdate if each.value == labels.get(ON_FAILED_UPDATE_LABEL)), OnFailedUpdate.NONE
     )
 
 
 def unknown_label_warnings(labels: Mapping[str, str], also_known: tuple[str, ...] = ()) -> Iterator[str]:
-    """Yield a warning for each label of a container that looks like an instruction, but is none."""
+    """Yield a warning for each label of a container that looks like an instruction to the engine, but is unknown."""
     known = (*_OF_CONTAINERS, *also_known)
     for name in _unknown(labels, known):
         yield f"The label {name} has no effect. The engine's labels for containers are {', '.join(known)}."

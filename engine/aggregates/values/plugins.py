@@ -98,7 +98,7 @@ class PluginConfig(_Part, frozen=True):
 
     @property
     def kinds(self) -> frozenset[str]:
-        """`volumedriver` for `docker.volumedriver/1.0`."""
+        """The kinds of plugin that it implements: `volumedriver` for `docker.volumedriver/1.0`."""
         return frozenset(
             match[1].lower() for interface_type in self.interface.types if (match := _TYPE.fullmatch(interface_type))
         )
@@ -130,7 +130,7 @@ def parse_config(body: bytes) -> PluginConfig:
 
 
 def privileges(config: PluginConfig) -> Iterator[Privilege]:
-    """Yield what a user has to grant."""
+    """Yield the privileges that a user has to grant before the plugin is installed."""
     if config.network.type not in ("", "null", "bridge"):
         yield Privilege("network", "permissions to access a network", (config.network.type,))
     for kind, shared in (("ipc", config.ipc_host), ("pid", config.pid_host)):
@@ -198,7 +198,7 @@ def with_settings(config: PluginConfig, values: Mapping[str, str]) -> PluginConf
 
 
 def with_settable(config: PluginConfig, names: Iterable[str]) -> PluginConfig:
-    """Let these variables be set, whether or not the configuration has them."""
+    """Return the configuration with these environment variables made settable. Missing ones are added."""
     variables = {variable.name: variable for variable in config.env}
     variables |= {name: replace(variables.get(name, Variable(name)), settable=("value",)) for name in names}
     return replace(config, env=tuple(variables.values()))

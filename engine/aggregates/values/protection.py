@@ -18,7 +18,10 @@ def is_protected(labels: Mapping[str, str] | None) -> bool:
 
 
 def protection_error(kind: str, name: str, services: Sequence[str] = ()) -> Rejected:
-    """Return the error for the removal of a protected `container` or `volume`. `services` have the label for it."""
+    """Return the error for the removal of a protected `container` or `volume`.
+
+    `services` are the Compose services whose label protects the volume, if it is not the volume's own label.
+    """
     owner = f" of service {services[-1]}" if services else ""
     return Rejected(
         Reason.FORBIDDEN,

@@ -26,7 +26,7 @@ LOCAL, CACHE_MOUNT, REGULAR = "source.local", "exec.cachemount", "regular"
 ID_LENGTH = 25
 """The length of the ids of records, as in BuildKit."""
 FILTERS_LENGTH_MAX, TERMS_MAX = 8192, 64
-"""Characters and terms of one request. Each term is compared with each entry, on the event loop."""
+"""The most characters and terms in the filters of a request, which are matched on the event loop."""
 _DRY_RUN = ("dry-run==true", 'dry-run=="true"')
 _TERM = regexp.compile(r'\s*([\w.]+)\s*(?:(==|!=|~=)=?\s*("(?:[^"\\]|\\.)*"|[^,]*))?\s*')
 """Older releases of buildx send `type!=regular` as `type!==regular`."""

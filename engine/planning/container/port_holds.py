@@ -77,7 +77,7 @@ def _hold(
 
 
 def _fixed_tcp_ports(state: ContainerState) -> tuple[PublishedPort, ...]:
-    """Return the published TCP ports whose numbers the user chose. A successor would not get a random one again."""
+    """Return the published TCP ports whose numbers the user chose. A replacement would get other ephemeral ports."""
     requests = port_requests((), state.host.port_bindings or {})
     chosen: dict[int, set[range]] = {}
     for request in requests:

@@ -1,4 +1,4 @@
-"""Tells the failed starts that are worth another attempt from those that are not. Pure."""
+"""Decides whether a failed start is worth another attempt. Pure."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from engine.lib.errors import DriverError, ErrorKind, Rejected, ResourceUnavaila
 
 
 def is_transient(error: DriverError | Rejected) -> bool:
-    """Return whether the cause of a failed start can pass without a change of the container.
+    """Return whether the cause of a failed start can go away without a change of the container.
 
     That is so when the host does not provide something: a mount, a port, an address, a device, a plugin, a log or disk
     space. An error with an exit code is about the container's own program instead, and an invalid request is about its

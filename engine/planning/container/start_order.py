@@ -47,9 +47,10 @@ def has_dependencies(state: ContainerState) -> bool:
 
 
 def with_inherited_dependencies(config: ContainerConfig, containers: Iterable[ContainerState]) -> ContainerConfig:
-    """Give a new container without dependencies those of its service's newest container, as far as they exist.
+    """Copy the dependencies of a service's newest container to a new container that declares none.
 
-    `compose up --no-deps` writes an empty label. Compose creates a replacement before it removes the old container.
+    Only dependencies that still exist are copied. This is needed because `compose up --no-deps` writes an empty label.
+    It works because Compose creates a replacement before it removes the old container.
     """
     labels = config.labels or {}
     project, service = project_of(labels), service_of(labels)
@@ -119,7 +120,7 @@ class DependencyGraph:
         return sorted(states, key=self._component_of)
 
     def _is_coming(self, state: ContainerState) -> bool:
-        """Return whether a new run of the container is on its way."""
+        """Return whether a new run of the container is about to start."""
         is_restarting = state.status is Status.RESTARTING or (state.stop is not None and state.stop.restart)
         return state.starting or is_restarting or state.container_id in self._upcoming
 
@@ -206,7 +207,10 @@ def _edge_inputs(state: ContainerState) -> tuple[object, ...]:
 
 
 def awaited(dependencies: Iterable[Dependency], *, is_overdue: bool = False) -> tuple[Dependency, ...]:
-    """Return the dependencies that a start waits for. After the time limit, only those without which it would fail."""
+    """Return the dependencies that a start waits for.
+
+    After the time limit, these are only the dependencies without which the start would fail.
+    """
     return tuple(
         dependency
         for dependency in dependencies
@@ -220,7 +224,7 @@ def for_the_record(dependencies: Iterable[Dependency]) -> tuple[Dependency, ...]
 
 
 def stopped_before(graph: DependencyGraph, states: Iterable[ContainerState]) -> dict[ContainerID, list[ContainerState]]:
-    """Return, for each of the containers that a shutdown stops, those among them that have to end first."""
+    """Return, for each container that a shutdown stops, the other stopped containers that must exit before it."""
     stopping = {state.container_id: state for state in states}
     dependents: dict[ContainerID, list[ContainerState]] = {container_id: [] for container_id in stopping}
     for state in filter(has_dependencies, stopping.values()):

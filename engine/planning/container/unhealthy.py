@@ -20,7 +20,7 @@ class RestartPlan(msgspec.Struct, frozen=True, kw_only=True):
     """When to restart an unhealthy container.
 
     Attributes:
-        blockers: The dependencies that are in trouble themselves. While there are any, it is not restarted.
+        blockers: The dependencies that are failing too. While there are any, the container is not restarted.
         due_at: The time of the restart, in ns; 0 while there are blockers.
         delay_ns: The whole delay that ends at `due_at`.
     """

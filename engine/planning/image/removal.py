@@ -99,7 +99,7 @@ class RemovalPlans:
         return Removal(names=names_of(state), delete=True)
 
     def conflict(self, state: ImageState, *, references: Iterable[str], force: bool = False) -> Conflict | None:
-        """Return the first conflict, in moby's order. Any of `references` prevents the removal."""
+        """Return the first conflict, in moby's order. Each name in `references` counts as a conflict."""
         if state.image_id in self._images.parents:
             return Conflict(state.image_id, "image has dependent child images", True)
         users = self._users(state)
@@ -121,7 +121,7 @@ class RemovalPlans:
         return self._containers.using_image(state.image_id) + self._containers.mounting_image(state.image_id)
 
     def unused_tags(self, state: ImageState) -> list[str]:
-        """Return the tags by which none of an image's containers names it; none if it has no container.
+        """Return the tags of an image that none of its containers refers to; none if the image has no container.
 
         At least one tag stays. Source: moby daemon/containerd/image_prune.go.
         """
@@ -154,7 +154,10 @@ class RemovalPlans:
 
 
 def _needs_tag(name: str, tag: str) -> bool:
-    """Whether a container's name for its image needs a tag. A digest would be removed with its repository's tags."""
+    """Whether a container that names its image as `name` depends on this tag.
+
+    A name with a digest depends on every tag of its repository, because digests are removed with the last tag.
+    """
     try:
         reference = parse(name)
     except Rejected:

@@ -124,7 +124,10 @@ class NetworkPlanner:
         return settings
 
     def address_space(self, name: str = "") -> subnets.AddressSpace:
-        """Return the space for a new network. It need not avoid kept ones with its name, which it displaces anyway."""
+        """Return the pools and the subnets to avoid for a new network.
+
+        The subnets of networks that undo keeps are avoided too, unless they have the new network's name.
+        """
         avoided = (pool.subnet for settings in self._kept if settings.name != name for pool in settings.pools)
         return subnets.AddressSpace(
             networks=taken_subnets(self._networks),

@@ -150,7 +150,11 @@ def _is_usable(address: Interface, fixed: str) -> bool:
 
 
 def _closest(addresses: Sequence[Interface], fixed: str) -> Interface:
-    """Return the first address whose subnet contains the containers' range, or that lies in it, or else the first."""
+    """Choose among the bridge's addresses.
+
+    The result is the first address whose subnet contains the containers' range or that lies in that range, or else
+    simply the first.
+    """
     inner = ipaddress.ip_network(fixed)
     around = (candidate for candidate in addresses if inner.network_address in candidate.network)
     within = (candidate for candidate in addresses if candidate.ip in inner)

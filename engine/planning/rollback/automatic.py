@@ -19,11 +19,14 @@ QUIET_NS = 10 * SECOND_NS
 RETRIES_NS = 3600 * SECOND_NS
 """How long the attempts at one update may take, besides the wait for its containers."""
 Target = tuple[Deployment, bool]
-"""A deployment, and whether its data is restored."""
+"""The deployment that an automatic rollback returns to, and whether its data is restored too."""
 
 
 def response_due_at(history: HistoryState, views: Views) -> int | None:
-    """Return from when the engine may respond to the current deployment, in ns. None means not without an event."""
+    """Return the earliest time at which the engine may decide to roll back the current deployment, in ns.
+
+    None means that no decision is due until another event happens.
+    """
     if not history.awaits_response or is_remainder(history):
         return None
     containers = views.containers.of_scope(history.scope)
@@ -45,9 +48,9 @@ def target_of(history: HistoryState, views: Views, boot_id: str, timeout_s: int,
     Args:
         history: The project's deployments.
         views: The existing objects.
-        boot_id: The host's present one.
+        boot_id: The host's current boot id.
         timeout_s: How long a container may take to come up or to complete.
-        now_ns: The time.
+        now_ns: The current time.
 
     Raises:
         Rejected: The update is never to be rolled back automatically, even if it has not failed yet.

@@ -89,7 +89,7 @@ def actions(
 
 
 def warnings(rollback: Rollback, removals: Removals, wanted: Sequence[ContainerState], views: Views) -> Iterator[str]:
-    """Yield a sentence for each thing that a rollback to the `wanted` containers does not take back."""
+    """Yield a warning for each change that a rollback to the `wanted` containers does not revert."""
     former = list(filter(None, (views.containers.get(member.container_id) for member in rollback.former)))
     if rollback.restore:
         yield from _unrestored_mounts([*wanted, *former], rollback.restored_volumes, views)

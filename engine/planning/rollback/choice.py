@@ -21,7 +21,8 @@ from engine.projections.views import Views
 def candidates_of(history: HistoryState, present: Sequence[ContainerState]) -> list[Deployment]:
     """Return the deployments before the present containers, newest first.
 
-    A change that has started nothing is no deployment, so the current one is then the first of them.
+    If containers were replaced but none has started yet, there is no new deployment, so the list begins with the
+    current one.
     """
     is_changed = present and not history.current.consists_of(state.container_id for state in present)
     return [history.current, *predecessors(history)] if is_changed else predecessors(history)

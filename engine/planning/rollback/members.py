@@ -92,12 +92,15 @@ def adopted(containers: Sequence[ContainerState], views: Views, observation_ns: 
 def revised(
     members: Iterable[Member], containers: Sequence[ContainerState], known: Mapping[str, Activity]
 ) -> tuple[Member, ...]:
-    """Return the members with what their containers do now. A stop changes nothing, because updates stop them too.
+    """Return the members, updated with the current states of their containers.
+
+    A stopped container stays as it was recorded, because an update stops containers too.
 
     Args:
         members: The members as they are recorded.
         containers: The containers of their scope.
-        known: The activities of roles that are settled. Any other container is a job while it has completed.
+        known: The activity of each role for which it is already known. Any other container counts as a job if it has
+            exited by itself with code 0.
     """
     services = {role for role, activity in known.items() if activity is Activity.SERVICE}
     states, jobs = {state.container_id: state for state in containers}, _jobs(containers, services)
@@ -116,7 +119,11 @@ def revised(
 
 
 def _jobs(containers: Sequence[ContainerState], services: Collection[str] = ()) -> set[str]:
-    """Return the ids of the containers for whose completion others wait, or that have completed and are no services."""
+    """Return the ids of the containers that are jobs.
+
+    A container is a job if another one waits for its completion, or if it has completed and its role is not in
+    `services`.
+    """
     conditions = (pair for state in containers for pair in depends_on(state.config.labels).items())
     awaited = {service for service, need in conditions if need is Need.COMPLETED}
     return {
@@ -128,7 +135,10 @@ def _jobs(containers: Sequence[ContainerState], services: Collection[str] = ()) 
 
 
 def data_of(ending: Deployment, also_marked: Iterable[VolumeName], views: Views) -> list[VolumeState | Folder]:
-    """Return what to snapshot at the end of a deployment. A volume that was created anew does not have its data."""
+    """Return the volumes and folders that get a snapshot at the end of a deployment.
+
+    A volume that was removed and created again is left out, because it no longer has the deployment's data.
+    """
     marked = ending.marked.union(also_marked)
     used = {name: created_at for member in ending.members for name, created_at in member.volumes.items()}
     return outermost_folders(marked) + [

@@ -27,7 +27,7 @@ from engine.projections.views import Views
 
 
 class Removals(msgspec.Struct, frozen=True, kw_only=True):
-    """What must make way for the wanted members.
+    """The objects that a rollback stops or removes before it restores the wanted members.
 
     Attributes:
         stop: The containers to stop.
@@ -41,7 +41,10 @@ class Removals(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def to_restart(rollback: Rollback, views: Views) -> set[str]:
-    """Return the containers that restart even if they stay: all if data is restored, else those that do not work."""
+    """Return the containers that a rollback restarts although it does not replace them.
+
+    These are all of them if data is restored, and otherwise those that do not work.
+    """
     states = filter(None, (views.containers.get(member.container_id) for member in rollback.former))
     return {
         state.container_id

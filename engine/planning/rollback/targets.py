@@ -22,7 +22,7 @@ def predecessors(history: HistoryState) -> list[Deployment]:
 
 
 def next_lineage(history: HistoryState) -> tuple[int, ...]:
-    """Return the lineage of an update."""
+    """Return the `Deployment.lineage` of the next update."""
     earlier = [*reversed(predecessors(history)), history.current] if history.deployments else []
     return (*(deployment.lineage[-1] for deployment in earlier), history.next_number)
 
@@ -34,13 +34,20 @@ def best(candidates: Sequence[Deployment]) -> Deployment | None:
 
 
 def protected(history: HistoryState) -> list[Deployment]:
-    """Return the current deployment, its target, and those whose data was left out when these two were rolled back."""
+    """Return the deployments that are never dropped.
+
+    These are the current deployment, its rollback target, and the deployments in the `left_out` of these two.
+    """
     pair = list(filter(None, (history.current, best(predecessors(history)))))
     return [*pair, *filter(None, (history.numbered(number) for each in pair for number in each.left_out))]
 
 
 def drops(history: HistoryState, views: Views, config: DaemonConfig, now_ns: int) -> list[DropDeployment]:
-    """Drop all deployments of a project that is gone. Otherwise keep the limit: failed ones go first, then old ones."""
+    """Return the commands that drop old deployments.
+
+    All are dropped if the project is gone and has expired. Otherwise those beyond the limit are dropped: failed ones
+    first, then the oldest.
+    """
     if history.rollback is not None or not history.deployments:
         return []
     if (ends_at := expiry_of(history, views, config)) is not None and ends_at <= now_ns:
@@ -55,7 +62,7 @@ def drops(history: HistoryState, views: Views, config: DaemonConfig, now_ns: int
 
 
 def expiry_of(history: HistoryState, views: Views, config: DaemonConfig) -> int | None:
-    """Return when undo's time is over for the last container of a project, in ns.
+    """Return when the deployments of a removed project expire, which is when undo forgets its last container (ns).
 
     None means that it has containers, or that its last update has failed and a volume may still need the target's data.
     """
@@ -77,7 +84,10 @@ def has_containers(history: HistoryState, views: Views) -> bool:
 
 
 def active_histories(views: Views) -> Iterator[HistoryState]:
-    """Yield the histories of projects with containers, marked data or a failed update. Others are ordinary removals."""
+    """Yield the histories of projects that have containers, data with snapshots, or a failed update.
+
+    The containers of other projects count as ordinary removals.
+    """
     for history in views.deployments:
         earlier = (deployment.verdict for deployment in history.deployments)
         has_failed = history.current.verdict is Verdict.FAILED and Verdict.GOOD in earlier
@@ -97,7 +107,10 @@ def _protected_members(history: HistoryState) -> Iterator[Member]:
 
 
 def deployed_objects(histories: Iterable[HistoryState]) -> set[ObjectKey]:
-    """Return the objects that these histories keep. A removed volume stays only for a protected deployment."""
+    """Return the objects that undo must keep for the deployments in these histories.
+
+    A removed volume is kept only for the deployments that `protected` returns.
+    """
     objects: set[ObjectKey] = set()
     for history in histories:
         needed = objects_of(member for deployment in history.deployments for member in deployment.members)
@@ -144,7 +157,7 @@ def expirable(views: Views, now_ns: int) -> list[KeptState]:
 
 
 def projects_needing(views: Views) -> dict[str, str]:
-    """Return the records that an existing project needs for a rollback, as its name by the record's id."""
+    """Return the undo records that existing projects need for a rollback: record id -> project name."""
     names: dict[ObjectKey, str] = {}
     for history in views.deployments:
         if has_containers(history, views):

@@ -61,7 +61,10 @@ def assess(members: Iterable[Member], views: Views, periods: Periods, since: int
 
 
 def known_activities(history: HistoryState, views: Views) -> dict[str, Activity]:
-    """Return what roles have done in a good deployment, so that an exit with code 0 does not make a service a job."""
+    """Return the activity (service or job) that each role had in a good deployment.
+
+    A known service that exits with code 0 is then not mistaken for a job.
+    """
     current = history.current
     if current.verdict is Verdict.GOOD:
         return {member.role: member.activity for member in current.members}
@@ -73,9 +76,10 @@ def known_activities(history: HistoryState, views: Views) -> dict[str, Activity]
 
 
 def is_remainder(history: HistoryState) -> bool:
-    """Return whether the current deployment is a failed one without its failed service, which the target has.
+    """Return whether the current deployment is only what remains of a failed one after its failed service was removed.
 
-    Such as a database after `compose rm app`. However long it runs, it says nothing about the data.
+    An example is a database that keeps running after `compose rm app`, if the rollback target has `app`. However long
+    it runs, that does not show that the data is good.
     """
     roles, earlier = history.current.roles, predecessors(history)
     missing = target.roles - roles if (target := best(earlier)) else set()

@@ -16,7 +16,7 @@ EGRESS_LABEL = "ishmael.egress"
 USERNS_LABEL = "ishmael.userns"
 LABELS = (EGRESS_LABEL, USERNS_LABEL)
 _PROTOCOL = 2
-"""An older node would run the tasks without their protection."""
+"""The swarm version that these labels need. An older node would run the tasks without their protection."""
 _OTHERS_MAY_READ = 0o004
 
 

@@ -61,7 +61,7 @@ class SigningRoot(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Rotations(msgspec.Struct, frozen=True, kw_only=True):
-    """What to replace by new values."""
+    """The join tokens and keys that an update of the swarm replaces by new ones."""
 
     worker_token: bool = False
     manager_token: bool = False
@@ -236,7 +236,7 @@ def ca_address(url: str) -> tuple[str, int, str]:
 
 
 def is_address(text: str) -> bool:
-    """Whether a text that another node has sent is `address:port`."""
+    """Whether a text that another node has sent has the form `address:port`."""
     try:
         host, _ = split_address(text, PORT)
         ipaddress.ip_address(host)

@@ -27,12 +27,12 @@ from engine.planning.swarm.specs import check_dns_name, require
 from engine.projections.swarm.views import SwarmViews
 
 NODE_NETWORKS = frozenset({"host", "bridge"})
-"""Every node has these. In a spec, their names stand for their ids."""
+"""The predefined networks of every node. In a spec, their names stand for their ids."""
 _ADDRESS_LENGTH_MAX = 46
 _NEEDS_IPV4 = "IPv4 cannot be disabled in a Swarm scoped network"
 FIRST_VNI = 4096
 SUBNETS_MAX = 64
-"""Each container has a route to each subnet."""
+"""The most subnets of one network. Each container needs a route to each of them."""
 VNI_OPTION = "com.docker.network.driver.overlay.vxlanid_list"
 INGRESS = CreateNetworkBody(name="ingress", driver=OVERLAY.name, ingress=True)
 
@@ -137,7 +137,7 @@ def data_address(node: NodeState) -> str:
 
 
 def other_addresses(node: NodeState) -> set[str]:
-    """Return the valid ones among those that a node has reported."""
+    """Return the valid addresses that a node has reported besides its `data_address`."""
     reported = node.description.other_addresses[: 2 * ADDRESSES_MAX]
     return {_unicast(text[:_ADDRESS_LENGTH_MAX]) for text in reported} - {""}
 
@@ -163,7 +163,7 @@ def tunnel_version(views: SwarmViews) -> int:
 
 
 def tunnel_key(node: NodeState) -> bytes:
-    """Return b"" if the node has reported no valid key."""
+    """Return a node's public key for WireGuard; b"" if it has reported no valid key."""
     return node.description.tunnel_key if len(node.description.tunnel_key) == 32 else b""
 
 
@@ -180,7 +180,10 @@ def _choose_vni(views: SwarmViews, requested: str) -> int:
 
 
 def remove_swarm_network(views: SwarmViews, network: SwarmNetworkState) -> tuple[Command, ...]:
-    """Tasks that are being stopped do not keep a network: their nodes remove it after them. Raises Rejected."""
+    """Return the transaction that removes a network. Raises Rejected if the network is in use.
+
+    Tasks that are being stopped do not count as users: their nodes remove the network after them.
+    """
     for service in (other for other in views.services if other.is_present):
         if network.id in service.spec.network_ids:
             raise refused("FailedPrecondition", f"network {network.id} is in use by service {service.id}")

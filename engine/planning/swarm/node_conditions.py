@@ -14,7 +14,7 @@ from engine.lib.printable import printable
 from engine.projections.swarm.stopwatch import Stopwatch
 
 LEADER_KINDS = frozenset({"data_path", "mtu", "lag", "tasks"})
-"""What the leader finds out about a node."""
+"""The kinds of conditions that the leader detects, as opposed to those that a node reports itself."""
 STUCK_AFTER_NS = 5 * 60 * 10**9
 STUCK_REMEDY = "`docker service ps --no-trunc SERVICE` and `docker why SERVICE` show what they are waiting for."
 _SWARM_KINDS = LEADER_KINDS | {"swarm", "managers", "nodes", "node", "version", "replicas", "update"}

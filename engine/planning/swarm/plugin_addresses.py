@@ -43,7 +43,7 @@ class Demand(NamedTuple):
 
 
 def demands_of(owner: str, network: SwarmNetworkState, requested: Sequence[str]) -> Iterator[Demand]:
-    """Yield one for each family of the network."""
+    """Yield a `Demand` for each address family of the network."""
     for is_ipv6, pools in by_family(network.pools):
         yield Demand(owner, pools, next((address for address in requested if (":" in address) == is_ipv6), ""))
 
@@ -71,7 +71,7 @@ class PluginAddresses:
         return [demand for demand in self._demands() if self._grant(demand) is None]
 
     def surplus(self, taken: Collection[str]) -> list[Grant]:
-        """Return the grants that are neither awaited nor among the addresses in use, `taken`."""
+        """Return the grants that can be released: nothing waits for them, and their addresses are not in `taken`."""
         awaited = set(map(self._grant, self._demands()))
         return [grant for grant in self._usable if grant.address not in taken and grant not in awaited]
 

@@ -20,7 +20,7 @@ FIRST_START_NS = 300 * SECOND_NS
 FIRST_CHECK_NS = 30 * SECOND_NS
 """The default interval of a health check."""
 STEADY_NS = 10 * SECOND_NS
-"""The successor of a task that has crashed fills its slot only when it has run this long."""
+"""After a crash, the replacement task counts as filling its slot only when it has run this long."""
 
 
 class TaskCounts(NamedTuple):
@@ -47,7 +47,7 @@ def _runs(views: SwarmViews, task: TaskState) -> bool:
 
 
 class Vacancies(NamedTuple):
-    """The slots of a service that is no job.
+    """The filled and the empty slots of a service that is not a job.
 
     Attributes:
         filled: The number of slots with a task that works.

@@ -44,7 +44,7 @@ from engine.planning.swarm.constraints import parse_constraint
 from engine.planning.swarm.templates import TaskTemplates
 
 SLOTS_MAX = 20_000
-"""A plan reads all tasks of its service, and the leader does nothing else meanwhile."""
+"""The most slots of a service. A plan reads all tasks of its service, and the leader does nothing else meanwhile."""
 PREFERENCES_MAX = 32
 CONSTRAINTS_MAX = 128
 SPEC_BYTES_MAX = 1 << 20

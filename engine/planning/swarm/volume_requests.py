@@ -17,7 +17,7 @@ from engine.projections.swarm.views import SwarmViews
 
 SETTINGS_BYTES_MAX = 64 << 10
 SECRETS_BYTES_MAX = 512 << 10
-"""A node gets a volume with all its secrets as one item."""
+"""The most bytes of a volume's secrets, because a node gets the volume with all its secrets as one item."""
 
 
 def create_cluster_volume(views: SwarmViews, settings: VolumeSettings, volume_id: str, at: int) -> tuple[Command, ...]:

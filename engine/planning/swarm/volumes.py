@@ -18,7 +18,7 @@ from engine.aggregates.values.swarm.cluster_volume import CsiVolume, VolumeInfo
 from engine.projections.swarm.views import SwarmViews
 
 GROUP = "group:"
-"""Begins the source of a mount that takes any volume of a group."""
+"""The prefix of a mount source that stands for any volume of a group, as in `group:databases`."""
 
 
 class VolumeBook:
@@ -139,7 +139,8 @@ def _plugin(volume: ClusterVolumeState) -> str:
 def csi_node_for(node: NodeState, volume: ClusterVolumeState) -> CsiNode | None:
     """Return what a volume's plugin says about a node, or None if the node lacks it or claims an invalid id.
 
-    A node chooses its own CSI id. An empty one would stand for all nodes, and another node's for that node.
+    A node chooses its own CSI id. An empty id would stand for all nodes, and another node's id would let it pose as
+    that node.
     """
     csi = next(
         (plugin for plugin in node.description.csi if volume.settings.is_of(plugin.plugin) and plugin.node_id), None

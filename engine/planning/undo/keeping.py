@@ -54,7 +54,7 @@ class Terms(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def container(terms: Terms | None, state: ContainerState, networks: Networks, *, was_stopped: bool) -> Commands:
-    """Keep a container. `was_stopped` says that the command which removes it has stopped it before."""
+    """Keep a container. `was_stopped` means that the same command has stopped it first, as `compose down` does."""
     labels = state.config.labels or {}
     is_orchestrated = any(label in labels for label in ORCHESTRATOR_LABELS)
     if terms is None or (is_orchestrated and program_of(terms.by.actor) not in SINGLE_COMMAND_PROGRAMS):
@@ -79,7 +79,7 @@ def container(terms: Terms | None, state: ContainerState, networks: Networks, *,
 
 
 def _creation(state: ContainerState, removed_at: int) -> ContainerCreated:
-    """Return the event that creates the container as it is when its removal has killed it."""
+    """Return the event that would create the container again. One that still runs is recorded as killed."""
     earlier = EarlierRuns(
         run=state.run,
         exits=state.exits + state.alive,
@@ -186,5 +186,8 @@ def image(
 
 
 def only_listed(terms: Terms | None, kind: ObjectKind, name: str, reason: str) -> Commands:
-    """List an object, so that `docker undo` says that it is not kept, and restores no earlier removal instead."""
+    """Record the removal of an object that cannot be restored.
+
+    `docker undo` then says so, instead of restoring an earlier removal.
+    """
     return () if terms is None else terms.keep(RemovedObject(kind=kind, key=name, name=name), reason)

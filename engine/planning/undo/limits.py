@@ -17,18 +17,21 @@ Sizes = Mapping[str, int]
 """The bytes that each record keeps on the disk, by its id. Records that are not measured yet are missing."""
 
 HEADROOM = 1.2
-"""When space is short, this multiple of the limit is freed, so that the next write does not cross it again."""
+"""When space is short, files are deleted until this multiple of the limit is free.
+
+Otherwise the next write would cross the limit again.
+"""
 
 
 def no_room(limit: str, disk: DiskSpace) -> str:
-    """Return why nothing may be kept under a limit of free space such as `15%`, or ""."""
+    """Return the reason why nothing can be kept, if less than a limit such as `15%` is free; otherwise ""."""
     if disk.is_out_of_inodes:
         return "the disk had no free inodes"
     return f"less than {limit} of the disk was free" if disk.free < limit_bytes(limit, disk.total) else ""
 
 
 def shortage_of(config: UndoConfig, disk: DiskSpace) -> tuple[str, str]:
-    """Return `no_room` for all kept files, and for those of images."""
+    """Return two results of `no_room`: for kept files in general, and for the layers of images."""
     return no_room(config.min_free or MIN_FREE, disk), no_room(config.min_free_for_images, disk)
 
 
@@ -74,7 +77,10 @@ def is_replaceable(record: KeptState) -> bool:
 
 
 def eviction_order(records: Iterable[KeptState]) -> list[KeptState]:
-    """Return the records with files: what can be pulled again first, volumes last, and otherwise the oldest first."""
+    """Return the records with files, in the order in which they are deleted to free space.
+
+    Images that can be pulled again come first, volumes last, and otherwise the oldest first.
+    """
     return sorted(
         filter(has_files, records), key=lambda record: (not is_replaceable(record), record.removed.volume is not None)
     )
@@ -83,7 +89,8 @@ def eviction_order(records: Iterable[KeptState]) -> list[KeptState]:
 def enough_of(ordered: Iterable[KeptState], sizes: Sizes, needed_bytes: int) -> Iterator[KeptState]:
     """Yield the first records, until they free enough.
 
-    No volume follows a record of unknown size, because that may have been enough. The caller looks at the disk again.
+    After a record of unknown size, no volume is yielded, because that record may have freed enough. The caller then
+    checks the free space again.
     """
     is_uncertain = False
     for record in ordered:
@@ -154,10 +161,10 @@ def over_time_or_number(records: Sequence[KeptState], config: UndoConfig, now_ns
 
 
 def _over_number(records: Sequence[KeptState], limit: int) -> Iterator[DiscardKept]:
-    """Discard the oldest volumes with data, other objects with data, and objects without data, each beyond the limit.
+    """Discard the oldest records beyond the limit, which applies to each of three groups separately.
 
-    So none of the three displaces another. A record is counted once it is measured, unless it has no data and a
-    container with data needs it.
+    The groups are volumes with data, other objects with data, and objects without data, so none of them displaces
+    another. A record is counted once it is measured, unless it has no data and a container with data needs it.
     """
     if len(records) <= limit:
         return
@@ -183,7 +190,10 @@ def _over_number(records: Sequence[KeptState], limit: int) -> Iterator[DiscardKe
 
 
 def _needed_by_containers(records: Sequence[KeptState]) -> set[str]:
-    """Return the ids of the first later removals of the volumes, networks and images of containers with data."""
+    """Return the ids of the records that kept containers with data need in order to be restored.
+
+    For each volume, network and image of such a container, that is its first removal after the container's.
+    """
     wanted: set[tuple[ObjectKind, str]] = set()
     needed: set[str] = set()
     for record in records:

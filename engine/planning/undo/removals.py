@@ -19,7 +19,7 @@ SINGLE_COMMAND_PROGRAMS = frozenset({"docker", "docker-compose"})
 COMMAND_PAUSE_NS_MAX = 3600 * 1_000_000_000
 """The longest pause within a command that is known by its trace or its process. Process ids are used again."""
 CLIENT_PAUSE_NS_MAX = 5 * 1_000_000_000
-"""Other clients may run for months. What they remove without a longer pause counts as one command."""
+"""Other clients may run for months. Their removals count as one command if no pause is longer than this."""
 PREFIX_LENGTH_MIN = 4
 PROJECT: Final = "project"
 _OF_OWN_COMMANDS = frozenset(ObjectKind) - {
@@ -29,7 +29,10 @@ _OF_OWN_COMMANDS = frozenset(ObjectKind) - {
     ObjectKind.IMAGE,
     ObjectKind.CACHE,
 }
-"""No command removes one of these after something that is kept. That tells a remote client's commands apart."""
+"""Kinds of objects that no command removes after a restorable object.
+
+If a remote client removes one of them, a new command must therefore have begun.
+"""
 
 
 class Removal(NamedTuple):
@@ -51,7 +54,7 @@ class Removal(NamedTuple):
 
 
 class Choice(NamedTuple):
-    """What a user names: an object, a Compose project, a removal's id, or with "" the user's last removal."""
+    """The argument of `docker undo`: an object, a Compose project, a removal's id, or "" for the last removal."""
 
     name: str = ""
     kind: ObjectKind | Literal["project"] | None = None
@@ -92,7 +95,10 @@ def _continues(removal: Removal, record: KeptState) -> bool:
 
 
 def volume_histories(kept: Iterable[KeptState], chosen: Iterable[KeptState]) -> list[list[KeptState]]:
-    """Return each chosen volume whose name was removed before, followed by those records, the newest first."""
+    """Return the records of each chosen volume whose name was removed more than once.
+
+    Each list has the chosen record, and then the earlier ones with that name, newest first.
+    """
     chosen_ids = {record.kept_id for record in chosen}
     histories: dict[str, list[KeptState]] = {}
     for record in reversed([record for record in kept if record.is_intact and record.removed.volume is not None]):
@@ -122,7 +128,7 @@ def select(removals: Sequence[Removal], choice: Choice, actor: str) -> Removal:
 
 
 def _by_name(removals: Sequence[Removal], choice: Choice) -> Removal | None:
-    """Return what has the name. Objects of several types may share it only if one command has removed them."""
+    """Return the removed objects with a name. Several types may share it only if one command has removed them."""
     meanings: dict[str, Removal] = {}
     for removal in removals:
         named = [r for r in removal.records if choice.kind in (None, r.removed.kind) and _has_name(r, choice.name)]
@@ -154,7 +160,11 @@ def _by_id(removals: Sequence[Removal], choice: Choice) -> Removal | None:
 
 
 def _of_project(removals: Sequence[Removal], project: str) -> Removal | None:
-    """Return the last removal of a Compose project: all that Compose removed with it, or its part of a prune."""
+    """Return the last removal of a Compose project.
+
+    If Compose made it, that is everything that the command removed. Otherwise, as for a prune, it is only the project's
+    objects.
+    """
     for removal in removals:
         if records := [record for record in removal.records if _project_of(record) == project]:
             return removal if program_of(removal.by.actor) == "docker-compose" else Removal(records)

@@ -60,10 +60,11 @@ class Selection(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def selection_of(chosen: Sequence[KeptState], views: Views, new_name: str = "") -> Selection:
-    """Complete a user's choice, which is in the order of the log.
+    """Add the objects that the chosen records need. The records must be in the order of the log.
 
     Raises:
-        Rejected: Nothing of it can be restored, a container needs something that cannot, or the new name is invalid.
+        Rejected: No chosen record can be restored, a container needs an object that cannot be restored, or the new name
+            is invalid.
     """
     newest: dict[tuple[ObjectKind, str], KeptState] = {}
     lost: list[KeptState] = []
@@ -98,7 +99,7 @@ def selection_of(chosen: Sequence[KeptState], views: Views, new_name: str = "") 
 
 
 def _newer_volumes(records: Sequence[KeptState], views: Views) -> Iterator[str]:
-    """Yield a note for each volume that a container gets in place of the one which had that name before."""
+    """Yield a note for each container that gets a newer volume with the same name as its original one."""
     restored = {record.removed.key: record.removed.volume.at for record in records if record.removed.volume}
     for record in records:
         for name in transactions.volume_names(record.removed.container.mounts) if record.removed.container else ():
@@ -139,7 +140,9 @@ def _missing_for(record: KeptState, views: Views) -> Iterator[tuple[ObjectKind, 
 
 
 def _needed(container: KeptState, kind: ObjectKind, key: str, later: Iterable[KeptState]) -> KeptState | None:
-    """Return the first later removal of something that a container refers to.
+    """Return the record from which to restore a volume, network or image that a container refers to.
+
+    That is the object's first removal after the container's.
 
     A container can exist without its network and its image, but not without its volume.
     """
@@ -225,7 +228,7 @@ def check_name_is_free(record: KeptState, owner: object | None) -> None:
 
 
 def _check_not_replaced(record: KeptState, created: ContainerCreated, views: Views) -> None:
-    """Point a user who wants to undo an update to the command that does."""
+    """Refuse to undo a removal that was part of an update, and point the user to `docker rollback`."""
     owner = views.containers.named(created.name)
     history = views.deployments.get(owner.scope) if owner else None
     if history and any(record.removed.key in deployment.container_ids for deployment in history.deployments):

@@ -1,4 +1,4 @@
-"""Gives a removed network other subnets if its own were taken, and nobody had asked for them. Pure."""
+"""Gives a restored network other subnets if its own are taken now, unless the user had chosen them. Pure."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from engine.planning.undo.restore import Selection
 
 
 def with_free_subnets(selection: Selection, space: AddressSpace) -> Selection:
-    """Move the networks that can be moved out of the way of existing ones, with a note for each.
+    """Give other subnets to the networks that overlap existing ones, where possible, with a note for each.
 
     Raises:
         Rejected: The address pools have no free subnet.

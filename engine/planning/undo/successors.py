@@ -76,7 +76,10 @@ def superseded(views: Views) -> set[str]:
 
 
 def removal_of(successors: Successors, views: Views, new_terms: Callable[[], keeping.Terms]) -> Iterator[Command]:
-    """Yield what the removals and their reactors will append, for a rehearsal. Each object needs its own terms."""
+    """Yield the commands that remove the successors, including those of their reactors, for a `Rehearsal`.
+
+    `new_terms` is called once for each object.
+    """
     for state in (*successors.containers, *successors.users):
         terms = new_terms()
         yield from keeping.container(terms, state, views.networks, was_stopped=False)

@@ -90,7 +90,7 @@ class SwarmModel:
         return bool(commands)
 
     def run_nodes(self) -> bool:
-        """Let the nodes that are up report their tasks, and plugins their calls. Return whether any had news."""
+        """Let the nodes that are up report their tasks, and plugins their calls. Return whether anything changed."""
         before = len(self.log)
         reports = []
         for task in self.views.tasks:
@@ -139,7 +139,7 @@ class SwarmModel:
         return node is not None and node.status is NodeStatus.READY
 
     def settle(self, until: int) -> None:
-        """Go from deadline to deadline, until nothing more happens before a time."""
+        """Advance the clock from deadline to deadline, until nothing more happens before the given time."""
         while True:
             if not (self.plan() or self.run_nodes()):
                 if not 0 < self._orchestrator.due_at <= until:

@@ -33,7 +33,7 @@ def project_of(labels: Mapping[str, str] | None) -> str:
 
 
 def scope_of(name: str, labels: Mapping[str, str] | None) -> str:
-    """Return what a container is deployed with: `project/NAME` for a service's, otherwise `container/NAME`."""
+    """Return a container's deployment scope: `project/NAME` for a Compose service, otherwise `container/NAME`."""
     project = project_of(labels)
     return f"project/{project}" if project else f"container/{name}"
 

@@ -29,12 +29,12 @@ class Need(enum.Enum):
 
 
 class Readiness(enum.Enum):
-    """Whether a dependency gives what is needed.
+    """Whether a dependency meets its `Need`.
 
     Attributes:
-        READY: The dependency gives what is needed.
-        PENDING: The dependency runs or is going to be started, so it may yet give it.
-        STOPPED: Nothing is going to start it.
+        READY: The dependency meets the need.
+        PENDING: The dependency runs or is going to be started, so it may still meet the need.
+        STOPPED: The dependency is stopped, and nothing is going to start it.
         MISSING: There is no such container.
         CIRCULAR: The dependency depends on the container itself, so it is ignored.
     """

@@ -215,7 +215,7 @@ def is_generated(text: str) -> bool:
 
 
 def patched(text: str, old: str, new: str) -> str:
-    """Remove the lines from a text that only `old` has, and add those that only `new` has."""
+    """Apply the difference between `old` and `new` to a text, line by line, and keep its other lines."""
     before, after = set(old.splitlines()), new.splitlines()
     changed = before.symmetric_difference(after)
     unchanged = [line for line in text.splitlines() if line not in changed]

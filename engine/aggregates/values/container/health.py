@@ -10,7 +10,10 @@ from engine.aggregates.values.encrypted import Decrypt, EncryptedValue
 
 DEFAULT_INTERVAL_NS = DEFAULT_TIMEOUT_NS = 30_000_000_000
 EXACT_STREAK_MAX = 10
-"""Up to this length, each failing streak may be recorded. Beyond it, an unhealthy container's only when it doubles."""
+"""Every failed probe may be recorded while the failing streak is at most this long.
+
+Beyond that, the streak of an unhealthy container is recorded only when it has doubled.
+"""
 
 
 class HealthStatus(enum.Enum):

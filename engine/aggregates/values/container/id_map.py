@@ -11,9 +11,9 @@ KERNEL_MIN = (5, 19)
 RANGE_SIZE = 65536
 """The number of ids of a container with `userns=auto`."""
 ID_LIMIT = 2**32 - 1
-"""Ids are below this number, which stands for -1."""
+"""All valid ids are below this number, which is -1 as an unsigned 32-bit integer."""
 NO_RANGE = ID_LIMIT - RANGE_SIZE
-"""The first id of a range that is in no pool. It stands in for the range of a container that holds none."""
+"""A placeholder for the first id of a container that holds no range. It is in no pool."""
 
 
 class IdRange(msgspec.Struct, frozen=True, order=True):

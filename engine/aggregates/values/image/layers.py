@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from engine.aggregates.values.ids import ChainID, DiffID
 
 LAYERS_MAX = 499
-"""The most layers of an image. An overlay takes 500 (Linux OVL_MAX_STACK), and one has the mount points."""
+"""The most layers of an image. An overlay takes 500 (Linux OVL_MAX_STACK); one is needed for the mount points."""
 TOO_MANY_LAYERS = f"max depth exceeded: an image can have at most {LAYERS_MAX} layers"
 
 

@@ -43,7 +43,7 @@ class Platform(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 
     @property
     def normalized(self) -> Platform:
-        """One spelling: `linux/aarch64/v8` and `linux/arm64` are equal, `arm` is `arm/v7`, `amd64/v1` is `amd64`."""
+        """Return the canonical form: `linux/aarch64/v8` is `linux/arm64`, `arm` is `arm/v7`, `amd64/v1` is `amd64`."""
         architecture, implied = _ARCHITECTURES.get(self.architecture.lower(), (self.architecture.lower(), ""))
         variant = self.variant.lower() or implied
         if architecture == "arm64" and variant in ("8", "v8"):

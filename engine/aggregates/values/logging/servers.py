@@ -30,7 +30,7 @@ class LogServer(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def syslog_server(address: str) -> LogServer | None:
-    """Return None for the host's own syslog, which listens on one of its usual sockets."""
+    """Parse the address of a syslog server. None means the host's own syslog, at one of its usual sockets."""
     if not address:
         return None
     url = urllib.parse.urlsplit(address)

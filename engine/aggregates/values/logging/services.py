@@ -31,7 +31,7 @@ def flag(options: Options, name: str, *, default: bool = False) -> bool:
 
 
 def multiline_pattern(options: Options) -> Pattern | None:
-    """Return what the first line of an event has, if events have several lines."""
+    """Return the pattern that matches the first line of a multi-line log event; None if no option sets one."""
     if len(options.get(_DATETIME, "")) > PATTERNS_LENGTH_MAX:
         raise ValueError(f"log opt '{_DATETIME}' is longer than {PATTERNS_LENGTH_MAX} characters")
     dated = regexp.sub("%(.)", lambda code: f"(?:{_STRFTIME.get(code[1], '')})", options.get(_DATETIME, ""))

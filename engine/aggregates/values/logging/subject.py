@@ -21,7 +21,10 @@ from engine.lib.gocompat.templates import Template, TemplateError
 DEFAULT_TAG = "{{.ID}}"
 SHORT = 12
 FILE_ATTRIBUTES_BYTES_MAX = 128 << 10
-"""Each reader of a log holds at least one entry, and `local` cannot read one of more than a megabyte."""
+"""The most bytes of attributes in one log entry.
+
+Each reader of a log holds at least one entry, and `local` cannot read an entry of more than a megabyte.
+"""
 
 
 class LogSubject(msgspec.Struct, frozen=True, kw_only=True):
@@ -74,7 +77,7 @@ def tag(subject: LogSubject, default: str = DEFAULT_TAG) -> str:
 
 
 def file_attributes(subject: LogSubject) -> dict[str, str]:
-    """Return the attributes of every entry in a log file: those above, and the tag if the option is set.
+    """Return the attributes of every entry in a log file: the result of `attributes`, and the tag if the option is set.
 
     Raises:
         ValueError: An option is invalid, or they are too large.

@@ -17,7 +17,7 @@ class NetworkDriver(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
 
     Attributes:
         scope: How far its networks reach, in Docker's terms.
-        has_interfaces: Whether containers get an interface. Users cannot create networks of a driver without.
+        has_interfaces: Whether containers get an interface. If not, users cannot create networks with this driver.
         own_mac: Whether an endpoint has its own MAC address.
         publishes_ports: Whether ports of the host can lead to its containers.
         parent: The prefix of a parent interface that a network creates itself; "" if its networks have no parent.
@@ -85,7 +85,7 @@ def is_encrypted(options: Mapping[str, str]) -> bool:
 
 
 def overlay_mtu(options: Mapping[str, str]) -> int:
-    """Return the MTU inside an overlay network. Its option names the one between the nodes, as in moby."""
+    """Return the MTU inside an overlay network. The network's option sets the MTU between the nodes, as in moby."""
     return int(options.get(MTU_OPTION, 1500)) - VXLAN_BYTES - (_WIREGUARD_BYTES if is_encrypted(options) else 0)
 
 
@@ -95,5 +95,5 @@ def underlay_mtu(mtu: int, encrypted: bool, *, ipv6: bool) -> int:
 
 
 def over_ipv6(options: Mapping[str, str]) -> dict[str, str]:
-    """Return the options of an overlay network with room for the longer outer header."""
+    """Return the options of an overlay network with an MTU that leaves room for an outer IPv6 header."""
     return {**options, MTU_OPTION: str(int(options.get(MTU_OPTION, 1500)) - _IPV6_EXTRA_BYTES)}

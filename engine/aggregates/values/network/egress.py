@@ -43,7 +43,7 @@ class Destination(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         host: A name in lower case, which may begin with `*.`; or addresses in CIDR notation.
-        ports: The first and the last.
+        ports: The first and the last port of the allowed range.
     """
 
     host: str
@@ -62,8 +62,8 @@ class EgressPolicy(msgspec.Struct, frozen=True, kw_only=True):
     """Where a container may connect to.
 
     Attributes:
-        records: It may connect to everywhere.
-        is_revised: It has replaced another policy, so a connection that is open may be forbidden.
+        records: The container may connect to any destination, and its connections are recorded.
+        is_revised: The policy has replaced another one, so an open connection may now be forbidden.
     """
 
     allowed: tuple[Destination, ...] = ()
@@ -72,7 +72,7 @@ class EgressPolicy(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def ports_of_names(self) -> list[tuple[int, int]]:
-        """The different port ranges of the entries for names, in ascending order."""
+        """The distinct port ranges of the entries that have a host name, in ascending order."""
         return sorted({destination.ports for destination in self.allowed if destination.is_name})
 
     def range_numbers(self, name: str) -> set[int]:
@@ -81,7 +81,7 @@ class EgressPolicy(msgspec.Struct, frozen=True, kw_only=True):
         return {number for number, ports in enumerate(self.ports_of_names, 1) if ports in allowed}
 
     def allows_name(self, name: str, port: int) -> bool:
-        """Whether an entry has a name and a port. The name is in lower case and has no final dot."""
+        """Whether an entry allows this name and port. The name is in lower case and has no final dot."""
         return self.records or (is_host_name(name) and any(entry.matches(name) for entry in self._entries_for(port)))
 
     def allows_address(self, address: Address, port: int, *, is_remote: bool, is_named: bool) -> bool:
@@ -197,7 +197,7 @@ def _parse_destination(entry: str) -> Destination:
 
 
 def increases(known: Sequence[Attempt], counted: Iterable[Attempt]) -> tuple[Attempt, ...]:
-    """Return the counts that are higher than the known ones. Targets beyond TARGETS_MAX are added to the others."""
+    """Return the counts that are higher than the known ones. Targets beyond TARGETS_MAX are summed up under ""."""
     before = {(attempt.action, attempt.target): attempt.count for attempt in known}
     room = {action: TARGETS_MAX - sum(key[0] is action and bool(key[1]) for key in before) for action in Action}
     counts: dict[tuple[Action, str], int] = {}
@@ -221,14 +221,17 @@ def merged(known: Sequence[Attempt], increased: Sequence[Attempt]) -> tuple[Atte
 
 
 def is_news(known: Sequence[Attempt], increased: Sequence[Attempt]) -> bool:
-    """Whether there is a new target or the total has doubled, which happens a bounded number of times in a run."""
+    """Whether the counts are worth an event: there is a new target, or the total has doubled.
+
+    Both happen only a bounded number of times in a run.
+    """
     after = merged(known, increased)
     total_before, total_after = (sum(attempt.count for attempt in attempts) for attempts in (known, after))
     return len(after) > len(known) or total_after >= 2 * total_before > 0
 
 
 def learned_list(attempts: Iterable[Attempt]) -> str:
-    """Return the list that allows what was reached; "" if nothing was."""
+    """Return the egress list that allows every destination that was reached; "" if there was none."""
     reached = (attempt.target for attempt in attempts if attempt.action is Action.REACHED and attempt.target)
     return ",".join(sorted({target.removesuffix("/udp") for target in reached}))
 

@@ -1,4 +1,4 @@
-"""What a network plugin or an IPAM plugin keeps for the engine until the engine releases it."""
+"""The resources that a network plugin or an IPAM plugin holds for the engine until they are released."""
 
 from __future__ import annotations
 
@@ -35,6 +35,6 @@ class Grant(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 def bare_name(plugin: str) -> str:
     """Return a plugin's name without the tag `latest`.
 
-    A managed plugin has two names.
+    A managed plugin can be named with or without it.
     """
     return plugin.removesuffix(":latest")

@@ -20,7 +20,10 @@ PROTOCOLS = ("tcp", "udp", "sctp")
 ANY_ADDRESSES = ("0.0.0.0", "::")  # noqa: S104 - what an empty HostIp means
 _PORT_MAX = 65535
 IMAGE_RANGE_PORTS_MAX = 65_536
-"""Builders and clients count ranges out, so only handwritten configurations have any."""
+"""The most ports that an image may expose by ranges.
+
+Builders and clients expand ranges into single ports, so only handwritten configurations contain ranges.
+"""
 
 
 class PortRange(msgspec.Struct, frozen=True, kw_only=True, order=True):

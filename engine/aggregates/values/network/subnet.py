@@ -215,7 +215,7 @@ def capacity(pool: Pool) -> int:
 
 
 def pool_of(pools: Sequence[Pool], address: str) -> Pool | None:
-    """Return None if no pool contains the address, or if it is malformed."""
+    """Return the pool that contains an address; None if there is none, or if the address is malformed."""
     try:
         parsed = ipaddress.ip_address(address)
     except ValueError:

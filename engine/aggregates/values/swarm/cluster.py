@@ -31,7 +31,7 @@ ID_LENGTH = 25
 ID_BYTES = 16
 _DIGITS = "0123456789abcdefghijklmnopqrstuvwxyz"
 INT64_MAX = 2**63 - 1
-"""A node can send larger numbers. Docker's clients would refuse each list that contains one."""
+"""The largest number that Docker's clients can parse. A larger one from a node would break every list."""
 SECOND_NS = 1_000_000_000
 HOUR_NS = 3600 * SECOND_NS
 CERTIFICATE_EXPIRY_MIN_NS = HOUR_NS
@@ -188,7 +188,7 @@ class RootCertificate(msgspec.Struct, frozen=True, kw_only=True):
 
     trust: TrustRoot
     key: EncryptedValue | None
-    """None if only an external CA has it."""
+    """The root's private key; None if only an external CA has it."""
     cross: str = ""
 
 
@@ -200,7 +200,7 @@ class Driver(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class NodeSpec(msgspec.Struct, frozen=True, kw_only=True):
-    """A node's settings by users."""
+    """The settings of a node that users can change with `docker node update`."""
 
     role: Role
     availability: Availability = Availability.ACTIVE

@@ -63,7 +63,7 @@ class VolumeSecret(Value, frozen=True, kw_only=True):
 
 
 class ClusterVolumeSpec(Value, frozen=True, kw_only=True):
-    """What a user asks of a cluster volume.
+    """The settings of a cluster volume, as a user has requested them.
 
     Attributes:
         availability: `active`; `pause` for no new tasks; or `drain` for no tasks.
@@ -114,12 +114,12 @@ class VolumeInfo(Value, frozen=True, kw_only=True):
     accessible_topology: tuple[Topology, ...] = ()
 
     def masked(self) -> VolumeInfo:
-        """Return it with a placeholder for each value of the context, in which plugins repeat the options."""
+        """Return a copy with a placeholder for each value of the context, because plugins repeat the options there."""
         return replace(self, volume_context=dict.fromkeys(self.volume_context, PLACEHOLDER))
 
 
 class CsiVolume(msgspec.Struct, frozen=True, kw_only=True):
-    """All that a call of a plugin needs.
+    """The description of a volume that a call of its CSI plugin needs.
 
     Attributes:
         id: The swarm's id of the volume.

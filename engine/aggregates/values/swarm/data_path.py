@@ -125,5 +125,5 @@ class DataPath(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def links(self) -> tuple[Tunnel | Mesh, ...]:
-        """All that has a VNI."""
+        """Everything that has a VXLAN id (VNI): the tunnels, and the routing mesh if there is one."""
         return (*self.tunnels, self.mesh) if self.mesh else self.tunnels

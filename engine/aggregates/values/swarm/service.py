@@ -50,7 +50,7 @@ class SecretReference(Value, frozen=True, kw_only=True):
 
 
 class ConfigReference(Value, frozen=True, kw_only=True):
-    """Has either a file, or `runtime`: then the config is for a credential spec, and no task sees it."""
+    """A service's use of a config: as a `file`, or with `runtime` for a credential spec, which no task sees."""
 
     KIND: ClassVar[str] = "config"
     file: FileTarget | None = None
@@ -190,7 +190,7 @@ class TaskRestartPolicy(Value, frozen=True, kw_only=True):
 
     Attributes:
         condition: `none`, `on-failure` or `any`.
-        max_attempts: The most restarts within `window`. 0 means unlimited, for both.
+        max_attempts: The most restarts within `window`. For this field and for `window`, 0 means unlimited.
     """
 
     condition: str = ""
@@ -278,7 +278,7 @@ class ReplicatedJob(Value, frozen=True, kw_only=True):
 
 
 class ServiceMode(Value, frozen=True, kw_only=True):
-    """A stored spec has exactly one of these, with all its numbers."""
+    """The mode of a service, such as replicated or global. A stored spec has exactly one, with all its numbers set."""
 
     replicated: Replicated | None = None
     everywhere: Empty | None = field(default=None, name="Global")
@@ -346,12 +346,12 @@ class PortConfig(Value, frozen=True, kw_only=True):
 
     @property
     def place(self) -> str:
-        """`8080/tcp`, the side of the node."""
+        """The published port with its protocol, such as `8080/tcp`."""
         return f"{self.published_port}/{self.protocol}"
 
     @property
     def target(self) -> str:
-        """`80/tcp`, the side of the task."""
+        """The task's port with its protocol, such as `80/tcp`."""
         return f"{self.target_port}/{self.protocol}"
 
 
@@ -363,10 +363,10 @@ class EndpointSpec(Value, frozen=True, kw_only=True):
 
 
 class ServiceSpec(Value, frozen=True, kw_only=True):
-    """What a user asks of a service.
+    """The settings of a service, as a user has requested them.
 
     Attributes:
-        networks: Where clients before API 1.44 may name them; never stored.
+        networks: The service's networks, as clients before API 1.44 may send them. This field is never stored.
     """
 
     name: str = ""

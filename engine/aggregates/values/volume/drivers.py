@@ -18,7 +18,7 @@ Options = Mapping[str, str]
 
 LOCAL_OPTIONS = frozenset({"type", "o", "device", "size"})
 PLUGIN = "plugin"
-"""The only option of a translation that a plugin mounts: its name."""
+"""The option that names the plugin which mounts a volume. Such a volume has no other translated option."""
 
 
 class VolumeDriver(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,4 +1,4 @@
-"""Bind folders as sources of snapshots. A folder is told from a volume by the slash that begins its name."""
+"""Bind folders as sources of snapshots. A folder is distinguished from a volume by the slash that begins its name."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ class Folder(NamedTuple):
 
     Attributes:
         name: Its normalized path, which stands wherever a snapshot has the name of a volume.
-        identity: Tells it from another directory at the same path; "" until the driver has looked.
+        identity: Distinguishes it from another directory at the same path; "" until the driver has read it.
     """
 
     name: str

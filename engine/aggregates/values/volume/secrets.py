@@ -18,11 +18,11 @@ Options = Mapping[str, str]
 
 PLACEHOLDER = "<sealed>"
 PUBLIC_OPTIONS = frozenset({"type", "size", PLUGIN})
-"""`device` is not among them, because the address of a share can contain a password."""
+"""The options that are not secret. `device` is secret, because the address of a share can contain a password."""
 
 
 class VolumeSecrets(msgspec.Struct, frozen=True):
-    """The complete values of a volume's fields of the same names."""
+    """The unmasked values of the volume's fields with the same names."""
 
     options: Options
     mount_options: Options | None

@@ -200,7 +200,7 @@ def _service_items(
 ) -> dict[str, BackendsItem | PortsItem]:
     """Return a service's backends on each network, and its ingress ports.
 
-    A task that was taken from a node that is down is no backend, although it keeps its addresses.
+    A task that was evicted from a node that is down is not a backend, although it keeps its addresses.
     """
     backends: dict[str, list[Backend]] = {key: [] for key in (*service.vips, *service.spec.network_ids)}
     serving: list[TaskState] = []
@@ -261,8 +261,8 @@ def _ports_item(
 def _former_targets(ports: tuple[PortConfig, ...], spec: ServiceSpec) -> dict[str, int]:
     """Return the target ports of an older spec that differ from the current ones, by published port.
 
-    The target is 0 if the older spec has none. A target that it publishes under another number serves the new number
-    too.
+    The target is 0 if the older spec has none. If an update changes `8080:80` to `9090:80`, old tasks serve port 9090
+    too, because the target port is the same.
     """
     spec_ports = [port for port in spec.endpoint.ports if port.is_ingress]
     by_place = {port.place: port.target_port for port in spec_ports}

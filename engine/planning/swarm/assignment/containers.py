@@ -118,7 +118,10 @@ def with_addresses(config: EndpointConfig, addresses: Sequence[str]) -> Endpoint
 
 
 def has_other_addresses(container: ContainerState, task: TaskState) -> bool:
-    """Whether a container was made for another assignment of its task, which a restore from a backup has undone."""
+    """Whether a container has other addresses than its task has now.
+
+    That happens if a restore from a backup has undone the assignment for which the container was created.
+    """
     configured = {ipam.ipv4_address for network in container.networks if (ipam := network.config.ipam_config)}
     return bool(configured) and any(addresses[0] not in configured for addresses in task.addresses.values())
 
@@ -269,7 +272,7 @@ def _resource_variables(claims: Claims) -> list[str]:
 
 
 def observe(container: ContainerState, *, is_wanted: bool) -> Observation:
-    """Return what a created container says about its task. With a health check, running means healthy."""
+    """Return a task's status, derived from its container. With a health check, a task is running once it is healthy."""
     observation = partial(Observation, has_container=True, pid=container.pid, exit_code=container.exit_code)
     health = container.health.status
     if container.alive and health in (HealthStatus.NONE, HealthStatus.HEALTHY):

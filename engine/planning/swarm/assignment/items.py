@@ -123,7 +123,7 @@ class PortsItem(_Item, frozen=True, kw_only=True):
     draining: tuple[TaskID, ...] = ()
 
     def target_of(self, task: TaskState, port: PortConfig, *, ipv6: bool = False) -> int:
-        """Return where a task takes the clients of a port; 0 if it does not."""
+        """Return the port of a task to which connections to a published port go; 0 if the task does not serve it."""
         target = self.former_targets.get(task.revision, {}).get(port.place, port.target_port)
         return 0 if ipv6 and f"{target}/{port.protocol}" not in task.seen.ipv6_ports else target
 

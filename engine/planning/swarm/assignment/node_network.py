@@ -28,11 +28,14 @@ from engine.planning.swarm.assignment.items import (
 from engine.projections.networks import Networks
 
 Roll = Mapping[NodeID, Collection[str]]
-"""For some nodes, the IPv4 addresses of their running containers on a network, or the mesh's ports that they serve."""
+"""The answers to a roll call, by node.
+
+Each has the IPv4 addresses of the node's running containers on a network, or the mesh's ports that the node serves.
+"""
 
 
 class NamePriority(enum.IntEnum):
-    """Which owner of a name gets a client's connections, whichever of the client's networks it is on.
+    """The precedence among objects with the same DNS name, across all networks of a client. The highest wins.
 
     Managers name services and tasks. Any node can name its standalone containers, and a task's hostname may contain its
     node's.

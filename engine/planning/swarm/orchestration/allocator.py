@@ -36,7 +36,10 @@ from engine.projections.swarm.views import SwarmViews
 DYNAMIC_PORTS = range(30000, 32768)
 ATTACHMENTS_AT_ONCE = 200
 ATTACHMENTS_PER_FREE_ADDRESS = 3
-"""The attachments of all workers get at most three quarters of the addresses that the rest of a network leaves."""
+"""The most attachments of workers for each address that stays free.
+
+So workers can take at most three quarters of the addresses that the rest of a network leaves.
+"""
 
 
 class AddressBook:
@@ -95,7 +98,8 @@ def taken_addresses(views: SwarmViews, network: SwarmNetworkState) -> set[str]:
 def allocate_endpoint(draft: Draft, book: AddressBook) -> None:
     """Give the service its ports and VIPs. Raises Rejected.
 
-    It keeps those that it has, and its VIP on a network as long as one of its tasks is there.
+    The service keeps its existing ports and VIPs. On a network that it has left, it keeps the VIP as long as one of its
+    tasks is still there.
     """
     service = draft.service
     spec = service.spec

@@ -65,7 +65,10 @@ class Freshness:
 
 
 def _task_settings(revision: Revision) -> object:
-    """Clients send back the defaults that `inspect` has inserted, which is no change."""
+    """Return the settings whose change replaces a task.
+
+    Defaults are filled in, because clients send back the defaults that `inspect` has inserted, and that is no change.
+    """
     spec = with_defaults(revision.spec)
     return (
         replace(spec.task_template, placement=replace(spec.placement, constraints=())),
@@ -126,9 +129,9 @@ class Draft:
         return [task for task in self.wanted(slot) if not self.awaits_successor(task)]
 
     def awaits_successor(self, task: TaskState) -> bool:
-        """Whether a task serves on a drained node, and goes on until another one does (`start-first`).
+        """Whether a task on a drained node keeps serving until its replacement runs (`start-first`).
 
-        The successor of a task with a cluster volume may need that volume.
+        A task with a cluster volume does not wait, because its replacement may need that volume.
         """
         spec = self.service.spec
         if spec.update_config is None or spec.update_config.order != "start-first" or spec.mode.is_global:
@@ -156,7 +159,7 @@ class Draft:
         return itertools.takewhile(lambda _: len(self._commands) < limit, items)
 
     def age_ns(self, owner: str, moment: int) -> int:
-        """Return how much time has certainly passed since a moment in the state of the task or node `owner`."""
+        """Return the least time that has passed since a timestamp in the state of the task or node `owner`."""
         return self._reading - self.views.stopwatch.reading_at(owner, moment, self._reading)
 
     def ran_ns(self, task: TaskState) -> int:
@@ -168,7 +171,10 @@ class Draft:
         return self._is_over(wait_ns - self.age_ns(owner, since))
 
     def has_led(self, wait_ns: int) -> bool:
-        """Like `has_waited`, from the start of the leader's term. Before that, reports may have been held up."""
+        """Return whether this manager has been the leader for `wait_ns`. If not, the service is planned again then.
+
+        Before the start of its term, the reports of nodes may have been delayed.
+        """
         return self._is_over(wait_ns - self._led_ns)
 
     def watched_ns(self, task: TaskState) -> int:
@@ -182,7 +188,7 @@ class Draft:
         return left_ns <= 0
 
     def if_recent(self, task: TaskState, at: int, window_ns: int) -> int | None:
-        """Return a time in a task's origin as this plan's clock has it, or None if it is older than a window.
+        """Convert a timestamp in a task's origin to this plan's clock; None if it is older than `window_ns`.
 
         Each plan rewrites the times that it passes on, so they and the task's `created_at` are from one reading of a
         clock. The window begins anew with each term, because the stopwatch may have missed any time before that.

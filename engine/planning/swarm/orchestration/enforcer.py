@@ -12,7 +12,7 @@ from engine.planning.swarm.orchestration.draft import Draft
 from engine.planning.swarm.volumes import volume_objection
 
 RETURN_NS = 15 * SECOND_NS
-"""Containers outlive their engine. One that has stopped in order keeps its tasks if it returns within this time."""
+"""Containers outlive their engine. A node whose engine has shut down cleanly keeps its tasks for this long."""
 ORPHANED_NS = 24 * HOUR_NS
 TOGETHER_NS = 20 * SECOND_NS
 MASS_FAILURE_STEP_NS = 30 * SECOND_NS
@@ -42,12 +42,12 @@ def evict(draft: Draft) -> None:
 
 
 def is_mass_failure(failed: int, nodes: int) -> bool:
-    """Whether so many of some nodes seem to have failed that the cause is more likely the leader or its network."""
+    """Whether so many nodes seem to have failed that the cause is more likely the leader or its network."""
     return failed > max(1, nodes // 2)
 
 
 def _respites(draft: Draft) -> dict[str, tuple[int, int]]:
-    """After a mass failure, return for each of its nodes since when and for how long (ns) it keeps its tasks.
+    """Return how long each node of a mass failure keeps its tasks: (start of the period, its length in ns).
 
     Their tasks probably still run, and would overload the few nodes that are left. A drained node is not spared.
     """
@@ -73,7 +73,7 @@ def _is_newly_down(draft: Draft, node: NodeState) -> bool:
 
 
 def _may_return(draft: Draft, task: TaskState) -> bool:
-    """Whether a task could go on if its node came back. The leader takes cluster volumes from a lost node."""
+    """Whether a task could continue if its node came back. It cannot with a cluster volume, which the node loses."""
     node = draft.views.nodes.get(task.node_id)
     is_down = node is not None and node.status is NodeStatus.DOWN
     return is_down and task.is_running and not (task.volumes or draft.service.spec.mode.is_job)
@@ -117,7 +117,7 @@ def _eviction_reason(draft: Draft, task: TaskState) -> str:
 
 
 def is_lost(draft: Draft, node: NodeState | None) -> bool:
-    """Whether no reports are expected of a node."""
+    """Whether a node is not expected to report on its tasks any more."""
     if node is None or node.status is not NodeStatus.DOWN:
         return node is None
     return node.message != STOPPED or draft.has_waited(node.id, node.down_at, RETURN_NS)

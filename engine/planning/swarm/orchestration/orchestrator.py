@@ -48,7 +48,7 @@ def plan_service(views: SwarmViews, service: ServiceState, now: int, led_since: 
 
 
 class _Idle(msgspec.Struct, frozen=True):
-    """A plan without commands: what it has read, and the fields of its `Draft`."""
+    """A cached plan that had no commands: the inputs that it has read, and the fields of its `Draft`."""
 
     inputs: object
     due_at: int
@@ -70,7 +70,10 @@ class Orchestrator:
         return min((idle.due_at for idle in self._idle.values() if idle.due_at), default=0)
 
     def round(self) -> Iterator[tuple[str, Callable[[int], tuple[Command, ...]]]]:
-        """Yield streams with their planners, which take the time. Execute each one's commands before the next."""
+        """Yield each stream with its planner, a function of the current time.
+
+        The caller must execute the commands of one planner before it takes the next.
+        """
         views = self._views
         self._idle = {key: idle for key, idle in self._idle.items() if views.services.get(key)}
         if len(views.services) or any(network.attachments for network in views.networks):

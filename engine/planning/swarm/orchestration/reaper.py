@@ -33,6 +33,6 @@ def reap(draft: Draft) -> None:
 
 
 def remove_tasks(draft: Draft) -> None:
-    """For a service that is being removed."""
+    """Remove the tasks of a service that is being removed."""
     for task in draft.limited(draft.tasks):
         draft.want(task, Phase.REMOVE, "the service was removed")

@@ -14,14 +14,14 @@ from engine.planning.swarm.orchestration.enforcer import is_lost
 from engine.projections.swarm.stopwatch import Stopwatch
 
 DELAY_NS_MIN = SECOND_NS // 10
-"""Without any delay, a task that is rejected at once would fill the log as fast as the disks allow."""
+"""The shortest restart delay. Without it, a task that is rejected at once would quickly fill the log."""
 CRASH_NS = 60 * SECOND_NS
 """A task that fails before it has run this long has crashed."""
 INSTANT_EXIT_NS = 2 * SECOND_NS
 """A task that exits with code 0 this soon has crashed too, such as a shell without input or a server that forks."""
 CRASHES_WITHOUT_BACKOFF = 100
 BACKOFF_NS_MAX = 300 * SECOND_NS
-"""Each restart stays in the log, so a slot that keeps crashing waits longer and longer, up to this."""
+"""The longest restart delay. A slot that keeps crashing waits ever longer, because each restart stays in the log."""
 FAILURES_NS = 300 * SECOND_NS
 FAILURES_KEPT = 25
 PREDECESSOR_NS = 60 * SECOND_NS
@@ -91,7 +91,7 @@ def _has_crashed(task: TaskState, ran_ns: int, policy: TaskRestartPolicy) -> boo
 
 
 def is_in_crash_loop(task: TaskState, stopwatch: Stopwatch) -> bool:
-    """Whether a task's start is or was delayed by the crashes before it, and it has not run long enough to end them."""
+    """Whether a task's start was delayed by earlier crashes, and it has not yet run for CRASH_NS."""
     has_recovered = task.is_running and stopwatch.age_ns(task.id, task.running_at) >= CRASH_NS
     return is_backed_off(task) and not has_recovered
 

@@ -109,7 +109,10 @@ def _has_failed(draft: Draft, task: TaskState, policy: UpdatePolicy) -> bool:
 
 
 def _has_run(draft: Draft, task: TaskState, wait_ns: int) -> bool:
-    """Whether a task has run for a time. It may have failed while there was no leader, so a new one looks again."""
+    """Whether a task has run for `wait_ns`.
+
+    It may have failed while there was no leader, so a new leader first waits for the reports of the nodes.
+    """
     monitor_ns = _policy(draft.service).monitor or MONITOR_NS
     return draft.has_waited(task.id, task.running_at, wait_ns) and draft.has_led(min(wait_ns, monitor_ns))
 

@@ -28,7 +28,7 @@ from engine.planning.swarm.templates import TaskTemplates
 from engine.planning.swarm.volumes import VolumeBook
 
 FAILURES_MAX = 5
-"""A node on which a service has failed this often in five minutes is its last choice."""
+"""A node on which a service has failed this often in five minutes is the last choice for its tasks."""
 
 
 class Candidate:
@@ -89,7 +89,10 @@ class Needs:
         ]
 
     def claims_on(self, candidate: Candidate) -> Claims | str:
-        """Return what a task would take of the node, or the first filter's refusal with `{}` for a number of nodes."""
+        """Return the resources that a task would reserve on the node, or the message of the first filter that refuses.
+
+        The message has `{}` in place of the number of nodes.
+        """
         node, placement = candidate.node, self.placement
         plugins = node.description.plugins
         if not takes_tasks(node):

@@ -12,7 +12,7 @@ from engine.aggregates.values.swarm.service import TaskID
 from engine.projections.swarm.views import SwarmViews
 
 Confirmations = Mapping[NodeID, Collection[TaskID]]
-"""By node, the draining tasks that its rules no longer have."""
+"""For each node, the draining tasks that it has removed from its load balancers."""
 
 
 def withdrawn_tasks(views: SwarmViews, confirmations: Confirmations) -> list[TaskID]:
