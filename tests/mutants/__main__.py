@@ -21,7 +21,8 @@ from tests.support.checkout import OUTPUT, ROOT, copy_of_checkout
 GOAL = 0.9
 RESULTS = OUTPUT / "mutants.json"
 EQUIVALENT = Path(__file__).with_name("equivalent.txt")
-FAST_TESTS = Path(__file__).with_name("fast_tests.txt")
+CANDIDATES = ("tests/unit", "tests/simulation", "tests/architecture/test_lifecycles.py")
+"""The tests that run the code without a real engine. Coverage decides which of them are tried on a mutant."""
 ENVIRONMENT = {"PYTHONHASHSEED": "0", "ISHMAEL_SEED": "0"}
 """Makes tests repeatable."""
 
@@ -36,7 +37,7 @@ class Result(msgspec.Struct):
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m tests.mutants", description=__doc__)
-    parser.add_argument("tests", nargs="*", default=[f"@{FAST_TESTS}"], help="the tests that may catch a mutant")
+    parser.add_argument("tests", nargs="*", default=CANDIDATES, help="the tests that may catch a mutant")
     parser.add_argument("--count", type=int, default=200, help="the size of the sample")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--jobs", type=int, default=1)

@@ -23,15 +23,16 @@ from tests.mutants.mutant import Mutant
 from tests.mutants.probes import with_probes
 from tests.support.checkout import copy_of_checkout, environment_for
 
-BUDGET_S = 5.0
-"""The CPU time of the tests that are chosen for one mutant."""
+UNIT_BUDGET_S, SIMULATION_BUDGET_S = 20.0, 60.0
+"""The CPU time of the tests that are chosen for one mutant. Only a survivor uses all of it."""
 _HANG_S = 120
 _IN_MEMORY = "/dev/shm"
 """For the tests' files, because the log's tests would spend most of their time in fsync."""
 _MEMORY_BYTES = 2 << 30
 _OPTIONS = (
     *("-p", "tests.mutants.plugin", "-p", "no:cacheprovider", "-p", "no:xdist", "--hypothesis-profile=mutants"),
-    *("-m", "not root", "--confcutdir=tests/unit"),  # tests/conftest.py imports all drivers, for tests that need root.
+    *("-m", "not root and not long"),
+    "--confcutdir=tests/unit",  # tests/conftest.py imports all drivers, for tests that need root.
 )
 # Importing the libraries takes longer than the tests of most mutants.
 _FORK_SERVER = multiprocessing.get_context("forkserver")
@@ -75,12 +76,28 @@ def find_tests(mutants: Sequence[Mutant], arguments: Sequence[str]) -> dict[str,
 
 
 def choose_tests(mutant: Mutant, costs: Costs) -> Costs:
-    """Return the tests that fit into the budget, at least one: those of the mutant's package, then the cheapest."""
+    """Return the tests that are tried on a mutant, in order: unit tests, and then simulations.
+
+    Simulations have their own budget, because hundreds of cheaper unit tests would otherwise leave no time for them.
+
+    Args:
+        mutant: The tests of its package are preferred, and then the cheapest.
+        costs: The tests that reach the mutant.
+    """
     own_folder = f"tests/unit/{Path(mutant.path).parts[1]}/"
+    ordered = sorted(costs.items(), key=lambda item: (not item[0].startswith(own_folder), item[1], item[0]))
+    simulations = {test: cost for test, cost in ordered if test.startswith("tests/simulation/")}
+    unit_tests = {test: cost for test, cost in ordered if test not in simulations}
+    return _within(UNIT_BUDGET_S, unit_tests) | _within(SIMULATION_BUDGET_S, simulations)
+
+
+def _within(budget_s: float, costs: Costs) -> Costs:
+    """Return the first test, and each further one that fits into the budget."""
     chosen: Costs = {}
-    for test in sorted(costs, key=lambda test: (not test.startswith(own_folder), costs[test], test)):
-        if not chosen or sum(chosen.values()) + costs[test] <= BUDGET_S:
-            chosen[test] = costs[test]
+    for test, cost in costs.items():
+        if not chosen or cost <= budget_s:
+            chosen[test] = cost
+            budget_s -= cost
     return chosen
 
 
@@ -90,11 +107,11 @@ def catch(mutant: Mutant, tests: Costs, copy: Path) -> str | None:
     source = file.read_text()
     _write(file, mutant.apply(source))
     try:
-        # The other folders get a second run, because importing them takes longer than most tests.
-        first_folder = next(iter(tests)).rpartition("/")[0]
-        first = {test: cost for test, cost in tests.items() if test.startswith(first_folder)}
-        rest = {test: cost for test, cost in tests.items() if test not in first}
-        return _first_failure(first, copy) or (_first_failure(rest, copy) if rest else None)
+        # Each folder gets its own run, because importing the tests of all folders takes longer than most tests.
+        folders: dict[tuple[str, ...], Costs] = defaultdict(dict)
+        for test, cost in tests.items():
+            folders[Path(test.partition("::")[0]).parent.parts[:3]][test] = cost
+        return next(filter(None, (_first_failure(in_folder, copy) for in_folder in folders.values())), None)
     finally:
         _write(file, source)
 

@@ -16,6 +16,7 @@ import libcst
 from mutmut.configuration import config
 from mutmut.mutation.file_mutation import Mutation, create_mutations, deep_replace
 
+from tests.mutants.messages import Messages
 from tests.mutants.mutant import Mutant
 
 
@@ -26,7 +27,7 @@ def draw(size: int, seed: int) -> list[Mutant]:
     """
     paths = sorted(path for folder in config().source_paths for path in folder.rglob("*.py"))
     population = [candidate for path in paths for candidate in _candidates(path)]
-    print(f"mutmut makes {len(population)} mutants of {len(paths)} files", flush=True)
+    print(f"mutmut makes {len(population)} mutants of {len(paths)} files, without those of messages", flush=True)
     chosen = heapq.nsmallest(size, population, key=lambda candidate: _hash(seed, candidate[0]))
     mutants = []
     for name, path, module, mutation in chosen:
@@ -38,11 +39,13 @@ def draw(size: int, seed: int) -> list[Mutant]:
 
 def _candidates(path: Path) -> Iterator[tuple[str, Path, libcst.Module, Mutation]]:
     module, mutations, _, _ = create_mutations(str(path), path.read_text())
+    messages = Messages(module)
     occurrences: Counter[tuple[str, ...]] = Counter()
     for mutation in mutations:
         function = mutation.contained_by_top_level_function
-        if isinstance(function, libcst.FunctionDef):  # mutmut changes nothing outside of functions.
-            nodes = (mutation.original_node, mutation.mutated_node)
+        nodes = (mutation.original_node, mutation.mutated_node)
+        # mutmut changes nothing outside of functions.
+        if isinstance(function, libcst.FunctionDef) and not messages.is_only_change(*nodes):
             change = (str(path), function.name.value, *map(module.code_for_node, nodes))
             occurrences[change] += 1
             yield _hash(*change, occurrences[change])[:8], path, module, mutation
