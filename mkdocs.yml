@@ -112,7 +112,6 @@ nav:
           - internals/design/log.md
           - internals/design/api.md
           - internals/design/recovery.md
-          - internals/design/drift.md
           - internals/design/replay.md
           - internals/design/simulation.md
       - Containers:
@@ -120,8 +119,6 @@ nav:
           - internals/design/runtime.md
           - internals/design/streams.md
           - internals/design/logging.md
-          - internals/design/resources.md
-          - internals/design/health.md
           - internals/design/restart.md
       - Images and networks:
           - internals/design/images.md

@@ -1,7 +1,7 @@
 """`ishmaeld doctor`: lists the engine's conditions, and the differences between the log and the machine.
 
 It asks a running engine, or examines the data of a stopped one, and formats the result. With `--repair`, the engine
-repairs the differences (docs/internals/design/drift.md). The command takes the flags of the engine that it examines.
+repairs the differences (docs/internals/design/recovery.md). The command takes the flags of the engine that it examines.
 """
 
 from __future__ import annotations

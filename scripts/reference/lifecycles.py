@@ -203,16 +203,20 @@ def diagram(lifecycle: Lifecycle) -> str:
 
 
 def table(lifecycle: Lifecycle) -> str:
-    """Return every row of the table, and the events that do not change the status."""
-    rows = ["| from | event | to | owner |", "|---|---|---|---|"]
+    """Return the transitions, and the events that do not change the status. Rows that differ in one cell are joined."""
+    sources: dict[tuple[str, str, str], list[str]] = {}
     for (before, event), (after, owner) in lifecycle.transitions.items():
-        rows.append(f"| {before.value} | `{event.NAME}` | {after.value} | {owner} |")
-    text = "\n".join(rows) + "\n"
-    if lifecycle.unmoved:
-        text += "\nThese leave the status as it is:\n\n| event | while |\n|---|---|\n"
-        for event, statuses in lifecycle.unmoved.items():
-            ordered = [status.value for status in type(lifecycle.begin) if status in statuses]
-            text += f"| `{event.NAME}` | {', '.join(ordered)} |\n"
+        sources.setdefault((event.NAME, after.value, owner), []).append(before.value)
+    text = "| from | event | to | owner |\n|---|---|---|---|\n"
+    for (name, to, owner), statuses in sources.items():
+        text += f"| {', '.join(statuses)} | `{name}` | {to} | {owner} |\n"
+    events: dict[str, list[str]] = {}
+    for event, allowed in lifecycle.unmoved.items():
+        ordered = ", ".join(status.value for status in type(lifecycle.begin) if status in allowed)
+        events.setdefault(ordered, []).append(f"`{event.NAME}`")
+    if events:
+        text += "\nThese leave the status as it is:\n\n| events | while |\n|---|---|\n"
+        text += "".join(f"| {', '.join(names)} | {ordered} |\n" for ordered, names in events.items())
     return text
 
 

@@ -2,7 +2,7 @@
 
 The comparison is made at every start, on request, and when a driver notices a change. This module builds the ledger
 (what should exist according to the log), repeats inspections, and records intent (`drift.found`) and outcome. The
-details of a difference are known to the inspector of that part of the machine (docs/internals/design/drift.md).
+details of a difference are known to the inspector of that part of the machine (docs/internals/design/recovery.md).
 """
 
 from __future__ import annotations

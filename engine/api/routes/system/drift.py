@@ -1,6 +1,6 @@
 """`/drift`: the differences between the log and the machine.
 
-This is not in Docker's API; `ishmaeld doctor` uses it (docs/internals/design/drift.md).
+This is not in Docker's API; `ishmaeld doctor` uses it (docs/internals/design/recovery.md).
 """
 
 from __future__ import annotations
