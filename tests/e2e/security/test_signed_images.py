@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from tests.e2e.image.test_registry import registry_beside, remove_all
-from tests.e2e.plugin.test_the_signature_policy_applies_to_plugins import refusal
+from tests.e2e.plugin.test_plugins import refusal
 from tests.support.clients.cli_plugins import install_cli_plugins
 from tests.support.clients.compose import Project, install_plugin
 from tests.support.clients.cosign import COSIGN_ENVIRONMENT, Cosign, cosign_in_guides, major_version, set_policy
