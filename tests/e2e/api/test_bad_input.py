@@ -33,7 +33,7 @@ def nothing_is_made(engine: Engine) -> Any:
 
 @pytest.mark.slow
 def test_create_with_an_unknown_image_returns_404(engine: Engine) -> None:
-    """404 with the message that docker-py and the CLI search for."""
+    """The response is 404 with the message that docker-py and the CLI search for."""
     assert create(engine, {"Image": "nosuch"}) == (404, "No such image: nosuch:latest")
 
 
@@ -128,7 +128,7 @@ def test_create_without_a_command_or_entrypoint_is_refused(engine: Engine) -> No
 
 
 def test_sharing_the_namespace_of_a_stopped_container_is_refused(engine: Engine) -> None:
-    """409 at the start; 400 if it does not exist, because clients take 404 for a missing image."""
+    """The response is 409 at the start; 400 if it does not exist, because clients take 404 for a missing image."""
     create(engine, {"Image": "busybox"}, "ok-donor")
     create(engine, {"Image": "busybox", "HostConfig": {"NetworkMode": "container:ok-donor"}}, "ok-guest")
     status, body = engine.request("POST", "/containers/ok-guest/start")
@@ -166,7 +166,7 @@ def test_operations_on_missing_objects_return_404(engine: Engine) -> None:
 
 
 def test_operations_in_the_wrong_state_return_304_or_409(engine: Engine) -> None:
-    """304 if nothing would change, 409 if it is impossible now."""
+    """The response is 304 if nothing would change, 409 if it is impossible now."""
     create(engine, {"Image": "busybox", "Cmd": ["sleep", "1000"]}, "ok-one")
     for verb, status in (("stop", 304), ("kill", 409), ("pause", 409), ("resize?h=1&w=1", 409)):
         assert engine.request("POST", f"/containers/ok-one/{verb}")[0] == status, verb
@@ -277,7 +277,7 @@ def listed(**filters: str) -> str:
 
 
 def test_an_ambiguous_id_prefix_is_refused(engine: Engine) -> None:
-    """400 if two containers match."""
+    """The response is 400 if two containers match."""
     ids: list[str] = []
     while len({container_id[0] for container_id in ids}) == len(ids):
         ids.append(create(engine, {"Image": "busybox"}, f"ok-{len(ids)}")[1])
@@ -287,7 +287,7 @@ def test_an_ambiguous_id_prefix_is_refused(engine: Engine) -> None:
 
 
 def test_unknown_paths_and_unsupported_api_versions_are_refused(engine: Engine) -> None:
-    """404 `page not found`; 400 for versions that are too new or too old."""
+    """The response is 404 `page not found`; 400 for versions that are too new or too old."""
     status, body = engine.request("GET", "/nosuch")
     assert (status, json.loads(body)["message"]) == (404, "page not found")
     assert engine.request("GET", "/v9.99/info")[0] == 400
@@ -305,6 +305,6 @@ def test_unsupported_features_return_501(engine: Engine) -> None:
 
 
 def test_swarm_leave_without_a_swarm_returns_503(engine: Engine) -> None:
-    """503 with moby's message, which clients ignore when they clean up."""
+    """The response is 503 with moby's message, which clients ignore when they clean up."""
     status, body = engine.request("POST", "/swarm/leave?force=1")
     assert (status, json.loads(body)) == (503, {"message": "This node is not part of a swarm"})

@@ -136,7 +136,9 @@ RUN --mount=from=build,src=out,dst=/m,rw touch /m/new; cat /m/f /proc/sys/kernel
     assert results[0] == results[1] != results[2]
 
 
-def test_build_steps_are_listed_as_containers_only_with_the_classic_builder(engine: Engine, tmp_path: Path) -> None:
+def test_a_step_has_no_dockerenv_and_read_only_etc_files_except_with_the_classic_builder(
+    engine: Engine, tmp_path: Path
+) -> None:
     write(tmp_path, {"Dockerfile": "FROM busybox\nRUN ! ls /.dockerenv && ! tee /etc/hosts && ! tee /etc/resolv.conf"})
     build(engine, tmp_path)
     classic_build(engine, write(tmp_path, {"Dockerfile": "FROM busybox\nRUN ls /.dockerenv && echo >> /etc/hosts"}))

@@ -43,7 +43,7 @@ def status_of(engine: Engine, name: str) -> str:
 
 
 def test_create_answers_with_an_id_and_warnings(engine: Engine) -> None:
-    """201, warnings never null; another content type, no body and invalid JSON return 400 and create
+    """The response is 201, warnings never null; another content type, no body and invalid JSON return 400 and create
     nothing."""
     status, answer = create(engine)
     assert (status, answer["Warnings"], len(answer["Id"])) == (201, [], 64)
@@ -153,7 +153,7 @@ def test_illegal_configurations_are_refused(engine: Engine, config: dict[str, An
 
 
 def test_start_returns_dockers_status_codes(engine: Engine) -> None:
-    """204, then 304 without a body; paused 409, a body 400, unknown 404."""
+    """The response is 204, then 304 without a body; paused 409, a body 400, unknown 404."""
     create(engine, "one")
     assert engine.request("POST", "/containers/one/start") == (204, b"")
     assert engine.request("POST", "/containers/one/start") == (304, b"")
@@ -172,7 +172,7 @@ def test_start_returns_dockers_status_codes(engine: Engine) -> None:
 
 
 def test_checkpoints_are_refused_as_without_experimental_mode(engine: Engine) -> None:
-    """501 with Docker's message, and 400 for a start from a checkpoint."""
+    """The response is 501 with Docker's message, and 400 for a start from a checkpoint."""
     create(engine, "one")
     message = (
         "This experimental feature is disabled by default. "

@@ -109,7 +109,7 @@ def test_a_websocket_is_refused_with_a_status(engine: Engine) -> None:
 
 
 def test_a_hijack_answers_101_or_200(engine: Engine) -> None:
-    """101 with an upgrade, and the type of stream; without an upgrade 200 with an endless body."""
+    """The response is 101 with an upgrade, and the type of stream; without an upgrade 200 with an endless body."""
     engine.cli("run", "-d", "--name", "one", "busybox", "sh", "-c", "echo out; echo err >&2; sleep 1000")
     engine.wait_for(lambda: (logs := engine.cli("logs", "one")).stdout and logs.stderr)
     with hijacked(engine, "/containers/one/attach?logs=1&stdout=1&stderr=1") as client:

@@ -237,7 +237,7 @@ def test_output_is_not_sent_together_with_the_response_headers(
             received += client.recv(65536)
 
 
-def test_a_client_that_never_reads_does_not_block_others(engine: Engine, host: str) -> None:
+def test_an_exec_exits_even_if_its_client_reads_nothing(engine: Engine, host: str) -> None:
     exec_id, client = begun(engine, ["echo", "out"])
     with client:
         engine.wait_for(lambda: engine.json(f"/exec/{exec_id}/json")["ExitCode"] == 0)

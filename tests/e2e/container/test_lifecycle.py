@@ -48,7 +48,7 @@ def test_stop_kills_after_its_timeout(engine: Engine) -> None:
 
 
 def test_stop_uses_the_containers_own_signal_and_timeout(engine: Engine) -> None:
-    """--stop-signal and --stop-timeout."""
+    """They are set by --stop-signal and --stop-timeout."""
     run_until_ready(engine, "own", OBEDIENT, "--stop-signal", "HUP", "--stop-timeout", "1")
     engine.cli("stop", "own")
     assert "got HUP" in engine.out("logs", "own")

@@ -21,7 +21,7 @@ def v1_or_v2(controller: str, v1: str, v2: str) -> str:
 
 @pytest.mark.slow
 def test_memory_limit(engine: Engine) -> None:
-    """-m; the default swap limit is twice the value."""
+    """With -m, the default swap limit is twice the value."""
     assert inside(engine, "-m", "64m", v1_or_v2("memory", "memory.limit_in_bytes", "memory.max")) == str(64 << 20)
     engine.cli("create", "--name", "limited", "-m", "64m", "busybox")
     assert engine.json("/containers/limited/json")["HostConfig"]["MemorySwap"] == 128 << 20
@@ -55,7 +55,7 @@ def test_user(engine: Engine) -> None:
 
 
 def test_working_directory_is_made(engine: Engine) -> None:
-    """-w, created if it is missing."""
+    """The directory of -w is created if it is missing."""
     assert inside(engine, "-w", "/made/for/this", "pwd") == "/made/for/this"
 
 
@@ -66,7 +66,7 @@ def test_environment(engine: Engine) -> None:
 
 
 def test_hostname(engine: Engine) -> None:
-    """--hostname in the kernel and in the files; the default is the beginning of the id."""
+    """--hostname is set in the kernel and in the files; the default is the beginning of the id."""
     output = inside(engine, "--hostname", "box.example", "hostname; cat /etc/hostname; grep box.example /etc/hosts")
     assert output.splitlines()[:2] == ["box.example", "box.example"]
     assert "box.example" in output.splitlines()[2]
@@ -90,7 +90,7 @@ def test_read_only_root(engine: Engine) -> None:
 
 
 def test_tmpfs(engine: Engine) -> None:
-    """--tmpfs with its options, and --mount type=tmpfs; programs on them cannot be executed."""
+    """--tmpfs with its options and --mount type=tmpfs work; programs on them cannot be executed."""
     output = inside(
         engine, "--tmpfs", "/scratch:size=1m,mode=700", "grep ' /scratch ' /proc/mounts; stat -c %a /scratch"
     )
@@ -103,7 +103,7 @@ def test_tmpfs(engine: Engine) -> None:
 
 
 def test_shared_memory_and_ulimits(engine: Engine) -> None:
-    """/dev/shm of 64 MiB by default, --shm-size, --ulimit."""
+    """/dev/shm has 64 MiB by default, and --shm-size and --ulimit take effect."""
     assert inside(engine, "df -k /dev/shm | tail -1").split()[1] == "65536"
     assert inside(engine, "--shm-size", "1m", "df -k /dev/shm | tail -1").split()[1] == "1024"
     assert inside(engine, "--ulimit", "nofile=100:200", "ulimit -Sn; ulimit -Hn").split() == ["100", "200"]
@@ -128,7 +128,7 @@ def test_extra_hosts_and_name_servers(engine: Engine) -> None:
 
 
 def test_sysctls_and_devices(engine: Engine) -> None:
-    """--sysctl for the container's namespaces, --device with its permissions."""
+    """--sysctl applies to the container's namespaces, and --device has its permissions."""
     assert inside(engine, "--sysctl", "net.ipv4.ip_unprivileged_port_start=99",
                   "cat /proc/sys/net/ipv4/ip_unprivileged_port_start") == "99"  # fmt: skip
     assert inside(engine, "--device", "/dev/null:/dev/nothing:r", "stat -c %F /dev/nothing") == "character special file"

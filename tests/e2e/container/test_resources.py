@@ -173,7 +173,7 @@ def test_a_missing_device_fails_the_start(engine: Engine) -> None:
     ],
 )
 def test_invalid_limits_are_refused(engine: Engine, host: dict[str, Any], message: str) -> None:
-    """400 with Docker's message, and no container."""
+    """The response is 400 with Docker's message, and no container."""
     status, body = create(engine, **host)
     assert status == 400
     assert message in body["message"]
@@ -255,7 +255,7 @@ def test_an_update_that_the_kernel_refuses_leaves_nothing_behind(engine: Engine)
 
 
 def test_an_update_that_conflicts_with_existing_settings_returns_409(engine: Engine) -> None:
-    """409 with Docker's message."""
+    """The response is 409 with Docker's message."""
     run(engine, "box-n", "--cpus", "1", "-m", "64m")
     for given, message in (
         ({"CpuQuota": 5000}, "CPU Quota cannot be updated as NanoCPUs has already been set"),

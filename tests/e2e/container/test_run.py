@@ -96,7 +96,7 @@ def test_exec_exits_with_the_commands_exit_code(engine: Engine, command: str, co
 
 
 def test_exec_of_a_missing_or_non_executable_command_fails(engine: Engine) -> None:
-    """127 and 126, with a reason in the stream."""
+    """The exit codes are 127 and 126, with a reason in the stream."""
     engine.cli("run", "-d", "--name", "host", "busybox", "sleep", "1000")
     missing = engine.cli("exec", "host", "nosuchcommand", check=False)
     assert missing.returncode == 127
@@ -136,7 +136,7 @@ def test_a_detached_exec_keeps_running(engine: Engine) -> None:
 
 
 def test_exec_needs_a_running_container(engine: Engine) -> None:
-    """409 for a created, exited or paused container."""
+    """The response is 409 for a created, exited or paused container."""
     engine.cli("create", "--name", "idle", "busybox", "true")
     assert "is not running" in engine.cli("exec", "idle", "true", check=False).stderr
     engine.cli("run", "-d", "--name", "frozen", "busybox", "sleep", "1000")

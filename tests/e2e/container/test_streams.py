@@ -118,7 +118,8 @@ def test_events_follow_and_filter(engine: Engine) -> None:
 
 
 def test_events_of_exec(engine: Engine) -> None:
-    """exec_create, exec_start, exec_die with its code. Arguments may contain secrets and are left out."""
+    """The events are exec_create, exec_start, and exec_die with its code. Arguments may contain secrets and are left
+    out."""
     engine.cli("run", "-d", "--name", "host", "busybox", "sleep", "1000")
     engine.cli("exec", "host", "sh", "-c", "exit 9", check=False)
     events = engine.out(

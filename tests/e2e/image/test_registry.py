@@ -202,7 +202,7 @@ def test_save_and_load_keep_the_ids(images: Engine, tmp_path: Path) -> None:
 
 
 def test_an_image_in_use_is_kept(images: Engine) -> None:
-    """409 while a container uses it."""
+    """The response is 409 while a container uses it."""
     images.cli("create", "--name", "user", "busybox")
     refused = images.cli("rmi", "busybox", check=False)
     assert "container" in refused.stderr

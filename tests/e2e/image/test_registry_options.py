@@ -91,7 +91,7 @@ def test_docker_hub_is_read_from_its_mirrors_and_no_other_registry_is(
 @pytest.mark.slow
 @pytest.mark.parametrize("named", ["its address", "its network"])
 @pytest.mark.parametrize("tls", [False, True], ids=["in the clear", "with a certificate of nobody"])
-def test_only_configured_registries_are_treated_as_insecure(
+def test_configured_insecure_registries_work_without_a_trusted_certificate(
     images: Engine, file: Path, tmp_path: Path, named: str, tls: bool
 ) -> None:
     """Pull and push work without a certificate, or with an untrusted one."""

@@ -48,7 +48,7 @@ def refused(engine: Engine, *flags: str) -> str:
 
 
 def test_addresses_ranges_and_mtu_are_as_configured() -> None:
-    """--bip, --fixed-cidr, --ipv6, --bip6, --fixed-cidr-v6, --mtu."""
+    """The options are --bip, --fixed-cidr, --ipv6, --bip6, --fixed-cidr-v6 and --mtu."""
     flags = (
         "--bip=192.168.90.1/24", "--fixed-cidr=192.168.90.128/25", "--mtu=1400",
         "--ipv6", "--bip6=fd90::1/64", "--fixed-cidr-v6=fd90::8000:0/112",
@@ -78,7 +78,7 @@ def default_routes(engine: Engine, network: str) -> list[str]:
 
 @pytest.mark.slow
 def test_the_default_gateway_can_differ_from_the_bridge_address() -> None:
-    """--default-gateway, --default-gateway-v6; on a user's network with auxiliary addresses."""
+    """It is set by --default-gateway and --default-gateway-v6, or on a user's network by auxiliary addresses."""
     flags = (
         "--bip=192.168.90.1/24", "--default-gateway=192.168.90.2", "--ipv6", "--bip6=fd90::1/64",
         "--default-gateway-v6=fd90::2",
@@ -141,7 +141,7 @@ def test_the_default_network_is_not_reconfigured_while_containers_use_it() -> No
 
 @pytest.mark.slow
 def test_an_administrators_bridge_is_used_and_left_alone() -> None:
-    """--bridge; the bridge's addresses determine the subnets."""
+    """With --bridge, the bridge's addresses determine the subnets."""
     engine = Engine("--bridge=mine", "--fixed-cidr=10.20.4.0/24")
     engine.in_namespace("ip", "link", "add", "mine", "type", "bridge")
     engine.in_namespace("ip", "addr", "add", "10.20.0.1/16", "dev", "mine")
@@ -160,7 +160,7 @@ def test_an_administrators_bridge_is_used_and_left_alone() -> None:
 
 @pytest.mark.slow
 def test_without_a_default_network_containers_have_loopback_alone() -> None:
-    """--bridge=none."""
+    """The option is --bridge=none."""
     with running_engine() as engine:
         engine.cli("create", "--name", "old", "busybox", "ls", "/sys/class/net")
         restart(engine, "--bridge=none")
@@ -186,7 +186,7 @@ def test_invalid_bridge_settings_are_refused_at_engine_start() -> None:
 
 @pytest.mark.slow
 def test_new_networks_get_the_options_of_their_driver() -> None:
-    """--default-network-opt, as a flag and in the file."""
+    """The option --default-network-opt works as a flag and in the file."""
     opts = {"bridge": {"com.docker.network.driver.mtu": "1300", "com.docker.network.bridge.enable_icc": "false"}}
     flags = [f"--default-network-opt={driver}={key}={value}" for driver in opts for key, value in opts[driver].items()]
     with running_engine(*flags) as engine:

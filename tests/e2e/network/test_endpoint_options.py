@@ -68,7 +68,7 @@ def test_a_network_can_set_its_own_interface_name_prefix(engine: Engine) -> None
 
 
 def test_invalid_endpoint_options_are_refused(engine: Engine) -> None:
-    """400 with Docker's message; if the kernel refuses a value, the start fails and leaves nothing."""
+    """The response is 400 with Docker's message; if the kernel refuses a value, the start fails and leaves nothing."""
     engine.cli("network", "create", "one")
 
     def create(**options: str) -> tuple[int, str]:

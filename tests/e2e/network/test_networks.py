@@ -76,7 +76,7 @@ def test_an_ephemeral_port_that_another_program_holds_is_skipped(engine: Engine)
 
 
 def test_a_taken_port_fails_the_start_and_leaves_nothing(engine: Engine) -> None:
-    """500 with Docker's message; the container stays created and can start when the port is free."""
+    """The response is 500 with Docker's message; the container stays created and can start when the port is free."""
     engine.cli("run", "-d", "--name", "first", "-p", "8082:80", "busybox", "sleep", "1000")
     engine.cli("create", "--name", "second", "-p", "8082:80", "busybox", "sleep", "1000")
     status, body = engine.request("POST", "/containers/second/start")
@@ -149,7 +149,7 @@ def test_networks_are_isolated_from_each_other(engine: Engine) -> None:
 
 
 def test_a_chosen_subnet_and_address(engine: Engine) -> None:
-    """--subnet, --ip; overlaps, and addresses in use or outside the subnet, are refused."""
+    """They are set by --subnet and --ip. Overlaps, and addresses in use or outside the subnet, are refused."""
     engine.cli("network", "create", "--subnet", "10.77.0.0/24", "--gateway", "10.77.0.254", "plan")
     engine.cli("run", "-d", "--name", "fixed", "--network", "plan", "--ip", "10.77.0.9", "busybox", "sleep", "1000")
     assert "inet 10.77.0.9/24" in engine.out("exec", "fixed", "ip", "addr", "show", "eth0")

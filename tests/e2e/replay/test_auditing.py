@@ -1,4 +1,4 @@
-"""docs/guides/auditing.md, with a real engine."""
+"""The queries of docs/guides/auditing.md run on a real engine."""
 
 from __future__ import annotations
 

@@ -154,7 +154,7 @@ def test_pid_ipc_and_network_namespaces_can_be_shared(engine: Engine) -> None:
     ],
 )
 def test_a_namespace_can_only_be_shared_with_a_running_container(engine: Engine, mode: str, message: str) -> None:
-    """409 at the start; for pids dockerd answers 500."""
+    """The response is 409 at the start; for pids dockerd answers 500."""
     engine.cli("run", "--name", "ended", "busybox", "true")
     body = {"Image": "busybox", "HostConfig": {mode: "container:ended"}}
     container = json.loads(engine.request("POST", "/containers/create", body)[1])["Id"]

@@ -47,7 +47,7 @@ def status(engine: Engine, container: str) -> dict[str, str]:
 
 
 def test_root_in_the_container_is_an_unprivileged_user_on_the_host(engine: Engine) -> None:
-    """uid_map, the process on the host, the engine's roots, info; each container has its own namespace."""
+    """This shows in uid_map, on the host, in the roots and in info; each container has its own namespace."""
     assert "name=userns" in engine.json("/info")["SecurityOptions"]
     assert engine.json("/info")["DockerRootDir"] == str(engine.root / "data" / OWNER)
     maps = engine.out("run", "--rm", "busybox", "sh", "-c", "cat /proc/self/uid_map /proc/self/gid_map; id -u; id -g")

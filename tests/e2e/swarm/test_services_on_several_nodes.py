@@ -327,7 +327,7 @@ def test_following_logs_continues_after_the_last_line_when_a_node_returns(hosts:
 
 @pytest.mark.slow
 def test_each_completion_of_a_job_runs_once_although_leaders_fail(hosts: Hosts, tmp_path: Path) -> None:
-    """moby/moby#53632. Long heartbeats keep the test independent of how fast engines return."""
+    """See moby/moby#53632. Long heartbeats keep the test independent of how fast engines return."""
     hosts[0].cli("swarm", "update", "--dispatcher-heartbeat", "1m")
     create(hosts[0], "web", "--mode", "global", "-p", "8080:80")
     before, record = running(hosts[0], "web", 4), tmp_path / "runs"

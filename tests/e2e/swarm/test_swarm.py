@@ -37,7 +37,7 @@ def refusal(engine: Engine, *command: str, data: str | None = None) -> str:
 
 
 def test_a_node_without_a_swarm_says_so(engine: Engine) -> None:
-    """503 for all requests that only managers can answer."""
+    """The response is 503 for all requests that only managers can answer."""
     for path in ("/swarm", "/nodes", "/services", "/tasks", "/secrets", "/configs", "/swarm/unlockkey"):
         status, body = engine.request("GET", path)
         assert status == 503, path

@@ -576,7 +576,7 @@ async def test_an_unresolvable_host_name_is_reported(monkeypatch: pytest.MonkeyP
     assert refused.value.message == 'Get "https://registry.test/v2/": dial tcp: lookup registry.test: no such host'
 
 
-async def test_an_interrupted_upload_resumes_at_the_offset_that_the_registry_reports() -> None:
+async def test_an_interrupted_upload_starts_again_at_the_location_that_the_registry_gives() -> None:
     received: list[tuple[str, int]] = []
 
     def handle(request: Any) -> None:
