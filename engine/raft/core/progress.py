@@ -3,6 +3,16 @@
 PROBE      one message at a time, until the follower's last equal entry is found
 REPLICATE  entries are sent before earlier ones are acknowledged, at most `window` messages
 SNAPSHOT   nothing is sent until the follower has the snapshot
+
+Invariants:
+
+- `0 <= match < next`: an entry that the follower has acknowledged is not sent again.
+- `match` never decreases within a term, except in `start_over`. The leader commits by it, so it changes only on a
+  reply. `next` is a guess: it runs ahead while entries are in flight, and goes back after a rejection.
+- `in_flight` is empty except in REPLICATE. Its indexes increase and are below `next`, and there are at most `window`.
+- `pending_snapshot` is 0 except in SNAPSHOT.
+
+Source: etcd's Raft library, tracker/progress.go.
 """
 
 from __future__ import annotations
@@ -52,7 +62,9 @@ class Progress:
         self.waiting = False
         """Whether nothing may be sent before the next reply."""
         self.pending_snapshot = 0
+        """The index of the snapshot that is being sent; 0 if there is none."""
         self.sent_commit = 0
+        """The commit index that the follower is assumed to know. If it is too low, one more message is sent."""
         self.read_round = 0
         """The last round of reads in which the follower confirmed the leader."""
         self.in_flight: deque[int] = deque()
@@ -67,6 +79,7 @@ class Progress:
         return self.waiting or self.sending is Sending.SNAPSHOT
 
     def probe(self) -> None:
+        """Search the follower's log, beginning after its last acknowledged entry or after the snapshot it was sent."""
         snapshot_index = self.pending_snapshot if self.sending is Sending.SNAPSHOT else 0
         self._begin(Sending.PROBE, max(self.match, snapshot_index) + 1)
         self.sent_commit = min(self.sent_commit, self.next - 1)
@@ -125,11 +138,11 @@ class Progress:
             False for an outdated rejection.
         """
         if self.sending is Sending.REPLICATE:
-            if index <= self.match:
+            if index <= self.match:  # The follower has acknowledged that entry since.
                 return False
             self.probe()
             return True
-        if self.next - 1 != index:
+        if self.next - 1 != index:  # Only one probe is open at a time, and this reply is not to that probe.
             return False
         self.next = max(min(index, hint + 1), self.match + 1)
         self.sent_commit = min(self.sent_commit, self.next - 1)

@@ -223,6 +223,7 @@ class Simulation:
                 disk.hard_state = msgspec.structs.replace(disk.hard_state, commit=raft.log.applied)
             if ready.status is not None and raft.leads:
                 self.check_leader(raft)
+            self.check_progress(raft)
             self.answer_reads(member)
             if self.random.random() < 0.02:
                 self.compact(member)
@@ -286,6 +287,18 @@ class Simulation:
             assert before is not None
             first_seen = self.written.setdefault((entry.index, entry.term), (entry, before))
             assert first_seen == (entry, before), f"two logs differ at or before {entry.index}, in one term"
+
+    @staticmethod
+    def check_progress(raft: Raft) -> None:
+        """Check the invariants that engine/raft/core/progress.py states for a single moment."""
+        for progress in raft.progress.values():
+            in_flight = list(progress.in_flight)
+            assert 0 <= progress.match < progress.next
+            assert progress.sending is Sending.REPLICATE or not in_flight
+            assert in_flight == sorted(set(in_flight))
+            assert len(in_flight) <= progress.window
+            assert max(in_flight, default=0) < progress.next
+            assert progress.sending is Sending.SNAPSHOT or not progress.pending_snapshot
 
     def check_leader(self, raft: Raft) -> None:
         assert self.leaders.setdefault(raft.term, raft.id) == raft.id, f"two leaders in term {raft.term}"
