@@ -1,58 +1,102 @@
-"""The code in docs/internals/tutorial.md works: each snippet is loaded as the module that its first line names."""
+"""Follows docs/internals/tutorial.md in a copy of the repository, and runs the checks of its last section there."""
 
 from __future__ import annotations
 
-import importlib
-import importlib.util
+import os
 import re
+import shutil
+import subprocess
 import sys
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from engine.drivers.linux.network.table import NETWORK_DRIVERS
 from tests.architecture.imports import ROOT
-from tests.support.network.netns import new_networking
 
-SNIPPET = re.compile(r"```python\n# (\S+)\.py\n(.*?)```", re.DOTALL)
-
-
-@pytest.fixture
-def tutorial(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> dict[str, Any]:
-    """The snippets as modules, by the last part of their names."""
-    modules: dict[str, Any] = {}
-    for path, code in SNIPPET.findall((ROOT / "docs/internals/tutorial.md").read_text()):
-        name = path.replace("/", ".")
-        package, _, last = name.rpartition(".")
-        assert not (ROOT / f"{path}.py").exists(), f"the tutorial adds {path}.py, which is there"
-        file = tmp_path / f"{last}.py"
-        file.write_text(code)
-        spec = importlib.util.spec_from_file_location(name, file)
-        assert spec is not None
-        assert spec.loader is not None
-        module = modules[last] = importlib.util.module_from_spec(spec)
-        monkeypatch.setitem(sys.modules, name, module)
-        monkeypatch.setattr(importlib.import_module(package), last, module, raising=False)
-        spec.loader.exec_module(module)
-    return modules
+PAGE = (ROOT / "docs/internals/tutorial.md").read_text()
+SNIPPET = re.compile(r"```(python|diff)\n# (\S+)\n(.*?)```", re.DOTALL)
+SOURCE_FOLDERS = ("engine", "replay", "tests", "scripts", "benchmarks")
+ARCHITECTURE_TESTS = (
+    "tests/architecture/test_lifecycles.py",
+    "tests/architecture/test_sizes.py",
+    "tests/architecture/docs/test_docs.py::test_the_page_of_extensions_lists_the_routes_that_docker_lacks",
+)
+"""The part of tests/architecture that is run in the copy. The whole folder takes minutes, and contains this test."""
 
 
-async def test_the_endpoint_of_the_tutorial_keeps_remarks(tutorial: dict[str, Any], tmp_path: Path) -> None:
-    await tutorial["test_remarks"].test_a_remark_is_kept(tmp_path)
+def patched(text: str, diff: str) -> str:
+    """Apply each hunk of a diff, unless a reader of the tutorial has already done so."""
+    for hunk in diff.split("@@\n"):
+        lines = hunk.splitlines(keepends=True)
+        before, after = ("\n" + "".join(line[1:] for line in lines if line[0] != sign) for sign in "+-")
+        if after not in text:
+            assert text.count(before) == 1, f"the file must have these lines exactly once:{before}"
+            text = text.replace(before, after)
+    return text
 
 
-async def test_the_reactor_of_the_tutorial_posts_remarks(tutorial: dict[str, Any], tmp_path: Path) -> None:
-    await tutorial["test_remark_poster"].test_remarks_from_before_and_after_the_start_are_posted(tmp_path)
+def changed_files() -> dict[str, str]:
+    """Return the content of each file that the tutorial adds or changes, by its path."""
+    return {
+        path: code if kind == "python" else patched((ROOT / path).read_text(), code)
+        for kind, path, code in SNIPPET.findall(PAGE)
+    }
 
 
-def test_the_driver_of_the_tutorial_can_be_chosen(tutorial: dict[str, Any]) -> None:
-    networking = new_networking(drivers=(*NETWORK_DRIVERS, tutorial["cable"].Cable()))
-    assert "cable" in networking.networks.drivers
+def run(checkout: Path, program: str, *arguments: str) -> None:
+    """Run a program of the virtual environment on the copy."""
+    environment = {**os.environ, "PYTHONPATH": str(checkout)}
+    command = [str(Path(sys.executable).with_name(program)), *arguments]
+    result = subprocess.run(command, cwd=checkout, env=environment, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
+
+
+def named_tests(folder: str) -> list[str]:
+    """Return the files below a folder that the last section gives to pytest."""
+    return re.findall(rf"{folder}/\S+\.py", PAGE.partition("## Before you commit")[2])
+
+
+def ignore_test_output(folder: str, _names: list[str]) -> list[str]:
+    return ["output"] if Path(folder) == ROOT / "tests" else []
+
+
+@pytest.fixture(scope="module")
+def checkout(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A copy of the repository with the tutorial's changes."""
+    copy = tmp_path_factory.mktemp("tutorial")
+    for folder in (*SOURCE_FOLDERS, "docs", "deploy"):
+        shutil.copytree(ROOT / folder, copy / folder, ignore=ignore_test_output)
+    for file in filter(Path.is_file, ROOT.glob("[!.]*")):
+        shutil.copy(file, copy)
+    (copy / ".tools").symlink_to(ROOT / ".tools")
+    for path, content in changed_files().items():
+        (copy / path).write_text(content)
+    return copy
+
+
+def test_every_diff_fits_its_file() -> None:
+    assert len(changed_files()) == PAGE.count("```python") + PAGE.count("```diff")
+
+
+@pytest.mark.slow
+def test_the_checks_pass_after_following_the_tutorial(checkout: Path) -> None:
+    for page in ("actions", "events", "lifecycles"):
+        run(checkout, "python", "-m", f"scripts.reference.{page}")
+    modules = [path for path in changed_files() if path.endswith(".py")]
+    run(checkout, "ruff", "check", *modules)
+    run(checkout, "ruff", "format", "--check", *modules)
+    run(checkout, "lint-imports")
+    run(checkout, "pytest", *ARCHITECTURE_TESTS, *named_tests("tests/unit"))
+
+
+@pytest.mark.slow
+@pytest.mark.root
+def test_the_filter_and_the_field_work_in_a_real_engine(checkout: Path) -> None:
+    run(checkout, "pytest", *named_tests("tests/e2e"))
 
 
 def test_files_that_the_tutorial_names_are_there() -> None:
-    text = SNIPPET.sub("", (ROOT / "docs/internals/tutorial.md").read_text())
+    text = SNIPPET.sub("", PAGE)
     named = re.findall(r"`((?:engine|tests|scripts)/[\w/.]+)`", text)
     assert named
     assert [path for path in named if not (ROOT / path).exists()] == []
