@@ -57,7 +57,7 @@ def joins(
 ) -> tuple[Join, ...]:
     """Return one join for each endpoint that has an interface, in the order of the endpoints.
 
-    The default route is selected by priority, then by name, and never uses an internal network.
+    The default route leads to the network that `default_route_network` selects.
 
     Args:
         endpoints: The container's endpoints.
