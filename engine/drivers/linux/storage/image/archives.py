@@ -119,7 +119,8 @@ class LinuxImageArchives:
                 images = await trio.to_thread.run_sync(find_images, archive, platforms, limiter=self._limiter)
             except Rejected as error:
                 raise DriverError("load", error.message, kind=ErrorKind.INVALID) from error
-            layers = [await self._complete_layers(image, claim, find_layer) for image in images]
+            stored = await self._stored_blobs(images, claim, find_layer)
+            layers = [_complete_layers(image, stored) for image in images]
             return tuple([await self._store_image(*each, archive, claim) for each in zip(images, layers, strict=True)])
 
     async def import_layer(
@@ -175,19 +176,23 @@ class LinuxImageArchives:
             yield _tar_entry(name, body)
         yield RECORD_END
 
-    async def _complete_layers(self, image: FoundImage, claim: Claim, find_layer: FindLayer) -> tuple[LoadedLayer, ...]:
-        """Return an image's layers, with stored blobs for those that the archive leaves out. Raises DriverError."""
-        layers = []
-        for layer, chain_id in zip(image.layers, chain_ids(layer.diff_id for layer in image.layers), strict=True):
-            blob = layer.blob
-            if blob is None and (stored := find_layer(chain_id)) is not None:
-                await claim([stored.digest])
-                blob = stored if await self._has_content(stored, layer.diff_id, claim) else None
-            if blob is None:
-                message = f"invalid archive: layer {layer.diff_id} is missing, and no image of the engine has it"
-                raise DriverError("load", message, kind=ErrorKind.INVALID)
-            layers.append(LoadedLayer(diff_id=layer.diff_id, blob=blob))
-        return tuple(layers)
+    async def _stored_blobs(
+        self, images: Sequence[FoundImage], claim: Claim, find_layer: FindLayer
+    ) -> dict[DiffID, Descriptor]:
+        """Return the stored blobs of the layers that an archive leaves out. Raises DriverError if there is none."""
+        blobs: dict[DiffID, Descriptor] = {}
+        for image in images:
+            for layer, chain_id in zip(image.layers, chain_ids(layer.diff_id for layer in image.layers), strict=True):
+                if layer.blob is not None or layer.diff_id in blobs:
+                    continue
+                blob = find_layer(chain_id)
+                if blob is not None:
+                    await claim([blob.digest])
+                if blob is None or not await self._has_content(blob, layer.diff_id, claim):
+                    message = f"invalid archive: layer {layer.diff_id} is missing, and no image of the engine has it"
+                    raise DriverError("load", message, kind=ErrorKind.INVALID)
+                blobs[layer.diff_id] = blob
+        return blobs
 
     async def _has_content(self, blob: Descriptor, diff_id: DiffID, claim: Claim) -> bool:
         """Return whether a stored blob is this layer. A blob is not checked on arrival if its layer is unpacked."""
@@ -251,6 +256,10 @@ class LinuxImageArchives:
             yield directory
         finally:
             await on_disk(self._layout.discard, directory)
+
+
+def _complete_layers(image: FoundImage, stored: Mapping[DiffID, Descriptor]) -> tuple[LoadedLayer, ...]:
+    return tuple(LoadedLayer(diff_id=layer.diff_id, blob=layer.blob or stored[layer.diff_id]) for layer in image.layers)
 
 
 def _file_of(directory: str, member: Mapping[str, Any]) -> str:
