@@ -33,8 +33,8 @@ class Difference(NamedTuple):
 
     @property
     def is_loss(self) -> bool:
-        """Whether an object or a file that dockerd has is missing in the engine. No pattern accepts that."""
-        return f".{OBJECTS}." in self.at and self.ishmael == ABSENT
+        """Whether an object or a file that dockerd has is missing or different here. No pattern accepts that."""
+        return f".{OBJECTS}." in self.at and self.docker != ABSENT
 
     def __str__(self) -> str:
         return f"{self.at}\n    dockerd: {as_text(self.docker):.1500}\n    ishmael: {as_text(self.ishmael):.1500}"
