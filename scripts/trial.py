@@ -7,6 +7,8 @@ or leave an engine behind, so a round that is slower than expected can exceed th
 
 from __future__ import annotations
 
+import contextlib
+import itertools
 import math
 import os
 import re
@@ -27,10 +29,22 @@ ROOT = Path(__file__).parents[1]
 OUTPUT = ROOT / "tests/output/trials"
 SEEDS_PER_ROUND = 10_000
 """The distance between the seeds of two rounds. A round may use consecutive seeds from its own."""
-NARROWING_VARIABLES = ("TESTS", "ISHMAEL_SAMPLES", "ISHMAEL_CRASH_ONLY", "ISHMAEL_TWIN_ONLY", "PARTS", "SURVIVORS")
-"""With one of these, a round does something else than tests/trials.toml says."""
+NARROWING_VARIABLES = (
+    "TESTS",
+    "PYTEST_ADDOPTS",
+    "ISHMAEL_SAMPLES",
+    "ISHMAEL_CRASH_ONLY",
+    "ISHMAEL_CRASH_PART",
+    "ISHMAEL_TWIN_ONLY",
+    "ISHMAEL_TWIN_SURVEY",
+    "PARTS",
+    "REUSE",
+    "SURVIVORS",
+)
+"""If one of these is set, even to "", a round may do something else than tests/trials.toml says."""
 EXIT_STATUS = {Verdict.PASSED: 0, Verdict.FAILED: 1, Verdict.INCOMPLETE: 3, Verdict.NOT_RUN: 3}
 PYTEST_SKIPS = re.compile(rb"\b(\d+) skipped\b.* in [\d.]+s")
+PYTEST_PASSES = re.compile(rb"\b\d+ passed\b.* in [\d.]+s")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -61,12 +75,13 @@ class Trial:
 
 @dataclass(frozen=True)
 class Round:
-    """How one run of a part's script has ended."""
+    """How one run of a part's script has ended. A round that has skipped all of its tests counts as not run."""
 
     seed: int
     has_passed: bool
     seconds: float
     skipped_tests: int = 0
+    has_skipped_all: bool = False
 
 
 def trials() -> dict[str, Trial]:
@@ -97,14 +112,17 @@ def run_within(
 ) -> dict[str, Result]:
     """Run the rounds that fit into a budget, and return the result of each part.
 
+    After Ctrl-C, the results of the finished rounds are returned, so that a failure among them is not lost.
+
     Args:
         budget_s: The time for all rounds together; infinite for a complete trial.
         parts: The parts by name.
         run_round: Runs a round, given the part's name, the part, and the round's index from 0.
     """
     done: dict[str, list[Round]] = {name: [] for name in parts}
-    for index in range(max(part.total_rounds for part in parts.values())):
-        for name, part in parts.items():
+    indexes = range(max(part.total_rounds for part in parts.values()))
+    with contextlib.suppress(KeyboardInterrupt):
+        for index, (name, part) in itertools.product(indexes, parts.items()):
             rounds = done[name]
             # A failure ends a part that only repeats itself with other seeds, but not one with a list of tests.
             has_ended = index >= part.total_rounds or not (part.tests or all(each.has_passed for each in rounds))
@@ -115,7 +133,7 @@ def run_within(
     return {
         name: Result(
             rounds=parts[name].total_rounds,
-            passed=sum(each.has_passed for each in rounds),
+            passed=sum(each.has_passed and not each.has_skipped_all for each in rounds),
             failed_seeds=[each.seed for each in rounds if not each.has_passed],
             skipped_tests=sum(each.skipped_tests for each in rounds),
         )
@@ -136,6 +154,7 @@ def run_script(trial_name: str, trial: Trial, first_seed: int, name: str, part: 
         **variables,
         "PATH": f"{ROOT / '.venv/bin'}:{os.environ['PATH']}",
         "PYTHONUNBUFFERED": "1",
+        "PY_COLORS": "0",  # Colors would hide pytest's counts from the patterns above.
         "ISHMAEL_TRIAL": trial_name,
     }
     environment.pop("PYTHONDONTWRITEBYTECODE", None)
@@ -152,8 +171,10 @@ def run_script(trial_name: str, trial: Trial, first_seed: int, name: str, part: 
     began_s = time.monotonic()
     with_log = ["bash", "-o", "pipefail", "-c", '"$@" 2>&1 | tee "$0"', str(log), *command]
     status = subprocess.call(with_log, cwd=ROOT, env=environment)
-    skipped_tests = sum(map(int, PYTEST_SKIPS.findall(log.read_bytes())))
-    return Round(seed, status == 0, time.monotonic() - began_s, skipped_tests)
+    output = log.read_bytes()
+    skipped_tests = sum(map(int, PYTEST_SKIPS.findall(output)))
+    has_skipped_all = skipped_tests > 0 and not PYTEST_PASSES.search(output)
+    return Round(seed, status == 0, time.monotonic() - began_s, skipped_tests, has_skipped_all)
 
 
 def chosen_parts(trial: Trial) -> dict[str, Part]:
@@ -189,12 +210,12 @@ def run(name: str, trial: Trial) -> int:
     ran = run_within(budget, parts, partial(run_script, name, trial, seed))
     results = {each: ran.get(each, Result(rounds=part.total_rounds)) for each, part in trial.parts.items()}
     verdict, details = summary(results)
-    if narrowing := [variable for variable in NARROWING_VARIABLES if os.environ.get(variable)]:
+    if narrowing := [variable for variable in NARROWING_VARIABLES if variable in os.environ]:
         verdict = Verdict.INCOMPLETE if verdict is Verdict.PASSED else verdict
         details.append(f"Not recorded, because {narrowing[0]} has changed what runs.")
     elif commit is None or commit != checked_out_commit(ROOT):
         details.append("Not recorded, because the checkout was not at one commit without changes.")
-    else:
+    elif verdict is not Verdict.NOT_RUN:
         record(ROOT, commit, name, results)
         details.append("Recorded in docs/reliability.md.")
     print(f"\n{name}: {verdict}", *details, sep="\n  ")

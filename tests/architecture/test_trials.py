@@ -20,6 +20,9 @@ parts.second = { minutes = 10, run = "true" }
 [other]
 what = "Passes."
 parts.only = { minutes = 0.01, run = "true" }
+[skipping]
+what = "Skips all of its tests."
+parts.only = { minutes = 0.01, run = 'echo "2 skipped in 0.01s"' }
 """
 
 
@@ -62,7 +65,7 @@ def test_parts_take_turns_while_their_rounds_fit(budget_s: float, order: str, ve
 
 @pytest.fixture
 def checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Return a repository with two small trials, in which `trial.main` runs."""
+    """Return a repository with three small trials, in which `trial.main` runs."""
     root = tmp_path / "checkout"
     for name, text in {
         "tests/trials.toml": EXAMPLE,
@@ -104,6 +107,30 @@ def test_a_later_pass_does_not_hide_a_failure(checkout: Path, monkeypatch: pytes
     monkeypatch.delenv("FAIL")
     assert trial.main("quick") == 0
     assert "| failed | Failed: `first` (seed 7)." in row(checkout, "quick")
+
+
+def test_a_round_that_skips_all_of_its_tests_has_not_passed(checkout: Path) -> None:
+    assert trial.main("skipping") == 3
+    assert (checkout / PAGE).read_text() == BEGIN + END
+
+
+@pytest.mark.parametrize(("has_passed", "verdict"), [(True, Verdict.INCOMPLETE), (False, Verdict.FAILED)])
+def test_an_interrupted_trial_reports_its_finished_rounds(has_passed: bool, verdict: Verdict) -> None:
+    def run_round(name: str, part: Part, index: int) -> Round:
+        if name == "b":
+            raise KeyboardInterrupt
+        return Round(seed=index, has_passed=has_passed, seconds=1)
+
+    parts = {name: Part(run="", minutes=1) for name in "ab"}
+    assert summary(run_within(math.inf, parts, run_round))[0] is verdict
+
+
+@pytest.mark.parametrize(("variable", "value"), [("PYTEST_ADDOPTS", "--collect-only"), ("ISHMAEL_SAMPLES", "")])
+def test_a_run_that_a_variable_has_narrowed_is_incomplete(
+    checkout: Path, monkeypatch: pytest.MonkeyPatch, variable: str, value: str
+) -> None:
+    monkeypatch.setenv(variable, value)
+    assert trial.main("other") == 3
 
 
 def test_results_are_kept_until_the_code_changes(checkout: Path) -> None:
