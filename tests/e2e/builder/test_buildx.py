@@ -326,8 +326,8 @@ def test_a_prune_keeps_what_its_filter_excludes(engine: Engine, tmp_path: Path) 
 
 
 @pytest.mark.slow
-def test_an_image_can_serve_as_the_build_cache_of_another_engine(engine: Engine, tmp_path: Path) -> None:
-    """An image with an inline cache is copied as an archive to an engine that has not built anything."""
+def test_a_loaded_image_with_an_inline_cache_serves_as_the_build_cache(engine: Engine, tmp_path: Path) -> None:
+    """The image is saved, and loaded again after it and the local build cache have been deleted."""
     dockerfile = "FROM busybox\nCOPY f /f\nRUN head -c 9 /dev/urandom > /g\nRUN md5sum /g\n"
     folder = write(tmp_path / "context", {"Dockerfile": dockerfile})
     (folder / "f").write_text("text")

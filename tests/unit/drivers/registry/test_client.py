@@ -100,7 +100,7 @@ async def read_blob(client: RegistryClient, server: Any, credentials: Credential
     return b"".join([part async for part in client.blob(image_on(server), BLOB_DIGEST, credentials)])
 
 
-async def test_a_token_is_requested_once_and_used_only_for_its_scope() -> None:
+async def test_a_token_is_requested_once_for_its_scope_and_then_reused() -> None:
     def handle(request: Any) -> None:
         if request.path.startswith("/token"):
             body = json.dumps({"token": "t-0-k", "expires_in": 300}).encode()
