@@ -170,7 +170,7 @@ def test_any_output_round_trips_through_a_local_log_however_it_is_chunked(chunks
     data += local.encode(lines.finish(), b"stdout", NOW, b"")
     form = LocalFormat()
     entries = [entry for at in range(0, len(data), step) for entry in form.entries(data[at : at + step])]
-    assert "".join(entry.log for entry in entries) == b"".join(chunks).decode(errors="replace")
+    assert "".join(entry.log for entry in entries).encode(errors="surrogateescape") == b"".join(chunks)
     assert {entry.stream for entry in entries} <= {"stdout"}
 
 
