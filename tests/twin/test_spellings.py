@@ -344,6 +344,7 @@ def swarms() -> Iterator[Twins]:
         ("body", "POST /containers/create", ("HostConfig", "ConsoleSize"), []),
         ("name_in_path", "GET /containers/{id}/json", "Name"),
         ("name_in_path", "GET /secrets/{id}", "upper case"),
+        ("name_in_path", "DELETE /services/{id}", "upper case"),
         ("filter", "GET /containers/json", "id", ""),
         ("filter", "POST /networks/prune", "label!", LABEL),
         ("version", "/v{}.0", "/version"),

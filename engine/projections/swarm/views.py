@@ -54,9 +54,8 @@ class Named(States[S]):
         if state is not None and is_visible(state):
             return state
         kind = self._decider.name.removeprefix("swarm_").removeprefix("cluster_")
-        # swarmkit compares names in any case. An exact name comes first, because host names may differ only in it.
-        named = [each for each in self if self.name_of(each).lower() == reference.lower() and is_visible(each)]
-        matches = [each for each in named if self.name_of(each) == reference] or named
+        spelling = str.lower if kind in ("secret", "config") else str  # dockerd finds only these in any case.
+        matches = [each for each in self if spelling(self.name_of(each)) == spelling(reference) and is_visible(each)]
         # A node chooses its own host name, which must not capture the short id of another.
         if reference and (not matches or (kind == "node" and len(reference) >= SHORT_ID_MIN)):
             matches += [
