@@ -17,6 +17,7 @@ from engine.aggregates.snapshot import volume_of
 from engine.aggregates.values.ids import ContainerID, ImageID, VolumeName
 from engine.aggregates.values.labels import OnFailedUpdate
 from engine.aggregates.values.network.endpoints import NetworkAttachment
+from engine.aggregates.values.volume.folders import Data, parse_data
 from engine.lib.errors import Reason, Rejected
 
 ROLLBACK_ACTOR = "reactor:rollback"
@@ -159,6 +160,10 @@ class Rollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     @property
     def restored_volumes(self) -> list[VolumeName]:
         return [volume_of(reference) for reference in self.restore]
+
+    @property
+    def restored_data(self) -> list[Data]:
+        return list(map(parse_data, self.restored_volumes))
 
 
 class Response(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

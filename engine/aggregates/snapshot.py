@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.decider import Command, Decider, Event
 from engine.aggregates.values.ids import ContainerID, VolumeName
-from engine.aggregates.values.volume.folders import Folder, is_folder
+from engine.aggregates.values.volume.folders import Data, Volume, parse_data
 from engine.lib.errors import NameInUseError, Reason, Rejected
 
 
@@ -74,6 +74,10 @@ class SnapshotCommand(Command, frozen=True, kw_only=True):
 class CreateSnapshot(SnapshotCommand, frozen=True, kw_only=True):
     at: int
     spec: SnapshotSpec
+
+    @property
+    def data(self) -> Data:
+        return parse_data(volume_of(self.reference), self.spec.identity)
 
 
 class HoldSource(SnapshotCommand, frozen=True, kw_only=True):
@@ -301,18 +305,19 @@ class SnapshotState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         return volume_of(self.reference)
 
     @property
-    def folder(self) -> Folder | None:
-        return Folder(self.volume, self.spec.identity) if is_folder(self.reference) else None
+    def data(self) -> Data:
+        return parse_data(self.volume, self.spec.identity)
 
     @property
     def name(self) -> str:
         return self.reference.rpartition("@")[2]
 
     @property
-    def held_volume(self) -> str:
-        """The volume or folder on which no container may start now, or ""."""
-        source = self.volume if self.folder else self.spec.source
-        return self.volume if self.is_stuck else {S.HOLDING: source, S.SWAPPING: self.volume}.get(self.status, "")
+    def held(self) -> Data | None:
+        """The volume or folder on which no container may start now. A clone holds the volume that it copies."""
+        if self.status is S.HOLDING and isinstance(self.data, Volume):
+            return parse_data(self.spec.source)
+        return self.data if self.is_stuck or self.status in (S.HOLDING, S.SWAPPING) else None
 
 
 def initial(key: str) -> SnapshotState:

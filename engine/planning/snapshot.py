@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Iterable, Mapping
 from datetime import UTC, datetime
 from itertools import count
 
@@ -12,14 +12,15 @@ from engine.aggregates.container.state import ContainerState
 from engine.aggregates.snapshot import ProjectData, SnapshotState
 from engine.aggregates.values.container.compose import PROJECT_LABEL, SERVICE_LABEL
 from engine.aggregates.values.container.mounts import MountPoint
-from engine.aggregates.values.ids import RESTRICTED_NAME
+from engine.aggregates.values.ids import RESTRICTED_NAME, VolumeName
 from engine.aggregates.values.labels import ALL, ON_REPLACE, SNAPSHOT_LABEL, marked_paths
 from engine.aggregates.values.volume.drivers import LOCAL
-from engine.aggregates.values.volume.folders import Folder, is_folder, is_within, overlap
+from engine.aggregates.values.volume.folders import Data, Folder, Volume, is_within, overlap, parse_data
 from engine.aggregates.values.volume.secrets import is_bind
 from engine.aggregates.volume import NAME_BYTES_MAX, VolumeState
 from engine.lib.clock import SECOND_NS
 from engine.lib.errors import Reason, Rejected
+from engine.planning.transactions import volume_names
 from engine.projections.views import Views
 
 FROM_OPTION = "from"
@@ -85,41 +86,52 @@ def bound_folder(volume: VolumeState | None) -> str:
     return normalized(options["device"]) if is_bind(options) else ""
 
 
-def source_of(point: MountPoint, views: Views) -> str:
-    """Return the volume or the folder that has a mount's data, or ""."""
-    if point.type != "volume":
-        return normalized(point.source) if point.type == "bind" else ""
-    return bound_folder(views.volumes.get(point.name)) or point.name
+def data_in(source: VolumeState | Folder) -> Data:
+    return source if isinstance(source, Folder) else Volume(source.name)
 
 
-def sources_of(container: ContainerState, views: Views, *, writable: bool = False) -> list[str]:
-    return [name for point in container.mounts if (point.rw or not writable) and (name := source_of(point, views))]
+def resolved(data: Data, views: Views) -> Data:
+    """Return a folder with its normalized path, and for a volume that is a bind the folder that has its files."""
+    if isinstance(data, Folder):
+        return Folder(normalized(data.name))
+    return Folder(path) if (path := bound_folder(views.volumes.get(data.name))) else data
 
 
-def writes_to(container: ContainerState, source: str, views: Views) -> bool:
+def source_of(point: MountPoint, views: Views) -> Data | None:
+    """Return the volume or the folder that has a mount's data."""
+    if point.type == "bind":
+        return Folder(normalized(point.source))
+    return resolved(Volume(VolumeName(point.name)), views) if point.type == "volume" and point.name else None
+
+
+def sources_of(container: ContainerState, views: Views, *, writable: bool = False) -> list[Data]:
+    return [data for point in container.mounts if (point.rw or not writable) and (data := source_of(point, views))]
+
+
+def writes_to(container: ContainerState, source: Data, views: Views) -> bool:
     """Return whether a container can write to a volume, or to any part of a folder."""
-    return any(overlap(name, source) for name in sources_of(container, views, writable=True))
+    return any(overlap(data, source) for data in sources_of(container, views, writable=True))
 
 
-def marked_sources(container: ContainerState | CreateContainer, views: Views) -> list[str]:
+def marked_sources(container: ContainerState | CreateContainer, views: Views) -> list[Data]:
     """Return the volumes and folders of a container that get a snapshot at each update.
 
     A folder may be a huge share, so it gets a snapshot only if the label names its path.
     """
     paths, marked = marked_paths(container.config.labels or {}), []
     for point in container.mounts:
-        name, volume = source_of(point, views), views.volumes.get(point.name)
+        data, volume = source_of(point, views), views.volumes.get(point.name)
         is_named = point.destination in paths
         is_implied = volume is not None and (ALL in paths or volume.labels.get(SNAPSHOT_LABEL) == ON_REPLACE)
-        if (is_named and point.rw) if is_folder(name) else name and (is_named or is_implied):
-            marked.append(name)
+        if data and ((is_named and point.rw) if isinstance(data, Folder) else (is_named or is_implied)):
+            marked.append(data)
     return list(dict.fromkeys(marked))
 
 
-def outermost_folders(names: Collection[str]) -> list[Folder]:
-    """Return the folders among these names, without those that lie in another one."""
-    paths = sorted(set(filter(is_folder, names)))
-    return [Folder(path) for path in paths if not any(is_within(path, other) for other in paths if other != path)]
+def outermost_folders(data: Iterable[Data]) -> list[Folder]:
+    """Return the folders among the data, sorted and without those that lie in another one."""
+    folders = sorted({each for each in data if isinstance(each, Folder)}, key=lambda folder: folder.name)
+    return [each for each in folders if not any(is_within(each, other) for other in folders if other != each)]
 
 
 def chosen_sources(names: Collection[str], views: Views) -> tuple[list[VolumeState | Folder], list[str]]:
@@ -130,21 +142,20 @@ def chosen_sources(names: Collection[str], views: Views) -> tuple[list[VolumeSta
     Raises:
         Rejected: A name stands for nothing that can have snapshots.
     """
-    chosen: set[str] = set()
-    for name in names:
-        if is_folder(name):
-            if not any(normalized(name) in sources_of(each, views, writable=True) for each in views.containers):
-                raise Rejected(Reason.INVALID, f"folder {name} cannot have snapshots: no container mounts it writable")
-            chosen.add(normalized(name))
-        elif path := bound_folder(volume := views.volumes.get(name)):
-            chosen.update(each.name for each in chosen_sources([path], views)[0])
-        elif volume is not None:
+    chosen: set[Data] = set()
+    for given in map(parse_data, names):
+        if isinstance(data := resolved(given, views), Folder):
+            if not any(data in sources_of(each, views, writable=True) for each in views.containers):
+                path = given.name if isinstance(given, Folder) else data.name
+                raise Rejected(Reason.INVALID, f"folder {path} cannot have snapshots: no container mounts it writable")
+            chosen.add(data)
+        elif (volume := views.volumes.get(data.name)) is not None:
             check_own_files(volume)
-            chosen.add(name)
+            chosen.add(data)
         else:
-            chosen.update(_data_of_container(name, views))
-    volumes = [views.volumes.find(name) for name in sorted(chosen) if not is_folder(name)]
-    warnings = [no_snapshots_of(each) for each in volumes if not (has_own_files(each) or bound_folder(each) in chosen)]
+            chosen.update(_data_of_container(data.name, views))
+    volumes = list(map(views.volumes.find, sorted(each.name for each in chosen if isinstance(each, Volume))))
+    warnings = [no_snapshots_of(v) for v in volumes if not (has_own_files(v) or Folder(bound_folder(v)) in chosen)]
     sources: list[VolumeState | Folder] = [*outermost_folders(chosen), *filter(has_own_files, volumes)]
     if not names:
         raise Rejected(Reason.INVALID, "specify a volume, a folder, or a container that has one")
@@ -171,7 +182,8 @@ def project_data(name: str, views: Views) -> tuple[ProjectData, list[VolumeState
         digests = image.repository_digests if image is not None else ()
         images[(state.config.labels or {}).get(SERVICE_LABEL, state.name)] = min(digests, default=state.image_id)
         for point in state.mounts:
-            is_saved = any(is_within(source_of(point, views), source.name) for source in sources)
+            data = source_of(point, views)
+            is_saved = data is not None and any(is_within(data, data_in(source)) for source in sources)
             if point.type == "bind" and point.rw and not is_saved:
                 remedy = f"name a folder in the label {SNAPSHOT_LABEL} of {state.name}; single files cannot be saved"
                 warnings.append(f"{point.source} is left out: {remedy}")
@@ -181,7 +193,7 @@ def project_data(name: str, views: Views) -> tuple[ProjectData, list[VolumeState
     return ProjectData(name=name, sources=tuple(source.name for source in sources), images=images), sources, warnings
 
 
-def _data_of_container(name: str, views: Views) -> list[str]:
+def _data_of_container(name: str, views: Views) -> list[Data]:
     try:
         container = views.containers.find(name)
     except Rejected as error:
@@ -189,4 +201,4 @@ def _data_of_container(name: str, views: Views) -> list[str]:
             raise
         hint = f"a folder needs a slash, as in ./{name}, and a project needs --project"
         raise Rejected(Reason.NOT_FOUND, f"no such volume or container: {name}; {hint}") from error
-    return [*(point.name for point in container.mounts if point.type == "volume"), *marked_sources(container, views)]
+    return [*map(Volume, volume_names(container.mounts)), *marked_sources(container, views)]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from engine.aggregates.snapshot import DECIDER, SnapshotState, SnapshotStatus, no_such_snapshot
-from engine.aggregates.values.volume.folders import overlap
+from engine.aggregates.values.volume.folders import Data, overlap
 from engine.lib.errors import Reason, Rejected
 from engine.projections.states import States
 
@@ -22,15 +22,15 @@ class Snapshots(States[SnapshotState]):
         self._holding.clear()
 
     def changed(self, key: str, before: SnapshotState | None, after: SnapshotState | None) -> None:
-        if after is not None and after.held_volume:
+        if after is not None and after.held is not None:
             self._holding[key] = after
         else:
             self._holding.pop(key, None)
 
-    def holding(self, volumes: Collection[str], *, with_stuck: bool = True) -> SnapshotState | None:
+    def holding(self, data: Collection[Data], *, with_stuck: bool = True) -> SnapshotState | None:
         """Return a snapshot that keeps containers from starting on one of these volumes or folders."""
         states = (state for state in self._holding.values() if with_stuck or not state.is_stuck)
-        return next((state for state in states if any(overlap(state.held_volume, name) for name in volumes)), None)
+        return next((state for state in states for each in data if state.held and overlap(state.held, each)), None)
 
     def stuck(self) -> list[SnapshotState]:
         """Return the failed restores that hold their folders."""

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 
 from engine.aggregates import snapshot
 from engine.aggregates.decider import Recorded
-from engine.aggregates.values.volume.folders import is_folder
+from engine.aggregates.values.volume.folders import Folder, parse_data
 from engine.lib.gocompat.units import human_size
 from replay.explain.explanation import Change, Explanation
 from replay.log.names import container_name
@@ -53,7 +53,7 @@ def _lives(log: Log, stream: str) -> list[list[Recorded]]:
 
 def _sentences(log: Log, events: Sequence[Recorded], times: LocalTime) -> Iterator[str]:
     volume = snapshot.volume_of(events[0].key)
-    kind = "folder" if is_folder(volume) else "volume"
+    data = parse_data(volume)
     held: Recorded | None = None
     for recorded in events:
         who, when = person(recorded.cause.actor), times.at(recorded.time_ns)
@@ -61,7 +61,7 @@ def _sentences(log: Log, events: Sequence[Recorded], times: LocalTime) -> Iterat
             case snapshot.SnapshotRequested(spec=spec) if spec.source in ("", volume):
                 yield f"{who} asked for the snapshot {recorded.key}{'' if spec.source else ' from an archive'} {when}."
             case snapshot.SnapshotRequested(spec=spec):
-                yield f"{who} asked to give {kind} {volume} the files of {spec.source} {when}."
+                yield f"{who} asked to give {data.kind} {volume} the files of {spec.source} {when}."
             case snapshot.SnapshotSourceHeld():
                 held = recorded
             case snapshot.SnapshotSourceReleased() if held is not None:
@@ -73,10 +73,10 @@ def _sentences(log: Log, events: Sequence[Recorded], times: LocalTime) -> Iterat
             case snapshot.SnapshotFailed(error=error):
                 yield f"It failed: {error}."
             case snapshot.SnapshotSwapRequested(keep=True):
-                yield f"The {kind}'s former data became the snapshot {recorded.key}."
+                yield f"The {data.kind}'s former data became the snapshot {recorded.key}."
             case snapshot.SnapshotSwapFailed(error=error):
                 yield f"The restore got stuck {when}: {error}."
-            case snapshot.SnapshotSwapped() if kind == "folder":
+            case snapshot.SnapshotSwapped() if isinstance(data, Folder):
                 yield f"The restore was completed {when}."
             case snapshot.SnapshotSwapAbandoned():
                 yield f"The restore was given up {when}."

@@ -93,7 +93,7 @@ async def test_only_the_same_folder_is_restored(files: SnapshotFiles, config: Pa
         await files.restore_folder("one", folder)
     assert await changes(files, "one", folder) == []
     with pytest.raises(DriverError, match="replaced by another one"):
-        await files.restore_folder("one", folder._replace(identity="other"))
+        await files.restore_folder("one", Folder(folder.name, "other"))
 
 
 async def test_a_recreated_folder_counts_as_a_different_folder(linux: SnapshotFiles, config: Path) -> None:

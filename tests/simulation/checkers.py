@@ -121,7 +121,7 @@ def _snapshots(events: Iterable[Recorded]) -> Iterator[str]:
         users = [
             state
             for state in containers.values()
-            if state.alive and any(mount.name == before.held_volume != "" for mount in state.mounts)
+            if state.alive and any(before.held is not None and mount.name == before.held.name for mount in state.mounts)
         ]
         if isinstance(event, snapshot.SnapshotSourceReleased):
             writing[key] = [

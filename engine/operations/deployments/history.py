@@ -43,7 +43,7 @@ from engine.planning.container.status import is_stopped
 from engine.planning.rollback.members import adopted, data_of, last_state, member_of, members_of, revised
 from engine.planning.rollback.targets import drops, next_lineage, predecessors
 from engine.planning.rollback.verdicts import Periods, assess, is_remainder, known_activities
-from engine.planning.snapshot import writes_to
+from engine.planning.snapshot import marked_sources, writes_to
 from engine.planning.undo.removals import CLIENT_PAUSE_NS_MAX, is_same_command
 from engine.reactors.settings import LiveSettings
 
@@ -137,9 +137,9 @@ class DeploymentHistory:
         if self._settings.config.can_pause or not is_stopped(starting):
             return False
         containers = self._containers(starting.scope)
-        marked = {name for state in containers for name in member_of(state, self._store.views).marked}
+        marked = {data for state in containers for data in marked_sources(state, self._store.views)}
         is_written = any(
-            state.alive and writes_to(state, name, self._store.views) for state in containers for name in marked
+            state.alive and writes_to(state, data, self._store.views) for state in containers for data in marked
         )
         return not is_written and any(state.container_id not in known for state in containers)
 

@@ -105,7 +105,7 @@ class DeploymentWatch:
             if drops(history, views, self._config, now_ns):
                 self._wake(tasks, history.scope)
         needed = {name for history in views.deployments for each in history.deployments for name in each.snapshots}
-        needed.update(name for s in views.snapshots if s.held_volume for name in (s.reference, s.spec.source))
+        needed.update(name for s in views.snapshots if s.held for name in (s.reference, s.spec.source))
         in_use = {history.rollback.keep_as for history in views.deployments if history.rollback}
         unused = (s for s in views.snapshots.all_ready() if s.reference not in needed and s.name not in in_use)
         try:

@@ -19,7 +19,6 @@ from engine.aggregates.kept import DiscardKept, KeptState, KeptStatus, ObjectKin
 from engine.aggregates.snapshot import SnapshotState
 from engine.aggregates.values.container.compose import replica_of
 from engine.aggregates.values.ids import short
-from engine.aggregates.values.volume.folders import is_folder
 from engine.drivers.interfaces.registry import Credentials
 from engine.eventlog.store import StateStore
 from engine.lib.errors import Reason, Rejected, prefixed
@@ -326,10 +325,9 @@ class RollbackOperations:
 
     def _check_other_containers(self, rollback: Rollback, running: Sequence[ContainerState]) -> None:
         own = {member.container_id for member in (*rollback.wanted, *rollback.former)}
-        for volume, user in users_of(self._store, rollback.restored_volumes):
+        for data, user in users_of(self._store, rollback.restored_data):
             if user.container_id not in own and not is_stopped(user):
-                kind = "folder" if is_folder(volume) else "volume"
-                raise Rejected(Reason.CONFLICT, f"container {user.name} uses {kind} {volume}")
+                raise Rejected(Reason.CONFLICT, f"container {user.name} uses {data.kind} {data.name}")
         available = {state.container_id for state in running}
         for state in running:
             for other in map(self._store.container, set(shared_namespaces.dependencies(state)) - available):

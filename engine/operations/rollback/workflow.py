@@ -33,7 +33,7 @@ from engine.aggregates.deployment import (
 )
 from engine.aggregates.network.network import NetworkStatus
 from engine.aggregates.snapshot import SnapshotStatus
-from engine.aggregates.values.volume.folders import is_folder
+from engine.aggregates.values.volume.folders import Folder
 from engine.drivers.interfaces.snapshots import Progress
 from engine.eventlog.store import StateStore, follow_states
 from engine.lib.clock import SECOND_NS
@@ -125,9 +125,10 @@ class RollbackWorkflow:
         for snapshot in store.views.snapshots:
             if snapshot.name == rollback.keep_as:  # The copy of an earlier attempt is being swapped or removed.
                 await store.pump.until(SNAPSHOT, snapshot.reference, lambda now: now.status in _SETTLED_SNAPSHOT)
-        for folder in filter(is_folder, rollback.restored_volumes if history.is_data_restored else ()):
-            if error_text := store.views.snapshots.find(f"{folder}@{rollback.keep_as}").error:
-                raise Rejected(Reason.SYSTEM, f"the restore of {folder} has failed: {error_text}")
+        for data in rollback.restored_data if history.is_data_restored else ():
+            reference = f"{data.name}@{rollback.keep_as}"
+            if isinstance(data, Folder) and (error_text := store.views.snapshots.find(reference).error):
+                raise Rejected(Reason.SYSTEM, f"the restore of {data.name} has failed: {error_text}")
         restart = () if history.is_data_restored else steps.to_restart(rollback, store.views)
         take_down = partial(self._take_down, history.scope, rollback, rollback.wanted, rollback.former, restart)
         if rollback.restore and not history.is_data_restored:
@@ -158,8 +159,8 @@ class RollbackWorkflow:
     async def _compensate(self, history: HistoryState, rollback: Rollback) -> list[str]:
         """Bring back the former containers and data. Return what has failed."""
         store, cause = self._store, _cause(rollback)
-        restored = rollback.restored_volumes if history.is_data_restored else ()
-        replaced = [f"{volume}@{rollback.keep_as}" for volume in restored if volume not in rollback.new_volumes]
+        restored = rollback.restored_data if history.is_data_restored else ()
+        replaced = [f"{data.name}@{rollback.keep_as}" for data in restored if data.name not in rollback.new_volumes]
         restart = [each.container_id for each in rollback.former if restored or each.activity is Activity.STOPPED]
         try:
             await self._take_down(history.scope, rollback, rollback.former, rollback.wanted, restart)

@@ -18,7 +18,7 @@ from engine.aggregates.decider import Cause
 from engine.aggregates.snapshot import CreateSnapshot, SnapshotSpec
 from engine.aggregates.values.container.compose import PROJECT_LABEL
 from engine.aggregates.values.labels import check_volume_labels
-from engine.aggregates.values.volume.folders import is_folder, overlap
+from engine.aggregates.values.volume.folders import Data, Folder, overlap, parse_data
 from engine.drivers.interfaces.snapshots import Progress
 from engine.eventlog.store import StateStore
 from engine.lib.clock import SECOND_NS
@@ -64,8 +64,8 @@ class ProjectArchives:
         if (data := next((record for record in records if record.name == project), None)) is None:
             raise Rejected(Reason.NOT_FOUND, f"the snapshot @{name} was not taken with --project {project}")
         snapshots = {
-            f"folders/{number}" if is_folder(source) else f"volumes/{source}": view.find(f"{source}@{name}")
-            for number, source in enumerate(data.sources, 1)
+            f"folders/{number}" if isinstance(state.data, Folder) else f"volumes/{state.volume}": state
+            for number, state in enumerate((view.find(f"{source}@{name}") for source in data.sources), 1)
         }
         if any(state.spec.project != data for state in snapshots.values()):
             raise Rejected(Reason.CONFLICT, f"a part of the snapshot @{name} was replaced by another snapshot")
@@ -93,29 +93,30 @@ class ProjectArchives:
         store, snapshots = self._store, self._snapshots
         index, rest = await _read_index(archive)
         targets = self._targets(index, project, places)
-        name = snapshots.new_name("import-", targets.values())
+        names = [target.name for target in targets.values()]
+        name = snapshots.new_name("import-", names)
         requests: dict[str, CreateSnapshot | None] = dict.fromkeys((*index.trees, _END))
         for key, target in targets.items():
             spec = SnapshotSpec(
                 snapshot_id=store.entropy.hex_id(),
                 labels=index.trees[key].labels,
-                limit="" if is_folder(target) else index.trees[key].limit,
+                limit="" if isinstance(target, Folder) else index.trees[key].limit,
                 keep_for_ns=TEMPORARY_NS,
-                identity=(await snapshots.make_folder(target)).identity if is_folder(target) else "",
+                identity=(await snapshots.make_folder(target.name)).identity if isinstance(target, Folder) else "",
             )
-            requests[key] = CreateSnapshot(reference=f"{target}@{name}", at=store.clock.now_ns(), spec=spec)
+            requests[key] = CreateSnapshot(reference=f"{target.name}@{name}", at=store.clock.now_ns(), spec=spec)
         demoted = await snapshots.unpack(requests, rest, cause)
-        imported = [store.views.snapshots.find(f"{target}@{name}") for target in targets.values()]
+        imported = [store.views.snapshots.find(f"{target}@{name}") for target in names]
         await snapshots.restore(imported, Progress(), cause, terms=SnapshotTerms(TEMPORARY_NS))
         await snapshots.remove(imported, cause)
         warnings = [f"{path} was imported without its setuid bit, setgid bit or capabilities" for path in demoted]
-        return list(targets.values()), index.images, warnings
+        return names, index.images, warnings
 
-    def _targets(self, index: Index, project: str, places: Mapping[str, str]) -> dict[str, str]:
+    def _targets(self, index: Index, project: str, places: Mapping[str, str]) -> dict[str, Data]:
         """Return the volume or folder that each directory of the archive goes to, unless it is left out."""
         if index.project != project:
             raise Rejected(Reason.INVALID, f"the archive is of the project {index.project}, not of {project}")
-        folders = {tree.source for tree in index.trees.values() if is_folder(tree.source)}
+        folders = {tree.source for tree in index.trees.values() if isinstance(parse_data(tree.source), Folder)}
         if folders != places.keys():
             listed = ", ".join(sorted(folders)) or "none"
             raise Rejected(Reason.INVALID, f"give one --folder OLD=NEW for each folder of the archive: {listed}")
@@ -123,11 +124,12 @@ class ProjectArchives:
             check_volume_labels(tree.labels)
             if tree.labels != _own(tree.labels, project):
                 raise Rejected(Reason.INVALID, f"volume {tree.source} has the label of another project")
-            if not is_folder(tree.source):
+            if tree.source not in folders:
                 check_snapshot_name(tree.source)
                 if self._store.views.volumes.get(tree.source) is not None:
                     raise Rejected(Reason.CONFLICT, f"volume {tree.source} already exists: remove it first")
-        targets = {key: place for key, tree in index.trees.items() if (place := places.get(tree.source, tree.source))}
+        names = {key: places.get(tree.source, tree.source) for key, tree in index.trees.items()}
+        targets = {key: parse_data(name) for key, name in names.items() if name}
         is_valid = all(key.startswith(("volumes/", "folders/")) for key in index.trees)
         if not is_valid or not targets or any(overlap(*pair) for pair in combinations(targets.values(), 2)):
             raise Rejected(Reason.INVALID, "the import needs at least one volume or folder, and none may overlap")

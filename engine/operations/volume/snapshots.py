@@ -34,7 +34,7 @@ from engine.aggregates.snapshot import (
 )
 from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.values.volume.drivers import LOCAL
-from engine.aggregates.values.volume.folders import Folder, is_folder, is_within, overlap
+from engine.aggregates.values.volume.folders import Data, Folder, Volume, is_within, overlap, parse_data
 from engine.aggregates.volume import CreateVolume, VolumeState, VolumeStatus
 from engine.drivers.interfaces.snapshots import Progress, SnapshotReader
 from engine.drivers.interfaces.volume import VolumeReader
@@ -42,10 +42,10 @@ from engine.eventlog.store import StateStore
 from engine.lib.errors import DriverError, ErrorKind, Reason, Rejected
 from engine.planning.container.status import is_stopped
 from engine.planning.snapshot import (
-    bound_folder,
     check_own_files,
     check_snapshot_name,
-    normalized,
+    data_in,
+    resolved,
     sources_of,
     timestamp_of,
     unused_name,
@@ -93,13 +93,11 @@ class SnapshotOperations:
     def listed(self, names: Collection[str]) -> list[SnapshotState]:
         """Return the snapshots of these volumes and folders, and of those of these containers; without names, all."""
         views = self._store.views
-        volumes = {
-            normalized(name) if is_folder(name) else bound_folder(views.volumes.get(name)) or name for name in names
-        }
+        volumes = {resolved(parse_data(name), views).name for name in names}
         for name in names:
             if views.volumes.get(name) is None:
                 with suppress(Rejected):  # It may be a removed volume.
-                    volumes.update(sources_of(views.containers.find(name), views))
+                    volumes.update(data.name for data in sources_of(views.containers.find(name), views))
         return [state for state in views.snapshots.all_ready() if not names or state.volume in volumes]
 
     async def existing(
@@ -122,23 +120,22 @@ class SnapshotOperations:
         Unlike `_check_unused`, this also finds writers that reach a folder through a symbolic link.
         """
         views = self._store.views
-        for folder in filter(None, (snapshot.folder for snapshot in snapshots)):
+        for folder in (each.data for each in snapshots if isinstance(each.data, Folder)):
             await self._check_same(folder)
             for other in views.containers:
                 if other.container_id not in own and not is_stopped(other):
-                    for path in filter(is_folder, sources_of(other, views, writable=True)):
-                        if overlap(await self._files.real_path(path), folder.name):
-                            raise _in_use(folder.name, other.name)
+                    for data in sources_of(other, views, writable=True):
+                        if isinstance(data, Folder) and overlap(Folder(await self._files.real_path(data.name)), folder):
+                            raise _in_use(folder, other.name)
 
     async def changes(self, snapshot: SnapshotState) -> AsyncGenerator[bytes, None]:
         """Yield a line of JSON for each file that has changed since a snapshot."""
-        if snapshot.folder is None:
-            check_own_files(self._store.views.volumes.find(snapshot.volume))
+        if isinstance(data := snapshot.data, Volume):
+            check_own_files(self._store.views.volumes.find(data.name))
         else:
-            await self._check_same(snapshot.folder)
-        async with aclosing(
-            self._files.changes(snapshot.spec.snapshot_id, snapshot.folder or snapshot.volume)
-        ) as lines:
+            await self._check_same(data)
+        present = data if isinstance(data, Folder) else data.name
+        async with aclosing(self._files.changes(snapshot.spec.snapshot_id, present)) as lines:
             async for chunk in lines:
                 yield chunk
         self._check_sources([snapshot])
@@ -156,7 +153,7 @@ class SnapshotOperations:
         name = name or self.new_name("", [volume.name for volume in volumes])
         check_snapshot_name(name)
         requests = [self._request(f"{volume.name}@{name}", volume, volume, terms) for volume in volumes]
-        self._reactor.freezer.check(volume.name for volume in volumes)
+        self._reactor.freezer.check(map(data_in, volumes))
         async with self._begun(requests, cause):
             sizes = await self._reactor.copy(requests, volumes, progress, cause, with_limits=False)
             self._check_sources(volumes)
@@ -192,10 +189,11 @@ class SnapshotOperations:
         """
         store = self._store
         names = [snapshot.volume for snapshot in snapshots]
-        if not names or any(overlap(*pair) for pair in combinations(names, 2)):
+        data = [snapshot.data for snapshot in snapshots]
+        if not names or any(overlap(*pair) for pair in combinations(data, 2)):
             raise Rejected(Reason.INVALID, "specify only one snapshot for each volume or folder")
         if stop_users is None:
-            self._check_unused(names)
+            self._check_unused(data)
             await self.check_folders(snapshots)
         volumes = {name: volume for name in names if (volume := store.views.volumes.get(name)) is not None}
         for volume in volumes.values():
@@ -205,34 +203,34 @@ class SnapshotOperations:
             self._request(f"{snapshot.volume}@{keep_as}", snapshot, volumes.get(snapshot.volume, snapshot), terms)
             for snapshot in snapshots
         ]
-        of_folders = [request for request in requests if is_folder(request.reference)]
+        of_folders = [request for request in requests if isinstance(request.data, Folder)]
         of_volumes = [request for request in requests if request not in of_folders]
         async with self._begun(requests, cause):
-            if sources := [snapshot for snapshot in snapshots if snapshot.folder is None]:
+            if sources := [snapshot for snapshot in snapshots if isinstance(snapshot.data, Volume)]:
                 await self._reactor.copy(of_volumes, sources, progress, cause, with_limits=True)
             sizes = dict(await self._volumes.usages(list(volumes)))
             if stop_users is not None:
                 await stop_users()
             async with self._reactor.freezer.holding(of_folders, cause):
                 await self.check_folders(snapshots)
-                self._check_unused(names)
-                sizes.update(
-                    zip(filter(is_folder, names), await self._reactor.save_folders(of_folders, progress), strict=True)
-                )
+                self._check_unused(data)
+                saved = await self._reactor.save_folders(of_folders, progress)
+                sizes.update(zip((volume_of(request.reference) for request in of_folders), saved, strict=True))
                 self._check_sources([*snapshots, *volumes.values()])
-                self._check_unused(names)
+                self._check_unused(data)
                 new_volumes = [self.volume_for(snapshot) for snapshot in sources if snapshot.volume not in volumes]
                 releases = [ReportSourceReleased(reference=request.reference) for request in of_folders]
                 await self._swap(requests, new_volumes, sizes, cause, *releases, *terms.commands())
             await self._wait_for_swaps(request.reference for request in requests)
-        return {name: f"{name}@{keep_as}" for name in names if name in volumes or is_folder(name)}
+        return {volume_of(r.reference): r.reference for r in requests if r.data.name in volumes or r in of_folders}
 
     async def swap_back(self, references: Sequence[str], cause: Cause) -> None:
         """Take a restore back, given the snapshots that got the replaced data. Idempotent."""
         store = self._store
         await self._wait_while(references, (SnapshotStatus.SWAPPING,))
-        snapshots = [store.views.snapshots.find(each) for each in references if not is_folder(each)]
-        if folders := [store.views.snapshots.find(each) for each in references if is_folder(each)]:
+        former = list(map(store.views.snapshots.find, references))
+        snapshots = [each for each in former if isinstance(each.data, Volume)]
+        if folders := [each for each in former if isinstance(each.data, Folder)]:
             keep_as, terms = f"{folders[0].name}-failed", SnapshotTerms(folders[0].spec.keep_for_ns)
             replaced = [f"{each.volume}@{keep_as}" for each in folders]
             await self._wait_while(replaced, set(SnapshotStatus) - {SnapshotStatus.ABSENT, SnapshotStatus.READY})
@@ -240,7 +238,7 @@ class SnapshotOperations:
                 await self.restore(folders, Progress(), cause, keep_as=keep_as, terms=terms)
             await self._wait_for_swaps(replaced)  # Those of an earlier call may have failed.
         sizes = await self._volumes.usages([snapshot.volume for snapshot in snapshots])
-        self._check_unused(snapshot.volume for snapshot in snapshots if not snapshot.is_swapped_back)
+        self._check_unused(snapshot.data for snapshot in snapshots if not snapshot.is_swapped_back)
         commands = [
             SwapSnapshotBack(reference=each.reference, at=store.clock.now_ns(), size_bytes=sizes.get(each.volume, 0))
             for each in snapshots
@@ -254,7 +252,7 @@ class SnapshotOperations:
         source = views.snapshots.find(source_name) if "@" in source_name else views.volumes.find(source_name)
         if isinstance(source, VolumeState):
             check_own_files(source)
-            self._reactor.freezer.check([source.name])
+            self._reactor.freezer.check([Volume(source.name)])
         limit = (volume.mount_options or {}).get("size", "")
         spec = SnapshotSpec(snapshot_id=self._store.entropy.hex_id(), source=source_name, limit=limit)
         reference = f"{volume.name}@{self.new_name('clone-', [volume.name])}"
@@ -386,10 +384,10 @@ class SnapshotOperations:
             elif isinstance(source, SnapshotState) and newest(SNAPSHOT, source.reference) != source:
                 raise Rejected(Reason.CONFLICT, f"snapshot {source.reference} was removed during the request")
 
-    def _check_unused(self, volumes: Iterable[str]) -> None:
-        for volume, user in users_of(self._store, volumes):
+    def _check_unused(self, sources: Iterable[Data]) -> None:
+        for data, user in users_of(self._store, sources):
             if user.alive or user.starting:
-                raise _in_use(volume, user.name)
+                raise _in_use(data, user.name)
 
     async def _swap(
         self,
@@ -410,7 +408,7 @@ class SnapshotOperations:
         for request in requests:
             name = volume_of(request.reference)
             size = sizes.get(name, 0)
-            repaired = (each for each in store.views.snapshots.stuck() if is_within(each.volume, name))
+            repaired = (each for each in store.views.snapshots.stuck() if is_within(each.data, request.data))
             commands += (AbandonSwap(reference=each.reference) for each in repaired)
             commands.append(
                 SwapSnapshot(reference=request.reference, at=now_ns, size_bytes=size, keep=name not in created)
@@ -428,6 +426,5 @@ class SnapshotOperations:
             await self._store.pump.until(SNAPSHOT, reference, lambda state: state.status not in statuses)
 
 
-def _in_use(name: str, container: str) -> Rejected:
-    kind = "folder" if is_folder(name) else "volume"
-    return Rejected(Reason.CONFLICT, f"{kind} {name} is in use: stop container {container} first")
+def _in_use(data: Data, container: str) -> Rejected:
+    return Rejected(Reason.CONFLICT, f"{data.kind} {data.name} is in use: stop container {container} first")

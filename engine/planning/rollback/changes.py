@@ -13,7 +13,7 @@ from engine.aggregates.values.container.compose import COMPOSE, CONFIG_HASH_LABE
 from engine.aggregates.values.encrypted import Decrypt
 from engine.aggregates.values.ids import ANONYMOUS_VOLUME, short
 from engine.aggregates.values.protection import KEEP_LABEL, is_protected
-from engine.aggregates.values.volume.folders import is_within
+from engine.aggregates.values.volume.folders import Data, is_within
 from engine.lib.errors import Rejected
 from engine.lib.printable import abridged
 from engine.planning.container.status import is_stopped
@@ -92,7 +92,7 @@ def warnings(rollback: Rollback, removals: Removals, wanted: Sequence[ContainerS
     """Yield a warning for each change that a rollback to the `wanted` containers does not revert."""
     former = list(filter(None, (views.containers.get(member.container_id) for member in rollback.former)))
     if rollback.restore:
-        yield from _unrestored_mounts([*wanted, *former], rollback.restored_volumes, views)
+        yield from _unrestored_mounts([*wanted, *former], rollback.restored_data, views)
     for name in sorted(changed_networks(rollback.wanted, views) - {each.settings.name for each in removals.networks}):
         yield f"network {name} keeps its newer settings, because it is external or other containers use it"
     for member, state in zip(rollback.wanted, wanted, strict=True):
@@ -108,12 +108,12 @@ def warnings(rollback: Rollback, removals: Removals, wanted: Sequence[ContainerS
     yield from _redeploy_warnings(former, wanted, views)
 
 
-def _unrestored_mounts(containers: Iterable[ContainerState], restored: Collection[str], views: Views) -> Iterator[str]:
+def _unrestored_mounts(containers: Iterable[ContainerState], restored: Collection[Data], views: Views) -> Iterator[str]:
     """Yield a sentence for each writable mount whose data a rollback with data does not restore."""
     for state in containers:
         for point in state.mounts:
             source = source_of(point, views)
-            if not point.rw or not source or any(is_within(source, name) for name in restored):
+            if not point.rw or not source or any(is_within(source, data) for data in restored):
                 continue
             if point.type == "bind":
                 reason = f"it is a bind mount of {point.source}"

@@ -10,7 +10,7 @@ from engine.aggregates.container.state import ContainerState
 from engine.aggregates.deployment import Activity, Deployment, HistoryState, Rollback
 from engine.aggregates.snapshot import volume_of
 from engine.aggregates.values.labels import SNAPSHOT_LABEL
-from engine.aggregates.values.volume.folders import is_folder
+from engine.aggregates.values.volume.folders import Volume
 from engine.lib.errors import Reason, Rejected
 from engine.planning.rollback.members import last_state, member_of, revised
 from engine.planning.rollback.targets import best, predecessors
@@ -73,7 +73,8 @@ def rollback_to(
     states = list({state.container_id: state for state in (*present, *renamed)}.values())
     former = revised((member_of(state, views, Activity.STOPPED) for state in states), states, {})
     staying = (member for member in former if role and member.role != role)
-    mounted = sources_of(last, views) if (last := last_state(chosen[0].container_id, views)) else []
+    last = last_state(chosen[0].container_id, views)
+    mounted = [data.name for data in sources_of(last, views)] if last else []
     restore = tuple(each for each in target.snapshots if not role or volume_of(each) in (*mounted, *chosen[0].volumes))
     if with_data and not restore:
         if target.missing:
@@ -88,5 +89,5 @@ def rollback_to(
     rollback = Rollback(
         to=target.number, wanted=(*chosen, *staying), former=former, restore=restore if with_data else ()
     )
-    gone = (name for name in rollback.restored_volumes if not is_folder(name) and views.volumes.is_gone(name))
-    return replace(rollback, new_volumes=tuple(gone))
+    volumes = (data.name for data in rollback.restored_data if isinstance(data, Volume))
+    return replace(rollback, new_volumes=tuple(filter(views.volumes.is_gone, volumes)))

@@ -14,7 +14,7 @@ from engine.aggregates.values.container.dependencies import Need
 from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.values.labels import on_failed_update
 from engine.aggregates.values.network.endpoints import NetworkAttachment
-from engine.aggregates.values.volume.folders import Folder
+from engine.aggregates.values.volume.folders import Folder, parse_data
 from engine.aggregates.volume import VolumeState
 from engine.planning.container.status import has_completed, is_stopped
 from engine.planning.snapshot import has_own_files, marked_sources, outermost_folders
@@ -42,7 +42,7 @@ def member_of(state: ContainerState, views: Views, activity: Activity = Activity
         images=(state.image_id, *(point.image_id for point in state.mounts if point.image_id)),
         networks=tuple(_resolved(attachment, views) for attachment in state.networks),
         volumes={volume.name: volume.created_at for volume in volumes},
-        marked=tuple(map(VolumeName, marked_sources(state, views))),
+        marked=tuple(VolumeName(data.name) for data in marked_sources(state, views)),
         on_failure=on_failed_update(state.config.labels or {}),
     )
 
@@ -141,7 +141,7 @@ def data_of(ending: Deployment, also_marked: Iterable[VolumeName], views: Views)
     """
     marked = ending.marked.union(also_marked)
     used = {name: created_at for member in ending.members for name, created_at in member.volumes.items()}
-    return outermost_folders(marked) + [
+    return outermost_folders(map(parse_data, marked)) + [
         volume
         for volume in map(views.volumes.get, sorted(marked))
         if volume is not None and has_own_files(volume)

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from engine.aggregates.deployment import Deployment, DropDeployment, HistoryState, Member, Verdict
 from engine.aggregates.kept import KeptState, ObjectKind
 from engine.aggregates.snapshot import volume_of
-from engine.aggregates.values.volume.folders import is_folder
+from engine.aggregates.values.volume.folders import Folder, parse_data
 from engine.config.daemon import DaemonConfig
 from engine.planning.undo.limits import sizes_of
 from engine.projections.views import Views
@@ -72,7 +72,8 @@ def expiry_of(history: HistoryState, views: Views, config: DaemonConfig) -> int 
     if last is None:
         return 0
     target = best(predecessors(history)) if history.current.verdict is Verdict.FAILED else None
-    if target is not None and any(is_folder(each) or views.volumes.get(volume_of(each)) for each in target.snapshots):
+    saved = (parse_data(volume_of(reference)) for reference in (target.snapshots if target else ()))
+    if any(isinstance(data, Folder) or views.volumes.get(data.name) for data in saved):
         return None
     return min(last.until, last.at + config.undo.keep_for_ns)
 

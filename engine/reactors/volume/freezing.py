@@ -17,9 +17,9 @@ from engine.aggregates.container.events import ContainerUnpauseRequested
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause
-from engine.aggregates.snapshot import CreateSnapshot, HoldSource, ReportSourceReleased, SnapshotState, volume_of
+from engine.aggregates.snapshot import CreateSnapshot, HoldSource, ReportSourceReleased, SnapshotState
 from engine.aggregates.values.ids import ContainerID
-from engine.aggregates.values.volume.folders import is_folder
+from engine.aggregates.values.volume.folders import Data, Folder, parse_data
 from engine.eventlog.store import StateStore
 from engine.lib.errors import DriverError, Reason, Rejected
 from engine.planning.snapshot import failure_of_restore, writes_to
@@ -38,9 +38,9 @@ class Freezer:
         self._can_pause = can_pause
         self._lock = trio.Lock()
 
-    def check(self, volumes: Iterable[str]) -> None:
-        """Raise Rejected if containers write to these volumes, and this engine cannot pause them."""
-        running = sorted({writer.name for writer in self._writers(volumes) if writer.alive})
+    def check(self, sources: Iterable[Data]) -> None:
+        """Raise Rejected if containers write to these volumes or folders, and this engine cannot pause them."""
+        running = sorted({writer.name for writer in self._writers(sources) if writer.alive})
         if running and not self._can_pause:
             message = f"an engine without cgroups cannot pause containers: stop {', '.join(running)} first"
             raise Rejected(Reason.NOT_IMPLEMENTED, message)
@@ -55,7 +55,7 @@ class Freezer:
         """
         store = self._store
         async with self._lock:
-            sources = [snapshot.spec.source for snapshot in snapshots]
+            sources = [parse_data(snapshot.spec.source) for snapshot in snapshots]
             await wait_for_snapshots(store, sources)
             writers = await self._settled_writers(sources)
             now_ns = store.clock.now_ns()
@@ -81,22 +81,22 @@ class Freezer:
     async def holding(self, restores: Sequence[CreateSnapshot], cause: Cause) -> AsyncIterator[None]:
         """Let no container start on the folders of these restores. The caller releases them with the swap, or fails."""
         async with self._lock if restores else nullcontext():
-            await wait_for_snapshots(self._store, [volume_of(each.reference) for each in restores], with_stuck=False)
+            await wait_for_snapshots(self._store, [each.data for each in restores], with_stuck=False)
             now_ns = self._store.clock.now_ns()
             holds = (HoldSource(reference=each.reference, at=now_ns, paused=()) for each in restores)
             await self._store.log.execute(*holds, cause=cause)
             yield
 
-    def _writers(self, volumes: Iterable[str]) -> list[ContainerState]:
-        return [user for volume, user in users_of(self._store, volumes) if writes_to(user, volume, self._store.views)]
+    def _writers(self, sources: Iterable[Data]) -> list[ContainerState]:
+        return [user for data, user in users_of(self._store, sources) if writes_to(user, data, self._store.views)]
 
-    async def _settled_writers(self, volumes: Collection[str]) -> list[ContainerState]:
+    async def _settled_writers(self, sources: Collection[Data]) -> list[ContainerState]:
         """Return the writers that have processes, once none is being started, paused, unpaused or killed."""
         while True:
-            writers = {writer.container_id: writer for writer in self._writers(volumes)}.values()
+            writers = {writer.container_id: writer for writer in self._writers(sources)}.values()
             busy = next(filter(_is_busy, writers), None)
             if busy is None:
-                self.check(volumes)
+                self.check(sources)
                 return [writer for writer in writers if writer.alive]
             await self._store.pump.until(CONTAINER, busy.container_id, lambda now: not _is_busy(now))
 
@@ -115,15 +115,15 @@ def _is_busy(state: ContainerState) -> bool:
     return state.starting or state.status in _CHANGING or (state.alive and state.status is Status.REMOVING)
 
 
-async def wait_for_snapshots(store: StateStore, volumes: Collection[str], *, with_stuck: bool = True) -> None:
+async def wait_for_snapshots(store: StateStore, data: Collection[Data], *, with_stuck: bool = True) -> None:
     """Wait until none of the volumes or folders is in the last step of a snapshot, or is being given the files of one.
 
     Raises:
         DriverError: The restore of a folder has failed and still holds it; only `with_stuck`.
     """
-    while (snapshot := store.views.snapshots.holding(volumes, with_stuck=with_stuck)) is not None:
+    while (snapshot := store.views.snapshots.holding(data, with_stuck=with_stuck)) is not None:
         check_restored(snapshot)
-        await store.pump.until(SNAPSHOT, snapshot.reference, lambda state: bool(state.error) or not state.held_volume)
+        await store.pump.until(SNAPSHOT, snapshot.reference, lambda state: bool(state.error) or not state.held)
 
 
 def check_restored(state: SnapshotState) -> None:
@@ -132,15 +132,15 @@ def check_restored(state: SnapshotState) -> None:
         raise DriverError("restore folder", ". ".join(failure_of_restore(state)), retriable=True)
 
 
-def users_of(store: StateStore, volumes: Iterable[str]) -> list[tuple[str, ContainerState]]:
+def users_of(store: StateStore, sources: Iterable[Data]) -> list[tuple[Data, ContainerState]]:
     """Return each volume with each container that has it, and each folder with its writers, in their newest states."""
 
-    def user_ids(name: str) -> Iterable[ContainerID]:
-        if is_folder(name):
-            return (state.container_id for state in store.views.containers if writes_to(state, name, store.views))
-        return store.log.newest(VOLUME, name).references
+    def user_ids(data: Data) -> Iterable[ContainerID]:
+        if isinstance(data, Folder):
+            return (state.container_id for state in store.views.containers if writes_to(state, data, store.views))
+        return store.log.newest(VOLUME, data.name).references
 
-    return [(volume, store.newest(container_id)) for volume in volumes for container_id in sorted(user_ids(volume))]
+    return [(data, store.newest(container_id)) for data in sources for container_id in sorted(user_ids(data))]
 
 
 async def release_sources(store: StateStore, references: Sequence[str], cause: Cause) -> None:

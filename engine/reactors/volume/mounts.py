@@ -19,7 +19,7 @@ import trio
 from engine.aggregates.catalog import VOLUME
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.ids import VolumeName
-from engine.aggregates.values.volume.folders import is_folder
+from engine.aggregates.values.volume.folders import Folder
 from engine.aggregates.volume import VolumeState, VolumeStatus
 from engine.drivers.interfaces.snapshots import SnapshotReader
 from engine.drivers.interfaces.volume import Volumes
@@ -101,8 +101,9 @@ class VolumeMounts:
     async def wait_for_data(self, state: ContainerState) -> None:
         """Wait until no snapshot, restore or undo holds a container's volumes and folders. Raises DriverError."""
         sources = sources_of(state, self._store.views)
-        if self._store.views.snapshots.holding(["/"]):  # A restore that holds its folder later finds this container.
-            sources += [await self._files.real_path(path) for path in filter(is_folder, sources)]
+        # A restore that holds its folder later finds this container.
+        if self._store.views.snapshots.holding([Folder("/")]):
+            sources += [Folder(await self._files.real_path(each.name)) for each in sources if isinstance(each, Folder)]
         await wait_for_snapshots(self._store, sources)
         await wait_for_restored_volumes(self._store, state)
 

@@ -16,6 +16,7 @@ from engine.aggregates.decider import Cause, Command, Recorded
 from engine.aggregates.kept import DiscardKept
 from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.values.volume.drivers import PLUGIN
+from engine.aggregates.values.volume.folders import Volume
 from engine.aggregates.volume import (
     RemoveVolume,
     ReportVolumeRemoved,
@@ -102,7 +103,7 @@ class VolumeReactor:
         # Otherwise a concurrent creation would create the directory again after the removal.
         await tasks.settled(("make", state.name, state.created_at))
         name = VolumeName(state.name)
-        await wait_for_snapshots(self._store, [name])
+        await wait_for_snapshots(self._store, [Volume(name)])
         try:
             await self._volumes.unmount(name, state.local_options)
             if PLUGIN in state.local_options:

@@ -19,9 +19,8 @@ from engine.aggregates.snapshot import (
     ReportSwapFailed,
     SnapshotState,
     SnapshotStatus,
-    volume_of,
 )
-from engine.aggregates.values.volume.folders import Folder, is_folder
+from engine.aggregates.values.volume.folders import Folder, Volume
 from engine.aggregates.volume import VolumeState
 from engine.drivers.interfaces.snapshots import Progress, SnapshotFiles, TreeCopy
 from engine.eventlog.store import StateStore, follow_states
@@ -67,7 +66,7 @@ class SnapshotReactor:
             spec = request.spec
             copy = TreeCopy(spec.snapshot_id, limit_bytes=binary_bytes(spec.limit) if with_limits and spec.limit else 0)
             if isinstance(source, VolumeState):
-                await wait_for_snapshots(self._store, [source.name])
+                await wait_for_snapshots(self._store, [Volume(source.name)])
                 # A volume's directory is created at its first use.
                 await self._mounts.create_directory(source)
                 copies.append(copy._replace(source=source.name))
@@ -80,12 +79,13 @@ class SnapshotReactor:
 
     async def save_folders(self, restores: Sequence[CreateSnapshot], progress: Progress) -> Sequence[int]:
         """Copy the present files of held folders for their restores, and return the sizes."""
-        folders = (Folder(volume_of(each.reference), each.spec.identity) for each in restores)
-        copies = list(map(self._of_folder, (each.spec.snapshot_id for each in restores), folders))
+        copies = [
+            self._of_folder(each.spec.snapshot_id, each.data) for each in restores if isinstance(each.data, Folder)
+        ]
         return await self._files.copy(copies, progress, nullcontext) if copies else ()
 
     def _of_folder(self, snapshot_id: str, folder: Folder) -> TreeCopy:
-        earlier = [state for state in self._store.views.snapshots.all_ready() if state.folder == folder]
+        earlier = [state for state in self._store.views.snapshots.all_ready() if state.data == folder]
         return TreeCopy(snapshot_id, folder, earlier[-1].spec.snapshot_id if earlier else "")
 
     async def unpack(
@@ -93,7 +93,7 @@ class SnapshotReactor:
     ) -> Sequence[str]:
         """Complete requested snapshots with their directories of a tar archive. Return the files that lost rights."""
         ids = {name: request.spec.snapshot_id if request else "" for name, request in requests.items()}
-        folders = [name for name, request in requests.items() if request and is_folder(request.reference)]
+        folders = [name for name, request in requests.items() if request and isinstance(request.data, Folder)]
         sizes, demoted = await self._files.unpack(ids, archive, folders)
         reports = (
             ReportSnapshotCreated(reference=request.reference, size_bytes=sizes[name])
@@ -125,8 +125,8 @@ class SnapshotReactor:
                 await execute(ReportSnapshotFailed(reference=reference, snapshot_id=snapshot_id, error=INTERRUPTED))
             case SnapshotStatus.ABANDONED:
                 await release_sources(self._store, [reference], cause)
-            case SnapshotStatus.SWAPPING if state.folder is not None:
-                await self._restore_folder(state, state.folder, cause)
+            case SnapshotStatus.SWAPPING if isinstance(state.data, Folder):
+                await self._restore_folder(state, state.data, cause)
             case SnapshotStatus.SWAPPING:
                 await self._files.swap(snapshot_id, state.volume, back=state.is_swapped_back)
                 await execute(ReportSnapshotSwapped(reference=reference))
@@ -154,7 +154,7 @@ def _step_of(state: SnapshotState) -> tuple[str, SnapshotStatus, bool]:
 
 def _reads(reader: SnapshotState, state: SnapshotState) -> bool:
     """Return whether the files of a folder's snapshot are being restored, or may be shared with a new snapshot."""
-    if state.folder is None or reader.folder != state.folder:
+    if isinstance(state.data, Volume) or reader.data != state.data:
         return False
     is_restoring = reader.status is SnapshotStatus.SWAPPING and reader.spec.source == state.reference
     return is_restoring or reader.status in (SnapshotStatus.COPYING, SnapshotStatus.HOLDING)

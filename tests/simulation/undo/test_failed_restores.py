@@ -10,6 +10,7 @@ import trio
 
 from engine.aggregates.catalog import SNAPSHOT
 from engine.aggregates.deployment import RolledBack
+from engine.aggregates.values.volume.folders import Folder
 from tests.simulation.drivers.snapshots import HALF_RESTORED
 from tests.simulation.lives import EngineGoneError
 from tests.simulation.undo.shop import FOLDER, Shop
@@ -77,7 +78,7 @@ def test_a_restore_that_fails_after_a_crash_fails_the_rollback_even_if_it_is_giv
             shop.world.lives.die()
         await shop.world.ask("GET", "/_ping")
         store = shop.world.lives.engine.store
-        restore = store.views.snapshots.holding([FOLDER])
+        restore = store.views.snapshots.holding([Folder(FOLDER)])
         go_on.set()
         await store.pump.until(SNAPSHOT, restore.reference, lambda state: state.error)
         source = restore.spec.source.removeprefix(FOLDER)

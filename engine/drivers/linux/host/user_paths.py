@@ -19,7 +19,7 @@ from weakref import WeakValueDictionary
 
 import trio
 
-from engine.aggregates.values.volume.folders import overlap
+from engine.aggregates.values.volume.folders import Folder, overlap
 from engine.drivers.linux import libc
 from engine.lib.errors import DriverError, ErrorKind
 
@@ -91,7 +91,7 @@ async def unresponsive_mounts(paths: Collection[str], timeout_s: float) -> list[
     threads = _THREADS.get(WeakValueDictionary())
     suspects = {key for key, limiter in threads.items() if isinstance(key, str) and limiter.borrowed_tokens}
     for mount in _remote_mounts() if paths else ():
-        if any(overlap(path, mount) for path in paths):
+        if any(overlap(Folder(path), Folder(mount)) for path in paths):
             suspects.add(mount)
     silent = set(suspects)
 

@@ -35,7 +35,7 @@ def find_folder(path: str, roots: Sequence[str]) -> Folder:
             with suppress(OSError):
                 if os.path.samestat(status, os.stat(other)):
                     raise _refusal(path, f"it is the same directory as {other}")
-    if below := next((point for point in mount_points() if point != path and is_within(point, path)), None):
+    if below := next((at for at in mount_points() if at != path and is_within(Folder(at), Folder(path))), None):
         raise _refusal(path, f"another file system is mounted at {below}")
     identity = libc.identity_of(path)
     return Folder(path, f"{identity} on {_file_system(path, status.st_dev)}" if identity.isdigit() else identity)
@@ -59,11 +59,11 @@ def make_folder(path: str, roots: Sequence[str]) -> Folder:
 
 def _check_place(path: str, roots: Sequence[str]) -> None:
     """Refuse a path for where it leads. It need not exist."""
-    if path in _SYSTEM_DIRECTORIES or any(overlap(path, tree) for tree in _SYSTEM_TREES):
+    if path in _SYSTEM_DIRECTORIES or any(overlap(Folder(path), Folder(tree)) for tree in _SYSTEM_TREES):
         raise _refusal(path, "it is a system directory")
     if (real_path := os.path.realpath(path)) != path:
         raise _refusal(path, f"its path has a symbolic link; if you mean {real_path}, use that path")
-    if root := next((root for root in map(os.path.realpath, roots) if overlap(path, root)), None):
+    if root := next((root for root in map(os.path.realpath, roots) if overlap(Folder(path), Folder(root))), None):
         raise _refusal(path, f"it overlaps the engine's directory {root}")
 
 
