@@ -319,6 +319,13 @@ class SnapshotState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
             return parse_data(self.spec.source)
         return self.data if self.is_stuck or self.status in (S.HOLDING, S.SWAPPING) else None
 
+    def takes_back(self, former: SnapshotState) -> bool:
+        """Return whether this is the restore with which a failed rollback returns to the data that it has replaced.
+
+        A user can restore the same snapshot, but the result of that has no time limit.
+        """
+        return self.spec.source == former.reference and self.spec.keep_for_ns is not None
+
 
 def initial(key: str) -> SnapshotState:
     return SnapshotState(reference=key)

@@ -17,7 +17,7 @@ from engine.aggregates.values.labels import ALL, ON_REPLACE, SNAPSHOT_LABEL, mar
 from engine.aggregates.values.volume.drivers import LOCAL
 from engine.aggregates.values.volume.folders import Data, Folder, Volume, is_within, overlap, parse_data
 from engine.aggregates.values.volume.secrets import is_bind
-from engine.aggregates.volume import NAME_BYTES_MAX, VolumeState
+from engine.aggregates.volume import NAME_BYTES_MAX, CreateVolume, VolumeState
 from engine.lib.clock import SECOND_NS
 from engine.lib.errors import Reason, Rejected
 from engine.planning.transactions import volume_names
@@ -73,6 +73,18 @@ def failure_of_restore(state: SnapshotState) -> tuple[str, str]:
     return f"the restore of {state.volume} is incomplete, so no container starts on it: {state.error}", (
         f"Use `docker snapshot restore` with {state.spec.source} to try again, or with {state.reference} for the "
         "former data. To keep the folder as it is, remove one of the two"
+    )
+
+
+def volume_for(snapshot: SnapshotState, now_ns: int) -> CreateVolume:
+    """Return the command with which a restore creates a missing volume."""
+    return CreateVolume(
+        name=snapshot.volume,
+        at=now_ns,
+        driver=LOCAL.name,
+        options={"size": snapshot.spec.limit} if snapshot.spec.limit else {},
+        labels=snapshot.spec.labels,
+        anonymous=False,
     )
 
 

@@ -32,6 +32,7 @@ from engine.planning.container.status import is_stopped
 from engine.planning.rollback import changes, steps, targets
 from engine.planning.rollback.choice import candidates_of, choose_target, rollback_to
 from engine.planning.rollback.members import data_of, last_state
+from engine.planning.snapshot import volume_for
 from engine.planning.undo.restore import Rehearsal, commands_for
 from engine.planning.undo.successors import Successors, check_kept, removal_of
 from engine.reactors.container.start_stop import wait_until_settled
@@ -283,7 +284,9 @@ class RollbackOperations:
         """Decide the removals, restores and starts without a change. Also return the images that must be restored."""
         store, views = self._store, self._store.views
         restored = list(map(views.snapshots.find, rollback.restore))
-        new_volumes = [self._snapshots.volume_for(each) for each in restored if each.volume in rollback.new_volumes]
+        new_volumes = [
+            volume_for(each, store.clock.now_ns()) for each in restored if each.volume in rollback.new_volumes
+        ]
         restart = steps.to_restart(rollback, views)
         removals = steps.removals(history.scope, rollback.wanted, rollback.former, restart, views)
         successors = Successors(containers=removals.containers, networks=removals.networks)

@@ -11,7 +11,7 @@ import tarfile
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
 from itertools import combinations
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 import trio
 
@@ -24,7 +24,6 @@ from engine.aggregates.snapshot import (
     RemoveSnapshot,
     ReportSnapshotCreated,
     ReportSnapshotFailed,
-    ReportSourceReleased,
     SnapshotSpec,
     SnapshotState,
     SnapshotStatus,
@@ -33,13 +32,13 @@ from engine.aggregates.snapshot import (
     volume_of,
 )
 from engine.aggregates.values.ids import VolumeName
-from engine.aggregates.values.volume.drivers import LOCAL
 from engine.aggregates.values.volume.folders import Data, Folder, Volume, is_within, overlap, parse_data
 from engine.aggregates.volume import CreateVolume, VolumeState, VolumeStatus
 from engine.drivers.interfaces.snapshots import Progress, SnapshotReader
 from engine.drivers.interfaces.volume import VolumeReader
 from engine.eventlog.store import StateStore
 from engine.lib.errors import DriverError, ErrorKind, Reason, Rejected
+from engine.operations.volume.restores import FolderRestore, Restore, Sizes, VolumeRestore
 from engine.planning.container.status import is_stopped
 from engine.planning.snapshot import (
     check_own_files,
@@ -57,6 +56,7 @@ logger = logging.getLogger("ishmael.snapshots")
 
 _ENDING = (SnapshotStatus.ABANDONED, SnapshotStatus.REMOVING)
 _Source = VolumeState | Folder | SnapshotState
+_Snapshot = TypeVar("_Snapshot", SnapshotState, CreateSnapshot)
 
 
 class SnapshotTerms(NamedTuple):
@@ -187,56 +187,63 @@ class SnapshotOperations:
         Returns:
             For each volume that existed, the reference of the snapshot with its former data.
         """
-        store = self._store
-        names = [snapshot.volume for snapshot in snapshots]
-        data = [snapshot.data for snapshot in snapshots]
-        if not names or any(overlap(*pair) for pair in combinations(data, 2)):
-            raise Rejected(Reason.INVALID, "specify only one snapshot for each volume or folder")
-        if stop_users is None:
-            self._check_unused(data)
-            await self.check_folders(snapshots)
-        volumes = {name: volume for name in names if (volume := store.views.volumes.get(name)) is not None}
-        for volume in volumes.values():
-            check_own_files(volume)
-        keep_as = keep_as or self.new_name("before-restore-", names)
-        requests = [
-            self._request(f"{snapshot.volume}@{keep_as}", snapshot, volumes.get(snapshot.volume, snapshot), terms)
-            for snapshot in snapshots
-        ]
-        of_folders = [request for request in requests if isinstance(request.data, Folder)]
-        of_volumes = [request for request in requests if request not in of_folders]
+        store, data = self._store, [snapshot.data for snapshot in snapshots]
+        existing = await self._check_restorable(snapshots, must_be_unused=stop_users is None)
+        keep_as = keep_as or self.new_name("before-restore-", [each.name for each in data])
+        requests = [self._request(f"{s.volume}@{keep_as}", s, existing.get(s.volume, s), terms) for s in snapshots]
+        volumes = VolumeRestore(self._reactor, self._volumes, _of(Volume, requests), _of(Volume, snapshots), existing)
+        folders = FolderRestore(self._reactor, _of(Folder, requests))
+        parts: Sequence[Restore] = (volumes, folders)
+        sizes: dict[VolumeName, int] = {}
+
         async with self._begun(requests, cause):
-            if sources := [snapshot for snapshot in snapshots if isinstance(snapshot.data, Volume)]:
-                await self._reactor.copy(of_volumes, sources, progress, cause, with_limits=True)
-            sizes = dict(await self._volumes.usages(list(volumes)))
+            # 1. Prepare, and only then stop the containers, so that they are down for a short time.
+            for part in parts:
+                sizes |= await part.prepare(progress, cause)
             if stop_users is not None:
                 await stop_users()
-            async with self._reactor.freezer.holding(of_folders, cause):
+            # 2. Hold the folders. A container that has started before the hold would write while its folder is saved.
+            async with self._reactor.freezer.holding(folders.requests, cause):
                 await self.check_folders(snapshots)
                 self._check_unused(data)
-                saved = await self._reactor.save_folders(of_folders, progress)
-                sizes.update(zip((volume_of(request.reference) for request in of_folders), saved, strict=True))
-                self._check_sources([*snapshots, *volumes.values()])
+                # 3. Save the present data. If a snapshot or a volume was removed meanwhile, files may be missing.
+                for part in parts:
+                    sizes |= await part.save(progress)
+                self._check_sources([*snapshots, *existing.values()])
+                # 4. Commit. Volumes are not held before that, so a container may have started on one during step 3.
+                # Nothing is awaited between this check and the decision, which lets no other start.
                 self._check_unused(data)
-                new_volumes = [self.volume_for(snapshot) for snapshot in sources if snapshot.volume not in volumes]
-                releases = [ReportSourceReleased(reference=request.reference) for request in of_folders]
-                await self._swap(requests, new_volumes, sizes, cause, *releases, *terms.commands())
+                commands = [command for part in parts for command in part.commands(store.clock.now_ns())]
+                await self._swap(requests, sizes, cause, *commands, *terms.commands())
+            # 5. The reactor swaps the volumes and overwrites the folders, also after a crash.
             await self._wait_for_swaps(request.reference for request in requests)
-        return {volume_of(r.reference): r.reference for r in requests if r.data.name in volumes or r in of_folders}
+        return {
+            volume_of(r.reference): r.reference for r in requests if r.data.name in existing or r in folders.requests
+        }
+
+    async def _check_restorable(
+        self, snapshots: Sequence[SnapshotState], *, must_be_unused: bool
+    ) -> dict[VolumeName, VolumeState]:
+        """Raise Rejected for a restore that cannot succeed, and return those of its volumes that exist."""
+        data = [snapshot.data for snapshot in snapshots]
+        if not data or any(overlap(*pair) for pair in combinations(data, 2)):
+            raise Rejected(Reason.INVALID, "specify only one snapshot for each volume or folder")
+        if must_be_unused:  # This closes no race. It only refuses before a long copy is made in vain.
+            self._check_unused(data)
+            await self.check_folders(snapshots)
+        existing = {volume.name: volume for each in data if (volume := self._store.views.volumes.get(each.name))}
+        for volume in existing.values():
+            check_own_files(volume)
+        return existing
 
     async def swap_back(self, references: Sequence[str], cause: Cause) -> None:
         """Take a restore back, given the snapshots that got the replaced data. Idempotent."""
         store = self._store
         await self._wait_while(references, (SnapshotStatus.SWAPPING,))
         former = list(map(store.views.snapshots.find, references))
-        snapshots = [each for each in former if isinstance(each.data, Volume)]
-        if folders := [each for each in former if isinstance(each.data, Folder)]:
-            keep_as, terms = f"{folders[0].name}-failed", SnapshotTerms(folders[0].spec.keep_for_ns)
-            replaced = [f"{each.volume}@{keep_as}" for each in folders]
-            await self._wait_while(replaced, set(SnapshotStatus) - {SnapshotStatus.ABSENT, SnapshotStatus.READY})
-            if not any(map(store.views.snapshots.ready, replaced)):
-                await self.restore(folders, Progress(), cause, keep_as=keep_as, terms=terms)
-            await self._wait_for_swaps(replaced)  # Those of an earlier call may have failed.
+        if folders := _of(Folder, former):
+            await self._overwrite_back(folders, cause)
+        snapshots = _of(Volume, former)
         sizes = await self._volumes.usages([snapshot.volume for snapshot in snapshots])
         self._check_unused(snapshot.data for snapshot in snapshots if not snapshot.is_swapped_back)
         commands = [
@@ -245,6 +252,20 @@ class SnapshotOperations:
         ]
         await store.log.execute(*commands, cause=cause)
         await self._wait_while(references, (SnapshotStatus.SWAPPING,))
+
+    async def _overwrite_back(self, former: Sequence[SnapshotState], cause: Cause) -> None:
+        """Restore folders to their former data, unless an earlier call has committed that.
+
+        A second restore would overwrite what somebody has repaired after the first one failed.
+        """
+        snapshots = self._store.views.snapshots
+        attempts = [state.reference for state in snapshots if any(map(state.takes_back, former))]
+        await self._wait_while(attempts, set(SnapshotStatus) - {SnapshotStatus.ABSENT, SnapshotStatus.READY})
+        if any(map(snapshots.ready, attempts)):
+            await self._wait_for_swaps(attempts)  # Raises if they have failed.
+        else:
+            terms = SnapshotTerms(former[0].spec.keep_for_ns)
+            await self.restore(former, Progress(), cause, keep_as=f"{former[0].name}-failed", terms=terms)
 
     async def clone(self, source_name: str, volume: CreateVolume, cause: Cause) -> None:
         """Create a volume with the files of `VOLUME` or `VOLUME@NAME`. It exists only when the copy is complete."""
@@ -260,7 +281,7 @@ class SnapshotOperations:
         async with self._begun([request], cause):
             await self._reactor.copy([request], [source], Progress(), cause, with_limits=True)
             self._check_sources([source])
-            await self._swap([request], [volume], {}, cause)
+            await self._swap([request], {}, cause, volume)
             await self._wait_for_swaps([reference])
 
     async def export(self, snapshots: Mapping[str, SnapshotState], last: bytes = b"") -> AsyncGenerator[bytes, None]:
@@ -335,17 +356,6 @@ class SnapshotOperations:
         )
         return CreateSnapshot(reference=reference, at=self._store.clock.now_ns(), spec=spec)
 
-    def volume_for(self, snapshot: SnapshotState) -> CreateVolume:
-        """Return the command with which a restore creates a missing volume."""
-        return CreateVolume(
-            name=snapshot.volume,
-            at=self._store.clock.now_ns(),
-            driver=LOCAL.name,
-            options={"size": snapshot.spec.limit} if snapshot.spec.limit else {},
-            labels=snapshot.spec.labels,
-            anonymous=False,
-        )
-
     @asynccontextmanager
     async def _begun(self, requests: Sequence[CreateSnapshot], cause: Cause) -> AsyncIterator[None]:
         """Record the intents, and their failure if the block raises or is cancelled."""
@@ -389,22 +399,14 @@ class SnapshotOperations:
             if user.alive or user.starting:
                 raise _in_use(data, user.name)
 
-    async def _swap(
-        self,
-        requests: Sequence[CreateSnapshot],
-        new_volumes: Sequence[CreateVolume],
-        sizes: Mapping[VolumeName, int],
-        cause: Cause,
-        *more: Command,
-    ) -> None:
-        """Create the new volumes, and request that all get their copies. It decides before it awaits."""
+    async def _swap(self, requests: Sequence[CreateSnapshot], sizes: Sizes, cause: Cause, *first: Command) -> None:
+        """Execute the commands `first`, and request that all volumes get their copies. It decides before it awaits."""
         store = self._store
-        created = {volume.name for volume in new_volumes}
+        created = {command.name for command in first if isinstance(command, CreateVolume)}
         for name in sorted(created):
             if store.log.newest(VOLUME, name).status is not VolumeStatus.ABSENT:
                 raise Rejected(Reason.CONFLICT, f"volume {name} was created during the request")
-        commands: list[Command] = [*new_volumes, *more]
-        now_ns = store.clock.now_ns()
+        commands, now_ns = list(first), store.clock.now_ns()
         for request in requests:
             name = volume_of(request.reference)
             size = sizes.get(name, 0)
@@ -424,6 +426,10 @@ class SnapshotOperations:
     async def _wait_while(self, references: Iterable[str], statuses: Collection[SnapshotStatus]) -> None:
         for reference in references:
             await self._store.pump.until(SNAPSHOT, reference, lambda state: state.status not in statuses)
+
+
+def _of(kind: type[Data], snapshots: Iterable[_Snapshot]) -> list[_Snapshot]:
+    return [each for each in snapshots if isinstance(each.data, kind)]
 
 
 def _in_use(data: Data, container: str) -> Rejected:

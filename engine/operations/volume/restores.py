@@ -1,0 +1,74 @@
+"""The steps in which the restore of volumes differs from that of folders. `SnapshotOperations.restore` runs them."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Protocol
+
+from engine.aggregates.decider import Cause, Command
+from engine.aggregates.snapshot import CreateSnapshot, ReportSourceReleased, SnapshotState, volume_of
+from engine.aggregates.values.ids import VolumeName
+from engine.drivers.interfaces.snapshots import Progress
+from engine.drivers.interfaces.volume import VolumeReader
+from engine.planning.snapshot import volume_for
+from engine.reactors.volume.snapshots import SnapshotReactor
+
+Sizes = Mapping[VolumeName, int]
+"""The size of the data that a restore replaces, in bytes."""
+
+
+class Restore(Protocol):
+    """The part of a restore for one kind of data. No method changes the data; the reactor does, after the commit."""
+
+    async def prepare(self, progress: Progress, cause: Cause) -> Sizes:
+        """Do what is possible while containers still use the data."""
+        ...
+
+    async def save(self, progress: Progress) -> Sizes:
+        """Save the data that would otherwise be lost. Its containers have stopped."""
+        ...
+
+    def commands(self, now_ns: int) -> Sequence[Command]:
+        """Return the commands that must precede the swaps in their transaction."""
+        ...
+
+
+@dataclass
+class VolumeRestore:
+    """Copies the snapshots. Each copy is then swapped with its volume's files, which saves those."""
+
+    reactor: SnapshotReactor
+    volumes: VolumeReader
+    requests: Sequence[CreateSnapshot]
+    sources: Sequence[SnapshotState]
+    existing: Collection[VolumeName]
+
+    async def prepare(self, progress: Progress, cause: Cause) -> Sizes:
+        if self.sources:
+            await self.reactor.copy(self.requests, self.sources, progress, cause, with_limits=True)
+        return await self.volumes.usages(list(self.existing))
+
+    async def save(self, progress: Progress) -> Sizes:
+        return {}
+
+    def commands(self, now_ns: int) -> Sequence[Command]:
+        return [volume_for(source, now_ns) for source in self.sources if source.volume not in self.existing]
+
+
+@dataclass
+class FolderRestore:
+    """Saves the files of the held folders. Each folder is then overwritten from its snapshot."""
+
+    reactor: SnapshotReactor
+    requests: Sequence[CreateSnapshot]
+
+    async def prepare(self, progress: Progress, cause: Cause) -> Sizes:
+        return {}
+
+    async def save(self, progress: Progress) -> Sizes:
+        sizes = await self.reactor.save_folders(self.requests, progress)
+        return {volume_of(request.reference): size for request, size in zip(self.requests, sizes, strict=True)}
+
+    def commands(self, now_ns: int) -> Sequence[Command]:
+        return [ReportSourceReleased(reference=request.reference) for request in self.requests]
