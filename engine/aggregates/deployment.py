@@ -1,6 +1,61 @@
 """The deployments of a Compose project or of a single container, and the rollback to one of them.
 
 A stream's key is its scope: `project/NAME` or `container/NAME`. See docs/guides/rollback.md.
+
+Theory of operation
+===================
+
+A *deployment* is a period in which one set of containers ran. The next one begins when a new container starts, when
+containers were removed and the others keep running, or when a rollback succeeds. `compose down` begins none. Its
+*verdict* is untried at first, failed if a container breaks, and good once all have run well for the observation period.
+
+The *data* of a deployment is the snapshot of its marked volumes and folders at its end. That is the moment at which the
+next one begins, before the new containers can write. The current deployment has no data yet.
+
+Numbers say when deployments ran. What is "before" for a rollback is a separate order, which works like a stack:
+
+- An update opens a new *place*, named after its own number. Its *lineage* is that of the deployment that ends, followed
+  by this place. A retry is an update like any other, even if it has the same version.
+- A rollback copies the lineage of its target, and so does an undo that brings back an earlier deployment's containers.
+  It takes over the target's place, because a place belongs to the newest deployment whose lineage ends with it. It is
+  good if the target was, and otherwise untried.
+- The *predecessors* are the deployments in the earlier places of the current lineage. The *target* is the last good
+  predecessor, or else the last untried one. If there is neither, the rollback is refused. If containers were replaced
+  but none has started, the current deployment counts as the last predecessor. `--to` can choose any deployment.
+
+A rollback with data gives the volumes the target's data. One without data leaves them as they are, and records its
+target as *left out*. If the current deployment has left one out, `--with-data` goes to that one and not to a
+predecessor, so that the user can still decide for the data. A rollback also inherits the first deployment that its
+target had left out. An update has left out nothing.
+
+A *role* is what a container shares with its replacement, such as `shop/web/1`. If only one role goes back, its target
+is chosen among the predecessors with an older container in that role. Unless that results in exactly the target's
+containers, the new deployment is a *mixture*: it is untried, and takes over the place of the deployment that ends.
+
+A *remainder* is what keeps running of a failed deployment after its failed service was removed, if the target has that
+service. It never becomes good, because a database that runs alone does not show that the failed update left it intact.
+
+Invariants:
+
+1. Numbers only grow, and only the current deployment changes. A good one stays good.
+2. The data of a deployment is recorded once, by the event that ends it. A retry therefore cannot replace good data.
+3. Without `--to`, a rollback never returns to an update that an earlier rollback has taken back.
+4. No limit drops the current deployment, its target, or what these two have left out, while the project exists.
+5. A rollback destroys no data: what it replaces becomes the data of the deployment that it ends.
+6. During a rollback no other deployment begins and none is dropped. If it fails, it begins none itself, and the former
+   containers and data come back.
+
+In this history, each update writes a new letter to the volume. The last two columns say where `docker rollback` would
+go next. tests/simulation/undo/test_theory.py runs the table.
+
+    command               number  verdict  lineage  left out  volume  data at its end  target  target with data
+    good update           1       good     1        -         A       A                -       -
+    bad update            2       failed   1,2      -         B       B                1       1
+    bad update            3       failed   1,2,3    -         C       C                1       1
+    rollback              4       good     1        1         C       C                -       1
+    rollback with data    5       good     1        -         A       -                -       -
+
+planning/rollback/ has these rules (targets.py, choice.py, verdicts.py). This module only records their results.
 """
 
 from __future__ import annotations
