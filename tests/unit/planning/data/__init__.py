@@ -1,0 +1,1 @@
+"""Tables of cases for the planners of undo, rollback and snapshots."""

@@ -1,0 +1,346 @@
+"""What an undo restores, what it replaces, and which subnets it uses."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from msgspec.structs import asdict, replace
+
+from engine.aggregates.catalog import CONTAINER, IMAGE, KEPT, NETWORK, VOLUME
+from engine.aggregates.container.lifecycle import Status
+from engine.aggregates.image.image import Membership
+from engine.aggregates.kept import (
+    KeptState,
+    RestoreKept,
+)
+from engine.aggregates.values.container.config import EndpointConfig, EndpointIPAMConfig, HostConfig
+from engine.aggregates.values.container.mounts import MountPoint
+from engine.aggregates.values.network.endpoints import NetworkAttachment
+from engine.aggregates.values.network.subnet import Pool
+from engine.config.daemon import AddressPool
+from engine.lib.errors import Reason
+from engine.planning.network.ipam import AddressSpace
+from engine.planning.transactions import EphemeralRange
+from engine.planning.undo import keeping, restore, subnets, successors
+from engine.projections.views import Views
+from tests.unit.planning.data.objects import (
+    EXITED,
+    TERMS,
+    attached,
+    blob,
+    check,
+    check_sentences,
+    container,
+    deployment,
+    history,
+    ids,
+    image,
+    kept,
+    mount,
+    network,
+    put,
+    service,
+    tag,
+    volume,
+)
+
+APP = kept(container(mounts=(mount("data"),), networks=attached("net")))
+DATA, NET, SHOP = kept(volume()), kept(network()), kept(image())
+SIDECAR = kept(container("sidecar", host=HostConfig(network_mode="container:id-db")))
+DECIDERS = {
+    CONTAINER.name: "containers",
+    NETWORK.name: "networks",
+    VOLUME.name: "volumes",
+    IMAGE.name: "images",
+    KEPT.name: "kept",
+}
+DIGEST = "docker.io/library/shop@sha256:" + "1" * 64
+
+
+def rehearsal_of(views: Views) -> restore.Rehearsal:
+    def newest(decider: Any, key: str) -> Any:
+        state = getattr(views, DECIDERS[decider.name]).get(key) if decider.name in DECIDERS else None
+        return state or decider.initial(key)
+
+    return restore.Rehearsal(newest)
+
+
+def restored(views: Views, *records: KeptState) -> restore.Rehearsal:
+    rehearsal = rehearsal_of(put(views, *records))
+    rehearsal.execute(restore.commands_for(records, views, TERMS.by, 300))
+    return rehearsal
+
+
+@pytest.mark.parametrize(
+    ("chosen", "others", "expected", "notes"),
+    [
+        ([APP], [DATA, NET, SHOP], ["app", "data", "net", "shop"], []),
+        ([APP], [DATA, NET, SHOP, volume(), network(), image()], ["app"], []),
+        ([APP, DATA], [], ["data", "app"], []),
+        ([APP], [kept(volume(), "before", at=99), DATA, kept(volume(), "after")], ["app", "data"], []),
+        (
+            [APP],
+            [DATA, kept(image(), "tag", deleted=False), SHOP, replace(NET, lost="full")],
+            ["app", "data", "shop"],
+            [],
+        ),
+        ([kept(container(networks=(NetworkAttachment(name="net"),)))], [NET], ["app", "net"], []),
+        (
+            [kept(container(mounts=(MountPoint(type="image", destination="/a", image_id="id-a"),)))],
+            [kept(image("a"))],
+            ["app", "a"],
+            [],
+        ),
+        ([APP], [volume(created_at=100)], ["app"], []),
+        ([APP], [volume(created_at=101)], ["app"], ["container app gets a volume data that was created after"]),
+        ([APP], [kept(volume(created_at=101))], ["app", "data"], ["gets a volume data"]),
+        ([APP], [], (Reason.CONFLICT, "needs volume data.*no longer kept"), []),
+        ([APP], [replace(DATA, lost="full")], (Reason.CONFLICT, "needs volume data.*full"), []),
+        ([kept(volume(), "older"), DATA], [], ["data"], ["an earlier volume data stays removed"]),
+        ([kept(image(), "older"), SHOP], [], ["shop", "older"], []),
+        ([replace(DATA, lost="full"), NET], [], ["net"], ["volume data cannot be restored: full"]),
+        ([replace(SHOP, lost="full")], [], (Reason.CONFLICT, "cannot be restored: full; `docker undo --list`"), []),
+        ([replace(SHOP, lost="full")], [image()], ["shop"], []),
+        ([SIDECAR], [container("db")], ["sidecar"], []),
+        ([SIDECAR, kept(container("db"))], [], ["db", "sidecar"], []),
+        ([SIDECAR], [container("db", **EXITED)], ["sidecar"], ["namespace of db, which is not running"]),
+        ([SIDECAR], [], ["sidecar"], ["namespace of id-db,"]),
+    ],
+)
+def test_a_selection_has_what_its_containers_need(
+    views: Views, chosen: list[KeptState], others: list[Any], expected: Any, notes: list[str]
+) -> None:
+    def selected() -> list[str]:
+        selection = restore.selection_of(chosen, put(views, *chosen, *others))
+        check_sentences(selection.notes, notes)
+        assert list(selection.lost) == [each for each in chosen if each not in selection.records and each.lost]
+        return ids(selection.records)
+
+    check(selected, expected)
+
+
+@pytest.mark.parametrize(
+    ("chosen", "name", "expected"),
+    [
+        ([kept(container())], "/new", kept(replace(container(), name="new")).removed),
+        ([DATA], "new", kept(volume("new")).removed),
+        ([NET], "new", replace(kept(network("new")).removed, key="id-net")),
+        ([DATA], "a/b", (Reason.INVALID, "a/b")),
+        ([NET], " ", (Reason.INVALID, "invalid network name")),
+        ([NET], "host", (Reason.INVALID, "invalid network name")),
+        ([NET, DATA], "new", (Reason.INVALID, "only one object")),
+    ],
+)
+def test_one_object_can_be_renamed(views: Views, chosen: list[KeptState], name: str, expected: Any) -> None:
+    check(lambda: restore.selection_of(chosen, views, name).records[0].removed, expected)
+
+
+@pytest.mark.parametrize(("indexes", "index"), [({}, ""), ({tag("shop"): "index"}, "index")])
+def test_a_renamed_image_has_only_the_new_tag(views: Views, indexes: dict[str, str], index: str) -> None:
+    record = kept(image(tagged_indexes=indexes, repository_digests=frozenset({DIGEST})))
+    removed = restore.selection_of([record], views, "new").records[0].removed
+    assert (removed.name, removed.image.tags, removed.image.digests) == ("new", {tag("new"): index}, ())
+
+
+def test_the_transaction_brings_all_objects_back(views: Views) -> None:
+    index = Membership(index=blob("index"), manifest=blob("manifest"))
+    shop = image(
+        manifest=blob("manifest"),
+        repository_digests=frozenset({DIGEST}),
+        indexes={"sha256:index": index},
+        tagged_indexes={tag("shop"): "sha256:index"},
+        compressed={"sha256:shop": blob("small")},
+    )
+    app = container(mounts=(mount("data"),), networks=attached("net", "gone"), **EXITED)
+    records = (kept(app), DATA, NET, kept(shop))
+    assert restore.commands_for(records, views, TERMS.by, 300)[:4] == [
+        RestoreKept(kept_id=name, by=TERMS.by, needs_files=name != "shop", stays_stopped=True) for name in ids(records)
+    ]
+    rehearsal = restored(views, *records)
+    after = rehearsal.views(views)
+    assert after.containers.named("app").networks == (*attached("net"), NetworkAttachment(name="gone"))
+    assert (after.volumes.get("data").references, after.volumes.get("data").kept_id) == ({"id-app"}, "data")
+    assert (after.networks.get("id-net").settings, after.networks.get("id-net").created_at) == (network().settings, 5)
+    for field in ("references", "repository_digests", "indexes", "tagged_indexes", "compressed", "layers"):
+        assert getattr(after.images.get("id-shop"), field) == getattr(shop, field)
+    assert after.images.get("id-shop").tagged_at == 300
+    assert (len(after.kept.keys()), after.kept.listed(), len(views.kept.listed())) == (4, [], 4)
+
+
+@pytest.mark.parametrize(
+    ("records", "others", "message"),
+    [
+        ([DATA], [volume()], "the name of volume data is in use; --replace.*docker undo data --as"),
+        ([NET], [network()], "the name of network net is in use; --replace"),
+        ([APP], [container(container_id="new")], "the name of container app is in use; --replace"),
+        ([APP], [container(container_id="new"), history(deployment(1, "good", "db"))], "is in use; --replace"),
+        (
+            [APP],
+            [container(container_id="new"), history(deployment(1))],
+            "by its replacement; `docker rollback app`.*undo app --as",
+        ),
+        ([SHOP], [image(image_id="new")], "the name shop:latest belongs to another image now; .*undo shop:latest --as"),
+        ([kept(network("a", "10.0.0.0/24"))], [network("b", "10.0.0.0/16")], "of network a is in use by network b$"),
+        (
+            [kept(network(name, "10.0.0.0/24", has_automatic_subnets=True)) for name in "ab"],
+            [],
+            "by network a; `docker undo --new-subnets`",
+        ),
+    ],
+)
+def test_a_name_or_subnet_in_use_is_refused(
+    views: Views, records: list[KeptState], others: list[Any], message: str
+) -> None:
+    check(lambda: restore.commands_for(records, put(views, *others), TERMS.by, 300), (Reason.CONFLICT, message))
+
+
+def test_an_existing_image_gets_its_tag_back_without_an_index_that_it_lacks(views: Views) -> None:
+    put(views, image(references=frozenset()), image("other", repository_digests=frozenset({DIGEST})))
+    record = kept(image(tagged_indexes={tag("shop"): "gone"}, repository_digests=frozenset({DIGEST})), deleted=False)
+    state = restored(views, record, kept(image(image_id="second"), "second")).state(IMAGE, "id-shop")
+    assert (state.references, state.repository_digests, any(state.tagged_indexes.values())) == (
+        {tag("shop")},
+        set(),
+        False,
+    )
+
+
+@pytest.mark.parametrize(
+    ("fields", "records", "others", "expected"),
+    [
+        ({}, [kept(network("net", "10.0.0.0/24"))], [], Status.STARTING_AGAIN),
+        ({}, [], [network("net", "10.0.0.0/24")], Status.STARTING_AGAIN),
+        ({}, [], [], (Reason.CONFLICT, "container app could not run: .*net")),
+        (EXITED, [], [], Status.EXITED),
+    ],
+)
+def test_a_container_that_ran_needs_its_network(
+    views: Views, fields: dict[str, Any], records: list[KeptState], others: list[Any], expected: Any
+) -> None:
+    records = [kept(container(networks=attached("net"), host=HostConfig(network_mode="net"), **fields)), *records]
+    rehearsal = restored(put(views, *others), *records)
+
+    def status() -> Status:
+        restore.rehearse_starts(rehearsal, records, views, EphemeralRange(first=40000, last=50000))
+        return rehearsal.state(CONTAINER, "id-app").status
+
+    check(status, expected)
+
+
+def on_network(name: str, **addresses: str) -> KeptState:
+    config = EndpointConfig(ipam_config=EndpointIPAMConfig(**addresses) if addresses else None)
+    return kept(container(networks=(NetworkAttachment(name=name, config=config),)))
+
+
+def automatic_network(name: str, third: int, gateway: str = "") -> KeptState:
+    return kept(network(name, pools=(Pool(subnet=f"10.0.{third}.0/24", gateway=gateway),), has_automatic_subnets=True))
+
+
+@pytest.mark.parametrize(
+    ("records", "pools", "moved"),
+    [
+        ([automatic_network("a", 1)], ["10.0.1.0/24 "], 0),
+        ([automatic_network("a", 0), on_network("a")], ["10.0.1.0/24 "], 1),
+        ([automatic_network("a", 0, "10.0.0.1")], ["10.0.1.0/24 10.0.1.1"], 1),
+        (
+            [automatic_network("a", 0), automatic_network("b", 1), automatic_network("c", 0)],
+            ["10.0.2.0/24 ", "10.0.1.0/24 ", "10.0.3.0/24 "],
+            2,
+        ),
+        ([kept(network("a", "10.0.0.0/24"))], ["10.0.0.0/24 "], 0),
+        ([automatic_network("a", 0), on_network("a", ipv4_address="10.0.0.9")], ["10.0.0.0/24 "], 0),
+        ([automatic_network("a", 0), on_network("a", ipv6_address="fd00::9")], ["10.0.0.0/24 "], 0),
+        ([automatic_network("a", 0), on_network("b", ipv4_address="10.9.0.9")], ["10.0.1.0/24 "], 1),
+    ],
+)
+def test_only_an_automatic_subnet_that_is_taken_is_moved(
+    records: list[KeptState], pools: list[str], moved: int
+) -> None:
+    space = AddressSpace(
+        networks=("10.0.0.0/24",), host_routes=(), pools=(AddressPool(base="10.0.0.0/16", size=24),), host_id="1"
+    )
+    selection = subnets.with_free_subnets(restore.Selection(records=tuple(records), notes=("earlier",)), space)
+    networks = filter(None, (record.removed.network for record in selection.records))
+    assert [f"{pool.subnet} {pool.gateway}" for each in networks for pool in each.settings.pools] == pools
+    check_sentences(selection.notes, ["earlier", *[".0/24, because 10.0.0.0/24 is in use"] * moved])
+
+
+@pytest.mark.parametrize(
+    ("records", "expected"),
+    [
+        ([kept(container("missing")), kept(volume("app")), kept(image(image_id="new"))], {}),
+        ([APP], {"containers": ["app"]}),
+        ([DATA], {"users": ["app"], "volumes": ["data"]}),
+        ([APP, DATA], {"containers": ["app"], "volumes": ["data"]}),
+        ([NET], {"users": ["by-id", "by-name"], "networks": ["net"]}),
+        ([SHOP], {"tags": [tag("shop")]}),
+    ],
+)
+def test_successors_are_the_objects_with_the_same_names_and_their_users(
+    views: Views, records: list[KeptState], expected: dict[str, list[str]]
+) -> None:
+    put(
+        views,
+        container(mounts=(mount("data"),)),
+        volume(references=frozenset({"id-app"})),
+        network(),
+        image(image_id="new"),
+    )
+    put(
+        views,
+        container("by-id", networks=(NetworkAttachment(name="", network_id="id-net"),)),
+        container("by-name", networks=(NetworkAttachment(name="net"),)),
+    )
+    found = successors.successors_of(records, views)
+    names = {
+        field: [each if field == "tags" else getattr(each, "settings", each).name for each in value]
+        for field, value in asdict(found).items()
+        if value
+    }
+    assert names == expected
+
+
+def test_the_removal_of_successors_keeps_all_of_them(views: Views) -> None:
+    put(views, container(mounts=(mount("data"),), **EXITED), container("user", networks=attached("net")))
+    put(views, volume(references=frozenset({"id-app"})), network(), image(image_id="new"))
+    terms = (replace(TERMS, kept_id=str(number)) for number in range(9))
+    commands = list(
+        successors.removal_of(successors.successors_of([APP, DATA, NET, SHOP], views), views, terms.__next__)
+    )
+    successors.check_kept(commands)
+    rehearsal = rehearsal_of(views)
+    rehearsal.execute(commands)
+    after = rehearsal.views(views)
+    assert [(str(each.removed), each.removed.was_running) for each in after.kept.listed()] == [
+        ("container app", False),
+        ("container user", True),
+        ("network net", False),
+        ("volume data", False),
+        ("image shop:latest", False),
+    ]
+    assert (list(after.containers), list(after.networks), list(after.volumes), after.images.owner(tag("shop"))) == (
+        [],
+        [],
+        [],
+        "",
+    )
+    assert after.kept.listed()[-1].removed.image.deleted is False
+    assert {command.at for command in commands if hasattr(command, "at")} == {100}
+    lost = keeping.volume(replace(TERMS, no_room="full"), volume())
+    check(lambda: successors.check_kept(lost), (Reason.CONFLICT, "cannot replace volume data.*: full"))
+
+
+@pytest.mark.parametrize(
+    ("states", "expected"),
+    [
+        ([APP, kept(container("db")), kept(volume("app"), "volume")], set()),
+        ([APP, container(container_id="new")], {"id-app"}),
+        ([APP, kept(container("db")), kept(container(container_id="new"), "new")], {"id-app"}),
+        ([kept(container("old", service("web"))), container("new", service("web"))], {"id-old"}),
+    ],
+)
+def test_a_removed_container_is_superseded_by_one_in_its_role(
+    views: Views, states: list[Any], expected: set[str]
+) -> None:
+    assert successors.superseded(put(views, *states)) == expected
