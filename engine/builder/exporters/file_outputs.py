@@ -31,13 +31,13 @@ class FileExporter:
 
     async def write(self, build: Build, output: Output, built: BuildResults) -> None:
         """Send the results to the client. Raises Rejected or DriverError."""
-        is_folder = output.kind == "local"
+        is_directory = output.kind == "local"
         async with build.vertex_progress(
-            f"exporting to client {'directory' if is_folder else 'tarball'}", self._clock
+            f"exporting to client {'directory' if is_directory else 'tarball'}", self._clock
         ) as progress:
-            with progress.action("copying files" if is_folder else "sending tarball"):
+            with progress.action("copying files" if is_directory else "sending tarball"):
                 tree = await self._arrange(build, output, built)
-                if is_folder:
+                if is_directory:
                     await self._sessions.send_tree(build, tree, output.number)
                 else:
                     async with closed_after(self._trees.archive(tree)) as chunks:
