@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from msgspec.structs import asdict, replace
@@ -16,6 +17,7 @@ from engine.aggregates.kept import (
 )
 from engine.aggregates.values.container.config import EndpointConfig, EndpointIPAMConfig, HostConfig
 from engine.aggregates.values.container.mounts import MountPoint
+from engine.aggregates.values.image.signature import Signature
 from engine.aggregates.values.network.endpoints import NetworkAttachment
 from engine.aggregates.values.network.subnet import Pool
 from engine.config.daemon import AddressPool
@@ -151,6 +153,7 @@ def test_the_transaction_brings_all_objects_back(views: Views) -> None:
         indexes={"sha256:index": index},
         tagged_indexes={tag("shop"): "sha256:index"},
         compressed={"sha256:shop": blob("small")},
+        signatures=(Mock(Signature),),
     )
     app = container(mounts=(mount("data"),), networks=attached("net", "gone"), **EXITED)
     records = (kept(app), DATA, NET, kept(shop))
@@ -162,7 +165,15 @@ def test_the_transaction_brings_all_objects_back(views: Views) -> None:
     assert after.containers.named("app").networks == (*attached("net"), NetworkAttachment(name="gone"))
     assert (after.volumes.get("data").references, after.volumes.get("data").kept_id) == ({"id-app"}, "data")
     assert (after.networks.get("id-net").settings, after.networks.get("id-net").created_at) == (network().settings, 5)
-    for field in ("references", "repository_digests", "indexes", "tagged_indexes", "compressed", "layers"):
+    for field in (
+        "references",
+        "repository_digests",
+        "indexes",
+        "tagged_indexes",
+        "compressed",
+        "layers",
+        "signatures",
+    ):
         assert getattr(after.images.get("id-shop"), field) == getattr(shop, field)
     assert after.images.get("id-shop").tagged_at == 300
     assert (len(after.kept.keys()), after.kept.listed(), len(views.kept.listed())) == (4, [], 4)

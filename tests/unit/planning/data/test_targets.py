@@ -167,6 +167,7 @@ ALL = ["oldest", "other", "old", "shop", "net", "data"]
             ["other", "shop", "data"],
             1001,
         ),
+        (deployment(3), {}, [container(), kept(volume())], ["oldest", "other"], ["other"], 1111),
         (deployment(3), {}, [], ALL, ALL, None),
         (deployment(3, "failed"), {}, [], ["oldest", "other"], ["other"], 1113),
         (deployment(3, members=(member(marked=("data",)),)), {}, [], ["oldest", "other"], ["other"], 1113),
