@@ -283,7 +283,7 @@ def test_the_mounts_of_another_container_come_without_its_tmpfs(mode: str, writa
     )
     assert set(mount_points_found) == {"/data", "/conf"}
     assert (mount_points_found["/data"].rw, mount_points_found["/conf"].rw) == (writable, False)
-    assert not mount_points_found["/data"].anonymous, "the volume belongs to the donor"
+    assert mount_points_found["/data"].anonymous, "as in Docker, `rm -v` of the last user removes the volume"
 
 
 def test_a_containers_own_mount_overrides_one_from_volumes_from() -> None:
