@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
+import trio
 from msgspec.structs import replace
 
 from engine.aggregates.catalog import DEPLOYMENT, IMAGE, KEPT
@@ -173,6 +174,7 @@ class RollbackOperations:
             Rejected: SYSTEM if the rollback has begun and failed. Otherwise no container or volume has changed.
         """
         store = self._store
+        time_ns = await self._time_of(options.to)
         await self._history.before_change(self._find(name)[0].scope, cause)
         history, role = self._find(name)
         present = store.views.containers.of_scope(history.scope)
@@ -180,7 +182,7 @@ class RollbackOperations:
             problem = f"the containers of {history.name} have changed since the plan was shown"
             raise Rejected(Reason.CONFLICT, f"{problem}, so nothing was rolled back; try again to see the new plan")
         if options.to:
-            target, skipped = self._deployment_at(history, options.to), list[Deployment]()
+            target, skipped = self._deployment_at(history, options.to, time_ns), list[Deployment]()
         else:
             target, skipped = choose_target(history, present, role, with_data=options.with_data)
         outcome, keep_as = await self.request(history, target, role, options, cause, credentials)
@@ -241,26 +243,28 @@ class RollbackOperations:
         hint = "`docker rollback --list` shows which have one, and `docker undo` restores removed objects"
         raise Rejected(Reason.NOT_FOUND, f"no project or container named {name} has an earlier deployment; {hint}")
 
-    def _deployment_at(self, history: HistoryState, moment: str) -> Deployment:
-        if regexp.fullmatch(r"[0-9]{1,8}", moment):  # Longer numbers are Unix times.
+    def _deployment_at(self, history: HistoryState, moment: str, time_ns: int | None) -> Deployment:
+        if time_ns is None:
             found = history.numbered(int(moment))
         else:
-            time_ns = self._time_of(moment)
             found = next((each for each in history.deployments if each.began_at <= time_ns < each.ended_at), None)
         if found is None:
             hint = f"see `docker rollback --list {history.name}`"
             raise Rejected(Reason.NOT_FOUND, f"no earlier deployment of {history.name} matches {moment}; {hint}")
         return found
 
-    def _time_of(self, moment: str) -> int:
-        """Return a time in ns. `@412` stands for that of the event at this position of the log."""
+    async def _time_of(self, moment: str) -> int | None:
+        """Return a time in ns; None for "" and for a deployment's number. `@412` is the time of that event."""
+        if regexp.fullmatch(r"[0-9]{0,8}", moment):  # Longer numbers are Unix times.
+            return None
         application = self._store.log
         if not regexp.fullmatch(r"@[0-9]{1,19}", moment):
             return timestamp_ns(moment, now_ns=self._store.clock.now_ns())
         position = int(moment[1:])
         if not 0 < position <= application.position:
             raise Rejected(Reason.INVALID, f"there is no event {moment}: the log ends at @{application.position}")
-        return application.read(position - 1, 1)[0].time_ns
+        (event,) = await trio.to_thread.run_sync(application.read, position - 1, 1)
+        return event.time_ns
 
     # -- the rehearsal -------------------------------------------------------------------------------------------------
 
