@@ -25,8 +25,8 @@ Numbers say when deployments ran. What is "before" for a rollback is a separate 
 
 A rollback with data gives the volumes the target's data. One without data leaves them as they are, and records its
 target as *left out*. If the current deployment has left one out, `--with-data` goes to that one and not to a
-predecessor, so that the user can still decide for the data. A rollback also inherits the first deployment that its
-target had left out. An update has left out nothing.
+predecessor, so that the user can still decide for the data. Every rollback, with or without data, also inherits the
+first deployment that its target had left out. An update has left out nothing.
 
 A *role* is what a container shares with its replacement, such as `shop/web/1`. If only one role goes back, its target
 is chosen among the predecessors with an older container in that role. Unless that results in exactly the target's

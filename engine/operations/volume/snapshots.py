@@ -10,7 +10,7 @@ import logging
 import tarfile
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
-from itertools import combinations
+from itertools import combinations, dropwhile
 from typing import NamedTuple, TypeVar
 
 import trio
@@ -259,7 +259,9 @@ class SnapshotOperations:
         A second restore would overwrite what somebody has repaired after the first one failed.
         """
         snapshots = self._store.views.snapshots
-        attempts = [state.reference for state in snapshots if any(map(state.takes_back, former))]
+        # An older snapshot may name the same reference as its source, because a name can be used again.
+        newer = dropwhile(lambda state: state.reference != former[0].reference, snapshots)
+        attempts = [state.reference for state in newer if any(map(state.takes_back, former))]
         await self._wait_while(attempts, set(SnapshotStatus) - {SnapshotStatus.ABSENT, SnapshotStatus.READY})
         if any(map(snapshots.ready, attempts)):
             await self._wait_for_swaps(attempts)  # Raises if they have failed.
