@@ -69,6 +69,8 @@ class _Build:
         self.changed: list[ChangedFiles] = []
         self.lost: dict[str, str] = {}
         """Why an earlier run of a step has left no result, by key."""
+        self.unfinished: dict[str, str] = {}
+        """The names, without their numbers, of the steps that it has started and not finished, by key."""
         self.error = ""
 
 
@@ -87,12 +89,14 @@ class _History:
                     builds[recorded.key].changed.append(event.files)
                 case BuildStepStarted() as event:
                     builds[recorded.key].lost[event.key] = lost.get(event.key, "")
+                    builds[recorded.key].unfinished[event.key] = _PLACE.sub("", event.name)
                     lost[event.key] = f"it failed or was interrupted in build {recorded.key[:12]}"
                 case BuildFailed(error=error) | BuildCancelled(why=error):
                     builds[recorded.key].error = error
                 case BuildStepDone() as event:
                     builds[recorded.key].steps.append((event.step, event.found or event.step.is_imported))
                     builds[recorded.key].last_step_at = event.at
+                    builds[recorded.key].unfinished.pop(event.step.key, None)
                     lost.pop(event.step.key, None)
                     key_of |= dict.fromkeys(event.step.parts, event.step.key)
                 case ResultsDiscarded() as event:
@@ -162,6 +166,9 @@ def _why(step: Step, build: _Build, earlier: Sequence[_Build]) -> str:
         before = _last(candidates, lambda candidate: _text(candidate) == _text(step))
         if before is not None:
             return "; ".join(_differences(*before, step, build, earlier)) or "the step has changed"
+    # Its key is another one if the steps below it have run again since.
+    if failed := next((other for other in reversed(earlier) if _text(step) in other.unfinished.values()), None):
+        return f"it failed or was interrupted in build {failed.build_id[:12]}"
     before = _last(related, lambda candidate: _place(candidate) == _place(step) != "")
     # A name shows the values of variables, so the same instruction may have had another one.
     if before is not None and before[0].settings.get(COMMAND) == step.settings.get(COMMAND, ""):
