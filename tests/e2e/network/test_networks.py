@@ -337,7 +337,8 @@ def test_a_default_route_of_the_container_itself_is_never_replaced(engine: Engin
 def test_each_address_family_has_a_default_route(engine: Engine) -> None:
     engine.cli("network", "create", "--subnet", "10.71.0.0/24", "a")
     for name in ("b", "c"):
-        engine.cli("network", "create", "--ipv6", "--subnet", f"fd71:{name}::/64", name)
+        ipam = {"Config": [{"Subnet": f"fd71:{name}::/64"}]}
+        engine.post("/networks/create", {"Name": name, "EnableIPv4": False, "EnableIPv6": True, "IPAM": ipam})
 
     def gateways() -> list[str]:
         routes = engine.out("exec", "web", "sh", "-c", "ip route; ip -6 route").splitlines()
