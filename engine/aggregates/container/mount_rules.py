@@ -62,7 +62,7 @@ def mount_points(
         explicit_destinations.add(path)
         points[path] = MountPoint(type="tmpfs", destination=path, options=_tmpfs_options(options), mode=options)
     for destination in config.volumes or {}:
-        path = _destination(destination)
+        path = _destination(posixpath.join("/", destination))  # Images have `VOLUME data`, which dockerd accepts.
         if path not in points:
             points[path] = _anonymous(path, new_name(), host.volume_driver)
     for destination in security_options(host, "idmap"):

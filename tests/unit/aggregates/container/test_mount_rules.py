@@ -337,3 +337,9 @@ def test_the_password_of_a_mount_is_masked_in_the_state_and_restored_for_the_sta
     encrypted = EncryptedValue(owner="container:c", box=msgspec.json.encode(secrets))
     state = ContainerState(container_id="c", host=HostConfig(mounts=masked), mount_secrets=encrypted)
     assert with_mount_secrets(state, lambda value: value.box).host == HostConfig(mounts=(mount,))
+
+
+def test_a_relative_volume_of_an_image_is_below_the_root() -> None:
+    config = ContainerConfig(volumes={"data": {}})
+    (point,) = mount_points(config, HostConfig(), new_name=lambda: "new", mounts_of=nobody)
+    assert point.destination == "/data"
