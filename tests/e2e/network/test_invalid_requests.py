@@ -31,12 +31,17 @@ def test_a_small_subnet_is_exhausted_and_every_address_comes_back(engine: Engine
         engine.cli("rm", "-f", "one", "two")
 
 
-@pytest.mark.parametrize("subnet", ["10.92.0.0/33", "10.92.0/24", "nonsense", "10.92.0.1/24", ""])
+@pytest.mark.parametrize("subnet", ["10.92.0.0/33", "10.92.0/24", "nonsense", "10.92.0.1/24"])
 def test_invalid_subnets_are_refused(engine: Engine, subnet: str) -> None:
     body = {"Name": "wrong", "IPAM": {"Config": [{"Subnet": subnet}]}}
     status, message = ask(engine, "/networks/create", body)
     assert (status, message.startswith("invalid network config:")) == (400, True)
     assert engine.request("GET", "/networks/wrong")[0] == 404
+
+
+def test_an_empty_entry_asks_for_any_subnet_unless_it_has_a_gateway(engine: Engine) -> None:
+    assert ask(engine, "/networks/create", {"Name": "any", "IPAM": {"Config": [{"Subnet": ""}]}})[0] == 201
+    assert ask(engine, "/networks/create", {"Name": "wrong", "IPAM": {"Config": [{"Gateway": "10.92.0.1"}]}})[0] == 400
 
 
 @pytest.mark.slow
