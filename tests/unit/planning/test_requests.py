@@ -14,6 +14,7 @@ from engine.planning.image.references import tag_reference
 from engine.planning.image.removal import RemovalPlans
 from engine.planning.network import config_networks, ipam
 from engine.planning.network.requests import CreateNetworkBody, IPAMConfigBody
+from engine.projections.images import Images
 
 IMAGE = "sha256:" + "e5" * 32
 
@@ -37,7 +38,9 @@ def test_an_invalid_tag_is_a_client_error() -> None:
 
 def test_an_image_with_a_child_is_not_deleted_even_by_force() -> None:
     child = ImageState(image_id="child", status=ImageStatus.READY, parent=IMAGE)
-    conflict = RemovalPlans([child], None).conflict(ImageState(image_id=IMAGE), references=(), force=True)
+    images = Images()
+    images.changed(child.image_id, None, child)
+    conflict = RemovalPlans(images, None).conflict(ImageState(image_id=IMAGE), references=(), force=True)
     assert conflict.refusal().message.endswith("(cannot be forced) - image has dependent child images")
 
 
