@@ -118,7 +118,7 @@ class Snapshots:
         policy = self._policy()
         events = max(policy.segment_events, SEGMENT_EVENTS_MIN)
         while (upto := self._archive.floor + events) < recorder.position:
-            if upto > recorder.last_archivable(policy.kept_entries):
+            if upto > await self._file.run(partial(recorder.last_archivable, policy.kept_entries)):
                 return
             segment = await trio.to_thread.run_sync(segments.archive_events, self._archive, upto)
             self._node.compact(await self._file.run(partial(recorder.compact, segment)))
