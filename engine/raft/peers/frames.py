@@ -232,6 +232,8 @@ class HealthReport(msgspec.Struct, frozen=True, array_like=True):
 
     conditions: tuple[Condition, ...] = ()
     path_faults: tuple[PathFault, ...] = ()
+    was_late: bool = False
+    """Whether the node has recently been too slow to send and answer probes in time."""
 
 
 class Report(msgspec.Struct, frozen=True, array_like=True, tag=True):

@@ -16,6 +16,8 @@ WITHDRAWN_MAX = 200
 """This many ids fit into a heartbeat."""
 ASSIGNMENTS_S = 25.0
 """How long a node that reaches the leader may be without assignments: enough to try five managers in vain."""
+WAS_LATE_S = 10.0
+"""How long a node reports that it was late. This spans the time between two of its measurements."""
 
 
 class NodeCondition:
@@ -43,6 +45,8 @@ class NodeCondition:
         self.cannot_start = False
         """Whether the host has a condition that stops containers."""
         self.path_faults: tuple[PathFault, ...] = ()
+        self.late_at = -math.inf
+        """When the event loop was last too slow for probes."""
         self.down_peers: tuple[int, ...] = ()
         """The peers in `path_faults` that the leader knows to be down."""
 
@@ -56,6 +60,10 @@ class NodeCondition:
         if set(self.withdrawn).difference(before):
             self._report_now()
             self.withdrawals.notify()
+
+    @property
+    def was_late(self) -> bool:
+        return trio.current_time() - self.late_at < WAS_LATE_S
 
     @property
     def down_reason(self) -> str:

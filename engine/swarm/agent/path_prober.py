@@ -1,7 +1,8 @@
 """Probes the data path from this node to the nodes with which it shares an overlay network or the routing mesh.
 
 Each round takes a few nodes in turn, so its cost does not depend on the size of the swarm. A failed probe is only a
-suspicion, because the other node may be down: the leader decides (manager/leader/node_health.py).
+suspicion, because the other node may be down, or one of the two may be short of processor time: the leader decides
+(manager/leader/node_health.py).
 """
 
 from __future__ import annotations
@@ -18,6 +19,8 @@ from engine.swarm.agent.condition import NodeCondition
 
 INTERVAL_S = 2.0
 TIMEOUT_S = 1.0
+TURNS = 10
+"""More turns of the event loop than a probe takes on both nodes. A node that needs TIMEOUT_S for them is late."""
 TARGETS_PER_ROUND = 3
 """The new targets of one round, besides those that failed in the last round."""
 
@@ -48,7 +51,7 @@ class PathProber:
     async def run(self) -> None:
         """Probe until cancelled."""
         while True:
-            await trio.sleep(INTERVAL_S)
+            await self._pause()
             if (path := self._applied_path()) is not self._path:
                 self._path, self._links = path, _widest_links(path)
             # Nodes that are down must not take up the places of those to which the path is broken.
@@ -61,6 +64,15 @@ class PathProber:
                 for target in dict.fromkeys([*self._faults, *self._next_targets()]):
                     nursery.start_soon(self._check, target)
             self._condition.path_faults = tuple(self._faults.values())
+
+    async def _pause(self) -> None:
+        """Wait for the next round, and note if this node is too slow to send or answer a probe in time."""
+        due_at = trio.current_time() + INTERVAL_S
+        await trio.sleep_until(due_at)
+        for _ in range(TURNS):
+            await trio.lowlevel.checkpoint()
+            if trio.current_time() - due_at > TIMEOUT_S:
+                self._condition.late_at = trio.current_time()
 
     def _next_targets(self) -> list[_Target]:
         if not self._queue:

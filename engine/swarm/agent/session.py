@@ -150,7 +150,7 @@ class LeaderSession:
     def health(self) -> HealthReport:
         """Return what the leader needs to know for this node's conditions."""
         host_conditions = self._store.log.state(CONDITIONS, HOST).open
-        return HealthReport(reportable(host_conditions.values()), self.condition.path_faults)
+        return HealthReport(reportable(host_conditions.values()), self.condition.path_faults, self.condition.was_late)
 
     @property
     def _membership(self) -> MembershipState:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 
 import trio
 
@@ -20,6 +20,8 @@ class SimulatedOverlays:
         self.path = DataPath()
         self.largest_packet: dict[str, int] = {}
         """By a peer's address, the size of the largest probe that it answers; -1 for none."""
+        self.reply_of: dict[str, Callable[[int], Awaitable[None]]] = {}
+        """By a peer's address, a function that waits for turns of its event loop, which answers the probes."""
         self.running: Callable[[NetworkID], Collection[str]] | None = None
         self.peers: dict[str, SimulatedOverlays] = {}
         """By address, the nodes that answer roll calls."""
@@ -34,9 +36,16 @@ class SimulatedOverlays:
         return {}
 
     async def probe(self, vni: int, peer: DataPeer, size_bytes: int, timeout_s: float) -> bool:
-        is_answered = size_bytes <= self.largest_packet.get(peer.address, size_bytes)
-        await trio.sleep(0 if is_answered else timeout_s)
-        return is_answered
+        await trio.lowlevel.checkpoint()
+        with trio.move_on_after(timeout_s):
+            if size_bytes > self.largest_packet.get(peer.address, size_bytes):
+                await trio.sleep_forever()
+            if peer.address in self.reply_of:
+                await self.reply_of[peer.address](2)
+            await trio.lowlevel.checkpoint()
+            await trio.lowlevel.checkpoint()
+            return True
+        return False
 
     async def call_roll(self, vni: int, peer: DataPeer, timeout_s: float) -> frozenset[str] | None:
         other = self.peers.get(peer.address)

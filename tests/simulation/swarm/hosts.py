@@ -14,7 +14,7 @@ import shutil
 import tempfile
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping
-from contextvars import ContextVar
+from contextvars import ContextVar, copy_context
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -188,6 +188,20 @@ class Host(Lives):
                     deque.append(_runner().runq, self.frozen.pop(0))
         finally:
             self.thaw()
+
+    async def take_turns(self, turns: int) -> None:
+        """Wait as long as a task of this machine needs for some steps. The caller may be on another machine."""
+        done = trio.Event()
+
+        async def step() -> None:
+            for _ in range(turns - 1):
+                await trio.lowlevel.checkpoint()
+            done.set()
+
+        context = copy_context()
+        context.run(CURRENT.set, self)
+        trio.lowlevel.spawn_system_task(step, context=context)
+        await done.wait()
 
     def heal(self) -> None:
         self.down_s, self.disk_s, self.dies_at = 0.0, 0.0, ""

@@ -41,7 +41,7 @@ def test_services_converge_and_no_task_runs_twice_under_random_faults() -> None:
 
 @pytest.mark.slow
 def test_wrong_clocks_and_slow_managers_harm_no_service() -> None:
-    assert "; 0 failed" in simulate("--timing", "--count", str(sample_size(3, long=30)))
+    assert "; 0 failed" in simulate("--timing", "--count", str(sample_size(4, long=40)))
 
 
 @pytest.mark.slow

@@ -1,4 +1,4 @@
-"""A swarm with wrong clocks and slow managers: `python -m tests.simulation --timing SEED`.
+"""A swarm with wrong clocks, and managers that are slow or away: `python -m tests.simulation --timing SEED`.
 
 Each host's clock has an offset, drifts, and may jump. A seed plays one story, and its checkers measure with trio's
 clock, which no host can set.
@@ -15,6 +15,7 @@ from typing import Any
 
 import trio
 
+from engine.aggregates.swarm.node import NodeConditionsChanged
 from engine.aggregates.swarm.task import ABOUT_NODE, TaskAssigned, TaskWanted
 from tests.simulation import simulation
 from tests.simulation.lives import IMAGE, Complaints
@@ -44,7 +45,7 @@ class TimingSimulation:
 
     def __init__(self, seed: int, root: Path, _steps: Steps, complaints: Complaints, outcome: Outcome) -> None:
         self._random = Random(seed)
-        self._story = (self._update, self._lose_replicas, self._starve_managers)[seed % 3]
+        self._story = (self._update, self._lose_replicas, self._starve_managers, self._restart_majority)[seed % 4]
         self._root, self._complaints, self._outcome = root, complaints, outcome
         self._harmed: set[str] = set()
         """The ids of the nodes that may lose tasks."""
@@ -63,7 +64,7 @@ class TimingSimulation:
                 if random.random() < 0.5:
                     nursery.start_soon(self._jump_clocks)
                 await self._story()
-                self._check_healthy_nodes_kept_their_tasks()
+                self._check_nothing_healthy_was_blamed()
                 outcome.lives = sum(host.number for host in self._swarm.hosts)
             outcome.wrong += self._complaints.found
             nursery.cancel_scope.cancel()
@@ -84,8 +85,8 @@ class TimingSimulation:
     def _managers(self) -> list[Host]:
         return self._swarm.hosts[:MANAGERS]
 
-    def _processes(self) -> int:
-        return sum(len(host.machine.processes) for host in self._swarm.hosts)
+    def _process_keys(self) -> set[object]:
+        return {process.key for host in self._swarm.hosts for process in host.machine.processes.values()}
 
     async def _deploy(self, replicas: int, behaviour: Behaviour, policy: Any = None, **task: Any) -> None:
         """Create or update the service, through any manager."""
@@ -100,10 +101,10 @@ class TimingSimulation:
             path = f"/services/web/update?version={service['Version']['Index']}"
         await must(manager, "POST", path, spec)
 
-    async def _start(self, replicas: int) -> None:
-        await self._deploy(replicas, SERVES)
+    async def _start(self, replicas: int, **task: Any) -> None:
+        await self._deploy(replicas, SERVES, **task)
         await trio.sleep(2)
-        assert self._processes() == replicas
+        assert len(self._process_keys()) == replicas
 
     # -- no update is faster than its policy ---------------------------------------------------------------------------
 
@@ -185,11 +186,43 @@ class TimingSimulation:
             assert trio.current_time() < deadline, complaints
             await trio.sleep(2.5)
 
+    # -- an election stops no task that serves -------------------------------------------------------------------------
+
+    async def _restart_majority(self) -> None:
+        """Stop several engines at once, as a parallel upgrade does. Their containers keep running."""
+        random, swarm = self._random, self._swarm
+        await self._start(MANAGERS + WORKERS)
+        serving = self._process_keys()
+        hosts = random.sample(self._managers, random.choice((2, 2, 2, 3)))
+        hosts += random.sample(swarm.hosts[MANAGERS:], random.randrange(WORKERS + 1))
+        down_s = random.choice((5, 14, 25, 25, 60))
+        async with trio.open_nursery() as nursery:
+            for host in hosts:
+                nursery.start_soon(self._restart_engine, host, down_s + random.uniform(0, 2))
+        await swarm.wait_until_settled()
+        await trio.sleep(20)
+        if stopped := serving - self._process_keys():
+            self._outcome.wrong.append(f"an election has stopped {len(stopped)} of {len(serving)} tasks that served")
+
+    async def _restart_engine(self, host: Host, down_s: float) -> None:
+        await trio.sleep(self._random.uniform(0, 0.5))
+        is_killed = self._random.random() < 0.25
+        self._log(f"{host.name} is {'killed' if is_killed else 'stopped'} for {down_s:.1f} s")
+        host.down_s = down_s
+        if is_killed:
+            host.die()
+        else:
+            await host.stop_in_order()
+        await trio.sleep(down_s)
+
     # -- a healthy node loses no task ----------------------------------------------------------------------------------
 
     async def _starve_managers(self) -> None:
         random, swarm = self._random, self._swarm
-        await self._start(MANAGERS + WORKERS)
+        await must(swarm.leader, "POST", "/networks/create", {"Name": "net", "Driver": "overlay"})
+        await self._start(MANAGERS + WORKERS, Networks=[{"Target": "net"}])
+        for host in swarm.hosts:
+            host.machine.swarm.overlays.reply_of = {other.address: other.take_turns for other in swarm.hosts}
         slow = random.choice((self._managers, self._managers, [swarm.leader], random.sample(self._managers, 2)))
         step_s, duration_s = random.choice(STEPS_S), random.choice((20, 40, 60))
         self._log(f"{[host.name for host in slow]} take {step_s} s for each step, for {duration_s} s")
@@ -201,7 +234,8 @@ class TimingSimulation:
         await trio.sleep(10)
         await swarm.wait_until_settled()
 
-    def _check_healthy_nodes_kept_their_tasks(self) -> None:
+    def _check_nothing_healthy_was_blamed(self) -> None:
+        """No healthy node has lost a task, and no path was reported as broken: no story breaks one."""
         application = self._swarm.leader.manager.log.application
         names = {host.status.node_id: host.name for host in self._swarm.hosts}
         node_of: dict[str, str] = {}
@@ -213,3 +247,5 @@ class TimingSimulation:
                         node_of[recorded.key] = node_id
                     case TaskWanted(reason=reason) if reason.startswith(f"{ABOUT_NODE} is") and recorded.key in node_of:
                         self._outcome.wrong.append(f"{names[node_of[recorded.key]]} has lost a task: {reason}")
+                    case NodeConditionsChanged(conditions=conditions):
+                        self._outcome.wrong += [each.cause for each in conditions if each.kind in ("data_path", "mtu")]

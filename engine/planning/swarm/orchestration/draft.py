@@ -167,25 +167,20 @@ class Draft:
         return self.age_ns(task.id, task.running_at) - self.age_ns(task.id, task.seen_at) if task.running_at else 0
 
     def has_waited(self, owner: str, since: int, wait_ns: int) -> bool:
-        """Return whether a moment's `age_ns` has reached `wait_ns`. If not, the service is planned again then."""
-        return self._is_over(wait_ns - self.age_ns(owner, since))
+        """Return whether `wait_ns` have passed since a moment. If not, the service is planned again then.
 
-    def has_led(self, wait_ns: int) -> bool:
-        """Return whether this manager has been the leader for `wait_ns`. If not, the service is planned again then.
-
-        Before the start of its term, the reports of nodes may have been delayed.
+        Every wait begins anew with the leader's term. Without a leader, no node could report that it is back, or that
+        a task has failed.
         """
-        return self._is_over(wait_ns - self._led_ns)
-
-    def watched_ns(self, task: TaskState) -> int:
-        """Return the part of `ran_ns` that is within the leader's term."""
-        return min(self.ran_ns(task), self._led_ns - self.age_ns(task.id, task.seen_at))
-
-    def _is_over(self, left_ns: int) -> bool:
+        left_ns = wait_ns - min(self.age_ns(owner, since), self._led_ns)
         if left_ns > 0:
             at = self._reading + left_ns
             self.due_at = min(self.due_at or at, at)
         return left_ns <= 0
+
+    def watched_ns(self, task: TaskState) -> int:
+        """Return the part of `ran_ns` that is within the leader's term."""
+        return min(self.ran_ns(task), self._led_ns - self.age_ns(task.id, task.seen_at))
 
     def if_recent(self, task: TaskState, at: int, window_ns: int) -> int | None:
         """Convert a timestamp in a task's origin to this plan's clock; None if it is older than `window_ns`.

@@ -108,15 +108,6 @@ def _has_failed(draft: Draft, task: TaskState, policy: UpdatePolicy) -> bool:
     return task.has_ended and _is_new(draft, task) and draft.watched_ns(task) <= (policy.monitor or MONITOR_NS)
 
 
-def _has_run(draft: Draft, task: TaskState, wait_ns: int) -> bool:
-    """Whether a task has run for `wait_ns`.
-
-    It may have failed while there was no leader, so a new leader first waits for the reports of the nodes.
-    """
-    monitor_ns = _policy(draft.service).monitor or MONITOR_NS
-    return draft.has_waited(task.id, task.running_at, wait_ns) and draft.has_led(min(wait_ns, monitor_ns))
-
-
 def advance_update(draft: Draft) -> None:
     """Update the next slots, or complete the update."""
     if draft.service.spec.mode.is_job:
@@ -130,7 +121,7 @@ def advance_update(draft: Draft) -> None:
     waiting = [slot for slot in _outdated_slots(draft) if slot not in failed]
     new = [task for task in draft.tasks if _is_new(draft, task) and task.origin.by_update]
     pause_ns = max(policy.delay, _probation_ns(policy)) if waiting else policy.monitor or MONITOR_NS
-    busy = sum(not (task.running_at and _has_run(draft, task, pause_ns)) for task in new)
+    busy = sum(not (task.running_at and draft.has_waited(task.id, task.running_at, pause_ns)) for task in new)
     if not waiting and not busy:
         is_rollback = _rolls_back(draft.service)
         state = UpdateState.ROLLBACK_COMPLETED if is_rollback else UpdateState.COMPLETED
@@ -160,6 +151,6 @@ def _hand_over(draft: Draft) -> None:
             if (
                 successor is not None
                 and task is not successor
-                and (not probation_ns or _has_run(draft, successor, probation_ns))
+                and draft.has_waited(successor.id, successor.running_at, probation_ns)
             ):
                 draft.want(task, Phase.SHUTDOWN, f"task {successor.id} has taken over its slot")

@@ -24,7 +24,7 @@ from engine.raft.peers.rate_limit import RateLimit
 
 CHECK_S = 1.0
 CONFIRM_S = 10.0
-"""A failed probe counts when the other node has sent heartbeats for this long while the probes went on failing."""
+"""A failed probe counts when both nodes have been punctual for this long while the probes went on failing."""
 LATE_S = 2.0
 """A node whose heartbeat is later than this may have been frozen, or have restarted."""
 LAG_CHECKS = 10
@@ -39,7 +39,7 @@ class _LastReport(NamedTuple):
     """A node's last health report.
 
     Attributes:
-        alive_since: The beginning of its present run of punctual heartbeats.
+        alive_since: The beginning of its present run of punctual heartbeats, in which it has not reported being late.
         faults: When each fault was first reported.
     """
 
@@ -70,7 +70,7 @@ class NodeHealth:
         now = trio.current_time()
         if report is None:
             return
-        if last is None or now - last.heard_at > period_s + LATE_S:
+        if last is None or report.was_late or now - last.heard_at > period_s + LATE_S:
             last = _LastReport(now, now, (), {})
         faults = {fault: last.faults.get(fault, now) for fault in report.path_faults[:PATH_FAULTS_MAX]}
         self._reports[node_id] = _LastReport(now, last.alive_since, reportable(report.conditions), faults)
