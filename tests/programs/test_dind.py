@@ -16,10 +16,9 @@ from tests.support.engine import ROOT, Engine, running_engine
 
 pytestmark = [pytest.mark.root, only_in_trial("sandboxes")]
 CACHE = ROOT / "build/dind"
-PACKAGES = (
-    "python3.13 mount netbase nftables passwd procps "
-    "ca-certificates docker-buildx docker-cli docker-compose git openssl tini"
-)
+PACKAGES = "python3.13 mount netbase nftables passwd procps ca-certificates git openssl tini"
+SLIM = tuple(f"--dpkgopt=path-exclude=/usr/share/{folder}/*" for folder in ("doc", "info", "locale", "man"))
+"""Debian's slim images leave out these files, also of the packages that are installed later."""
 BUILD_S = 1200
 
 
@@ -28,8 +27,8 @@ def base_image(name: str = "trixie", packages: str = PACKAGES) -> Path:
     archive = CACHE / f"{name}.tar"
     if not archive.exists():
         CACHE.mkdir(parents=True, exist_ok=True)
-        partial = CACHE / "partial.tar"
-        options = ("--variant=apt", f"--include={packages}", '--customize-hook=rm "$1"/etc/apt/sources.list')
+        partial = CACHE / f"partial-{name}.tar"
+        options = ("--variant=apt", *SLIM, f"--include={packages}", '--customize-hook=rm "$1"/etc/apt/sources.list')
         arguments = ("--aptopt=Acquire::Retries 5", "trixie", partial, *filter(None, [find_mirror()]))
         subprocess.run(["unshare", "--mount", "mmdebstrap", *options, *arguments], check=True)
         partial.rename(archive)

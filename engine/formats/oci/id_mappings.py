@@ -35,6 +35,7 @@ def add_user_namespace(spec: dict[str, Any], id_map: IdMap, shifted: Collection[
     for mount in spec["mounts"]:
         if mount["destination"] in shifted:
             mount["shifted"] = True
+            mount["options"].append("nodev")  # A volume is filled from the image, with its device nodes.
 
 
 def map_owner(spec: dict[str, Any], point: MountPoint, owner: tuple[int, int], id_map: IdMap | None) -> None:

@@ -76,18 +76,40 @@ def test_a_sandbox_has_all_capabilities_in_its_own_namespaces(engine: Engine) ->
     assert engine.out("exec", "--privileged", "job", "id", "-u") == "0"
 
 
-def test_a_sandbox_has_only_harmless_devices(engine: Engine) -> None:
-    """No disk and no /dev/mem, not by mknod, by devtmpfs, or as a node in its image."""
-    disk = next(Path("/sys/class/block").iterdir()).joinpath("dev").read_text()
+def load_image_with_nodes(engine: Engine, *nodes: tuple[str, bytes, str]) -> None:
+    """Load the image `nodes`. A node is (path, type in a tar file, "major:minor")."""
     layer = io.BytesIO()
     with tarfile.open(fileobj=layer, mode="w") as tar:
-        for name, kind, numbers in (("disk", tarfile.BLKTYPE, disk), ("kmsg", tarfile.CHRTYPE, "1:11")):
+        for name, kind, numbers in nodes:
             node = tarfile.TarInfo(name)
             node.type, node.mode = kind, 0o666
             node.devmajor, node.devminor = map(int, numbers.split(":"))
             tar.addfile(node)
     image = image_of(busybox_layer(), layer.getvalue(), Env=["PATH=/bin"])
     assert engine.request("POST", "/images/load", image.docker_archive("nodes:latest"))[0] == 200
+
+
+def test_device_nodes_of_an_image_do_not_open_even_with_a_device_rule(engine: Engine) -> None:
+    """Neither in the root nor in a volume. A `--device` still works."""
+    load_image_with_nodes(engine, ("zero", tarfile.CHRTYPE, "1:5"), ("data/zero", tarfile.CHRTYPE, "1:5"))
+    options = ("--device-cgroup-rule=c 1:5 rwm", "--device=/dev/zero:/dev/given", "--volume=/data")
+    script = """
+        for mount in / /data; do mount -o remount,bind,dev $mount; done
+        for node in /zero /data/zero /dev/given; do [ -c $node ] || echo missing; (: < $node) && echo $node; done
+    """
+
+    def opened(*mode: str) -> list[str]:
+        return engine.out("run", "--rm", *mode, *options, "nodes", "sh", "-c", script).split()
+
+    assert opened() == ["/zero", "/data/zero", "/dev/given"]
+    assert opened(*OWN) == opened(*SANDBOX) == ["/dev/given"]
+    engine.cli("rmi", "nodes")
+
+
+def test_a_sandbox_has_only_harmless_devices(engine: Engine) -> None:
+    """No disk and no /dev/mem, not by mknod, by devtmpfs, or as a node in its image."""
+    disk = next(Path("/sys/class/block").iterdir()).joinpath("dev").read_text()
+    load_image_with_nodes(engine, ("disk", tarfile.BLKTYPE, disk), ("kmsg", tarfile.CHRTYPE, "1:11"))
     script = f"""
         find /dev -type b -o -type c
         mknod /dev/disk b {disk.strip().replace(":", " ")} && echo mknod

@@ -231,6 +231,7 @@ def user_namespace(linux: Mapping[str, Any], namespaces: Mapping[str, str], netn
         "gids": ranges["gid"],
         "root": (_host_id(ranges["uid"], 0), _host_id(ranges["gid"], 0)),
         "exclusive": any(entry.get("exclusive") for entry in linux["namespaces"]),
+        "is_sandbox": bool(linux.get("delegateCgroup")),
     }
 
 

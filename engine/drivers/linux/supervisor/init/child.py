@@ -29,7 +29,7 @@ import sys
 
 from .. import clone, kernel, remedies
 from ..protocol import wire
-from . import pre_exec, rootfs
+from . import binfmt, pre_exec, rootfs
 from .report import ChildFds, Reporter
 
 TYPE_CHECKING = False
@@ -193,7 +193,8 @@ def remapped(
     message = wire.receive(builder)
     if message is None:
         os._exit(127)  # the builder has reported the error
-    tree = message[1][0]
+    (_, binfmt_rules), (tree,) = message
+    handlers = -1 if binfmt_rules is None else binfmt.create(binfmt_rules)
     kernel.mount(None, b"/", None, kernel.MS_SLAVE | kernel.MS_REC)
     target = os.open(settings.mountpoint, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     kernel.move_mount(tree, target)
@@ -202,6 +203,7 @@ def remapped(
     rootfs.enter(settings.mountpoint)
     # Mounts of shared volumes must not propagate to the host.
     kernel.mount(None, b"/", None, kernel.MS_SLAVE | kernel.MS_REC)
+    binfmt.keep_mounted(handlers)
     _become_root(settings)
     slave = _open_terminal(plan, report, console=False)
     if slave >= 0:
@@ -248,6 +250,7 @@ def build_remapped_tree(
     kernel.setns(pidfd, kernel.CLONE_NEWIPC | kernel.CLONE_NEWUTS | kernel.CLONE_NEWNET | kernel.CLONE_NEWCGROUP)
     user = plan["user_namespace"]
     assert user is not None, "only a container with a user namespace has a builder"
+    binfmt_rules = binfmt.host_rules() if user.get("is_sandbox") else None
     kernel.act_as(*user["root"])
     _renew_guard(settings)
     if plan["loopback"]:
@@ -256,12 +259,14 @@ def build_remapped_tree(
     _set_hostname(plan)
     if plan["sysctls"]:
         _write_sysctls_as_root(plan, user, settings)
+    if user.get("exclusive"):  # An image can have a node for any device of the host.
+        kernel.set_mount_attributes(kernel.AT_FDCWD, b"/", kernel.MS_NODEV, recursive=False)
     _restrict_paths(plan)
     # Mounts that are copied to another user's mount namespace are locked there. Whatever capabilities the container
     # has, it cannot make a read-only bind writable or remove a mask.
     kernel.setns(user_namespace_fd, kernel.CLONE_NEWUSER)
     kernel.unshare(kernel.CLONE_NEWNS)
-    wire.send(container_sock, ("tree",), (kernel.open_tree(b"/", recursive=True),))
+    wire.send(container_sock, ("tree", binfmt_rules), (kernel.open_tree(b"/", recursive=True),))
     os._exit(0)
 
 

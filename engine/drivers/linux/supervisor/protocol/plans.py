@@ -112,6 +112,7 @@ class UserNamespace(TypedDict):
         gids: Ranges of gids, as (inside, outside, count).
         root: The uid and gid of the namespace's root on the host.
         exclusive: No other container's process will enter it.
+        is_sandbox: The container has all capabilities in it, to run an engine.
     """
 
     path: str
@@ -119,6 +120,7 @@ class UserNamespace(TypedDict):
     gids: list[tuple[int, int, int]]
     root: tuple[int, int]
     exclusive: NotRequired[bool]
+    is_sandbox: NotRequired[bool]
 
 
 class Confinement(TypedDict):
