@@ -12,6 +12,7 @@ from engine.aggregates.values.container.id_map import KERNEL_MIN, IdMap
 from engine.aggregates.values.image.platform import Platform
 from engine.config.daemon import BUILT_IN_RUNTIMES, ConfigError, DaemonConfig
 from engine.drivers.interfaces.host import HostFacts
+from engine.drivers.linux.host import listing
 from engine.formats.oci import seccomp
 from engine.formats.oci.spec import HostTraits
 from engine.lib.errors import Rejected
@@ -79,7 +80,8 @@ def _traits(config: DaemonConfig, facts: HostFacts, id_map: IdMap | None) -> Hos
 
 def thermal_counters(processors: Path) -> tuple[str, ...]:
     """Return the folders that count how often each processor was throttled: a side channel (GHSA-6fw5-f8r9-fgfm)."""
-    return tuple(sorted(map(str, processors.glob("cpu[0-9]*/thermal_throttle"))))
+    counters = listing.read_each(processors, lambda processor: f"{processor}/thermal_throttle")
+    return tuple(filter(os.path.isdir, counters))
 
 
 def _id_mapping_obstacle(traits: HostTraits) -> str:

@@ -11,7 +11,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.plugins.changing_host import changing_host
 from tests.support.clients.buildx import install_buildx
+from tests.support.engine import running_engine
 from tests.support.servers.guest import GuestEngine
 
 LIMIT = "/proc/sys/user/max_{}_namespaces"
@@ -82,3 +84,9 @@ def test_a_partly_covered_sysfs_is_reported_with_a_remedy() -> None:
         guest.start()
         guest.load_busybox()
         assert "cannot mount sysfs: operation not permitted: give the engine's" in refusal(guest)
+
+
+def test_privileged_containers_start_while_devices_come_and_go() -> None:
+    with running_engine() as engine, changing_host():
+        for _ in range(10):
+            engine.cli("run", "--rm", "--privileged", "--network=none", "busybox", "true")

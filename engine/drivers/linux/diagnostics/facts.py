@@ -19,7 +19,7 @@ import trio
 from engine.aggregates.values.container.cpusets import numbers
 from engine.config import rootless
 from engine.drivers.interfaces.host import HostFacts
-from engine.drivers.linux.host import apparmor, user_paths
+from engine.drivers.linux.host import apparmor, listing, user_paths
 from engine.drivers.linux.host.cgroups import delegated_cgroup, discover, mapped_ids
 from engine.drivers.linux.runtime.features import native_features
 from engine.drivers.linux.supervisor.kernel import UNPRIVILEGED
@@ -234,7 +234,7 @@ class LinuxHost:
             return frozenset()
         if self._unified:
             # The root cgroup does not have these files. Every other one has those that the kernel was built with.
-            children = [entry for entry in groups.iterdir() if entry.is_dir()]
+            children = listing.read_each(groups, Path)
             return frozenset(
                 limit
                 for limit, (controller, file) in _V2_LIMITS.items()
@@ -272,7 +272,7 @@ def emulated_in(binfmt: Path) -> tuple[str, ...]:
     The kernel looks for other emulators inside the container, where they do not exist.
     """
     architectures = set()
-    for path in binfmt.glob("*"):
+    for path in listing.read_each(binfmt, Path):
         with contextlib.suppress(OSError):  # `register` cannot be read
             pattern = r"enabled\n.*\nflags: \w*F\w*\noffset 0\nmagic 7f454c46(..).{26}(....)"
             if entry := regexp.match(pattern, path.read_text(errors="replace")):

@@ -13,6 +13,7 @@ from pathlib import Path
 import trio
 
 from engine.aggregates.values.container.security import APPARMOR_DEFAULT
+from engine.drivers.linux.host import listing
 from engine.drivers.linux.supervisor.kernel import UNPRIVILEGED
 from engine.lib.errors import DriverError
 
@@ -84,7 +85,7 @@ class AppArmor:
 def is_loaded(name: str, policy: str = POLICY) -> bool:
     """Whether the kernel has a profile. Its folders are named by the profile and a number."""
     try:
-        return any(entry.rpartition(".")[0] == name for entry in os.listdir(policy))
+        return any(entry.rpartition(".")[0] == name for entry in listing.read_each(policy, os.path.basename))
     except OSError:
         return False
 

@@ -11,6 +11,7 @@ import platform
 import msgspec
 
 from engine.config import rootless
+from engine.drivers.linux.host import listing
 from engine.drivers.linux.supervisor.kernel import UNPRIVILEGED
 
 _CONTROLLERS = {"cpu", "cpuacct", "cpuset", "memory", "devices", "freezer", "blkio", "pids", "hugetlb", "net_cls",
@@ -168,7 +169,7 @@ def _block_weight(version: int, hierarchies: list[Hierarchy], unified: str) -> s
 def _first_in_children(unified: str, files: tuple[str, ...]) -> str:
     """Return the first of `files` that a cgroup below the root has. The root cgroup has no limits."""
     try:
-        children = [entry.path for entry in os.scandir(unified) if entry.is_dir()]
+        children = listing.paths(unified)
     except OSError:
         return ""
     return next((file for file in files if any(os.path.exists(f"{child}/{file}") for child in children)), "")

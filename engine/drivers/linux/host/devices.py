@@ -11,7 +11,7 @@ from pathlib import Path
 import msgspec
 import trio
 
-from engine.drivers.linux.host import user_paths
+from engine.drivers.linux.host import listing, user_paths
 from engine.formats.oci.cdi import Specification
 from engine.formats.oci.resources import DeviceNode
 from engine.lib.errors import DriverError, ErrorKind
@@ -70,16 +70,12 @@ class LinuxHostDevices:
 
 def _walk(folder: str) -> list[tuple[str, os.stat_result]]:
     nodes: list[tuple[str, os.stat_result]] = []
-    for entry in sorted(os.scandir(folder), key=lambda entry: entry.name):
-        if entry.is_symlink():
-            continue
-        if entry.is_dir(follow_symlinks=False):
-            if entry.name not in SKIPPED:
-                nodes += _walk(entry.path)
-            continue
-        node = entry.stat(follow_symlinks=False)
-        if _is_device(node.st_mode) and not (folder == "/dev" and entry.name in SKIPPED_NODES):
-            nodes.append((entry.path, node))
+    for path, node in listing.read_each(folder, lambda path: (path, os.lstat(path))):
+        name = os.path.basename(path)
+        if stat.S_ISDIR(node.st_mode) and name not in SKIPPED:
+            nodes += _walk(path)
+        elif _is_device(node.st_mode) and not (folder == "/dev" and name in SKIPPED_NODES):
+            nodes.append((path, node))
     return nodes
 
 

@@ -22,6 +22,7 @@ from engine.aggregates.values.container.sysctls import sysctl_path
 from engine.aggregates.values.ids import NetworkID
 from engine.aggregates.values.network.drivers import BRIDGED
 from engine.drivers.interfaces.network import Join
+from engine.drivers.linux.host import listing
 from engine.drivers.linux.host.cgroups import mapped_ids
 from engine.drivers.linux.network import marks, namespaces
 from engine.drivers.linux.network.egress.tables import EgressTables
@@ -188,7 +189,7 @@ class Kernel:
             self.links.stop()
 
     def _open(self) -> None:
-        self.ipv6 = os.path.exists("/proc/sys/net/ipv6/conf/default")
+        self.ipv6 = has_ipv6()
         self.pool_sysctls = {**POOL_SYSCTLS, **(_IPV6_POOL_SYSCTLS if self.ipv6 else {})}
         # The kernel refuses groups that are not mapped.
         self.pool_sysctls["net.ipv4.ping_group_range"] = f"0 {min(mapped_ids()[1] - 1, PING_GROUP_MAX)}"
@@ -268,16 +269,23 @@ class Kernel:
         self._route = self._announcement = self._firewall = self._deletions = self._monitor = None
 
 
+def has_ipv6() -> bool:
+    """Whether the kernel has IPv6. It can be left out of a build, or turned off with `ipv6.disable=1`."""
+    return os.path.exists("/proc/sys/net/ipv6/conf/default")
+
+
 def _keep_router_advertisements() -> None:
     """Set accept_ra=2 on the interfaces that accept router advertisements now.
 
     On all others, turning forwarding on makes the kernel delete the advertised routes and accept no more.
     """
-    settings = Path("/proc/sys/net/ipv6/conf")
-    for interface in settings.iterdir() if (settings / "all/forwarding").read_text() == "0\n" else ():
-        with contextlib.suppress(FileNotFoundError):  # It has just been removed.
-            if [(interface / name).read_text() for name in ("forwarding", "accept_ra")] == ["0\n", "1\n"]:
-                (interface / "accept_ra").write_text("2")
+
+    def keep(interface: str) -> None:
+        if [Path(interface, name).read_text() for name in ("forwarding", "accept_ra")] == ["0\n", "1\n"]:
+            Path(interface, "accept_ra").write_text("2")
+
+    if Path("/proc/sys/net/ipv6/conf/all/forwarding").read_text() == "0\n":
+        listing.read_each("/proc/sys/net/ipv6/conf", keep)
 
 
 def _running(resource: T | None) -> T:

@@ -21,7 +21,7 @@ import trio
 from engine.aggregates.values.container.checkpoint import Checkpoint
 from engine.aggregates.values.ids import ContainerID
 from engine.drivers.interfaces.storage import ContainerFolders
-from engine.drivers.linux.host import user_paths
+from engine.drivers.linux.host import listing, user_paths
 from engine.drivers.linux.runtime import descendants
 from engine.drivers.linux.runtime.checkpoint_copies import CheckpointCopy
 from engine.drivers.linux.runtime.driver import LinuxRuntime
@@ -131,11 +131,11 @@ def _runtime_pids(container_id: str, draft: str) -> list[int]:
 
     The supervisor's shell around them is not among them: it must be able to flush and rename a complete dump.
     """
-    pids = []
-    for pid in filter(str.isdecimal, os.listdir("/proc")):
-        with contextlib.suppress(OSError):
-            if os.readlink(f"/proc/{pid}/cwd").endswith(f"/bundles/{container_id}"):
-                command_line = os.fsdecode(Path(f"/proc/{pid}/cmdline").read_bytes())
-                if f"\0--image-path\0{draft}\0" in command_line and not command_line.startswith("/bin/sh\0-c\0"):
-                    pids.append(int(pid))
-    return pids
+
+    def writes_draft(pid: int) -> bool:
+        if not os.readlink(f"/proc/{pid}/cwd").endswith(f"/bundles/{container_id}"):
+            return False
+        command_line = os.fsdecode(Path(f"/proc/{pid}/cmdline").read_bytes())
+        return f"\0--image-path\0{draft}\0" in command_line and not command_line.startswith("/bin/sh\0-c\0")
+
+    return [pid for pid, writes in listing.read_processes(writes_draft).items() if writes]

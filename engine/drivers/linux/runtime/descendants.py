@@ -12,6 +12,7 @@ from contextlib import suppress
 
 import trio
 
+from engine.drivers.linux.host import listing
 from engine.drivers.linux.supervisor import cgroups
 from engine.drivers.linux.supervisor.kernel import status_fields
 
@@ -46,8 +47,8 @@ def _kill(leader: int, pidfd: int, freezer: str) -> None:
     signal.pidfd_send_signal(pidfd, signal.SIGSTOP)  # This also proves that the start time is the leader's.
     for _ in range(_ROUNDS_MAX):
         known = len(start_times)
-        for pid in map(int, filter(str.isdecimal, os.listdir("/proc"))):
-            fields = {} if pid in start_times else status_fields(pid)
+        others = listing.read_processes(lambda pid: {} if pid in start_times else status_fields(pid))
+        for pid, fields in others.items():
             if fields and (int(fields[_PARENT]) in start_times or int(fields[_SESSION]) in start_times):
                 start_times[pid] = fields[_START_TIME]
                 _send(pid, fields[_START_TIME], signal.SIGSTOP)

@@ -8,12 +8,12 @@ namespace of the process that mounts. Source: Linux Documentation/filesystems/fu
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import logging
 import os
 
 from engine.aggregates.values.container.id_map import IdRange
+from engine.drivers.linux.host import listing
 from engine.drivers.linux.supervisor import kernel
 
 _logger = logging.getLogger(__name__)
@@ -33,8 +33,10 @@ def abort_connections(uids: IdRange) -> None:
 
 
 def _abort_owned(control: str, uids: IdRange) -> None:
-    for name in os.listdir(control):
+    def abort_if_owned(connection: str) -> None:
         # The owner is that of the open file, because the number may go to another connection at any time.
-        with contextlib.suppress(FileNotFoundError), open(f"{control}/{name}/abort", "wb", buffering=0) as abort:
+        with open(f"{connection}/abort", "wb", buffering=0) as abort:
             if uids.outside <= os.fstat(abort.fileno()).st_uid < uids.outside + uids.size:
                 abort.write(b"1")
+
+    listing.read_each(control, abort_if_owned)

@@ -6,7 +6,6 @@ again stay open, and one thread reads all containers in one pass.
 
 from __future__ import annotations
 
-import contextlib
 import os
 import resource
 import time
@@ -16,6 +15,7 @@ import trio
 
 from engine.aggregates.values.container.usage import Usage
 from engine.drivers.interfaces.runtime import Sample
+from engine.drivers.linux.host import listing
 from engine.drivers.linux.host.cgroups import HostFacts
 from engine.drivers.linux.runtime.cgroup_plan import DESCENDANTS_MAX, group_plan, uncapped_directories
 from engine.drivers.linux.runtime.driver import LinuxRuntime
@@ -161,10 +161,7 @@ def _holders(directory: str) -> set[int]:
 
 def _pids_in_mount_namespace(first: int) -> tuple[int, ...]:
     """Return the processes of a container without a cgroup: those in the mount namespace of its first process."""
-    namespaces = {}
-    for name in filter(str.isdecimal, os.listdir("/proc")):
-        with contextlib.suppress(OSError):
-            namespaces[int(name)] = os.readlink(f"/proc/{name}/ns/mnt")
+    namespaces = listing.read_processes(lambda pid: os.readlink(f"/proc/{pid}/ns/mnt"))
     return tuple(sorted(pid for pid, namespace in namespaces.items() if namespace == namespaces.get(first)))
 
 

@@ -19,7 +19,7 @@ from typing import NamedTuple
 import trio
 
 from engine.drivers.linux import libc
-from engine.drivers.linux.host import user_paths
+from engine.drivers.linux.host import listing, user_paths
 
 DESCRIBED_MAX = 3
 SETTLE_S = 1.0
@@ -69,7 +69,7 @@ def threads_of(pids: Sequence[int]) -> list[Thread]:
 
 def _threads(pid: int) -> Iterator[Thread]:
     with suppress(OSError):
-        for task in Path(f"/proc/{pid}/task").iterdir():
+        for task in listing.read_each(f"/proc/{pid}/task", Path):
             with suppress(OSError):
                 lines = (task / "status").read_text(errors="replace").split("\n")
                 status = {key: value.strip() for key, _, value in (line.partition(":") for line in lines)}

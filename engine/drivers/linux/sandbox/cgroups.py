@@ -7,6 +7,7 @@ import os
 import time
 from typing import NamedTuple
 
+from engine.drivers.linux.host import listing
 from engine.drivers.linux.sandbox.protocol import Limit
 
 PREFIX = "ishmael-sandbox-"
@@ -95,7 +96,7 @@ class Cgroup:
 def remove_unused(hierarchies: Hierarchies, own_prefix: str) -> None:
     """Remove the empty cgroups of one fork server, and those that any other has abandoned because it was killed."""
     for directory in hierarchies.directories:
-        for name in os.listdir(directory):
+        for name in listing.read_each(directory, os.path.basename):
             if not name.startswith(PREFIX):
                 continue
             for path, _, _ in os.walk(f"{directory}/{name}", topdown=False):
