@@ -79,7 +79,7 @@ Findings = tuple[tuple[Outcome, ...], tuple[_Condition, ...]]
 def _examine(config: DaemonConfig, arguments: argparse.Namespace) -> Findings:
     """Examine the engine with this configuration, whether it runs or not."""
     is_named_by_socket = ("host" in arguments or os.environ.get("DOCKER_HOST")) and "data-root" not in arguments
-    if is_named_by_socket or (not config.userns_remap and _is_engine_running(config.data_root)):
+    if is_named_by_socket or (not config.userns_remap and _is_engine_running(config)):
         return _query_engine(unix_socket(config, arguments), repair=arguments.repair)
     reexec_if_rootless(config)
     # Imported late: asking a running engine needs neither, and a rootless command would import them twice.
@@ -87,7 +87,7 @@ def _examine(config: DaemonConfig, arguments: argparse.Namespace) -> Findings:
 
     from engine.daemon import bootstrap
 
-    if config.userns_remap and _is_engine_running(bootstrap.remapped(config)[0].data_root):
+    if config.userns_remap and _is_engine_running(bootstrap.remapped(config)[0]):
         return _query_engine(unix_socket(config, arguments), repair=arguments.repair)
     return trio.run(bootstrap.examine, config, arguments.repair), (_NOT_RUNNING,)
 
@@ -112,11 +112,16 @@ def _differences(outcomes: Sequence[Outcome], arguments: argparse.Namespace) -> 
     return "\n".join([*(printable(outcome.sentence) for outcome in outcomes), summary])
 
 
-def _is_engine_running(data_root: str) -> bool:
+def _is_engine_running(config: DaemonConfig) -> bool:
     """Whether an engine holds the data root. Raises ConfigError if no engine has ever used it."""
+    data_root = config.data_root
     try:
         fd = os.open(f"{data_root}/lock", os.O_RDWR | os.O_CLOEXEC)
     except FileNotFoundError as error:
+        if os.geteuid() == 0:
+            from engine.daemon import bootstrap
+
+            bootstrap.check_requirements(config)  # This may be why no engine has started.
         raise ConfigError(f"{data_root} is not the data root of an engine: specify it with --data-root") from error
     except PermissionError as error:
         raise ConfigError(f"{data_root} is readable only by root: use sudo") from error

@@ -63,7 +63,7 @@ from engine.drivers.linux.logging.reading import FileLogs
 from engine.drivers.linux.logging.table import LOG_DRIVERS
 from engine.drivers.linux.network.driver import LinuxNetworking
 from engine.drivers.linux.network.firewall.ruleset import Policy
-from engine.drivers.linux.network.kernel import NetworkingOptions
+from engine.drivers.linux.network.kernel import NetworkingOptions, has_ipv6
 from engine.drivers.linux.network.table import NETWORK_DRIVERS
 from engine.drivers.linux.network.uplink import Uplink
 from engine.drivers.linux.peers import TlsNetwork
@@ -250,7 +250,7 @@ async def _serve_collectors(engine: Engine) -> None:
 def _prepare(config: DaemonConfig) -> tuple[DaemonConfig, IdMap | None]:
     """Prepare the process, check the host, and adapt the configuration to it. Raises ConfigError."""
     process.prepare_process()
-    _check_requirements(config)
+    check_requirements(config)
     return remapped(with_cgroup_driver(config, LinuxHost().facts()))
 
 
@@ -341,10 +341,10 @@ async def _open_engine(
         )
 
 
-def _check_requirements(config: DaemonConfig) -> None:
+def check_requirements(config: DaemonConfig) -> None:
     """Raise ConfigError if the host lacks something that the engine needs."""
-    # A rootless engine may not read the host's firewall.
-    requirements.check(firewall=config.iptables and not config.rootless)
+    has_firewall = config.iptables and not config.rootless  # A rootless engine may not read the host's firewall.
+    requirements.check(firewall=Policy(ipv6=config.ip6tables and has_ipv6()) if has_firewall else None)
     if uplink := _uplink(config):
         uplink.program()
 

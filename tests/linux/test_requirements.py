@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
+from engine.drivers.linux import libc
 from engine.drivers.linux.diagnostics.requirements import advice, missing_kernel, missing_right
+from engine.drivers.linux.network.firewall import kernel_features, ruleset
+from engine.drivers.linux.network.firewall.libnftables import Nftables
+from engine.lib.errors import DriverError
 from tests.support.checkout import python_as_nobody
 
 EVERYTHING = (1 << 41) - 1
@@ -34,9 +40,11 @@ def test_apparmor_without_its_parser_gives_a_warning(tmp_path: Path) -> None:
     assert advice(tmp_path) == []
 
 
-def start(tmp_path: Path, prefix: tuple[str, ...], python: Sequence[str] = (sys.executable,)) -> tuple[int, list[str]]:
-    """Return exit status and output lines of an engine that cannot start."""
-    flags = ["-H", f"unix://{tmp_path}/sock", "--pidfile", f"{tmp_path}/pid"]
+def start(
+    tmp_path: Path, prefix: tuple[str, ...], python: Sequence[str] = (sys.executable,), verb: Sequence[str] = ()
+) -> tuple[int, list[str]]:
+    """Return exit status and output lines of an engine that cannot start, or of its subcommand `verb`."""
+    flags = [*verb, "-H", f"unix://{tmp_path}/sock", "--pidfile", f"{tmp_path}/pid"]
     roots = ["--data-root", f"{tmp_path}/data", "--exec-root", f"{tmp_path}/exec"]
     command = [*prefix, *python, "-m", "engine", *flags, *roots]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
@@ -54,6 +62,9 @@ def test_missing_libnftables_is_reported_with_its_package(tmp_path: Path) -> Non
     assert (status, len(lines)) == (1, 1), lines
     assert "libnftables is not installed: install the package libnftables1" in lines[0]
     assert not (tmp_path / "data").exists()
+    status, lines = start(tmp_path, ("unshare", "-m", "-n", "sh", "-c", hidden, "sh"), verb=["doctor"])
+    assert (status, len(lines)) == (2, 1), lines
+    assert "libnftables is not installed" in lines[0]
 
 
 @pytest.mark.root
@@ -64,3 +75,42 @@ def test_an_engine_names_the_rights_that_it_lacks(tmp_path: Path) -> None:
     status, lines = start(tmp_path, (), python_as_nobody())
     assert (status, len(lines)) == (1, 1), lines
     assert "root privileges" in lines[0]
+
+
+@pytest.fixture
+def nft() -> Iterator[Nftables]:
+    """Return a connection to the nftables of a new network namespace."""
+
+    def connect() -> Nftables:
+        libc.unshare_network_namespace()
+        return Nftables()
+
+    with ThreadPoolExecutor(1) as thread, contextlib.closing(thread.submit(connect).result()) as connection:
+        yield connection
+
+
+@pytest.mark.root
+@pytest.mark.parametrize("feature", kernel_features.FEATURES, ids=lambda feature: feature.name)
+def test_a_complete_kernel_accepts_the_probe_of_each_feature(nft: Nftables, feature: kernel_features.Feature) -> None:
+    nft.apply(feature.probe)
+
+
+@pytest.mark.root
+def test_a_missing_part_of_nftables_is_named_in_one_sentence(nft: Nftables, monkeypatch: pytest.MonkeyPatch) -> None:
+    """No kernel has masquerading in the family `arp`, so it stands for a part that was left out of the build."""
+    missing = kernel_features.Feature("masks", "CONFIG_MASKS", "nft_masks", "masquerade", "arp", "masquerade")
+    monkeypatch.setattr(kernel_features, "FEATURES", (*kernel_features.FEATURES, missing))
+    with pytest.raises(DriverError) as raised:
+        nft.apply(ruleset.base(ruleset.Policy()) + missing.probe)
+    assert raised.value.message == (
+        "this kernel has no masks in nftables: load the module nft_masks, or use a kernel with CONFIG_MASKS"
+    )
+    assert nft.tables() == []
+
+
+@pytest.mark.root
+def test_other_refusals_have_only_the_first_error_of_nftables(nft: Nftables) -> None:
+    with pytest.raises(DriverError, match=r"nftables refused the rules: .* add rule ip ishmael first ct") as raised:
+        nft.apply("".join(f"add rule ip ishmael {chain} ct state new\n" for chain in ("first", "second")))
+    assert len(raised.value.message.splitlines()) == 1
+    assert nft.tables() == []

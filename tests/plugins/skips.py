@@ -15,6 +15,7 @@ import pytest
 
 from engine.config.daemon import ConfigError
 from engine.drivers.linux.diagnostics import requirements
+from engine.drivers.linux.network.firewall.ruleset import Policy
 
 EXPECTED = Path(__file__).parents[1] / "expected_skips.txt"
 FILES_SHOWN = 2
@@ -53,7 +54,7 @@ def pytest_runtest_call() -> Generator[None, None, None]:
 def _missing_for_engines() -> str:
     """Return why no engine can start here, such as missing privileges or an old kernel; "" if one can."""
     try:
-        requirements.check(firewall=True)
+        requirements.check(firewall=Policy(ipv6=False))
     except ConfigError as error:
         return str(error).partition(": ")[0]  # The rest is advice for users of the engine.
     return ""

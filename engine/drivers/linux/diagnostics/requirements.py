@@ -10,6 +10,7 @@ from pathlib import Path
 
 from engine.config.daemon import ConfigError
 from engine.drivers.linux.host import apparmor
+from engine.drivers.linux.network.firewall import ruleset
 from engine.drivers.linux.network.firewall.libnftables import Nftables
 from engine.lib.errors import DriverError, ErrorKind
 from engine.lib.gocompat import regexp
@@ -19,8 +20,8 @@ CAPABILITIES = {"CAP_NET_ADMIN": 12, "CAP_SYS_ADMIN": 21}
 _WITHOUT = "or start the engine with --iptables=false"
 
 
-def check(*, firewall: bool) -> None:
-    """Check the privileges, the kernel, and nftables if the engine will write `firewall` rules.
+def check(*, firewall: ruleset.Policy | None) -> None:
+    """Check the privileges, the kernel, and nftables if the engine will write rules with the policy `firewall`.
 
     Raises:
         ConfigError: Names the first missing item.
@@ -28,7 +29,7 @@ def check(*, firewall: bool) -> None:
     missing = (
         missing_right(os.geteuid(), _effective_capabilities())
         or missing_kernel(os.uname().release)
-        or (_missing_firewall() if firewall else "")
+        or (_missing_firewall(firewall) if firewall else "")
     )
     if missing:
         raise ConfigError(missing)
@@ -61,7 +62,7 @@ def missing_kernel(release: str) -> str:
     return ""
 
 
-def _missing_firewall() -> str:
+def _missing_firewall(policy: ruleset.Policy) -> str:
     try:
         nft = Nftables()
     except DriverError as error:
@@ -70,10 +71,11 @@ def _missing_firewall() -> str:
         packages = "libnftables1 (Debian, Ubuntu), nftables-libs (Fedora, RHEL) or nftables (Alpine, Arch)"
         return f"{error.message}: install the package {packages}, {_WITHOUT}"
     try:
-        nft.listing("list tables")
+        nft.check_features(ruleset.base(policy))
     except DriverError as error:
-        reason = error.message.splitlines()[0]
-        return f"this kernel has no nftables ({reason}): load it with `modprobe nf_tables`, {_WITHOUT}"
+        if error.kind is ErrorKind.NOT_IMPLEMENTED:
+            return error.message
+        return f"this kernel has no nftables ({error.message}): load it with `modprobe nf_tables`, {_WITHOUT}"
     finally:
         nft.close()
     return ""

@@ -32,6 +32,7 @@ _IPTABLES_TABLE, _IPTABLES_CHAIN = "nat", "DOCKER_OUTPUT"
 _NAT_RANGE = struct.Struct("=I16s16s2s2s8x")
 """The data of revision 2 of iptables' target DNAT (`nf_nat_range2`): flags, two addresses and two ports."""
 _WITH_ADDRESS_AND_PORT = 3
+_NO_NAT = "this kernel has no NAT for IPv4 in nftables: use a kernel with CONFIG_NF_TABLES_IPV4 and CONFIG_NFT_NAT"
 
 
 def redirect(netfilter: socket.socket, address: str, port: int, *, udp: int, tcp: int) -> None:
@@ -40,6 +41,8 @@ def redirect(netfilter: socket.socket, address: str, port: int, *, udp: int, tcp
     try:
         transport.batch(netfilter, requests)
     except transport.NetlinkError as error:
+        if error.errno in (errno.EOPNOTSUPP, errno.ENOENT):
+            raise OSError(error.errno, _NO_NAT) from error
         if error.errno != errno.EEXIST:
             raise
         # Only a namespace that was served before has the table. Deleting it every time would delay closing the socket

@@ -11,6 +11,7 @@ import functools
 import json
 from typing import Any
 
+from engine.drivers.linux.network.firewall import kernel_features
 from engine.lib.errors import DriverError, ErrorKind
 from engine.lib.gocompat import regexp
 
@@ -34,8 +35,36 @@ class Nftables:
             self._context = None
 
     def apply(self, commands: str) -> None:
-        """Execute nft commands as one transaction. Raises DriverError with nft's message."""
-        self._run(commands)
+        """Execute nft commands as one transaction.
+
+        Raises:
+            DriverError: Names the part of nftables that the kernel lacks, or has nft's first error.
+        """
+        try:
+            self._run(commands)
+        except DriverError:
+            self.check_features(commands)
+            raise
+
+    def check_features(self, commands: str) -> None:
+        """Check that the kernel has the parts of nftables that commands need, without executing them.
+
+        Raises:
+            DriverError: NOT_IMPLEMENTED, with the part that is missing. Another kind if nftables cannot be used at all.
+        """
+        self._run("list tables")
+        if feature := kernel_features.find_missing(commands, self._is_accepted):
+            raise DriverError("nft", feature.complaint, kind=ErrorKind.NOT_IMPLEMENTED)
+
+    def _is_accepted(self, commands: str) -> bool:
+        self._library.nft_ctx_set_dry_run(self._context, True)
+        try:
+            self._run(commands)
+        except DriverError:
+            return False
+        finally:
+            self._library.nft_ctx_set_dry_run(self._context, False)
+        return True
 
     def listing(self, command: str) -> list[dict[str, Any]]:
         """Return the objects of a `list` command."""
@@ -63,7 +92,8 @@ class Nftables:
         errors = self._library.nft_ctx_get_error_buffer(self._context) or b""
         self._empty_cache()
         if failed:
-            raise DriverError("nft", f"nftables refused the rules: {errors.decode(errors='replace').strip()}")
+            first_error = ": ".join(errors.decode(errors="replace").splitlines()[:2])  # Its reason, and its command.
+            raise DriverError("nft", f"nftables refused the rules: {first_error}")
         text: str = output.decode(errors="replace")
         return text
 
@@ -97,4 +127,5 @@ def _load() -> ctypes.CDLL:
         getattr(library, name).restype = ctypes.c_char_p
     library.nft_run_cmd_from_buffer.argtypes = [ctypes.c_void_p, ctypes.c_char_p]
     library.nft_ctx_output_set_flags.argtypes = [ctypes.c_void_p, ctypes.c_uint]
+    library.nft_ctx_set_dry_run.argtypes = [ctypes.c_void_p, ctypes.c_bool]
     return library
