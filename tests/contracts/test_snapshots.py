@@ -24,7 +24,7 @@ from engine.aggregates.values.ids import VolumeName
 from engine.drivers.interfaces.snapshots import Freeze, Progress, SnapshotFiles, TreeCopy
 from engine.drivers.linux.storage.store import LinuxStorage
 from engine.drivers.linux.volume.snapshots import RESERVE_BYTES, LinuxSnapshotFiles
-from engine.lib.errors import DriverError, ErrorKind
+from engine.lib.errors import DriverError
 from tests.simulation.drivers.snapshots import SimulatedSnapshotFiles
 from tests.simulation.faults import Faults, Gate
 from tests.simulation.machine import Machine
@@ -174,16 +174,6 @@ async def test_an_archive_keeps_every_attribute_and_holes(linux: SnapshotFiles, 
         assert (copy / "ends-with-data").stat().st_blocks < 100
 
 
-async def test_a_tree_that_is_too_deep_is_refused_and_leaves_nothing(
-    linux: SnapshotFiles, data: Path, tmp_path: Path
-) -> None:
-    (data / ("d/" * 300)).mkdir(parents=True)
-    with pytest.raises(DriverError, match="nested") as failure:
-        await linux.copy([TreeCopy("one", DB)], Progress())
-    assert failure.value.kind is ErrorKind.INVALID
-    assert not any((tmp_path / "snapshots").iterdir())
-
-
 async def archive_with(name: str, size: int) -> AsyncIterator[bytes]:
     """Yield a compressed archive with one file of zeros."""
     buffer = io.BytesIO()
@@ -194,9 +184,10 @@ async def archive_with(name: str, size: int) -> AsyncIterator[bytes]:
     yield buffer.getvalue()
 
 
-async def test_an_archive_that_could_not_be_restored_is_refused(linux: SnapshotFiles, tmp_path: Path) -> None:
-    with pytest.raises(DriverError, match="nested"):
-        await linux.unpack({".": "one"}, archive_with("d/" * 300 + "file", 1))
+async def test_an_archive_with_a_very_long_path_needs_its_directories(linux: SnapshotFiles, tmp_path: Path) -> None:
+    """Otherwise one entry could stand for half a million of them."""
+    with pytest.raises(DriverError, match="no such file or directory"):
+        await linux.unpack({".": "one"}, archive_with("d/" * 3000 + "file", 1))
     assert not any((tmp_path / "snapshots").iterdir())
 
 

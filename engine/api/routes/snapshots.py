@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from contextlib import aclosing
 
+import msgspec
 import trio
 from quart import Blueprint, Response
 
@@ -16,7 +18,8 @@ from engine.api.params import Query, cause_of
 from engine.api.serializers.times import rfc3339_nano
 from engine.drivers.interfaces.snapshots import Progress
 from engine.eventlog.store import StateStore
-from engine.lib.errors import Reason, Rejected, most_relevant_error
+from engine.lib.errors import DriverError, Reason, Rejected, most_relevant_error
+from engine.lib.printable import printable
 from engine.operations.volume.project_archives import TEMPORARY_NS, ProjectArchives
 from engine.operations.volume.snapshots import SnapshotOperations, SnapshotTerms
 from engine.planning.snapshot import chosen_sources, normalized, project_data
@@ -64,7 +67,7 @@ def blueprint(store: StateStore, operations: SnapshotOperations, retention: Rete
 
     @routes.get("/snapshots/<reference>/export")
     async def export(reference: str) -> Response:
-        return await eager_raw_response(operations.export({".": snapshots.find(_full(reference))}), "application/x-tar")
+        return await _archive_response(operations.export({".": snapshots.find(_full(reference))}))
 
     @routes.get("/snapshots/<reference>/diff")
     async def diff(reference: str) -> Response:
@@ -91,15 +94,32 @@ def _add_project_routes(routes: Blueprint, archives: ProjectArchives) -> None:
     @routes.get("/snapshots/export")
     async def export_project() -> Response:
         query = Query.of(request)
-        return await eager_raw_response(archives.export(query.text("project"), query.text("name")), "application/x-tar")
+        return await _archive_response(archives.export(query.text("project"), query.text("name")))
 
     @routes.post("/snapshots/import")
     async def import_project() -> Response:
         query = Query.of(request)
         pairs = (folder.rpartition("=") for folder in query.all("folder"))
         places = {normalized(old): new and normalized(new) for old, _, new in pairs}
-        result = await archives.import_archive(query.text("project"), places, request.body, cause_of(request))
+        project, others = query.text("project"), query.all("volume")
+        result = await archives.import_archive(project, places, others, request.body, cause_of(request))
         return json_response(dict(zip(("Restored", "Images", "Warnings"), result, strict=True)), 201)
+
+
+async def _archive_response(archive: AsyncGenerator[bytes, None]) -> Response:
+    """Stream an archive. If it fails after its first bytes, a line of JSON says why, and the response is cut off."""
+
+    async def chunks() -> AsyncGenerator[bytes, None]:
+        async with aclosing(archive):
+            yield await anext(archive)
+            try:
+                async for chunk in archive:
+                    yield chunk
+            except (DriverError, Rejected) as error:
+                yield b"\n" + msgspec.json.encode({"error": printable(error.message)}) + b"\n"
+                raise
+
+    return await eager_raw_response(chunks(), "application/x-tar")
 
 
 def _full(reference: str) -> str:

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import json
 import os
 import sys
 import tempfile
 from argparse import Namespace
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext
+from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
+from http.client import HTTPException
 from typing import IO
 from urllib.parse import quote
 
@@ -18,6 +20,7 @@ from engine.cli.plugins.plugin import Argument, Command, container_names, run_pl
 from engine.lib.gocompat.units import human_size
 from engine.lib.printable import printable
 
+_ERROR_BYTES_MAX = 1 << 14
 CHUNK_BYTES = 1 << 20
 
 
@@ -72,8 +75,16 @@ def _export(client: Client, arguments: Namespace) -> None:
         _exported(client, arguments.project, arguments.snapshot) as route,
         client.request("GET", *route) as response,
     ):
-        while chunk := response.read1(CHUNK_BYTES):
-            output.write(chunk)
+        tail = b""
+        try:
+            while chunk := response.read1(CHUNK_BYTES):
+                output.write(chunk)
+                tail = tail[-_ERROR_BYTES_MAX:] + chunk
+        except (HTTPException, ConnectionResetError) as error:
+            with suppress(ValueError, LookupError, TypeError):
+                reason = json.loads(tail.rstrip().rpartition(b"\n")[2])["error"]
+                raise CommandError(f"The archive is incomplete: {printable(str(reason))}") from error
+            raise
 
 
 @contextmanager
@@ -91,8 +102,8 @@ def _exported(client: Client, project: str, reference: str | None) -> Iterator[t
 
 
 def _import(client: Client, arguments: Namespace) -> None:
-    if arguments.snapshot if arguments.project else arguments.folder:
-        raise CommandError("Specify either a snapshot, or --project with its folders.")
+    if arguments.snapshot if arguments.project else arguments.folder or arguments.volume:
+        raise CommandError("Specify either a snapshot, or --project with its folders and volumes.")
     if not arguments.input and sys.stdin.isatty():
         raise CommandError("Cannot read an archive from a terminal. Use -i, or redirect the input.")
     with open(arguments.input, "rb") if arguments.input else nullcontext(sys.stdin.buffer) as archive:
@@ -100,7 +111,8 @@ def _import(client: Client, arguments: Namespace) -> None:
         if not arguments.project:
             print(client.json("POST", *_route(arguments.snapshot, "/import"), body=chunks)["Snapshot"])
             return
-        query = {"project": arguments.project, "folder": list(map(_place, arguments.folder))}
+        folders = list(map(_place, arguments.folder))
+        query = {"project": arguments.project, "folder": folders, "volume": arguments.volume}
         result = client.json("POST", "/snapshots/import", query, body=chunks)
     for name in result["Restored"]:
         print(f"Restored {printable(name)}.")
@@ -220,6 +232,7 @@ PLUGIN = Command(
                 Argument("snapshot", "VOLUME or VOLUME@NAME; the volume need not exist", "SNAPSHOT", "?", volume_names),
                 _PROJECT,
                 Argument("--folder", "with --project, where a folder of the archive goes; repeatable", "OLD=NEW", "*"),
+                Argument("--volume", "with --project, create this volume outside its prefix; repeatable", "NAME", "*"),
                 Argument("-i --input", "read a file instead of standard input", "FILE"),
             ),
         ),

@@ -7,7 +7,7 @@ has no other way to tell a complete archive from one that was cut off between tw
 from __future__ import annotations
 
 import tarfile
-from collections.abc import AsyncGenerator, AsyncIterator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Mapping
 from contextlib import aclosing
 from itertools import combinations
 from typing import Annotated, Literal
@@ -80,13 +80,19 @@ class ProjectArchives:
                 yield chunk
 
     async def import_archive(
-        self, project: str, places: Mapping[str, str], archive: AsyncIterator[bytes], cause: Cause
+        self,
+        project: str,
+        places: Mapping[str, str],
+        others: Collection[str],
+        archive: AsyncIterator[bytes],
+        cause: Cause,
     ) -> tuple[list[str], Mapping[str, str], list[str]]:
         """Create the volumes of an archive, and fill empty folders. Return their names, the images, and warnings.
 
         Args:
             project: The project that the archive must be of.
             places: The new path for the path of each folder in the archive, or "" to leave it out.
+            others: The volumes that may be created although their names do not begin with the project's.
             archive: The chunks of the archive.
             cause: The cause to record with the events.
         """
@@ -94,6 +100,7 @@ class ProjectArchives:
         index, rest = await _read_index(archive)
         targets = self._targets(index, project, places)
         names = [target.name for target in targets.values()]
+        _check_prefixes([target.name for target in targets.values() if not isinstance(target, Folder)], project, others)
         name = snapshots.new_name("import-", names)
         requests: dict[str, CreateSnapshot | None] = dict.fromkeys((*index.trees, _END))
         for key, target in targets.items():
@@ -134,6 +141,16 @@ class ProjectArchives:
         if not is_valid or not targets or any(overlap(*pair) for pair in combinations(targets.values(), 2)):
             raise Rejected(Reason.INVALID, "the import needs at least one volume or folder, and none may overlap")
         return targets
+
+
+def _check_prefixes(volumes: Collection[str], project: str, others: Collection[str]) -> None:
+    """Refuse volumes that another project could take for its own, unless the client has named them."""
+    if unknown := sorted(set(others) - set(volumes)):
+        raise Rejected(Reason.INVALID, f"the archive has no volume {unknown[0]}")
+    if outside := sorted(name for name in volumes if not name.startswith(f"{project}_") and name not in others):
+        problem = f"the archive has volumes whose names do not begin with {project}_, and which other projects may use"
+        flags = " ".join(f"--volume {name}" for name in outside)
+        raise Rejected(Reason.INVALID, f"{problem}: to create them, add {flags}")
 
 
 def _own(labels: Mapping[str, str], project: str) -> dict[str, str]:

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.contracts.test_any_tree import inside, nest
 from tests.e2e.volume.test_snapshots import data_of, plugins, refusal
 from tests.support.audit import TRASH, settled_without_leaks
 from tests.support.clients import compose
@@ -93,7 +94,7 @@ def test_an_import_writes_only_a_complete_archive_and_only_to_its_destination(en
         assert tar.getnames() == ["project.json", "folders/1", "folders/1/page", "volumes/data", "end"]
         without_end = archive[: tar.getmember("end").offset]
 
-    route = "/snapshots/import?project=shop&folder="
+    route = "/snapshots/import?project=shop&volume=data&folder="
     assert "volume data already exists" in refusal(engine, "POST", f"{route}{config}={target}", archive)
     engine.request("DELETE", "/containers/db")
     engine.request("DELETE", "/volumes/data")
@@ -127,6 +128,7 @@ def archive_of(trees: dict[str, object], *entries: tuple[str, bytes, int, dict[s
         for name, *fields in (*entries, ("end", tarfile.REGTYPE, 0o644, {})):
             header = tarfile.TarInfo(name)
             header.type, header.mode, header.pax_headers = fields
+            header.devmajor = 1
             tar.addfile(header)
     return archive.getvalue()
 
@@ -155,7 +157,7 @@ def test_an_archive_plants_no_privileges_on_the_host(engine: Engine, tmp_path: P
     assert [name for name in os.listxattr(target / "ping") if name != "security.selinux"] == ["user.a"]
 
 
-def test_an_archive_creates_no_volume_for_another_project(engine: Engine) -> None:
+def test_an_archive_creates_no_volume_for_another_project(engine: Engine, tmp_path: Path) -> None:
     route, foreign = "/snapshots/import?project=shop", {"com.docker.compose.project": "bank"}
     trees = {"volumes/bank_db": {"source": "bank_db", "labels": foreign}}
     archive = archive_of(trees, ("volumes/bank_db", tarfile.DIRTYPE, 0o755, {}))
@@ -170,8 +172,28 @@ def test_an_archive_creates_no_volume_for_another_project(engine: Engine) -> Non
     archive = engine.request("GET", "/snapshots/export?project=shop&name=one")[1]
     engine.request("DELETE", "/containers/db")
     engine.request("DELETE", "/volumes/bank_db")
-    assert engine.request("POST", route, archive)[0] == 201, "a project's own backup may have an external volume"
+    (tmp_path / "shop.tar").write_bytes(archive)
+    command = ("snapshot", "import", "--project", "shop", "-i", str(tmp_path / "shop.tar"))
+    assert "to create them, add --volume bank_db" in engine.cli(*command, check=False).stderr
+    assert "the archive has no volume bank" in engine.cli(*command, "--volume", "bank", check=False).stderr
+    assert engine.json("/volumes")["Volumes"] == []
+    engine.cli(*command, "--volume", "bank_db")
     assert engine.json("/volumes/bank_db")["Labels"] == {"note": "kept"}
+
+
+@pytest.mark.long
+def test_an_export_that_omits_a_file_fails_and_names_it(engine: Engine) -> None:
+    engine.cli("volume", "create", "deep")
+    with inside(data_of(engine, "deep")):
+        nest(1, b"culprit")
+        nest(2060, b"n" * 255)
+        os.mkfifo("first")
+        os.link("first", "second")  # Its entry has two paths of 515 KiB.
+    engine.cli("snapshot", "create", "--name", "one", "deep")
+    failed = engine.cli("snapshot", "export", "-o", os.devnull, "deep@one", check=False)
+    assert failed.returncode == 1
+    assert "The archive is incomplete" in failed.stderr
+    assert "/culprit/" in failed.stderr
 
 
 def test_a_backup_warns_of_a_volume_that_compose_would_not_find_again(engine: Engine) -> None:

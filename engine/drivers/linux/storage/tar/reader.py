@@ -20,10 +20,15 @@ from collections.abc import Callable, Iterator
 BLOCK = 512
 EXTENDED_BYTES_MAX = 1 << 20
 """The size limit of an extended header, long name or sparse map. It is Go's limit too."""
+EXACT_MAP_BYTES_MAX = 16 << 20
+"""The size limit of a sparse map in the archive of a snapshot. A disk image can have very many holes."""
+SOCKET_RECORD = (b"SCHILY.filetype", b"socket")
+"""Marks an empty file that stands for a socket, for which tar has no type. Source: star(5)."""
 TRAILING_BYTES_MAX = 256 << 20
 """Padding is normally a few kilobytes. A few kilobytes of bzip2 can stand for terabytes of it."""
 
 REGULAR, LINK, SYMLINK, CHARACTER, BLOCK_DEVICE, DIRECTORY, FIFO = (ord(c) for c in "0123456")
+SOCKET = -1
 _CONTIGUOUS, _OLD_REGULAR = ord("7"), 0
 _LONG_NAME, _LONG_LINK, _PAX, _PAX_GLOBAL, _GNU_SPARSE, _SOLARIS_PAX = (ord(c) for c in "LKxgSX")
 _HEADER_ONLY = frozenset({LINK, SYMLINK, CHARACTER, BLOCK_DEVICE, DIRECTORY, FIFO})
@@ -72,11 +77,14 @@ class Entry:
 class TarReader:
     """Iterates over the entries of an archive. Read an entry's data with `chunks` before the next, or it is skipped.
 
-    `source` returns the next bytes of the archive, and b"" at its end.
+    Args:
+        source: Returns the next bytes of the archive, and b"" at its end.
+        is_exact: Also read what only `ExactWriter` writes: sockets, escaped names of xattrs, and long sparse maps.
     """
 
-    def __init__(self, source: Callable[[], bytes]) -> None:
+    def __init__(self, source: Callable[[], bytes], *, is_exact: bool = False) -> None:
         self._source = source
+        self._is_exact = is_exact
         self._buffer = memoryview(b"")
         self._position = 0
         self._data_left = 0
@@ -191,6 +199,12 @@ class TarReader:
             self._old_gnu_sparse(entry, header)
         elif pax and entry.kind == REGULAR:
             self._pax_sparse(entry, pax)
+        if self._is_exact and entry.kind == REGULAR and SOCKET_RECORD in pax.items():
+            entry.kind = SOCKET
+        if self._is_exact and entry.xattrs:
+            entry.xattrs = {
+                name.replace(b"%3D", b"=").replace(b"%25", b"%"): value for name, value in entry.xattrs.items()
+            }
 
     def _old_gnu_sparse(self, entry: Entry, header: bytes) -> None:
         # The map is in the header and in extension blocks before the data, which the size does not include.
@@ -236,7 +250,7 @@ class TarReader:
             if self._data_left < BLOCK:
                 raise TarError("archive/tar: damaged sparse map")
             map_size += BLOCK
-            if map_size > EXTENDED_BYTES_MAX:
+            if map_size > (EXACT_MAP_BYTES_MAX if self._is_exact else EXTENDED_BYTES_MAX) or len(text) > BLOCK:
                 raise TarError(_SPARSE_MAP_TOO_LONG)
             text += self._block() or b""
             self._data_left -= BLOCK
@@ -392,10 +406,13 @@ def _pax_time(text: bytes) -> int:
     seconds, _, fraction = text.partition(b".")
     negative = seconds.startswith(b"-")
     fraction = (fraction + b"000000000")[:9]
-    nanoseconds = _decimal(seconds.lstrip(b"-")) * 1_000_000_000 + _decimal(fraction)
-    if nanoseconds > _INT64_MAX:
+    digits = seconds.removeprefix(b"-")
+    if not digits.isdigit() or len(digits) > 20:
+        raise TarError("archive/tar: invalid number in an extended header")
+    nanoseconds = (int(digits) * 1_000_000_000 + _decimal(fraction)) * (-1 if negative else 1)
+    if not -_INT64_MAX - 1 <= nanoseconds // 1_000_000_000 <= _INT64_MAX:
         raise TarError("archive/tar: time out of range")
-    return -nanoseconds if negative else nanoseconds
+    return nanoseconds
 
 
 def _sparse_fields(fields: bytes, segments: list[tuple[int, int]]) -> bool:

@@ -25,6 +25,7 @@ from engine.drivers.linux.storage.tar.reader import (
     FIFO,
     LINK,
     REGULAR,
+    SOCKET,
     SYMLINK,
     Entry,
     TarReader,
@@ -32,6 +33,7 @@ from engine.drivers.linux.storage.tar.reader import (
 from engine.drivers.linux.storage.tree.overlay_view import is_whiteout
 from engine.drivers.linux.storage.tree.removal import remove_tree
 from engine.drivers.linux.storage.tree.spilling import Table
+from engine.drivers.linux.storage.tree.walking import PATH_MAX, open_below
 from engine.drivers.linux.storage.tree.xattrs import OPAQUE_XATTR, UNPRIVILEGED, is_data, is_private
 
 WHITEOUT_PREFIX = b".wh."
@@ -42,6 +44,7 @@ _DIR_CACHE_MAX = 256
 _IMPLIED_MODE = 0o755
 _CREATE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW | os.O_CLOEXEC
 _PATH_DIR = os.O_PATH | os.O_DIRECTORY
+_NODES = {CHARACTER: stat.S_IFCHR, BLOCK_DEVICE: stat.S_IFBLK, FIFO: stat.S_IFIFO, SOCKET: stat.S_IFSOCK}
 
 
 class UnpackError(ValueError):
@@ -56,7 +59,8 @@ class Rules:
         merged: The parent layer is in the same tree, so whiteouts delete from it.
         keep_directories: Never replace a directory by another type, or the reverse (`noOverwriteDirNonDir`).
         owner: The uid and gid that replace the archive's (`copyUIDGID`).
-        exact: For a snapshot: apply the entry `./` to the root as for a layer, and keep the overlay's xattrs.
+        exact: For a snapshot: apply the entry `./` to the root as for a layer, keep the overlay's xattrs, and
+            accept paths of any length.
     """
 
     __slots__ = ("exact", "keep_directories", "layer", "merged", "owner")
@@ -98,6 +102,7 @@ class Unpacker:
             CHARACTER: self._node,
             BLOCK_DEVICE: self._node,
             FIFO: self._node,
+            SOCKET: self._node,
         }
         self.size = 0
         """Bytes of file content that were written."""
@@ -215,8 +220,7 @@ class Unpacker:
             self._finish(entry, directory, base)  # as in moby, the last name's attributes apply to the file
 
     def _node(self, entry: Entry, directory: int, base: bytes, reader: TarReader) -> None:
-        kind = {CHARACTER: stat.S_IFCHR, BLOCK_DEVICE: stat.S_IFBLK, FIFO: stat.S_IFIFO}[entry.kind]
-        device = 0 if entry.kind == FIFO else os.makedev(entry.major, entry.minor)
+        kind, device = _NODES[entry.kind], os.makedev(entry.major, entry.minor)
         try:
             os.mknod(base, kind | entry.mode, device, dir_fd=directory)
         except PermissionError:
@@ -347,6 +351,8 @@ class Unpacker:
         if len(self._dirs) >= _DIR_CACHE_MAX:
             self._forget_dirs()
         path = self._destination + b"/" + parent if self._destination else parent
+        if self._rules.exact and len(path) >= PATH_MAX:  # Such a directory must have had an entry of its own.
+            return self._dirs.setdefault(parent, open_below(self._root_fd, path, _PATH_DIR))
         try:
             fd = openat2(self._root_fd, path or b".", _PATH_DIR, resolve=self._resolve)
         except FileNotFoundError:

@@ -7,14 +7,17 @@ their first name. The xattrs security.capability and user.* are kept. Standard l
 
 from __future__ import annotations
 
+import errno
 import os
 import stat
 import zlib
 from collections.abc import Collection, Mapping
 
+from engine.drivers.linux.storage.tar.reader import EXACT_MAP_BYTES_MAX, EXTENDED_BYTES_MAX, SOCKET_RECORD
 from engine.drivers.linux.storage.tree.copying import next_data
 from engine.drivers.linux.storage.tree.spilling import Table, inode_of
 from engine.drivers.linux.storage.tree.vanishing import skip_if_vanished
+from engine.drivers.linux.storage.tree.walking import Walk
 from engine.drivers.linux.storage.tree.xattrs import is_data, is_private
 
 BLOCK = 512
@@ -23,8 +26,9 @@ _FLUSH_BYTES = 256 << 10
 _SMALL_FILE_BYTES = 128 << 10
 _OCTAL_ID_MAX = 0o7777777
 _OCTAL_SIZE_MAX = 0o77777777777
-_SEGMENTS_MAX = 25_000
-"""Readers limit the map of a sparse file to 1 MiB. Later holes are written as zeros."""
+_SEGMENTS_MAX = EXACT_MAP_BYTES_MAX // 41
+"""A segment takes up to 40 bytes of a sparse file's map. Later holes are written as zeros."""
+_NOT_ASCII = bytes(range(128, 256))
 _DEFAULT_ACL = b"system.posix_acl_default"
 _KINDS = {
     stat.S_IFREG: b"0",
@@ -89,6 +93,8 @@ class TreeWriter:
         latest_s: A Unix time that replaces later ones.
     """
 
+    _kinds: Mapping[int, bytes] = _KINDS
+
     def __init__(
         self,
         fd: int,
@@ -122,7 +128,7 @@ class TreeWriter:
 
     def entry(self, source: bytes, name: bytes, status: os.stat_result) -> None:
         """Add one entry without its contents below."""
-        kind = _KINDS.get(stat.S_IFMT(status.st_mode))
+        kind = self._kinds.get(stat.S_IFMT(status.st_mode))
         if kind is None:
             self.is_exact = False
             return  # tar has no format for sockets
@@ -134,7 +140,7 @@ class TreeWriter:
             size = 0
         fd = os.open(source, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC) if size else -1
         try:
-            self._put(
+            self._header(
                 header(
                     name,
                     kind=b"1" if first is not None else kind,
@@ -194,6 +200,9 @@ class TreeWriter:
     def _more_records(self, status: os.stat_result) -> dict[bytes, bytes]:
         return {}
 
+    def _header(self, block: bytes) -> None:
+        self._put(block)
+
     def _put(self, data: bytes) -> None:
         self._buffer += data
         if len(self._buffer) >= _FLUSH_BYTES:
@@ -222,17 +231,31 @@ class TreeWriter:
 
 
 class ExactWriter(TreeWriter):
-    """Also keeps nanoseconds, holes (in GNU's sparse format 1.0) and all xattrs. For trees that nothing changes."""
+    """Omits nothing of a tree that nothing changes: it keeps nanoseconds, sockets, all xattrs and paths of any length.
 
+    Holes are written in GNU's sparse format 1.0.
+    """
+
+    _kinds = _KINDS | {stat.S_IFSOCK: b"0"}
     _is_leaving = False
 
-    def tree(self, source: bytes, name: bytes, *, skip_root: bool = False) -> None:
-        super().tree(source, name, skip_root=skip_root)
-        if os.fsdecode(_DEFAULT_ACL) in os.listxattr(source, follow_symlinks=False):
-            # In a second entry after the contents, which would otherwise inherit it when they are unpacked.
-            self._is_leaving = True
-            self.entry(source, name, os.lstat(source))
-            self._is_leaving = False
+    def whole_tree(self, root: int, name: bytes) -> None:
+        """Add an open directory as `name`, and everything below it. Raises OSError with the path that it cannot add."""
+        self.entry(b"/proc/self/fd/%d/." % root, name, os.fstat(root))
+        with Walk(root) as walk:
+            for child in walk:
+                source = b"/proc/self/fd/%d/%s" % (walk.directories[0], child or b".")
+                # A default ACL comes in a second entry after the contents, which would otherwise inherit it.
+                self._is_leaving = not child
+                if child or os.fsdecode(_DEFAULT_ACL) in os.listxattr(source):
+                    self.entry(source, name + walk.path, status := os.lstat(source))
+                    if child and stat.S_ISDIR(status.st_mode):
+                        walk.enter()
+
+    def _header(self, block: bytes) -> None:
+        if len(block) > EXTENDED_BYTES_MAX:  # Readers would refuse the whole archive.
+            raise OSError(errno.E2BIG, "its path and its extended attributes take more than 1 MiB in a tar archive")
+        self._put(block)
 
     def entry(self, source: bytes, name: bytes, status: os.stat_result) -> None:
         is_sparse = stat.S_ISREG(status.st_mode) and status.st_blocks * 512 < status.st_size
@@ -255,7 +278,8 @@ class ExactWriter(TreeWriter):
                 xattrs=self.xattrs_of(source),
                 more_records=self._more_records(status) | {b"GNU.sparse." + key: sparse[key] for key in sparse},
             )
-            self._put(block + numbers)
+            self._header(block)
+            self._put(numbers)
             for offset, size in segments:  # Only the last one can need padding: holes are whole blocks.
                 file.seek(offset)
                 self._content(file.fileno(), size)
@@ -264,11 +288,18 @@ class ExactWriter(TreeWriter):
         follow = isinstance(source, int)
         names = filter(is_data, map(os.fsencode, os.listxattr(source, follow_symlinks=follow)))
         kept = (name for name in names if name != _DEFAULT_ACL or self._is_leaving)
-        return {name: os.getxattr(source, name, follow_symlinks=follow) for name in kept}
+        # As in GNU tar, because a record's key ends at the first equals sign.
+        return {
+            name.replace(b"%", b"%25").replace(b"=", b"%3D"): os.getxattr(source, name, follow_symlinks=follow)
+            for name in kept
+        }
 
     def _more_records(self, status: os.stat_result) -> dict[bytes, bytes]:
         seconds, nanoseconds = divmod(abs(status.st_mtime_ns), 1_000_000_000)
-        return {b"mtime": b"%s%d.%09d" % (b"-" * (status.st_mtime_ns < 0), seconds, nanoseconds)} if nanoseconds else {}
+        records = dict([SOCKET_RECORD] if stat.S_ISSOCK(status.st_mode) else [])
+        if nanoseconds:
+            records[b"mtime"] = b"%s%d.%09d" % (b"-" * (status.st_mtime_ns < 0), seconds, nanoseconds)
+        return records
 
 
 def _segments(fd: int, size: int) -> list[tuple[int, int]]:
@@ -306,7 +337,7 @@ def _pax(name: bytes, records: Mapping[bytes, bytes]) -> bytes:
     data = b"".join(_record(key, value) for key, value in sorted(records.items()))
     directory, _, base = name.rstrip(b"/").rpartition(b"/")
     header_name = (directory + b"/" if directory else b"") + b"PaxHeaders.0/" + base
-    ascii_name = bytes(byte for byte in header_name if byte < 128)[:100]
+    ascii_name = header_name.translate(None, _NOT_ASCII)[:100]
     return _block(ascii_name, b"x", 0, 0, 0, len(data), 0, b"", (0, 0)) + data + padding(len(data))
 
 

@@ -12,6 +12,7 @@ from engine.drivers.linux.storage.tasks.fields import DiffFields, MeasureFields
 from engine.drivers.linux.storage.tree.comparison import changed_size
 from engine.drivers.linux.storage.tree.rooted import Root, joined
 from engine.drivers.linux.storage.tree.spilling import Table, inode_of
+from engine.drivers.linux.storage.tree.walking import open_below
 
 _BLOCK_BYTES = 512
 """The unit of `st_blocks`."""
@@ -65,7 +66,7 @@ def _size_of(root: Root, *, allocated: bool) -> int:
 def _children(root: Root, directory: bytes) -> Iterator[tuple[str, os.stat_result]]:
     # A running container or step may have replaced the directory by a link to the host, which is not followed.
     try:
-        fd = root.directory(directory)
+        fd = open_below(root.fd, directory, os.O_RDONLY | os.O_DIRECTORY)
     except OSError as error:
         if error.errno not in NO_DIRECTORY:
             raise

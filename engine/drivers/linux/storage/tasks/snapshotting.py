@@ -26,7 +26,7 @@ from engine.drivers.linux.storage.tasks.fields import (
     UnpackedTrees,
     UnpackVolumeFields,
 )
-from engine.drivers.linux.storage.tree.mirroring import Mirror, check_depth, opened
+from engine.drivers.linux.storage.tree.mirroring import SIZE_BYTES_MAX, Mirror, opened
 from engine.drivers.linux.storage.tree.reverting import Reversion
 
 _PROGRESS_STEP_BYTES = 8 << 20
@@ -124,7 +124,8 @@ def archive_volumes(fields: ArchiveVolumesFields[str]) -> None:
     """Write the entries of a tar to stdout, without its end. Each tree begins with an entry for its own directory."""
     for name, directory in fields["trees"].items():
         writer = ExactWriter(1)  # A new one for each, so that no hard link leads from one tree to another.
-        writer.tree(os.fsencode(directory), name.encode())
+        with opened(directory) as root:
+            writer.whole_tree(root, name.encode())
         writer.flush()
 
 
@@ -134,7 +135,7 @@ def unpack_volumes(fields: UnpackVolumeFields[str]) -> UnpackedTrees:
     disk = next(filter(None, trees.values()))
     try:
         source = decompressed(io.FileIO(0, closefd=False))
-        reader = TarReader(partial(_read_if_it_fits, source, disk, fields["reserve_bytes"]))
+        reader = TarReader(partial(_read_if_it_fits, source, disk, fields["reserve_bytes"]), is_exact=True)
         for name, entries in groupby(reader, lambda entry: "." if "." in trees else _tree_of(entry.name)):
             if name not in trees or name in sizes:
                 raise TaskError("invalid", f"the archive has an unexpected entry {name}")
@@ -144,8 +145,7 @@ def unpack_volumes(fields: UnpackVolumeFields[str]) -> UnpackedTrees:
                     unpacker = Unpacker(root, Rules(layer=False, exact=True))
                     allowed = _unprivileged(entries, demoted) if name in fields["folders"] else entries  # noqa: B031
                     unpacker.apply(reader, _relative(allowed, name))
-                check_depth(directory)
-                sizes[name] = unpacker.size
+                sizes[name] = min(unpacker.size, SIZE_BYTES_MAX)
         reader.drain()
     except (TarError, UnpackError, CompressionError) as error:
         raise TaskError("invalid", str(error)) from error
@@ -159,7 +159,8 @@ def _unprivileged(entries: Iterable[Entry], demoted: list[str]) -> Iterator[Entr
     """Refuse devices, and take from files what would give a user of the host more rights. List the first of those."""
     for entry in entries:
         name = entry.name[:_NAME_BYTES_MAX].decode(errors="replace")
-        if entry.kind in (BLOCK_DEVICE, CHARACTER):
+        is_whiteout = (entry.kind, entry.major, entry.minor) == (CHARACTER, 0, 0)  # Anyone can make one.
+        if entry.kind in (BLOCK_DEVICE, CHARACTER) and not is_whiteout:
             raise TaskError("invalid", f"{name} is a device, which an import does not create in a folder")
         bits = 0 if entry.kind == DIRECTORY else entry.mode & (stat.S_ISUID | stat.S_ISGID)
         entry.mode ^= bits

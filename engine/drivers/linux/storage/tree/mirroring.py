@@ -14,27 +14,27 @@ whoever swaps entries meanwhile cannot direct a write, an owner or a mode to ano
 from __future__ import annotations
 
 import errno
-import heapq
 import os
 import stat
 import time
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
-from itertools import groupby
+from contextlib import contextmanager, suppress
 from typing import BinaryIO
 
 from engine.drivers.linux import libc
-from engine.drivers.linux.sandbox.protocol import TaskError
 from engine.drivers.linux.storage.tree.copying import Copy, copy_attributes, copy_extents
 from engine.drivers.linux.storage.tree.removal import remove_tree
-from engine.drivers.linux.storage.tree.spilling import Table, inode_of, sorted_names
+from engine.drivers.linux.storage.tree.spilling import Table, inode_of
+from engine.drivers.linux.storage.tree.walking import DIRECTORY, DirectoryMovedError, Walk, open_below
 from engine.drivers.linux.supervisor.kernel import filesystem_type
 
-DEPTH_MAX = 256
+LINKS_MAX = 65_000
+"""The names that a file can have on ext4."""
+SIZE_BYTES_MAX = 1 << 60
+"""Sizes are stored in 64 bits, and on xfs a single file with a hole can fill them."""
 _TIME_GRANULARITY_NS = 1_000_000_000
 _RELIABLE_TIMES = (0xEF53, 0x58465342, 0x9123683E, 0xF2F52010)
 """The magic numbers of ext4, xfs, btrfs and f2fs."""
-_DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 ENTRY = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 FILE = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
 """Non-blocking, because a container may have replaced the file by a FIFO."""
@@ -52,20 +52,25 @@ class Versions:
         if lines is not None:
             lines.seek(0)
 
-    def __contains__(self, version: bytes) -> bool:
-        while self._lines is not None and self._line < version:
+    def __contains__(self, version: bytes | None) -> bool:
+        while self._lines is not None and version is not None and self._line < version:
             self._line = self._lines.readline() or b"\xff"
         return self._line == version
 
 
-def version_of(path: bytes, status: os.stat_result) -> bytes:
-    """Return a line that changes with the file. The lines of a tree sort in the order of its walk."""
+def version_of(path: bytes | None, status: os.stat_result) -> bytes | None:
+    """Return a line that changes with the file. The lines of a tree sort in the order of its walk.
+
+    A file without a `Walk.short_path` has none, and so never counts as unchanged.
+    """
+    if path is None:
+        return None
     key = path.replace(b"/", b"\0").hex().encode()
     return b"%s %d %d %d %d\n" % (key, status.st_ino, status.st_ctime_ns, status.st_mtime_ns, status.st_size)
 
 
 class Mirror:
-    """Makes a directory equal to another one. Methods raise OSError and TaskError.
+    """Makes a directory equal to another one. Methods raise OSError with the path in the tree.
 
     Args:
         source: The directory to copy, on a mount that follows no symlinks.
@@ -102,8 +107,8 @@ class Mirror:
     def measure(self) -> tuple[int, int]:
         """Return the disk space that the source's files take now, and how much of that the previous copy lacks."""
         shared, seen, total_bytes, new_bytes = Versions(self._previous_lines), Table(), 0, 0
-        with opened(self._source) as source:
-            for path, status in _walk(source, b""):
+        with opened(self._source) as source, suppress(DirectoryMovedError):
+            for path, status in _entries(source):
                 size = status.st_blocks * 512 if seen.get(inode_of(status)) is None else 0
                 if status.st_nlink > 1 and not stat.S_ISDIR(status.st_mode):
                     seen[inode_of(status)] = b""
@@ -118,67 +123,81 @@ class Mirror:
                 return
         self._quiet_since_ns = time.time_ns() - _TIME_GRANULARITY_NS
         libc.syncfs(self._source)
-        self._pass(lines)
+        with suppress(DirectoryMovedError):  # The final pass copies the rest.
+            self._pass(lines)
         self._quiet_since_ns = None
 
     def final_pass(self, lines: BinaryIO | None = None) -> int:
         """Return the size of the tree's files in bytes, counting hard links once. `lines` gets the `Versions`."""
         self._pass(lines)
-        return self._size_bytes
+        return min(self._size_bytes, SIZE_BYTES_MAX)
 
     def _pass(self, lines: BinaryIO | None) -> None:
         self._shared, self._copied, self._lines = Versions(self._previous_lines), Versions(self._lines), lines
         self._first_names = Table()
         self._size_bytes = self._disk_bytes = 0
-        with opened(self._source) as source, opened(f"{self._target}/.") as target:
-            self._directory(source, target, b"")
-
-    def _directory(self, source: int, target: int, path: bytes) -> None:
-        _limit_depth(path)
         is_final = self._quiet_since_ns is None
-        for name in names_in(source, target):
-            try:
-                if (status := status_of(source, name)) is None:
-                    _remove(target, name)
-                elif stat.S_ISDIR(status.st_mode):
-                    _ensure_directory(target, name)
-                    with opened(name, source) as source_child, opened(name, target) as target_child:
-                        self._directory(source_child, target_child, path + b"/" + name)
-                elif self._quiet_since_ns is None or status.st_ctime_ns < self._quiet_since_ns:
-                    self._file(source, target, name, path + b"/" + name, status)
-            except OSError as error:
-                if is_final or error.errno not in CHANGED_MEANWHILE:
-                    raise
-        if is_final:  # Not earlier, because new files would inherit a default ACL.
-            self._set_attributes(source, target, os.fstat(source))
+        with opened(self._source) as source, opened(f"{self._target}/.") as target, Walk(source, target) as walk:
+            for name in walk:
+                try:
+                    if name:
+                        self._entry(walk, name)
+                    elif is_final:  # Not earlier, because new files would inherit a default ACL.
+                        self._set_attributes(walk.directories[0], walk.directories[1], os.fstat(walk.directories[0]))
+                except OSError as error:
+                    if is_final or error.errno not in CHANGED_MEANWHILE:
+                        raise
 
-    def _file(self, source: int, target: int, name: bytes, path: bytes, status: os.stat_result) -> None:
-        if status.st_nlink > 1 and (first_name := self._first_names.get(inode_of(status))) is not None:
-            _link(os.fsencode(self._target) + first_name, target, name)
+    def _entry(self, walk: Walk, name: bytes) -> None:
+        source, target = walk.directories
+        if (status := status_of(source, name)) is None:
+            _remove(target, name)
+        elif stat.S_ISDIR(status.st_mode):
+            _ensure_directory(target, name)
+            walk.enter()
+        elif self._quiet_since_ns is None or status.st_ctime_ns < self._quiet_since_ns:
+            self._file(walk, name, status)
+
+    def _file(self, walk: Walk, name: bytes, status: os.stat_result) -> None:
+        source, target = walk.directories
+        if status.st_nlink > 1 and (first_path := self._first_names.get(inode_of(status))) is not None:
+            parent, _, first_name = first_path.rpartition(b"/")
+            directory = open_below(walk.roots[1], parent, os.O_PATH | os.O_DIRECTORY)
+            try:
+                _link(first_name, directory, target, name)
+            finally:
+                os.close(directory)
             return
         listed_bytes = self._disk_bytes + status.st_blocks * 512
-        self._update(source, target, name, path, status)
+        self._update(source, target, name, walk.short_path, status)
         self._disk_bytes = max(self._disk_bytes, listed_bytes)  # It may have been shared, or have grown meanwhile.
         self._check(self._disk_bytes)
         self._size_bytes += status.st_size
         if status.st_nlink > 1:
-            self._first_names[inode_of(status)] = path
+            self._first_names[inode_of(status)] = walk.path
 
-    def _update(self, source: int, target: int, name: bytes, path: bytes, status: os.stat_result) -> None:
+    def _update(self, source: int, target: int, name: bytes, path: bytes | None, status: os.stat_result) -> None:
         version = version_of(path, status)
         is_known = version in self._copied
-        if not is_known and version in self._shared:
-            try:
-                _link(os.fsencode(self._previous) + path, target, name)
-                is_known = True
-            except OSError as error:
-                if error.errno not in (errno.EMLINK, errno.ENAMETOOLONG):
-                    raise
+        if not is_known and path is not None and version in self._shared:
+            is_known = self._share(os.fsencode(self._previous) + path, target, name, status)
         if not is_known:
             copied = self._copy(source, target, name, status)
             is_known = self._quiet_since_ns is not None and version_of(path, copied) == version
-        if is_known and self._lines is not None:
+        if is_known and version is not None and self._lines is not None:
             self._lines.write(version)
+
+    def _share(self, previous: bytes, target: int, name: bytes, status: os.stat_result) -> bool:
+        """Link to the previous copy of a file, if that has room for all of its names. Return whether it was done."""
+        try:
+            if status.st_nlink > 1 and os.lstat(previous).st_nlink + status.st_nlink > LINKS_MAX:
+                return False
+            _link(previous, None, target, name)
+        except OSError as error:
+            if error.errno not in (errno.EMLINK, errno.ENAMETOOLONG):
+                raise
+            return False
+        return True
 
     def _copy(self, source: int, target: int, name: bytes, listed: os.stat_result) -> os.stat_result:
         """Replace an entry of the target. Return the status of the original, which may be newer than the listed one."""
@@ -208,30 +227,18 @@ class Mirror:
         copy_attributes(f"/proc/self/fd/{source}", f"/proc/self/fd/{target}", status, _EXACT, follow=True)
 
 
-def check_depth(path: str) -> None:
-    """Raise TaskError if a tree is nested too deeply to be mirrored."""
-    with opened(path) as directory:
-        for _ in _walk(directory, b""):
-            pass
-
-
-def names_in(first: int, second: int) -> Iterator[bytes]:
-    """Return the sorted names that are in either of two directories."""
-    return (name for name, _ in groupby(heapq.merge(sorted_names(first), sorted_names(second))))
-
-
-def _walk(directory: int, path: bytes) -> Iterator[tuple[bytes, os.stat_result]]:
-    _limit_depth(path)
-    for name in sorted_names(directory):
-        try:
-            status = os.lstat(name, dir_fd=directory)
-            yield path + b"/" + name, status
-            if stat.S_ISDIR(status.st_mode):
-                with opened(name, directory) as child:
-                    yield from _walk(child, path + b"/" + name)
-        except OSError as error:
-            if error.errno not in CHANGED_MEANWHILE:
-                raise
+def _entries(root: int) -> Iterator[tuple[bytes | None, os.stat_result]]:
+    """Yield the `Walk.short_path` and the status of each entry of a tree that may be changing."""
+    with Walk(root) as walk:
+        for name in filter(None, walk):
+            try:
+                status = os.lstat(name, dir_fd=walk.directories[0])
+                yield walk.short_path, status
+                if stat.S_ISDIR(status.st_mode):
+                    walk.enter()
+            except OSError as error:
+                if error.errno not in CHANGED_MEANWHILE:
+                    raise
 
 
 def _same_kind(fd: int, expected: os.stat_result, name: bytes) -> os.stat_result:
@@ -241,21 +248,16 @@ def _same_kind(fd: int, expected: os.stat_result, name: bytes) -> os.stat_result
     return status
 
 
-def _link(existing: bytes, directory: int, name: bytes) -> None:
+def _link(existing: bytes, existing_directory: int | None, directory: int, name: bytes) -> None:
     if (status := status_of(directory, name)) is not None:
-        if os.path.samestat(status, os.lstat(existing)):
+        if os.path.samestat(status, os.lstat(existing, dir_fd=existing_directory)):
             return
         _remove(directory, name)
-    os.link(existing, name, dst_dir_fd=directory, follow_symlinks=False)
-
-
-def _limit_depth(path: bytes) -> None:
-    if path.count(b"/") > DEPTH_MAX:
-        raise TaskError("invalid", f"directories are nested more than {DEPTH_MAX} deep")
+    os.link(existing, name, src_dir_fd=existing_directory, dst_dir_fd=directory, follow_symlinks=False)
 
 
 @contextmanager
-def opened(name: str | bytes, directory: int | None = None, flags: int = _DIRECTORY) -> Iterator[int]:
+def opened(name: str | bytes, directory: int | None = None, flags: int = DIRECTORY) -> Iterator[int]:
     fd = os.open(name, flags, 0o600, dir_fd=directory)
     try:
         yield fd

@@ -12,14 +12,15 @@ from engine.drivers.linux.storage.tree.mirroring import (
     CHANGED_MEANWHILE,
     ENTRY,
     FILE,
+    LINKS_MAX,
     Mirror,
     Versions,
-    names_in,
     opened,
     status_of,
     version_of,
 )
 from engine.drivers.linux.storage.tree.spilling import Table, inode_of
+from engine.drivers.linux.storage.tree.walking import Walk
 from engine.drivers.linux.storage.tree.xattrs import is_data
 
 _CHUNK_BYTES = 1 << 20
@@ -36,37 +37,41 @@ class Reversion(Mirror):
 
     def changes(self) -> Iterator[tuple[str, bytes]]:
         """Yield `A`, `C` or `D` and the path of each entry that was added, changed or deleted since the snapshot."""
-        with opened(self._source) as snapshot, opened(self._target) as present:
-            yield from self._changes(snapshot, present, b"")
+        with opened(self._source) as snapshot, opened(self._target) as present, Walk(snapshot, present) as walk:
+            if _has_other_attributes(snapshot, present):
+                yield "C", b"/"
+            for name in filter(None, walk):
+                try:
+                    kind = self._change(walk, name)
+                except OSError as error:
+                    if error.errno not in CHANGED_MEANWHILE:
+                        raise
+                    kind = "C"
+                if kind:
+                    yield kind, walk.path
 
-    def _changes(self, snapshot: int, present: int, parent: bytes) -> Iterator[tuple[str, bytes]]:
-        if _attributes(snapshot)[1:] != _attributes(present)[1:]:  # The time only tells that entries have changed.
-            yield "C", parent or b"/"
-        for name in names_in(snapshot, present):
-            before, now, path = status_of(snapshot, name), status_of(present, name), parent + b"/" + name
-            try:
-                if before is None or now is None:
-                    yield "D" if before else "A", path
-                elif stat.S_ISDIR(before.st_mode) and stat.S_ISDIR(now.st_mode):
-                    with opened(name, snapshot) as snapshot_child, opened(name, present) as present_child:
-                        yield from self._changes(snapshot_child, present_child, path)
-                elif self._differs(snapshot, present, path, now):
-                    yield "C", path
-            except OSError as error:
-                if error.errno not in CHANGED_MEANWHILE:
-                    raise
-                yield "C", path
+    def _change(self, walk: Walk, name: bytes) -> str:
+        """Return how an entry has changed; "" if it has not. A directory that both trees have is entered."""
+        snapshot, present = walk.directories
+        before, now = status_of(snapshot, name), status_of(present, name)
+        if before is None or now is None:
+            return "D" if before else "A"
+        if stat.S_ISDIR(before.st_mode) and stat.S_ISDIR(now.st_mode):
+            walk.enter()
+            return "C" if _has_other_attributes(*walk.directories) else ""
+        return "" if self._is_unchanged(snapshot, present, name, version_of(walk.short_path, now)) else "C"
 
-    def _update(self, source: int, target: int, name: bytes, path: bytes, status: os.stat_result) -> None:
+    def _update(self, source: int, target: int, name: bytes, path: bytes | None, status: os.stat_result) -> None:
         now = status_of(target, name)
-        if now is None or self._kept.get(inode_of(now)) is not None or self._differs(source, target, path, now):
+        # Its present names are removed only as the walk reaches them, so it needs room for those of the snapshot too.
+        can_stay = now and self._kept.get(inode_of(now)) is None and now.st_nlink + status.st_nlink <= LINKS_MAX
+        if now is None or not can_stay or not self._is_unchanged(source, target, name, version_of(path, now)):
             self._copy(source, target, name, status)
         elif now.st_nlink > 1:
             self._kept[inode_of(now)] = b""
 
-    def _differs(self, snapshot: int, present: int, path: bytes, now: os.stat_result) -> bool:
-        is_known = version_of(path, now) in self._unchanged
-        return not is_known and not _are_equal(snapshot, present, os.path.basename(path))
+    def _is_unchanged(self, snapshot: int, present: int, name: bytes, version: bytes | None) -> bool:
+        return version in self._unchanged or _are_equal(snapshot, present, name)
 
     def _set_attributes(self, source: int, target: int, status: os.stat_result) -> None:
         if _attributes(source) != _attributes(target):
@@ -92,6 +97,11 @@ def _are_equal(snapshot: int, present: int, name: bytes) -> bool:
                 return False
             offset += _CHUNK_BYTES
     return True
+
+
+def _has_other_attributes(snapshot: int, present: int) -> bool:
+    """Compare two directories without their times, which only tell that entries have changed."""
+    return _attributes(snapshot)[1:] != _attributes(present)[1:]
 
 
 def _attributes(fd: int) -> tuple[object, ...]:
