@@ -189,10 +189,15 @@ class Connection:
                     break
             await trio.sleep(SPARE_S / 4)
         self.notify(LEAVE, {})
-        with contextlib.suppress(OSError):
-            self._sock.shutdown(socket.SHUT_WR)  # the connection must end, even if the message could not be sent
-        self._disconnect()
+        self.hang_up()  # the connection must end, even if the message could not be sent
         self._needed = trio.Event()
+
+    def hang_up(self) -> None:
+        """Send nothing more. `receive` still reads the replies that are on their way, such as that to a shutdown."""
+        if self._sock is not None:
+            with contextlib.suppress(OSError):
+                self._sock.shutdown(socket.SHUT_WR)
+        self._disconnect()
 
     def stay_down(self) -> None:
         """Start no further supervisor. When the present one has ended, requests fail."""

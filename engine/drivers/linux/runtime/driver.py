@@ -149,7 +149,7 @@ class LinuxRuntime:
             self._stream_ends.clear()
             with self._bulkhead.contain():
                 async with trio.open_nursery() as nursery:
-                    nursery.start_soon(self._manage_supervisor, nursery.cancel_scope, first)
+                    nursery.start_soon(self._manage_supervisor, first)
                     if first:
                         task_status.started()
                         first = False
@@ -157,7 +157,7 @@ class LinuxRuntime:
                     nursery.cancel_scope.cancel()
             self._wake_attachments()
 
-    async def _manage_supervisor(self, scope: trio.CancelScope, first: bool) -> None:
+    async def _manage_supervisor(self, first: bool) -> None:
         """Synchronize with a newly connected supervisor, and dismiss it when it is spare."""
         was_dismissed, self._was_dismissed = self._was_dismissed, False
         try:
@@ -167,7 +167,7 @@ class LinuxRuntime:
                 await self._connection.dismiss_when_spare()
                 self._was_dismissed = True
         except DriverError:
-            scope.cancel()
+            self._connection.hang_up()
 
     async def _synchronize(self, first: bool) -> None:
         """Take over the exits that happened while there was no connection, and report processes that were lost.
