@@ -86,10 +86,10 @@ class Filters(msgspec.Struct, frozen=True):
         return all(name in labels and (not value or labels[name] == value) for name, _, value in pairs)
 
     def boolean(self, key: str, *, default: bool) -> bool:
-        """Return a boolean value. Raises Rejected(INVALID) `invalid filter 'dangling=[x]'`."""
-        values = self.get(key)
-        if not values:
+        """Return a boolean value. Raises Rejected(INVALID) `invalid filter 'dangling=[x]'`, also for no value."""
+        if key not in self.values:
             return default
+        values = self.get(key)
         truth = any(value in _TRUE for value in values)
         falsehood = any(value in _FALSE for value in values)
         if len(values) != 1 or truth == falsehood:

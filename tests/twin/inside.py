@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import re
+import socket
 from typing import Any
 
 from hypothesis import strategies as st
 
 from tests.support.engine import Daemon
+from tests.support.network.neighbour_host import standing_in
 from tests.twin.machine import TwinMachine, step
 from tests.twin.observations import IDLE, response
 from tests.twin.requests import one_of
@@ -67,7 +69,7 @@ LOG_DRIVERS = {
     "gelf": ["gelf-address=udp://127.0.0.1:9"],
     "fluentd": ["fluentd-address=127.0.0.1:9", "fluentd-async=true", "fluentd-max-retries=1"],
 }
-"""The drivers that need no server, with their options. All but the first two are read from the cache."""
+"""The drivers that need no answer from a server, with their options. All but the first two are read from the cache."""
 OUTPUTS = (
     "echo text", "echo", "printf unfinished", r"printf 'a\377b\n'", r"printf '\303\274\303\n'", r"printf 'a\0b\r\n'",
     "seq -s, 5000",
@@ -127,7 +129,16 @@ class InsideMachine(TwinMachine):
         options = [f"--log-driver={driver}", *(f"--log-opt={option}" for option in LOG_DRIVERS[driver])]
         name = f"writer{len(self.twins.history)}"
         command = ["run", "-d", f"--name={name}", f"--tty={tty}", *options, "busybox", "sh", "-c", "; ".join(output)]
-        self.twins.both(lambda daemon: (daemon.cli(*command), daemon.cli("wait", name)))
+
+        def write(daemon: Daemon) -> None:
+            with standing_in(daemon.name):
+                server = socket.socket(type=socket.SOCK_DGRAM)
+            with server:  # Without it every second send fails, and dockerd does not keep a line that it could not send.
+                server.bind(("127.0.0.1", 9))
+                daemon.cli(*command)
+                daemon.cli("wait", name)
+
+        self.twins.both(write)
         self.twins.eventually_same("logs", lambda daemon: response(daemon, "GET", f"/containers/{name}/logs?stdout=1"))
 
 

@@ -73,10 +73,10 @@ class ContainerFilter:
     def accepts(self, state: ContainerState) -> bool:
         if self.empty:
             return True
-        filters = self._filters
+        filters, ids = self._filters, self._filters.get("id")
         return (
             # An empty id, as from an unset variable, selects nothing: its result is often passed to `docker rm`.
-            ("id" not in filters or any(value and state.container_id.startswith(value) for value in filters.get("id")))
+            (not ids or any(value and state.container_id.startswith(value) for value in ids))
             and ("is-task" not in filters or self._is_task == (TASK_LABEL in (state.config.labels or {})))
             and filters.labels("label", state.config.labels)
             and self._matches_name(state)

@@ -110,6 +110,7 @@ def inspect(state: ImageState, config: ImageConfig, daemon: DaemonConfig, versio
     if version < (1, 45):
         document["Container"] = ""
         document["ContainerConfig"] = container_config(ContainerConfig(), (1, 44))
+        del document["ContainerConfig"]["OnBuild"]  # moby adds the empty field only to `Config`.
     return document
 
 

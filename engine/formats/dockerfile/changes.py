@@ -30,7 +30,7 @@ def apply_changes(config: ContainerConfig, changes: Sequence[str]) -> ContainerC
         Rejected: An instruction is malformed, or would change more than the configuration.
     """
     text = "\n".join(changes)
-    if not text.strip():
+    if not changes:
         return config
     try:
         parsed = lines.parse(text.encode(errors="surrogateescape"))

@@ -155,7 +155,7 @@ class NetworkOperations:
         for kind in filters.get("type"):
             if kind not in ("custom", "builtin"):
                 raise Rejected(Reason.SYSTEM, f"invalid filter: 'type'='{kind}'")  # dockerd answers 500.
-        dangling = filters.boolean("dangling", default=False) if "dangling" in filters else None
+        dangling = filters.boolean("dangling", default=False) if filters.get("dangling") else None
         swarm = await self.swarm_networks()
         return [
             state
