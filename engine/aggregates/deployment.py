@@ -7,7 +7,18 @@ Theory of operation
 
 A *deployment* is a period in which one set of containers ran. The next one begins when a new container starts, when
 containers were removed and the others keep running, or when a rollback succeeds. `compose down` begins none. Its
-*verdict* is untried at first, failed if a container breaks, and good once all have run well for the observation period.
+*verdict* is untried at first, failed if a member breaks, and good once all have run well for the observation period.
+
+The verdict judges the change and not the project. When a container becomes a member, it gets a *standing* by comparison
+with the target (see below), because the facts for that are gone later:
+
+- *Changed*: its service is new, or has another image or other settings. It fails at the first sign of trouble.
+- *Working*: it is an unchanged service that worked before. It delays "good", and fails only if it stays down.
+- *Ignored*: it is an unchanged job, or an unchanged service that was already failing.
+
+Each member also has a verdict of its own, and an automatic rollback looks only at those of changed members. So it does
+not matter in which order members fail, and one that delays "good" does not prolong the time in which others are rolled
+back. A *bystander* is an unchanged service that mounts no marked data and on which nothing depends.
 
 The *data* of a deployment is the snapshot of its marked volumes and folders at its end. That is the moment at which the
 next one begins, before the new containers can write. The current deployment has no data yet.
@@ -32,8 +43,8 @@ A *role* is what a container shares with its replacement, such as `shop/web/1`. 
 is chosen among the predecessors with an older container in that role. Unless that results in exactly the target's
 containers, the new deployment is a *mixture*: it is untried, and takes over the place of the deployment that ends.
 
-A *remainder* is what keeps running of a failed deployment after its failed service was removed, if the target has that
-service. It never becomes good, because a database that runs alone does not show that the failed update left it intact.
+A *remainder* is what is left of a failed deployment after a failed service was removed or renamed, if the target has
+that service. It never becomes good, because a database that runs alone does not show that the update left it intact.
 
 Invariants:
 
@@ -44,6 +55,7 @@ Invariants:
 5. A rollback destroys no data: what it replaces becomes the data of the deployment that it ends.
 6. During a rollback no other deployment begins and none is dropped. If it fails, it begins none itself, and the former
    containers and data come back.
+7. A bystander neither causes nor prevents the automatic rollback of an update.
 
 In this history, each update writes a new letter to the volume. The last two columns say where `docker rollback` would
 go next. tests/simulation/undo/test_theory.py runs the table.
@@ -55,7 +67,7 @@ go next. tests/simulation/undo/test_theory.py runs the table.
     rollback              4       good     1        1         C       C                -       1
     rollback with data    5       good     1        -         A       -                -       -
 
-planning/rollback/ has these rules (targets.py, choice.py, verdicts.py). This module only records their results.
+planning/rollback/ has these rules. This module only records their results.
 """
 
 from __future__ import annotations
@@ -95,6 +107,14 @@ class Verdict(enum.Enum):
     FAILED = "failed"
 
 
+class Standing(enum.Enum):
+    """How a member counts for the verdict. See the theory of operation."""
+
+    CHANGED = "changed"
+    WORKING = "working"
+    IGNORED = "ignored"
+
+
 class Member(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A container of a deployment. After its removal, undo keeps its configuration and its files.
 
@@ -102,12 +122,17 @@ class Member(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         role: The name that it shares with its replacement: its place in a Compose project (`shop/web/1`), or else its
             container name.
         exits: The number of its exits before the deployment.
+        clean_exits: How many of these had the code 0.
         images: The image that it runs, and those that it mounts.
         networks: The networks on which it ran. To change one, Compose disconnects the old containers.
         volumes: The creation time of each volume, in ns, which distinguishes it from a later volume with the same name.
         marked: The names of the volumes, and the paths of the folders, that get a snapshot at each update.
         is_pruned: A prune has removed it, which does not end the deployment.
         on_failure: Its label `ishmael.on-failed-update`.
+        folders: The identity of each marked folder at its last start, by path.
+        may_exit: A restart after an exit with code 0 is no crash, because its service is new or did that before.
+        verdict: Its own verdict. GOOD is final. It is not updated once the deployment is good.
+        failure: How it has failed, also after it was good; "" once it has recovered.
     """
 
     container_id: ContainerID
@@ -116,12 +141,23 @@ class Member(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     created_at: int = 0
     activity: Activity = Activity.SERVICE
     exits: int = 0
+    clean_exits: int = 0
     images: tuple[ImageID, ...] = ()
     networks: tuple[NetworkAttachment, ...] = ()
     volumes: Mapping[VolumeName, int] = {}
     marked: tuple[VolumeName, ...] = ()
     is_pruned: bool = False
     on_failure: OnFailedUpdate = OnFailedUpdate.NONE
+    folders: Mapping[str, str] = {}
+    standing: Standing = Standing.CHANGED
+    may_exit: bool = False
+    verdict: Verdict = Verdict.UNTRIED
+    failure: str = ""
+
+    @property
+    def service(self) -> str:
+        """Its role without the number of the replica: `shop/web`."""
+        return self.role.rpartition("/")[0] or self.role
 
 
 class Deployment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -172,17 +208,18 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return Verdict.GOOD if self.verdict is Verdict.GOOD else Verdict.UNTRIED
 
     @property
-    def images(self) -> set[ImageID]:
-        return {image_id for member in self.members for image_id in member.images}
-
-    @property
     def on_failure(self) -> OnFailedUpdate:
         values = (member.on_failure for member in self.members)
         return max(values, key=list(OnFailedUpdate).index, default=OnFailedUpdate.NONE)
 
     @property
-    def roles(self) -> set[str]:
-        return {member.role for member in self.members}
+    def services(self) -> set[str]:
+        return {member.service for member in self.members}
+
+    def member_like(self, other: Member) -> Member | None:
+        """Return the member with the same role, or else another replica of that service."""
+        replicas = [member for member in self.members if member.service == other.service]
+        return max(replicas, key=lambda member: member.role == other.role, default=None)
 
     @property
     def marked(self) -> set[VolumeName]:
@@ -200,6 +237,8 @@ class Rollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         new_volumes: The volumes that the rollback creates. They have no current data to save.
         keep_as: The name of the snapshots in which the current data is saved.
         detach: Do not wait until the containers are healthy.
+        unwatched: The wanted containers whose failure does not fail the rollback. Jobs among them are left alone.
+        warnings: What the rehearsal has found.
         by: The request. `docker undo` lists the objects that the rollback removes under this request's user.
     """
 
@@ -210,6 +249,8 @@ class Rollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     new_volumes: tuple[VolumeName, ...] = ()
     keep_as: str = ""
     detach: bool = False
+    unwatched: tuple[ContainerID, ...] = ()
+    warnings: tuple[str, ...] = ()
     by: Cause = _NOBODY
 
     @property
@@ -221,6 +262,21 @@ class Rollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return list(map(parse_data, self.restored_volumes))
 
 
+class Version(msgspec.Struct, frozen=True, kw_only=True):
+    """What Compose compares to decide whether it replaces the containers of a service.
+
+    Attributes:
+        service: The service's name in the Compose file.
+        config_hash: Compose's digest of its settings, which include `image`.
+        image: The name by which the settings refer to the image.
+    """
+
+    service: str
+    config_hash: str
+    image: str
+    image_id: ImageID
+
+
 class Response(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The engine's decision whether to roll back an update that has the label `ishmael.on-failed-update`.
 
@@ -230,17 +286,17 @@ class Response(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         number: The number of the update's deployment.
         at: When it was decided, in ns.
         failure: Why the deployment has failed; "" if a rollback was ruled out before any failure.
-        images: The update's images that no good deployment has.
-        has_failed_before: One of these images was in an earlier failed update.
         refusal: Why the update is not rolled back, or "".
+        versions: The services that have failed, unless the host was to blame.
+        notes: After the rollback: where the newer data is, and the warnings.
     """
 
     number: int
     at: int
     failure: str = ""
-    images: tuple[ImageID, ...] = ()
-    has_failed_before: bool = False
     refusal: str = ""
+    versions: tuple[Version, ...] = ()
+    notes: tuple[str, ...] = ()
 
 
 class DeploymentCommand(Command, frozen=True, kw_only=True):
@@ -283,6 +339,10 @@ class RespondToUpdate(DeploymentCommand, frozen=True, kw_only=True):
     response: Response
 
 
+class ReportUpdateChecked(DeploymentCommand, frozen=True, kw_only=True):
+    skipped: str
+
+
 class RequestRollback(DeploymentCommand, frozen=True, kw_only=True):
     rollback: Rollback
 
@@ -297,6 +357,7 @@ class AbortRollback(DeploymentCommand, frozen=True, kw_only=True):
 
 class ReportRolledBack(DeploymentCommand, frozen=True, kw_only=True):
     error: str = ""
+    warnings: tuple[str, ...] = ()
 
 
 class DeploymentBegan(Event, frozen=True, kw_only=True):
@@ -352,6 +413,13 @@ class UpdateRespondedTo(Event, frozen=True, kw_only=True):
     response: Response
 
 
+class UpdateChecked(Event, frozen=True, kw_only=True):
+    """An updater has asked whether to update, and has got another answer than before. `skipped` says why not to."""
+
+    NAME: ClassVar[str] = "deployment.update_checked"
+    skipped: str = ""
+
+
 class RollbackRequested(Event, frozen=True, kw_only=True):
     NAME: ClassVar[str] = "deployment.rollback_requested"
     rollback: Rollback
@@ -371,7 +439,10 @@ class RollbackAborted(Event, frozen=True, kw_only=True):
 
 
 class RolledBack(Event, frozen=True, kw_only=True):
+    """The target runs. `warnings` are those of the request, and name the unwatched containers that do not run."""
+
     NAME: ClassVar[str] = "deployment.rolled_back"
+    warnings: tuple[str, ...] = ()
 
 
 class RollbackFailed(Event, frozen=True, kw_only=True):
@@ -399,6 +470,7 @@ DeploymentEvent = (
     | DeploymentDropped
     | DeploymentsEnded
     | UpdateRespondedTo
+    | UpdateChecked
     | RollbackRequested
     | DataRolledBack
     | RollbackAborted
@@ -411,6 +483,7 @@ DeploymentCommands = (
     | JudgeDeployment
     | DropDeployment
     | RespondToUpdate
+    | ReportUpdateChecked
     | RequestRollback
     | ReportDataRolledBack
     | AbortRollback
@@ -435,6 +508,7 @@ TRANSITIONS: dict[tuple[HistoryStatus, type[Event]], tuple[HistoryStatus, str]] 
     (S.DEPLOYED, DeploymentDropped): (S.DEPLOYED, "user or deployments reactor"),
     (S.DEPLOYED, DeploymentsEnded): (S.ABSENT, "user or deployments reactor"),
     (S.DEPLOYED, UpdateRespondedTo): (S.DEPLOYED, "deployments reactor"),
+    (S.DEPLOYED, UpdateChecked): (S.DEPLOYED, "user"),
     (S.DEPLOYED, RollbackRequested): (S.ROLLING_BACK, "user or deployments reactor"),
     (S.ROLLING_BACK, DataRolledBack): (S.ROLLING_BACK, "rollback workflow"),
     (S.ROLLING_BACK, DeploymentBegan): (S.ROLLING_BACK, "rollback workflow"),
@@ -455,6 +529,8 @@ class HistoryState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         is_data_restored: The last rollback has exchanged the volumes.
         error: Why the last rollback failed, or "".
         responses: The last `RESPONSES_KEPT` decisions about automatic rollbacks, oldest first.
+        warnings: Those of the last rollback that has succeeded.
+        skipped: Why an updater was told to skip the project, or "". The next update resets it.
     """
 
     scope: str
@@ -465,6 +541,8 @@ class HistoryState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     is_data_restored: bool = False
     error: str = ""
     responses: tuple[Response, ...] = ()
+    warnings: tuple[str, ...] = ()
+    skipped: str = ""
 
     @property
     def name(self) -> str:
@@ -517,7 +595,8 @@ def evolve(state: HistoryState, event: DeploymentEvent) -> HistoryState:
             if state.deployments:
                 ended_at = event.deployment.began_at
                 state = _with_current(state, ended_at=ended_at, snapshots=event.snapshots, missing=event.missing)
-            return replace(state, deployments=(*state.deployments, event.deployment), blocked=None)
+            skipped = "" if event.deployment.is_update else state.skipped
+            return replace(state, deployments=(*state.deployments, event.deployment), blocked=None, skipped=skipped)
         case UpdateBlocked():
             return replace(state, blocked=event.deployment)
         case DeploymentMembersChanged():
@@ -531,6 +610,8 @@ def evolve(state: HistoryState, event: DeploymentEvent) -> HistoryState:
             return initial(state.scope)
         case UpdateRespondedTo():
             return replace(state, responses=(*state.responses, event.response)[-RESPONSES_KEPT:])
+        case UpdateChecked():
+            return replace(state, skipped=event.skipped)
         case RollbackRequested():
             return replace(state, rollback=event.rollback, is_data_restored=False, error="")
         case DataRolledBack():
@@ -538,11 +619,12 @@ def evolve(state: HistoryState, event: DeploymentEvent) -> HistoryState:
         case RollbackAborted():
             return replace(state, error=event.error)
         case RolledBack():
-            return replace(state, rollback=None)
+            assert state.rollback is not None
+            saved = [f"The newer data is in the snapshot @{state.rollback.keep_as}"] * state.is_data_restored
+            state = _with_outcome(state, notes=(*saved, *event.warnings))
+            return replace(state, rollback=None, warnings=event.warnings)
         case RollbackFailed():
-            if state.is_responding:
-                failed = replace(state.responses[-1], refusal=f"the rollback has failed: {event.error}")
-                state = replace(state, responses=(*state.responses[:-1], failed))
+            state = _with_outcome(state, refusal=f"the rollback has failed: {event.error}")
             return replace(state, rollback=None, error=event.error)
         case _:
             assert_never(event)
@@ -550,6 +632,13 @@ def evolve(state: HistoryState, event: DeploymentEvent) -> HistoryState:
 
 def _with_current(state: HistoryState, **changes: Any) -> HistoryState:
     return replace(state, deployments=(*state.deployments[:-1], replace(state.current, **changes)))
+
+
+def _with_outcome(state: HistoryState, **changes: Any) -> HistoryState:
+    """Change the response that has requested the rollback in progress, if there is one."""
+    if not state.is_responding:
+        return state
+    return replace(state, responses=(*state.responses[:-1], replace(state.responses[-1], **changes)))
 
 
 def decide(state: HistoryState, command: DeploymentCommands) -> tuple[Event, ...]:
@@ -581,6 +670,9 @@ def decide(state: HistoryState, command: DeploymentCommands) -> tuple[Event, ...
             if not state.awaits_response or command.response.number != state.attempted.current.number:
                 raise Rejected(Reason.CONFLICT, f"the deployments of {state.name} have changed")
             return (UpdateRespondedTo(response=command.response),)
+        case ReportUpdateChecked():
+            check_idle(state)
+            return () if command.skipped == state.skipped else (UpdateChecked(skipped=command.skipped),)
         case RequestRollback():
             check_idle(state)
             if state.numbered(command.rollback.to) is None:
@@ -593,7 +685,8 @@ def decide(state: HistoryState, command: DeploymentCommands) -> tuple[Event, ...
         case ReportRolledBack():
             if state.rollback is None:
                 return ()
-            return (RolledBack() if state.status is S.ROLLING_BACK else RollbackFailed(error=command.error),)
+            has_succeeded = state.status is S.ROLLING_BACK
+            return (RolledBack(warnings=command.warnings) if has_succeeded else RollbackFailed(error=command.error),)
         case _:
             assert_never(command)
 

@@ -261,6 +261,8 @@ TRANSITIONS: dict[tuple[SnapshotStatus, type[Event]], tuple[SnapshotStatus, str]
     (S.HOLDING, SnapshotFailed): (S.ABANDONED, "user or snapshots reactor"),
     (S.ABANDONED, SnapshotSourceReleased): (S.REMOVING, "snapshots reactor"),
     (S.COPYING, SnapshotSwapRequested): (S.SWAPPING, "user"),
+    (S.HOLDING, SnapshotSwapRequested): (S.SWAPPING, "user"),
+    (S.READY, SnapshotSourceReleased): (S.READY, "snapshots reactor"),
     (S.READY, SnapshotSwapRequested): (S.SWAPPING, "rollback workflow"),
     (S.SWAPPING, SnapshotSwapped): (S.READY, "snapshots reactor"),
     (S.SWAPPING, SnapshotSwapFailed): (S.READY, "snapshots reactor"),
@@ -276,7 +278,7 @@ class SnapshotState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     Attributes:
         reference: `VOLUME@NAME`.
         taken_at: The moment that its files show, in ns.
-        paused: The containers to unpause when the source is released.
+        paused: The containers to unpause when the source is released. A folder's restore does that after the swap.
         error: Why the restore of a folder has failed, or "".
     """
 
@@ -295,6 +297,11 @@ class SnapshotState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     def is_stuck(self) -> bool:
         """Whether this is a failed restore that still keeps containers from starting on its folder."""
         return self.status is S.READY and bool(self.error) and not self.is_abandoned
+
+    @property
+    def awaits_release(self) -> bool:
+        """Whether this is a restore that has ended, and has not unpaused its containers yet."""
+        return self.status is S.READY and bool(self.paused)
 
     @property
     def expires_at(self) -> int | None:
@@ -369,7 +376,9 @@ def decide(state: SnapshotState, command: SnapshotCommands) -> tuple[Event, ...]
         case HoldSource():
             return _while_copying(state, SnapshotSourceHeld(at=command.at, paused=command.paused))
         case ReportSourceReleased():
-            return (SnapshotSourceReleased(),) if state.status in (S.HOLDING, S.ABANDONED) else ()
+            return (
+                (SnapshotSourceReleased(),) if state.status in (S.HOLDING, S.ABANDONED) or state.awaits_release else ()
+            )
         case ReportSnapshotCreated():
             return _while_copying(state, SnapshotCreated(size_bytes=command.size_bytes))
         case ReportSnapshotFailed():
@@ -377,7 +386,7 @@ def decide(state: SnapshotState, command: SnapshotCommands) -> tuple[Event, ...]
             return (SnapshotFailed(error=command.error),) if is_open else ()
         case SwapSnapshot():
             request = SnapshotSwapRequested(at=command.at, size_bytes=command.size_bytes, keep=command.keep)
-            return _while_copying(state, request)
+            return (request,) if state.status is S.HOLDING else _while_copying(state, request)
         case SwapSnapshotBack():
             if state.status is not S.READY:
                 raise no_such_snapshot(state.reference)
@@ -392,7 +401,7 @@ def decide(state: SnapshotState, command: SnapshotCommands) -> tuple[Event, ...]
         case AbandonSwap():
             return (SnapshotSwapAbandoned(),) if state.is_stuck else ()
         case RemoveSnapshot():
-            if state.status is not S.READY:
+            if state.status is not S.READY or state.paused:
                 raise no_such_snapshot(state.reference)
             return (SnapshotRemoveRequested(),)
         case ReportSnapshotRemoved():

@@ -80,7 +80,7 @@ def blueprints(backends: Backends) -> tuple[Blueprint, ...]:
         registry.blueprint(backends.images.queries),
         networks.blueprint(backends.networks, backends.connections, store.views),
         volumes.blueprint(backends.volumes, backends.swarm, config.data_root),
-        snapshots.blueprint(store, backends.snapshots, backends.retention),
+        snapshots.blueprint(store, backends.snapshots, backends.retention, backends.deployments),
         undo.blueprint(backends.undo, backends.successors),
         deployments.blueprint(backends.rollbacks, backends.swarm),
         build.blueprint(

@@ -25,6 +25,7 @@ from engine.operations.container.files import ContainerFiles
 from engine.operations.container.lifecycle import ContainerOperations
 from engine.operations.container.logs import ContainerLogs
 from engine.operations.container.stats import StatsSampler
+from engine.operations.deployments.history import DeploymentHistory
 from engine.operations.disk_usage import Sizes
 from engine.operations.image.delete import ImageRemovals
 from engine.operations.network.lifecycle import NetworkOperations
@@ -78,6 +79,7 @@ class Backends:
     snapshots: SnapshotOperations
     undo: UndoOperations
     successors: SuccessorRemover
+    deployments: DeploymentHistory
     rollbacks: RollbackOperations
     retention: RetentionPolicy
     sizes: Sizes

@@ -82,6 +82,7 @@ def create_backends(
         snapshots=snapshots,
         undo=undo,
         successors=SuccessorRemover(store, reactors.container_operations, networks, volumes, retention, sizes),
+        deployments=reactors.deployments,
         rollbacks=reactors.rollbacks,
         retention=retention,
         sizes=sizes,

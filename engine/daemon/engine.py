@@ -36,7 +36,7 @@ from engine.daemon.monitoring.conditions import checks
 from engine.daemon.monitoring.conditions.monitor import ConditionMonitor, Probe
 from engine.daemon.monitoring.conditions.services import ServiceCheck
 from engine.daemon.monitoring.conditions.swarm import swarm_conditions
-from engine.daemon.monitoring.conditions.updates import failed_restores, failed_updates
+from engine.daemon.monitoring.conditions.updates import failed_restores, failed_updates, interrupted_updates
 from engine.daemon.monitoring.startup import start_tracing, start_webhooks
 from engine.daemon.reactors import Loaders, Reactors
 from engine.daemon.roots import engine_id
@@ -263,6 +263,8 @@ class Engine:
             self._reactors.disk_alarm.conditions,
             partial(checks.unkillable, views),
             partial(failed_updates, store),
+            partial(interrupted_updates, store, self._reactors.deployments.is_beginning),
+            self._reactors.rollback_readiness.conditions,
             partial(failed_restores, store),
             partial(checks.dropped_output, views, drivers.runtime, config.exec_root),
             partial(swarm_conditions, store, self._reactors.swarm),

@@ -39,6 +39,7 @@ from engine.operations.disk_usage import Sizes
 from engine.operations.dry_runs import DryRuns
 from engine.operations.network.lifecycle import NetworkOperations
 from engine.operations.rollback.automatic import AutomaticRollback
+from engine.operations.rollback.readiness import RollbackReadiness
 from engine.operations.rollback.requests import RollbackOperations
 from engine.operations.rollback.workflow import RollbackWorkflow
 from engine.operations.swarm.access import SwarmAccess
@@ -135,6 +136,7 @@ class Reactors:
                 store, settings.config, self.deployments, self.snapshot_operations, self._automatic.respond
             ),
             self._rollback_workflow,
+            self.rollback_readiness,
             self.swarm,
         )
 
@@ -164,7 +166,9 @@ class Reactors:
         store, settings, drivers, parts = self._store, self._settings, self._drivers, self.parts
         self.dry_runs = DryRuns(store)
         self.sizes = Sizes(drivers.rootfs, drivers.volumes, drivers.layers, drivers.folders, store.views, nursery)
-        self.snapshot_operations = SnapshotOperations(store, self._snapshots, drivers.snapshots, drivers.volumes)
+        self.snapshot_operations = SnapshotOperations(
+            store, self._snapshots, drivers.snapshots, drivers.volumes, drivers.meter, drivers.process_table
+        )
         self.deployments = DeploymentHistory(store, settings, self.snapshot_operations, drivers.host.facts().boot_id)
         mounts = NewMounts(store, parts.storage, self.volumes.plugins, drivers.snapshots)
         self.creator = ContainerCreator(
@@ -247,6 +251,7 @@ class Reactors:
             store, self.deployments, undo, snapshots, self.images.enforcer, self.retention, self.host_checks
         )
         self._automatic = AutomaticRollback(store, self.deployments, self.rollbacks, booted)
+        self.rollback_readiness = RollbackReadiness(store, self.deployments, self.rollbacks, snapshots, watch)
         no_swarm = SwarmAccess(store, self.retention)
         self._rollback_workflow = RollbackWorkflow(
             store,

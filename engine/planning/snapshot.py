@@ -125,6 +125,18 @@ def writes_to(container: ContainerState, source: Data, views: Views) -> bool:
     return any(overlap(data, source) for data in sources_of(container, views, writable=True))
 
 
+def blocks_restore(container: ContainerState, sources: Iterable[Data], views: Views) -> bool:
+    """Return whether a container can write to one of the folders, or mounts one of the volumes."""
+    mounted = sources_of(container, views)
+    return any(writes_to(container, data, views) if isinstance(data, Folder) else data in mounted for data in sources)
+
+
+def mounts_only_above(container: ContainerState, source: Data, views: Views) -> bool:
+    """Return whether a container can write to a folder only through the mount of a folder above it, if at all."""
+    is_folder = isinstance(source, Folder)
+    return is_folder and not any(is_within(data, source) for data in sources_of(container, views, writable=True))
+
+
 def marked_sources(container: ContainerState | CreateContainer, views: Views) -> list[Data]:
     """Return the volumes and folders of a container that get a snapshot at each update.
 
@@ -146,15 +158,17 @@ def outermost_folders(data: Iterable[Data]) -> list[Folder]:
     return [each for each in folders if not any(is_within(each, other) for other in folders if other != each)]
 
 
-def chosen_sources(names: Collection[str], views: Views) -> tuple[list[VolumeState | Folder], list[str]]:
-    """Resolve names of volumes, folders or containers to the volumes and folders that get a snapshot.
+def chosen_sources(
+    names: Collection[str], views: Views, also: Iterable[VolumeState | Folder] = ()
+) -> tuple[list[VolumeState | Folder], list[str]]:
+    """Resolve names of volumes, folders or containers to the volumes and folders that get a snapshot, besides `also`.
 
     The second result has a warning for each volume that is left out.
 
     Raises:
         Rejected: A name stands for nothing that can have snapshots.
     """
-    chosen: set[Data] = set()
+    chosen = {parse_data(each.name) for each in also}
     for given in map(parse_data, names):
         if isinstance(data := resolved(given, views), Folder):
             if not any(data in sources_of(each, views, writable=True) for each in views.containers):
@@ -177,17 +191,20 @@ def chosen_sources(names: Collection[str], views: Views) -> tuple[list[VolumeSta
     return sources, warnings
 
 
-def project_data(name: str, views: Views) -> tuple[ProjectData, list[VolumeState | Folder], list[str]]:
+def project_data(
+    name: str, views: Views, deployed: Iterable[VolumeState | Folder] = ()
+) -> tuple[ProjectData, list[VolumeState | Folder], list[str]]:
     """Like `chosen_sources`, for the containers and volumes of a Compose project.
 
-    The warnings also name the data that would be lost if the project were moved to another host.
+    `deployed` is the marked data of its last deployment, which counts also if its containers are gone. The warnings
+    also name the data that would be lost if the project were moved to another host.
     """
     containers = views.containers.of_scope(f"project/{name}")
     if not containers:
         remedy = "after `docker compose down`, run `docker compose create` first"
         raise Rejected(Reason.NOT_FOUND, f"no container belongs to the project {name}; {remedy}")
     volumes = [each.name for each in views.volumes if each.labels.get(PROJECT_LABEL) == name and has_own_files(each)]
-    sources, warnings = chosen_sources([*volumes, *(state.container_id for state in containers)], views)
+    sources, warnings = chosen_sources([*volumes, *(state.container_id for state in containers)], views, deployed)
     images = {}
     for state in containers:
         image = views.images.get(state.image_id)

@@ -7,6 +7,8 @@ from collections.abc import Iterator, Sequence
 from engine.aggregates import deployment
 from engine.aggregates.decider import Recorded
 from engine.aggregates.deployment import ROLLBACK_ACTOR
+from engine.aggregates.system import conditions
+from engine.aggregates.values.condition import Condition
 from replay.explain.explanation import Change, Explanation
 from replay.log.reader import Log, LogReader
 from replay.log.swarm_objects import state_of
@@ -40,6 +42,10 @@ def why_deployment(log: Log, stream: str, times: LocalTime) -> Explanation:
             what = "update" if isinstance(last.event, deployment.UpdateBlocked) else "current deployment"
             failure, text = True, f"{text} The {what} has failed: {state.current.failure}."
         text += "".join(f" It was not rolled back: {each.refusal}." for each in responses if each.refusal)
+    problems = _open_conditions(log, state)
+    failure = failure or bool(problems)
+    text = " ".join((text, *(f"{each.cause}. {each.remedy}" for each in problems)))
+    warnings = state.warnings if isinstance(last.event, deployment.RollbackRequested) and not state.error else ()
     numbers = ", ".join(f"{each.number} ({each.verdict.value})" for each in state.deployments) or "none"
     return Explanation(
         stream=stream,
@@ -48,8 +54,21 @@ def why_deployment(log: Log, stream: str, times: LocalTime) -> Explanation:
         failure=failure,
         before=tuple(map(_change, events[-CHANGES_SHOWN:])),
         lately=True,
-        facts=(("deployments", numbers), ("more", f"replay why --all {state.name}")),
+        facts=(
+            *(("warning", warning) for warning in warnings if not state.rollback),
+            ("deployments", numbers),
+            ("more", f"replay why --all {state.name}"),
+        ),
     )
+
+
+def _open_conditions(log: Log, state: deployment.HistoryState) -> list[Condition]:
+    """Return the conditions about a project, except those that only repeat a recorded response."""
+    subjects = {(kind, state.name) for kind in ("interrupted", "no_rollback", "skipped")}
+    if state.awaits_response:
+        subjects.add(("rollback", f"{state.name}/{state.current.number}"))
+    held = state_of(log, conditions.DECIDER, conditions.HOST).open.values()
+    return [condition for condition in held if (condition.kind, condition.subject) in subjects]
 
 
 def _automatic_rollback(events: Sequence[Recorded], request: Recorded, times: LocalTime) -> str:
@@ -61,7 +80,6 @@ def _automatic_rollback(events: Sequence[Recorded], request: Recorded, times: Lo
         r.event.response for r in reversed(events[:index]) if isinstance(r.event, deployment.UpdateRespondedTo)
     )
     text = f"The update {times.at(began.time_ns)} failed: {response.failure}."
-    text += " The same image has failed before." * response.has_failed_before
     for recorded in events[index:]:
         if isinstance(recorded.event, deployment.RollbackFailed):
             return text

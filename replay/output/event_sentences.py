@@ -272,6 +272,8 @@ def _own_sentence(event: Event) -> str:
         case deployment.UpdateRespondedTo(response=response):
             outcome = f"is not rolled back: {response.refusal}" if response.refusal else "is to be rolled back"
             return f"deployment {response.number} {outcome}"
+        case deployment.UpdateChecked():
+            return f"the update is skipped: {event.skipped}" if event.skipped else "the update is no longer skipped"
         case deployment.RollbackRequested():
             return f"asked to roll back to deployment {event.rollback.to}"
         # The engine and its host

@@ -169,7 +169,11 @@ class Machine:
         """Parts of builds: files by path."""
         self.snapshots: set[str] = set()
         self.folder_identities: dict[str, str] = {}
-        """The bind folders that a test has replaced, by path."""
+        """The bind folders that a test has replaced, by path. With "" the folder is gone, until a start creates it."""
+        self.open_files: set[str] = set()
+        """The paths that all containers have open for writing."""
+        self.unstartable: set[str] = set()
+        """The containers whose starts fail."""
         self.failing_restores = 0
         """How many of the next restores of folders fail halfway."""
         self.swapped: set[str] = set()

@@ -41,6 +41,9 @@ class EarlierRuns(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     addresses: tuple[tuple[str, str], ...] = ()
     checkpoints: tuple[Checkpoint, ...] = ()
     was_interrupted: bool = False
+    clean_exits: int = 0
+    steady_since: int = 0
+    follows_failure: bool = False
 
 
 class ContainerCreated(Event, frozen=True, kw_only=True):

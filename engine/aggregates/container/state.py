@@ -86,6 +86,10 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
         run: Counts the starts, including failed ones.
         settled_runs: Counts the starts that have an outcome.
         exits: Counts the ends of the process, so that a waiting client can tell which exit it waits for.
+        clean_exits: Counts those at which the program has ended by itself with code 0.
+        steady_since: Since when it has run without a crash and without being unhealthy; 0 after either. A restart after
+            a clean exit does not change it, and a stop does not reset it.
+        follows_failure: Before `steady_since` it had crashed, was unhealthy, or had ended by itself.
         restart_count: Counts the restarts by the policy since the last start by a user, without retries.
     """
 
@@ -119,6 +123,9 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     failure_code: int = 0
     """The `exit_code` of that run's ContainerStartFailed."""
     exits: int = 0
+    clean_exits: int = 0
+    steady_since: int = 0
+    follows_failure: bool = False
     unended: bool = False
     """A process was started and its end is not reported yet. The pid may be unknown: a restarted engine can find the
     exit of a process whose start it did not see."""
@@ -434,6 +441,9 @@ def _with_earlier_runs(state: ContainerState, earlier: e.EarlierRuns) -> Contain
         last_addresses=earlier.addresses,
         checkpoints=earlier.checkpoints,
         was_interrupted=earlier.was_interrupted or earlier.manually_stopped,
+        clean_exits=earlier.clean_exits,
+        steady_since=earlier.steady_since,
+        follows_failure=earlier.follows_failure,
     )
 
 
@@ -444,6 +454,7 @@ def _start_failed(state: ContainerState, event: e.ContainerStartFailed) -> Conta
         settled_runs=event.run,
         failed_run=event.run,
         failure_code=event.exit_code,
+        steady_since=0,
         error=event.error,
         exit_code=state.exit_code if event.before_runtime and state.exit_code else event.exit_code,
     )
@@ -493,6 +504,7 @@ def _health_reported(state: ContainerState, event: e.ContainerHealthReported) ->
         state,
         health=Health(status=event.status, failing_streak=event.failing_streak, log=log),
         health_since=state.health_since if event.status is state.health.status else event.at,
+        steady_since=0 if event.status is HealthStatus.UNHEALTHY else state.steady_since or event.at,
         recovered_at=event.at if state.health.failing_streak and not event.failing_streak else state.recovered_at,
     )
 
@@ -521,6 +533,8 @@ def _start_requested(state: ContainerState, event: e.ContainerStartRequested, *,
 def _started(state: ContainerState, event: e.ContainerStarted) -> ContainerState:
     joined = {endpoint.network_id for endpoint in event.endpoints}
     probed = state.config.healthcheck is not None and (state.config.healthcheck.test or ("NONE",))[0] != "NONE"
+    continues = state.restart_count and state.steady_since and not state.was_interrupted
+    has_failed = event.run > 1 and not (state.steady_since and state.was_interrupted)
     return replace(
         state,
         settled_runs=event.run,
@@ -538,21 +552,26 @@ def _started(state: ContainerState, event: e.ContainerStarted) -> ContainerState
         connect_errors=tuple(pair for pair in state.connect_errors if pair[0] not in joined),
         health=Health(status=HealthStatus.STARTING if probed else HealthStatus.NONE),
         health_since=event.at,
+        steady_since=state.steady_since if continues else event.at,
+        follows_failure=state.follows_failure if continues else has_failed,
     )
 
 
 def _exited(state: ContainerState, event: e.ContainerExited) -> ContainerState:
+    was_interrupted = event.lost or state.stop is not None or state.stays_stopped or state.status is Status.REMOVING
     return replace(
         state,
         pid=0,
         unended=False,
         exits=state.exits + 1,
+        clean_exits=state.clean_exits + (not event.exit_code and not was_interrupted),
+        steady_since=state.steady_since if was_interrupted or not event.exit_code else 0,
         exit_code=event.exit_code,
         oom_killed=state.oom_killed or event.oom_killed,
         finished_at=event.at,
         endpoints=(),
         last_addresses=state.addresses,
-        was_interrupted=event.lost or state.stop is not None or state.stays_stopped or state.status is Status.REMOVING,
+        was_interrupted=was_interrupted,
         ports=(),
         kill_signal=0,
         unkillable="",

@@ -49,6 +49,7 @@ def blueprint(rollbacks: RollbackOperations, swarm: SwarmAccess) -> Blueprint:
             with_data=query.flag("with-data"),
             detach=query.flag("detach"),
             dry_run=query.flag("dry-run"),
+            accept_folders=query.flag("accept-folders"),
         )
         with explaining_stacks(name):
             outcome = await rollbacks.roll_back(name, options, cause_of(request), credentials_by_registry(request))
@@ -65,6 +66,12 @@ def blueprint(rollbacks: RollbackOperations, swarm: SwarmAccess) -> Blueprint:
                 "Revision": outcome.revision,
             }
         )
+
+    @routes.post("/deployments/<name>/check")
+    async def check(name: str) -> Response:
+        pairs = (each.partition("=") for each in Query.of(request).all("service"))
+        hashes = {service: config_hash for service, _, config_hash in pairs}
+        return json_response({"Skip": await rollbacks.check_update(name, hashes, cause_of(request))})
 
     @routes.delete("/deployments/<name>")
     async def forget(name: str) -> Response:

@@ -20,6 +20,7 @@ from engine.drivers.interfaces.snapshots import Progress
 from engine.eventlog.store import StateStore
 from engine.lib.errors import DriverError, Reason, Rejected, most_relevant_error
 from engine.lib.printable import printable
+from engine.operations.deployments.history import DeploymentHistory
 from engine.operations.volume.project_archives import TEMPORARY_NS, ProjectArchives
 from engine.operations.volume.snapshots import SnapshotOperations, SnapshotTerms
 from engine.planning.snapshot import chosen_sources, normalized, project_data
@@ -28,7 +29,9 @@ from engine.reactors.retention import RetentionPolicy
 PROGRESS_INTERVAL_S = 0.5
 
 
-def blueprint(store: StateStore, operations: SnapshotOperations, retention: RetentionPolicy) -> Blueprint:
+def blueprint(
+    store: StateStore, operations: SnapshotOperations, retention: RetentionPolicy, deployments: DeploymentHistory
+) -> Blueprint:
     routes = Blueprint("snapshots", __name__)
     snapshots = store.views.snapshots
 
@@ -45,7 +48,8 @@ def blueprint(store: StateStore, operations: SnapshotOperations, retention: Rete
         elif query.all("of"):
             raise Rejected(Reason.INVALID, "specify either a project, or volumes, folders and containers")
         else:
-            project, volumes, warnings = project_data(query.text("project"), store.views)
+            deployed = await deployments.checked_data(query.text("project"))
+            project, volumes, warnings = project_data(query.text("project"), store.views, deployed)
             terms = terms._replace(project=project)
 
         async def work(progress: Progress) -> object:

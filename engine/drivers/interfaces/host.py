@@ -148,6 +148,13 @@ class ProcessTable(Protocol):
         """
         ...
 
+    async def file_in_use(self, pids: Sequence[int], folder: str) -> str:
+        """Return a file below a folder that one of the processes has mapped or open for writing, or "".
+
+        Both paths are those in the processes' mount namespace. Raises DriverError.
+        """
+        ...
+
     async def rows(self, arguments: str, pids: Sequence[int]) -> dict[str, Any]:
         """Return `{"Titles": [...], "Processes": [[...], ...]}` for these pids.
 

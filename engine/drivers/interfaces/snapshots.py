@@ -8,7 +8,7 @@ from contextlib import AbstractAsyncContextManager
 from typing import NamedTuple, Protocol
 
 from engine.aggregates.values.ids import VolumeName
-from engine.aggregates.values.volume.folders import Folder
+from engine.aggregates.values.volume.folders import Data, Folder
 
 Freeze = Callable[[], AbstractAsyncContextManager[None]]
 """Returns a block during which nothing writes to the source volumes."""
@@ -49,6 +49,10 @@ class SnapshotReader(Protocol):
 
     async def find_folder(self, path: str) -> Folder:
         """Return the folder at a normalized path. The error is NOT_FOUND, or INVALID if it cannot have snapshots."""
+        ...
+
+    async def copy_sizes(self, sources: Sequence[Data]) -> Mapping[Data, int]:
+        """Return the bytes that a full copy of each source takes. Those that reflinks copy for free are left out."""
         ...
 
     async def real_path(self, path: str) -> str:

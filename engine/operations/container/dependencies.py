@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
 from functools import partial
 
 import trio
@@ -21,9 +22,11 @@ class DependencyWait:
 
     Args:
         timeout_s: The time that each dependency gets, however many containers need it. With 0, nothing is checked.
+        ignored: The ids of the containers that nobody waits for.
     """
 
-    def __init__(self, store: StateStore, timeout_s: int) -> None:
+    def __init__(self, store: StateStore, timeout_s: int, ignored: Container[str] = ()) -> None:
+        self._ignored = ignored
         self._store = store
         self._timeout_s = timeout_s
         self._graph = DependencyGraph(())
@@ -66,6 +69,7 @@ class DependencyWait:
         pending, failure = None, ""
         for dependency in graph.dependencies(state):
             is_unmet = dependency.readiness in (Readiness.PENDING, Readiness.STOPPED)
+            is_unmet = is_unmet and dependency.container_id not in self._ignored
             if not is_unmet or dependency.need not in (Need.HEALTHY, Need.COMPLETED):
                 continue
             other = graph.states[dependency.container_id]

@@ -7,8 +7,9 @@ runs. See docs/internals/decisions/0037-deployments-are-recorded-when-they-begin
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 from itertools import islice
 
 from msgspec.structs import replace
@@ -29,9 +30,12 @@ from engine.aggregates.deployment import (
     check_idle,
 )
 from engine.aggregates.values.container.compose import is_one_off, project_of
+from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.values.labels import SKIP, SNAPSHOT_LABEL, OnFailedUpdate, on_failed_update
 from engine.aggregates.values.protection import ORCHESTRATOR_LABELS
 from engine.aggregates.values.swarm.cluster import TASK_LABEL
+from engine.aggregates.values.volume.folders import Folder, parse_data
+from engine.aggregates.volume import VolumeState
 from engine.config.daemon import DEPENDENCY_TIMEOUT_S
 from engine.drivers.interfaces.snapshots import Progress
 from engine.eventlog.store import StateStore
@@ -41,8 +45,9 @@ from engine.lib.errors import DriverError, Reason, Rejected
 from engine.operations.volume.snapshots import SnapshotOperations, SnapshotTerms
 from engine.planning.container.status import is_stopped
 from engine.planning.rollback.members import adopted, data_of, last_state, member_of, members_of, revised
-from engine.planning.rollback.targets import drops, next_lineage, predecessors
-from engine.planning.rollback.verdicts import Periods, assess, is_remainder, known_activities
+from engine.planning.rollback.standings import Comparison
+from engine.planning.rollback.targets import best, drops, next_lineage, predecessors
+from engine.planning.rollback.verdicts import Periods, assess, is_remainder, known_activities, with_verdict
 from engine.planning.snapshot import marked_sources, writes_to
 from engine.planning.undo.removals import CLIENT_PAUSE_NS_MAX, is_same_command
 from engine.reactors.settings import LiveSettings
@@ -64,6 +69,10 @@ class DeploymentHistory:
         """A lock for each scope. Held from reading a history until its change is in the log."""
         self._retry_at: dict[str, int] = {}
         """When to retry, by scope. A failed snapshot pauses containers, and those events must not cause the next."""
+        self._began_at = store.clock.now_ns()
+        self._identified: dict[str, set[tuple[ContainerID, int]]] = {}
+        """By scope, the containers and the times of the starts whose marked folders are recorded."""
+        self._beginning: set[str] = set()
 
     def state(self, scope: str) -> HistoryState:
         return self._store.log.newest(DEPLOYMENT, scope)
@@ -77,6 +86,16 @@ class DeploymentHistory:
         config = self._settings.config
         observation_s = config.deployment_observation_s
         return Periods(observation_s, observation_s, config.dependency_timeout_s or DEPENDENCY_TIMEOUT_S)
+
+    @property
+    def comparison(self) -> Comparison:
+        store = self._store
+        decrypt, observation_ns = store.vault.decrypt_if_possible, self.periods.running_s * SECOND_NS
+        return Comparison(store.views, decrypt, store.clock.now_ns(), observation_ns)
+
+    def is_beginning(self, scope: str) -> bool:
+        """Return whether a start waits for the snapshot before an update."""
+        return scope in self._beginning
 
     def is_tracked(self, state: ContainerState) -> bool:
         """Return whether a container belongs in a deployment."""
@@ -120,9 +139,12 @@ class DeploymentHistory:
             await self._judge(scope)
             members = members_of(self._containers(scope), known, views)
             if history.deployments and not history.blocked and self._continues(history, members, cause):
-                by_id = {member.container_id: member for member in known}
-                report = ReportMembers(scope=scope, members=tuple(by_id.get(m.container_id, m) for m in members))
-                await self._store.log.execute(report, cause=cause)
+                by_id, earlier = {m.container_id: m for m in self.state(scope).current.members}, predecessors(history)
+                compare = partial(
+                    self.comparison.with_standing, previous=next(iter(earlier), None), target=best(earlier)
+                )
+                members = tuple(by_id.get(m.container_id) or compare(m) for m in members)
+                await self._store.log.execute(ReportMembers(scope=scope, members=members), cause=cause)
             elif members:
                 await self._begin(scope, members, cause, with_data=not _skips_snapshot(state))
 
@@ -171,20 +193,7 @@ class DeploymentHistory:
     async def _begin(self, scope: str, members: tuple[Member, ...], cause: Cause, *, with_data: bool) -> None:
         """End the current deployment and begin the next, in the transaction that completes the snapshots."""
         store, history = self._store, self.state(scope)
-        new = Deployment(
-            number=history.next_number,
-            lineage=next_lineage(history),
-            members=members,
-            began_at=store.clock.now_ns(),
-            by=Cause(actor=cause.actor, correlation=cause.correlation),
-        )
-        if history.deployments:  # A new member that has exited before was restored by an undo.
-            added = [member for member in members if member.container_id not in history.current.container_ids]
-            new = replace(new, is_update=bool(added) and not any(each.exits for each in added), boot_id=self.boot_id)
-        for earlier in history.deployments:
-            is_undo = new.container_ids == earlier.container_ids and new.container_ids - history.current.container_ids
-            if is_undo:
-                new = replace(new, lineage=earlier.lineage, verdict=earlier.inherited_verdict, is_update=False)
+        new = self._next_deployment(history, members, cause)
         marked = data_of(history.current, new.marked, store.views) if history.deployments and with_data else []
         async with self._before_update(scope, new, cause):
             volumes = await self._snapshots.existing(marked, required=new.marked)
@@ -202,8 +211,28 @@ class DeploymentHistory:
         async with self._before_update(scope, new, cause):
             await self._snapshots.create(volumes, name, Progress(), cause, SnapshotTerms(keep_for_ns=0, commands=begin))
 
+    def _next_deployment(self, history: HistoryState, members: tuple[Member, ...], cause: Cause) -> Deployment:
+        new = Deployment(
+            number=history.next_number,
+            lineage=next_lineage(history),
+            members=members,
+            began_at=self._store.clock.now_ns(),
+            by=Cause(actor=cause.actor, correlation=cause.correlation),
+        )
+        if history.deployments:  # A new member that has exited before was restored by an undo.
+            added = [member for member in members if member.container_id not in history.current.container_ids]
+            new = replace(new, is_update=bool(added) and not any(each.exits for each in added), boot_id=self.boot_id)
+        for earlier in history.deployments:
+            is_undo = new.container_ids == earlier.container_ids and new.container_ids - history.current.container_ids
+            if is_undo:
+                new = replace(new, lineage=earlier.lineage, verdict=earlier.inherited_verdict, is_update=False)
+        previous = history.current if history.deployments else None
+        target = best(predecessors(replace(history, deployments=(*history.deployments, new))))
+        return replace(new, members=tuple(self.comparison.with_standing(each, previous, target) for each in members))
+
     @asynccontextmanager
     async def _before_update(self, scope: str, new: Deployment, cause: Cause) -> AsyncIterator[None]:
+        self._beginning.add(scope)
         try:
             yield
         except (Rejected, DriverError) as error:
@@ -213,6 +242,8 @@ class DeploymentHistory:
                 await self._store.log.execute(BeginDeployment(scope=scope, deployment=failed), cause=cause)
             remedy = f"to start without one, give the container the label {SNAPSHOT_LABEL}={SKIP}"
             raise Rejected(Reason.SYSTEM, f"{failure}; {remedy}") from error
+        finally:
+            self._beginning.discard(scope)
 
     def _containers(self, scope: str) -> list[ContainerState]:
         """Return the containers of a scope, without those whose removal is decided, even if it is not committed."""
@@ -261,16 +292,66 @@ class DeploymentHistory:
             if is_intact
             else current.members
         )
+        members, now_ns = await self._with_folders(scope, members), store.clock.now_ns()
+        result = assess(members, store.views, self.periods, current.began_at, now_ns)
+        if Verdict.GOOD not in (current.verdict, result.verdict):
+            members = tuple(with_verdict(each, store.views, self.periods, current.began_at, now_ns) for each in members)
         if members != current.members:
             await store.log.execute(ReportMembers(scope=scope, members=members), cause=OBSERVER)
         if current.verdict is Verdict.GOOD:
             return None
-        result = assess(members, store.views, self.periods, current.began_at, store.clock.now_ns())
         if result.verdict is Verdict.GOOD and is_remainder(history):
             return None
         verdict = JudgeDeployment(scope=scope, verdict=result.verdict, failure=result.problem, role=result.role)
         await store.log.execute(verdict, cause=OBSERVER)
         return result.due_at
+
+    async def _with_folders(self, scope: str, members: tuple[Member, ...]) -> tuple[Member, ...]:
+        """Record the folders of the members that have started. Before that is too early: a start may create them."""
+        known, starts, result = self._identified.pop(scope, set()), set(), []
+        for member in members:
+            state = self._store.container(member.container_id)
+            folders = [data for data in map(parse_data, member.marked) if isinstance(data, Folder)]
+            # A folder may have been exchanged since a start that an earlier engine has recorded.
+            if folders and (state.started_at >= self._began_at or (state.alive and not member.folders)):
+                starts.add(start := (state.container_id, state.started_at))
+                found = () if start in known else await self._snapshots.existing(folders)
+                identities = {each.name: each.identity for each in found if isinstance(each, Folder)}
+                member = replace(member, folders={**member.folders, **identities})
+            result.append(member)
+        if starts:
+            self._identified[scope] = starts
+        return tuple(result)
+
+    async def check_folders(self, members: Iterable[Member], remedy: str) -> None:
+        """Raise Rejected(CONFLICT) if a marked folder is not the one on which its container has last started."""
+        for member in members:
+            state = last_state(member.container_id, self._store.views)
+            marked = map(parse_data, member.marked if state is None or state.has_been_started else ())
+            for path in (data.name for data in marked if isinstance(data, Folder)):
+                try:
+                    found = await self._snapshots.existing([Folder(path)], required=[path])
+                except DriverError:  # It exists, and the error is for those who need a snapshot of it.
+                    continue
+                if not found or (path in member.folders and found != [Folder(path, member.folders[path])]):
+                    problem = "is not the one on which it last started" if found else "is gone"
+                    raise Rejected(Reason.CONFLICT, f"the folder {path} of {member.name} {problem}; {remedy}")
+
+    async def checked_data(self, project: str) -> list[VolumeState | Folder]:
+        """Return the marked data of a project's last deployment. Raises Rejected if a backup would miss some of it."""
+        views, scope = self._store.views, f"project/{project}"
+        if views.deployments.get(scope) is None:
+            return []
+        await self.observe(scope)
+        remedy = "bring it back, or if that was meant, accept it with `docker compose up -d --force-recreate`"
+        for current in self.state(scope).deployments[-1:]:
+            await self.check_folders(current.members, remedy)
+            for member in current.members:
+                for name in member.volumes.keys() & member.marked:
+                    if (volume := views.volumes.get(name)) is None or volume.created_at > member.volumes[name]:
+                        raise Rejected(Reason.CONFLICT, f"the volume {name} of {member.name} was removed; {remedy}")
+            return await self._snapshots.existing(data_of(current, (), views), required=current.marked)
+        return []
 
     async def _record_change(self, scope: str, request: Cause | None) -> int | None:
         """Begin a deployment for a change that no start has announced. If it has not settled, return when it will."""

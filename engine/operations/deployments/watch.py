@@ -10,6 +10,7 @@ import trio
 
 from engine.aggregates.catalog import CONTAINER, DEPLOYMENT, KEPT
 from engine.aggregates.decider import Recorded
+from engine.aggregates.values.container.compose import one_off_scope
 from engine.config.daemon import DaemonConfig
 from engine.eventlog.store import StateStore, follow_log
 from engine.lib.clock import SECOND_NS
@@ -62,9 +63,11 @@ class DeploymentWatch:
             self._wake(tasks, recorded.key)
         elif deployments and recorded.kind == KEPT.name:
             self._tidy_due.set()
-        elif deployments and deployments.get(scope := self._store.container(recorded.key).scope):
-            self._tidy_due.set()
-            self._wake(tasks, scope)
+        elif deployments:
+            state = self._store.container(recorded.key)
+            if deployments.get(scope := one_off_scope(state.config.labels) or state.scope):
+                self._tidy_due.set()
+                self._wake(tasks, scope)
 
     def _wake(self, tasks: KeyedTasks, scope: str) -> None:
         self._changed.setdefault(scope, trio.Event()).set()

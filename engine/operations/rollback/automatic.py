@@ -13,7 +13,7 @@ from engine.eventlog.store import StateStore
 from engine.lib.errors import Rejected
 from engine.operations.deployments.history import DeploymentHistory
 from engine.operations.rollback.requests import RollbackOperations, RollbackOptions
-from engine.planning.rollback.automatic import response_due_at, response_to, target_of
+from engine.planning.rollback.automatic import awaited_jobs, response_due_at, response_to, target_of
 
 
 class AutomaticRollback:
@@ -45,14 +45,15 @@ class AutomaticRollback:
         due_at = None if self.is_shutting_down else response_due_at(history, store.views)
         if due_at is None or now_ns < due_at:
             return due_at
-        command = RespondToUpdate(scope=scope, response=response_to(history, now_ns))
+        command = RespondToUpdate(scope=scope, response=response_to(history, store.views, now_ns))
         cause = Cause(actor=AUTOMATIC_ACTOR, correlation=f"{scope}/{history.current.number}")
         try:
-            if found := target_of(history, store.views, self._history.boot_id, self._history.periods.timeout_s, now_ns):
+            found = target_of(history, self._history.comparison, self._history.boot_id, self._history.periods.timeout_s)
+            if found and not awaited_jobs(history, store.views):
                 target, with_data = found
-                await self._rollbacks.request(
-                    history, target, "", RollbackOptions(with_data=with_data), cause, {}, command
-                )
+                plan = await self._rollbacks.plan(history, target, "", RollbackOptions(with_data=with_data), cause)
+                if not awaited_jobs(history, store.views):  # One may have started during the rehearsal.
+                    await self._rollbacks.request(plan, cause, {}, command)
         except Rejected as error:
             refusal = replace(command, response=replace(command.response, refusal=error.message))
             with suppress(Rejected):  # The deployment has ended or recovered meanwhile.

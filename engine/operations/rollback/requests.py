@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from functools import partial
 from typing import NamedTuple
 
 import msgspec
@@ -15,11 +16,21 @@ from engine.aggregates.container import shared_namespaces
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause, Command
-from engine.aggregates.deployment import Deployment, DropDeployment, HistoryState, RequestRollback, Rollback
+from engine.aggregates.deployment import (
+    AUTOMATIC_ACTOR,
+    Deployment,
+    DropDeployment,
+    HistoryState,
+    ReportUpdateChecked,
+    RequestRollback,
+    Rollback,
+)
 from engine.aggregates.kept import DiscardKept, KeptState, KeptStatus, ObjectKind
 from engine.aggregates.snapshot import SnapshotState
-from engine.aggregates.values.container.compose import replica_of
+from engine.aggregates.values.container.compose import one_off_scope, replica_of
 from engine.aggregates.values.ids import short
+from engine.aggregates.values.labels import SNAPSHOT_LABEL
+from engine.aggregates.values.volume.folders import Data, Volume
 from engine.drivers.interfaces.registry import Credentials
 from engine.eventlog.store import StateStore
 from engine.lib.errors import Reason, Rejected, prefixed
@@ -31,9 +42,10 @@ from engine.operations.undo.requests import UndoOperations
 from engine.operations.volume.snapshots import SnapshotOperations
 from engine.planning.container.status import is_stopped
 from engine.planning.rollback import changes, steps, targets
+from engine.planning.rollback.automatic import reason_to_skip
 from engine.planning.rollback.choice import candidates_of, choose_target, rollback_to
 from engine.planning.rollback.members import data_of, last_state
-from engine.planning.snapshot import volume_for
+from engine.planning.snapshot import data_in, volume_for
 from engine.planning.undo.restore import Rehearsal, commands_for
 from engine.planning.undo.successors import Successors, check_kept, removal_of
 from engine.reactors.container.start_stop import wait_until_settled
@@ -57,6 +69,7 @@ class RollbackOptions(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         to: A deployment's number, a time, a position such as `@412`, or "".
         revision: The revision of a dry run that a user has confirmed, or "" to accept any.
+        accept_folders: Go on although a marked folder of the target is gone or was exchanged.
     """
 
     to: str = ""
@@ -64,6 +77,7 @@ class RollbackOptions(msgspec.Struct, frozen=True, kw_only=True):
     with_data: bool = False
     detach: bool = False
     dry_run: bool = False
+    accept_folders: bool = False
 
 
 class Outcome(msgspec.Struct, frozen=True, kw_only=True):
@@ -88,6 +102,15 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
     warnings: Sequence[str]
     registries: Sequence[str] = ()
     revision: str = ""
+
+
+class Plan(NamedTuple):
+    """A rehearsed rollback, with the removed images that must be restored before it."""
+
+    scope: str
+    rollback: Rollback
+    outcome: Outcome
+    images: Sequence[KeptState]
 
 
 def _revision(history: HistoryState, present: Sequence[ContainerState]) -> str:
@@ -185,51 +208,74 @@ class RollbackOperations:
             target, skipped = self._deployment_at(history, options.to, time_ns), list[Deployment]()
         else:
             target, skipped = choose_target(history, present, role, with_data=options.with_data)
-        outcome, keep_as = await self.request(history, target, role, options, cause, credentials)
-        outcome = replace(outcome, skipped=skipped, revision=_revision(history, present))
+        plan = await self.plan(history, target, role, options, cause)
+        outcome = replace(plan.outcome, skipped=skipped)
         if options.dry_run:
             return outcome
+        await self.request(plan, cause, credentials)
         after = await store.pump.until(DEPLOYMENT, history.scope, lambda state: state.rollback is None)
         if after.error:
             raise Rejected(Reason.SYSTEM, f"the rollback of {name} has failed: {after.error}")
-        unsaved = (
-            f"deployment {history.current.number} has no snapshot of {volume.name}; the engine's log says why"
-            for volume in data_of(history.current, (), store.views)
-            if store.views.snapshots.ready(f"{volume.name}@{keep_as}") is None
-        )
-        return replace(outcome, warnings=[*outcome.warnings, *unsaved])
+        return replace(outcome, warnings=after.warnings)
 
-    async def request(
-        self,
-        history: HistoryState,
-        target: Deployment,
-        role: str,
-        options: RollbackOptions,
-        cause: Cause,
-        credentials: Mapping[str, Credentials],
-        *also: Command,
-    ) -> tuple[Outcome, str]:
-        """Rehearse a rollback, and record it in one transaction with `also`, unless the project has changed meanwhile.
-
-        Returns:
-            What it will do, and the name of the snapshots that get the present data.
-        """
+    async def plan(
+        self, history: HistoryState, target: Deployment, role: str, options: RollbackOptions, cause: Cause
+    ) -> Plan:
+        """Rehearse a rollback without a change. `role` is the one container that goes back, or "" for all."""
         store, present = self._store, self._store.views.containers.of_scope(history.scope)
         with prefixed(f"cannot roll back to deployment {target.number}: "):
             rollback = rollback_to(target, present, role, store.views, with_data=options.with_data)
-            keep_as = self._snapshots.new_name("rollback-", history.current.marked.union(rollback.restored_volumes))
-            by = Cause(actor=cause.actor, correlation=cause.correlation)
-            rollback = replace(rollback, keep_as=keep_as, detach=options.detach, by=by)
+            unwatched = self._history.comparison.unwatched(
+                history, rollback, is_automatic=cause.actor == AUTOMATIC_ACTOR
+            )
+            rollback = replace(
+                rollback,
+                keep_as=self._snapshots.new_name("rollback-", history.current.marked.union(rollback.restored_volumes)),
+                detach=options.detach,
+                unwatched=tuple(unwatched),
+                by=Cause(actor=cause.actor, correlation=cause.correlation),
+            )
+            if not options.accept_folders:
+                remedy = "bring it back, or if that was meant, use `docker rollback --accept-folders`"
+                await self._history.check_folders((m for m in target.members if role in ("", m.role)), remedy)
             outcome, images = await self._rehearse_when_settled(history, rollback, target)
-            if options.dry_run:
-                return outcome, keep_as
-            await self._undo.restore_records(images, cause, credentials)
-            async with self._history.locks.hold(history.scope):
-                now = store.views.containers.of_scope(history.scope)
-                if _revision(self._history.state(history.scope), now) != _revision(history, present):
+        warnings = (*filter(None, unwatched.values()), *outcome.warnings)
+        outcome = replace(outcome, warnings=warnings, revision=_revision(history, present))
+        return Plan(history.scope, replace(rollback, warnings=warnings), outcome, images)
+
+    async def request(self, plan: Plan, cause: Cause, credentials: Mapping[str, Credentials], *also: Command) -> None:
+        """Record a rollback in one transaction with `also`, unless the project has changed since it was planned."""
+        store, scope = self._store, plan.scope
+        with prefixed(f"cannot roll back to deployment {plan.rollback.to}: "):
+            await self._undo.restore_records(plan.images, cause, credentials)
+            async with self._history.locks.hold(scope):
+                history = self._history.state(scope)
+                if _revision(history, store.views.containers.of_scope(scope)) != plan.outcome.revision:
                     raise Rejected(Reason.CONFLICT, f"the containers of {history.name} have changed: try again")
-                await store.log.execute(*also, RequestRollback(scope=history.scope, rollback=rollback), cause=cause)
-        return outcome, keep_as
+                await store.log.execute(*also, RequestRollback(scope=scope, rollback=plan.rollback), cause=cause)
+
+    async def check_return(self, history: HistoryState, cause: Cause, *, with_data: bool) -> None:
+        """Raise Rejected if the next update could not be rolled back to the current deployment, whatever it changes."""
+        views, current = self._store.views, history.current
+        await self._history.check_folders(current.members, "bring it back, or if that was meant, restart the container")
+        data = await self._snapshots.existing(data_of(current, (), views), required=current.marked)
+        if with_data and not data:
+            raise Rejected(Reason.CONFLICT, f"there is no data to restore: mark it with the label {SNAPSHOT_LABEL}")
+        present = views.containers.of_scope(history.scope)
+        terms = partial(self._retention.unconditional_terms, cause)
+        check_kept(list(removal_of(Successors(containers=tuple(present), networks=()), views, terms)))
+        one_offs = (s.container_id for s in views.containers if one_off_scope(s.config.labels) == history.scope)
+        running = [state for state in present if not is_stopped(state)]
+        await self._check_others(current.container_ids.union(one_offs), list(map(data_in, data)) * with_data, running)
+        await self._host.check_binds_and_devices(running)
+
+    async def check_update(self, name: str, hashes: Mapping[str, str], cause: Cause) -> str:
+        """Return why an updater should skip a Compose project, or "", and record that. See `reason_to_skip`."""
+        if (history := self._store.views.deployments.get(f"project/{name}")) is None:
+            return ""
+        skipped = reason_to_skip(history, hashes, self._store.views)
+        await self._store.log.execute(ReportUpdateChecked(scope=history.scope, skipped=skipped), cause=cause)
+        return skipped
 
     def _find(self, name: str) -> tuple[HistoryState, str]:
         """Return the history of a project or else of a container, and for one container of a project its role."""
@@ -303,39 +349,53 @@ class RollbackOperations:
         rehearsal.execute(before)
         records = steps.restores(rollback.wanted, rehearsal.views(views))
         states = list(filter(None, (last_state(member.container_id, views) for member in rollback.wanted)))
-        running = [s for member, s in zip(rollback.wanted, states, strict=True) if steps.must_run(member, s)]
-        actions = changes.actions(rollback, removals, running, views, store.vault.decrypt_if_possible)
-        if not actions and not restored:
+        pairs = zip(rollback.wanted, states, strict=True)
+        running = [state for member, state in pairs if steps.must_run(member, state, rollback.unwatched)]
+        watched = [state for state in running if state.container_id not in rollback.unwatched]
+        describe = partial(changes.actions, rollback, removals, views=views, decrypt=store.vault.decrypt_if_possible)
+        if not describe(watched) and not restored:
             raise Rejected(Reason.CONFLICT, "its containers are running already")
-        await self._snapshots.check_folders(
-            restored, {each.container_id for each in (*rollback.wanted, *rollback.former)}
-        )
-        self._check_other_containers(rollback, running)
+        own = {each.container_id for each in (*rollback.wanted, *rollback.former)}
+        paused = await self._check_others(own, [each.data for each in restored], watched, running)
         starting = {state.container_id: state for state in running if is_stopped(state) or state in removals.stop}
-        await self._host.check_binds_and_devices(list(starting.values()))
+        needed = {key: state for key, state in starting.items() if key not in rollback.unwatched}
+        await self._host.check_binds_and_devices(list(needed.values()))
         images = [record for record in records if record.removed.kind is ObjectKind.IMAGE]
         rehearsal.execute(commands_for(images, views, rollback.by, store.clock.now_ns()))
         await self._check_policy(states, rehearsal)
-        started = [replace(r, removed=replace(r.removed, was_running=r.removed.key in starting)) for r in records]
-        notes, registries = await self._undo.rehearse_records(started, rollback.by, before)
+        started = [replace(r, removed=replace(r.removed, was_running=r.removed.key in needed)) for r in records]
+        registries = await self._undo.rehearse_records(started, rollback.by, before)
+        warnings = [
+            *await self._host.bind_warnings(starting.values()),
+            *(f"{state.name} is paused during the restore, because it mounts a folder above" for state in paused),
+            *changes.warnings(rollback, removals, states, views),
+        ]
         outcome = Outcome(
             target=target,
             ended=history.current.number,
             skipped=(),
-            actions=actions,
+            actions=describe(running),
             restored=restored,
             saved_as=rollback.keep_as if len(new_volumes) < len(restored) else "",
-            warnings=list(dict.fromkeys((*notes, *changes.warnings(rollback, removals, states, views)))),
+            warnings=list(dict.fromkeys(warnings)),
             registries=registries,
         )
         return outcome, images
 
-    def _check_other_containers(self, rollback: Rollback, running: Sequence[ContainerState]) -> None:
-        own = {member.container_id for member in (*rollback.wanted, *rollback.former)}
-        for data, user in users_of(self._store, rollback.restored_data):
+    async def _check_others(
+        self,
+        own: Collection[str],
+        restored: Sequence[Data],
+        running: Sequence[ContainerState],
+        also_running: Sequence[ContainerState] = (),
+    ) -> list[ContainerState]:
+        """Check the containers that use the restored data, or that `running` need. Return those to pause."""
+        paused = await self._snapshots.check_folders(restored, own, may_pause=True)
+        for data, user in users_of(self._store, (each for each in restored if isinstance(each, Volume))):
             if user.container_id not in own and not is_stopped(user):
-                raise Rejected(Reason.CONFLICT, f"container {user.name} uses {data.kind} {data.name}")
-        available = {state.container_id for state in running}
+                problem = f"container {user.name} uses volume {data.name}"
+                raise Rejected(Reason.CONFLICT, f"{problem}; stop it, or make it a service of the project")
+        available = {state.container_id for state in (*running, *also_running)}
         for state in running:
             for other in map(self._store.container, set(shared_namespaces.dependencies(state)) - available):
                 if other.container_id in own or not other.alive:
@@ -343,6 +403,7 @@ class RollbackOperations:
                     problem = "was removed" if other.status in (Status.REMOVED, Status.ABSENT) else "is not running"
                     problem = "the rollback would remove" if other.alive else problem
                     raise Rejected(Reason.CONFLICT, f"{state.name} needs {name}, which {problem}")
+        return paused
 
     async def _check_policy(self, states: Sequence[ContainerState], rehearsal: Rehearsal) -> None:
         """Check the images that the restored containers would run or mount."""

@@ -8,10 +8,11 @@ that a restart policy cannot start either on the data of the other.
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 from functools import partial
 
 import trio
+from msgspec.structs import replace
 
 from engine.aggregates.catalog import DEPLOYMENT, NETWORK, SNAPSHOT
 from engine.aggregates.container.lifecycle import Status
@@ -29,6 +30,7 @@ from engine.aggregates.deployment import (
     ReportDataRolledBack,
     ReportRolledBack,
     Rollback,
+    Standing,
     Verdict,
 )
 from engine.aggregates.network.network import NetworkStatus
@@ -51,6 +53,7 @@ from engine.planning.container.status import is_stopped
 from engine.planning.rollback import steps
 from engine.planning.rollback.members import data_of, member_of
 from engine.planning.rollback.verdicts import assess
+from engine.planning.snapshot import mounts_only_above
 from engine.reactors.container.start_stop import wait_until_settled
 from engine.reactors.volume.freezing import users_of
 
@@ -117,7 +120,8 @@ class RollbackWorkflow:
         except Rejected as failure:
             await execute(AbortRollback(scope=scope, error=failure.message))
         else:
-            await execute(self._next_deployment(history, rollback, members), ReportRolledBack(scope=scope))
+            report = ReportRolledBack(scope=scope, warnings=tuple(self._warnings(history, rollback)))
+            await execute(self._next_deployment(history, rollback, members), report)
 
     async def _roll_back(self, history: HistoryState, rollback: Rollback) -> tuple[Member, ...]:
         """Return the members once they run. Raises Rejected if they cannot."""
@@ -138,6 +142,7 @@ class RollbackWorkflow:
                     Progress(),
                     cause,
                     keep_as=rollback.keep_as,
+                    may_pause=True,
                     stop_users=partial(retry_until_done, take_down, "cannot stop containers for a rollback"),
                     terms=SnapshotTerms(REPLACED_DATA_NS, lambda: [ReportDataRolledBack(scope=history.scope)]),
                 )
@@ -147,25 +152,52 @@ class RollbackWorkflow:
             await take_down()
         await self._save_data(history.current, rollback)
         await _with_retries(partial(self._restore, rollback.wanted, cause))
-        members = tuple(member_of(store.container(m.container_id), store.views, m.activity) for m in rollback.wanted)
-        dependencies, since = DependencyWait(self._store, self._history.dependency_timeout_s), store.clock.now_ns()
-        for state in self._to_start(members):
-            if error_text := await dependencies.wait(state) or await self._start(state, cause):
+        members, since = self._as_they_are(rollback.wanted), store.clock.now_ns()
+        failing = {m.container_id for m in members if m.activity is Activity.SERVICE} & set(rollback.unwatched)
+        dependencies = DependencyWait(store, self._history.dependency_timeout_s, failing)
+        for state in self._to_start(members, rollback.unwatched):
+            error_text = await dependencies.wait(state) or await self._start(state, cause)
+            if error_text and state.container_id not in rollback.unwatched:
                 raise Rejected(Reason.SYSTEM, f"cannot start {state.name}: {error_text}")
         if not rollback.detach:
-            await self._wait_until_healthy(members, since)
-        return members
+            watched = (member for member in members if member.container_id not in rollback.unwatched)
+            await self._wait_until_healthy([replace(each, standing=Standing.CHANGED) for each in watched], since)
+        members = members if rollback.detach else self._as_they_are(members)  # Crashes on the way up do not count.
+        return tuple(
+            replace(m, standing=Standing.IGNORED) if m.container_id in rollback.unwatched else m for m in members
+        )
+
+    def _as_they_are(self, members: Sequence[Member]) -> tuple[Member, ...]:
+        store = self._store
+        fresh = ((member_of(store.container(m.container_id), store.views, m.activity), m) for m in members)
+        return tuple(
+            replace(new, standing=old.standing, may_exit=old.may_exit, folders=old.folders) for new, old in fresh
+        )
+
+    def _warnings(self, history: HistoryState, rollback: Rollback) -> Iterator[str]:
+        """Yield the warnings of a rollback that has succeeded."""
+        views, comparison = self._store.views, self._history.comparison._replace(observation_ns=0)
+        yield from rollback.warnings
+        for member in rollback.wanted:
+            is_unwatched = member.container_id in rollback.unwatched and member.activity is Activity.SERVICE
+            if is_unwatched and not comparison.works(member):
+                yield f"{member.name} is failing"
+        for data in data_of(history.current, (), views):
+            if views.snapshots.ready(f"{data.name}@{rollback.keep_as}") is None:
+                yield f"deployment {history.current.number} has no snapshot of {data.name}; the engine's log says why"
 
     async def _compensate(self, history: HistoryState, rollback: Rollback) -> list[str]:
         """Bring back the former containers and data. Return what has failed."""
         store, cause = self._store, _cause(rollback)
         restored = rollback.restored_data if history.is_data_restored else ()
         replaced = [f"{data.name}@{rollback.keep_as}" for data in restored if data.name not in rollback.new_volumes]
-        restart = [each.container_id for each in rollback.former if restored or each.activity is Activity.STOPPED]
+        restart = {each.container_id for each in rollback.former if restored or each.activity is Activity.STOPPED}
+        restart -= steps.spared_jobs(rollback, store.views)
         try:
             await self._take_down(history.scope, rollback, rollback.former, rollback.wanted, restart)
             # Other containers may have been started on the restored data meanwhile.
-            others = list({user.name: user for _, user in users_of(store, restored) if not is_stopped(user)}.values())
+            users = (user for data, user in users_of(store, restored) if not mounts_only_above(user, data, store.views))
+            others = list({user.name: user for user in users if not is_stopped(user)}.values())
             await self._containers.stop_in_order(others, cause)
             await _with_retries(partial(self._snapshots.swap_back, replaced, cause))
         except Rejected as error:
@@ -221,9 +253,9 @@ class RollbackWorkflow:
         except (Rejected, DriverError) as error:
             logger.warning("cannot take the snapshot %s: %s", name, error.message)
 
-    def _to_start(self, members: Sequence[Member]) -> list[ContainerState]:
+    def _to_start(self, members: Sequence[Member], unwatched: Collection[str] = ()) -> list[ContainerState]:
         states = ((member, self._store.container(member.container_id)) for member in members)
-        stopped = (state for member, state in states if not state.alive and steps.must_run(member, state))
+        stopped = (state for member, state in states if not state.alive and steps.must_run(member, state, unwatched))
         return DependencyGraph(self._store.views.containers).in_start_order(stopped)
 
     async def _start(self, state: ContainerState, cause: Cause) -> str:
@@ -237,7 +269,7 @@ class RollbackWorkflow:
 
     async def _wait_until_healthy(self, members: Sequence[Member], since: int) -> None:
         store = self._store
-        periods = self._history.periods._replace(healthy_s=0, running_s=STAY_UP_S)
+        periods = self._history.periods._replace(healthy_s=0, running_s=STAY_UP_S, allows_crashes=True)
         while True:
             now_ns = store.clock.now_ns()
             result = assess(members, store.views, periods, since, now_ns)

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import islice
 
 from engine.aggregates.catalog import PORTS
+from engine.aggregates.container.events import ContainerCreated
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.kept import KeptState
 from engine.aggregates.values.ids import ChainID, short
@@ -131,17 +132,16 @@ class HostChecks:
         if obstacles := await self._port_conflicts(ports):
             raise Rejected(Reason.CONFLICT, "; ".join(obstacles))
 
-    async def bind_warnings(self, records: Sequence[KeptState]) -> list[str]:
+    async def bind_warnings(self, containers: Iterable[ContainerState | ContainerCreated]) -> list[str]:
         warnings = []
-        for record in records:
-            for point in record.removed.container.mounts if record.removed.container else ():
+        for container in containers:
+            for point in container.mounts:
                 if point.type == "bind":
                     try:
                         await self._storage.check_source(point)
                     except DriverError:
-                        warnings.append(
-                            f"{record.removed} binds {point.source}, which is gone; bind mounts are not kept"
-                        )
+                        outcome = "a start creates it empty" if point.create_source else "bind mounts are not kept"
+                        warnings.append(f"container {container.name} binds {point.source}, which is gone; {outcome}")
         return warnings
 
     async def check_binds_and_devices(self, starting: Sequence[ContainerState]) -> None:

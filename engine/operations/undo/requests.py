@@ -27,7 +27,7 @@ from engine.operations.undo.checks import FileChecks, HostChecks
 from engine.operations.undo.successors import SuccessorRemover
 from engine.planning.image import removal as image_removal
 from engine.planning.image.requests import PullRequest
-from engine.planning.rollback.targets import projects_needing
+from engine.planning.rollback.targets import forgetting_warnings, projects_needing
 from engine.planning.undo import limits
 from engine.planning.undo.removals import Choice, Removal, removals_of, select
 from engine.planning.undo.restore import (
@@ -138,7 +138,7 @@ class UndoOperations:
         warnings = [
             *selection.notes,
             *self._limit_warnings(removal),
-            *await self._host.bind_warnings(selection.records),
+            *await self._host.bind_warnings(filter(None, (record.removed.container for record in selection.records))),
         ]
         warnings += await self._files.fuller_volumes(selection.records, self.sizes())
         records = selection.records
@@ -162,13 +162,10 @@ class UndoOperations:
             replaced=replaced,
         )
 
-    async def rehearse_records(
-        self, records: Sequence[KeptState], cause: Cause, after: Sequence[Command]
-    ) -> tuple[list[str], list[str]]:
-        """Check `restore_records` as if the commands `after` had run. Return warnings, and registries to pull from."""
+    async def rehearse_records(self, records: Sequence[KeptState], cause: Cause, after: Sequence[Command]) -> list[str]:
+        """Check `restore_records` as if the commands `after` had run. Return the registries to pull from."""
         selection = await self._with_free_subnets(Selection(records=tuple(records)))
-        pulls = await self._restore(selection, cause, {}, dry_run=True, after=after)
-        return await self._host.bind_warnings(records), _registries(pulls)
+        return _registries(await self._restore(selection, cause, {}, dry_run=True, after=after))
 
     async def restore_records(
         self, records: Sequence[KeptState], cause: Cause, credentials: Mapping[str, Credentials]
@@ -198,6 +195,7 @@ class UndoOperations:
             for record in removal.records
             if record.kept_id in projects
         ]
+        warnings += forgetting_warnings(records, store.views)
         outcome = Outcome(removal=removal, records=records, sizes=sizes, warnings=warnings)
         if dry_run:
             return outcome

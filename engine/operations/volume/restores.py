@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from engine.aggregates.decider import Cause, Command
-from engine.aggregates.snapshot import CreateSnapshot, ReportSourceReleased, SnapshotState, volume_of
+from engine.aggregates.snapshot import CreateSnapshot, SnapshotState, volume_of
 from engine.aggregates.values.ids import VolumeName
 from engine.drivers.interfaces.snapshots import Progress
 from engine.drivers.interfaces.volume import VolumeReader
@@ -27,10 +27,6 @@ class Restore(Protocol):
 
     async def save(self, progress: Progress) -> Sizes:
         """Save the data that would otherwise be lost. Its containers have stopped."""
-        ...
-
-    def commands(self, now_ns: int) -> Sequence[Command]:
-        """Return the commands that must precede the swaps in their transaction."""
         ...
 
 
@@ -53,6 +49,7 @@ class VolumeRestore:
         return {}
 
     def commands(self, now_ns: int) -> Sequence[Command]:
+        """Return the commands that must precede the swaps in their transaction."""
         return [volume_for(source, now_ns) for source in self.sources if source.volume not in self.existing]
 
 
@@ -69,6 +66,3 @@ class FolderRestore:
     async def save(self, progress: Progress) -> Sizes:
         sizes = await self.reactor.save_folders(self.requests, progress)
         return {volume_of(request.reference): size for request, size in zip(self.requests, sizes, strict=True)}
-
-    def commands(self, now_ns: int) -> Sequence[Command]:
-        return [ReportSourceReleased(reference=request.reference) for request in self.requests]

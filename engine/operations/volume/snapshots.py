@@ -7,6 +7,7 @@ removals and the clean-up after a failure follow the log (reactors/volume/snapsh
 from __future__ import annotations
 
 import logging
+import posixpath
 import tarfile
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import aclosing, asynccontextmanager, suppress
@@ -16,6 +17,8 @@ from typing import NamedTuple, TypeVar
 import trio
 
 from engine.aggregates.catalog import SNAPSHOT, VOLUME
+from engine.aggregates.container.lifecycle import Status
+from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause, Command
 from engine.aggregates.snapshot import (
     AbandonSwap,
@@ -34,10 +37,13 @@ from engine.aggregates.snapshot import (
 from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.values.volume.folders import Data, Folder, Volume, is_within, overlap, parse_data
 from engine.aggregates.volume import CreateVolume, VolumeState, VolumeStatus
+from engine.drivers.interfaces.host import ProcessTable
+from engine.drivers.interfaces.runtime import Meter
 from engine.drivers.interfaces.snapshots import Progress, SnapshotReader
 from engine.drivers.interfaces.volume import VolumeReader
 from engine.eventlog.store import StateStore
 from engine.lib.errors import DriverError, ErrorKind, Reason, Rejected
+from engine.lib.printable import printable
 from engine.operations.volume.restores import FolderRestore, Restore, Sizes, VolumeRestore
 from engine.planning.container.status import is_stopped
 from engine.planning.snapshot import (
@@ -45,6 +51,7 @@ from engine.planning.snapshot import (
     check_snapshot_name,
     data_in,
     resolved,
+    source_of,
     sources_of,
     timestamp_of,
     unused_name,
@@ -83,12 +90,20 @@ class SnapshotOperations:
     """
 
     def __init__(
-        self, store: StateStore, reactor: SnapshotReactor, files: SnapshotReader, volumes: VolumeReader
+        self,
+        store: StateStore,
+        reactor: SnapshotReactor,
+        files: SnapshotReader,
+        volumes: VolumeReader,
+        meter: Meter,
+        processes: ProcessTable,
     ) -> None:
         self._store = store
         self._reactor = reactor
         self._files = files
         self._volumes = volumes
+        self._meter = meter
+        self._processes = processes
 
     def listed(self, names: Collection[str]) -> list[SnapshotState]:
         """Return the snapshots of these volumes and folders, and of those of these containers; without names, all."""
@@ -114,19 +129,40 @@ class SnapshotOperations:
                 logger.warning("%s gets no snapshot: %s", source.name, error.message)
         return found
 
-    async def check_folders(self, snapshots: Iterable[SnapshotState], own: Collection[str] = ()) -> None:
-        """Raise Rejected unless the folders of these snapshots can be restored once the containers `own` have stopped.
+    async def copy_sizes(self, sources: Iterable[VolumeState | Folder]) -> Mapping[Data, int]:
+        """Return the bytes of the data root that a full copy of each would take."""
+        return await self._files.copy_sizes(list(map(data_in, await self.existing(sources))))
+
+    async def check_folders(
+        self, restored: Iterable[Data], own: Collection[str] = (), *, may_pause: bool = False
+    ) -> list[ContainerState]:
+        """Raise Rejected unless the folders among the data can be restored once the containers `own` have stopped.
 
         Unlike `_check_unused`, this also finds writers that reach a folder through a symbolic link.
+
+        Returns:
+            With `may_pause`, the containers that may run on, because they only mount a folder above one of them.
         """
-        views = self._store.views
-        for folder in (each.data for each in snapshots if isinstance(each.data, Folder)):
+        views, above = self._store.views, {}
+        for folder in (data for data in restored if isinstance(data, Folder)):
             await self._check_same(folder)
-            for other in views.containers:
-                if other.container_id not in own and not is_stopped(other):
-                    for data in sources_of(other, views, writable=True):
-                        if isinstance(data, Folder) and overlap(Folder(await self._files.real_path(data.name)), folder):
-                            raise _in_use(folder, other.name)
+            others = (state for state in views.containers if state.container_id not in own and not is_stopped(state))
+            for other, point in ((state, point) for state in others for point in state.mounts if point.rw):
+                data = source_of(point, views)
+                if isinstance(data, Folder) and overlap(real := Folder(await self._files.real_path(data.name)), folder):
+                    if is_within(real, folder) or not (may_pause and self._reactor.freezer.can_pause):
+                        raise _in_use(folder, other.name)
+                    inside = posixpath.relpath(folder.name, posixpath.join(real.name, point.subpath))
+                    await self._check_closed(other, posixpath.normpath(posixpath.join(point.destination, inside)))
+                    above[other.container_id] = other
+        return list(above.values())
+
+    async def _check_closed(self, state: ContainerState, folder: str) -> None:
+        """Raise Rejected if a container would go on with files of a folder that a restore replaces."""
+        pids = await self._meter.processes(state.container_id) if state.alive else ()
+        if path := await self._processes.file_in_use(pids, folder):
+            problem = f"container {state.name} has {printable(path)} mapped or open for writing"
+            raise Rejected(Reason.CONFLICT, f"{problem}: stop it first")
 
     async def changes(self, snapshot: SnapshotState) -> AsyncGenerator[bytes, None]:
         """Yield a line of JSON for each file that has changed since a snapshot."""
@@ -171,6 +207,7 @@ class SnapshotOperations:
         cause: Cause,
         *,
         keep_as: str = "",
+        may_pause: bool = False,
         stop_users: Callable[[], Awaitable[None]] | None = None,
         terms: SnapshotTerms = _MANUAL,
     ) -> dict[VolumeName, str]:
@@ -181,6 +218,7 @@ class SnapshotOperations:
             progress: Receives the progress of the copy.
             cause: The cause to record with the events.
             keep_as: The name of the snapshots that get the replaced data. By default it has the time.
+            may_pause: Pause the containers that only mount a folder above a restored one, instead of refusing.
             stop_users: Stops the volumes' containers after the copy. Without it, none of them may be running.
             terms: The terms of the snapshots that get the replaced data.
 
@@ -188,7 +226,7 @@ class SnapshotOperations:
             For each volume that existed, the reference of the snapshot with its former data.
         """
         store, data = self._store, [snapshot.data for snapshot in snapshots]
-        existing = await self._check_restorable(snapshots, must_be_unused=stop_users is None)
+        existing = await self._check_restorable(snapshots, must_be_unused=stop_users is None and not may_pause)
         keep_as = keep_as or self.new_name("before-restore-", [each.name for each in data])
         requests = [self._request(f"{s.volume}@{keep_as}", s, existing.get(s.volume, s), terms) for s in snapshots]
         volumes = VolumeRestore(self._reactor, self._volumes, _of(Volume, requests), _of(Volume, snapshots), existing)
@@ -203,18 +241,18 @@ class SnapshotOperations:
             if stop_users is not None:
                 await stop_users()
             # 2. Hold the folders. A container that has started before the hold would write while its folder is saved.
-            async with self._reactor.freezer.holding(folders.requests, cause):
-                await self.check_folders(snapshots)
-                self._check_unused(data)
+            above = await self.check_folders(data, may_pause=True) if may_pause else []
+            async with self._reactor.freezer.holding(folders.requests, above, cause):
+                paused = {each.container_id for each in await self.check_folders(data, may_pause=may_pause)}
+                self._check_unused(data, paused)
                 # 3. Save the present data. If a snapshot or a volume was removed meanwhile, files may be missing.
                 for part in parts:
                     sizes |= await part.save(progress)
                 self._check_sources([*snapshots, *existing.values()])
                 # 4. Commit. Volumes are not held before that, so a container may have started on one during step 3.
                 # Nothing is awaited between this check and the decision, which lets no other start.
-                self._check_unused(data)
-                commands = [command for part in parts for command in part.commands(store.clock.now_ns())]
-                await self._swap(requests, sizes, cause, *commands, *terms.commands())
+                self._check_unused(data, paused)
+                await self._swap(requests, sizes, cause, *volumes.commands(store.clock.now_ns()), *terms.commands())
             # 5. The reactor swaps the volumes and overwrites the folders, also after a crash.
             await self._wait_for_swaps(request.reference for request in requests)
         return {
@@ -230,7 +268,7 @@ class SnapshotOperations:
             raise Rejected(Reason.INVALID, "specify only one snapshot for each volume or folder")
         if must_be_unused:  # This closes no race. It only refuses before a long copy is made in vain.
             self._check_unused(data)
-            await self.check_folders(snapshots)
+            await self.check_folders(data)
         existing = {volume.name: volume for each in data if (volume := self._store.views.volumes.get(each.name))}
         for volume in existing.values():
             check_own_files(volume)
@@ -267,7 +305,9 @@ class SnapshotOperations:
             await self._wait_for_swaps(attempts)  # Raises if they have failed.
         else:
             terms = SnapshotTerms(former[0].spec.keep_for_ns)
-            await self.restore(former, Progress(), cause, keep_as=f"{former[0].name}-failed", terms=terms)
+            await self.restore(
+                former, Progress(), cause, keep_as=f"{former[0].name}-failed", may_pause=True, terms=terms
+            )
 
     async def clone(self, source_name: str, volume: CreateVolume, cause: Cause) -> None:
         """Create a volume with the files of `VOLUME` or `VOLUME@NAME`. It exists only when the copy is complete."""
@@ -396,9 +436,9 @@ class SnapshotOperations:
             elif isinstance(source, SnapshotState) and newest(SNAPSHOT, source.reference) != source:
                 raise Rejected(Reason.CONFLICT, f"snapshot {source.reference} was removed during the request")
 
-    def _check_unused(self, sources: Iterable[Data]) -> None:
+    def _check_unused(self, sources: Iterable[Data], paused: Collection[str] = ()) -> None:
         for data, user in users_of(self._store, sources):
-            if user.alive or user.starting:
+            if (user.alive or user.starting) and not (user.container_id in paused and user.status is Status.PAUSED):
                 raise _in_use(data, user.name)
 
     async def _swap(self, requests: Sequence[CreateSnapshot], sizes: Sizes, cause: Cause, *first: Command) -> None:
@@ -422,7 +462,9 @@ class SnapshotOperations:
     async def _wait_for_swaps(self, references: Iterable[str]) -> None:
         for key in references:
             check_restored(
-                await self._store.pump.until(SNAPSHOT, key, lambda s: s.status is not SnapshotStatus.SWAPPING)
+                await self._store.pump.until(
+                    SNAPSHOT, key, lambda s: s.status is not SnapshotStatus.SWAPPING and not s.paused
+                )
             )
 
     async def _wait_while(self, references: Iterable[str], statuses: Collection[SnapshotStatus]) -> None:

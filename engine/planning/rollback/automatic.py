@@ -5,19 +5,46 @@ The decision depends only on recorded facts, so an engine that has crashed comes
 
 from __future__ import annotations
 
-from engine.aggregates.deployment import Activity, Deployment, HistoryState, Response, Verdict
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+
+from engine.aggregates.container import shared_namespaces
+from engine.aggregates.container.restart import wants_restart
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.deployment import (
+    Activity,
+    Deployment,
+    HistoryState,
+    Member,
+    Response,
+    Standing,
+    Verdict,
+    Version,
+)
+from engine.aggregates.values.container.compose import (
+    CONFIG_HASH_LABEL,
+    SERVICE_LABEL,
+    depends_on,
+    one_off_scope,
+    project_of,
+)
+from engine.aggregates.values.container.dependencies import Need
 from engine.aggregates.values.labels import OnFailedUpdate
+from engine.aggregates.values.volume.folders import parse_data
 from engine.lib.clock import SECOND_NS
 from engine.lib.errors import Reason, Rejected
 from engine.planning.container.status import is_stopped
+from engine.planning.rollback.members import last_state
+from engine.planning.rollback.standings import RETRIES_NS, Comparison, uninvolved
 from engine.planning.rollback.targets import best, predecessors
-from engine.planning.rollback.verdicts import is_remainder
+from engine.planning.rollback.verdicts import counts, is_remainder
+from engine.planning.snapshot import blocks_restore, writes_to
 from engine.projections.views import Views
 
 QUIET_NS = 10 * SECOND_NS
 """How long clients must have left a project alone, so that the command that updates it has ended."""
-RETRIES_NS = 3600 * SECOND_NS
-"""How long the attempts at one update may take, besides the wait for its containers."""
+_BAD_COMMAND_CODES = (126, 127)
+"""Any other failure of a start, such as a taken port, may be the host's."""
 Target = tuple[Deployment, bool]
 """The deployment that an automatic rollback returns to, and whether its data is restored too."""
 
@@ -27,9 +54,12 @@ def response_due_at(history: HistoryState, views: Views) -> int | None:
 
     None means that no decision is due until another event happens.
     """
-    if not history.awaits_response or is_remainder(history):
-        return None
-    containers = views.containers.of_scope(history.scope)
+    return quiet_at(history, views) if history.awaits_response else None
+
+
+def quiet_at(history: HistoryState, views: Views) -> int | None:
+    """Return when clients will have left a project alone for `QUIET_NS`, in ns; None while they stop a container."""
+    containers = _involved(history, views)
     stopped = [state for state in containers if state.manually_stopped]
     if any(state.stop for state in stopped):
         return None
@@ -42,30 +72,96 @@ def response_due_at(history: HistoryState, views: Views) -> int | None:
     return max(changes) + QUIET_NS
 
 
-def target_of(history: HistoryState, views: Views, boot_id: str, timeout_s: int, now_ns: int) -> Target | None:
-    """Return the deployment to go back to once a response is due; None while the update has not failed.
+def _involved(history: HistoryState, views: Views) -> list[ContainerState]:
+    """Return the containers of a project without its bystanders."""
+    containers = views.containers.of_scope(history.scope)
+    unchanged = {member.container_id for member in history.current.members if member.standing is not Standing.CHANGED}
+    bystanders = unchanged and unchanged & uninvolved(containers, history.current.marked, views)
+    return [state for state in containers if state.container_id not in bystanders]
+
+
+def triggers(history: HistoryState, views: Views) -> Iterator[tuple[Member, OnFailedUpdate]]:
+    """Yield each member whose failure asks for a rollback, with the label that says so."""
+    current, target = history.current, best(predecessors(history))
+    if current.verdict is not Verdict.FAILED or is_remainder(history):
+        return
+    is_blocked = not current.failed_role  # The snapshot has failed, and no container.
+    for member in current.members:
+        if member.on_failure is OnFailedUpdate.NONE or (target and member.service not in target.services):
+            continue
+        if is_blocked and not (target and member.container_id in target.container_ids):
+            yield member, member.on_failure
+        jobs = (other for other, need in _needs(member, current, views) if need is Need.COMPLETED)
+        for each in (member, *jobs):
+            if each.standing is Standing.CHANGED and each.verdict is Verdict.FAILED:
+                yield each, member.on_failure
+
+
+def _needs(member: Member, deployment: Deployment, views: Views) -> Iterator[tuple[Member, Need]]:
+    """Yield the members in the `depends_on` of a member, and in theirs."""
+    project, dependents, seen = member.service.partition("/")[0], [member], {member.service}
+    while dependents:
+        state = last_state(dependents.pop().container_id, views)
+        needs = {f"{project}/{name}": need for name, need in depends_on(state.config.labels if state else None).items()}
+        others = [other for other in deployment.members if other.service in needs]
+        yield from ((other, needs[other.service]) for other in others)
+        dependents += {other.service: other for other in others if other.service not in seen}.values()
+        seen.update(needs)
+
+
+def awaited_jobs(history: HistoryState, views: Views) -> list[str]:
+    """Return the names of the running jobs that a rollback might stop, or that can write to marked data.
+
+    A container of `compose run` is a job too, and so is a replaced one that was a job in the target.
+    """
+    current, target = history.current, best(predecessors(history)) or history.current
+    marked, names = list(map(parse_data, current.marked | target.marked)), []
+    is_restored = current.on_failure is OnFailedUpdate.ROLLBACK_WITH_DATA
+    jobs = {m.role for each in (current, target) for m in each.members if m.activity is Activity.JOB}
+    for state in views.containers:
+        is_job = state.scope == history.scope and state.roles[0] in jobs
+        is_job = is_job and not wants_restart(state.host.restart_policy, 0, 0, manually_stopped=False)
+        if (state.alive or state.starting) and (is_job or one_off_scope(state.config.labels) == history.scope):
+            is_replaced = state.container_id not in target.container_ids or shared_namespaces.dependencies(state)
+            writes = any(writes_to(state, data, views) for data in marked)
+            if (is_job and is_replaced) or writes or (is_restored and blocks_restore(state, marked, views)):
+                names.append(state.name)
+    return names
+
+
+def target_of(history: HistoryState, comparison: Comparison, boot_id: str, timeout_s: int) -> Target | None:
+    """Return the deployment to go back to once a response is due; None while nothing asks for a rollback.
 
     Args:
         history: The project's deployments.
-        views: The existing objects.
+        comparison: The existing objects, and the current time.
         boot_id: The host's current boot id.
         timeout_s: How long a container may take to come up or to complete.
-        now_ns: The current time.
 
     Raises:
         Rejected: The update is never to be rolled back automatically, even if it has not failed yet.
     """
-    current, containers = history.current, views.containers.of_scope(history.scope)
-    expected = {member.container_id for member in current.members if member.activity is not Activity.STOPPED}
+    current, views = history.current, comparison.views
+    expected = {member.container_id for member in current.members if counts(member)}
     if current.boot_id != boot_id:
         raise Rejected(Reason.CONFLICT, "the host has booted since the update")
-    if not current.consists_of(state.container_id for state in containers):
+    if not current.consists_of(state.container_id for state in views.containers.of_scope(history.scope)):
         raise Rejected(Reason.CONFLICT, "a client has created or removed containers since the update")
-    for state in containers:
+    for state in _involved(history, views):
         if state.container_id in expected and state.manually_stopped and is_stopped(state):
             raise Rejected(Reason.CONFLICT, f"a client has stopped {state.name} since the update")
-    if current.verdict is not Verdict.FAILED:
-        return None
+    failed = list(triggers(history, views))
+    for member, _ in failed:
+        for other, _ in _needs(member, current, views) if member.failure else ():
+            if other.standing is Standing.WORKING and not comparison.works(other):
+                raise Rejected(Reason.CONFLICT, f"{member.name} needs {other.name}, which is unchanged and fails too")
+    with_data = any(label is OnFailedUpdate.ROLLBACK_WITH_DATA for _, label in failed)
+    return way_back(history, views, comparison.now_ns, timeout_s, with_data=with_data) if failed else None
+
+
+def way_back(history: HistoryState, views: Views, now_ns: int, timeout_s: int, *, with_data: bool) -> Target:
+    """Return where the current update goes back to if it fails. Raises Rejected."""
+    current, containers = history.current, views.containers.of_scope(history.scope)
     if (target := best(predecessors(history))) is None:
         raise Rejected(Reason.NOT_FOUND, "all earlier deployments have failed too")
     unstarted = {state.container_id for state in containers if not state.has_been_started}
@@ -74,20 +170,40 @@ def target_of(history: HistoryState, views: Views, boot_id: str, timeout_s: int,
     later = (each for each in history.deployments if each.number > target.number)
     are_attempts = all(each.is_update and each.verdict is not Verdict.GOOD for each in later)
     is_recent = now_ns - target.ended_at <= RETRIES_NS + timeout_s * SECOND_NS
-    if current.on_failure is OnFailedUpdate.ROLLBACK_WITH_DATA and not (are_attempts and is_recent):
+    if with_data and not (are_attempts and is_recent):
         raise Rejected(Reason.CONFLICT, f"the data of deployment {target.number} is older than this update")
-    return target, current.on_failure is OnFailedUpdate.ROLLBACK_WITH_DATA
+    return target, with_data
 
 
-def response_to(history: HistoryState, now_ns: int) -> Response:
+def response_to(history: HistoryState, views: Views, now_ns: int) -> Response:
     """Return the record of a decision to roll the current deployment back."""
     current = history.current
-    proven = {image for each in history.deployments if each.verdict is Verdict.GOOD for image in each.images}
-    images = current.images - proven
+    failed = [member for member, _ in triggers(history, views) if member.failure]
+    states = filter(None, (views.containers.get(member.container_id) for member in failed))
+    blamed = (s for s in states if s.failed_run != s.run or s.failure_code in _BAD_COMMAND_CODES)
     return Response(
         number=current.number,
         at=now_ns,
-        failure=current.failure,
-        images=tuple(sorted(images)),
-        has_failed_before=any(each.failure and images.intersection(each.images) for each in history.responses),
+        failure=failed[0].failure if failed else current.failure,
+        versions=tuple(dict.fromkeys(_version_of(state) for state in blamed if project_of(state.config.labels))),
     )
+
+
+def _version_of(state: ContainerState) -> Version:
+    labels = state.config.labels or {}
+    service, config_hash = labels.get(SERVICE_LABEL, ""), labels.get(CONFIG_HASH_LABEL, "")
+    return Version(service=service, config_hash=config_hash, image=state.config.image, image_id=state.image_id)
+
+
+def reason_to_skip(history: HistoryState, hashes: Mapping[str, str], views: Views) -> str:
+    """Return why `compose up` would repeat a failed update, or "". `hashes` has Compose's `config_hash` by service."""
+    members = history.current.members
+    deployed = set(map(_version_of, filter(None, (last_state(member.container_id, views) for member in members))))
+    for response in reversed(history.responses):
+        for version in response.versions:
+            if hashes.get(version.service) == version.config_hash and version not in deployed:
+                with suppress(Rejected):  # The image is gone, so `up` pulls or builds one.
+                    if views.images.find(version.image).image_id == version.image_id:
+                        again = f"{version.service} would get the image and the settings of update {response.number}"
+                        return f"{again}, in which {response.failure}"
+    return ""

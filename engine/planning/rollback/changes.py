@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 
 import msgspec
+from msgspec.structs import asdict, replace
 
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.deployment import Activity, Member, Rollback
@@ -40,6 +41,11 @@ def changes(old: Iterable[Member], new: Iterable[Member], views: Views, decrypt:
     return dict(sorted(found.items()))
 
 
+def is_changed(old: ContainerState, new: ContainerState, decrypt: Decrypt) -> bool:
+    """Return whether two containers differ in their image or settings, and not only by having been created anew."""
+    return bool(_differences(old, new, decrypt))
+
+
 def _differences(old: ContainerState, new: ContainerState, decrypt: Decrypt) -> str:
     found = []
     if old.image_id != new.image_id:
@@ -49,7 +55,18 @@ def _differences(old: ContainerState, new: ContainerState, decrypt: Decrypt) -> 
         names = [f"{name[:_NAME_LENGTH_MAX]}..." if len(name) > _NAME_LENGTH_MAX else name for name in variables]
         found.append(f"environment ({abridged(names, _VARIABLES_MAX)})")
     found += [name for (name, first), (_, second) in zip(_aspects(old), _aspects(new), strict=True) if first != second]
-    return ", ".join(found) or ("configuration" if _config_hash(old) != _config_hash(new) else "")
+    return ", ".join(found) or ("configuration" if _other_settings(old) != _other_settings(new) else "")
+
+
+def _other_settings(state: ContainerState) -> object:
+    """Return the settings that `_aspects` lacks, without ids, generated names, and the order of lists."""
+    config = replace(state.config, hostname="", image="", labels=None, volumes=None)
+    host = asdict(replace(state.host, binds=None, mounts=None, volumes_from=None, console_size=None))
+    host["network_mode"] = "" if state.host.on_user_network else state.host.network_mode
+    host |= {key: value.partition(":")[0] for key, value in host.items() if key.endswith("_mode")}
+    host |= {key: sorted(map(repr, value)) for key, value in host.items() if isinstance(value, tuple)}
+    mounts = {(point.destination, point.subpath, point.image_id, point.options) for point in state.mounts}
+    return config, {key: value for key, value in host.items() if value}, mounts
 
 
 def _image(state: ContainerState) -> str:
@@ -91,8 +108,8 @@ def actions(
 def warnings(rollback: Rollback, removals: Removals, wanted: Sequence[ContainerState], views: Views) -> Iterator[str]:
     """Yield a warning for each change that a rollback to the `wanted` containers does not revert."""
     former = list(filter(None, (views.containers.get(member.container_id) for member in rollback.former)))
-    if rollback.restore:
-        yield from _unrestored_mounts([*wanted, *former], rollback.restored_data, views)
+    yield from _switched_mounts(former, wanted)
+    yield from _unrestored_mounts([*wanted, *former], rollback.restored_data, views)
     for name in sorted(changed_networks(rollback.wanted, views) - {each.settings.name for each in removals.networks}):
         yield f"network {name} keeps its newer settings, because it is external or other containers use it"
     for member, state in zip(rollback.wanted, wanted, strict=True):
@@ -108,14 +125,31 @@ def warnings(rollback: Rollback, removals: Removals, wanted: Sequence[ContainerS
     yield from _redeploy_warnings(former, wanted, views)
 
 
+def _switched_mounts(old: Sequence[ContainerState], new: Sequence[ContainerState]) -> Iterator[str]:
+    """Yield a sentence for each path at which a container has another source than the one that it replaces."""
+    replaced = {state.roles[0]: state for state in old}
+    for state in new:
+        before, after = (
+            {point.destination: point.name or point.source for point in each.mounts if point.name or point.source}
+            for each in (replaced.get(state.roles[0], state), state)
+        )
+        for path in sorted({path for path, _ in before.items() ^ after.items()}):
+            change = f"goes back to {after[path]}" if path in after else "is no longer mounted"
+            yield f"{path} of {state.name} {change}" + (
+                f"; the newer data is in {before[path]}" if path in before else ""
+            )
+
+
 def _unrestored_mounts(containers: Iterable[ContainerState], restored: Collection[Data], views: Views) -> Iterator[str]:
-    """Yield a sentence for each writable mount whose data a rollback with data does not restore."""
+    """Yield a sentence for each writable mount whose data a rollback does not restore."""
     for state in containers:
         for point in state.mounts:
             source = source_of(point, views)
             if not point.rw or not source or any(is_within(source, data) for data in restored):
                 continue
-            if point.type == "bind":
+            if not restored:
+                reason = f"{point.name or point.source} keeps its present data"
+            elif point.type == "bind":
                 reason = f"it is a bind mount of {point.source}"
             elif (volume := views.volumes.get(point.name)) is not None and not has_own_files(volume):
                 reason = no_snapshots_of(volume)

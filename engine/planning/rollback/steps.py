@@ -23,6 +23,7 @@ from engine.lib.errors import Reason, Rejected
 from engine.planning.container.start_order import DependencyGraph
 from engine.planning.container.status import has_completed, is_stopped
 from engine.planning.rollback.targets import ObjectKey, objects_of, records_of
+from engine.planning.snapshot import blocks_restore
 from engine.projections.views import Views
 
 
@@ -46,13 +47,22 @@ def to_restart(rollback: Rollback, views: Views) -> set[str]:
     These are all of them if data is restored, and otherwise those that do not work.
     """
     states = filter(None, (views.containers.get(member.container_id) for member in rollback.former))
+    spared = spared_jobs(rollback, views)
     return {
         state.container_id
         for state in states
+        if state.container_id not in spared
         if rollback.restore
         or state.status in (Status.RESTARTING, Status.PAUSED)
         or state.health.status is HealthStatus.UNHEALTHY
     }
+
+
+def spared_jobs(rollback: Rollback, views: Views) -> set[str]:
+    """Return the jobs that a rollback does not stop: the unwatched ones that are not in the way of its restore."""
+    jobs = (m for m in rollback.wanted if m.activity is Activity.JOB and m.container_id in rollback.unwatched)
+    states = filter(None, (views.containers.get(member.container_id) for member in jobs))
+    return {state.container_id for state in states if not blocks_restore(state, rollback.restored_data, views)}
 
 
 def removals(
@@ -161,6 +171,7 @@ def _record_for(member: Member, key: ObjectKey, records: Mapping[ObjectKey, Kept
     return replace(record, removed=removed)
 
 
-def must_run(member: Member, state: ContainerState) -> bool:
+def must_run(member: Member, state: ContainerState, unwatched: Collection[str] = ()) -> bool:
     """Return whether a rollback starts the container if it is stopped."""
-    return member.activity is Activity.SERVICE or (member.activity is Activity.JOB and not has_completed(state))
+    is_needed_job = member.activity is Activity.JOB and member.container_id not in unwatched
+    return member.activity is Activity.SERVICE or (is_needed_job and not has_completed(state))

@@ -166,6 +166,16 @@ def projects_needing(views: Views) -> dict[str, str]:
     return {record.kept_id: names[key] for key, record in records_of(set(names), views).items()}
 
 
+def forgetting_warnings(records: Iterable[KeptState], views: Views) -> Iterator[str]:
+    """Yield a warning for each removed project whose snapshots go when undo forgets these records."""
+    forgotten = {record.kept_id for record in records}
+    for history in views.deployments:
+        references = (reference for each in history.deployments for reference in each.snapshots)
+        is_ending = not has_containers(history, views) and views.kept.of_scope(history.scope).keys() <= forgotten
+        if is_ending and (snapshots := ", ".join(filter(views.snapshots.ready, references))):
+            yield f"the deployments of {history.name} end with its last containers, and no longer keep {snapshots}"
+
+
 def protected_sizes(views: Views) -> dict[str, int]:
     """Return the bytes of the snapshots and the removed objects that no limit deletes, by the project's name."""
     records, sizes = records_of(protected_objects(views), views), sizes_of(views.kept.listed(), views.images)

@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.deployment import Activity, HistoryState, Member, Verdict
+from engine.aggregates.deployment import Activity, HistoryState, Member, Standing, Verdict
 from engine.aggregates.values.container.health import HealthStatus
 from engine.lib.clock import SECOND_NS
 from engine.planning.container.status import has_completed, is_stopped
@@ -24,11 +26,13 @@ class Periods(NamedTuple):
         healthy_s: How long a service with a health check must have been healthy.
         running_s: How long any other service must have been running.
         timeout_s: How long a container may take to come up or to complete.
+        allows_crashes: Within that time, a container may crash any number of times.
     """
 
     healthy_s: int
     running_s: int
     timeout_s: int
+    allows_crashes: bool = False
 
 
 class Assessment(NamedTuple):
@@ -46,12 +50,26 @@ class Assessment(NamedTuple):
     role: str = ""
 
 
+def counts(member: Member) -> bool:
+    """Return whether the verdict of a deployment depends on this member."""
+    return member.activity is not Activity.STOPPED and member.standing is not Standing.IGNORED
+
+
+def with_verdict(member: Member, views: Views, periods: Periods, since: int, now: int) -> Member:
+    """Return a member with its own verdict. One that nobody has tried to start has none."""
+    state = views.containers.get(member.container_id)
+    if not counts(member) or state is None or not state.run:
+        return member
+    found = _assess(member, state, periods, since, now)
+    verdict = Verdict.GOOD if member.verdict is Verdict.GOOD else found.verdict
+    return member if found.verdict is Verdict.UNTRIED else replace(member, verdict=verdict, failure=found.problem)
+
+
 def assess(members: Iterable[Member], views: Views, periods: Periods, since: int, now: int) -> Assessment:
     """Judge members by what they have done between two times, in ns."""
-    expected = (member for member in members if member.activity is not Activity.STOPPED)
     parts = [
         _assess(member, last_state(member.container_id, views), periods, since, now)._replace(role=member.role)
-        for member in expected
+        for member in filter(counts, members)
     ]
     due_at = min((part.due_at for part in parts if part.due_at is not None), default=None)
     for verdict in (Verdict.FAILED, Verdict.UNTRIED):
@@ -63,7 +81,7 @@ def assess(members: Iterable[Member], views: Views, periods: Periods, since: int
 def known_activities(history: HistoryState, views: Views) -> dict[str, Activity]:
     """Return the activity (service or job) that each role had in a good deployment.
 
-    A known service that exits with code 0 is then not mistaken for a job.
+    A known service that exits with code 0 is then not mistaken for a job, nor an unchanged job that runs for a service.
     """
     current = history.current
     if current.verdict is Verdict.GOOD:
@@ -72,56 +90,76 @@ def known_activities(history: HistoryState, views: Views) -> dict[str, Activity]
         m for previous in predecessors(history)[:1] if previous.verdict is Verdict.GOOD for m in previous.members
     )
     states = ((m.role, last_state(m.container_id, views)) for m in earlier if m.activity is Activity.SERVICE)
-    return {role: Activity.SERVICE for role, state in states if state is not None and not has_completed(state)}
+    known = {role: Activity.SERVICE for role, state in states if state is not None and not has_completed(state)}
+    target = best(predecessors(history))
+    originals = ((m.role, target and target.member_like(m)) for m in current.members if m.standing is Standing.IGNORED)
+    return known | {role: each.activity for role, each in originals if each and each.activity is Activity.JOB}
 
 
 def is_remainder(history: HistoryState) -> bool:
-    """Return whether the current deployment is only what remains of a failed one after its failed service was removed.
+    """Return whether the current deployment is what remains of a failed one after a failed service was taken out.
 
     An example is a database that keeps running after `compose rm app`, if the rollback target has `app`. However long
     it runs, that does not show that the data is good.
     """
-    roles, earlier = history.current.roles, predecessors(history)
-    missing = target.roles - roles if (target := best(earlier)) else set()
+    services, earlier = history.current.services, predecessors(history)
+    missing = target.services - services if (target := best(earlier)) else set()
     for previous in earlier:
-        if previous.verdict is Verdict.GOOD or not roles < previous.roles:
+        if previous.verdict is Verdict.GOOD or previous.services <= services:
             break
-        if previous.failed_role in missing:
+        if any(m.service in missing and (m.failure or m.role == previous.failed_role) for m in previous.members):
             return True
-        roles = previous.roles
+        services = previous.services
     return False
 
 
 def _assess(member: Member, state: ContainerState | None, periods: Periods, since: int, now: int) -> Assessment:
     if state is None:
         return Assessment(Verdict.UNTRIED, f"{member.name} was removed")
-    is_job, health = member.activity is Activity.JOB, state.health.status
-    is_up = state.alive and not is_job and health in (HealthStatus.NONE, HealthStatus.HEALTHY)
-    if is_up:
-        period_s = periods.running_s if health is HealthStatus.NONE else periods.healthy_s
-        due_at = max(since, state.health_since) + period_s * SECOND_NS
-    else:
-        due_at = max(since, state.started_at) + periods.timeout_s * SECOND_NS
-    if (is_up and now >= due_at) or (is_job and has_completed(state)):
+    is_job, is_unchanged = member.activity is Activity.JOB, member.standing is Standing.WORKING
+    allows_crashes = periods.allows_crashes or is_unchanged
+    up_since = None if is_job else _up_since(member, state)
+    # Restarts must not prolong the time of a container that may crash.
+    due_at = max(since, state.client_start_at if allows_crashes else state.started_at) + periods.timeout_s * SECOND_NS
+    is_late = now >= due_at and (up_since is None or (allows_crashes and up_since > due_at))
+    if up_since is not None:
+        period_s = periods.running_s if state.health.status is HealthStatus.NONE else periods.healthy_s
+        due_at = max(since, up_since) + period_s * SECOND_NS
+    if (up_since is not None and now >= due_at) or (is_job and has_completed(state)):
         return Assessment(Verdict.GOOD)
-    if failure := _failure(member, state, since):
-        return Assessment(Verdict.FAILED, f"{member.name} {failure}", due_at if is_up else None)
-    if is_stopped(state) and (state.was_interrupted or has_completed(state)):
+    failure, crashes = _failure(member, state, since), _crashes(member, state)
+    if not failure and is_stopped(state) and (state.was_interrupted or (has_completed(state) and not is_unchanged)):
         return Assessment(Verdict.UNTRIED, f"{member.name} {'was stopped' if state.was_interrupted else 'has exited'}")
-    if now >= due_at:
-        problem = f"{'has not completed' if is_job else 'is not up'} after {periods.timeout_s} seconds"
-        return Assessment(Verdict.FAILED, f"{member.name} {problem} (dependency-timeout)")
+    if crashes >= CRASHES_MAX and (is_late or failure or not allows_crashes):
+        failure = f"has crashed {CRASHES_MAX} times"
+    if is_late and not failure:
+        problem = "has not completed" if is_job else "is not up"
+        failure = (
+            f"{problem if state.run else 'was not started'} after {periods.timeout_s} seconds (dependency-timeout)"
+        )
+    if failure and (is_late or not is_unchanged):
+        return Assessment(Verdict.FAILED, f"{member.name} {failure}", None if up_since is None else due_at)
     return Assessment(Verdict.UNTRIED, due_at=due_at)
 
 
+def _up_since(member: Member, state: ContainerState) -> int | None:
+    """Return when the observation of a service has begun, in ns; None if it is not up."""
+    if member.may_exit and 0 < state.steady_since <= state.finished_at and not is_stopped(state):
+        return state.steady_since
+    is_up = state.alive and state.health.status in (HealthStatus.NONE, HealthStatus.HEALTHY)
+    return state.health_since if is_up else None
+
+
+def _crashes(member: Member, state: ContainerState) -> int:
+    excused = state.clean_exits - member.clean_exits if member.may_exit else 0
+    return min(state.restart_count, state.exits - member.exits - excused)
+
+
 def _failure(member: Member, state: ContainerState, since: int) -> str:
-    exits = state.exits - member.exits
-    if min(state.restart_count, exits) >= CRASHES_MAX:
-        return f"has crashed {CRASHES_MAX} times"
     if state.health.status is HealthStatus.UNHEALTHY and state.health_since >= since:
         return "has become unhealthy"
     if is_stopped(state) and 0 < state.failed_run == state.run and state.start_requested_at >= since:
         return f"could not be started: {state.error}"
-    if is_stopped(state) and exits and state.exit_code and not state.was_interrupted:
+    if is_stopped(state) and state.exits > member.exits and state.exit_code and not state.was_interrupted:
         return f"has exited with code {state.exit_code}"
     return ""

@@ -93,6 +93,9 @@ def _creation(state: ContainerState, removed_at: int) -> ContainerCreated:
         addresses=state.addresses if state.alive else state.last_addresses,
         checkpoints=state.checkpoints,
         was_interrupted=state.was_interrupted or not is_stopped(state),
+        clean_exits=state.clean_exits,
+        steady_since=state.steady_since,
+        follows_failure=state.follows_failure,
     )
     return ContainerCreated(
         at=state.created_at,

@@ -6,8 +6,9 @@ says which containers must be unpaused (reactors/volume/snapshots.py).
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Collection, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
 from contextlib import asynccontextmanager, nullcontext
+from functools import partial
 
 import trio
 
@@ -35,13 +36,13 @@ class Freezer:
 
     def __init__(self, store: StateStore, *, can_pause: bool) -> None:
         self._store = store
-        self._can_pause = can_pause
+        self.can_pause = can_pause
         self._lock = trio.Lock()
 
     def check(self, sources: Iterable[Data]) -> None:
         """Raise Rejected if containers write to these volumes or folders, and this engine cannot pause them."""
         running = sorted({writer.name for writer in self._writers(sources) if writer.alive})
-        if running and not self._can_pause:
+        if running and not self.can_pause:
             message = f"an engine without cgroups cannot pause containers: stop {', '.join(running)} first"
             raise Rejected(Reason.NOT_IMPLEMENTED, message)
 
@@ -57,48 +58,68 @@ class Freezer:
         async with self._lock:
             sources = [parse_data(snapshot.spec.source) for snapshot in snapshots]
             await wait_for_snapshots(store, sources)
-            writers = await self._settled_writers(sources)
-            now_ns = store.clock.now_ns()
-            paused = tuple(writer.container_id for writer in writers if writer.status is Status.RUNNING)
-            held = await store.log.execute(
-                *(HoldSource(reference=snapshot.reference, at=now_ns, paused=paused) for snapshot in snapshots),
-                *(PauseContainer(container_id=container_id, at=now_ns) for container_id in paused),
-                cause=cause,
-            )
+            writers = await self._settled(partial(self._writers, sources))
+            self.check(sources)
+            held = await self._hold(snapshots, writers, cause)
             try:
-                for container_id in paused:
-                    state = await store.pump.until(CONTAINER, container_id, lambda now: now.status not in _CHANGING)
-                    if state.status is Status.RUNNING:
-                        raise Rejected(Reason.CONFLICT, f"cannot pause container {state.name}: {state.freeze_error}")
+                await self._wait_for_pauses(snapshots)
                 yield
                 last_position = store.log.position
             finally:
                 with trio.move_on_after(RELEASE_S, shield=True):
                     await release_sources(store, [snapshot.reference for snapshot in snapshots], cause)
-        await self._check_undisturbed({writer.container_id for writer in writers}, held.position, last_position)
+        await self._check_undisturbed({writer.container_id for writer in writers}, held, last_position)
 
     @asynccontextmanager
-    async def holding(self, restores: Sequence[CreateSnapshot], cause: Cause) -> AsyncIterator[None]:
-        """Let no container start on the folders of these restores. The caller releases them with the swap, or fails."""
+    async def holding(
+        self, restores: Sequence[CreateSnapshot], above: Sequence[ContainerState], cause: Cause
+    ) -> AsyncIterator[None]:
+        """Let no container start on the folders of these restores, and pause the containers `above`.
+
+        The caller requests the swaps, or fails. Either way, the reactor releases the folders and the containers.
+        """
         async with self._lock if restores else nullcontext():
             await wait_for_snapshots(self._store, [each.data for each in restores], with_stuck=False)
-            now_ns = self._store.clock.now_ns()
-            holds = (HoldSource(reference=each.reference, at=now_ns, paused=()) for each in restores)
-            await self._store.log.execute(*holds, cause=cause)
+            writers = await self._settled(lambda: [self._store.newest(each.container_id) for each in above])
+            await self._hold(restores, writers, cause)
+            await self._wait_for_pauses(restores)
             yield
+
+    async def _hold(self, snapshots: Sequence[CreateSnapshot], writers: Sequence[ContainerState], cause: Cause) -> int:
+        """Record the holds together with the pauses, and return that position in the log."""
+        now_ns = self._store.clock.now_ns()
+        paused = tuple(writer.container_id for writer in writers if writer.status is Status.RUNNING)
+        held = await self._store.log.execute(
+            *(HoldSource(reference=snapshot.reference, at=now_ns, paused=paused) for snapshot in snapshots),
+            *(PauseContainer(container_id=container_id, at=now_ns) for container_id in paused),
+            cause=cause,
+        )
+        return held.position
+
+    async def _wait_for_pauses(self, snapshots: Sequence[CreateSnapshot]) -> None:
+        store = self._store
+        for container_id in store.log.newest(SNAPSHOT, snapshots[0].reference).paused if snapshots else ():
+            state = await store.pump.until(CONTAINER, container_id, lambda now: now.status not in _CHANGING)
+            if state.status is Status.RUNNING:
+                raise Rejected(Reason.CONFLICT, f"cannot pause container {state.name}: {state.freeze_error}")
 
     def _writers(self, sources: Iterable[Data]) -> list[ContainerState]:
         return [user for data, user in users_of(self._store, sources) if writes_to(user, data, self._store.views)]
 
-    async def _settled_writers(self, sources: Collection[Data]) -> list[ContainerState]:
-        """Return the writers that have processes, once none is being started, paused, unpaused or killed."""
+    async def _settled(self, find_writers: Callable[[], Iterable[ContainerState]]) -> list[ContainerState]:
+        """Return the writers that have processes, once none is being started, paused, unpaused or killed.
+
+        A restore keeps containers paused after it has given up the lock, so this also waits until it unpauses them.
+        """
+        store = self._store
         while True:
-            writers = {writer.container_id: writer for writer in self._writers(sources)}.values()
-            busy = next(filter(_is_busy, writers), None)
-            if busy is None:
-                self.check(sources)
-                return [writer for writer in writers if writer.alive]
-            await self._store.pump.until(CONTAINER, busy.container_id, lambda now: not _is_busy(now))
+            writers = {writer.container_id: writer for writer in find_writers()}
+            if busy := next(filter(_is_busy, writers.values()), None):
+                await store.pump.until(CONTAINER, busy.container_id, lambda now: not _is_busy(now))
+            elif other := next((each for each in store.views.snapshots if writers.keys() & each.paused), None):
+                await store.pump.until(SNAPSHOT, other.reference, lambda now: not now.paused)
+            else:
+                return [writer for writer in writers.values() if writer.alive]
 
     async def _check_undisturbed(self, writers: Collection[ContainerID], after: int, last: int) -> None:
         """Raise Rejected if one of the containers was unpaused between two positions of the log."""

@@ -107,7 +107,7 @@ class SnapshotReactor:
         return await self._files.make_folder(path)
 
     def _dispatch(self, tasks: KeyedTasks, state: SnapshotState, correlation: str) -> None:
-        if state.status in (SnapshotStatus.ABSENT, SnapshotStatus.READY):
+        if state.status in (SnapshotStatus.ABSENT, SnapshotStatus.READY) and not state.awaits_release:
             return
         step = _step_of(state)
         tasks.start(
@@ -123,7 +123,10 @@ class SnapshotReactor:
             case SnapshotStatus.COPYING | SnapshotStatus.HOLDING if snapshot_id in self._of_earlier_engine:
                 await self._files.discard(snapshot_id)  # First, because the log may need the space.
                 await execute(ReportSnapshotFailed(reference=reference, snapshot_id=snapshot_id, error=INTERRUPTED))
-            case SnapshotStatus.ABANDONED:
+            case SnapshotStatus.ABANDONED | SnapshotStatus.READY:
+                for other in self._store.views.snapshots:  # The other folders of a restore need the same pauses.
+                    if other.paused:
+                        await self._store.pump.until(SNAPSHOT, other.reference, _is_not_swapping)
                 await release_sources(self._store, [reference], cause)
             case SnapshotStatus.SWAPPING if isinstance(state.data, Folder):
                 await self._restore_folder(state, state.data, cause)
@@ -148,8 +151,12 @@ class SnapshotReactor:
             await log.execute(ReportSnapshotSwapped(reference=state.reference), cause=cause)
 
 
-def _step_of(state: SnapshotState) -> tuple[str, SnapshotStatus, bool]:
-    return state.spec.snapshot_id, state.status, state.is_swapped_back
+def _step_of(state: SnapshotState) -> tuple[str, SnapshotStatus, bool, bool]:
+    return state.spec.snapshot_id, state.status, state.is_swapped_back, state.awaits_release
+
+
+def _is_not_swapping(state: SnapshotState) -> bool:
+    return state.status is not SnapshotStatus.SWAPPING
 
 
 def _reads(reader: SnapshotState, state: SnapshotState) -> bool:

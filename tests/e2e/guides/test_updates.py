@@ -6,6 +6,7 @@ import json
 import os
 import re
 import shutil
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -21,21 +22,42 @@ from tests.support.servers.registry import TestRegistry, running_registry, tool
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 GOOD = "[ -e /config/pages ] || echo Welcome > /config/pages; exec sleep 1000"
 BAD = "echo damaged > /config/pages; exit 1"
+SYSTEMCTL = "systemctl() { cat invocation 2> /dev/null; }; export -f systemctl"
+"""Stands for systemd, which gives each run of the engine an id."""
 
 
 def as_script(unit: str) -> str:
     """Return what systemd would run for the instance `wiki` of a unit."""
     prefixes = {"WorkingDirectory": "cd ", "EnvironmentFile": "set -a; . ", "ExecStart": ""}
-    settings = re.findall(r"^(\w+)=(.*)", (ROOT / "deploy" / unit).read_text().replace("%i", "wiki"), re.MULTILINE)
-    return "(" + "; ".join(prefixes[key] + value for key, value in settings if key in prefixes) + ")"
+    text = (ROOT / "deploy" / unit).read_text().replace("%i", "wiki").replace("\\\n", " ").replace("$$", "$")
+    settings = re.findall(r"^(\w+)=(.*)", text, re.MULTILINE)
+    return f"({SYSTEMCTL}; " + "; ".join(prefixes[key] + value for key, value in settings if key in prefixes) + ")"
 
 
-def update(guide: Guide, engine: Engine, registry: TestRegistry) -> None:
+def update(guide: Guide, engine: Engine, registry: TestRegistry, folder: Path) -> None:
     for section, command in (("Label the project", GOOD), ("When an update fails", BAD)):
         registry.push("wiki", "latest", image_of(busybox_layer(), Cmd=["sh", "-c", command]))
         guide.run(engine, section)
     assert "the engine asked to roll wiki back" in engine.replay("why", "wiki-wiki-1").stdout.lower()
     assert engine.replay("verify").returncode == 0
+    container_id = engine.json("/containers/wiki-wiki-1/json")["Id"]
+    script = as_script("ishmael-update@.service").replace("/srv/wiki", str(folder))
+    done = subprocess.run(["bash", "-ec", script], env=engine.environment, capture_output=True, text=True, check=False)
+    assert done.returncode == 1 and "Skip the update of wiki: wiki would get the image" in done.stderr, done.stderr
+    assert engine.json("/containers/wiki-wiki-1/json")["Id"] == container_id
+    engine.wait_for(lambda: "update of wiki is skipped" in engine.out("why", "wiki"))
+
+
+@pytest.mark.parametrize(
+    ("first_up", "ups", "code"),
+    [("true", 1, 0), ("return 1", 1, 1), ("return 137", 2, 0), ("echo 2 > invocation; return 1", 2, 0)],
+    ids=["good", "failed", "client killed", "engine restarted"],
+)
+def test_the_unit_repeats_only_an_up_that_was_interrupted(tmp_path: Path, first_up: str, ups: int, code: int) -> None:
+    docker = f'docker() {{ [ "$2" = up ] || return 0; echo >> ups; [ $(wc -l < ups) != 1 ] || {{ {first_up}; }}; }}'
+    script = as_script("ishmael-update@.service").replace("/srv/wiki", str(tmp_path))
+    done = subprocess.run(["bash", "-ec", f"{docker}; export -f docker; {script}"], check=False)
+    assert (len((tmp_path / "ups").read_text()), done.returncode) == (ups, code)
 
 
 def test_a_bad_update_is_rolled_back_and_the_data_moves_to_another_host(
@@ -58,7 +80,7 @@ def test_a_bad_update_is_rolled_back_and_the_data_moves_to_another_host(
             "/srv/wiki": tmp_path / "wiki",
         }
         with Guide("guides/updates.md", tmp_path, replace) as guide:
-            update(guide, engine, registry)
+            update(guide, engine, registry, tmp_path / "wiki")
             guide.run(engine, "Back up every night", **cache)
             engine.wait_for(lambda: messages.exists() and "3 times. It was rolled back" in messages.read_text())
             shutil.move(tmp_path / "wiki/config", tmp_path / "lost")

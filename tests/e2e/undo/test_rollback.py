@@ -285,7 +285,8 @@ def test_a_rollback_changes_nothing_if_it_meets_a_conflict(engine: Engine) -> No
     status, answer = engine.request("POST", "/deployments/web/rollback?with-data=1")
     assert (status, json.loads(answer)["message"]) == (
         409,
-        "cannot roll back to deployment 1: container backup uses volume data",
+        "cannot roll back to deployment 1: container backup uses volume data; "
+        "stop it, or make it a service of the project",
     )
     assert engine.request("POST", "/deployments/web/rollback?to=9")[0] == 404
     assert inspect(engine, "web") == web
@@ -403,7 +404,7 @@ def test_a_pruned_anonymous_volume_comes_back(engine: Engine) -> None:
     run_web(engine, "two")
     assert len(engine.post("/volumes/prune")["VolumesDeleted"]) == 1
     assert "`docker rollback --forget web`" in engine.cli("undo", "--forget", "--all").stderr
-    assert engine.post("/deployments/web/rollback?detach=1")["Warnings"] == []
+    assert engine.post("/deployments/web/rollback?detach=1")["Warnings"][0].startswith("/cache of web goes back to")
     assert engine.out("exec", "web", "ls", "/cache") == "entry"
 
 

@@ -24,7 +24,7 @@ BOTH_SOURCES = pytest.mark.parametrize("has_folder", [False, True], ids=["volume
 NEVER_OBSERVED = "--deployment-observation=86400"
 
 
-def rendered(file: ComposeFile, source: str) -> str:
+def rendered(file: ComposeFile, source: str, flags: Path) -> str:
     common = {"image": "busybox", "command": "sleep 1000", "stop_signal": "SIGKILL", "volumes": [f"{source}:/data"]}
     migrated = {**common, "depends_on": {"migrate": {"condition": "service_completed_successfully"}}}
     version = {"environment": [f"VERSION={file.version}"]}
@@ -37,6 +37,10 @@ def rendered(file: ComposeFile, source: str) -> str:
         "app": {**migrated, **version, "command": application, "restart": "on-failure:3"},
         **({file.worker: {**migrated, "scale": file.workers}} if file.workers else {}),
     }
+    if file.has_bystanders:
+        watch = ["sh", "-c", "until [ -e /flags/broken ]; do sleep 0.2; done; exit 1"]
+        services["sidecar"] = {**common, "command": watch, "volumes": [f"{flags}:/flags:ro"]}
+        services["helper"] = {**common, "command": "true", "volumes": [], "restart": "always"}
     return json.dumps({"services": services, "volumes": {"data": {}}})
 
 
@@ -47,18 +51,34 @@ class RealHost:
         self._project = compose.Project(engine, folder)
         self._source = tempfile.mkdtemp(dir=folder) if has_folder else "data"
         self._data = Path(self._source if has_folder else engine.data_root / "volumes/shop_data/_data", "number")
+        self._broken = Path(tempfile.mkdtemp(dir=folder), "broken")
 
     def close(self) -> None:
         clear(self._engine)
 
     def up(self, file: ComposeFile, *, recreate: bool, start: bool) -> None:
         options = ["-d" if start else "--no-start", "--remove-orphans", *["--force-recreate"] * recreate]
-        done = self._project.write(compose=rendered(file, self._source)).run("up", *options)
+        done = self._project.write(compose=rendered(file, self._source, self._broken.parent)).run("up", *options)
         assert bool(done.returncode) == (start and file.fault == "failed migration"), done.stderr
         self._engine.wait_for(self._is_at_rest)
 
     def _is_at_rest(self) -> bool:
-        return all(row["State"] in ("created", "exited") for row in self.containers() if row["Command"] != "sleep 1000")
+        lasting = {"/shop-helper-1", *["/shop-sidecar-1"] * (not self._broken.exists())}
+        rows = (row for row in self.containers() if row["Command"] != "sleep 1000" and row["Names"][0] not in lasting)
+        return all(row["State"] in ("created", "exited") for row in rows)
+
+    def set_sidecar(self, *, is_broken: bool) -> None:
+        self._broken.touch() if is_broken else self._broken.unlink()
+        self._engine.wait_for(self._is_at_rest)
+
+    def set_folder(self, *, is_exchanged: bool) -> None:
+        folder, aside = Path(self._source), Path(f"{self._source}-moved")
+        if is_exchanged:
+            folder.rename(aside)
+            folder.mkdir()
+        else:
+            folder.rmdir()
+            aside.rename(folder)
 
     def down(self, *, volumes: bool) -> None:
         # Without the file, Compose 2 reads the services from labels, and fails if a prune has removed a dependency.

@@ -89,7 +89,7 @@ def simulated_drivers(machine: Machine, gate: Gate, faults: Faults) -> Drivers:
         egress=SimulatedEgressFilter(gate, faults),
         logs=absent,
         inspectors=(SimulatedNetworkInspector(*common),),
-        process_table=cast(Any, SimulatedProcessTable()),
+        process_table=cast(Any, SimulatedProcessTable(*common)),
         registry=cast(Any, SimulatedRegistry()),
         signatures=absent,
         repositories=absent,

@@ -123,6 +123,8 @@ class SimulatedRuntime:
             if arguments[:1] == ["nosuchcmd"]:
                 message = 'exec: "nosuchcmd": executable file not found in $PATH'
                 raise DriverError("start", PREFIX + message, kind=ErrorKind.INVALID, exit_code=127)
+            if launch.container_id in self._machine.unstartable:
+                raise DriverError("start", f"{PREFIX}no such device")
             if launch.container_id not in self._machine.rootfs | self._machine.parts.keys():
                 self._machine.violations.append(f"{launch.container_id[:12]} starts without a read-write layer")
             process = self._machine.spawn(key, Behaviour.of(arguments), namespace)

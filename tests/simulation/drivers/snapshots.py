@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 
 from engine.aggregates.values.ids import VolumeName
-from engine.aggregates.values.volume.folders import Folder
+from engine.aggregates.values.volume.folders import Data, Folder
 from engine.drivers.interfaces.snapshots import Freeze, Progress, TreeCopy
 from engine.lib.errors import DriverError, ErrorKind
 from tests.simulation.drivers.storage import Part
@@ -55,7 +55,13 @@ class SimulatedSnapshotFiles(Part):
         yield b""
 
     async def find_folder(self, path: str) -> Folder:
-        return await self.perform("find folder", lambda: Folder(path, self.machine.folder_identities.get(path, "1")))
+        if identity := await self.perform("find folder", lambda: self.machine.folder_identities.get(path, "1")):
+            return Folder(path, identity)
+        raise DriverError("cannot open folder", "no such file or directory", kind=ErrorKind.NOT_FOUND)
+
+    async def copy_sizes(self, sources: Sequence[Data]) -> Mapping[Data, int]:
+        sizes = self.machine.file_bytes
+        return await self.perform("measure data", lambda: {data: sizes.get(data.name, 0) for data in sources})
 
     async def real_path(self, path: str) -> str:
         return path

@@ -249,7 +249,10 @@ class SimulatedKeptFiles(Part):
         )
 
 
-class SimulatedProcessTable:
+class SimulatedProcessTable(Part):
+    async def file_in_use(self, pids: Sequence[int], folder: str) -> str:
+        return min((path for path in self.machine.open_files if path.startswith(f"{folder}/")), default="")
+
     async def port_program(self, port: int, protocol: str, addresses: Collection[str]) -> str | None:
         return None
 
@@ -259,7 +262,13 @@ class SimulatedHostPaths(Part):
         return []
 
     async def ensure(self, path: str, *, create: bool) -> None:
-        await self.perform("ensure path", lambda: None)
+        def ensure() -> None:
+            if self.machine.folder_identities.get(path) == "":
+                if not create:
+                    raise DriverError("ensure path", f"{path} does not exist", kind=ErrorKind.INVALID)
+                self.machine.folder_identities[path] = "created"
+
+        await self.perform("ensure path", ensure)
 
     async def owner(self, path: str) -> tuple[int, int]:
         return await self.perform("examine path", lambda: (1000, 1000))

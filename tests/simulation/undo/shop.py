@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+from itertools import takewhile
 from typing import Any
 
 import trio
 
+from engine.aggregates.values.container.compose import project_of
 from engine.lib.clock import SECOND_NS
 from tests.simulation.faults import SimulatedClock
 from tests.simulation.lives import IMAGE
-from tests.simulation.machine import Behaviour
+from tests.simulation.machine import Behaviour, Key, Process
 from tests.simulation.test_regressions import World
 from tests.support.rollback.machine import DAMAGED, ComposeFile
 
@@ -19,6 +21,29 @@ FOLDER = "/srv/shop/data"
 MIGRATED = "migrate:service_completed_successfully:false"
 PAUSE_S = 7
 """Separates two commands of one client."""
+
+
+def body_of(
+    service: str,
+    behaviour: Behaviour = Behaviour(),  # noqa: B008 - frozen
+    *,
+    restart: str = "no",
+    binds: tuple[str, ...] = (),
+    labels: dict[str, str] | None = None,
+    has_check: bool = False,
+    version: int = 0,
+) -> dict[str, Any]:
+    """Return the request that creates another service of the project. Its health check passes unless overridden."""
+    own = {"project": "shop", "service": service, "container-number": "1", "config-hash": str(version)}
+    check = {"Test": ["CMD", *Behaviour(after_s=0.01).words], "Interval": 2 * SECOND_NS, "Retries": 1}
+    return {
+        "Image": IMAGE,
+        "Cmd": behaviour.words,
+        "Env": [f"VERSION={version}"],
+        "Labels": {COMPOSE + key: value for key, value in own.items()} | (labels or {}),
+        "Healthcheck": check if has_check else None,
+        "HostConfig": {"Binds": list(binds), "NetworkMode": NETWORK, "RestartPolicy": {"Name": restart}},
+    }
 
 
 class Shop:
@@ -32,6 +57,18 @@ class Shop:
         self.app_image = IMAGE
         self.start_errors: list[str] | None = None
         """If it is a list, a start may fail, which ends `up`."""
+        self.others: dict[str, dict[str, Any]] = {}
+        """More containers of the project, by name. `up` starts them first."""
+        self.overrides: dict[tuple[str, bool], Behaviour] = {}
+        """What processes do instead of their commands, by the container's name and whether they are probes."""
+        self._names: dict[str, str] = {}
+        spawn = world.machine.spawn
+
+        def spawn_overridden(key: Key, behaviour: Behaviour, namespace: Any) -> Process:
+            name = self._names.get(key[0], "")
+            return spawn(key, self.overrides.get((name, bool(key[2])), behaviour), namespace)
+
+        world.machine.spawn = spawn_overridden  # type: ignore[method-assign]
 
     @property
     def data(self) -> int | None:
@@ -40,6 +77,14 @@ class Shop:
 
     def write(self, data: int) -> None:
         self.world.machine.file_bytes[self.source] = data
+
+    def end(self, name: str, code: int) -> None:
+        """Let the program of a container exit, if it runs."""
+        if process := self.world.machine.find(self.world.state(name).container_id):
+            self.world.machine.end(process, code)
+
+    async def conditions(self, kind: str) -> list[dict[str, str]]:
+        return [each for each in (await self.world.ask("GET", "/health")).json["Conditions"] if each["Kind"] == kind]
 
     async def containers(self) -> list[dict[str, Any]]:
         return (await self.world.ask("GET", "/containers/json?all=1", status=200)).json
@@ -55,14 +100,16 @@ class Shop:
         await self.world.ask("GET", "/_ping")
         await trio.sleep(PAUSE_S)
 
-    async def up(self, file: ComposeFile, *, recreate: bool = False, start: bool = True) -> None:
+    async def up(self, file: ComposeFile, *, recreate: bool = False, start: bool = True, until: str = "") -> None:
+        """Run `compose up`. The client dies before it starts the container `until`."""
         ask = self.world.ask
         labels = {COMPOSE + "project": "shop"}
         await ask("POST", "/networks/create", {"Name": NETWORK, "Labels": labels})
         if self.source == VOLUME:
             await ask("POST", "/volumes/create", {"Name": VOLUME, "Labels": labels | self.volume_labels}, status=201)
         wanted = self._bodies(file)
-        hashes = {row["Names"][0][1:]: row["Labels"][COMPOSE + "config-hash"] for row in await self.containers()}
+        own = (row for row in await self.containers() if project_of(row["Labels"]))
+        hashes = {row["Names"][0][1:]: row["Labels"][COMPOSE + "config-hash"] for row in own}
         for name in sorted(hashes.keys() - wanted.keys()):
             await self._remove(name)
         for name, body in wanted.items():
@@ -72,7 +119,8 @@ class Shop:
                 await ask("POST", f"/containers/create?name=new_{name}", body, status=201)
                 await self._remove(name)
                 await ask("POST", f"/containers/new_{name}/rename?name={name}", status=204)
-        for name in wanted if start else ():
+        self._names |= {row["Id"]: row["Names"][0][1:] for row in await self.containers()}
+        for name in takewhile(lambda name: name != until, wanted) if start else ():
             answer = await ask("POST", f"/containers/{name}/start")
             if answer.status >= 400 and self.start_errors is not None:
                 self.start_errors.append(answer.json["message"])
@@ -81,7 +129,7 @@ class Shop:
             if name == "shop-migrate-1":
                 if file.damages and self.world.state(name).run == 1:
                     self.write(DAMAGED)
-                if (await ask("POST", f"/containers/{name}/wait")).json["StatusCode"]:
+                if file.fault == "slow migration" or (await ask("POST", f"/containers/{name}/wait")).json["StatusCode"]:
                     break
         await trio.sleep(PAUSE_S)
 
@@ -98,7 +146,8 @@ class Shop:
         await self.world.ask("DELETE", f"/containers/{name}?force=1", status=204)
 
     def _bodies(self, file: ComposeFile) -> dict[str, dict[str, Any]]:
-        migration = Behaviour(after_s=0.1, code=int(file.fault == "failed migration"))
+        after_s = None if file.fault == "slow migration" else 0.1
+        migration = Behaviour(after_s=after_s, code=int(file.fault == "failed migration"))
         application = Behaviour(after_s=0.01, code=1) if file.fault == "crash" else Behaviour()
         services = [
             ("db", 1, 0, Behaviour(), ""),
@@ -107,7 +156,10 @@ class Shop:
             *((file.worker, number + 1, 0, Behaviour(), MIGRATED) for number in range(file.workers)),
         ]
         app_labels = self.app_labels | ({"ishmael.on-failed-update": file.on_failure} if file.on_failure else {})
-        bodies = {}
+        bodies = dict(self.others)
+        if file.has_bystanders:
+            bodies["shop-sidecar-1"] = body_of("sidecar")
+            bodies["shop-helper-1"] = body_of("helper", Behaviour(after_s=3), restart="always")
         for service, number, version, behaviour, depends_on in services:
             labels = {"project": "shop", "service": service, "depends_on": depends_on}
             labels |= {"container-number": str(number), "config-hash": str(version)}
@@ -118,7 +170,7 @@ class Shop:
                 "Env": [f"VERSION={version}"],
                 "Labels": {COMPOSE + key: value for key, value in labels.items()}
                 | (app_labels if service == "app" else {})
-                | ({"ishmael.snapshot": "/data"} if (service, self.source) == ("db", FOLDER) else {}),
+                | ({"ishmael.snapshot": "/data"} if service == "db" and self.source != VOLUME else {}),
                 "HostConfig": {"Binds": [f"{self.source}:/data"], "NetworkMode": NETWORK, "RestartPolicy": policy},
             }
         return bodies

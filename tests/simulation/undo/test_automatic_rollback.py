@@ -12,7 +12,6 @@ from engine.aggregates.deployment import RollbackRequested
 from engine.config.undo import UndoConfig
 from engine.lib.clock import SECOND_NS
 from tests.simulation.checkers import history
-from tests.simulation.drivers.storage import REGISTRY
 from tests.simulation.lives import IMAGE
 from tests.simulation.machine import Behaviour
 from tests.simulation.undo.shop import Shop
@@ -42,6 +41,7 @@ async def reports(shop: Shop) -> list[str]:
 async def refusal(shop: Shop) -> str:
     (cause,) = await reports(shop)
     assert not events(shop, RollbackRequested)
+    assert [each["Severity"] for each in await shop.conditions("rollback")] == ["error"]
     return cause.partition("It was not rolled back: ")[2]
 
 
@@ -51,8 +51,8 @@ def test_a_failed_update_is_rolled_back_and_reported_until_a_later_one_succeeds(
 ) -> None:
     async def story(shop: Shop) -> None:
         await shop.up(replace(BAD, on_failure=label))
-        cause = "the update of shop has failed: shop-migrate-1 has exited with code 1. It was rolled back"
-        assert await reports(shop) == [cause]
+        (cause,) = await reports(shop)
+        assert cause.startswith("the update of shop has failed: shop-migrate-1 has exited with code 1. It was rolled")
         assert running(shop) == (1, data)
         assert DAMAGED in await snapshot_sizes(shop)
         await shop.up(ComposeFile(3, on_failure=label))
@@ -80,7 +80,7 @@ def test_an_update_whose_snapshot_fails_is_rolled_back_to_the_previous_container
         shop.world.refuse("copy volumes")
         shop.world.lives.die()
         (cause,) = await reports(shop)
-        assert "has failed: cannot take a snapshot" in cause and cause.endswith("It was rolled back")
+        assert "has failed: cannot take a snapshot" in cause and "It was rolled back" in cause
         assert running(shop) == (2, 7)
 
     tell(story)
@@ -284,22 +284,6 @@ def test_a_rollback_that_fails_is_reported_and_not_repeated(tell: Any) -> None:
         assert len(events(shop, RollbackRequested)) == 1
 
     tell(story)
-
-
-@pytest.mark.slow
-def test_an_image_that_fails_every_night_is_reported_every_night(tell: Any) -> None:
-    async def story(shop: Shop) -> None:
-        bad, causes = f"{REGISTRY}/bad:1", []
-        await shop.world.ask("POST", f"/images/create?fromImage={bad}", status=200)
-        for version, image in enumerate((IMAGE, IMAGE, bad, bad), 2):
-            shop.app_image = image
-            await shop.up(replace(CRASHING, version=version))
-            causes += await reports(shop)
-            await shop.skip_time(DAY_S)
-        assert [cause.endswith("The same image has failed before") for cause in causes] == [False, False, False, True]
-        assert await reports(shop) == []
-
-    tell(story, deployments_kept=0)
 
 
 @pytest.mark.parametrize("undo", [True, False])

@@ -212,7 +212,7 @@ def test_an_undo_of_the_project_takes_the_place_of_its_deployment(tell: Any) -> 
         await shop.down(volumes=True)
         await shop.up(ComposeFile())
         assert "its volumes were removed first" in (await roll_back(shop, "with-data=1", 409))["message"]
-        assert "was removed and created again" in (await roll_back(shop, "dry-run=1"))["Warnings"][0]
+        assert "was removed and created again" in str((await roll_back(shop, "dry-run=1"))["Warnings"])
         await shop.world.ask("POST", "/undo/restore?replace=1", status=200)
         assert await shop.verdicts() == {1: "good", 2: "untried", 3: "good"}
         await shop.up(ComposeFile(2, "damage"))

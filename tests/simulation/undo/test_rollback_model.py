@@ -24,14 +24,17 @@ from tests.sampling import sample_size
 from tests.simulation.drivers.storage import FREE_BYTES
 from tests.simulation.faults import SimulatedClock
 from tests.simulation.lives import EngineGoneError
+from tests.simulation.machine import Behaviour
 from tests.simulation.simulation import MEMORY
 from tests.simulation.test_regressions import World, play
-from tests.simulation.undo.shop import PAUSE_S, Shop
+from tests.simulation.undo.shop import FOLDER, PAUSE_S, Shop, body_of
 from tests.simulation.undo.test_automatic_rollback import up_without_a_snapshot
 from tests.support.rollback.machine import ComposeFile, Histories
 
 OBSERVATION_S = 4500
 """Longer than all commands of a history and than the retries of an update; a small part of undo's day."""
+TIMEOUT_S = 400
+"""Longer than `dependency-timeout`."""
 MONTH_S = 30 * 86_400
 LABELS = st.sampled_from(("", "rollback-with-data", "", "rollback"))
 
@@ -79,6 +82,37 @@ class SimulatedHost:
 
     def up(self, file: ComposeFile, *, recreate: bool, start: bool) -> None:
         self._run(lambda: self._shop.up(file, recreate=recreate, start=start))
+
+    def up_until(self, file: ComposeFile, name: str) -> None:
+        self._run(lambda: self._shop.up(file, until=name))
+
+    def run_backup(self, code: int) -> None:
+        async def run() -> None:
+            body = body_of("backup", Behaviour(after_s=1, code=code), binds=(f"{self._shop.source}:/data:ro",))
+            await self._world.ask("POST", "/containers/create?name=shop-backup-1", body, status=201)
+            await self._world.ask("POST", "/containers/shop-backup-1/start", status=204)
+
+        self._run(run)
+
+    def end(self, name: str, code: int) -> None:
+        async def end() -> None:
+            self._shop.end(name, code)
+            await trio.sleep(1)
+
+        self._run(end)
+
+    def set_sidecar(self, *, is_broken: bool) -> None:
+        self._shop.overrides = {("shop-sidecar-1", False): Behaviour(after_s=0.01, code=1)} if is_broken else {}
+        if is_broken:
+            self.end("shop-sidecar-1", 1)
+
+    def set_folder(self, *, is_exchanged: bool) -> None:
+        self._world.machine.folder_identities[FOLDER] = "2" if is_exchanged else "1"
+
+    def errors(self) -> set[str]:
+        """Return the kinds of the conditions with the severity error."""
+        conditions = self._run(lambda: self._world.ask("GET", "/health")).json["Conditions"]
+        return {each["Kind"] for each in conditions if each["Severity"] == "error"}
 
     def up_without_a_snapshot(self, file: ComposeFile) -> None:
         self._run(lambda: up_without_a_snapshot(self._shop, file))
@@ -168,7 +202,7 @@ class SimulatedHistories(Histories):
             self.host.leave_alone(self.crash_in_response)
             if self.model.respond(labels.pop(), self.removed_volume):
                 self.pruned -= self.model.containers
-                assert self.ids(other_than="running") == self.ids(service="migrate")
+                assert self.not_running() == self.ids(service="migrate")
 
     def observe(self) -> None:
         super().observe()
@@ -194,14 +228,81 @@ class SimulatedHistories(Histories):
         self.host.leave_alone(None)
         self.model.deploy(fails=True)
 
-    def is_running_well(self) -> bool:
-        model = self.model
-        return any(
-            (each.containers, each.volume) == (model.containers, model.volume) and each.verdict != "failed"
-            for each in model.deployments[-1:]
-        )
+    def begin_update(self, fault: str, label: str, until: str = "") -> None:
+        """Update a good deployment, and leave the update alone. The client dies before it starts `until`."""
+        self.file = replace(self.file, version=next(self.numbers), fault=fault, on_failure=label)
+        self.host.up_until(self.file, until)
+        self.model.containers, self.last_down = self.ids(), None
+        self.started |= self.ids(other_than="created")
+        self.model.deploy(fails=False)
+        self.write()
+        self.host.leave_alone(None)
 
-    @precondition(is_running_well)
+    @precondition(Histories.is_good)
+    @rule(label=LABELS, is_long=st.booleans())
+    def interrupt_an_update_and_repeat_it(self, label: str, is_long: bool) -> None:
+        self.begin_update("", label, until="shop-app-1")
+        if is_long:
+            self.host.skip_time(TIMEOUT_S)
+            self.model.deployments[-1].verdict = "failed"
+        self.engine_agrees_with_the_model()
+        assert "interrupted" in self.host.errors()
+        self.up()
+        assert "interrupted" not in self.host.errors()
+        self.recover()
+
+    @precondition(Histories.is_good)
+    @rule(label=LABELS, code=st.integers(0, 1))
+    def migrate_slowly(self, label: str, code: int) -> None:
+        self.begin_update("slow migration", label)
+        self.host.skip_time(TIMEOUT_S)
+        self.model.deployments[-1].verdict = "failed"
+        self.engine_agrees_with_the_model()
+        assert self.host.errors() == ({"rollback"} if label else set())
+        self.host.end("shop-migrate-1", code)
+        if code:
+            self.host.leave_alone(None)
+            if label:
+                self.model.respond(label, self.removed_volume)
+        else:
+            for name in ("app", *(self.file.worker,) * self.file.workers):
+                for container_id in self.ids(service=name):
+                    self.host.request("POST", f"/containers/{container_id}/start")
+            self.recover()
+        self.file = replace(self.file, version=next(self.numbers), fault="")
+
+    @precondition(lambda self: self.is_good() and self.file.has_bystanders and not self.model.is_sidecar_broken)
+    @rule(label=LABELS, is_long=st.booleans())
+    def lose_the_sidecar_after_a_good_update(self, label: str, is_long: bool) -> None:
+        self.begin_update("", label)
+        self.host.end("shop-sidecar-1", 1)
+        self.host.leave_alone(None)
+        if is_long:
+            self.host.skip_time(TIMEOUT_S)
+            self.model.outlast_sidecar()
+        self.engine_agrees_with_the_model()
+        assert self.host.errors() == ({"rollback"} if label and is_long else set())
+        self.host.request("POST", "/containers/shop-sidecar-1/start")
+        self.recover()
+
+    @precondition(Histories.is_good)
+    @rule(code=st.integers(0, 1))
+    def run_a_backup_job_and_remove_it(self, code: int) -> None:
+        self.host.run_backup(code)
+        self.model.containers = self.ids()
+        self.model.deploy(fails=bool(code))
+        self.write()
+        self.host.leave_alone(None)
+        self.engine_agrees_with_the_model()
+        self.model.containers -= self.ids(service="backup")
+        self.host.request("DELETE", "/containers/shop-backup-1")
+        self.model.deploy(fails=False)
+
+    def recover(self) -> None:
+        self.model.recover()
+        self.wait()
+
+    @precondition(Histories.is_running_well)
     @rule(label=LABELS, events=st.none() | st.integers(0, 120))
     def fail_to_take_the_snapshot(self, label: str, events: int | None) -> None:
         self.file = replace(self.file, version=next(self.numbers), fault="damage", on_failure=label)
@@ -209,7 +310,7 @@ class SimulatedHistories(Histories):
         self.model.containers = self.ids()
         self.host.leave_alone(events)
         if self.model.block(label):
-            assert self.ids(other_than="running") == self.ids(service="migrate")
+            assert self.not_running() == self.ids(service="migrate")
 
     @rule()
     def wait_a_month(self) -> None:

@@ -3,6 +3,9 @@
 The project `shop` has a service `db` with the marked volume `shop_data`, a job `migrate`, a service `app`, and optional
 workers. The data is a number. A migration that damages it does so in its first run. A host can instead keep
 it in a marked bind folder, which `down -v` does not remove.
+
+A history may have two bystanders, which mount no data and on which nothing depends: a `sidecar` that can break, and a
+`helper` that exits with 0 and is restarted.
 """
 
 from __future__ import annotations
@@ -19,7 +22,9 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from tests.support.rollback.model import Deployment, Project, Volume
 
 DAMAGED = 666
+BYSTANDERS = ("/shop-sidecar-1", "/shop-helper-1")
 FAULTS = st.sampled_from(("failed migration", "", "damage", "crash"))
+SIDECARS = st.sampled_from(("broken", "working", ""))
 
 
 @dataclass(frozen=True)
@@ -27,7 +32,8 @@ class ComposeFile:
     """A version of the project.
 
     Attributes:
-        fault: "", "damage", "failed migration" (which also damages the data), or "crash" (of the application).
+        fault: "", "damage", "failed migration" (which also damages the data), "crash" (of the application), or "slow
+            migration" (which runs until the test ends it).
         on_failure: The application's label `ishmael.on-failed-update`, or "".
     """
 
@@ -36,6 +42,7 @@ class ComposeFile:
     worker: str = "worker"
     workers: int = 0
     on_failure: str = ""
+    has_bystanders: bool = False
 
     @property
     def damages(self) -> bool:
@@ -64,6 +71,12 @@ class Host(Protocol):
         """Return the data; None if the volume does not exist."""
 
     def write(self, data: int) -> None: ...
+
+    def set_sidecar(self, *, is_broken: bool) -> None:
+        """Let the sidecar exit with 1, now and after each start; or let its next start succeed."""
+
+    def set_folder(self, *, is_exchanged: bool) -> None:
+        """Put another directory in the place of the marked folder, or bring the right one back."""
 
     def let_observation_pass(self, verdicts: dict[int, str]) -> None:
         """Let the observation period pass, after which the deployments must have these verdicts."""
@@ -97,6 +110,20 @@ class Histories(RuleBasedStateMachine):
         rows = (row for row in self.host.containers() if service in row["Names"][0] and row["State"] != other_than)
         return frozenset(row["Id"] for row in rows)
 
+    def not_running(self) -> frozenset[str]:
+        rows = (row for row in self.host.containers() if row["Names"][0] not in BYSTANDERS)
+        return frozenset(row["Id"] for row in rows if row["State"] != "running")
+
+    def is_running_well(self) -> bool:
+        model = self.model
+        return any(
+            (each.containers, each.volume) == (model.containers, model.volume) and each.verdict != "failed"
+            for each in model.deployments[-1:]
+        )
+
+    def is_good(self) -> bool:
+        return self.is_running_well() and self.model.deployments[-1].verdict == "good"
+
     def verdicts(self) -> dict[int, str]:
         return {each.number: each.verdict for each in self.model.deployments}
 
@@ -113,12 +140,15 @@ class Histories(RuleBasedStateMachine):
             model.volume.data = DAMAGED
         self.started |= started
 
-    @initialize(is_observed=st.booleans(), first_update=FAULTS | st.none())
-    def install(self, is_observed: bool, first_update: str | None = None) -> None:
+    @initialize(is_observed=st.booleans(), first_update=FAULTS | st.none(), sidecar=SIDECARS)
+    def install(self, is_observed: bool, first_update: str | None = None, sidecar: str = "") -> None:
+        self.file = replace(self.file, has_bystanders=bool(sidecar))
         self.up()
         self.write()
         if is_observed:
             self.wait()
+        if is_observed and sidecar == "broken":
+            self.break_sidecar()
         if first_update is not None:
             self.update(first_update)
 
@@ -144,6 +174,20 @@ class Histories(RuleBasedStateMachine):
     def change_workers(self, worker: str, workers: int) -> None:
         self.file = replace(self.file, worker=worker, workers=workers)
         self.up()
+
+    @precondition(lambda self: self.file.has_bystanders and self.is_good())
+    @rule()
+    def break_sidecar(self) -> None:
+        self.model.is_sidecar_broken = True
+        self.host.set_sidecar(is_broken=True)
+
+    @precondition(lambda self: self.host.has_folder and self.model.deployments)
+    @rule(with_data=st.booleans())
+    def roll_back_to_an_exchanged_folder(self, with_data: bool) -> None:
+        for is_exchanged in (True, False):
+            self.model.is_folder_exchanged = is_exchanged
+            self.host.set_folder(is_exchanged=is_exchanged)
+            self.roll_back(with_data)
 
     @precondition(lambda self: self.model.volume)
     @rule()
@@ -198,10 +242,10 @@ class Histories(RuleBasedStateMachine):
 
     def check_rollback(self, target: Deployment | None, to: str, *, with_data: bool) -> None:
         succeeds = self.model.roll_back(target, with_data=with_data, removed_volume=self.removed_volume)
-        before = self.ids(other_than="running")
+        before = self.not_running()
         status, answer = self.host.request("POST", f"/deployments/shop/rollback?to={to}&with-data={with_data:d}")
         assert not status or (status == 200) == succeeds, answer  # Without a status, the engine has crashed.
-        assert self.ids(other_than="running") == (self.ids(service="migrate") if succeeds else before)
+        assert self.not_running() == (self.ids(service="migrate") if succeeds else before)
         self.pruned -= self.model.containers
         self.last_down = None
 

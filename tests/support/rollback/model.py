@@ -18,6 +18,7 @@ class Deployment:
     data: int | None = None
     has_ended_long_ago: bool = False
     is_update: bool = False  # A client has made it, and it has a new container.
+    counts_sidecar: bool = False  # The verdict depends on the sidecar, because it is changed or worked before.
 
 
 @dataclass(eq=False)
@@ -32,14 +33,19 @@ class Project:
     deployments: list[Deployment] = field(default_factory=list)
     lost: set[str] = field(default_factory=set)
     blocked_number: int = 0  # Of the last update whose snapshot has failed, until a deployment begins.
+    is_sidecar_broken: bool = False  # It has broken in a good deployment, and exits with 1 after each start.
+    is_folder_exchanged: bool = False
 
     def deploy(self, *, fails: bool) -> None:
         """A command has changed the set of containers. It has not touched the data yet."""
         places = self.deployments[-1].places if self.deployments else []
         is_update = any(self.containers - each.containers for each in self.deployments[-1:])
+        is_all_new = self._best(places) is None
+        fails = fails or (is_all_new and self.is_sidecar_broken)
         self._end()
         self._begin("failed" if fails else "untried", [*places, self._next_number()], [])
         self.deployments[-1].is_update = is_update
+        self.deployments[-1].counts_sidecar = is_all_new or not self.is_sidecar_broken
 
     def block(self, label: str) -> bool:
         """The snapshot before an update fails, and clients leave it alone. Return whether it is rolled back."""
@@ -53,6 +59,16 @@ class Project:
         for current in self.deployments[-1:]:
             current.verdict = "good" if current.verdict == "untried" else current.verdict
             self._drop_surplus()
+
+    def outlast_sidecar(self) -> None:
+        """The sidecar is down for longer than `dependency-timeout`. That never causes a rollback."""
+        if self.deployments[-1].counts_sidecar and self.deployments[-1].verdict == "untried":
+            self.deployments[-1].verdict = "failed"
+
+    def recover(self) -> None:
+        """What had failed runs well for the observation period."""
+        self.deployments[-1].verdict = "untried"
+        self.observe()
 
     def let_hours_pass(self) -> None:
         for each in self.deployments[:-1]:
@@ -85,7 +101,7 @@ class Project:
 
     def roll_back(self, target: Deployment | None, *, with_data: bool, removed_volume: Volume | None) -> bool:
         """Return whether the command succeeds. Otherwise nothing changes."""
-        if target is None or target.verdict == "failed" or target.containers & self.lost:
+        if target is None or target.verdict == "failed" or target.containers & self.lost or self.is_folder_exchanged:
             return False
         if target.data is None if with_data else target.containers == self.containers:
             return False

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from engine.aggregates.catalog import DEPLOYMENT
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.deployment import Activity, Deployment, HistoryState, HistoryStatus, Member, Verdict
+from engine.aggregates.deployment import Activity, Deployment, HistoryState, HistoryStatus, Member, Standing, Verdict
 from engine.aggregates.image.image import ImageAdded
 from engine.aggregates.kept import KeptState, KeptStatus, ObjectKind, RemovedImage, RemovedObject
 from engine.aggregates.network.network import NetworkSettings, NetworkState, NetworkStatus
@@ -131,6 +131,24 @@ def test_a_container_restarts_with_the_owner_of_its_namespace(views: Views) -> N
     ]
     removals = steps.removals("project/a", members, members, {"app"}, views)
     assert ({state.name for state in removals.stop}, removals.containers) == ({"app", "sidecar"}, ())
+
+
+def test_the_deployments_of_version_0_3_are_understood() -> None:
+    member = {"container_id": "a", "name": "web", "role": "web", "on_failure": "rollback"}
+    update = {"number": 2, "lineage": [1, 2], "members": [member], "began_at": 2, "is_update": True}
+    stored = [
+        ("began", {"deployment": {"number": 1, "lineage": [1], "members": [member], "began_at": 1}}),
+        ("began", {"deployment": update}),
+        ("judged", {"number": 2, "verdict": "failed", "failure": "exit", "role": "web"}),
+        ("responded", {"response": {"number": 2, "at": 3, "images": ["i"], "has_failed_before": True}}),
+        ("rollback_requested", {"rollback": {"to": 1, "wanted": [member]}}),
+        ("rolled_back", {}),
+    ]
+    codec, state = EventCodec(DEPLOYMENT.events), DEPLOYMENT.initial("container/web")
+    for name, fields in stored:
+        event = codec.decode(f"deployment.{name}@1", msgspec.msgpack.encode((0, "", "", "", fields)))[2]
+        state = DEPLOYMENT.evolve(state, event)
+    assert (state.status, state.current.members[0].standing) == (HistoryStatus.DEPLOYED, Standing.CHANGED)
 
 
 def test_the_deployments_of_version_0_2_are_ignored() -> None:

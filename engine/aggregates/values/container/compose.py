@@ -38,6 +38,11 @@ def scope_of(name: str, labels: Mapping[str, str] | None) -> str:
     return f"project/{project}" if project else f"container/{name}"
 
 
+def one_off_scope(labels: Mapping[str, str] | None) -> str:
+    """Return `project/NAME` for a container of `compose run`, or "" for any other container."""
+    return f"project/{labels.get(PROJECT_LABEL)}" if labels and is_one_off(labels) else ""
+
+
 def service_of(labels: Mapping[str, str] | None) -> str:
     """Return `project/service` for a service's container, or "" for any other container."""
     project = project_of(labels)

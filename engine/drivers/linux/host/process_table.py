@@ -1,4 +1,4 @@
-"""`docker top`: the output of the host's `ps` for a container's processes. Also finds the user of a port.
+"""`docker top`: the output of the host's `ps` for a container's processes. Also finds the user of a port or file.
 
 The user's arguments determine the columns; only the PID column is required. Source: moby daemon/top_unix.go.
 """
@@ -7,8 +7,10 @@ from __future__ import annotations
 
 import contextlib
 import ipaddress
+import os
+import stat
 import subprocess
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Any
 
 import trio
@@ -43,6 +45,14 @@ class ProcessTable:
                     return f"{match[1]} (pid {match[2]})" if (match := _USER.search(line)) else ""
         return None
 
+    async def file_in_use(self, pids: Sequence[int], folder: str) -> str:
+        prefix = f"{folder.rstrip('/')}/"
+        paths = (path for pid in pids for path in _files_in_use(pid) if path.startswith(prefix))
+        try:
+            return await trio.to_thread.run_sync(next, paths, "", limiter=self._listings)
+        except OSError as error:
+            raise DriverError("restore folder", f"cannot list the open files of a container: {error}") from error
+
     async def rows(self, arguments: str, pids: Sequence[int]) -> dict[str, Any]:
         for renamed in _RENAMED.finditer(arguments):
             column, header = renamed.groups()
@@ -59,6 +69,18 @@ class ProcessTable:
             reason = result.stderr.decode(errors="replace").split("\n")[0]
             raise DriverError("top", f"ps: {reason or f'exit status {result.returncode}'}")
         return table(result.stdout.decode(errors="replace"), pids)
+
+
+def _files_in_use(pid: int) -> Iterator[str]:
+    """Yield the paths that a process has mapped or open for writing. Only /proc is asked, not their file systems."""
+    with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # The process has ended.
+        with open(f"/proc/{pid}/maps", encoding="utf-8", errors="surrogateescape") as mappings:
+            yield from (line.rstrip("\n").split(maxsplit=5)[-1] for line in mappings)
+        with os.scandir(f"/proc/{pid}/fd") as descriptors:
+            for link in descriptors:
+                with contextlib.suppress(FileNotFoundError):  # The file was closed.
+                    if link.stat(follow_symlinks=False).st_mode & stat.S_IWUSR:
+                        yield os.readlink(link.path)
 
 
 def _overlap(bound: str, wanted: str) -> bool:

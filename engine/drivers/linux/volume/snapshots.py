@@ -22,7 +22,7 @@ import trio
 
 from engine.aggregates.values.container.id_map import IdMap
 from engine.aggregates.values.ids import VolumeName
-from engine.aggregates.values.volume.folders import Folder
+from engine.aggregates.values.volume.folders import Data, Folder
 from engine.config.daemon import FOLDER_SNAPSHOT_BYTES_MAX
 from engine.drivers.interfaces.snapshots import Freeze, Progress, TreeCopy
 from engine.drivers.linux import libc
@@ -30,6 +30,7 @@ from engine.drivers.linux.host import user_paths
 from engine.drivers.linux.sandbox.launcher import PIPE, Call, checked
 from engine.drivers.linux.sandbox.trees import Bind, Mounted, encode_id_map
 from engine.drivers.linux.storage.errors import as_driver_error
+from engine.drivers.linux.storage.measuring import tree_sizes
 from engine.drivers.linux.storage.paths import DataRootLayout, sync_directory
 from engine.drivers.linux.storage.tasks.fields import FolderFields, RevertFields
 from engine.drivers.linux.storage.workers import (
@@ -87,6 +88,20 @@ class LinuxSnapshotFiles:
     async def make_folder(self, path: str) -> Folder:
         with as_driver_error(f"{path}: cannot create folder"):
             return await user_paths.access(path, functools.partial(make_folder, path, self._roots))
+
+    async def copy_sizes(self, sources: Sequence[Data]) -> Mapping[Data, int]:
+        paths = {data.name: self._tree(data if isinstance(data, Folder) else data.name).source for data in sources}
+        with as_driver_error("measure data"):
+            if await on_disk(lambda: self._has_reflinks):
+                device = (await on_disk(os.stat, self._snapshots)).st_dev
+                folders = (data.name for data in sources if isinstance(data, Folder))
+                paths = {
+                    p: p
+                    for p in folders
+                    if (await user_paths.access(p, functools.partial(os.stat, p))).st_dev != device
+                }
+        sizes = await tree_sizes(self._workers, paths, allocated=True)
+        return {data: sizes[data.name] for data in sources if data.name in sizes}
 
     async def real_path(self, path: str) -> str:
         return await user_paths.access(path, functools.partial(os.path.realpath, path))

@@ -7,8 +7,9 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.deployment import Activity, Deployment, Verdict
+from engine.aggregates.deployment import Activity, Deployment, Standing, Verdict
 from engine.aggregates.values.container.health import Health, HealthStatus
 from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.labels import SNAPSHOT_LABEL, OnFailedUpdate
@@ -113,7 +114,7 @@ def test_a_member_follows_its_container(
 @pytest.mark.parametrize(("finished_at", "verdict"), [(61, "good"), (60, "untried")])
 def test_containers_that_ran_long_enough_are_adopted_as_good(views: Views, finished_at: int, verdict: str) -> None:
     state = container(created_at=3, finished_at=finished_at, mounts=(mount("data"),), **STOPPED)
-    expected = member(created_at=3, images=("id-shop",), volumes={"data": 3})
+    expected = member(created_at=3, images=("id-shop",), volumes={"data": 3}, may_exit=True)
     assert members.adopted([state], put(views, volume()), 60) == deployment(1, verdict, members=(expected,), began_at=3)
 
 
@@ -167,6 +168,7 @@ def test_the_data_of_a_deployment_excludes_newer_volumes(
         ),
         (SERVICE, {**NEW, "run": 1, "failed_run": 1}, 11, "untried", "", 310),
         (SERVICE, {**NEW, "start_requested_at": 10 * SECOND_NS}, 11, "untried", "", 310),
+        (SERVICE, NEW, 310, "failed", "app was not started after 300 seconds (dependency-timeout)", None),
         (SERVICE, {**EXITED, "exits": 2, "exit_code": 3}, 11, "failed", "app has exited with code 3", None),
         (SERVICE, {**EXITED, "exit_code": 3}, 11, "untried", "", 310),
         (SERVICE, {**STOPPED, "exits": 2}, 11, "untried", "app was stopped", None),
@@ -182,6 +184,39 @@ def test_an_assessment_has_a_problem_or_a_time(
         [member(activity=activity, exits=1)], views, verdicts.Periods(30, 60, 300), 10 * SECOND_NS, now_s * SECOND_NS
     )
     assert found == (Verdict(verdict), problem, due_s and due_s * SECOND_NS, "app")
+
+
+LOOPING = {"exits": 9, "restart_count": 9, "status": Status.RESTARTING, "started_at": 200 * SECOND_NS}
+PERIODIC = {**LOOPING, "clean_exits": 9, "steady_since": 1, "finished_at": 2}
+WORKING = {"standing": Standing.WORKING}
+
+
+@pytest.mark.parametrize(
+    ("recorded", "fields", "now_s", "verdict"),
+    [
+        ({"standing": Standing.IGNORED}, LOOPING, 0, "good"),
+        (WORKING, {}, 59, "untried"),
+        (WORKING, {}, 60, "good"),
+        (WORKING, LOOPING, 299, "untried"),
+        (WORKING, LOOPING, 300, "failed"),
+        (WORKING, {"health": UNHEALTHY}, 299, "untried"),
+        (WORKING, {"health": UNHEALTHY}, 300, "failed"),
+        (WORKING, EXITED, 300, "failed"),
+        (WORKING, STOPPED, 300, "untried"),
+        (WORKING, {"health_since": 290 * SECOND_NS}, 310, "untried"),
+        (WORKING, {"health_since": 305 * SECOND_NS}, 310, "failed"),
+        ({}, PERIODIC, 59, "failed"),
+        ({"may_exit": True}, PERIODIC, 59, "untried"),
+        ({"may_exit": True}, PERIODIC, 61, "good"),
+        ({"may_exit": True}, {**PERIODIC, "clean_exits": 6, "steady_since": 0}, 61, "failed"),
+    ],
+)
+def test_the_standing_says_how_a_member_is_judged(
+    views: Views, recorded: dict[str, Any], fields: dict[str, Any], now_s: int, verdict: str
+) -> None:
+    put(views, container(**fields))
+    found = verdicts.assess([member(**recorded)], views, verdicts.Periods(60, 60, 300), 0, now_s * SECOND_NS)
+    assert found.verdict is Verdict(verdict)
 
 
 def test_the_member_with_a_problem_decides_the_assessment(views: Views) -> None:
@@ -216,7 +251,7 @@ BROKEN = deployment(2, "failed", "db", "app", "job", failed_role="app")
         ([BROKEN, deployment(3, "untried", "db", "job"), deployment(4, "untried", "db")], True),
         ([BROKEN, deployment(3, "untried", "db"), deployment(4, "untried", "db")], False),
         ([BROKEN, deployment(3, "untried", "db", "app")], False),
-        ([BROKEN, deployment(3, "untried", "db", "new")], False),
+        ([BROKEN, deployment(3, "untried", "db", "new")], True),
         ([replace(BROKEN, failed_role="job"), deployment(3, "untried", "db")], False),
         ([replace(BROKEN, verdict=Verdict.GOOD), deployment(3, "untried", "db")], False),
         ([], False),

@@ -151,9 +151,10 @@ def test_services_and_unfinished_jobs_must_run(activity: str, fields: dict[str, 
         ({"host": HostConfig(port_bindings={}, cap_add=())}, "another container"),
         ({"host": HostConfig(cap_add=("ALL",))}, "security options"),
         ({"mounts": (mount("data"),)}, "mounts"),
-        ({"mounts": (mount("a" * 64),)}, "another container"),
+        ({"mounts": (mount("a" * 64),)}, "configuration"),
         ({"labels": {"a": "b"}}, "labels"),
-        ({"labels": service("web")}, "configuration"),
+        ({"labels": service("web")}, "another container"),
+        ({"host": HostConfig(memory=1)}, "configuration"),
     ],
 )
 def test_a_replacement_is_described_without_secrets(views: Views, fields: dict[str, Any], expected: str) -> None:
@@ -187,7 +188,13 @@ def old(*mounts: MountPoint, **fields: Any) -> ContainerState:
 @pytest.mark.parametrize(
     ("wanted", "state", "snapshots", "others", "expected"),
     [
-        (member(volumes={"data": 5, "gone": 1}), old(mount("data")), (), [image()], []),
+        (
+            member(volumes={"data": 5, "gone": 1}),
+            old(mount("data")),
+            (),
+            [image()],
+            ["/data of app is not restored: data keeps its present data"],
+        ),
         (
             member(),
             old(mount("data"), mount("/srv/a"), mount("/etc", rw=False), MountPoint(type="tmpfs", destination="/a")),
@@ -238,4 +245,22 @@ def test_warnings_say_what_is_not_reverted(
     expected: list[str],
 ) -> None:
     rollback = Rollback(to=1, wanted=(wanted,), former=(member(),), restore=snapshots)
-    check_sentences(changes.warnings(rollback, NOTHING, [state], put(views, container(), volume(), *others)), expected)
+    put(views, container(mounts=state.mounts), volume(), *others)
+    check_sentences(dict.fromkeys(changes.warnings(rollback, NOTHING, [state], views)), expected)
+
+
+@pytest.mark.parametrize(
+    ("before", "after", "expected"),
+    [
+        ("data", "data", []),
+        ("new", "old", ["/data of app goes back to old; the newer data is in new"]),
+        ("", "/srv", ["/data of app goes back to /srv"]),
+        ("new", "", ["/data of app is no longer mounted; the newer data is in new"]),
+    ],
+)
+def test_warnings_name_the_mounts_that_get_another_source(
+    views: Views, before: str, after: str, expected: list[str]
+) -> None:
+    present, wanted = ((mount(source, rw=False),) if source else () for source in (before, after))
+    rollback = Rollback(to=1, wanted=(member(),), former=(member(),))
+    assert list(changes.warnings(rollback, NOTHING, [old(*wanted)], put(views, container(mounts=present)))) == expected

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from engine.aggregates.container.state import ContainerState, StopIntent
-from engine.aggregates.deployment import Activity, Deployment, Response, Rollback
+from engine.aggregates.deployment import Activity, Deployment, Response, Rollback, Standing, Verdict, Version
 from engine.aggregates.snapshot import SnapshotState, SnapshotStatus
 from engine.aggregates.values.labels import OnFailedUpdate
 from engine.config.daemon import DaemonConfig
@@ -16,6 +16,7 @@ from engine.config.undo import UndoConfig
 from engine.lib.clock import SECOND_NS
 from engine.lib.errors import Reason
 from engine.planning.rollback import automatic, choice, targets
+from engine.planning.rollback.standings import Comparison
 from engine.projections.views import Views
 from tests.unit.planning.data.objects import (
     EXITED,
@@ -33,6 +34,7 @@ from tests.unit.planning.data.objects import (
     mount,
     network,
     put,
+    service,
     volume,
 )
 
@@ -259,31 +261,47 @@ TOO_OLD = (Reason.CONFLICT, "the data of deployment 1 is older")
             [GOOD, replace(FAILED, members=(member(activity=Activity.STOPPED),))],
             container(manually_stopped=True, **STOPPED),
             0,
-            (1, False),
+            None,
         ),
-        ([deployment(1, "failed"), FAILED], container(), 0, (Reason.NOT_FOUND, "failed too")),
+        ([GOOD, FAILED], container(), 0, None),
+        ([GOOD, replace(FAILED, members=(replace(*WITH_DATA, standing=Standing.WORKING),))], container(), 0, None),
+        ([deployment(1, "good", "db"), replace(FAILED, members=WITH_DATA)], container(), 0, None),
+        (
+            [deployment(1, "failed"), replace(FAILED, members=WITH_DATA)],
+            container(),
+            0,
+            (Reason.NOT_FOUND, "failed too"),
+        ),
     ],
 )
 def test_an_automatic_rollback_restores_only_recent_data(
     views: Views, deployments: list[Deployment], state: ContainerState, now: int, expected: Any
 ) -> None:
     def target() -> Any:
-        found = automatic.target_of(history(*deployments), put(views, state), "", 60, now)
+        first, *earlier, current = deployments
+        earlier = [
+            replace(first, members=(member("old", role="app"),)) if first.members == GOOD.members else first,
+            *earlier,
+        ]
+        if current.verdict is Verdict.FAILED:
+            failed = (replace(each, verdict=Verdict.FAILED, failure="exit") for each in current.members)
+            current = replace(current, members=tuple(failed), failed_role="app")
+        found = automatic.target_of(history(*earlier, current), Comparison(put(views, state), bytes, now, 0), "", 60)
         return found and (found[0].number, found[1])
 
     check(target, expected)
 
 
 @pytest.mark.parametrize(
-    ("failure", "earlier_image", "has_failed_before"),
-    [("crash", "new", True), ("", "new", False), ("crash", "base", False)],
+    ("fields", "is_blamed"),
+    [(EXITED, True), ({"failed_run": 1, "failure_code": 127}, True), ({"failed_run": 1, "failure_code": 128}, False)],
 )
-def test_a_response_names_the_unproven_images(failure: str, earlier_image: str, has_failed_before: bool) -> None:
-    good, failed = (
-        deployment(1, members=(member(images=("base",)),)),
-        deployment(2, "failed", members=(member(images=("base", "new")),), failure="exit"),
-    )
-    state = history(good, failed, responses=(Response(number=1, at=0, failure=failure, images=(earlier_image,)),))
-    assert automatic.response_to(state, 7) == Response(
-        number=2, at=7, failure="exit", images=("new",), has_failed_before=has_failed_before
+def test_a_response_has_the_failed_version_unless_the_host_was_to_blame(
+    views: Views, fields: dict[str, Any], is_blamed: bool
+) -> None:
+    failed = replace(*WITH_DATA, verdict=Verdict.FAILED, failure="exit")
+    state = history(deployment(1), deployment(2, "failed", members=(failed,), failed_role="app"))
+    version = Version(service="web", config_hash="1", image="shop", image_id="id-shop")
+    assert automatic.response_to(state, put(views, container(labels=service("web"), **fields)), 7) == Response(
+        number=2, at=7, failure="exit", versions=(version,) * is_blamed
     )

@@ -1,0 +1,50 @@
+"""Finds the services that an update has stopped and replaced, and that nobody is going to start. Pure."""
+
+from __future__ import annotations
+
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.deployment import Activity, HistoryState
+from engine.aggregates.values.container.dependencies import Readiness
+from engine.aggregates.values.container.health import HealthStatus
+from engine.planning.container.start_order import DependencyGraph
+from engine.planning.container.status import is_stopped
+from engine.planning.rollback.automatic import QUIET_NS, quiet_at
+from engine.planning.rollback.members import last_state
+from engine.projections.views import Views
+
+
+def left_down(history: HistoryState, views: Views, now_ns: int) -> list[ContainerState]:
+    """Return the replacements that are not started although their client has gone.
+
+    The engine cannot see a client that only polls. It has gone if it has done nothing for twice `QUIET_NS`, so that an
+    automatic rollback comes first, and has nothing to wait for.
+    """
+    containers = views.containers.of_scope(history.scope)
+    unstarted = [state for state in containers if not state.has_been_started and is_stopped(state)]
+    if not unstarted or history.rollback or now_ns - QUIET_NS < (quiet_at(history.attempted, views) or now_ns):
+        return []
+    graph = DependencyGraph(containers)
+    return [s for s in unstarted if _has_replaced(s, history, views) and not _may_be_awaited(s, graph, now_ns)]
+
+
+def _has_replaced(state: ContainerState, history: HistoryState, views: Views) -> bool:
+    """Return whether the last container that has run in this role was a service, and was stopped for a successor."""
+    members = (m for each in reversed(history.deployments) for m in each.members if m.role == state.roles[0])
+    pairs = ((member, last_state(member.container_id, views)) for member in members)
+    member, old = next(((member, old) for member, old in pairs if old and old.has_been_started), (None, None))
+    if member is None or old is None or member.activity is not Activity.SERVICE or not is_stopped(old):
+        return False
+    removed = (last_state(record.removed.key, views) for record in views.kept.of_scope(history.scope).values())
+    successors = (s for s in (state, *removed) if s and s.roles[0] == member.role and s.created_at > old.created_at)
+    return old.manually_stopped and any(each.created_at <= old.finished_at + QUIET_NS for each in successors)
+
+
+def _may_be_awaited(state: ContainerState, graph: DependencyGraph, now_ns: int) -> bool:
+    """Return whether Compose may still wait for a dependency. It gives up on one that crashes or is unhealthy."""
+    for dependency in graph.dependencies(state):
+        other = graph.states.get(dependency.container_id)
+        if other is not None and not other.restart_count and other.health.status is not HealthStatus.UNHEALTHY:
+            is_recent = now_ns - max(other.finished_at, other.health_since) < 2 * QUIET_NS
+            if is_recent or dependency.readiness is Readiness.PENDING:
+                return True
+    return False

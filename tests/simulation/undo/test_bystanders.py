@@ -1,0 +1,250 @@
+"""Updates of projects with sidecars, helpers and jobs (docs/guides/updates.md), each rule in one short history."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+import trio
+
+from engine.aggregates.deployment import RollbackRequested
+from tests.simulation.lives import IMAGE
+from tests.simulation.machine import Behaviour
+from tests.simulation.undo.shop import COMPOSE, VOLUME, Shop, body_of
+from tests.simulation.undo.test_automatic_rollback import BAD, CRASHING, LABEL, events, refusal, reports
+from tests.simulation.undo.test_rollback import ORDERS, roll_back, running, tell
+from tests.support.rollback.machine import DAMAGED, ComposeFile
+
+__all__ = ["tell"]
+
+pytestmark = pytest.mark.slow
+GOOD = replace(BAD, fault="")
+SIDECAR, BACKUP = "shop-sidecar-1", "shop-backup-1"
+FAILING = Behaviour(after_s=0.01, code=1)
+NO_TRIGGER = f"that needs an early failure of a changed service that is not new and has {LABEL}"
+
+
+async def add(shop: Shop, service: str, behaviour: Behaviour = Behaviour(), **options: Any) -> None:  # noqa: B008
+    """Add a service to version 1, and wait until that deployment is good."""
+    shop.others[f"shop-{service}-1"] = body_of(service, behaviour, **options)
+    await shop.up(ComposeFile())
+    await trio.sleep(60)
+    assert set((await shop.verdicts()).values()) == {"good"}
+
+
+async def verdict(shop: Shop) -> str:
+    return list((await shop.verdicts()).values())[-1]
+
+
+def test_a_sidecar_that_is_unhealthy_for_a_moment_only_delays_the_verdict(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await add(shop, "sidecar", has_check=True)
+        await shop.up(GOOD)
+        await trio.sleep(20)
+        shop.overrides[SIDECAR, True] = FAILING
+        await trio.sleep(7)
+        shop.overrides.clear()
+        assert (await reports(shop), await verdict(shop)) == ([], "untried")
+        await trio.sleep(40)
+        assert (running(shop), await verdict(shop)) == ((2, ORDERS), "good")
+
+    tell(story)
+
+
+def test_a_sidecar_that_an_update_breaks_for_good_is_an_error_also_after_a_retry(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await add(shop, "sidecar", has_check=True)
+        await shop.up(GOOD)
+        shop.overrides[SIDECAR, True] = FAILING
+        for _ in range(2):
+            await trio.sleep(70)
+            assert await refusal(shop) == NO_TRIGGER
+            (condition,) = await shop.conditions("rollback")
+            assert (condition["Severity"], SIDECAR in condition["Cause"]) == ("error", True)
+            await shop.up(GOOD, recreate=True)
+
+    tell(story, dependency_timeout_s=80)
+
+
+@pytest.mark.parametrize("recreate", [False, True])
+def test_a_sidecar_that_was_already_failing_is_named_and_prevents_nothing(tell: Any, recreate: bool) -> None:
+    async def story(shop: Shop) -> None:
+        await add(shop, "sidecar", has_check=True, binds=(f"{VOLUME}:/data",))
+        shop.overrides[SIDECAR, True] = FAILING
+        await trio.sleep(10)
+        await shop.up(GOOD, recreate=recreate)
+        await trio.sleep(60)
+        await shop.up(replace(BAD, version=3), recreate=recreate)
+        assert f"{SIDECAR} is unchanged and was already failing" in (await reports(shop))[0]
+        assert running(shop) == (2, ORDERS)
+
+    tell(story)
+
+
+def test_a_failed_sidecar_did_not_work_before_just_because_the_update_has_started_it_first(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await add(shop, "sidecar")
+        shop.overrides[SIDECAR, False] = Behaviour(after_s=2, code=1)
+        shop.end(SIDECAR, 1)
+        await shop.up(GOOD)
+        await trio.sleep(60)
+        assert await verdict(shop) == "good"
+
+    tell(story)
+
+
+def test_a_service_that_fails_after_its_first_minute_is_only_reported_while_a_sidecar_is_down(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await add(shop, "sidecar")
+        await shop.up(GOOD)
+        shop.end(SIDECAR, 1)
+        await trio.sleep(60)
+        shop.overrides["shop-app-1", False] = FAILING
+        shop.end("shop-app-1", 1)
+        assert await refusal(shop) == NO_TRIGGER
+
+    tell(story)
+
+
+def test_a_backup_job_that_fails_causes_no_rollback_and_is_not_run_again(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await add(shop, "backup", Behaviour(after_s=1), binds=(f"{VOLUME}:/data",))
+        shop.overrides[BACKUP, False] = FAILING
+        await shop.up(GOOD, recreate=True)
+        await trio.sleep(60)
+        assert await verdict(shop) == "good"
+        await shop.up(replace(BAD, version=3))
+        runs = shop.world.state(BACKUP).run
+        assert "It was rolled back" in (await reports(shop))[0]
+        assert (running(shop), shop.world.state(BACKUP).run) == ((2, ORDERS), runs)
+
+    tell(story)
+
+
+def test_the_label_counts_only_for_its_own_service(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await add(shop, "sidecar")
+        shop.others[SIDECAR] = body_of("sidecar", FAILING, version=2)
+        await shop.up(GOOD)
+        assert await refusal(shop) == NO_TRIGGER
+        for _ in range(3):
+            shop.end("shop-app-1", 1)
+            await trio.sleep(1)
+        assert "shop-app-1 has crashed 3 times. It was rolled back" in (await reports(shop))[0]
+
+    tell(story)
+
+
+def test_a_new_service_that_fails_is_only_reported(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        shop.others[SIDECAR] = body_of("sidecar", FAILING, labels={LABEL: "rollback-with-data"})
+        await shop.up(ComposeFile())
+        assert await refusal(shop) == NO_TRIGGER
+
+    tell(story)
+
+
+def test_renaming_a_failed_service_is_no_repair(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await add(shop, "sidecar")
+        for service, behaviour in (("sidecar", FAILING), ("renamed", Behaviour())):
+            shop.others = {f"shop-{service}-1": body_of(service, behaviour, version=2)}
+            await shop.up(ComposeFile())
+        await trio.sleep(120)
+        assert await verdict(shop) == "untried"
+
+    tell(story)
+
+
+def test_an_update_is_not_blamed_while_an_unchanged_dependency_is_down(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.up(CRASHING)
+        shop.end("shop-db-1", 1)
+        assert await refusal(shop) == "shop-app-1 needs shop-db-1, which is unchanged and fails too"
+
+    tell(story)
+
+
+@pytest.mark.parametrize(("first", "expected"), [(Behaviour(after_s=5), "good"), (Behaviour(), "failed")])
+def test_exits_with_code_0_are_crashes_only_if_they_are_new(tell: Any, first: Behaviour, expected: str) -> None:
+    async def story(shop: Shop) -> None:
+        await add(shop, "helper", first, restart="always")
+        shop.others["shop-helper-1"] = body_of("helper", Behaviour(after_s=5), restart="always", version=2)
+        await shop.up(ComposeFile())
+        await trio.sleep(60)
+        assert await verdict(shop) == expected
+
+    tell(story)
+
+
+@pytest.mark.parametrize(
+    ("bind", "waits"), [(f"{VOLUME}:/data", True), (f"{VOLUME}:/data:ro", True), ("other:/data", False)]
+)
+def test_an_automatic_rollback_stops_no_job(tell: Any, bind: str, waits: bool) -> None:
+    async def story(shop: Shop) -> None:
+        await add(shop, "backup", Behaviour(after_s=1), binds=(bind,))
+        shop.overrides[BACKUP, False] = Behaviour()
+        await shop.up(BAD)
+        job = shop.world.state(BACKUP)
+        (cause,) = await reports(shop)
+        assert cause.endswith(f"The rollback waits for the end of {BACKUP}") == waits
+        assert (shop.world.state(BACKUP), shop.data) == (job, DAMAGED if waits else ORDERS)
+        shop.end(BACKUP, 0)
+        assert "It was rolled back" in (await reports(shop))[0]
+        assert running(shop) == (1, ORDERS)
+
+    tell(story)
+
+
+def test_a_rollback_waits_for_compose_run(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        body = body_of("backup", binds=(f"{VOLUME}:/data",), labels={COMPOSE + "oneoff": "True"})
+        await shop.world.ask("POST", "/containers/create?name=run", body, status=201)
+        await shop.world.ask("POST", "/containers/run/start", status=204)
+        await shop.up(BAD)
+        assert (await reports(shop))[0].endswith("waits for the end of run")
+        assert await shop.conditions("no_rollback") == []
+        shop.end("run", 0)
+        assert "It was rolled back" in (await reports(shop))[0]
+
+    tell(story)
+
+
+@pytest.mark.parametrize(("down_s", "status"), [(30, 200), (200, 500)])
+def test_a_restored_service_may_crash_until_the_timeout(tell: Any, down_s: int, status: int) -> None:
+    async def story(shop: Shop) -> None:
+        await add(shop, "web", restart="always")
+        shop.others["shop-web-1"] = body_of("web", restart="always", version=2)
+        await shop.up(ComposeFile())
+        shop.overrides["shop-web-1", False] = FAILING
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(roll_back, shop, "", status)
+            await trio.sleep(down_s)
+            shop.overrides.clear()
+
+    tell(story, dependency_timeout_s=100)
+
+
+def test_a_new_replica_of_an_unchanged_service_causes_no_rollback(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await add(shop, "web", labels={LABEL: "rollback"})
+        shop.others["shop-web-2"] = body_of("web", labels={LABEL: "rollback", COMPOSE + "container-number": "2"})
+        shop.overrides["shop-web-2", False] = FAILING
+        await shop.up(ComposeFile())
+        await trio.sleep(60)
+        assert (await verdict(shop), events(shop, RollbackRequested)) == ("untried", [])
+
+    tell(story)
+
+
+def test_another_name_for_the_same_image_is_no_change(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.up(GOOD)
+        await trio.sleep(60)
+        await shop.world.ask("POST", f"/images/{IMAGE}/tag?repo=pinned", status=201)
+        shop.app_image, shop.overrides = "pinned", {("shop-app-1", False): FAILING}
+        await shop.up(GOOD, recreate=True)
+        assert await reports(shop) == []
+
+    tell(story)

@@ -1,0 +1,312 @@
+"""What the engine knows about a rollback beforehand, and says afterwards (docs/guides/updates.md and rollback.md)."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+import pytest
+import trio
+
+from engine.aggregates.container.lifecycle import Status
+from tests.simulation.drivers.storage import FREE_BYTES, REGISTRY
+from tests.simulation.lives import IMAGE, EngineGoneError
+from tests.simulation.undo.shop import FOLDER, VOLUME, Shop, body_of
+from tests.simulation.undo.test_automatic_rollback import BAD, CRASHING, refusal, reports, up_without_a_snapshot
+from tests.simulation.undo.test_rollback import DAY_S, ORDERS, roll_back, running, snapshot_sizes, tell
+from tests.support.rollback.machine import DAMAGED, ComposeFile
+
+__all__ = ["tell"]
+
+pytestmark = pytest.mark.slow
+GOOD = replace(BAD, fault="")
+
+
+async def causes(shop: Shop, kind: str, after_s: int = 5) -> list[str]:
+    await trio.sleep(after_s)
+    return [each["Cause"] for each in await shop.conditions(kind)]
+
+
+async def start_other(shop: Shop, bind: str) -> None:
+    await shop.world.create("other", Binds=[bind])
+    await shop.world.ask("POST", "/containers/other/start", status=204)
+
+
+async def backup(shop: Shop) -> Any:
+    """Return the data of a snapshot of the project, or the error."""
+    answer = await shop.world.ask("POST", "/snapshots/create?project=shop&name=backup")
+    if answer.status != 200:
+        return answer.json["message"]
+    removed = (await shop.world.ask("DELETE", "/snapshots/@backup", status=200)).json["Snapshots"]
+    return [reference.removesuffix("@backup") for reference in removed]
+
+
+# -- folders that were moved -------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("label", ["rollback", "rollback-with-data"])
+def test_a_rollback_refuses_if_the_project_was_moved(tell: Any, label: str) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.down()
+        shop.source, shop.world.machine.folder_identities[FOLDER] = f"{FOLDER}-new", ""
+        await shop.up(replace(CRASHING, on_failure=label))
+        assert await refusal(shop)
+        assert f"the folder {FOLDER} of shop-db-1 is gone" in (await roll_back(shop, status=409))["message"]
+        assert shop.world.machine.folder_identities[FOLDER] == ""
+        warnings = (await roll_back(shop, "accept-folders=1"))["Warnings"]
+        assert f"container shop-db-1 binds {FOLDER}, which is gone; a start creates it empty" in warnings
+
+    tell(story, has_folder=True)
+
+
+@pytest.mark.parametrize(("identity", "problem"), [("", "is gone"), ("2", "is not the one on which it last started")])
+def test_a_backup_fails_until_the_service_has_started_on_the_other_folder(
+    tell: Any, identity: str, problem: str
+) -> None:
+    async def story(shop: Shop) -> None:
+        shop.world.machine.folder_identities[FOLDER] = identity
+        await shop.skip_time(1)
+        assert f"the folder {FOLDER} of shop-db-1 {problem}" in await backup(shop)
+        await shop.world.ask("POST", "/containers/shop-db-1/restart", status=204)
+        assert await backup(shop) == [FOLDER]
+
+    tell(story, has_folder=True)
+
+
+@pytest.mark.parametrize("has_folder", [False, True])
+def test_a_backup_has_the_data_of_a_pruned_container_or_fails(tell: Any, has_folder: bool) -> None:
+    async def story(shop: Shop) -> None:
+        shop.others["shop-job-1"] = body_of("job", binds=(f"{source}:/x",), labels={"ishmael.snapshot": "/x"})
+        await shop.up(ComposeFile())
+        shop.end("shop-job-1", 0)
+        await trio.sleep(1)
+        await shop.world.ask("POST", "/containers/prune", status=200)
+        assert sorted(await backup(shop)) == [source, VOLUME]
+        shop.world.machine.folder_identities[source] = ""
+        await shop.world.ask("DELETE", "/volumes/extra")
+        assert f"{source} of shop-job-1" in await backup(shop)
+
+    source = "/srv/extra" if has_folder else "extra"
+    tell(story)
+
+
+def test_a_folder_that_can_no_longer_have_snapshots_does_not_prevent_the_rollback_of_its_update(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        shop.start_errors = []
+        shop.world.refuse("find folder", times=1000)
+        await shop.up(BAD)
+        assert "It was rolled back" in (await reports(shop))[0]
+
+    tell(story, has_folder=True)
+
+
+# -- the rehearsal -----------------------------------------------------------------------------------------------------
+
+
+def test_another_user_of_the_data_is_a_condition_before_any_update_fails(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.up(GOOD)
+        assert await causes(shop, "no_rollback", 70) == []
+        await start_other(shop, f"{VOLUME}:/data")
+        assert "container other uses volume shop_data; stop it" in (await causes(shop, "no_rollback"))[0]
+        shop.world.lives.die()
+        await shop.world.ask("GET", "/_ping")
+        assert await causes(shop, "no_rollback")
+        await shop.world.ask("POST", "/containers/other/stop", status=204)
+        assert await causes(shop, "no_rollback") == []
+
+    tell(story)
+
+
+def test_a_lack_of_room_is_a_condition_before_any_update_fails(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.up(GOOD)
+        shop.world.machine.foreign_bytes = FREE_BYTES - 3 * ORDERS // 2
+        assert "its copies need up to 10.7" in (await causes(shop, "no_rollback"))[0]
+        shop.world.machine.foreign_bytes = 0
+        assert await causes(shop, "no_rollback") == []
+
+    tell(story)
+
+
+def test_a_label_without_marked_data_is_a_condition(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.up(GOOD)
+        assert "no data to restore" in (await causes(shop, "no_rollback"))[0]
+        assert "mark it with the label ishmael.snapshot" in (await causes(shop, "no_rollback", 60))[0]
+
+    tell(story, is_marked=False)
+
+
+# -- a container that mounts a folder above ----------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("crashes_at", ["", "copy volumes", "restore folder"])
+def test_a_container_above_the_folder_is_paused_for_the_restore(tell: Any, crashes_at: str) -> None:
+    async def ask(shop: Shop) -> None:
+        with suppress(EngineGoneError):
+            assert "other is paused during the restore" in (await roll_back(shop, "with-data=1"))["Warnings"][0]
+
+    async def story(shop: Shop) -> None:
+        await start_other(shop, "/srv:/stacks")
+        await shop.up(ComposeFile(2, "damage"))
+        go_on = shop.world.hold(crashes_at or "restore folder")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(ask, shop)
+            await trio.sleep(10)
+            if crashes_at:
+                assert shop.world.state("other").status is Status.PAUSED
+                go_on = shop.world.hold("restore folder")
+                shop.world.lives.die()
+                await trio.sleep(10)
+            assert (shop.world.state("other").status, shop.data) == (Status.PAUSED, DAMAGED)
+            go_on.set()
+        await trio.sleep(20)
+        other = shop.world.state("other")
+        assert (running(shop), other.status, other.run) == ((1, ORDERS), Status.RUNNING, 1)
+
+    tell(story, has_folder=True)
+
+
+@pytest.mark.parametrize("failures", [1, 2])
+def test_a_container_above_the_folder_runs_on_after_a_restore_has_failed(tell: Any, failures: int) -> None:
+    async def story(shop: Shop) -> None:
+        await start_other(shop, "/srv:/stacks")
+        await shop.up(ComposeFile(2, "damage"))
+        shop.world.machine.failing_restores = failures
+        await roll_back(shop, "with-data=1", 500)
+        other = shop.world.state("other")
+        assert (other.status, other.run, shop.data == DAMAGED) == (Status.RUNNING, 1, failures == 1)
+
+    tell(story, has_folder=True)
+
+
+def test_a_container_above_the_folder_with_an_open_file_prevents_the_restore(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await start_other(shop, "/srv:/stacks")
+        await shop.up(ComposeFile(2, "damage"))
+        shop.world.machine.open_files = {"/stacks/shop/data/db", "/stacks/shop/database"}
+        assert "other has /stacks/shop/data/db mapped or open" in (await roll_back(shop, "with-data=1", 409))["message"]
+        shop.world.machine.open_files = {"/stacks/shop/database"}
+        await roll_back(shop, "with-data=1")
+
+    tell(story, has_folder=True)
+
+
+# -- what is said afterwards -------------------------------------------------------------------------------------------
+
+
+def test_the_condition_has_the_warnings_and_the_place_of_the_newer_data(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        shop.others["shop-cache-1"] = body_of("cache", binds=("unmarked:/db",))
+        await shop.up(ComposeFile())
+        await trio.sleep(60)
+        await shop.up(BAD)
+        (cause,) = await reports(shop)
+        assert (
+            "The newer data is in the snapshot @rollback-" in cause and "/db of shop-cache-1 is not restored" in cause
+        )
+
+    tell(story)
+
+
+def test_forgetting_a_removed_project_names_the_snapshots_that_go(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.up(ComposeFile(2, "failed migration"))
+        await shop.down()
+        for query in ("dry-run=1", ""):
+            (warning,) = (await shop.world.ask("POST", f"/undo/forget?all=1&{query}", status=200)).json["Warnings"]
+            assert f"no longer keep {VOLUME}@deployment-1-" in warning
+        await trio.sleep(5)
+        assert await snapshot_sizes(shop) == []
+
+    tell(story)
+
+
+# -- interrupted updates -----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("until", ["shop-db-1", "shop-app-1"])
+def test_a_replaced_service_that_nobody_starts_is_an_error_until_it_is_started(tell: Any, until: str) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.up(GOOD, until=until)
+        assert await causes(shop, "interrupted") == []
+        assert "has replaced shop-app-1" in (await causes(shop, "interrupted", 15))[0]
+        assert (await shop.world.ask("GET", "/health")).status == 503
+        await shop.skip_time(DAY_S // 2)
+        await shop.up(replace(GOOD, version=3), until=until)
+        assert await causes(shop, "interrupted", 30)
+        assert not shop.world.state("shop-app-1").has_been_started
+        await shop.up(replace(GOOD, version=3))
+        assert (await shop.world.ask("GET", "/health")).status == 200
+
+    tell(story)
+
+
+def test_an_update_is_not_interrupted_while_it_waits_or_if_the_service_was_down(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        go_on = shop.world.hold("copy volumes")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(shop.up, ComposeFile(2, "slow migration"))
+            assert await causes(shop, "interrupted", 40) == []
+            go_on.set()
+        assert await causes(shop, "interrupted", 40) == []
+        await shop.up(ComposeFile(3))
+        await shop.down()
+        await trio.sleep(10)
+        await shop.up(ComposeFile(4), start=False)
+        assert await causes(shop, "interrupted", 40) == []
+
+    tell(story)
+
+
+# -- the nightly check -------------------------------------------------------------------------------------------------
+
+
+async def reason_to_skip(shop: Shop, version: int) -> str:
+    query = f"service=db=0&service=migrate={version}&service=app={version}"
+    return (await shop.world.ask("POST", f"/deployments/shop/check?{query}", status=200)).json["Skip"]
+
+
+def test_an_update_is_skipped_as_long_as_it_would_bring_back_what_has_failed(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        ask, shop.app_image = shop.world.ask, f"{REGISTRY}/bad:1"
+        await ask("POST", f"/images/create?fromImage={shop.app_image}", status=200)
+        await shop.up(CRASHING)
+        await reports(shop)
+        assert "app would get the image and the settings of update 2" in await reason_to_skip(shop, 2)
+        await shop.skip_time(30 * DAY_S)
+        assert await causes(shop, "skipped")
+        assert (await reason_to_skip(shop, 3), await causes(shop, "skipped")) == ("", [])
+        assert await reason_to_skip(shop, 2)
+        await ask("POST", f"/images/{IMAGE}/tag?repo={REGISTRY}/bad&tag=1", status=201)
+        assert await reason_to_skip(shop, 2) == ""
+
+    tell(story)
+
+
+def test_an_update_that_a_person_has_deployed_after_all_is_not_skipped(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.up(CRASHING)
+        await reports(shop)
+        assert await reason_to_skip(shop, 2)
+        await shop.up(GOOD)
+        assert (await causes(shop, "skipped"), await reason_to_skip(shop, 2)) == ([], "")
+
+    tell(story)
+
+
+@pytest.mark.parametrize("fault", ["snapshot", "start"])
+def test_an_update_that_the_host_has_failed_is_not_skipped(tell: Any, fault: str) -> None:
+    async def story(shop: Shop) -> None:
+        if fault == "snapshot":
+            await up_without_a_snapshot(shop, GOOD)
+        else:
+            await shop.up(GOOD, until="shop-app-1")
+            shop.world.machine.unstartable.add(shop.world.state("shop-app-1").container_id)
+            await shop.world.ask("POST", "/containers/shop-app-1/start", status=500)
+        assert "It was rolled back" in (await reports(shop))[0]
+        assert await reason_to_skip(shop, 2) == ""
+
+    tell(story)
