@@ -32,3 +32,36 @@ jobs:
           gh release create "$GITHUB_REF_NAME" --verify-tag --notes-file notes.md dist/* SHA256SUMS
         env:
           GH_TOKEN: ${{ github.token }}
+
+  image:
+    needs: release
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    permissions:
+      contents: read
+      packages: write
+    env:
+      GH_TOKEN: ${{ github.token }}
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+      - name: Build ishmael:dind from the published package
+        run: |
+          gh release download "$GITHUB_REF_NAME" --pattern '*py3.13_amd64.deb' --dir dist
+          scripts/fetch-clients.sh
+          docker build -t ishmael:dind --build-context dist=dist --build-context clients=build/clients/bin \
+            --label "org.opencontainers.image.source=$GITHUB_SERVER_URL/$GITHUB_REPOSITORY" deploy/dind
+      - name: Check that its engine starts
+        run: |
+          docker run -d --name dind --privileged ishmael:dind dockerd
+          timeout 60 sh -c 'until docker exec dind docker version; do sleep 1; done'
+      - name: Publish
+        shell: bash
+        run: |
+          echo "$GH_TOKEN" | docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin
+          for tag in "${GITHUB_REF_NAME#v}-dind" dind; do
+            docker tag ishmael:dind "ghcr.io/${GITHUB_REPOSITORY,,}:$tag"
+            docker push "ghcr.io/${GITHUB_REPOSITORY,,}:$tag"
+          done

@@ -68,14 +68,4 @@ dockerd) shift ;;
     ;;
 esac
 
-if ! mount --make-rshared /; then
-    echo "The engine may not mount file systems: run this container with --privileged." >&2
-    exit 1
-fi
-# What describes the processes of an earlier run must not outlive a restart of the container.
-mkdir -p /run/ishmael /var/lib/docker/ishmael
-mount -t tmpfs -o mode=700 tmpfs /run/ishmael
-rm -f /run/ishmael.pid
-[ ! -e /etc/docker/daemon.json ] || set -- --config-file=/etc/docker/daemon.json "$@"
-# Containers end with this one, so the engine stops them in order. tini reaps the orphans.
-exec tini -s -- ishmaeld --live-restore=false "$@"
+exec dockerd "$@"

@@ -13,7 +13,7 @@ from tests.architecture.imports import ROOT
 
 FILE_BYTES_MAX = 150 << 10
 LARGE_FILES = ("requirements*.lock",)
-SCRIPTS = (".ci/run", "deploy/debian/p*", "deploy/dind/entrypoint.sh", "deploy/lifecycle", "scripts/*.sh")
+SCRIPTS = (".ci/run", "deploy/debian/p*", "deploy/dind/*.sh", "deploy/lifecycle", "scripts/*.sh")
 BINARY_FILES = ("docs/images/*.png", "tests/fuzz/corpus/*", "tests/*.msgpack", "tests/*.tar.xz")
 ELF_MAGIC = b"\x7fELF"
 

@@ -38,15 +38,18 @@ def base_image(name: str = "trixie", packages: str = PACKAGES) -> Path:
 def build_image(engine: Engine, dist: Path, name: str) -> None:
     """Build the package in an empty folder, and the image from it."""
     subprocess.run([sys.executable, "-m", "scripts.package", "deb", "--python=3.13", f"--output={dist}"], check=True)
+    subprocess.run([ROOT / "scripts/fetch-clients.sh"], check=True)
     install_buildx(engine)
     engine.cli("import", str(base_image()), "debian:trixie-slim", timeout_s=BUILD_S)
-    engine.cli("build", "-t", name, f"--build-context=dist={dist}", str(ROOT / "deploy/dind"), timeout_s=BUILD_S)
+    contexts = (f"--build-context=dist={dist}", f"--build-context=clients={ROOT}/build/clients/bin")
+    engine.cli("build", "-t", name, *contexts, str(ROOT / "deploy/dind"), timeout_s=BUILD_S)
 
 
 @pytest.fixture(scope="module")
 def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
     with running_engine() as engine:
         build_image(engine, tmp_path_factory.mktemp("dist"), "dind")
+        print(f"\nthe image has {engine.json('/images/dind/json')['Size'] / 1e6:.0f} MB")
         engine.cli("network", "create", "job")
         yield engine
 
@@ -99,3 +102,33 @@ def test_without_a_certificate_folder_dind_listens_on_2375(host: Engine) -> None
 
 def test_without_privileges_dind_says_what_to_do(host: Engine) -> None:
     assert "run this container with --privileged" in host.cli("run", "--rm", "dind", check=False).stderr
+
+
+@pytest.mark.parametrize("config", ["", '{"labels": ["site=ci"]}'], ids=["default", "mounted"])
+def test_a_removal_frees_its_space_at_once(host: Engine, tmp_path: Path, config: str) -> None:
+    """The job starts `dockerd` itself."""
+    (tmp_path / "daemon.json").write_text(config)
+    mounts = [f"--volume={tmp_path}/daemon.json:/etc/docker/daemon.json:ro"] if config else []
+    script = """
+        dockerd >&2 &
+        timeout 300 sh -c 'until docker version; do sleep 0.5; done' > /dev/null 2>&1
+        docker load -qi /busybox.tar >&2
+        for round in 1 2 3 4 5; do
+            docker run --name big busybox dd if=/dev/zero of=/big bs=1M count=60 >&2; docker rm big >&2
+        done
+        timeout 60 sh -c 'until [ $(du -sxm /var/lib/docker | cut -f1) -lt 30 ]; do sleep 0.5; done'
+        docker info --format '{{.Labels}}'
+    """
+    done = job(host, script, "--privileged", "--env=DOCKER_HOST=unix:///var/run/docker.sock", *mounts)
+    assert done.stdout == ("[site=ci]\n" if config else "[]\n"), done.stderr
+
+
+def test_the_clients_are_current(host: Engine) -> None:
+    start_service(host, "-v", "certs:/certs/client", "dind")
+    wait_for_service(host)
+    script = """
+        docker load -qi /busybox.tar >&2; dockerd --version >&2; docker compose version >&2
+        echo 'FROM busybox as base' | docker build --check -
+    """
+    done = job(host, script)
+    assert "FromAsCasing" in done.stdout, done.stderr
