@@ -21,6 +21,7 @@ from tests.e2e.sandboxes.test_boundary import IS_V2, MEMORY, MEMORY_MAX, SANDBOX
 from tests.e2e.security.test_egress import why
 from tests.e2e.security.test_own_ids import BASE
 from tests.e2e.security.test_user_namespaces import copy_of_etc
+from tests.programs.test_ci_jobs import DOCKERD, PACKAGES
 from tests.programs.test_dind import BUILD_S, CACHE, base_image, build_image, job, wait_for_service
 from tests.sampling import only_in_trial
 from tests.support.clients.cli_plugins import install_cli_plugins
@@ -31,21 +32,7 @@ from tests.support.servers.dockerd import running_dockerd, version_of
 from tests.support.servers.registry import tool
 
 pytestmark = [pytest.mark.root, only_in_trial("sandboxes")]
-PACKAGES = (
-    "aardvark-dns ca-certificates dbus docker-buildx docker-cli docker-compose docker.io iptables nftables podman "
-    "python3.13 systemd-sysv"
-)
 COMMAND_S = 300
-DOCKERD = """
-if [ -e /sys/fs/cgroup/cgroup.controllers ]; then
-    mkdir /sys/fs/cgroup/init
-    until sed 's/[^ ]*/+&/g' /sys/fs/cgroup/cgroup.controllers > /sys/fs/cgroup/cgroup.subtree_control; do
-        xargs -rn1 < /sys/fs/cgroup/cgroup.procs > /sys/fs/cgroup/init/cgroup.procs
-    done
-fi
-mount --make-rshared /; exec dockerd
-"""
-"""What the entry point of docker:dind does."""
 ENGINES = {
     "dockerd": ("-v", "/var/lib/docker", "engines", "sh", "-c", DOCKERD),
     "ishmael": ("ishmael:dind", "dockerd"),
@@ -229,11 +216,10 @@ def test_the_time_to_the_first_output_beside_dockerd(tmp_path: Path) -> None:
     print(f"ratio of the medians: {statistics.median(own) / statistics.median(theirs):.2f}")
 
 
-def test_the_guide_and_an_unchanged_job_of_gitlab(engine: Engine, tmp_path: Path) -> None:
+def test_an_unchanged_job_of_gitlab(engine: Engine, tmp_path: Path) -> None:
     """This is the last test, because it changes the engine's default."""
-    with Guide("guides/sandboxes.md", tmp_path) as guide:
+    with Guide("guides/sandboxes.md", tmp_path, follows=lambda section: section == "Configure the host") as guide:
         guide.run(engine)
-    assert (engine.json("/containers/json?all=1"), engine.json("/volumes")["Volumes"] or []) == ([], [])
     engine.cli("network", "create", "job")
     engine.cli("run", "-d", "--privileged", "--name=docker", "--network=job", "-v", "certs:/certs/client", "dind")
     wait_for_service(engine)
