@@ -101,6 +101,12 @@ def test_the_doctor_finds_no_drift_while_containers_run(engine: Engine) -> None:
 
 
 @pytest.mark.slow
+def test_a_link_needs_no_rule_if_containers_may_communicate(engine: Engine) -> None:
+    serve(engine)
+    engine.cli("run", "-d", "--link", "web", "busybox", "sleep", "1000")
+    assert found(engine) == set()
+
+
 def test_a_removed_veth_is_made_again(engine: Engine) -> None:
     """The container can be reached again, without a restart."""
     serve(engine)

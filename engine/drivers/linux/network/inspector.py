@@ -20,7 +20,7 @@ from engine.aggregates.values.network import drivers
 from engine.drivers.interfaces.drift import Ledger, LiveEndpoint
 from engine.drivers.interfaces.network import NetworkSpec
 from engine.drivers.linux.network import marks
-from engine.drivers.linux.network.bridge import VETH, LinuxNetworks, bridge_name, host_addresses, rules_of
+from engine.drivers.linux.network.bridge import VETH, LinuxNetworks, bridge_name, host_addresses, icc_of, rules_of
 from engine.drivers.linux.network.egress.rules import FAMILIES
 from engine.drivers.linux.network.egress_filter import EGRESS_RULES, LinuxEgressFilter
 from engine.drivers.linux.network.firewall import host_firewall
@@ -159,7 +159,8 @@ class LinuxNetworkInspector:
         linkers = self._kernel.firewall.linkers()
         for endpoint in _bridged_endpoints(ledger):
             name = veth_name(endpoint.join.endpoint.endpoint_id)
-            if endpoint.join.openings and self._kernel.options.firewall and name not in linkers:
+            needs_opening = endpoint.join.openings and not icc_of(endpoint.join.network)
+            if needs_opening and self._kernel.options.firewall and name not in linkers:
                 differences.append(_difference(OPENING, Deviation.MISSING, name, endpoint.container_id))
         return differences + [
             _difference(OPENING, Deviation.STRAY, veth) for veth in linkers if veth not in leased_veths
