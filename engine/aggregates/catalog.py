@@ -15,7 +15,19 @@ from engine.aggregates.decider import Decider
 from engine.aggregates.image import content, image, transfer
 from engine.aggregates.network import grants, network, ports
 from engine.aggregates.swarm import cluster, config, membership, node, secret
-from engine.aggregates.system import conditions, cursor, daemon, disk, drift, id_ranges, names, prune, refusal, segment
+from engine.aggregates.system import (
+    conditions,
+    cursor,
+    daemon,
+    disk,
+    drift,
+    id_ranges,
+    imports,
+    names,
+    prune,
+    refusal,
+    segment,
+)
 
 BUILD = build.DECIDER
 BUILD_CACHE = cache.DECIDER
@@ -33,6 +45,7 @@ EXEC = exec_.DECIDER
 GRANTS = grants.DECIDER
 ID_RANGES = id_ranges.DECIDER
 IMAGE = image.DECIDER
+IMPORT = imports.DECIDER
 KEPT = kept.DECIDER
 MEMBERSHIP = membership.DECIDER
 NAME = names.DECIDER
@@ -63,6 +76,7 @@ ALL_DECIDERS: tuple[Decider[Any], ...] = (
     GRANTS,
     ID_RANGES,
     IMAGE,
+    IMPORT,
     KEPT,
     MEMBERSHIP,
     NAME,

@@ -13,7 +13,7 @@ from engine.api.backends import Backends
 from engine.api.http.app import EngineApp
 from engine.api.http.peer import ContainerLookup
 from engine.api.past import Past
-from engine.api.routes import deployments, networks, plugins, snapshots, undo, volumes
+from engine.api.routes import deployments, imports, networks, plugins, snapshots, undo, volumes
 from engine.api.routes.builder import build, grpc
 from engine.api.routes.container import (
     attach,
@@ -81,6 +81,7 @@ def blueprints(backends: Backends) -> tuple[Blueprint, ...]:
         networks.blueprint(backends.networks, backends.connections, store.views),
         volumes.blueprint(backends.volumes, backends.swarm, config.data_root),
         snapshots.blueprint(store, backends.snapshots, backends.retention, backends.deployments),
+        imports.blueprint(store, settings, backends.images, backends.volumes, backends.networks, backends.creation),
         undo.blueprint(backends.undo, backends.successors),
         deployments.blueprint(backends.rollbacks, backends.swarm),
         build.blueprint(

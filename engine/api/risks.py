@@ -47,6 +47,11 @@ GROUPS = (
     ),
     ActionGroup(Risk.ROOT, "volume.create", "A volume that others will use can be any folder or device of the host."),
     ActionGroup(Risk.ROOT, "deployment.rollback", "It starts earlier containers, also privileged ones."),
+    ActionGroup(
+        Risk.ROOT,
+        "import.container import.image import.network import.progress import.volume",
+        "They create any object, for `ishmaeld migrate`.",
+    ),
     ActionGroup(Risk.ROOT, "snapshot.import", "Its files can become those of any volume."),
     ActionGroup(Risk.ROOT, "snapshot.restore", "It overwrites folders of the host that containers have mounted."),
     ActionGroup(Risk.ROOT, "undo.restore", "It starts any removed container, and replaces objects by removed ones."),

@@ -18,10 +18,12 @@ from typing import TYPE_CHECKING
 
 import trio
 
-from engine.aggregates.catalog import ALL_DECIDERS
+from engine.aggregates import catalog
 from engine.aggregates.decider import Cause
+from engine.aggregates.network.network import RemoveNetwork, RetireNetwork
 from engine.aggregates.swarm.membership import AddressRequest
 from engine.aggregates.system.daemon import ReportReloaded
+from engine.aggregates.system.imports import ReportImport
 from engine.aggregates.values.drift import Outcome
 from engine.aggregates.values.swarm.cluster import NodeDescription
 from engine.api.app import create_app
@@ -261,6 +263,7 @@ class Engine:
             partial(checks.damage, store, config.data_root, lambda: self.damage),
             partial(checks.network, self._reactors.drift.unrepaired),
             self._reactors.disk_alarm.conditions,
+            partial(checks.migration, store),
             partial(checks.unkillable, views),
             partial(failed_updates, store),
             partial(interrupted_updates, store, self._reactors.deployments.is_beginning),
@@ -314,7 +317,7 @@ class Engine:
             views = Views.empty(EventsFeed(feed))
             vault = await stack.enter_async_context(Vault(root / "keys.db", self._entropy).running())
             self._application = await stack.enter_async_context(
-                Application(root, deciders=ALL_DECIDERS, clock=self._clock, projections=views.all()).running()
+                Application(root, deciders=catalog.ALL_DECIDERS, clock=self._clock, projections=views.all()).running()
             )
             self._create_store(self._application, views, vault)
             await stack.enter_async_context(self._drivers.running())
@@ -389,6 +392,19 @@ class Engine:
             await self._drivers.networks.remove(spec_of(network))
         await self._drivers.networks.teardown()
         await self._drivers.end_processes()
+
+    async def yield_networks(self, names: Collection[str]) -> None:
+        """Before Docker takes over again: stop all containers, remove these networks, and end an unfinished import.
+
+        The next start creates the default network anew, so it never opens the bridge that the log has now.
+        """
+        await self.stop_containers(shutdown.TEARDOWN)
+        for network in [each for each in self.store.views.networks if each.settings.name in names]:
+            command = RetireNetwork if network.predefined else RemoveNetwork
+            removal = command(network_id=network.network_id, at=self._clock.now_ns())
+            if (await self.store.log.execute(removal, cause=shutdown.TEARDOWN)).recorded:
+                await self.store.pump.until(catalog.NETWORK, network.network_id, catalog.NETWORK.terminal)
+        await self.store.log.execute(ReportImport(), cause=shutdown.TEARDOWN)
 
     async def restore_swarm(self, backup: Path, addresses: AddressRequest, unlock_key: bytes) -> list[str]:
         """See `SwarmRestorer.restore_backup`."""

@@ -9,9 +9,10 @@ from typing import TypeVar
 import msgspec
 import trio
 
-from engine.aggregates.catalog import CONTAINER
+from engine.aggregates.catalog import CONTAINER, IMPORT
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause, Command, Decider, Recorded
+from engine.aggregates.system import imports
 from engine.eventlog.backlog import Backlog
 from engine.eventlog.interfaces import EventLog
 from engine.eventlog.pump import Pump
@@ -49,6 +50,10 @@ class StateStore(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def pump(self) -> Pump:
         return self.log.pump
+
+    @property
+    def unfinished_import(self) -> imports.ImportState:
+        return self.log.state(IMPORT, imports.HOST)
 
     def container(self, container_id: str) -> ContainerState:
         """Return the newest committed state of a container; ABSENT for an unknown id."""

@@ -15,7 +15,7 @@ from engine.aggregates.container import exec as x
 from engine.aggregates.decider import Event, Recorded
 from engine.aggregates.image import content, image, transfer
 from engine.aggregates.network import grants, network, ports
-from engine.aggregates.system import conditions, daemon, disk, drift, id_ranges, names, segment
+from engine.aggregates.system import conditions, daemon, disk, drift, id_ranges, imports, names, segment
 from engine.aggregates.system.refusal import RequestRefused
 from engine.aggregates.values.actor import ActorKind, parse_actor
 from engine.aggregates.values.ids import short
@@ -68,10 +68,12 @@ def sentence(recorded: Recorded) -> str:
 def _own_sentence(event: Event) -> str:
     match event:
         # Removed objects
+        case c.ContainerCreated() if event.earlier is not None and event.name.startswith(names.IMPORT_PREFIX):
+            return "imported from Docker"
         case c.ContainerCreated() if event.earlier is not None:
             return f"restored as {event.name!r}"
         case c.ContainerExitRestored():
-            return "counts as exited, as before its removal"
+            return "counts as exited, because it has run before"
         case kept.ObjectKept() if event.lost:
             return f"the files of {event.removed} are not kept: {event.lost}"
         case kept.ObjectKept():
@@ -295,6 +297,12 @@ def _own_sentence(event: Event) -> str:
             return f"recovered: containers still running: {event.adopted}, lost: {event.lost}"
         case daemon.DiskFilled():
             return "found its disk nearly full"
+        case imports.ImportProgressed() if not event.unfinished:
+            return "has ended"
+        case imports.ImportProgressed() if event.released:
+            return f"is done with {', '.join(event.released)}"
+        case imports.ImportProgressed():
+            return f"`ishmaeld {event.unfinished}` is in progress, and has reserved {len(event.reserved)} more names"
         case disk.OutputDiscardRequested():
             return f"is deleting rotated output of {', '.join(map(short, event.containers))}"
         case disk.SpaceFreed():

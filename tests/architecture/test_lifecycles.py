@@ -24,6 +24,7 @@ LEDGERS = {
     "disk",
     "drift",
     "id_ranges",
+    "import",
     "name",
     "ports",
     "prune",

@@ -24,7 +24,7 @@ from engine.aggregates.values.image.platform import Platform
 from engine.aggregates.values.image.reference import Reference
 from engine.aggregates.values.network.drivers import DOCKERS, NetworkDriver
 from engine.api.http.app import EngineApp
-from engine.api.routes import networks, volumes
+from engine.api.routes import imports, networks, volumes
 from engine.api.routes.image import images, registry, transfers
 from engine.api.routes.system import disk_usage
 from engine.config.daemon import DaemonConfig
@@ -370,6 +370,7 @@ def _blueprints(
         registry.blueprint(manager.queries),
         networks.blueprint(network_operations, connections, store.views),
         volumes.blueprint(volume_operations, swarm, config.data_root),
+        imports.blueprint(store, settings, manager, volume_operations, network_operations, mock.sentinel.creation),
         disk_usage.blueprint(store, config.data_root, sizes, None),
     ]
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import ClassVar
 
-from engine.aggregates.container.events import ContainerCreated
+from engine.aggregates.container.events import ContainerCreated, EarlierRuns
 from engine.aggregates.decider import Command
 from engine.aggregates.values.container.checkpoint import Checkpoint
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig, Resources, RestartPolicy
@@ -62,6 +62,8 @@ class CreateContainer(ContainerCommand, frozen=True, kw_only=True):
     links: tuple[Link, ...] = ()
     needs_copy_up: bool = True
     """False when the container has no volumes that must be filled from the image."""
+    earlier: EarlierRuns | None = None
+    """Set if the container is imported from Docker."""
 
 
 class RestoreContainer(ContainerCommand, frozen=True, kw_only=True):

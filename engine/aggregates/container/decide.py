@@ -114,34 +114,19 @@ def _conflict(message: str) -> NoReturn:
 def _create(state: ContainerState, command: c.CreateContainer) -> Events:
     if state.status is not Status.ABSENT:
         _conflict(f"container {command.container_id} exists already")
-    return (
-        e.ContainerCreated(
-            at=command.at,
-            name=command.name,
-            image_id=command.image_id,
-            layers=command.layers,
-            config=command.config,
-            env=command.env,
-            log_secrets=command.log_secrets,
-            mount_secrets=command.mount_secrets,
-            host=command.host,
-            networks=command.networks,
-            mounts=command.mounts,
-            platform=command.platform,
-            runtime=command.runtime,
-            selinux=command.selinux,
-            links=command.links,
-            needs_copy_up=command.needs_copy_up,
-        ),
-    )
+    fields = {name: getattr(command, name) for name in e.ContainerCreated.__struct_fields__}
+    return _with_earlier_exit(e.ContainerCreated(**fields))
 
 
 def _restore(state: ContainerState, command: c.RestoreContainer) -> Events:
     if state.status not in (Status.ABSENT, Status.REMOVED):
         _conflict(f"container {command.container_id} exists already")
-    earlier = command.created.earlier
-    assert earlier is not None, "only that lets the stream begin anew"
-    return (command.created, e.ContainerExitRestored()) if earlier.started_at else (command.created,)
+    assert command.created.earlier is not None, "only that lets the stream begin anew"
+    return _with_earlier_exit(command.created)
+
+
+def _with_earlier_exit(created: e.ContainerCreated) -> Events:
+    return (created, e.ContainerExitRestored()) if created.earlier and created.earlier.started_at else (created,)
 
 
 def _start(state: ContainerState, command: c.StartContainer) -> Events:
@@ -378,6 +363,8 @@ def _remove(state: ContainerState, command: c.RemoveContainer) -> Events:
 def restarts_at_boot(state: ContainerState) -> bool:
     """Return whether the engine starts the container again when it finds it stopped after a boot."""
     policy: RestartPolicy = state.host.restart_policy
+    if not state.run:  # It may have run in Docker, but its import may be incomplete, and Docker may run it again.
+        return False
     if policy.name == "always":
         return state.has_been_started
     if policy.name == "unless-stopped":

@@ -27,7 +27,7 @@ from engine.aggregates.values.network.port_holds import HoldReason
 
 
 class EarlierRuns(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """What a restored container remembers from before its removal. The fields are those of `ContainerState`."""
+    """What a container remembers from before its removal or its import. The fields are those of `ContainerState`."""
 
     run: int = 0
     exits: int = 0
@@ -68,11 +68,13 @@ class ContainerCreated(Event, frozen=True, kw_only=True):
     come from an engine that filled volumes at the first start.
     """
     earlier: EarlierRuns | None = None
-    """Set if `docker undo` restores the container. Its stream then begins anew, and `at` is the original time."""
+    """Set if the container is imported, or if `docker undo` restores it and its stream begins anew. `at` is then the
+    original time.
+    """
 
 
 class ContainerExitRestored(Event, frozen=True, kw_only=True):
-    """A restored container had run before its removal, so it counts as exited."""
+    """A restored or imported container had run before, so it counts as exited."""
 
     NAME: ClassVar[str] = "container.exit_restored"
 

@@ -105,7 +105,7 @@ class ContainerCreator:
             DriverError: A plugin, the vault or a volume failed.
         """
         mounted_images = (mount.source for mount in request.host.mounts or () if mount.type == "image")
-        images = (request.config.image, *mounted_images)
+        images = (request.image, *mounted_images)
         async with _key_erased_on_failure(self._store.vault, container_id), self._images.reserved(images):
             return await self._create(container_id, name, request, options, cause)
 
@@ -119,17 +119,19 @@ class ContainerCreator:
             store.views, self._settings.config, facts, hostname=socket.gethostname(), new_name=store.entropy.hex_id
         )
         try:
-            image, warnings = self._find_image(request.config.image, options.platform)
+            image, warnings = self._find_image(request.image, options.platform)
         except Rejected:
             # Report errors in the request first, so that the client does not pull an image in vain.
             planner.checked(request, request.config)
             raise
-        await self._images.enforcer.check_use(request.config.image, image)
+        await self._images.enforcer.check_use(request.image, image)
         image_config = await self._images.configs.read(image)
-        config = merge(request.config, image_config.config)
+        config = merge(request.config, image_config.config) if request.origin is None else request.config
         config, host = await self._adjuster.adjust(container_id, name, config, request.host)
         request = replace(request, host=host)
         plan = planner.plan(request, image, config, container_id, name=name, at=store.clock.now_ns())
+        volumes = (f"volume {each}" for each in transactions.volume_names(plan.command.mounts))
+        store.unfinished_import.check_free((f"container {name}", *volumes))
         await self._check_mounted_images(plan.command)
         command = await self._mounts.checked(plan.command, facts, writable_submounts=options.writable_submounts)
         command = await self._with_encrypted_secrets(command, plan.env)

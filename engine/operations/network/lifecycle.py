@@ -29,7 +29,7 @@ from engine.operations.filters import Filters
 from engine.operations.prune import PRUNE_FILTERS, PruneFilter, is_dry_run, record_prune, single_prune
 from engine.operations.swarm.access import SwarmAccess
 from engine.planning.network.create import is_for_swarm
-from engine.planning.network.requests import CreateNetworkBody
+from engine.planning.network.requests import CreateNetworkBody, NetworkOrigin
 from engine.planning.prune import is_unused_network
 from engine.planning.undo import keeping
 from engine.projections.containers import Containers
@@ -86,29 +86,41 @@ class NetworkOperations:
         spans_nodes = driver is not None and driver.spans_nodes and not body.config_only
         if spans_nodes or is_for_swarm(body):
             return await (await self._swarm.networks()).create(body, cause)
-        return await self._create_local(body, cause)
+        self._store.unfinished_import.check_free([f"network {body.name}"])
+        return await self.create_local(body, cause)
 
-    async def _create_local(self, body: CreateNetworkBody, cause: Cause) -> NetworkID:
+    async def create_local(
+        self, body: CreateNetworkBody, cause: Cause, origin: NetworkOrigin | None = None
+    ) -> NetworkID:
+        """Like `create`, for a network of this node only. With an origin, it is imported from Docker."""
         store = self._store
         planner = await self._planning.planner()
         planner.check(body)
         merged = planner.configured(body)
         available = await self._planning.available(merged.driver, merged.ipam_driver, merged.options)
-        network_id = NetworkID(store.entropy.hex_id())
+        network_id = NetworkID(store.entropy.hex_id() if origin is None else origin.network_id)
         async with self.subnet_lock:
             settings = await encrypt_settings(store.vault, store.entropy, planner.settings(body, available))
+            create = CreateNetwork(network_id=network_id, at=store.clock.now_ns(), settings=settings)
+            if origin is not None:
+                create = await self._imported(create, origin)
             # The next choice must see this network, even if its client has disconnected.
             with trio.CancelScope(shield=True):
-                await store.log.execute(
-                    ReserveName(kind=NameKind.NETWORK, name=settings.name, owner=network_id),
-                    CreateNetwork(network_id=network_id, at=store.clock.now_ns(), settings=settings),
-                    cause=cause,
-                )
+                reserve = ReserveName(kind=NameKind.NETWORK, name=settings.name, owner=network_id)
+                await store.log.execute(reserve, create, cause=cause)
         state = await self._wait_for(network_id, lambda state: state.settled, f"network {settings.name}")
         if state.status is NetworkStatus.FAILED:
             kind = ErrorKind(state.fault) if state.fault else ErrorKind.SYSTEM
             raise DriverError("create network", state.error, kind=kind)
         return network_id
+
+    async def _imported(self, create: CreateNetwork, origin: NetworkOrigin) -> CreateNetwork:
+        """Add the origin. An earlier migration may have imported the same network, whose stream then begins anew."""
+        if self._store.views.networks.get(create.network_id) is not None:
+            raise Rejected(Reason.CONFLICT, f"network with id {create.network_id} already exists")
+        earlier = await self._store.log.load(NETWORK, create.network_id)
+        settings = replace(create.settings, has_automatic_subnets=origin.has_automatic_subnets)
+        return replace(create, at=origin.created_at, settings=settings, restored=earlier.settled)
 
     async def _wait_for(
         self, network_id: NetworkID, predicate: Callable[[NetworkState], object], error_prefix: str

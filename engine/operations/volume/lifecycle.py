@@ -111,17 +111,27 @@ class VolumeOperations:
         return state.opened(self._store.vault.decrypt_if_possible)
 
     async def create(
-        self, name: str, driver: str, options: Mapping[str, str], labels: Mapping[str, str], cause: Cause
+        self,
+        name: str,
+        driver: str,
+        options: Mapping[str, str],
+        labels: Mapping[str, str],
+        cause: Cause,
+        *,
+        since: int = 0,
     ) -> VolumeState:
         """Return the new volume, or the existing one with this name.
 
         Without a name the volume is anonymous, and without a driver it is local. The option `from` makes a clone.
+        `since` is the time (ns) at which Docker created a volume that is imported.
         """
         store = self._store
         if not name:
             name = store.entropy.hex_id()
             labels = {**labels, ANONYMOUS_LABEL: ""}
         check_name(name)
+        if not since:
+            store.unfinished_import.check_free([f"volume {name}"])
         check_snapshot_label(labels)
         driver = driver or LOCAL.name
         facts = await self._plugins.with_drivers(self._settings.facts, [driver])
@@ -130,7 +140,7 @@ class VolumeOperations:
         check_driver(name, driver, driver_options, facts.volume_drivers, quotas=facts.volume_quotas)
         command = CreateVolume(
             name=VolumeName(name),
-            at=store.clock.now_ns(),
+            at=since or store.clock.now_ns(),
             driver=driver,
             options=dict(options),
             labels=dict(labels),

@@ -42,6 +42,7 @@ from engine.aggregates.values.volume.drivers import DOCKERS, LOCAL, VolumeDriver
 from engine.aggregates.volume import CreateVolume
 from engine.config.daemon import DaemonConfig
 from engine.lib.errors import Reason, Rejected
+from engine.planning.container.imported import ContainerOrigin
 from engine.planning.container.labels import label_warnings
 from engine.planning.container.port_holds import check_hold_label
 from engine.planning.container.start_order import with_inherited_dependencies
@@ -79,6 +80,12 @@ class Request(msgspec.Struct, frozen=True, kw_only=True):
     networking: NetworkingConfig = NetworkingConfig()
     task_files: frozenset[str] = frozenset()
     """The sources of those mounts that are a task's secrets and configs."""
+    origin: ContainerOrigin | None = None
+    """Set for an import. The configuration is then complete: it has the defaults of its image and of dockerd."""
+
+    @property
+    def image(self) -> str:
+        return self.config.image if self.origin is None else self.origin.image
 
 
 class Plan(msgspec.Struct, frozen=True, kw_only=True):
@@ -136,7 +143,7 @@ class ContainerPlanner:
         config = replace(config, exposed_ports={port: {} for port in exposed_ports(config.exposed_ports or ())} or None)
         config = self._with_hostname(config, host, container_id)
         config = with_inherited_dependencies(config, self._views.containers)
-        mounts = self._mounts(config, host)
+        mounts = self._mounts(config, host, request.origin)
         runtime = host.runtime or self._daemon.default_runtime
         if runtime in self._daemon.runtimes and any(point.subpath or point.type == "image" for point in mounts):
             raise Rejected(Reason.NOT_IMPLEMENTED, f"runtime {runtime}: image mounts and subpaths are not supported")
@@ -157,13 +164,17 @@ class ContainerPlanner:
             platform=image.platform.os if image.platform is not None else "linux",
             runtime=runtime,
         )
+        command = command if request.origin is None else request.origin.applied_to(command)
         about_labels = label_warnings(config, host, command.mounts)
         return Plan(command=command, env=config.env or (), warnings=(*warnings, *about_labels))
 
     def checked(self, request: Request, config: ContainerConfig) -> tuple[HostConfig, tuple[str, ...]]:
         """Return the host configuration with defaults, and warnings: all checks that need no image. Raises Rejected."""
-        check_namespaces(request.config, request.host)
-        host, warnings = check(config, self._with_defaults(request.host), self._facts)
+        check_namespaces(request.config if request.origin is None else ContainerConfig(), request.host)
+        host = self._with_defaults(request.host)
+        if request.origin is not None:  # A default such as max-size would delete its earlier output.
+            host = replace(host, log_config=request.host.log_config)
+        host, warnings = check(config, host, self._facts)
         check_egress(host, self._host_of, obstacle=self._facts.egress_obstacle, remapped=self._facts.remapped)
         return host, (*warnings, *check_hold_label(config.labels, self._daemon))
 
@@ -233,11 +244,14 @@ class ContainerPlanner:
         hostname = self._hostname if host.network_mode == "host" else short(container_id)
         return replace(config, hostname=hostname)
 
-    def _mounts(self, config: ContainerConfig, host: HostConfig) -> tuple[MountPoint, ...]:
+    def _mounts(
+        self, config: ContainerConfig, host: HostConfig, origin: ContainerOrigin | None
+    ) -> tuple[MountPoint, ...]:
         def mounts_of(reference: str) -> tuple[MountPoint, ...]:
-            return self._find_container(reference).mounts
+            return self._find_container(reference).mounts if origin is None else ()
 
         points = mount_points(config, host, new_name=self._new_name, mounts_of=mounts_of)
+        points = points if origin is None else origin.all_mounts(points)
         return tuple(self._with_source(following_data_root(point, host, self._daemon.data_root)) for point in points)
 
     def _with_source(self, point: MountPoint) -> MountPoint:

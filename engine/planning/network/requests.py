@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from typing import Annotated
 
 import msgspec
 
@@ -26,6 +27,14 @@ class IPAMBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 
 class ConfigReference(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     network: str = ""
+
+
+class NetworkOrigin(msgspec.Struct, frozen=True, kw_only=True):
+    """What a network had in Docker besides its settings. The name of its bridge follows from the id."""
+
+    network_id: Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{64}\Z")]
+    created_at: int
+    has_automatic_subnets: bool
 
 
 class CreateNetworkBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):

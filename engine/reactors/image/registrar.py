@@ -25,7 +25,7 @@ from engine.aggregates.image.image import (
 from engine.aggregates.values.ids import Digest, ImageID
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.platform import Platform, fallbacks
-from engine.aggregates.values.image.reference import Reference
+from engine.aggregates.values.image.reference import Reference, parse
 from engine.eventlog.store import StateStore
 from engine.lib.errors import Reason, Rejected
 from engine.planning import transactions
@@ -96,6 +96,16 @@ class ImageRegistrar:
             owner = self._store.views.images.owner(str(reference))
             now = self._store.clock.now_ns()
             await self._append(transactions.tag(image_id, str(reference), owner, now, index), cause)
+
+    async def add_digests(self, image_id: ImageID, names: Sequence[str], cause: Cause) -> None:
+        """Record the repository digests that an image had in Docker, unless an image has them. Raises Rejected."""
+        references = (
+            f"{reference.repository}@{reference.digest}" for reference in map(parse, names) if reference.digest
+        )
+        async with self.names_lock:
+            free = [reference for reference in references if not self._store.views.images.owner(reference)]
+            if free:
+                await self._append([RecordRepositoryDigest(image_id=image_id, reference=each) for each in free], cause)
 
     async def hand_over(self, image_id: ImageID, index: Digest, cause: Cause) -> None:
         """Move an image's names that refer to an index to another image of that index, if there is one."""

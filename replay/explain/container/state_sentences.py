@@ -52,6 +52,10 @@ def verdict(
     if not history.runs:
         when = formatter.times.at(created.time_ns)
         creation = f"{person(created.cause.actor)} created {formatter.name} {when}; it was never started."
+        if history.state.has_been_started:
+            creation = (
+                f"{formatter.name} exited with code {history.state.exit_code} in Docker, and was imported {when}."
+            )
         return Verdict(
             text=creation + _removal(history, created, formatter), at=created.time_ns, position=created.position
         )

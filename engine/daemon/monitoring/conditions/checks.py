@@ -59,6 +59,16 @@ def network(unrepaired: Callable[[], Iterable[Outcome]]) -> Iterator[Condition]:
         yield Condition(kind="network", subject=difference.key, cause=cause, remedy=remedy)
 
 
+def migration(store: StateStore) -> Iterator[Condition]:
+    state = store.unfinished_import
+    if state.unfinished:
+        cause = f"`ishmaeld {state.unfinished}` has not finished, so containers may be down"
+        cause += f"; not imported yet: {listed(state.reserved)}" if state.reserved else ""
+        remedy = "Unless it still runs, run it again"
+        remedy += ", or give up with `ishmaeld migrate-back`." if state.unfinished == "migrate" else "."
+        yield Condition(kind="migration", cause=cause, remedy=remedy)
+
+
 def unkillable(views: Views) -> Iterator[Condition]:
     remedy = "It exits when the disk or network share it waits for responds, or is unmounted with `umount -f`."
     for state in views.containers:

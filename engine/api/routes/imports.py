@@ -1,0 +1,91 @@
+"""`/imports`: creates objects with what they had in Docker, such as their dates and exit codes.
+
+This is not in Docker's API; `ishmaeld migrate` uses it (docs/internals/design/migration.md).
+"""
+
+from __future__ import annotations
+
+import msgspec
+from msgspec.structs import replace
+from quart import Blueprint, Response
+
+from engine.aggregates.system.imports import ReportImport
+from engine.api.create_request import CreateBody, convert_create_body
+from engine.api.http.json_bodies import decode_body
+from engine.api.http.request import request
+from engine.api.http.responses import json_response
+from engine.api.params import Query, cause_of
+from engine.api.serializers.volumes import CreateVolumeBody
+from engine.eventlog.store import StateStore
+from engine.operations.container.create import CreateOperations, CreateOptions
+from engine.operations.network.lifecycle import NetworkOperations
+from engine.operations.volume.lifecycle import VolumeOperations
+from engine.planning.container.create import checked_name
+from engine.planning.container.imported import ContainerOrigin
+from engine.planning.network.requests import CreateNetworkBody, NetworkOrigin
+from engine.reactors.image.reactor import ImageReactor
+from engine.reactors.settings import LiveSettings
+
+
+class _ImageBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    image: str
+    repo_digests: tuple[str, ...]
+
+
+class _VolumeBody(CreateVolumeBody, frozen=True, kw_only=True):
+    created_at: int
+
+
+class _NetworkBody(CreateNetworkBody, frozen=True, kw_only=True):
+    origin: NetworkOrigin
+
+
+class _ContainerBody(CreateBody, frozen=True, kw_only=True):
+    origin: ContainerOrigin
+
+
+def blueprint(
+    store: StateStore,
+    settings: LiveSettings,
+    images: ImageReactor,
+    volumes: VolumeOperations,
+    networks: NetworkOperations,
+    creation: CreateOperations,
+) -> Blueprint:
+    routes = Blueprint("imports", __name__)
+
+    @routes.post("/imports/progress")
+    async def progress() -> Response:
+        await store.log.execute(await decode_body(request, ReportImport), cause=cause_of(request))
+        return json_response(store.unfinished_import)
+
+    @routes.post("/imports/image")
+    async def image() -> Response:
+        body = await decode_body(request, _ImageBody)
+        image_id = store.views.images.find(body.image).image_id
+        await images.registrar.add_digests(image_id, body.repo_digests, cause_of(request))
+        return json_response({"Id": image_id})
+
+    @routes.post("/imports/volume")
+    async def volume() -> Response:
+        body = await decode_body(request, _VolumeBody)
+        options, labels = body.driver_opts or {}, body.labels or {}
+        state = await volumes.create(body.name, body.driver, options, labels, cause_of(request), since=body.created_at)
+        return json_response({"Name": state.name}, 201)
+
+    @routes.post("/imports/network")
+    async def network() -> Response:
+        body = await decode_body(request, _NetworkBody)
+        return json_response({"Id": await networks.create_local(body, cause_of(request), body.origin)}, 201)
+
+    @routes.post("/imports/container")
+    async def container() -> Response:
+        body = await decode_body(request, _ContainerBody)
+        name = checked_name(Query.of(request).text("name"))
+        converted, _ = convert_create_body(body, request.api_version, cgroup_v2=settings.facts.cgroup_v2)
+        imported = replace(converted, origin=body.origin)
+        return json_response(
+            {"Id": (await creation.create(name, imported, CreateOptions(), cause_of(request))).id}, 201
+        )
+
+    return routes

@@ -1,0 +1,47 @@
+"""What a container that is imported from Docker has, and a new one has not. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+
+import msgspec
+from msgspec.structs import replace
+
+from engine.aggregates.container.commands import CreateContainer
+from engine.aggregates.container.events import EarlierRuns
+from engine.aggregates.values.container.mounts import MountPoint
+
+
+class ContainerOrigin(msgspec.Struct, frozen=True, kw_only=True):
+    """What dockerd has recorded besides a container's configuration.
+
+    Attributes:
+        image: The image's id. The name in the configuration may belong to another image by now.
+        created_at: In ns.
+        earlier: Its `run` is 0, because the container has not run in this engine.
+        mounts: All mounts, also those of `--volumes-from`, whose containers may be gone.
+        networks: The id of each network by its name; "" if the container has never joined it.
+    """
+
+    image: str
+    created_at: int
+    earlier: EarlierRuns
+    mounts: tuple[MountPoint, ...]
+    networks: Mapping[str, str]
+
+    def all_mounts(self, requested: Iterable[MountPoint]) -> tuple[MountPoint, ...]:
+        """Return the mounts of the configuration with their former anonymous volumes, and the inherited mounts."""
+        points = {point.destination: point for point in requested}
+        for recorded in self.mounts:
+            point = points.get(recorded.destination)
+            if point is None or (point.anonymous and not point.mode):  # A VOLUME has no mode, and yields to others.
+                points[recorded.destination] = recorded
+            elif point.anonymous:
+                points[recorded.destination] = replace(point, name=recorded.name)
+        return tuple(replace(point, copy_up=False) for point in points.values())
+
+    def applied_to(self, command: CreateContainer) -> CreateContainer:
+        """Return the command with the container's dates and last exit, and only the networks that it still had."""
+        joined = (each for each in command.networks if each.name in self.networks)
+        networks = tuple(replace(each, network_id=self.networks[each.name]) for each in joined)
+        return replace(command, at=self.created_at, earlier=self.earlier, networks=networks)
