@@ -112,6 +112,7 @@ nav:
           - internals/design/log.md
           - internals/design/api.md
           - internals/design/recovery.md
+          - internals/design/migration.md
           - internals/design/replay.md
           - internals/design/simulation.md
       - Containers:

@@ -92,6 +92,9 @@ def _run_subcommand(arguments: argparse.Namespace) -> int:
     except (ConfigError, OSError) as error:
         print(printable(str(error)), file=sys.stderr)
         return 1
+    except KeyboardInterrupt:
+        print("Interrupted", file=sys.stderr)
+        return 1
     return 0
 
 

@@ -108,10 +108,11 @@ def load(arguments: argparse.Namespace) -> DaemonConfig:
     Raises:
         ConfigError: The file cannot be read, or the configuration is invalid.
     """
-    return _merged(arguments, _read_file(arguments))
+    return with_text(arguments, _read_file(arguments))
 
 
-def _merged(arguments: argparse.Namespace, text: str) -> DaemonConfig:
+def with_text(arguments: argparse.Namespace, text: str) -> DaemonConfig:
+    """Like `load`, with this text in place of the file."""
     try:
         return merge(_flags(arguments), text)
     except ConfigError as error:
@@ -145,7 +146,7 @@ def rereader(arguments: argparse.Namespace) -> Callable[[], DaemonConfig]:
         if had_text and not has_text:
             raise ConfigError(f"{_path(arguments)} is empty or missing; to remove all settings, write {{}} to it")
         had_text = has_text
-        return _merged(arguments, text)
+        return with_text(arguments, text)
 
     return reread
 

@@ -158,15 +158,17 @@ def ungrouped() -> Iterator[None]:
     try:
         yield
     except BaseExceptionGroup as group:
-        driver_errors, others = group.split(DriverError)
+        _, others = group.split(DriverError)
         if others is not None and others.subgroup(Exception) is None:
             raise others from None
-        error: BaseException | None = driver_errors if others is None else None
-        while isinstance(error, BaseExceptionGroup):
-            error = error.exceptions[0]
-        if error is None:
+        if others is not None:
             raise
-        raise error from group
+        raise first_of(group) from group
+
+
+def first_of(error: BaseException) -> BaseException:
+    """Return the first exception in nested groups."""
+    return first_of(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else error
 
 
 def most_relevant_error(error: BaseException) -> BaseException:

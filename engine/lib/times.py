@@ -50,7 +50,7 @@ def parse_time(text: str, now_ns: int, *, zone: tzinfo | None = None, edge: int 
     if time_ns is None:
         time_ns = _parse_day_and_time(text.lower(), now_ns, zone, edge)
     if time_ns is None:
-        time_ns = _parse_timestamp(text, zone)
+        time_ns = parse_timestamp(text, zone)
     if time_ns - now_ns >= SECOND_NS:  # scripts may round up
         raise MomentError(f"{text!r} is in the future")
     return time_ns
@@ -100,7 +100,7 @@ def _parse_day_and_time(text: str, now_ns: int, zone: tzinfo | None, edge: int |
     return _nanoseconds(when, zone) + fraction
 
 
-def _parse_timestamp(text: str, zone: tzinfo | None) -> int:
+def parse_timestamp(text: str, zone: tzinfo | None) -> int:
     """Parse unix seconds, or a date and time of ISO 8601."""
     if _UNIX.fullmatch(text):
         seconds, _, fraction = text.partition(".")

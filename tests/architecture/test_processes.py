@@ -29,6 +29,7 @@ EXCEPTIONS = {
     "engine.cli.plugins.client": "a client, which connects through the user's docker CLI",
     "engine.cli.plugins.credentials": "a client, which asks the user's credential helper",
     "engine.daemon.systemd": "asks systemctl whether the host is shutting down",
+    "engine.cli.migration.dry_run": "runs a scratch engine in namespaces of its own",
     "engine.cli.migration.units": "switches the units of Docker and Ishmael with systemctl",
     "engine.cli.restore": "syncs a restored backup",
     "replay.verify.segments": "verifies the engine's own log on several processors",

@@ -83,7 +83,8 @@ def test_a_project_in_a_unit_migrates_survives_reboots_and_an_upgrade_and_goes_b
     start_project(host)
     host.install(package(1))
     follow(host, "getting-started/install.md", "If Docker is installed")
-    follow(host, "getting-started/move-from-docker.md", "The example", "Check", "Migrate")
+    assert f"Warning: {OVERRIDE} applies only to Docker" in host.run("ishmaeld migrate").stdout
+    host.out("ishmaeld migrate --force")
     assert (take_events(host, 4), add_order(host), host.out(ENGINE)) == (RESTART, 2, "Ishmael")
     follow(host, "getting-started/install.md", "Check the installation")
     for orders in (3, 4):
@@ -96,7 +97,7 @@ def test_a_project_in_a_unit_migrates_survives_reboots_and_an_upgrade_and_goes_b
     assert host.out("systemctl show -P MainPID ishmael") != engine_pid
     assert (add_order(host), take_events(host, 0)) == (5, [])
 
-    follow(host, "getting-started/move-from-docker.md", "Go back to Docker")
+    host.out("ishmaeld migrate-back")
     # dockerd starts containers with `restart: always` itself, in any order.
     events = take_events(host, 4)
     assert (events[:2], sorted(events[2:]), add_order(host)) == (RESTART[:2], RESTART[2:], 6)
@@ -117,7 +118,7 @@ def test_nothing_is_lost_without_force_and_a_failed_migration_continues(host: Sy
     host.out("docker create --init --name worker busybox sleep 9999; systemctl start worker")
     host.out("docker run -d --rm --init --name job -v /scratch busybox sleep 9999")
     refused = host.run("ishmaeld migrate")
-    assert (refused.returncode, refused.stdout.count("Warning:")) == (1, 2), refused.stdout
+    assert (refused.returncode, refused.stdout.count("Warning:")) == (1, 3), refused.stdout
     host.out("docker exec job true; docker -H unix:///run/ishmael.sock volume create app_data")
     assert "Ishmael already has volume app_data" in host.run("ishmaeld migrate --force").stdout
     host.out("docker -H unix:///run/ishmael.sock volume rm app_data")
@@ -125,18 +126,26 @@ def test_nothing_is_lost_without_force_and_a_failed_migration_continues(host: Sy
 
     volume = "/var/lib/docker/volumes/app_data/_data"
     host.out(f"mv {volume} {volume}.away")
-    failed = host.run("ishmaeld migrate --force")
+    assert "a running container cannot be imported" in host.run("ishmaeld migrate --force").stdout
+    assert take_events(host, 0) == []
+    # It fails after the dry run.
+    host.out(f"mv {volume}.away {volume}; docker run -d --init --name other busybox sleep 9999")
+    host.write(f"{OVERRIDE}.conf", f"[Service]\nExecStopPost=mv {volume} {volume}.away\n")
+    failed = host.run("systemctl daemon-reload; ishmaeld migrate --force")
     assert (failed.returncode, "volume app_data: failed" in failed.stdout) == (1, True), failed.stdout
+    host.out("docker exec other true")
+    assert "not imported from Docker yet" in host.run("docker run -v app_data:/data busybox true").stdout
+    assert "not imported yet: container app-db-1" in host.run("ishmaeld doctor").stdout
     host.cut_power()
     host.boot()
     assert (take_events(host, 2), host.out("pgrep -c dockerd || true")) == (RESTART[:2], "0")
-    host.out(f"mv {volume}.away {volume}; ishmaeld migrate")
+    host.out(f"mv {volume}.away {volume}; ishmaeld migrate; systemctl start app")
     assert (take_events(host, 2), add_order(host)) == (RESTART[2:], 2)
     host.wait_until("docker exec worker true")
 
     host.out("systemctl stop worker; docker run -d --init --name new busybox sleep 9999")
     assert "container new does not exist in Docker" in host.run("ishmaeld migrate-back").stdout
-    host.out("apt-get remove -y docker.io")
+    follow(host, "getting-started/move-from-docker.md", "Remove Docker")
     assert (add_order(host), take_events(host, 0), host.out(ENGINE)) == (3, [], "Ishmael")
     assert "dockerd is not installed" in host.run("ishmaeld migrate-back --force").stdout
     host.reboot()
@@ -156,9 +165,15 @@ def test_a_removal_keeps_docker_off_and_a_second_migration_uses_no_stale_data(ho
     host.out("ishmaeld migrate-back")
     assert (host.out("docker exec db cat /data/file"), host.out("pgrep -c dockerd")) == ("new", "1")
 
-    ishmael = "docker -H unix:///run/ishmael.sock"
-    host.out(f"docker commit db app; systemctl start ishmael; {ishmael} rm db; {ishmael} volume prune -af")
-    assert "Ishmael already has image app:latest, network shop" in host.run("ishmaeld migrate").stdout
-    host.out(f"{ishmael} rmi app; {ishmael} network rm shop; {ishmael} volume ls -q | xargs -r {ishmael} volume rm")
-    host.out("ishmaeld migrate")
+    host.out("docker commit db app; systemctl start ishmael")
+    assert "container db is left in Ishmael from an earlier migration" in host.run("ishmaeld migrate").stdout
+    host.out("ishmaeld migrate --force")
     assert host.out("docker exec db cat /data/file") == "new"
+
+
+def test_the_guide(host: SystemdHost) -> None:
+    host.install(package(1))
+    follow(host, "getting-started/move-from-docker.md", "The example", "Check", "Migrate")
+    assert host.out("docker network create new >/dev/null; ip -br -4 address show type bridge").count(" 172.") == 3
+    follow(host, "getting-started/move-from-docker.md", "Go back to Docker")
+    assert host.out("curl -s --retry 9 --retry-all-errors localhost:8080") == "42 orders"

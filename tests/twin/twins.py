@@ -197,7 +197,7 @@ def find_peer() -> str:
     return on_path if on_path and major_version(on_path) >= CURRENT_VERSION else tool("dockerd")
 
 
-def _peer_flags(program: str, storage_driver: str, *, live_restore: bool) -> list[str]:
+def peer_flags(program: str, storage_driver: str, *, live_restore: bool) -> list[str]:
     """Return the options with which dockerd has the engine's defaults, and finds its helpers."""
     flags = [
         f"--storage-driver={storage_driver}",
@@ -226,7 +226,7 @@ def running_twins(storage_driver: str = "overlay2", *, in_swarm: bool = False) -
         add_namespace(namespace)
         stack.callback(subprocess.run, ["ip", "netns", "delete", namespace], check=True)
         root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="dockerd-test-")))
-        flags = _peer_flags(program, storage_driver, live_restore=not in_swarm)
+        flags = peer_flags(program, storage_driver, live_restore=not in_swarm)
         docker = stack.enter_context(running_dockerd(namespace, root, *flags, program=program, has_network=True))
         docker.load_busybox()
         for daemon in (docker, ishmael) if in_swarm else ():

@@ -1,4 +1,4 @@
-"""Finds what stands in the way of a migration, and what it would lose. Changes nothing."""
+"""Finds what a migration would lose outside the import itself, which dry_run.py tries. Changes nothing."""
 
 from __future__ import annotations
 
@@ -8,11 +8,12 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from pathlib import Path
 
 import httpx
+import trio
 
 from engine.aggregates.values.ids import ANONYMOUS_VOLUME
 from engine.cli.migration import units
 from engine.cli.migration.containers import Containers, inspect_all, running, volume_mounts
-from engine.cli.migration.docker_root import BUILT_IN_NETWORKS, Document
+from engine.cli.migration.docker_root import Document
 from engine.cli.migration.importer import parse_response
 from engine.config.daemon import ConfigError
 from engine.lib.gocompat.units import human_size
@@ -21,20 +22,14 @@ DISK_USAGE_API = "1.44"
 """Later versions of the API have other fields in `/system/df`."""
 
 
-async def check_room(docker: httpx.AsyncClient, ishmael: httpx.AsyncClient, data_root: str) -> None:
-    """Raise ConfigError if a name is taken in Ishmael, or if its disk is too small."""
-    names = (await _names(docker) & await _names(ishmael)) | await _tags_of_other_images(docker, ishmael)
-    if names:
-        raise ConfigError(
-            f"Ishmael already has {', '.join(sorted(names))}, so Docker's would not be imported. Remove them from "
-            f"Ishmael first; `docker -H unix://{units.ishmael_socket()}` reaches it"
-        )
+async def check_room(docker: httpx.AsyncClient, data_root: Path) -> None:
+    """Raise ConfigError if a copy of Docker's data does not fit into Ishmael's data root."""
     version = min(parse_response(await docker.get("/version"))["ApiVersion"], DISK_USAGE_API)
     usage = parse_response(await docker.get(f"/v{version}/system/df"))
     needed = 2 * usage["LayersSize"]  # unpacked, and as blobs
     needed += sum(each.get("SizeRw", 0) for each in usage["Containers"] or ())
     needed += sum(max(0, each["UsageData"]["Size"]) for each in usage["Volumes"] or ())
-    _check_free(needed, Path(data_root))
+    _check_free(needed, data_root)
 
 
 async def check_room_for_volumes(ishmael: httpx.AsyncClient, names: Collection[str], folder: Path) -> None:
@@ -48,33 +43,33 @@ def _check_free(needed_bytes: int, folder: Path) -> None:
         raise ConfigError(f"the copy needs {human_size(needed_bytes)}, and {folder} has {human_size(free)} free")
 
 
-async def _names(client: httpx.AsyncClient) -> set[str]:
+async def binds_into(client: httpx.AsyncClient, docker_root: Path) -> list[str]:
+    """Return a sentence for each container or volume that would go on using files in Docker's data root."""
     volumes = parse_response(await client.get("/volumes"))["Volumes"] or ()
-    networks = (await client.get("/networks")).raise_for_status().json()
-    return {
-        *(f"container {name}" for name in await inspect_all(client)),
-        *(f"volume {each['Name']}" for each in volumes),
-        *(f"network {each['Name']}" for each in networks if each["Name"] not in BUILT_IN_NETWORKS),
-    }
-
-
-async def _tags_of_other_images(docker: httpx.AsyncClient, ishmael: httpx.AsyncClient) -> set[str]:
-    """Return Docker's tags that name another image in Ishmael."""
-    taken = set()
-    for image in (await docker.get("/images/json")).raise_for_status().json():
-        own_id = (await ishmael.get(f"/images/{image['Id']}/json")).json().get("Id")  # The import may have changed it.
-        for tag in image["RepoTags"] or ():
-            if (await ishmael.get(f"/images/{tag}/json")).json().get("Id") not in (None, own_id):
-                taken.add(f"image {tag}")
-    return taken
+    sources = [(f"volume {each['Name']}", (each["Options"] or {}).get("device", "")) for each in volumes]
+    for name, container in (await inspect_all(client)).items():
+        sources += [(f"container {name}", each["Source"]) for each in container["Mounts"] if each["Type"] == "bind"]
+    return [
+        f"{label} binds {source}, which is in Docker's data root and does not get the newer data"
+        for label, source in sources
+        if source.startswith("/") and (await trio.Path(source).resolve()).is_relative_to(docker_root)
+    ]
 
 
 async def losses(client: httpx.AsyncClient, attached_units: Iterable[str]) -> list[str]:
     """Return what is lost if this engine's containers and these units are stopped, and the engine is turned off."""
+    containers = await inspect_all(client)
     lines = [
         f"container {name} was started with --rm, so stopping it deletes it and its anonymous volumes"
-        for name in deleted_by_stop(await inspect_all(client))
+        for name in deleted_by_stop(containers)
     ]
+    for name in running(containers):
+        host = containers[name]["HostConfig"]
+        if containers[name]["State"].get("Paused"):
+            lines.append(f"container {name} is paused, and runs afterwards")
+        bindings = (each for bindings in (host.get("PortBindings") or {}).values() for each in bindings or ())
+        if host.get("PublishAllPorts") or any(each["HostPort"] in ("", "0") for each in bindings):
+            lines.append(f"container {name} has random ports of the host, and gets others as with any restart")
     lines += [
         f"{unit} must be stopped and started again, and its ExecStop may remove containers"
         for unit in attached_units

@@ -9,6 +9,7 @@ import json
 from collections.abc import Iterator
 from functools import cached_property
 from pathlib import Path
+from typing import Any
 
 from engine.cli.migration import bolt
 from engine.lib.gocompat import regexp
@@ -39,11 +40,30 @@ class ContainerdRoot:
         return {name.decode(): bolt.bucket(self._metadata, *_NAMESPACE, b"images", name, b"target") for name in names}
 
     def images(self) -> dict[str, list[str]]:
-        """Return the tags of each image by its id."""
-        tags_by_id: dict[str, list[str]] = {}
+        """Return each image's tags and repository digests by its id. Each name implies a digest."""
+        names_by_id: dict[str, list[str]] = {}
         for name, target in sorted(self._targets.items()):
-            tags_by_id.setdefault(target[b"digest"].decode(), []).extend([] if "@" in name else [name])
-        return tags_by_id
+            digest = target[b"digest"].decode()
+            names = names_by_id.setdefault(digest, [])
+            if not name.startswith("moby-dangling@"):
+                names += [name] if "@" in name else [name, f"{name.rpartition(':')[0]}@{digest}"]
+        return names_by_id
+
+    def config(self, image_id: str) -> dict[str, Any]:
+        """Return the configuration of one platform of an image that has all its layers."""
+        pending = [image_id]
+        while pending:
+            if (blob := self._blob(pending.pop(0))).is_file():
+                document = json.loads(blob.read_bytes())
+                pending += [entry["digest"] for entry in document.get("manifests") or ()]
+                parts = [
+                    self._blob(each["digest"])
+                    for each in (document.get("config"), *(document.get("layers") or ()))
+                    if each
+                ]
+                if parts and all(map(Path.is_file, parts)):
+                    return dict(json.loads(parts[0].read_bytes()))
+        raise ValueError("some of its layers are missing in containerd's store")
 
     def layout(self, image_id: str, tags: list[str]) -> Iterator[tuple[str, bytes | Path]]:
         """Yield the files of an OCI layout. Platforms that were never pulled are missing in it."""

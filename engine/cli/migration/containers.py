@@ -11,9 +11,8 @@ import trio
 from engine.aggregates.values.container.compose import SERVICE_LABEL, depends_on, project_of
 from engine.aggregates.values.container.dependencies import Need
 from engine.cli.migration.docker_root import Document
-from engine.cli.migration.importer import parse_response
+from engine.cli.migration.importer import parse_response, say
 from engine.config.daemon import DEPENDENCY_TIMEOUT_S, ConfigError
-from engine.lib.printable import printable
 
 Containers = Mapping[str, Document]
 """The answers of `docker inspect`, by name."""
@@ -34,6 +33,20 @@ def running(containers: Containers) -> list[str]:
 
 def volume_mounts(container: Document) -> dict[str, str]:
     return {each["Destination"]: each["Name"] for each in container.get("Mounts") or () if each["Type"] == "volume"}
+
+
+def addresses(container: Document) -> dict[str, list[str]]:
+    """Return the addresses of a running container by the name of the network."""
+    networks = container["NetworkSettings"]["Networks"] or {}
+    return {name: [*filter(None, (each["IPAddress"], each["GlobalIPv6Address"]))] for name, each in networks.items()}
+
+
+def dependents(needs: Mapping[str, Collection[str]], names: Collection[str]) -> set[str]:
+    """Return these names, and those of all containers that need one of them, directly or not."""
+    found = set(names)
+    while further := {name for name in needs if name not in found and found.intersection(needs[name])}:
+        found |= further
+    return found
 
 
 def dependencies(containers: Containers) -> dict[str, dict[str, Need]]:
@@ -75,7 +88,7 @@ async def stop(client: httpx.AsyncClient, containers: Containers) -> None:
     async def stop_one(name: str) -> None:
         if containers[name]["State"]["Running"]:
             parse_response(await client.post(f"/containers/{name}/stop"))
-            print(printable(f"container {name}: stopped"), flush=True)
+            say(f"container {name}: stopped")
 
     await _in_turn({name: [other for other in graph if name in graph[other]] for name in graph}, stop_one)
 
@@ -91,7 +104,7 @@ async def start(client: httpx.AsyncClient, names: Collection[str]) -> None:
             for other, need in graph[name].items():
                 await _until_ready(client, other, need)
         parse_response(await client.post(f"/containers/{name}/start"))
-        print(printable(f"container {name}: started"), flush=True)
+        say(f"container {name}: started")
 
     await _in_turn(graph, start_one)
 

@@ -1,4 +1,4 @@
-"""Reads the data root of a dockerd, and describes its objects as API requests.
+"""Reads the data root of a dockerd.
 
 Both overlay2 and containerd's image store are understood. Every file is opened read-only, and methods raise one of
 UNREADABLE. Source: moby daemon/internal/{image,layer}, daemon/container, daemon/volume, daemon/libnetwork/network.go;
@@ -14,8 +14,9 @@ import hashlib
 import json
 import os
 import tarfile
+import time
 import zlib
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -27,7 +28,6 @@ from engine.config.daemon import ConfigError
 Document = dict[str, Any]
 UNREADABLE = (OSError, ValueError, LookupError, TypeError, AttributeError, EOFError, zlib.error)
 CHUNK_BYTES = 1 << 20
-BUILT_IN_NETWORKS = ("bridge", "host", "none", "docker_gwbridge", "ingress")
 _FILE = 1
 """The type of a tar-split entry that stands for a file's content. The others have the tar's own bytes."""
 
@@ -77,21 +77,21 @@ class DockerRoot:
                 raise ConfigError(f"dockerd is running on {self.path}: stop it first") from error
 
     def images(self) -> dict[str, list[str]]:
-        """Return the tags of each image by its id. A Docker that has changed its store has images in both."""
+        """Return each image's tags and repository digests by its id. After a change of the store, both have images."""
         has_classic = (self._images / "repositories.json").is_file()
         return self._containerd.images() | (self._classic_images() if has_classic else {})
 
     def _classic_images(self) -> dict[str, list[str]]:
         """Return the images of overlay2, without the untagged build steps that no container uses."""
-        tags_by_id: dict[str, list[str]] = {
+        names_by_id: dict[str, list[str]] = {
             f"sha256:{name}": [] for name in sorted(os.listdir(self._images / "imagedb/content/sha256"))
         }
         for names in _read_json(self._images / "repositories.json")["Repositories"].values():
             for name, image_id in names.items():
-                tags_by_id.get(image_id, []).extend([] if "@" in name else [name])
+                names_by_id.get(image_id, []).append(name)
         steps = {path.read_text() for path in self._images.glob("imagedb/metadata/sha256/*/parent")}
-        steps -= {container["Image"] for container in self.containers()}
-        return {image_id: tags for image_id, tags in tags_by_id.items() if tags or image_id not in steps}
+        steps -= {container.get("Image") for container in self.containers()}
+        return {image_id: names for image_id, names in names_by_id.items() if names or image_id not in steps}
 
     def image_archive(self, image_id: str, tags: list[str]) -> Iterator[bytes]:
         """Yield what `docker save` would. The layers have their original bytes, so the image keeps its id."""
@@ -102,18 +102,33 @@ class DockerRoot:
             yield from self._classic_archive(image_id, tags)
         yield bytes(2 * tarfile.BLOCKSIZE)
 
+    def empty_image_archive(self, image_id: str, tags: list[str]) -> Iterator[bytes]:
+        """Check that an image's files exist, and yield an archive of it without them. It has another id."""
+        if image_id in self._containerd.images():
+            config = self._containerd.config(image_id)
+        else:
+            config = json.loads(self._classic_config(image_id))
+            for layer in self._layers(config):
+                list(self._parts(layer))
+        config |= {"rootfs": {"type": "layers", "diff_ids": []}, "history": [], "comment": image_id}
+        yield from _config_and_manifest(json.dumps(config).encode(), tags, [])
+        yield bytes(2 * tarfile.BLOCKSIZE)
+
+    def _classic_config(self, image_id: str) -> bytes:
+        return (self._images / "imagedb/content" / image_id.replace(":", "/")).read_bytes()
+
     def _classic_archive(self, image_id: str, tags: list[str]) -> Iterator[bytes]:
-        config = (self._images / "imagedb/content" / image_id.replace(":", "/")).read_bytes()
+        config = self._classic_config(image_id)
+        layers = {f"{layer.name}/layer.tar": layer for layer in self._layers(json.loads(config))}
+        for name, layer in layers.items():
+            yield from _tar_member(name, list(self._parts(layer)))
+        yield from _config_and_manifest(config, tags, list(layers))
+
+    def _layers(self, config: Document) -> Iterator[Path]:
         chain = ""
-        layers = []
-        for diff_id in json.loads(config)["rootfs"].get("diff_ids") or ():
+        for diff_id in config["rootfs"].get("diff_ids") or ():
             chain = f"sha256:{hashlib.sha256(f'{chain} {diff_id}'.encode()).hexdigest()}" if chain else diff_id
-            layers.append(f"{chain.partition(':')[2]}/layer.tar")
-            parts = list(self._parts(self._images / "layerdb" / chain.replace(":", "/")))
-            yield from _tar_member(layers[-1], parts)
-        manifest = json.dumps([{"Config": "config.json", "RepoTags": tags, "Layers": layers}]).encode()
-        for name, body in (("config.json", config), ("manifest.json", manifest)):
-            yield from _tar_member(name, [body])
+            yield self._images / "layerdb" / chain.replace(":", "/")
 
     def _parts(self, layer: Path) -> Iterator[bytes | Path]:
         files = self._diff(layer / "cache-id").resolve()
@@ -132,34 +147,29 @@ class DockerRoot:
         return self.path / "overlay2" / id_file.read_text() / "diff"
 
     def volumes(self) -> list[Document]:
-        """Return bodies for `POST /volumes/create`."""
-        bodies = {path.parent.name: {"Name": path.parent.name} for path in sorted(self.path.glob("volumes/*/_data"))}
-        for record in map(
-            json.loads, bolt.bucket((self.path / "volumes/metadata.db").read_bytes(), b"volumes").values()
-        ):
-            bodies[record["Name"]] = {**record, "DriverOpts": record.get("Options")}
-        return list(bodies.values())
+        """Return dockerd's records. Like dockerd, take the change time of a volume's folder for `CreatedAt` (ns)."""
+        records = {path.parent.name: {"Name": path.parent.name} for path in sorted(self.path.glob("volumes/*/_data"))}
+        stored = bolt.bucket((self.path / "volumes/metadata.db").read_bytes(), b"volumes").values()
+        records |= {record["Name"]: record for record in map(json.loads, stored)}
+        folders = {path.name: path.lstat().st_ctime_ns for path in self.path.glob("volumes/*")}
+        return [{**record, "CreatedAt": folders.get(name) or time.time_ns()} for name, record in records.items()]
 
     def networks(self) -> list[Document]:
-        """Return bodies for `POST /networks/create`.
-
-        A subnet that Docker chose is left out, and so chosen anew, because Docker's bridge keeps it until the next
-        boot.
-        """
+        """Return dockerd's records, first those of configuration networks, because others refer to them."""
         entries = bolt.bucket((self.path / "network/files/local-kv.db").read_bytes(), b"libnetwork")
         # Each value begins with its version, in eight bytes.
-        records = [
-            json.loads(value[8:]) for key, value in entries.items() if key.startswith(b"docker/network/v1.0/network/")
-        ]
-        return [_network_body(record) for record in records if record["name"] not in BUILT_IN_NETWORKS]
+        values = (value[8:] for key, value in entries.items() if key.startswith(b"docker/network/v1.0/network/"))
+        return sorted(map(json.loads, values), key=lambda record: not record.get("configOnly"))
 
     def containers(self) -> list[Document]:
-        """Return dockerd's records, oldest first, because containers refer to older ones."""
-        records = [
-            {**_read_json(path), "HostConfig": _read_json(path.with_name("hostconfig.json"))}
-            for path in self.path.glob("containers/*/config.v2.json")
-        ]
-        return sorted((record for record in records if not record.get("Managed")), key=lambda record: record["Created"])
+        """Return dockerd's records. One that is damaged, which dockerd skips too, has only an `Error` and its id."""
+        records = []
+        for path in self.path.glob("containers/*/config.v2.json"):
+            try:
+                records.append({**_read_json(path), "HostConfig": _read_json(path.with_name("hostconfig.json"))})
+            except UNREADABLE as error:
+                records.append({"ID": path.parent.name, "Error": f"its record is damaged: {error}"})
+        return [record for record in records if not record.get("Managed")]
 
     def upper_dir(self, container: Document) -> Path:
         """Return the upper directory of a container."""
@@ -168,50 +178,10 @@ class DockerRoot:
         return self._diff(self._images / "layerdb/mounts" / container["ID"] / "mount-id")
 
 
-def container_body(record: Document, names: Mapping[str, str]) -> Document:
-    """Return the body for `POST /containers/create`.
-
-    Args:
-        record: dockerd's record of the container.
-        names: The names of containers and networks by their ids, which an import changes.
-    """
-    host = {**record["HostConfig"], "VolumesFrom": None}
-    for key in ("NetworkMode", "PidMode", "IpcMode"):
-        kind, colon, other = (host.get(key) or "").rpartition(":")
-        host[key] = kind + colon + names.get(other, other)
-    # Anonymous and inherited volumes are asked for by name, or the container would get new ones.
-    host["Mounts"] = [mount for mount in host.get("Mounts") or () if mount["Type"] != "volume" or mount.get("Source")]
-    host["Binds"] = [bind for bind in host.get("Binds") or () if ":" in bind]
-    targets = [*(mount["Target"] for mount in host["Mounts"]), *(bind.split(":")[1] for bind in host["Binds"])]
-    for destination, point in (record.get("MountPoints") or {}).items():
-        if destination not in map(os.path.normpath, targets):
-            host["Binds"].append(f"{point['Name'] or point['Source']}:{destination}:{'rw' if point['RW'] else 'ro'}")
-    endpoints = {
-        name: {key: endpoint.get(key) for key in ("IPAMConfig", "Aliases", "Links", "DriverOpts", "GwPriority")}
-        for name, endpoint in (record["NetworkSettings"].get("Networks") or {}).items()
-    }
-    shares_namespace = host["NetworkMode"].startswith("container:") or host.get("UTSMode") == "host"
-    config = {**record["Config"], **({"Hostname": "", "ExposedPorts": None} if shares_namespace else {})}
-    return {**config, "HostConfig": host, "NetworkingConfig": {"EndpointsConfig": endpoints}}
-
-
-def _network_body(record: Document) -> Document:
-    configured = [pool for key in ("ipamV4Config", "ipamV6Config") for pool in json.loads(record.get(key) or "[]")]
-    keys = {"Subnet": "PreferredPool", "IPRange": "SubPool", "Gateway": "Gateway", "AuxiliaryAddresses": "AuxAddresses"}
-    pools = [{new: pool.get(old) for new, old in keys.items()} for pool in configured if pool["PreferredPool"]]
-    return {
-        "Id": record["id"],
-        "Name": record["name"],
-        "Driver": record["networkType"],
-        "Labels": record.get("labels"),
-        "Internal": record.get("internal"),
-        "Attachable": record.get("attachable"),
-        "ConfigOnly": record.get("configOnly"),
-        "EnableIPv4": record.get("enableIPv4"),
-        "EnableIPv6": record.get("enableIPv6"),
-        "Options": (record.get("generic") or {}).get("com.docker.network.generic"),
-        "IPAM": {"Driver": record.get("ipamType"), "Config": pools},
-    }
+def _config_and_manifest(config: bytes, tags: list[str], layers: list[str]) -> Iterator[bytes]:
+    manifest = json.dumps([{"Config": "config.json", "RepoTags": tags, "Layers": layers}]).encode()
+    yield from _tar_member("config.json", [config])
+    yield from _tar_member("manifest.json", [manifest])
 
 
 def _read_json(path: Path) -> Document:

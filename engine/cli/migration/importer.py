@@ -1,4 +1,4 @@
-"""Copies the objects of a stopped Docker into a running engine.
+"""Copies the objects of a Docker into a running engine: into the real one, or for a dry run into a scratch engine.
 
 This is a client of the API, so every object passes the engine's rules and has its events. Only the files of volumes and
 containers are copied directly. Sandboxed workers read Docker's data root (reading.py).
@@ -9,20 +9,24 @@ under the same name is never replaced.
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import os
 import shutil
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from functools import partial
+from collections.abc import AsyncIterator, Collection, Iterable, Mapping
 from pathlib import Path
 from types import NoneType
 
 import httpx
 import trio
 
+from engine.aggregates.container.log_options import DRIVERS
 from engine.aggregates.system.names import IMPORT_PREFIX
-from engine.cli.migration.docker_root import CHUNK_BYTES, UNREADABLE, DockerRoot, Document, container_body
+from engine.aggregates.values.network.drivers import DEFAULT_IPAM, DOCKERS
+from engine.cli.migration import records
+from engine.cli.migration.docker_root import CHUNK_BYTES, UNREADABLE, DockerRoot, Document
 from engine.cli.migration.reading import ImageFields, RootFields
+from engine.cli.migration.records import DockerObject
 from engine.config.daemon import ConfigError
 from engine.drivers.linux import libc
 from engine.drivers.linux.sandbox.launcher import PIPE, Launcher, Task, Worker
@@ -33,12 +37,20 @@ from engine.lib.printable import printable
 
 IMPORTED = "imported"
 EXISTS = "exists already"
+FAILURES = (httpx.HTTPError, DriverError, *UNREADABLE)
 DESCRIBE_ROOT = Task("engine.cli.migration.reading:describe_root", RootFields, Document, READ_TREES)
 ARCHIVE_IMAGE = Task(
     "engine.cli.migration.reading:archive_image", ImageFields, NoneType, READ_TREES, imports=("encodings.ascii",)
 )
 _DIRECTORIES = ("containers", "image", "network", "overlay2", "volumes")
 """What is read of Docker's data root. Each may be a link to another disk."""
+_LOGS = ("*-json.log*", "local-logs/*", "container-cached.log*")
+_ALWAYS = (
+    "containers get new IDs, and so do images from containerd's store; the old ID of an image still finds it",
+    "the build cache, the results of health checks and earlier events are not imported",
+)
+Addresses = Mapping[str, Mapping[str, list[str]]]
+"""The addresses of running containers, by the names of container and network. dockerd forgets them at the stop."""
 
 
 def import_docker(path: Path, socket: str, containerd: Path | None = None) -> None:
@@ -54,31 +66,39 @@ def import_docker(path: Path, socket: str, containerd: Path | None = None) -> No
     """
     root = DockerRoot(path.resolve(), containerd.resolve() if containerd else None)
     root.check()
-    trio.run(import_all, root, socket)
+    try:
+        trio.run(_import_docker, root, socket)
+    except (httpx.HTTPError, ValueError) as error:
+        raise ConfigError(f"the engine at unix://{socket} has failed: {error}. The command can be repeated") from error
 
 
-async def import_all(root: DockerRoot, socket: str) -> None:
-    """Like `import_docker`, for a root that was checked."""
+async def _import_docker(root: DockerRoot, socket: str) -> None:
     launcher = Launcher()
-    failed = 0
     async with connect(socket) as client:
         try:
             await check_engine(client, socket)
-            steps = await _Import(root, client, launcher).plan()
         except httpx.HTTPError as error:
             raise ConfigError(f"no engine at unix://{socket}: start it, or specify its socket with -H") from error
-        except (DriverError, *UNREADABLE) as error:
-            raise ConfigError(f"cannot read {root.path}: {error}") from error
-        for label, step in steps:
-            try:
-                outcome = await step()
-            except (httpx.HTTPError, DriverError, *UNREADABLE) as error:
-                outcome = f"failed: {error}"
-                failed += 1
-            print(printable(f"{label}: {outcome}"), flush=True)
+        importer = Importer(await DockerObjects.read(root, launcher), client)
+        new = [each.label for each in importer.source.objects if not await inspect(client, each.label)]
+        await report(client, "import-docker", reserved=new)
+        for each in importer.source.objects:
+            say(f"{each.label}: {await importer.add(each)}")
+            if each.label not in importer.failed:
+                await report(client, "import-docker", released=[each.label])
+        await remove(client, importer.failed.keys() & new, forget=True)
+        await report(client, "")
+        await importer.compare_default_network()
     await launcher.retire(idle_s=0)
-    if failed:
-        raise ConfigError(f"{failed} of {len(steps)} objects were not imported; the command can be repeated")
+    say(*(f"Note: {line}" for line in importer.notes), *(f"Warning: {line}" for line in importer.warnings))
+    if importer.failed:
+        counts = f"{len(importer.failed)} of {len(importer.source.objects)}"
+        raise ConfigError(f"{counts} objects were not imported; the command can be repeated")
+
+
+def say(*lines: str) -> None:
+    for line in lines:
+        print(printable(line), flush=True)
 
 
 def connect(socket: str) -> httpx.AsyncClient:
@@ -96,112 +116,239 @@ async def check_engine(client: httpx.AsyncClient, socket: str) -> None:
         raise ConfigError("import-docker needs an engine with overlay2, and without userns-remap")
 
 
-Step = tuple[str, Callable[[], Awaitable[str]]]
-"""The name of an object, and the function that imports it and returns the outcome."""
+async def report(
+    client: httpx.AsyncClient, unfinished: str, *, reserved: Iterable[str] = (), released: Iterable[str] = ()
+) -> list[str]:
+    """Record how far the import is (see `ImportProgressed`). Return the labels of the objects that stay reserved."""
+    body = {"unfinished": unfinished, "reserved": list(reserved), "released": list(released)}
+    return list(parse_response(await client.post("/imports/progress", json=body))["reserved"])
 
 
-class _Import:
-    def __init__(self, root: DockerRoot, client: httpx.AsyncClient, launcher: Launcher) -> None:
-        self._root = root
+async def inspect(client: httpx.AsyncClient, label: str) -> Document:
+    """Return the object with a label such as `volume data`; {} if there is none."""
+    kind, _, name = label.partition(" ")
+    response = await client.get(f"/{kind}s/{name}" + ("/json" if kind in ("container", "image") else ""))
+    document = {} if response.status_code == 404 else parse_response(response)
+    is_named = kind == "image" or document.get("Name", "").removeprefix("/") == name  # and not a prefix of an id
+    return document if is_named else {}
+
+
+async def users_of(client: httpx.AsyncClient, volume: str) -> list[str]:
+    """Return the labels of the containers that mount a volume."""
+    response = await client.get("/containers/json", params={"all": 1, "filters": json.dumps({"volume": [volume]})})
+    return [f"container {row['Names'][0][1:]}" for row in response.raise_for_status().json()]
+
+
+async def remove(client: httpx.AsyncClient, labels: Collection[str], *, forget: bool) -> None:
+    """Remove those of the objects that exist, and half-imported containers. With `forget`, undo does not keep them."""
+    rows = (await client.get("/containers/json?all=1")).raise_for_status().json()
+    staged = [f"container {row['Names'][0][1:]}" for row in rows if row["Names"][0][1:].startswith(IMPORT_PREFIX)]
+    # Containers come first, because they use the others, and tags before ids.
+    for label in sorted((*staged, *labels), key=lambda label: (not label.startswith("container"), "sha256:" in label)):
+        if found := await inspect(client, label):
+            kind, _, name = label.partition(" ")
+            (await client.delete(f"/{kind}s/{name}?force=1")).raise_for_status()
+            if forget:
+                await client.post("/undo/forget", params={"type": kind, "name": found.get("Id", name)})
+
+
+@dataclasses.dataclass(frozen=True)
+class DockerObjects:
+    """The objects in Docker's data root, and the workers that read their files.
+
+    Attributes:
+        default_network: The request that would create Docker's network `bridge`; {} if it has none.
+    """
+
+    root: DockerRoot
+    launcher: Launcher
+    objects: list[DockerObject]
+    default_network: Document
+
+    @classmethod
+    async def read(cls, root: DockerRoot, launcher: Launcher) -> DockerObjects:
+        """Read the objects, also while Docker runs. Raises ConfigError."""
+        try:
+            found = await launcher.run(DESCRIBE_ROOT(**_fields(root)), trees=_trees(root))
+            default = (records.network_body(each) for each in found["networks"] if each["name"] == "bridge")
+            return cls(root, launcher, records.objects_of(found), next(default, {}))
+        except FAILURES as error:
+            raise ConfigError(f"cannot read {root.path}: {error}") from error
+
+
+def _fields(root: DockerRoot) -> RootFields:
+    return {"root": str(root.path), "containerd": str(root.containerd_path)}
+
+
+def _trees(root: DockerRoot) -> list[Bind]:
+    directories = (*(root.path / name for name in _DIRECTORIES), root.containerd_path)
+    return [Bind(str(path), target=str(path), optional=True) for path in directories]
+
+
+class Importer:
+    """Imports objects one by one, in the order of `source.objects`.
+
+    Args:
+        is_dry_run: Docker may still run, and the engine is a scratch one. Files are not copied, and plugins not asked.
+
+    Attributes:
+        failed: The reasons by the objects' labels.
+        warnings: Sentences about what is lost or changes.
+        notes: Sentences about changes that need no consent.
+    """
+
+    def __init__(
+        self,
+        source: DockerObjects,
+        client: httpx.AsyncClient,
+        addresses: Addresses | None = None,
+        *,
+        is_dry_run: bool = False,
+    ) -> None:
+        self.source = source
         self._client = client
-        self._launcher = launcher
-        self._unfinished_volumes: set[str] = set()
-        self._fields: RootFields = {"root": str(root.path), "containerd": str(root.containerd_path)}
-        directories = (*(root.path / name for name in _DIRECTORIES), root.containerd_path)
-        self._trees = [Bind(str(path), target=str(path), optional=True) for path in directories]
+        self._addresses = addresses or {}
+        self._is_dry_run = is_dry_run
+        self._images: dict[str, str] = {}
+        """For Docker's id of an image, a name of the one without files that a dry run has loaded."""
+        self._untried: set[str] = set()
+        self._running = {each.label for each in source.objects if each.record.get("State", {}).get("Running")}
+        self.failed: dict[str, str] = {}
+        self.warnings: list[str] = []
+        self.notes = list(_ALWAYS)
 
-    async def plan(self) -> list[Step]:
-        return list(self._steps(await self._launcher.run(DESCRIBE_ROOT(**self._fields), trees=self._trees)))
+    async def add(self, each: DockerObject) -> str:
+        """Import an object, and return the outcome for people. A failure is also added to `failed`."""
+        steps = {"image": self._image, "volume": self._volume, "network": self._network, "container": self._container}
+        try:
+            if missing := [label for label in each.needs if label in self.failed]:
+                raise ValueError(f"it needs {missing[0]}")
+            if self._is_dry_run and (_needs_plugin(each) or self._untried.intersection(each.needs)):
+                self._untried.add(each.label)
+                self.warnings.append(f"{each.label} was not tried, because it needs a plugin: install that in Ishmael")
+                return ""
+            return await steps[each.kind](each)
+        except FAILURES as error:
+            self.failed[each.label] = str(error)
+            return f"failed: {error}"
 
-    def _steps(self, objects: Document) -> Iterator[Step]:
-        networks = objects["networks"]
-        containers = objects["containers"]
-        names = {network["Id"]: network["Name"] for network in networks}
-        names |= {container["ID"]: container["Name"][1:] for container in containers}
-        for image_id, tags in objects["images"].items():
-            yield f"image {', '.join(tags) or image_id[7:19]}", partial(self._image, image_id, tags)
-        for volume in objects["volumes"]:
-            yield f"volume {volume['Name']}", partial(self._volume, volume)
-        for network in networks:
-            yield f"network {network['Name']}", partial(self._network, network)
-        for container in containers:
-            yield f"container {names[container['ID']]}", partial(self._container, container, names)
+    async def compare_default_network(self) -> None:
+        """Warn if the network `bridge`, which the engine makes from its configuration, is not like Docker's."""
+        dockers, own = self.source.default_network, await inspect(self._client, "network bridge")
+        for name, value in _bridge_settings(dockers).items():
+            if value != (own_value := _bridge_settings(own).get(name)):
+                self.warnings.append(f"network bridge gets {name} {own_value or 'none'} instead of {value}")
 
-    async def _image(self, image_id: str, tags: list[str]) -> str:
-        free = [tag for tag in tags if not await self._get(f"/images/{tag}/json")]
-        if not free and await self._get(f"/images/{image_id}/json"):
-            return EXISTS
-        call = ARCHIVE_IMAGE(**self._fields, image_id=image_id, tags=free)
-        async with self._launcher.start(call, trees=self._trees, stdout=PIPE) as worker:
-            parse_response(await self._client.post("/images/load?quiet=1", content=_output(worker)))
-        return IMPORTED if free == tags else f"{IMPORTED}, without the names that are already in use"
+    async def _post(self, kind: str, body: Document, **query: str) -> Document:
+        return parse_response(await self._client.post(f"/imports/{kind}", json=body, params=query))
 
-    async def _volume(self, body: Document) -> str:
-        self._unfinished_volumes.add(body["Name"])
-        existed = await self._get(f"/volumes/{body['Name']}")
-        volume = parse_response(await self._client.post("/volumes/create", json=body))
-        source = self._root.path / "volumes" / body["Name"] / "_data"
-        data = Path(volume["Mountpoint"])
-        is_plain_directory = volume["Driver"] == "local" and "device" not in (volume["Options"] or {})
-        users = await self._client.get(
-            "/containers/json", params={"all": 1, "filters": json.dumps({"volume": [body["Name"]]})}
-        )
-        needs_copy = is_plain_directory and not os.listdir(data) and not users.json()
+    async def _image(self, image: DockerObject) -> str:
+        name, tags, root = image.record["Id"], image.record["Tags"], self.source.root
+        free = [tag for tag in tags if not await inspect(self._client, f"image {tag}")]
+        is_new = free or not await inspect(self._client, f"image {name}")
+        if is_new:
+            call = ARCHIVE_IMAGE(**_fields(root), image_id=name, tags=free, is_empty=self._is_dry_run)
+            async with self.source.launcher.start(call, trees=_trees(root), stdout=PIPE) as worker:
+                loaded = parse_response(await self._client.post("/images/load?quiet=1", content=_output(worker)))
+            if self._is_dry_run:
+                self._images[name] = loaded["stream"].split()[-1]
+        await self._post("image", {"Image": self._images.get(name, name), "RepoDigests": image.record["Digests"]})
+        return EXISTS if not is_new else IMPORTED if free == tags else f"{IMPORTED}, without the names that are in use"
+
+    async def _volume(self, volume: DockerObject) -> str:
+        existed = await inspect(self._client, volume.label)
+        await self._post("volume", {**volume.record, "DriverOpts": volume.record.get("Options")})
+        created = await inspect(self._client, volume.label)
+        data = Path(created["Mountpoint"])
+        is_plain_directory = created["Driver"] == "local" and "device" not in (created["Options"] or {})
+        needs_copy = is_plain_directory and not os.listdir(data) and not await users_of(self._client, volume.name)
         if needs_copy:
             staged = data.with_name("importing")
-            await new_folder(self._launcher, staged)
-            await self._copy(source, staged)
+            await new_folder(self.source.launcher, staged)
+            await self._copy(self.source.root.path / "volumes" / volume.name / "_data", staged)
             staged.rename(data)
-        self._unfinished_volumes.remove(body["Name"])
+            libc.syncfs(data)
         return IMPORTED if needs_copy or not existed else EXISTS
 
-    async def _network(self, body: Document) -> str:
-        if (await self._get(f"/networks/{body['Name']}")).get("Name") == body["Name"]:
+    async def _network(self, network: DockerObject) -> str:
+        if await inspect(self._client, network.label):
             return EXISTS
-        parse_response(await self._client.post("/networks/create", json=body))
+        await self._post("network", records.network_body(network.record))
         return IMPORTED
 
-    async def _container(self, record: Document, names: dict[str, str]) -> str:
-        name = names[record["ID"]]
+    async def _container(self, container: DockerObject) -> str:
+        record, client = container.record, self._client
+        if await inspect(client, container.label):
+            return EXISTS
+        self._check_container(container)
+        image_id = self._images.get(record["Image"]) or (record.get("ImageManifest") or {}).get("digest")
+        image = await inspect(client, f"image {image_id or record['Image']}")
+        if not image:
+            raise ValueError("its image was removed")
+        networks = {each["Name"]: each["Id"] for each in (await client.get("/networks")).raise_for_status().json()}
+        body = records.container_body(record, image, networks, self._addresses.get(container.name, {}))
         staged = IMPORT_PREFIX + record["ID"]
-        body = container_body(record, names)
-        if (await self._get(f"/containers/{name}/json")).get("Name") == record["Name"]:
-            return EXISTS
-        if "UpperDirError" in record:
-            raise ValueError(record["UpperDirError"])
-        if record["State"]["Running"]:
-            raise ValueError("it is still marked as running in Docker")
-        if any(point["Name"] in self._unfinished_volumes for point in (record.get("MountPoints") or {}).values()):
-            raise ValueError("one of its volumes was not imported")
-        image = (record.get("ImageManifest") or {}).get("digest") or record["Image"]
-        by_name = await self._get(f"/images/{body['Image']}/json")
-        by_id = await self._get(f"/images/{image}/json")
-        if by_name.get("Id") != by_id.get("Id"):
-            body["Image"] = image  # the name has moved to another image
-        await self._client.delete(f"/containers/{staged}")
-        parse_response(await self._client.post("/containers/create", params={"name": staged}, json=body))
-        await self._client.head(f"/containers/{staged}/archive?path=/")  # makes its read-write layer
-        created = await self._get(f"/containers/{staged}/json")
+        await client.delete(f"/containers/{staged}")
+        await self._post("container", body, name=staged)
+        await client.head(f"/containers/{staged}/archive?path=/")  # makes its read-write layer
+        created = await inspect(client, f"container {staged}")
         await self._copy(Path(record["UpperDir"]), Path(created["GraphDriver"]["Data"]["UpperDir"]))
-        folder = Path((await self._get("/info"))["DockerRootDir"], "containers", created["Id"])
-        for log in (self._root.path / "containers" / record["ID"]).glob("*-json.log*"):
-            folder.mkdir(0o710, parents=True, exist_ok=True)
-            shutil.copy2(log, folder / log.name.replace(record["ID"], created["Id"]), follow_symlinks=False)
-        libc.syncfs(created["GraphDriver"]["Data"]["UpperDir"])
-        parse_response(await self._client.post(f"/containers/{staged}/rename", params={"name": name}))
+        if not self._is_dry_run:
+            await self._copy_logs(record["ID"], created["Id"])
+        parse_response(await client.post(f"/containers/{staged}/rename", params={"name": container.name}))
+        self.warnings += (f"{container.label} gets another {key}" for key in records.changed_settings(body, created))
+        if body["HostConfig"]["LogConfig"]["Type"] == "journald":
+            self.warnings.append(
+                f"{container.label} has its earlier output only in `journalctl CONTAINER_ID={record['ID'][:12]}`"
+            )
+        dropped = records.inherited_instructions(record, image)
+        self.notes += (f"{container.label} loses the label {name} of its image" for name in dropped)
         return IMPORTED
 
-    async def _get(self, path: str) -> Document:
-        """Return an object; {} if there is none."""
-        response = await self._client.get(path)
-        return {} if response.status_code == 404 else parse_response(response)
+    def _check_container(self, container: DockerObject) -> None:
+        if "Error" in container.record:
+            raise ValueError(container.record["Error"])
+        if container.label not in self._running:
+            return
+        if not self._is_dry_run:
+            raise ValueError("it is still marked as running in Docker")
+        for other in container.needs:
+            if other.startswith("container ") and other not in self._running:
+                raise ValueError(f"it could not start again without {other}, which will not run")
+
+    async def _copy_logs(self, docker_id: str, container_id: str) -> None:
+        source = self.source.root.path / "containers" / docker_id
+        target = Path(parse_response(await self._client.get("/info"))["DockerRootDir"], "containers", container_id)
+        for log in (log for pattern in _LOGS for log in source.glob(pattern)):
+            copy = target / str(log.relative_to(source)).replace(docker_id, container_id)
+            for folder in (target, copy.parent):
+                folder.mkdir(0o710, parents=True, exist_ok=True)
+            shutil.copy2(log, copy, follow_symlinks=False)
+        libc.syncfs(target.parents[1])
 
     async def _copy(self, source: Path, target: Path) -> None:
-        for tree in self._trees:
-            if source.is_relative_to(tree.source):
-                await copy_files(self._launcher, Path(tree.source), source.relative_to(tree.source), target)
-                return
-        raise ValueError(f"{source} is not in Docker's data root")
+        tree = next(
+            (Path(each.source) for each in _trees(self.source.root) if source.is_relative_to(each.source)), None
+        )
+        if tree is None or not await trio.Path(source).is_dir():
+            raise ValueError(f"{source} is not a folder in Docker's data root")
+        if not self._is_dry_run:
+            await copy_files(self.source.launcher, tree, source.relative_to(tree), target)
+
+
+def _needs_plugin(each: DockerObject) -> bool:
+    record = each.record
+    if each.kind == "network":
+        return record["networkType"] not in DOCKERS or record["ipamType"] not in ("", DEFAULT_IPAM)
+    if each.kind == "container":
+        return "Error" not in record and record["HostConfig"]["LogConfig"]["Type"] not in (*DRIVERS, "none")
+    return record.get("Driver", "local") not in ("", "local")
+
+
+def _bridge_settings(network: Document) -> dict[str, str]:
+    pools = network.get("IPAM", {}).get("Config") or ()
+    shown = {key: " ".join(filter(None, (pool.get(key) for pool in pools))) for key in ("Subnet", "Gateway", "IPRange")}
+    return {name: value for name, value in (shown | (network.get("Options") or {})).items() if value}
 
 
 async def new_folder(launcher: Launcher, path: Path) -> None:

@@ -26,21 +26,22 @@ class RootFields(TypedDict):
 
 
 class ImageFields(RootFields):
-    """An image, and the tags to give it in the archive."""
+    """An image, the tags to give it in the archive, and whether to leave out its files."""
 
     image_id: str
     tags: list[str]
+    is_empty: bool
 
 
 def describe_root(fields: RootFields) -> Document:
-    """Return images, volumes, networks and containers. Each container also has `UpperDir`, or `UpperDirError`."""
+    """Return images, volumes, networks and containers. Each container also has `UpperDir`, or `Error`."""
     with _opened(fields) as root:
         containers = root.containers()
         for container in containers:
             try:
                 container["UpperDir"] = str(root.upper_dir(container))
             except UNREADABLE as error:
-                container["UpperDirError"] = str(error)
+                container.setdefault("Error", f"its files are missing: {error}")
         return {
             "images": root.images(),
             "volumes": root.volumes(),
@@ -52,7 +53,8 @@ def describe_root(fields: RootFields) -> Document:
 def archive_image(fields: ImageFields) -> None:
     """Write what `docker save` would to stdout."""
     with _opened(fields) as root, open(1, "wb", closefd=False) as output:
-        output.writelines(root.image_archive(fields["image_id"], fields["tags"]))
+        archive = root.empty_image_archive if fields["is_empty"] else root.image_archive
+        output.writelines(archive(fields["image_id"], fields["tags"]))
 
 
 def fingerprint(fields: DirectoryFields[str]) -> str:

@@ -88,6 +88,12 @@ def attached_to_docker() -> list[str]:
     return sorted(attached - set(DOCKER))
 
 
+def changes_to_docker() -> list[str]:
+    """Return the files with which the administrator has changed Docker's units."""
+    paths = (path for unit in DOCKER for name in ("FragmentPath", "DropInPaths") for path in show(unit, name).split())
+    return [path for path in paths if "/docker." in path and (path.endswith(".conf") or path.startswith(str(FOLDER)))]
+
+
 def is_beside_docker() -> bool:
     return (FOLDER / _SOCKET_DROP_IN).exists()
 
@@ -128,6 +134,13 @@ def start_docker() -> None:
     if show("docker.service", "MainPID") == "0":
         stop(DOCKER)  # It may still be active as the stand-in.
     start(["docker.service"])
+
+
+def restart_ishmael() -> None:
+    """Have Ishmael read its configuration again. Its containers keep running."""
+    systemctl("reset-failed", *ISHMAEL)
+    stop(["ishmael.service"])
+    start(ISHMAEL)
 
 
 def give_socket_to_ishmael() -> None:

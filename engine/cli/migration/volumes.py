@@ -18,10 +18,10 @@ from engine.lib.errors import DriverError
 FINGERPRINT = Task("engine.cli.migration.reading:fingerprint", DirectoryFields[Mounted], str, READ_TREES)
 
 
-async def fingerprints(launcher: Launcher, data_root: Path) -> dict[str, str]:
-    """Return a digest of each local volume that changes with its files; "" if it cannot be computed."""
+async def fingerprints(launcher: Launcher, data_root: Path, name: str = "*") -> dict[str, str]:
+    """Return a digest of one or each local volume that changes with its files; "" if it cannot be computed."""
     digests = {}
-    for data in sorted(data_root.glob("volumes/*/_data")):  # noqa: ASYNC240 - nothing else runs
+    for data in sorted(data_root.glob(f"volumes/{name}/_data")):  # noqa: ASYNC240 - nothing else runs
         digests[data.parent.name] = ""
         with contextlib.suppress(DriverError):
             digests[data.parent.name] = await launcher.run(FINGERPRINT(directory=Bind(str(data))))

@@ -20,6 +20,7 @@ from engine.aggregates.network.network import (
 )
 from engine.aggregates.system.names import NameKind, ReserveName
 from engine.aggregates.values.ids import NetworkID
+from engine.aggregates.values.network.bridge_options import BRIDGE_NAME
 from engine.aggregates.values.network.subnet import DEFAULT_NETWORK
 from engine.config.daemon import ConfigError, DaemonConfig
 from engine.drivers.interfaces.network import NetworkReader
@@ -64,7 +65,11 @@ async def ensure_default_networks(
         return ids
     others = [state for state in store.views.networks if state is not existing and not state.settings.config_only]
     used_subnets = [*(pool.subnet for state in others for pool in state.settings.pools), *host_routes]
-    previous_pools = existing.settings.pools if existing is not None else ()
+    # Another bridge gets other addresses: after `migrate-back`, docker0 and its subnet are Docker's again.
+    bridge = config.bridge or config.default_bridge_name
+    previous_pools = (
+        existing.settings.pools if existing and existing.settings.options.get(BRIDGE_NAME) == bridge else ()
+    )
     addresses = await _bridge_addresses(networks, config)
     settings = default_bridge.settings(
         config, used_subnets, host_id=host_id, previous_pools=previous_pools, bridge_addresses=addresses

@@ -37,7 +37,7 @@ def stored_in_containerd(home: Path) -> str:
 
 
 def test_everything_arrives_and_starts_and_the_old_root_is_unchanged() -> None:
-    with contextlib.closing(Engine()) as engine:
+    with contextlib.closing(Engine("--bip=10.99.0.1/24")) as engine:  # This Docker has no default bridge.
         home, elsewhere = engine.root / "d", f"{engine.name}-d"
 
         def imported() -> subprocess.CompletedProcess[str]:

@@ -57,7 +57,7 @@ def test_install_and_other_pages_about_the_configuration(own_engine: Engine, tmp
 
 
 def test_a_compose_project_moves_from_docker(tmp_path: Path) -> None:
-    with contextlib.closing(Engine()) as engine:
+    with contextlib.closing(Engine("--bip=10.99.0.1/24")) as engine:  # This Docker has no default bridge.
         install_plugin(engine)
         home, namespace = engine.root / "d", f"{engine.name}-d"
         flags = (
@@ -70,7 +70,8 @@ def test_a_compose_project_moves_from_docker(tmp_path: Path) -> None:
             try:
                 with running_dockerd(namespace, home, *flags) as docker:
                     docker.out("load", "-i", write_docker_archive(str(tmp_path / "busybox.tar"), "busybox:latest"))
-                    guide.run(engine, "The example", "Stop the containers", DOCKER_HOST=f"unix://{home}/docker.sock")
+                    guide.run(engine, "The example", DOCKER_HOST=f"unix://{home}/docker.sock")
+                    docker.cli("stop", "shop-web-1")
             finally:
                 subprocess.run(["ip", "netns", "delete", namespace], check=True)
             engine.start()

@@ -22,7 +22,7 @@ from pathlib import Path
 
 from scripts.vm import find_mirror
 from tests.deadlines import DEADLINE_S
-from tests.support.engine import ROOT
+from tests.support.engine import ROOT, Daemon
 from tests.support.images import write_docker_archive
 
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "ishmael-host"
@@ -93,21 +93,30 @@ def cached_root() -> Path:
 
 
 class SystemdHost:
-    """One host. Its files outlast a reboot; its processes, mounts, network and boot id do not."""
+    """One host. Its files outlast a reboot; its processes, mounts, network and boot id do not.
+
+    Attributes:
+        name: The name of its network namespace. That of its neighbour ends with `-far`.
+    """
 
     def __init__(self, root: Path) -> None:
         self.root = root
-        self._name = f"ishmael-host-{secrets.token_hex(4)}"
+        self.name = f"ishmael-host-{secrets.token_hex(4)}"
         hierarchy = subprocess.check_output(["findmnt", "-nft", "cgroup2", "-o", "TARGET"], text=True).strip()
-        self._cgroup = Path(hierarchy, self._name)
+        self._cgroup = Path(hierarchy, self.name)
         self._process: subprocess.Popen[bytes] | None = None
         self._systemd_pid = 0
 
+    @property
+    def mounted_root(self) -> Path:
+        """The root with the host's mounts."""
+        return Path(f"/proc/{self._systemd_pid}/root")
+
     def boot(self) -> None:
         """Return when systemd has started all units."""
-        subprocess.run(["sh", "-ec", NETWORK, self._name], check=True)
+        subprocess.run(["sh", "-ec", NETWORK, self.name], check=True)
         self._cgroup.mkdir()
-        command = ["sh", "-ec", ENTER, self._cgroup, self._name, BOOT, self.root]
+        command = ["sh", "-ec", ENTER, self._cgroup, self.name, BOOT, self.root]
         self._process = subprocess.Popen(command, stdin=subprocess.DEVNULL, start_new_session=True)
         children = Path(f"/proc/{self._process.pid}/task/{self._process.pid}/children")
         deadline = time.monotonic() + COMMAND_S
@@ -132,7 +141,7 @@ class SystemdHost:
             os.kill(self._systemd_pid or self._process.pid, signal.SIGKILL)
             self._process.wait(COMMAND_S)
         self._systemd_pid = 0
-        for name in (self._name, f"{self._name}-far"):
+        for name in (self.name, f"{self.name}-far"):
             subprocess.run(["ip", "netns", "delete", name], check=False, capture_output=True)
         for folder, _, _ in os.walk(self._cgroup, topdown=False):
             os.rmdir(folder)
@@ -174,6 +183,22 @@ class SystemdHost:
         """Install or upgrade a Debian package, and return the output."""
         shutil.copy(package, self.root / "root")
         return self.out(f"apt-get install -qqy -o Dpkg::Use-Pty=0 ./{package.name}")
+
+
+class HostDaemon(Daemon):
+    """Whichever engine listens on a host's /run/docker.sock, for the clients of the tests."""
+
+    def __init__(self, host: SystemdHost) -> None:
+        self._host = host
+        self.name = host.name
+        self.root = host.root.parent
+
+    @property
+    def socket(self) -> Path:  # type: ignore[override]  # Each boot has another first process.
+        return self._host.mounted_root / "run/docker.sock"
+
+    def restart(self) -> None:
+        self._host.out("systemctl reset-failed; systemctl restart docker")
 
 
 @contextlib.contextmanager

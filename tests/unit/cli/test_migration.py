@@ -1,4 +1,4 @@
-"""The rules of `ishmaeld migrate`. The trial `host` runs it with real engines and systemd."""
+"""The rules of `ishmaeld migrate`. The trials `host` and `migration` run it with real engines and systemd."""
 
 from __future__ import annotations
 
@@ -9,10 +9,12 @@ from typing import Any
 from unittest.mock import ANY, AsyncMock
 
 import httpx
+import msgspec
 import pytest
+import trio
 
 from engine.aggregates.values.container import compose
-from engine.cli.migration import checks, containers, importer, migrate, units
+from engine.cli.migration import checks, containers, importer, migrate, records, settings, units
 from engine.cli.migration.reading import fingerprint
 from engine.config.daemon import ConfigError, DaemonConfig
 from engine.lib.errors import DriverError
@@ -27,7 +29,8 @@ def container(name: str, depends_on: str = "", *, runs: bool = True, **host: obj
         "Id": name,
         "Name": f"/{name}",
         "Image": "old",
-        "State": {"Running": runs},
+        "State": {"Running": runs, "StartedAt": "2020-01-01T00:00:00Z"},
+        "NetworkSettings": {"Networks": {}},
         "Config": {"Labels": {**labels, compose.DEPENDS_ON_LABEL: depends_on}},
         "HostConfig": {"AutoRemove": False, **host},
     }
@@ -122,6 +125,8 @@ class Host:
         self.volume_bytes = 0
         self.stopped_units: list[str] = []
         self.db = container("db")
+        self.imported: set[str] = set()
+        self.stopped_at = 0
 
     def systemctl(self, verb: str, *arguments: str) -> str:
         if verb == "stop":
@@ -130,10 +135,11 @@ class Host:
 
     def connect(self, _socket: str) -> httpx.AsyncClient:
         answers = {
-            "/containers/json": [container("db")],
+            "/containers/json": [{**container("db"), "Names": ["/db"]}],
             "/containers/db/json": self.db,
             "/containers/db/stop": {},
             "/containers/db/start": {},
+            "/imports/progress": {"reserved": []},
             "/info": {"Swarm": {"LocalNodeState": "inactive"}},
             "/v1.44/system/df": {"Volumes": [{"Name": "data", "UsageData": {"Size": self.volume_bytes}}]},
         }
@@ -144,14 +150,15 @@ class Host:
         await self.run("migrate-back", step, dry_run=dry_run)
 
     async def run(self, command: str, step: migrate.Step, *, dry_run: bool = False) -> None:
-        arguments = argparse.Namespace(command=command, dry_run=dry_run, force=False)
+        arguments = argparse.Namespace(command=command, dry_run=dry_run, force=False, config_file=f"{self.root}/json")
         migration = migrate._Migration(arguments, DaemonConfig(data_root=str(self.root)))
         progress = migrate.Progress(
             step=step, docker_root=str(self.root), containerd_root="", bridges=[], units=[], images={"db": "old"}
         )
         progress.mounts = {"db": {"/data": OLD}}
+        progress.imported, progress.stopped_at = self.imported, self.stopped_at
         migration._save(progress, step)
-        await migration.run()
+        await trio.to_thread.run_sync(migration.run)
 
 
 @pytest.fixture
@@ -165,6 +172,8 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
     monkeypatch.setattr(migrate.shutil, "which", lambda name: name)
     monkeypatch.setattr(migrate.DockerRoot, "check", lambda _: None)
     monkeypatch.setattr(migrate.volumes, "fingerprints", AsyncMock(return_value={"data": "changed"}))
+    monkeypatch.setattr(migrate.DockerObjects, "read", AsyncMock())
+    monkeypatch.setattr(migrate.bootstrap, "unserved", lambda _: AsyncMock())
     units.replace_docker()
     host.stopped_units.clear()
     return host
@@ -177,13 +186,79 @@ async def test_reverting_stops_the_stand_in_unit_but_not_a_running_docker(
 ) -> None:
     host.dockerd_pid = dockerd_pid
     await host.go_back(step)
-    assert host.stopped_units == stopped
+    assert [unit for unit in host.stopped_units if unit.startswith("docker")] == stopped
 
 
-async def test_docker_does_not_start_beside_containers_of_an_unfinished_import(host: Host) -> None:
-    with pytest.raises(ConfigError, match="Ishmael runs db"):
-        await host.go_back(migrate.Step.IMPORT)
-    assert units.has_stand_in()
+@pytest.mark.parametrize(("stopped_at", "was_started"), [(1, True), (1 << 62, False)])
+async def test_giving_up_removes_the_import_only_if_no_container_has_started(
+    host: Host, monkeypatch: pytest.MonkeyPatch, stopped_at: int, was_started: bool
+) -> None:
+    """A volume whose import is incomplete is never copied back."""
+    host.db["HostConfig"]["RestartPolicy"] = {"Name": "no"}
+    host.imported, host.stopped_at = {"container db", "volume data"}, stopped_at
+    monkeypatch.setattr(units, "is_beside_docker", lambda: True)
+    monkeypatch.setattr(importer, "remove", remove := AsyncMock())
+    monkeypatch.setattr(migrate.volumes, "copy_back", copy_back := AsyncMock())
+    await host.go_back(migrate.Step.IMPORT)
+    assert [call.args[1] for call in remove.await_args_list] == ([] if was_started else [host.imported])
+    copy_back.assert_not_awaited()
+
+
+async def test_an_interruption_is_an_error_that_says_how_to_go_on(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(
+        migrate.DockerObjects, "read", AsyncMock(side_effect=BaseExceptionGroup("", [KeyboardInterrupt()]))
+    )
+    with pytest.raises(ConfigError, match=r"^Interrupted\. .* continue with `ishmaeld migrate`, or give up"):
+        await host.run("migrate", migrate.Step.IMPORT)
+
+
+def test_the_state_that_version_0_3_0_wrote_changes_no_setting(tmp_path: Path) -> None:
+    written = b'{"step":"done","docker_root":"/d","containerd_root":"","bridges":[],"units":[],"containers":["db"]}'
+    (file := tmp_path / "daemon.json").write_text('{"default-bridge-name": "ish0"}')
+    settings.apply(file, msgspec.json.decode(written, type=migrate.Progress).settings)
+    assert file.read_text() == '{"default-bridge-name": "ish0"}'
+
+
+def test_the_settings_for_running_beside_docker_end_unless_the_user_chose_them(tmp_path: Path) -> None:
+    pools = [{"base": "10.9.0.0/16", "size": 24}]
+    before = {"default-bridge-name": "ish0", "ip-forward-no-drop": True, "default-address-pools": pools}
+    (file := tmp_path / "daemon.json").write_text(json.dumps(before))
+    docker0 = {
+        "Options": {"com.docker.network.bridge.name": "docker0"},
+        "IPAM": {"Config": [{"Subnet": "172.30.0.0/20", "Gateway": "172.30.0.5"}]},
+    }
+    changes = settings.for_migration(before, DaemonConfig(), docker0, {})
+    for _ in range(2):
+        settings.apply(file, changes)
+    assert settings.read(file) == {"default-address-pools": pools, "bip": "172.30.0.5/20"}
+    file.write_text(json.dumps(settings.read(file) | {"debug": True}))
+    settings.apply(file, changes, backwards=True)
+    assert settings.read(file) == before | {"debug": True}
+
+
+def test_the_installation_writes_the_settings_that_a_migration_ends() -> None:
+    script = (Path(__file__).parents[3] / "deploy/lifecycle").read_text()
+    further_pool = script.partition("further_pool='")[2].partition("'")[0]
+    written = script.partition("write_configuration '")[2].partition('"\n')[0].replace("'\"$further_pool", further_pool)
+    assert json.loads(f"{{{written}}}") == settings._BESIDE_DOCKER
+
+
+def test_settings_that_only_docker_has_are_named_without_their_values() -> None:
+    dockers = {"data-root": "/d", "proxies": {"http-proxy": "http://u:secret@p"}, "mtu": 1400, "icc": False}
+    lines = list(settings.lost(dockers, {"mtu": 1500, "icc": False}))
+    assert [line.split()[0] for line in lines] == ["http-proxy", "mtu"]
+    assert "secret" not in "".join(lines)
+
+
+def test_only_instructions_that_equal_those_of_the_image_are_dropped() -> None:
+    of_image = {"ishmael.keep": "true", "ishmael.snapshot": "all", "team": "shop"}
+    record = {"Config": {"Labels": of_image | {"ishmael.snapshot": "skip", "ishmael.on-unhealthy": "restart"}}}
+    assert records.inherited_instructions(record, {"Config": {"Labels": of_image}}) == ["ishmael.keep"]
+
+
+def test_a_failure_holds_up_only_the_containers_that_need_it() -> None:
+    needs = {"proxy": ["web"], "web": ["db"], "db": [], "cache": []}
+    assert containers.dependents(needs, {"db"}) == {"db", "web", "proxy"}
 
 
 async def test_reverting_stops_nothing_if_the_volumes_do_not_fit(host: Host) -> None:
@@ -202,21 +277,12 @@ async def test_a_resumed_migration_checks_again(host: Host, monkeypatch: pytest.
         await host.run("migrate", migrate.Step.STOP_DOCKER, dry_run=True)
 
 
-async def test_a_volume_of_an_earlier_attempt_is_copied_back(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Somebody may have written to it before the import was complete."""
-    monkeypatch.setattr(migrate, "import_all", AsyncMock())
-    monkeypatch.setattr(migrate, "_delete_bridges", lambda _: None)
-    await host.run("migrate", migrate.Step.IMPORT)
-    assert json.loads((host.root / migrate.FILE).read_text())["volumes"] == {}
-
-
 async def test_a_recreated_anonymous_volume_is_copied_back_into_dockers_original_volume(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     host.db = with_volume("db", NEW)
     monkeypatch.setattr(migrate.volumes, "fingerprints", AsyncMock(side_effect=lambda *_: {NEW: "1", OLD: "2"}))
     monkeypatch.setattr(migrate.volumes, "copy_back", copy_back := AsyncMock())
-    monkeypatch.setattr(migrate.bootstrap, "teardown", AsyncMock())
     await host.go_back(migrate.Step.DONE)
     copy_back.assert_awaited_once_with(ANY, NEW, host.root, host.root / "volumes" / OLD)
 
@@ -232,23 +298,6 @@ def test_a_volume_without_a_clear_place_in_docker_is_a_warning(
     present = by_name(with_volume("db", of_db), with_volume("web", of_web))
     matched, unmatched = checks.match_volumes(present, {"db": {"/data": OLD}, "web": {"/data": OLD}})
     assert (matched, len(unmatched)) == (targets, warnings)
-
-
-async def test_networks_and_tags_of_an_earlier_migration_are_refused(tmp_path: Path) -> None:
-    def engine(app_id: str) -> httpx.AsyncClient:
-        tags = {"base": "base:1", app_id: "app:1"}
-        answers = {
-            "/containers/json": [],
-            "/volumes": {"Volumes": []},
-            "/networks": [{"Name": "bridge"}, {"Name": "shop"}],
-            "/images/json": [{"Id": image, "RepoTags": [tag]} for image, tag in tags.items()],
-            **{f"/images/{name}/json": {"Id": image} for image, tag in tags.items() for name in (image, tag)},
-        }
-        transport = httpx.MockTransport(lambda request: httpx.Response(200, json=answers.get(request.url.path, {})))
-        return httpx.AsyncClient(transport=transport, base_url="http://localhost")
-
-    with pytest.raises(ConfigError, match="already has image app:1, network shop, so"):
-        await checks.check_room(engine("new"), engine("old"), str(tmp_path))
 
 
 async def test_a_failed_copy_frees_its_disk_space(tmp_path: Path) -> None:

@@ -1,0 +1,220 @@
+"""Converts dockerd's records into objects to import, and into requests for `/imports`. Pure.
+
+Source: moby daemon/container/container.go, daemon/volume/mounts/mounts.go, daemon/libnetwork/network.go.
+"""
+
+from __future__ import annotations
+
+import json
+import posixpath
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple
+
+from engine.aggregates.values.labels import PREFIX
+from engine.cli.migration.docker_root import Document
+from engine.lib.times import parse_timestamp
+
+BUILT_IN_NETWORKS = ("bridge", "host", "none", "docker_gwbridge", "ingress")
+_NAMESPACE_MODES = ("NetworkMode", "PidMode", "IpcMode")
+_ENDPOINT_KEYS = ("IPAMConfig", "Aliases", "Links", "DriverOpts", "GwPriority")
+_POOL_KEYS = {
+    "Subnet": "PreferredPool",
+    "IPRange": "SubPool",
+    "Gateway": "Gateway",
+    "AuxiliaryAddresses": "AuxAddresses",
+}
+
+
+class DockerObject(NamedTuple):
+    """An image, volume, network or container.
+
+    Attributes:
+        record: What dockerd has stored. For an image `Id`, `Tags` and `Digests`.
+        needs: The labels of the objects without which it cannot be imported.
+    """
+
+    kind: str
+    name: str
+    record: Document
+    needs: tuple[str, ...] = ()
+
+    @property
+    def label(self) -> str:
+        return f"{self.kind} {self.name}"
+
+    @property
+    def labels(self) -> list[str]:
+        """The labels of all its names. Only an image has several."""
+        names = [*self.record["Tags"], self.record["Id"]] if self.kind == "image" else [self.name]
+        return [f"{self.kind} {name}" for name in names]
+
+
+def objects_of(root: Document) -> list[DockerObject]:
+    """Return the objects of `describe_root`, each after those that it needs."""
+    images = {}
+    for image_id, names in root["images"].items():
+        tags = sorted(name for name in names if "@" not in name)
+        record = {"Id": image_id, "Tags": tags, "Digests": sorted({*names} - {*tags})}
+        images[image_id] = DockerObject("image", min(tags, default=image_id), record)
+    volumes = [DockerObject("volume", record["Name"], record) for record in root["volumes"]]
+    networks = [DockerObject("network", each["name"], each) for each in root["networks"]]
+    names = {each["id"]: each["name"] for each in root["networks"]}
+    names |= {each["ID"]: each.get("Name", "")[1:] or each["ID"] for each in root["containers"]}
+    containers = [
+        DockerObject("container", names[each["ID"]], each) if "Error" in each else _container(each, names, images)
+        for each in sorted(root["containers"], key=lambda each: time_ns(each.get("Created")))
+    ]
+    return [*images.values(), *volumes, *(each for each in networks if each.name not in BUILT_IN_NETWORKS), *containers]
+
+
+def _container(record: Document, names: Mapping[str, str], images: Mapping[str, DockerObject]) -> DockerObject:
+    """Return a container whose record refers to other containers by name, because the import changes their ids."""
+    host = dict(record["HostConfig"])
+    shared = {key: host[key].partition(":")[2] for key in _NAMESPACE_MODES if "container:" in (host.get(key) or "")}
+    host |= {key: f"container:{names.get(other, other)}" for key, other in shared.items()}
+    others = [names.get(other, other) for other in shared.values()]
+    if host["NetworkMode"] in ("", "default", "bridge"):  # dockerd forgets a link when its target is removed.
+        links = (link.removeprefix("/").partition(":") for link in host.get("Links") or ())
+        targets = {f"{names.get(name, name)}:{alias or name}": names.get(name, name) for name, _, alias in links}
+        host |= {"NetworkMode": "bridge", "Links": [link for link in targets if targets[link] in names.values()]}
+        others += [targets[link] for link in host["Links"]]
+    endpoints = {
+        names.get(name, name): each for name, each in (record["NetworkSettings"].get("Networks") or {}).items()
+    }
+    needs = [
+        *([images[record["Image"]].label] if record["Image"] in images else ()),
+        *(f"volume {mount['name']}" for mount in _mounts(record) if mount["type"] == "volume"),
+        *(f"network {name}" for name in endpoints),
+        *(f"container {name}" for name in others),
+    ]
+    main_network = names.get(host["NetworkMode"], host["NetworkMode"])
+    record = {**record, "HostConfig": host, "Endpoints": endpoints, "MainNetwork": main_network}
+    return DockerObject("container", names[record["ID"]], record, tuple(needs))
+
+
+def inherited_instructions(record: Document, image: Document) -> list[str]:
+    """Return the labels `ishmael.*` that dockerd has copied from a container's image, and no operator has set."""
+    of_image = (image["Config"].get("Labels") or {}).items()
+    return [
+        name
+        for name, value in (record["Config"].get("Labels") or {}).items()
+        if name.startswith(PREFIX) and (name, value) in of_image
+    ]
+
+
+def container_body(
+    record: Document, image: Document, network_ids: Mapping[str, str], addresses: Mapping[str, list[str]]
+) -> Document:
+    """Return the body for `POST /imports/container`.
+
+    Args:
+        record: The container's record, from `objects_of`.
+        image: The imported image, as `docker inspect` shows it.
+        network_ids: The ids of the engine's networks by name.
+        addresses: The addresses that the container had while it ran, by the name of the network.
+    """
+    config, state = dict(record["Config"]), record["State"]
+    dropped = inherited_instructions(record, image)
+    config["Labels"] = {name: value for name, value in (config.get("Labels") or {}).items() if name not in dropped}
+    fixed_macs = {record["MainNetwork"]: config.pop("MacAddress", "")}  # before Docker 25
+    endpoints = {
+        name: {key: each.get(key) for key in _ENDPOINT_KEYS}
+        | {"MacAddress": each.get("DesiredMacAddress", fixed_macs.get(name))}
+        for name, each in record["Endpoints"].items()
+    }
+    ids = {
+        name: each["NetworkID"] and network_ids.get(name, each["NetworkID"])
+        for name, each in record["Endpoints"].items()
+    }
+    earlier = {
+        "started_at": time_ns(state["StartedAt"]),
+        "finished_at": time_ns(state["FinishedAt"]),
+        "exit_code": state["ExitCode"],
+        "oom_killed": state["OOMKilled"],
+        "error": state["Error"],
+        "restart_count": record["RestartCount"],
+        "manually_stopped": record["HasBeenManuallyStopped"],
+        "addresses": [(ids[name], address) for name in ids for address in addresses.get(name, ())],
+    }
+    origin = {"image": image["Id"], "created_at": time_ns(record["Created"]), "earlier": earlier, "networks": ids}
+    return config | {
+        "HostConfig": record["HostConfig"],
+        "NetworkingConfig": {"EndpointsConfig": endpoints},
+        "Origin": {**origin, "mounts": list(_mounts(record))},
+    }
+
+
+def _mounts(record: Document) -> Iterator[Document]:
+    """Yield a container's mounts with the fields of `MountPoint`."""
+    for destination, point in (record.get("MountPoints") or {}).items():
+        spec = point.get("Spec") or {}
+        # For `Binds: ["/data"]`, some versions record only the path of the anonymous volume.
+        kind = point.get("Type") or spec.get("Type") or "volume"
+        mount = {"type": kind, "destination": destination, "rw": point["RW"], "mode": point.get("Relabel", "")}
+        if kind == "volume":
+            name = point["Name"] or posixpath.basename(posixpath.dirname(point["Source"]))
+            subpath = (spec.get("VolumeOptions") or {}).get("Subpath", "")
+            driver = point["Driver"] or "local"
+            yield mount | {"name": name, "driver": driver, "anonymous": not spec.get("Source"), "subpath": subpath}
+        elif kind != "tmpfs":
+            source, creates = spec.get("Source") or point["Source"], not point.get("SkipMountpointCreation")
+            yield mount | {"source": source, "propagation": point.get("Propagation", ""), "create_source": creates}
+
+
+def changed_settings(body: Document, created: Document) -> Iterator[str]:
+    """Yield the settings, such as `HostConfig.Memory`, in which a container differs from the request for it."""
+    for part, requested in (("Config", body), ("HostConfig", body["HostConfig"])):
+        for key, value in created[part].items():
+            is_reference = key == "Links" or (key in _NAMESPACE_MODES and value.startswith("container:"))
+            if key in requested and not is_reference and _significant(value) != _significant(requested[key]):
+                yield f"{part}.{key}"
+
+
+def _significant(value: Any) -> Any:
+    """Return a JSON value without empty parts, or None. The restart policy `no` is the same as none."""
+    if isinstance(value, dict):
+        return {key: inner for key, each in value.items() if (inner := _significant(each))} or None
+    if isinstance(value, list):
+        return [inner for each in value if (inner := _significant(each))] or None
+    return None if value == "no" else value or None
+
+
+def network_body(record: Document) -> Document:
+    """Return the body for `POST /imports/network`, with the subnets and gateways that Docker has chosen."""
+    pools, is_automatic = [], True
+    for family in ("ipamV4", "ipamV6"):
+        requested = [
+            {new: pool.get(old) for new, old in _POOL_KEYS.items()} for pool in _inner(record, f"{family}Config")
+        ]
+        is_automatic &= not any(pool["Subnet"] for pool in requested)
+        for index, info in enumerate(_inner(record, f"{family}Info") if record["ipamType"] != "null" else ()):
+            chosen = json.loads(info["IPAMData"])
+            requested += [{}] * (index + 1 - len(requested))
+            requested[index] |= {"Subnet": chosen["Pool"], "Gateway": chosen.get("Gateway", "").partition("/")[0]}
+        pools += [pool for pool in requested if pool["Subnet"]]
+    origin = {
+        "network_id": record["id"],
+        "created_at": time_ns(record["created"]),
+        "has_automatic_subnets": is_automatic,
+    }
+    body = {"Name": record["name"], "Driver": record["networkType"], "Origin": origin}
+    body |= {"Internal": record.get("internal"), "Attachable": record.get("attachable")}
+    if record.get("configFrom"):
+        return body | {"ConfigFrom": {"Network": record["configFrom"]}}
+    return body | {
+        "Labels": record.get("labels"),
+        "ConfigOnly": record.get("configOnly"),
+        "EnableIPv4": record.get("enableIPv4"),
+        "EnableIPv6": record.get("enableIPv6"),
+        "Options": (record.get("generic") or {}).get("com.docker.network.generic"),
+        "IPAM": {"Driver": record["ipamType"], "Options": record.get("ipamOptions"), "Config": pools},
+    }
+
+
+def _inner(record: Document, key: str) -> list[Document]:
+    return list(json.loads(record.get(key) or "[]"))
+
+
+def time_ns(text: str | None) -> int:
+    """Convert a time of Go, whose zero is in the year 1."""
+    return 0 if not text or text.startswith("0001") else parse_timestamp(text, None)
