@@ -48,6 +48,8 @@ Wants=ishmael.socket
 After=ishmael.socket
 # It never listens.
 ConditionPathExists=!/
+# The removal of Docker's package would stop all units that require this one.
+RefuseManualStop=yes
 
 [Socket]
 ListenStream={DOCKER_SOCKET}
