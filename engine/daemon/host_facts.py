@@ -12,7 +12,6 @@ from engine.aggregates.values.container.id_map import KERNEL_MIN, IdMap
 from engine.aggregates.values.image.platform import Platform
 from engine.config.daemon import BUILT_IN_RUNTIMES, ConfigError, DaemonConfig
 from engine.drivers.interfaces.host import HostFacts
-from engine.drivers.linux.host import listing
 from engine.formats.oci import seccomp
 from engine.formats.oci.spec import HostTraits
 from engine.lib.errors import Rejected
@@ -74,14 +73,8 @@ def _traits(config: DaemonConfig, facts: HostFacts, id_map: IdMap | None) -> Hos
         cgroup_driver=config.cgroup_driver,
         cgroup_parent=config.cgroup_parent,
         ulimits=config.default_ulimits,
-        masked_paths=thermal_counters(Path("/sys/devices/system/cpu")),
+        masked_paths=facts.thermal_counters,
     )
-
-
-def thermal_counters(processors: Path) -> tuple[str, ...]:
-    """Return the folders that count how often each processor was throttled: a side channel (GHSA-6fw5-f8r9-fgfm)."""
-    counters = listing.read_each(processors, lambda processor: f"{processor}/thermal_throttle")
-    return tuple(filter(os.path.isdir, counters))
 
 
 def _id_mapping_obstacle(traits: HostTraits) -> str:

@@ -23,6 +23,7 @@ class HostFacts(msgspec.Struct, frozen=True, kw_only=True):
         security: The kernel's features, out of `seccomp`, `apparmor` and `cgroupns`.
         boot_id: Changes with each boot; "" if unknown.
         has_cgroups: The engine may create cgroups.
+        thermal_counters: The folders of /sys that count how often each processor was throttled.
         in_user_namespace: The engine is not the kernel's root: it is rootless, or root of a guest such as LXC's.
         groups: The number of groups in the engine's user namespace.
     """
@@ -46,6 +47,7 @@ class HostFacts(msgspec.Struct, frozen=True, kw_only=True):
     boot_id: str = ""
     has_cgroups: bool = True
     in_user_namespace: bool = False
+    thermal_counters: tuple[str, ...] = ()
     groups: int = 1 << 32
 
 

@@ -109,6 +109,7 @@ class LinuxHost:
             boot_id=self._read("proc/sys/kernel/random/boot_id"),
             has_cgroups=self._cgroup_root is not None,
             in_user_namespace=UNPRIVILEGED,
+            thermal_counters=thermal_counters(self._root / "sys/devices/system/cpu"),
             groups=mapped_ids()[1],
         )
 
@@ -264,6 +265,12 @@ class LinuxHost:
         if (self._root / "proc/self/ns/cgroup").exists():
             offered.add("cgroupns")
         return frozenset(offered)
+
+
+def thermal_counters(processors: Path) -> tuple[str, ...]:
+    """Return the folders that count how often each processor was throttled: a side channel (GHSA-6fw5-f8r9-fgfm)."""
+    counters = listing.read_each(processors, lambda processor: f"{processor}/thermal_throttle")
+    return tuple(filter(os.path.isdir, counters))
 
 
 def emulated_in(binfmt: Path) -> tuple[str, ...]:

@@ -12,7 +12,7 @@ from engine.aggregates.values.container import capabilities
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig, Ulimit
 from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.container.security import security_option
-from engine.daemon.host_facts import thermal_counters
+from engine.drivers.linux.diagnostics.facts import thermal_counters
 from engine.formats.oci.resources import DeviceNode
 from engine.formats.oci.spec import (
     HostTraits,
