@@ -37,9 +37,13 @@ def as_script(unit: str) -> str:
 def update(guide: Guide, engine: Engine, registry: TestRegistry, folder: Path) -> None:
     for section, command in (("Label the project", GOOD), ("When an update fails", BAD)):
         registry.push("wiki", "latest", image_of(busybox_layer(), Cmd=["sh", "-c", command]))
+        if command == BAD:
+            (folder / "wiki.env").write_text("A=1")
+            (folder / "compose.override.yaml").write_text("services: {wiki: {env_file: wiki.env}}")
         guide.run(engine, section)
     assert "the engine asked to roll wiki back" in engine.replay("why", "wiki-wiki-1").stdout.lower()
     assert engine.replay("verify").returncode == 0
+    assert "could not be rolled back" not in engine.log.read_text()
     container_id = engine.json("/containers/wiki-wiki-1/json")["Id"]
     script = as_script("ishmael-update@.service").replace("/srv/wiki", str(folder))
     done = subprocess.run(["bash", "-ec", script], env=engine.environment, capture_output=True, text=True, check=False)

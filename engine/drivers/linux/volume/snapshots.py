@@ -92,6 +92,7 @@ class LinuxSnapshotFiles:
     async def copy_sizes(self, sources: Sequence[Data]) -> Mapping[Data, int]:
         paths = {data.name: self._tree(data if isinstance(data, Folder) else data.name).source for data in sources}
         with as_driver_error("measure data"):
+            await on_disk(os.makedirs, self._snapshots, 0o700, exist_ok=True)
             if await on_disk(lambda: self._has_reflinks):
                 device = (await on_disk(os.stat, self._snapshots)).st_dev
                 folders = (data.name for data in sources if isinstance(data, Folder))
