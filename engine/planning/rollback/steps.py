@@ -53,7 +53,8 @@ def to_restart(rollback: Rollback, views: Views) -> set[str]:
         for state in states
         if state.container_id not in spared
         if rollback.restore
-        or state.status in (Status.RESTARTING, Status.PAUSED)
+        or state.status is Status.PAUSED
+        or (state.status is Status.RESTARTING and not state.steady_since)
         or state.health.status is HealthStatus.UNHEALTHY
     }
 

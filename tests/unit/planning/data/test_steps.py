@@ -53,6 +53,7 @@ def decrypt(value: Any) -> bytes:
         ({}, ("data@1",), True),
         ({"status": Status.PAUSED}, (), True),
         ({"status": Status.RESTARTING}, (), True),
+        ({"status": Status.RESTARTING, "steady_since": 1}, (), False),
         ({"health": Health(status=HealthStatus.UNHEALTHY)}, (), True),
     ],
 )
