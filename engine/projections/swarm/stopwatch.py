@@ -2,6 +2,8 @@
 
 The times in events come from the wall clocks of several machines, which differ and jump. Here such a time only names a
 moment. Its age counts from when this manager applied the event, or from the manager's start, so it is never too high.
+
+No wait runs while there is no leader, so the stopwatch is paused while this manager knows of none.
 """
 
 from __future__ import annotations
@@ -13,12 +15,24 @@ class Stopwatch:
     """Measures the age of the moments that tasks and nodes have in their states.
 
     Args:
-        now_ns: Returns the reading of a monotonic clock. It is also called from the thread that opens the log.
+        monotonic_ns: Returns the reading of a monotonic clock. It is also called from the thread that opens the log.
     """
 
-    def __init__(self, now_ns: Callable[[], int]) -> None:
-        self.now_ns = now_ns
+    def __init__(self, monotonic_ns: Callable[[], int]) -> None:
+        self._monotonic_ns = monotonic_ns
+        self._skipped_ns = 0
+        self._paused_at: int | None = None
         self._readings: dict[str, dict[int, int]] = {}
+
+    def now_ns(self) -> int:
+        """Return the present reading: that of the monotonic clock, without the pauses."""
+        return self._monotonic_ns() - self._skipped_ns if self._paused_at is None else self._paused_at
+
+    def set_paused(self, *, paused: bool) -> None:
+        """Stop at the present reading, or continue from it."""
+        if self._paused_at is not None:
+            self._skipped_ns = self._monotonic_ns() - self._paused_at
+        self._paused_at = self.now_ns() if paused else None
 
     def note(self, owner: str, *moments: int) -> None:
         """Begin to measure those moments of an object that are new, and forget all that it no longer has."""

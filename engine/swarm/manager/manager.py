@@ -133,6 +133,7 @@ class Manager:
         forwarder = SwarmEventForwarder(self._store, self.log, self._first_position_to_forward)
         run_forever(nursery, "swarm events", forwarder.run)
         run_forever(nursery, "node identity", self._local_node.run)
+        run_forever(nursery, "stopwatch", self.replica.pause_stopwatch_without_leader)
         run_forever(nursery, "quorum", self._monitor.record_quorum)
         run_forever(nursery, "recovery", self._monitor.record_recovery)
         run_forever(nursery, "high-water mark", self._monitor.track_mark)

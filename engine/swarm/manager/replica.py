@@ -104,6 +104,12 @@ class Replica:
         events = spec.snapshot_interval or SwarmSpec().snapshot_interval
         return Compaction(segment_events=events, kept_entries=spec.slow_follower_entries)
 
+    async def pause_stopwatch_without_leader(self) -> None:
+        """Let the stopwatch run only while this manager knows of a leader. Runs until cancelled."""
+        while True:
+            self.views.stopwatch.set_paused(paused=self.log.leader is None)
+            await self.log.node.changed.wait()
+
     # -- reading -------------------------------------------------------------------------------------------------------
 
     @property

@@ -192,6 +192,42 @@ def test_nodes_that_fail_together_lose_their_tasks_one_at_a_time() -> None:
     assert model.placed() == [3, 0, 0, 0, 0, 3]
 
 
+def plan_after_election(model: ModelSwarm, led_s: int) -> Draft:
+    return plan_service(model.views, model.web, model.now, model.views.stopwatch.now_ns() - led_s * SECOND_NS)
+
+
+def test_the_respite_of_a_mass_failure_outlasts_a_long_time_without_a_leader() -> None:
+    model = ModelSwarm(nodes=6)
+    model.deploy(replicas=6)
+    for number in range(1, 5):
+        model.down(number)
+    model.views.stopwatch.set_paused(paused=True)
+    model.now += 600 * SECOND_NS
+    model.views.stopwatch.set_paused(paused=False)
+    assert plan_after_election(model, 0).commands == ()
+
+
+def test_an_election_does_not_begin_a_long_restart_delay_again(model: ModelSwarm) -> None:
+    """Otherwise a daily command would never run in a swarm that has an election every day."""
+    model.deploy(image="bad", RestartPolicy={"Delay": 86_400 * SECOND_NS})
+    model.now += 86_400 * SECOND_NS
+    assert plan_after_election(model, 59).commands == ()
+    assert [task.desired for task in plan_after_election(model, 60).tasks if task.is_wanted] == [Phase.RUNNING]
+
+
+def test_an_election_does_not_delay_the_replacement_of_a_task_that_has_run(model: ModelSwarm) -> None:
+    def fail() -> None:
+        (task,) = model.live()
+        seen = Observation(phase=Phase.FAILED)
+        model.execute(ReportTask(task_id=task.id, at=model.now, node_id=task.node_id, seen=seen))
+
+    model.deploy()
+    fail()
+    model.wait()
+    fail()
+    assert [task.desired for task in plan_after_election(model, 0).tasks if task.is_wanted] == [Phase.READY]
+
+
 @pytest.mark.parametrize("reason", [STOPPED, DISK_FULL])
 def test_a_node_that_has_reported_its_own_trouble_does_not_delay_a_failover(model: ModelSwarm, reason: str) -> None:
     model.deploy(replicas=3)

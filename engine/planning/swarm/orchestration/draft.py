@@ -28,7 +28,7 @@ from engine.aggregates.swarm.task import (
     TaskStatus,
     WantTask,
 )
-from engine.aggregates.values.swarm.cluster import ID_BYTES, Availability, new_id
+from engine.aggregates.values.swarm.cluster import ID_BYTES, SECOND_NS, Availability, new_id
 from engine.aggregates.values.swarm.service import Revision, ServiceSpec, TaskID
 from engine.planning.swarm.constraints import broken_constraint, is_eligible
 from engine.planning.swarm.specs import with_defaults
@@ -37,6 +37,8 @@ from engine.projections.swarm.views import SwarmViews
 T = TypeVar("T")
 STEP_COMMANDS = 200
 """A loop of a planner stops when it has added this many commands. The next plan continues."""
+REPORTS_NS = 60 * SECOND_NS
+"""The time that nodes get to find a new leader and report to it."""
 
 
 class Freshness:
@@ -169,10 +171,10 @@ class Draft:
     def has_waited(self, owner: str, since: int, wait_ns: int) -> bool:
         """Return whether `wait_ns` have passed since a moment. If not, the service is planned again then.
 
-        Every wait begins anew with the leader's term. Without a leader, no node could report that it is back, or that
-        a task has failed.
+        Without a leader, no node could report that it is back, or that a task has failed. That time does not count, and
+        each term repeats a wait up to REPORTS_NS. It repeats no more, or elections could keep a long wait from ending.
         """
-        left_ns = wait_ns - min(self.age_ns(owner, since), self._led_ns)
+        left_ns = max(wait_ns - self.age_ns(owner, since), min(wait_ns, REPORTS_NS) - self._led_ns)
         if left_ns > 0:
             at = self._reading + left_ns
             self.due_at = min(self.due_at or at, at)

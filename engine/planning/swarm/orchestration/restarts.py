@@ -39,7 +39,8 @@ def restart_ended(draft: Draft) -> None:
             continue
         if is_job and (task.seen.phase is Phase.COMPLETE or task.revision != draft.service.version):
             continue
-        if _is_due(draft, task):  # A task may be rejected before its own delay is over.
+        # A task may be rejected before its own delay is over.
+        if task.desired is not Phase.READY or _is_due(draft, task):
             _restart(draft, task)
 
 
