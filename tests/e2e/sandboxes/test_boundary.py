@@ -106,6 +106,27 @@ def test_device_nodes_of_an_image_do_not_open_even_with_a_device_rule(engine: En
     engine.cli("rmi", "nodes")
 
 
+def test_device_nodes_do_not_open_in_mounted_images_subpaths_or_own_mounts(engine: Engine) -> None:
+    load_image_with_nodes(engine, ("data/zero", tarfile.CHRTYPE, "1:5"), ("data/sub/zero", tarfile.CHRTYPE, "1:5"))
+    engine.cli("run", "--rm", "--volume=filled:/data", "nodes", "true")
+    mounts = (
+        "--mount=type=image,src=nodes,dst=/image",
+        "--mount=type=image,src=nodes,dst=/part,image-subpath=data",
+        "--mount=type=volume,src=filled,dst=/sub,volume-subpath=sub",
+    )
+    start(engine, "job", "--device-cgroup-rule=c 1:5 rwm", *mounts)
+    script = """
+        mkdir /overlay /bind; mount -t overlay -o lowerdir=/image/data:/sub overlay /overlay
+        mount --bind /sub /bind; mount -o remount,bind,dev /bind || true
+        for node in /image/data/zero /part/zero /sub/zero /overlay/zero /bind/zero; do
+            [ -c $node ]; if (: < $node); then echo $node; fi
+        done
+    """
+    assert inside(engine, "job", script) == []
+    engine.cli("rm", "-f", "job")
+    engine.cli("rmi", "nodes")
+
+
 def test_a_sandbox_has_only_harmless_devices(engine: Engine) -> None:
     """No disk and no /dev/mem, not by mknod, by devtmpfs, or as a node in its image."""
     disk = next(Path("/sys/class/block").iterdir()).joinpath("dev").read_text()

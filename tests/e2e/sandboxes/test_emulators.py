@@ -63,9 +63,14 @@ def test_a_job_keeps_its_emulators_and_uses_the_hosts_but_cannot_change_them(eng
         assert inside(engine, "next", f"{program_for(name)}; /foreign; test ! -e {BINFMT}/own") == ["/foreign"]
 
 
-def test_an_emulator_without_a_path_on_the_host_still_works_inside(engine: Engine, tmp_path: Path) -> None:
-    """A container has installed such an emulator. It cannot be copied, so the sandbox uses the host's handlers."""
+@pytest.mark.parametrize("obstacle", ["no file", "a private folder"])
+def test_an_emulator_that_cannot_be_copied_still_works_inside(engine: Engine, tmp_path: Path, obstacle: str) -> None:
+    """The sandbox then uses the host's handlers. The host has no file of an emulator that a container has installed."""
     with emulator_on_the_host(tmp_path) as name:
-        (tmp_path / "echo").unlink()
+        if obstacle == "no file":
+            (tmp_path / "echo").unlink()
+        else:
+            os.chown(tmp_path, 1000, 1000)
+            tmp_path.chmod(0o700)
         start(engine, "job")
         assert inside(engine, "job", f"{program_for(name)}; /foreign") == ["/foreign"]

@@ -19,10 +19,7 @@ SEPARATOR = b"\x01"
 
 
 def host_rules() -> list[bytes] | None:
-    """Return the rules that register the host's enabled handlers, oldest first; None if they cannot be copied.
-
-    An emulator that a container has installed cannot: the kernel keeps its file open, but the host has no path to it.
-    """
+    """Return the rules that register the host's enabled handlers, oldest first; None if they cannot be read."""
     # In a guest such as LXC's, a mount would take the handlers that it inherits from the whole guest.
     tree = -1 if kernel.UNPRIVILEGED else _mount()
     if tree < 0:
@@ -33,24 +30,26 @@ def host_rules() -> list[bytes] | None:
         for name in reversed(names):
             if name in (b"register", b"status") or not (handler := _read(tree, name)):
                 continue
-            interpreter, flags = handler[b"interpreter"], handler[b"flags:"]
-            if b"F" in flags and not os.access(interpreter, os.X_OK):
-                return None
             if b"extension" in handler:
                 match = (b"E", b"", handler[b"extension"][1:], b"")
             else:
                 match = (b"M", handler[b"offset"], _escaped(handler[b"magic"]), _escaped(handler.get(b"mask", b"")))
-            rules.append(SEPARATOR.join((b"", name, *match, interpreter, flags)))
+            rules.append(SEPARATOR.join((b"", name, *match, handler[b"interpreter"], handler[b"flags:"])))
     finally:
         os.close(tree)
     return rules
 
 
 def create(rules: list[bytes]) -> int:
-    """Return a detached binfmt_misc of this user namespace with these rules; -1 if the kernel does not allow it.
+    """Return a detached binfmt_misc of this user namespace with these rules; -1 if it has to use the host's.
 
-    The host's files must still be visible, because the kernel opens the interpreters with the flag F now.
+    The kernel opens the interpreters with the flag F now, so the host's files must still be visible. That is checked
+    first, because a mount hides the host's handlers for good. For example, the host has no path to an emulator that a
+    container has installed, and this process cannot enter the private folder of a user.
     """
+    for *_, interpreter, flags in (rule.split(SEPARATOR) for rule in rules):
+        if b"F" in flags and not (os.path.isfile(interpreter) and os.access(interpreter, os.X_OK)):
+            return -1
     tree = _mount()
     for rule in rules if tree >= 0 else ():
         try:
