@@ -16,9 +16,7 @@ if ! mountpoint -q /run/ishmael; then
     rm -f /run/ishmael.pid
 fi
 # A job expects that a removal frees space, so undo is off unless the configuration has that key.
-config=/etc/docker/daemon.json
-[ -e $config ] || config=/etc/ishmael/daemon.json
-python3.13 -I -c 'import json, sys
-print(json.dumps({"undo": {"enabled": False}} | json.loads(sys.stdin.read().strip() or "{}")))' <$config >/run/daemon.json
+export ISHMAEL_UNDO=0
+[ ! -e /etc/docker/daemon.json ] || set -- --config-file=/etc/docker/daemon.json "$@"
 # Containers end with this one, so the engine stops them in order. tini reaps the orphans.
-exec tini -s -- ishmaeld --live-restore=false --config-file=/run/daemon.json "$@"
+exec tini -s -- ishmaeld --live-restore=false "$@"

@@ -28,6 +28,7 @@ from engine.config.daemon import (
 )
 from engine.config.option_table import ABSENT_FEATURES, LEGACY_KEYS, OPTIONS, Kind, Option
 from engine.config.option_values import READERS, boolean
+from engine.config.undo import UNDO_VARIABLE, UndoConfig
 from engine.lib.gocompat import regexp
 from engine.lib.printable import is_secret, without_password
 from engine.version import parse_min_api_version
@@ -222,6 +223,8 @@ def merge(flags: Mapping[str, object], text: str) -> DaemonConfig:
                     errors.append(str(error))
     if fields.get("rootless"):
         fields = rootless.defaults() | {"default_address_pools": ROOTLESS_ADDRESS_POOLS} | fields
+    if os.environ.get(UNDO_VARIABLE) == "0":
+        fields.setdefault("undo", UndoConfig(enabled=False))
     _complete_tls(fields)
     if fields.get("features", {}).get("cdi") is False:
         fields["cdi_spec_dirs"] = ()

@@ -9,6 +9,8 @@ import msgspec
 from engine.config.disk import limit_bytes
 from engine.lib.gocompat.duration import parse_duration
 
+UNDO_VARIABLE = "ISHMAEL_UNDO"
+"""With the value 0, undo is off if daemon.json lacks the key. ishmael:dind sets it, because users replace that file."""
 MIN_FREE = "15%"
 KEEP_FOR_NS_MAX = 10 * 365 * 86_400 * 1_000_000_000
 

@@ -48,3 +48,10 @@ def test_the_kind_of_image_store_waits_for_a_restart() -> None:
     first, read = DaemonConfig(), DaemonConfig(features={"containerd-snapshotter": False})
     assert (reloaded(first, read).classic_store, reloaded(read, first).classic_store) == (False, True)
     assert needing_restart(first, read) == ("containerd-snapshotter",)
+
+
+def test_a_variable_turns_undo_off_unless_the_file_has_that_key(monkeypatch: pytest.MonkeyPatch) -> None:
+    """ishmael:dind sets it, so that the engine reads and reloads a mounted file itself."""
+    monkeypatch.setenv("ISHMAEL_UNDO", "0")
+    assert not options.merge({}, '{"labels": ["a=b"]}').undo.enabled
+    assert options.merge({}, '{"undo": {"enabled": true}}').undo.enabled
