@@ -101,7 +101,7 @@ def test_an_interrupted_migration_is_continued_or_given_up(number: int) -> None:
         named = interrupt(host, STEPS[(seed + 1) % 3], chance)
         if number != 0:
             migrate_and_judge(named)
-        host.out("ishmaeld migrate-back --force")
+        named += "\n" + host.out("ishmaeld migrate-back --force")
         assert json.loads(host.out("cat /etc/ishmael/daemon.json")) == settings
         host.out("systemctl start ishmael")  # It must leave Docker's bridges alone.
         before = judge(named, in_docker=True)

@@ -35,6 +35,10 @@ NAMED = {
     r"^To stop and start again: (?P<names>.*)": (
         r"state\.containers\.({names})\.(RestartCount|State\.(StartedAt|FinishedAt|ExitCode|Error))"
     ),
+    r"^Volumes to copy back, which get a new date in Docker: (?P<names>.*)": r"state\.volumes\.({names})\.CreatedAt",
+    r"^Note: container (?P<names>\S+) is no longer found by its name on the network bridge": (
+        r"state\.containers\.{names}\.NetworkSettings\.Networks\.bridge\.DNSNames|name on bridge\.{names}"
+    ),
     r"^Warning: container (?P<names>\S+) is paused": (r"state\.containers\.{names}\.State\.(Paused|Status)"),
     r"^Warning: container (?P<names>\S+) was started with --rm": r"gone\.(containers\.{names}|volumes\.[0-9a-f]{64})",
     r"^Warning: (?P<kind>\w+) (?P<names>\S+) cannot be imported": r"gone\.{kind}s\.{names}",
@@ -115,8 +119,8 @@ def _container(document: dict[str, Any], daemon: Daemon) -> dict[str, Any]:
         if mount["Type"] == "volume":  # dockerd gives no name for an anonymous volume of `Binds`, but its path has it.
             mount.setdefault("Name", Path(mount["Source"]).parent.name)
     for network, endpoint in result["NetworkSettings"]["Networks"].items():
-        # A rename in dockerd adds names on the built-in networks too, where nothing resolves them.
-        endpoint["DNSNames"] = None if network in _BUILT_IN else endpoint.get("DNSNames")
+        # A rename in dockerd adds names on these networks too, where a container has no address.
+        endpoint["DNSNames"] = None if network in ("host", "none") else endpoint.get("DNSNames")
         for key in ("DNSNames", "Aliases"):
             endpoint[key] = sorted({*(endpoint[key] or ())} - {document["Id"][:12], document["Config"]["Hostname"]})
         if not endpoint["MacAddress"].startswith(("02:42", "02:00")):  # Since Docker 28, each start draws a new one.
@@ -209,7 +213,10 @@ def unnamed_differences(
     excused = [*_excused(dry_run)]
     matches = difference_list().matches({"dockerd": peer_version, "runc": 1.1})
     if is_same_engine:
-        excused = [*_excused("\n".join(re.findall(r".*(?:To stop|--rm|is paused).*", dry_run))), _AFTER_A_RESTART]
+        excused = [
+            *_excused("\n".join(re.findall(r".*(?:To stop|copy back|--rm|is paused).*", dry_run))),
+            _AFTER_A_RESTART,
+        ]
         matches = []
     restarted = {name for name, each in before["state"]["containers"].items() if each["State"]["Running"]}
     return [
@@ -242,6 +249,10 @@ def _differences(before: Observation, after: Observation, restarted: set[str]) -
             may_grow = (topic == "logs" and name[0] in restarted) or (restarted and difference.at.endswith(".starts"))
             if topic == "reach" and isinstance(old, list):
                 old = [label for label in old if label.partition("@")[0] not in missing]
+                for lost in {*old} - {*new} if isinstance(new, list) else ():
+                    if [label for label in old if label.startswith(f"{lost}@")] == [f"{lost}@bridge"]:
+                        yield Difference(f"name on bridge.{lost}", name, ABSENT)
+                        old.remove(lost)
             is_redrawn = old == "<random>" and difference.at.endswith("MacAddress")
             is_empty = not (old and old != ABSENT) and not (new and new != ABSENT) and topic == "state"
             if old != new and not (missing.intersection(name) or (may_grow and is_appended) or is_redrawn or is_empty):

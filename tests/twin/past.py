@@ -18,7 +18,7 @@ from tests.support.network.neighbour_host import standing_in
 from tests.support.servers.registry import running_registry
 from tests.twin.api import ApiMachine
 from tests.twin.observations import response
-from tests.twin.requests import CONTAINERS, REMOTE
+from tests.twin.requests import CONTAINERS, IDLES, REMOTE
 from tests.twin.test_data import DataMachine
 from tests.twin.twins import REGISTRY_PORT, DivergedError, Twins
 
@@ -124,7 +124,11 @@ def add_leftovers(docker: Daemon, outside: Path, inside: str) -> None:
     run("first", "--net=auto")  # It leaves a gap in the addresses.
     serve = "echo $$ >>/data/starts; echo page >/data/index.html; echo serving; exec httpd -f -h /data"
     run("web", f"--net=auto --restart=always -p {WEB_PORT}:80 -v pages:/data -v /cache --log-driver=local", serve)
-    run("peer", f"--net=fixed --ip=10.89.0.77 --mac-address={MAC_ADDRESS} --volumes-from=web:ro")
+    fixed = {"EndpointsConfig": {"fixed": {"IPAMConfig": {"IPv4Address": "10.89.0.77"}}}}
+    peer = {"Image": "busybox", "Cmd": IDLES, "StopTimeout": 0, "MacAddress": MAC_ADDRESS, "NetworkingConfig": fixed}
+    host = {"NetworkMode": "fixed", "VolumesFrom": ["web:ro"]}
+    docker.post("/v1.41/containers/create?name=peer", peer | {"HostConfig": host})  # A new CLI needs a new dockerd.
+    docker.cli("start", "peer")
     docker.cli("network", "connect", "auto", "peer")
     docker.cli("network", "connect", "chosen", "peer")
     run("plain", "")

@@ -33,7 +33,7 @@ STORES = ("overlay2", "overlayfs")
 def docker_beside(engine: Engine, store: str) -> Iterator[Dockerd]:
     program = find_peer()
     if store == "overlayfs" and major_version(program) < CURRENT_VERSION:
-        pytest.skip(f"needs a dockerd of version {CURRENT_VERSION} or later on PATH")
+        pytest.skip("containerd's image store needs a current dockerd on PATH")
     with contextlib.ExitStack() as stack:
         namespace = f"{engine.name}-d"
         add_namespace(namespace)

@@ -126,7 +126,7 @@ async def _serve(config: DaemonConfig) -> None:
 def _main() -> None:
     config, interfaces = pickle.load(sys.stdin.buffer)  # noqa: S301 - from the parent process
     # macvlan and ipvlan networks need their parents.
-    parents = [name for name in interfaces if not name.startswith(("lo", "veth", "br-", config.default_bridge_name))]
+    parents = [name for name in interfaces if not name.startswith(("veth", "br-", config.default_bridge_name))]
     with transport.open_socket(transport.ROUTE) as route:
         present = {link.name for link in links.all_links(route)}
         for name in set(parents) - present:

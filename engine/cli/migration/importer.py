@@ -301,6 +301,8 @@ class Importer:
             self.warnings.append(
                 f"{container.label} has its earlier output only in `journalctl CONTAINER_ID={record['ID'][:12]}`"
             )
+        if record["Endpoints"].get("bridge", {}).get("DNSNames"):  # dockerd sets them only at a rename.
+            self.notes.append(f"{container.label} is no longer found by its name on the network bridge")
         dropped = records.inherited_instructions(record, image)
         self.notes += (f"{container.label} loses the label {name} of its image" for name in dropped)
         return IMPORTED

@@ -393,7 +393,7 @@ class _Migration:
             progress.containers = set()
         progress.units = sorted({*progress.units, *units.attached_to_docker()})
         if changed := await self._changed_volumes(progress):
-            say(f"Volumes to copy back: {', '.join(changed)}")
+            say(f"Volumes to copy back, which get a new date in Docker: {', '.join(changed)}")
         try:
             async with _ishmael() as ishmael:
                 await checks.check_room_for_volumes(ishmael, changed, progress.root.path / "volumes")
