@@ -212,6 +212,8 @@ def unnamed_differences(
     """
     excused = [*_excused(dry_run)]
     matches = difference_list().matches({"dockerd": peer_version, "runc": 1.1})
+    if peer_version < 25:  # It has no DNSNames, and shows the last change of a volume's files as its date.
+        excused += [rf"{_CONTAINER}\.NetworkSettings\.Networks\.[^.]+\.DNSNames", r"state\.volumes\.[^.]+\.CreatedAt"]
     if is_same_engine:
         excused = [
             *_excused("\n".join(re.findall(r".*(?:To stop|copy back|--rm|is paused).*", dry_run))),
