@@ -25,7 +25,8 @@ def adapt(spec: dict[str, Any], devices: Sequence[DeviceNode], *, cgroups: bool,
     bound = {mount["destination"].rstrip("/") for mount in mounts if mount["type"] == "bind"}
     if "/dev" not in bound:
         sources = {node.path: node.source for node in devices}
-        mounts += [_bind(path, source) for path, source in sources.items() if path not in bound]
+        # A device can be unplugged before it is bound. Other runtimes ignore `optional`, and then fail.
+        mounts += [_bind(path, source) | {"optional": True} for path, source in sources.items() if path not in bound]
     spec["mounts"], linux["devices"] = mounts, []
     del linux["resources"]["devices"]
     if not cgroups:

@@ -13,7 +13,7 @@ import pytest
 
 from tests.plugins.changing_host import changing_host
 from tests.support.clients.buildx import install_buildx
-from tests.support.engine import running_engine
+from tests.support.engine import Engine, running_engine
 from tests.support.servers.guest import GuestEngine
 
 LIMIT = "/proc/sys/user/max_{}_namespaces"
@@ -86,7 +86,20 @@ def test_a_partly_covered_sysfs_is_reported_with_a_remedy() -> None:
         assert "cannot mount sysfs: operation not permitted: give the engine's" in refusal(guest)
 
 
+def run_privileged(engine: Engine) -> None:
+    for _ in range(10):
+        engine.cli("run", "--rm", "--privileged", "--network=none", "busybox", "true")
+
+
 def test_privileged_containers_start_while_devices_come_and_go() -> None:
     with running_engine() as engine, changing_host():
-        for _ in range(10):
-            engine.cli("run", "--rm", "--privileged", "--network=none", "busybox", "true")
+        run_privileged(engine)
+
+
+@pytest.mark.slow
+def test_privileged_containers_of_a_guest_start_while_devices_come_and_go() -> None:
+    """A guest cannot create devices, so it binds each one that it has listed."""
+    with changing_host(), contextlib.closing(GuestEngine()) as guest:
+        guest.start()
+        guest.load_busybox()
+        run_privileged(guest)

@@ -103,6 +103,7 @@ def mount_entry(mount: Mapping[str, Any]) -> MountPlan:
         "upper": mount.get("upper", ""),
         "work": mount.get("work", ""),
         "from_sources": mount.get("from_sources", False),
+        "optional": mount.get("optional", False),
         "shifted": mount.get("shifted", False),
     }
     if "uidMappings" in mount:

@@ -247,7 +247,7 @@ def mount_one(
 
     Args:
         root_fd: The container's root.
-        entry: The mount.
+        entry: The mount. An `optional` one is left out if its source has vanished.
         uids: Limit where the mount point may be created.
         user_namespace: Maps the owners of an entry that is `shifted`, like those of the root.
         label: The SELinux label of new file systems.
@@ -276,7 +276,8 @@ def mount_one(
         else:
             _mount_filesystem(root_fd, entry, destination, label.encode(), uids)
     except OSError as error:
-        raise _mount_failed(entry, error) from error
+        if not (entry.get("optional") and error.errno == errno.ENOENT):
+            raise _mount_failed(entry, error) from error
 
 
 def _mount_failed(entry: MountPlan, error: OSError) -> MountError:

@@ -95,6 +95,7 @@ class MountPlan(TypedDict):
     upper: str
     work: str
     from_sources: bool
+    optional: NotRequired[bool]
     shifted: bool
     id_map: NotRequired[MountIdMap]
     unified: NotRequired[bool]
