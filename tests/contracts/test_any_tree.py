@@ -210,6 +210,30 @@ async def test_a_random_tree_survives(seed: int) -> None:
         assert_equal(volume, expected)
 
 
+def add_largest_xattr(path: str | Path, name: str) -> None:
+    for size in range(4096, 0, -4):
+        with suppress(OSError):
+            os.setxattr(path, name, bytes(size))
+            return
+
+
+async def test_xattrs_that_take_all_the_room_for_them_survive() -> None:
+    """ext4 has one block for them, and a few bytes in the inode. Whether they fit depends on their order."""
+
+    def change() -> None:
+        os.setxattr(".", "user.a", b"")
+        add_largest_xattr(".", "user.b")
+        os.setxattr("file", "user.z", bytes(60))
+        os.setxattr("file", "user.a", b"")
+        add_largest_xattr("file", "user.m")
+
+    async with new_host() as (files, top):
+        (top / "folder/file").touch()
+        os.setxattr(top / "folder", "user.a", bytes(3000))
+        os.setxattr(top / "folder", "user.b", bytes(500))
+        await check_folder(files, top, change)
+
+
 def make_many_holes() -> None:
     with open("image", "wb") as file:
         for number in range(26_000):

@@ -29,6 +29,7 @@ _OCTAL_SIZE_MAX = 0o77777777777
 _SEGMENTS_MAX = EXACT_MAP_BYTES_MAX // 41
 """A segment takes up to 40 bytes of a sparse file's map. Later holes are written as zeros."""
 _NOT_ASCII = bytes(range(128, 256))
+_XATTR = b"SCHILY.xattr."
 _DEFAULT_ACL = b"system.posix_acl_default"
 _KINDS = {
     stat.S_IFREG: b"0",
@@ -69,8 +70,8 @@ def header(
             records[key] = b"%d" % number
     if not 0 <= mtime_s <= _OCTAL_SIZE_MAX:
         records[b"mtime"] = b"%d" % mtime_s
-    for key, value in sorted((xattrs or {}).items()):
-        records[b"SCHILY.xattr." + key] = value
+    for key, value in (xattrs or {}).items():
+        records[_XATTR + key] = value
     records.update(more_records or {})
     block = _block(
         name, kind, mode, uid if uid <= _OCTAL_ID_MAX else 0, gid if gid <= _OCTAL_ID_MAX else 0,
@@ -170,7 +171,7 @@ class TreeWriter:
         except OSError:
             return {}  # a file system without xattrs
         xattrs = {}
-        for name in map(os.fsencode, names):
+        for name in sorted(map(os.fsencode, names)):
             if is_private(name):
                 continue
             if name == b"security.capability" or name.startswith(b"user."):
@@ -334,7 +335,9 @@ def _block(
 
 
 def _pax(name: bytes, records: Mapping[bytes, bytes]) -> bytes:
-    data = b"".join(_record(key, value) for key, value in sorted(records.items()))
+    # The xattrs keep their order. ext4 has two places for them, and in another order they may not fit.
+    keys = sorted(records, key=lambda key: _XATTR if key.startswith(_XATTR) else key)
+    data = b"".join(_record(key, records[key]) for key in keys)
     directory, _, base = name.rstrip(b"/").rpartition(b"/")
     header_name = (directory + b"/" if directory else b"") + b"PaxHeaders.0/" + base
     ascii_name = header_name.translate(None, _NOT_ASCII)[:100]

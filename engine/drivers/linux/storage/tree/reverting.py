@@ -9,7 +9,6 @@ from typing import BinaryIO
 
 from engine.drivers.linux.storage.tree.copying import next_data
 from engine.drivers.linux.storage.tree.mirroring import (
-    CHANGED_MEANWHILE,
     ENTRY,
     FILE,
     LINKS_MAX,
@@ -20,7 +19,7 @@ from engine.drivers.linux.storage.tree.mirroring import (
     version_of,
 )
 from engine.drivers.linux.storage.tree.spilling import Table, inode_of
-from engine.drivers.linux.storage.tree.walking import Walk
+from engine.drivers.linux.storage.tree.walking import CHANGED_MEANWHILE, Walk
 from engine.drivers.linux.storage.tree.xattrs import is_data
 
 _CHUNK_BYTES = 1 << 20
@@ -75,8 +74,9 @@ class Reversion(Mirror):
 
     def _set_attributes(self, source: int, target: int, status: os.stat_result) -> None:
         if _attributes(source) != _attributes(target):
-            for name in _xattrs(target).keys() - _xattrs(source).keys():
-                os.removexattr(f"/proc/self/fd/{target}", name)
+            if (present := _xattrs(target)) != _xattrs(source):
+                for name in present:  # All of them, because old and new values may not fit side by side.
+                    os.removexattr(f"/proc/self/fd/{target}", name)
             super()._set_attributes(source, target, status)
 
 

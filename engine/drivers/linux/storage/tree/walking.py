@@ -10,6 +10,7 @@ from __future__ import annotations
 import errno
 import heapq
 import os
+import stat
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from itertools import groupby
@@ -20,6 +21,7 @@ from engine.drivers.linux.storage.tree.spilling import inode_of, sorted_names
 PATH_MAX = 4096
 """A system call takes paths that are shorter than this, in bytes."""
 DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+CHANGED_MEANWHILE = (errno.ENOENT, errno.ELOOP, errno.ENOTDIR, errno.EISDIR, errno.ENXIO, errno.EINVAL, errno.ESPIPE)
 _OPEN_LEVELS_MAX = 64
 _SHOWN_BYTES = 150
 
@@ -124,6 +126,20 @@ class Walk:
             directories.append(os.open(name, DIRECTORY, dir_fd=parent))
             on_failure.callback(os.close, directories[-1])
         return directories
+
+
+def entries_below(root: int) -> Iterator[tuple[bytes | None, os.stat_result]]:
+    """Yield the `Walk.short_path` and the status of each entry of a tree that may be changing."""
+    with Walk(root) as walk:
+        for name in filter(None, walk):
+            try:
+                status = os.lstat(name, dir_fd=walk.directories[0])
+                yield walk.short_path, status
+                if stat.S_ISDIR(status.st_mode):
+                    walk.enter()
+            except OSError as error:
+                if error.errno not in CHANGED_MEANWHILE:
+                    raise
 
 
 def _inodes(directories: Sequence[int]) -> list[bytes]:
