@@ -210,6 +210,19 @@ async def test_a_file_with_hard_links_is_counted_once(linux: SnapshotFiles, conf
         await take(linux, config, "two")
 
 
+async def test_directories_that_are_added_during_the_copy_count_too(linux: SnapshotFiles, config: Path) -> None:
+    """A container that moves two directories into each other, ahead of the copy, makes it see any number of them."""
+
+    def grow() -> None:
+        for number in range(300):
+            (config / f"zone{number}").mkdir()
+        if not (config / "zone0").stat().st_blocks:
+            pytest.skip("directories take no blocks on this file system")
+
+    with pytest.raises(DriverError, match="folder-snapshot-limit"):
+        await linux.copy([TreeCopy("one", await linux.find_folder(str(config)))], Progress(), freeze_after(grow))
+
+
 async def test_a_folder_that_grows_too_large_during_the_copy_is_refused(linux: SnapshotFiles, config: Path) -> None:
     grow = freeze_after(lambda: (config / "film").write_bytes(bytes(2 * LIMIT_BYTES)))
     with pytest.raises(DriverError, match="folder-snapshot-limit"):

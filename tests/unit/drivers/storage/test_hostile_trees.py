@@ -7,7 +7,6 @@ import io
 import os
 import stat
 import tarfile
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -16,7 +15,7 @@ from engine.drivers.linux.storage.store import LinuxStorage
 from engine.drivers.linux.storage.tar.inheritance import inherit
 from engine.drivers.linux.storage.tasks.measuring import tree_size
 from engine.drivers.linux.storage.tree import packets
-from engine.drivers.linux.storage.tree.spilling import Table
+from engine.drivers.linux.storage.tree.walking import Walk
 from engine.formats.llb.keys import Selection
 from engine.lib.errors import DriverError
 from tests.contracts.test_build_trees import CONTEXT, PARTS, STEP, archive, copy, names, where
@@ -75,19 +74,17 @@ async def test_hard_links_among_many_directories_are_where_the_archive_says(stor
 
 
 def test_a_directory_that_becomes_a_link_is_not_measured(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    swapped, host, items = tmp_path / "cache/d", tmp_path / "host", Table.items
+    swapped, host, enter = tmp_path / "cache/d", tmp_path / "host", Walk.enter
     swapped.mkdir(parents=True)
     host.mkdir()
     (host / "secret").write_text("text")
 
-    def swapping(table: Table) -> Iterator[tuple[bytes, bytes]]:
-        for path, value in items(table):
-            if path.endswith(b"/d"):
-                swapped.rmdir()
-                swapped.symlink_to(host)
-            yield path, value
+    def swapping(walk: Walk) -> None:
+        swapped.rmdir()
+        swapped.symlink_to(host)
+        enter(walk)
 
-    monkeypatch.setattr(Table, "items", swapping)
+    monkeypatch.setattr(Walk, "enter", swapping)
     assert tree_size(str(swapped.parent)) == 0
     assert swapped.is_symlink()
 

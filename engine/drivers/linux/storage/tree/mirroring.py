@@ -25,7 +25,14 @@ from engine.drivers.linux import libc
 from engine.drivers.linux.storage.tree.copying import Copy, copy_attributes, copy_extents
 from engine.drivers.linux.storage.tree.removal import remove_tree
 from engine.drivers.linux.storage.tree.spilling import Table, inode_of
-from engine.drivers.linux.storage.tree.walking import DIRECTORY, DirectoryMovedError, Walk, open_below
+from engine.drivers.linux.storage.tree.walking import (
+    CHANGED_MEANWHILE,
+    DIRECTORY,
+    DirectoryMovedError,
+    Walk,
+    entries_below,
+    open_below,
+)
 from engine.drivers.linux.supervisor.kernel import filesystem_type
 
 LINKS_MAX = 65_000
@@ -38,7 +45,6 @@ _RELIABLE_TIMES = (0xEF53, 0x58465342, 0x9123683E, 0xF2F52010)
 ENTRY = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
 FILE = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
 """Non-blocking, because a container may have replaced the file by a FIFO."""
-CHANGED_MEANWHILE = (errno.ENOENT, errno.ELOOP, errno.ENOTDIR, errno.EISDIR, errno.ENXIO, errno.EINVAL, errno.ESPIPE)
 _EXACT = Copy(is_layer=True)
 """A volume can hold the layers of another engine."""
 
@@ -77,7 +83,7 @@ class Mirror:
         target: The directory to fill.
         on_copied: Called with each number of bytes that were copied.
         previous: An earlier copy on the target's mount, with its versions. Unchanged files become hard links to it.
-        check: Called after each file and each 16 MiB with the bytes that the tree takes so far. It raises to stop.
+        check: Called after each entry and each 16 MiB with the bytes that the tree takes so far. It raises to stop.
     """
 
     def __init__(
@@ -108,7 +114,7 @@ class Mirror:
         """Return the disk space that the source's files take now, and how much of that the previous copy lacks."""
         shared, seen, total_bytes, new_bytes = Versions(self._previous_lines), Table(), 0, 0
         with opened(self._source) as source, suppress(DirectoryMovedError):
-            for path, status in _entries(source):
+            for path, status in entries_below(source):
                 size = status.st_blocks * 512 if seen.get(inode_of(status)) is None else 0
                 if status.st_nlink > 1 and not stat.S_ISDIR(status.st_mode):
                     seen[inode_of(status)] = b""
@@ -154,6 +160,8 @@ class Mirror:
             _remove(target, name)
         elif stat.S_ISDIR(status.st_mode):
             _ensure_directory(target, name)
+            self._disk_bytes += status.st_blocks * 512
+            self._check(self._disk_bytes)
             walk.enter()
         elif self._quiet_since_ns is None or status.st_ctime_ns < self._quiet_since_ns:
             self._file(walk, name, status)
@@ -225,20 +233,6 @@ class Mirror:
 
     def _set_attributes(self, source: int, target: int, status: os.stat_result) -> None:
         copy_attributes(f"/proc/self/fd/{source}", f"/proc/self/fd/{target}", status, _EXACT, follow=True)
-
-
-def _entries(root: int) -> Iterator[tuple[bytes | None, os.stat_result]]:
-    """Yield the `Walk.short_path` and the status of each entry of a tree that may be changing."""
-    with Walk(root) as walk:
-        for name in filter(None, walk):
-            try:
-                status = os.lstat(name, dir_fd=walk.directories[0])
-                yield walk.short_path, status
-                if stat.S_ISDIR(status.st_mode):
-                    walk.enter()
-            except OSError as error:
-                if error.errno not in CHANGED_MEANWHILE:
-                    raise
 
 
 def _same_kind(fd: int, expected: os.stat_result, name: bytes) -> os.stat_result:
