@@ -16,7 +16,6 @@ EXCEPTIONS = {
     f"{LINUX}.supervisor.usage": (1, "the supervisor imports nothing else; it only counts entries"),
     f"{LINUX}.runtime.meter": (2, "it uses the supervisor's `walk`"),
     f"{LINUX}.host.devices": (1, "it lists CDI's specifications"),
-    f"{LINUX}.host.selinux": (1, "it relabels a user's folder"),
     f"{LINUX}.runtime.connection": (1, "it lists a folder of the exec root"),
     f"{LINUX}.runtime.users": (1, "it lists a layer"),
     f"{LINUX}.storage.image.layers": (1, "it lists layers"),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -10,7 +11,8 @@ import pytest
 from engine.aggregates.values.container.config import HostConfig
 from engine.aggregates.values.container.selinux import SecurityLabels, labels_of, unused_level
 from engine.config.daemon import ConfigError
-from engine.drivers.linux.host.selinux import XATTR, relabel, usual_labels
+from engine.drivers.linux.host.selinux import usual_labels
+from engine.drivers.linux.volume.relabelling import XATTR, relabel
 from engine.lib.errors import DriverError, Rejected
 
 USUAL = SecurityLabels(process="u:r:t:s0", mount="u:o:f:s0")
@@ -73,3 +75,17 @@ def test_labelling_a_tree_does_not_follow_symlinks(tmp_path: Path) -> None:
     (tmp_path / "home").symlink_to("/home/no-such-user")
     with pytest.raises(DriverError, match="not allowed"):
         relabel(str(tmp_path / "home"), label)
+
+
+def test_a_tree_of_any_depth_is_relabelled(tmp_path: Path) -> None:
+    label, nested = "system_u:object_r:container_file_t:s0", "d/" * 1100
+    try:
+        os.setxattr(tmp_path, XATTR, f"{label}:c1\0".encode())
+    except OSError:
+        pytest.skip("this file system has no labels")
+    subprocess.run(["mkdir", "-p", nested], cwd=tmp_path, check=True)
+    try:
+        relabel(str(tmp_path), label)
+        assert os.getxattr(tmp_path / nested, XATTR).decode() == f"{label}\0"
+    finally:
+        subprocess.run(["rm", "-r", tmp_path / "d"], check=True)  # pytest cannot delete deep trees.

@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 
 from engine.drivers.linux.host import user_paths
-from engine.drivers.linux.host.selinux import relabel
+from engine.drivers.linux.volume.relabelling import relabel
 from engine.lib.errors import DriverError, ErrorKind
 
 
