@@ -15,6 +15,7 @@ from typing import Any
 
 import trio
 
+from engine.drivers.linux.host import listing
 from engine.lib.errors import DriverError, ErrorKind
 from engine.lib.gocompat import regexp
 
@@ -76,11 +77,11 @@ def _files_in_use(pid: int) -> Iterator[str]:
     with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # The process has ended.
         with open(f"/proc/{pid}/maps", encoding="utf-8", errors="surrogateescape") as mappings:
             yield from (line.rstrip("\n").split(maxsplit=5)[-1] for line in mappings)
-        with os.scandir(f"/proc/{pid}/fd") as descriptors:
-            for link in descriptors:
-                with contextlib.suppress(FileNotFoundError):  # The file was closed.
-                    if link.stat(follow_symlinks=False).st_mode & stat.S_IWUSR:
-                        yield os.readlink(link.path)
+    yield from filter(None, listing.read_each(f"/proc/{pid}/fd", _path_if_writable))
+
+
+def _path_if_writable(descriptor: str) -> str:
+    return os.readlink(descriptor) if os.lstat(descriptor).st_mode & stat.S_IWUSR else ""
 
 
 def _overlap(bound: str, wanted: str) -> bool:
