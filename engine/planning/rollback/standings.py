@@ -69,6 +69,8 @@ class Comparison(NamedTuple):
         # What the last attempt at this update has broken was not already failing.
         is_retry = previous.verdict is not Verdict.GOOD and self.now_ns - previous.began_at <= RETRIES_NS
         has_worked = before is None or (is_retry and before.standing is Standing.WORKING) or self.works(before)
+        if before is not None and self._differ(before, member):  # The failure of another version excuses nothing.
+            has_worked = has_worked or self.works(original)
         return replace(member, standing=Standing.WORKING if has_worked else Standing.IGNORED)
 
     def unwatched(self, history: HistoryState, rollback: Rollback, *, is_automatic: bool) -> dict[ContainerID, str]:

@@ -157,6 +157,17 @@ def test_renaming_a_failed_service_is_no_repair(tell: Any) -> None:
     tell(story)
 
 
+def test_a_return_to_the_old_settings_is_not_good_while_the_old_version_crashes(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.up(ComposeFile(2, "crash"))
+        shop.overrides["shop-app-1", False] = FAILING
+        await shop.up(ComposeFile())
+        await trio.sleep(80)
+        assert await verdict(shop) == "failed"
+
+    tell(story, dependency_timeout_s=80)
+
+
 def test_an_update_is_not_blamed_while_an_unchanged_dependency_is_down(tell: Any) -> None:
     async def story(shop: Shop) -> None:
         await shop.up(CRASHING)
