@@ -42,7 +42,8 @@ class EarlierRuns(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     checkpoints: tuple[Checkpoint, ...] = ()
     was_interrupted: bool = False
     clean_exits: int = 0
-    steady_since: int = 0
+    steady_since: int | None = None
+    """None in logs of version 0.3. The last run then counts as steady if it was interrupted."""
     follows_failure: bool = False
 
 

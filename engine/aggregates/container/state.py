@@ -426,6 +426,7 @@ def _created(state: ContainerState, event: e.ContainerCreated) -> ContainerState
 
 
 def _with_earlier_runs(state: ContainerState, earlier: e.EarlierRuns) -> ContainerState:
+    was_interrupted = earlier.was_interrupted or earlier.manually_stopped
     return replace(
         state,
         run=earlier.run,
@@ -440,9 +441,9 @@ def _with_earlier_runs(state: ContainerState, earlier: e.EarlierRuns) -> Contain
         manually_stopped=earlier.manually_stopped,
         last_addresses=earlier.addresses,
         checkpoints=earlier.checkpoints,
-        was_interrupted=earlier.was_interrupted or earlier.manually_stopped,
+        was_interrupted=was_interrupted,
         clean_exits=earlier.clean_exits,
-        steady_since=earlier.steady_since,
+        steady_since=earlier.started_at * was_interrupted if earlier.steady_since is None else earlier.steady_since,
         follows_failure=earlier.follows_failure,
     )
 

@@ -5,8 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
+from msgspec import convert, to_builtins
 from msgspec.structs import replace
 
+from engine.aggregates.container.events import EarlierRuns
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.deployment import Activity, Rollback, Standing
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig
@@ -67,6 +69,18 @@ def test_generated_names_and_orders_are_no_change(first: Any, second: Any, expec
 )
 def test_a_service_works_if_it_is_steady_or_was_until_it_was_stopped(views: Views, fields: Any, expected: bool) -> None:
     assert Comparison(put(views, container(**fields)), bytes, 100, 60).works(member()) is expected
+
+
+@pytest.mark.parametrize(("fields", "expected"), [(STOPPED, True), (EXITED, False)])
+def test_a_service_that_version_0_3_has_removed_worked_if_it_was_stopped(
+    views: Views, fields: Any, expected: bool
+) -> None:
+    record = kept(container(**fields, started_at=1))
+    created = record.removed.container
+    assert created is not None and created.earlier is not None
+    logged = {name: value for name, value in to_builtins(created.earlier).items() if name != "steady_since"}
+    removed = replace(record.removed, container=replace(created, earlier=convert(logged, EarlierRuns)))
+    assert Comparison(put(views, replace(record, removed=removed)), bytes, 100, 60).works(member()) is expected
 
 
 @pytest.mark.parametrize(
