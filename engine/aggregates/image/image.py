@@ -114,6 +114,12 @@ class RecordRepositoryDigest(ImageCommand, frozen=True, kw_only=True):
     reference: str
 
 
+class RecordParent(ImageCommand, frozen=True, kw_only=True):
+    """Record the parent that an imported image had in Docker, unless it has one."""
+
+    parent: ImageID
+
+
 class RecordBaseImage(ImageCommand, frozen=True, kw_only=True):
     """Record that a build has fetched the image. It gets no tag, so the next build asks the registry again."""
 
@@ -214,6 +220,13 @@ class RepositoryDigestRecorded(Event, frozen=True, kw_only=True):
     reference: str
 
 
+class ImageParentRecorded(Event, frozen=True, kw_only=True):
+    """The image is imported from Docker, where it was committed or built on the image `parent`."""
+
+    NAME: ClassVar[str] = "image.parent_recorded"
+    parent: ImageID
+
+
 class ImageFetchedForBuild(Event, frozen=True, kw_only=True):
     """A build has fetched the image from a registry, without giving it a name."""
 
@@ -274,6 +287,7 @@ ImageEvent = (
     | ImageTagged
     | ImageUntagged
     | RepositoryDigestRecorded
+    | ImageParentRecorded
     | ImageFetchedForBuild
     | SignatureVerified
     | ImageIndexed
@@ -296,6 +310,7 @@ TRANSITIONS: dict[tuple[ImageStatus, type[Event]], tuple[ImageStatus, str]] = {
     (ImageStatus.READY, ImageTagged): (ImageStatus.READY, "user"),
     (ImageStatus.READY, ImageUntagged): (ImageStatus.READY, "user"),
     (ImageStatus.READY, RepositoryDigestRecorded): (ImageStatus.READY, "images reactor"),
+    (ImageStatus.READY, ImageParentRecorded): (ImageStatus.READY, "images reactor"),
     (ImageStatus.READY, ImageFetchedForBuild): (ImageStatus.READY, "images reactor"),
     (ImageStatus.READY, SignatureVerified): (ImageStatus.READY, "images reactor"),
     (ImageStatus.READY, ImageIndexed): (ImageStatus.READY, "images reactor"),
@@ -435,6 +450,8 @@ def evolve(state: ImageState, event: ImageEvent) -> ImageState:
         case RepositoryDigestRecorded():
             new = {event.reference}
             return replace(state, repository_digests=state.repository_digests | new, sources=state.sources | new)
+        case ImageParentRecorded():
+            return replace(state, parent=event.parent)
         case ImageFetchedForBuild(base=base):
             earlier = (old for old in state.bases if (old.reference, old.platform) != (base.reference, base.platform))
             return replace(state, bases=(*earlier, base), sources=state.sources | {base.repository_digest})
@@ -470,6 +487,7 @@ ImageCommands = (
     | TagImage
     | UntagImage
     | RecordRepositoryDigest
+    | RecordParent
     | RecordBaseImage
     | RecordSignature
     | RecordIndex
@@ -482,6 +500,7 @@ ImageCommands = (
 _NEED_READY_IMAGE = (
     TagImage
     | RecordRepositoryDigest
+    | RecordParent
     | RecordBaseImage
     | RecordSignature
     | RecordIndex
@@ -506,6 +525,8 @@ def decide(state: ImageState, command: ImageCommands) -> tuple[Event, ...]:
         case RecordRepositoryDigest():
             is_recorded = command.reference in state.repository_digests
             return () if is_recorded else (RepositoryDigestRecorded(reference=command.reference),)
+        case RecordParent():
+            return () if state.parent else (ImageParentRecorded(parent=command.parent),)
         case RecordBaseImage():
             return (ImageFetchedForBuild(base=command.base),)
         case RecordSignature():

@@ -64,6 +64,9 @@ def evolve(state: ImportState, event: ImportProgressed) -> ImportState:
 
 
 def decide(state: ImportState, command: ReportImport) -> tuple[Event, ...]:
+    if command.unfinished == "import-docker" and state.unfinished not in ("", command.unfinished):
+        # At its end, it would release the names that the migration has yet to import.
+        raise Rejected(Reason.CONFLICT, f"a migration is unfinished: continue with `ishmaeld {state.unfinished}`")
     event = ImportProgressed(**msgspec.structs.asdict(command))
     return () if evolve(state, event) == state else (event,)
 

@@ -5,10 +5,13 @@ This is not in Docker's API; `ishmaeld migrate` uses it (docs/internals/design/m
 
 from __future__ import annotations
 
+import os
+
 import msgspec
 from msgspec.structs import replace
 from quart import Blueprint, Response
 
+from engine.aggregates.image.image import RecordParent
 from engine.aggregates.system.imports import ReportImport
 from engine.api.create_request import CreateBody, convert_create_body
 from engine.api.http.json_bodies import decode_body
@@ -17,6 +20,7 @@ from engine.api.http.responses import json_response
 from engine.api.params import Query, cause_of
 from engine.api.serializers.volumes import CreateVolumeBody
 from engine.eventlog.store import StateStore
+from engine.lib.errors import Reason, Rejected
 from engine.operations.container.create import CreateOperations, CreateOptions
 from engine.operations.network.lifecycle import NetworkOperations
 from engine.operations.volume.lifecycle import VolumeOperations
@@ -30,6 +34,7 @@ from engine.reactors.settings import LiveSettings
 class _ImageBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     image: str
     repo_digests: tuple[str, ...]
+    parent: str = ""
 
 
 class _VolumeBody(CreateVolumeBody, frozen=True, kw_only=True):
@@ -54,6 +59,12 @@ def blueprint(
 ) -> Blueprint:
     routes = Blueprint("imports", __name__)
 
+    @routes.before_request
+    async def only_root() -> None:
+        """Refuse others: authorization plugins, and rules that deny `container.create`, do not know these routes."""
+        if request.peer.uid != os.geteuid() or request.peer.origin.container_id:
+            raise Rejected(Reason.FORBIDDEN, "only root on the engine's host can import from Docker")
+
     @routes.post("/imports/progress")
     async def progress() -> Response:
         await store.log.execute(await decode_body(request, ReportImport), cause=cause_of(request))
@@ -62,9 +73,13 @@ def blueprint(
     @routes.post("/imports/image")
     async def image() -> Response:
         body = await decode_body(request, _ImageBody)
-        image_id = store.views.images.find(body.image).image_id
-        await images.registrar.add_digests(image_id, body.repo_digests, cause_of(request))
-        return json_response({"Id": image_id})
+        state = store.views.images.find(body.image)
+        await images.registrar.add_digests(state.image_id, body.repo_digests, cause_of(request))
+        parent = store.views.images.lookup(body.parent) if body.parent else None
+        if parent is not None and parent.created_at < state.created_at:  # so there are no cycles
+            record = RecordParent(image_id=state.image_id, parent=parent.image_id)
+            await store.log.execute(record, cause=cause_of(request))
+        return json_response({"Id": state.image_id})
 
     @routes.post("/imports/volume")
     async def volume() -> Response:
