@@ -143,5 +143,8 @@ def add_leftovers(docker: Daemon, outside: Path, inside: str) -> None:
     docker.cli("commit", "--change=LABEL ishmael.keep=true", '--change=ENTRYPOINT ["false"]', "failed", f"{REMOTE}:1")
     response(docker, "POST", f"/images/{REMOTE}/push?tag=1")
     run("labelled", "--net=none --entrypoint= --label=ishmael.on-unhealthy=restart", image=f"{REMOTE}:1")
+    docker.cli("commit", "--change=LABEL step=1", "failed", "job")
+    docker.cli("create", "--name=step", "--net=none", "job")
+    docker.cli("commit", "step", "job")  # The image of `step` is now a parent without a name.
     docker.cli("rm", "-f", "first")
     docker.wait_for(lambda: json.loads(docker.out("inspect", "failed"))[0]["State"]["Status"] == "exited")

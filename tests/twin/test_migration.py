@@ -67,7 +67,10 @@ def import_and_judge(store: str, seed: int | None) -> None:
         version = min(daemon.json("/version")["ApiVersion"] for daemon in (docker, engine))
         restart_all(docker)
         names, reached = running(docker), reach(docker)
+        (outer := docker.root / "outer").mkdir()
+        docker.cli("create", "--name=nested", "--net=none", f"-v{outer}:/outer", "-vkept:/outer/inner", "busybox")
         named = trio.run(dry_run, docker, engine)
+        assert not any(outer.iterdir()), "the dry run has created a mount point on the host"
         docker.cli("stop", "-t0", *names)
         before = observe(docker, version) | reached
         docker.stop()

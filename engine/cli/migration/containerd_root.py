@@ -49,6 +49,15 @@ class ContainerdRoot:
                 names += [name] if "@" in name else [name, f"{name.rpartition(':')[0]}@{digest}"]
         return names_by_id
 
+    def parents(self) -> dict[str, str]:
+        """Return the id of the parent of each image that a commit or the classic builder has made."""
+        parents = {}
+        for name, target in self._targets.items():
+            labels = bolt.bucket(self._metadata, *_NAMESPACE, b"images", name.encode(), b"labels")
+            if parent := labels.get(b"org.mobyproject.image.parent"):
+                parents[target[b"digest"].decode()] = parent.decode()
+        return parents
+
     def config(self, image_id: str) -> dict[str, Any]:
         """Return the configuration of one platform of an image that has all its layers."""
         pending = [image_id]

@@ -77,21 +77,28 @@ class DockerRoot:
                 raise ConfigError(f"dockerd is running on {self.path}: stop it first") from error
 
     def images(self) -> dict[str, list[str]]:
-        """Return each image's tags and repository digests by its id. After a change of the store, both have images."""
+        """Return each image's tags and repository digests by its id. After a change of the store, both have images.
+
+        Untagged build steps that no container uses are left out.
+        """
         has_classic = (self._images / "repositories.json").is_file()
-        return self._containerd.images() | (self._classic_images() if has_classic else {})
+        names_by_id = self._containerd.images() | (self._classic_images() if has_classic else {})
+        steps = {*self.parents().values()} - {container.get("Image") for container in self.containers()}
+        return {image_id: names for image_id, names in names_by_id.items() if names or image_id not in steps}
+
+    def parents(self) -> dict[str, str]:
+        """Return the id of each image's parent, if it has one."""
+        files = self._images.glob("imagedb/metadata/sha256/*/parent")
+        return self._containerd.parents() | {f"sha256:{file.parent.name}": file.read_text() for file in files}
 
     def _classic_images(self) -> dict[str, list[str]]:
-        """Return the images of overlay2, without the untagged build steps that no container uses."""
         names_by_id: dict[str, list[str]] = {
             f"sha256:{name}": [] for name in sorted(os.listdir(self._images / "imagedb/content/sha256"))
         }
         for names in _read_json(self._images / "repositories.json")["Repositories"].values():
             for name, image_id in names.items():
                 names_by_id.get(image_id, []).append(name)
-        steps = {path.read_text() for path in self._images.glob("imagedb/metadata/sha256/*/parent")}
-        steps -= {container.get("Image") for container in self.containers()}
-        return {image_id: names for image_id, names in names_by_id.items() if names or image_id not in steps}
+        return names_by_id
 
     def image_archive(self, image_id: str, tags: list[str]) -> Iterator[bytes]:
         """Yield what `docker save` would. The layers have their original bytes, so the image keeps its id."""

@@ -33,6 +33,7 @@ from engine.drivers.linux.sandbox.launcher import PIPE, Launcher, Task, Worker
 from engine.drivers.linux.sandbox.trees import Bind
 from engine.drivers.linux.storage.workers import EMPTY_DIRECTORY, IMPORT_TREE, READ_TREES
 from engine.lib.errors import DriverError
+from engine.lib.gocompat import regexp
 from engine.lib.printable import printable
 
 IMPORTED = "imported"
@@ -45,6 +46,7 @@ ARCHIVE_IMAGE = Task(
 _DIRECTORIES = ("containers", "image", "network", "overlay2", "volumes")
 """What is read of Docker's data root. Each may be a link to another disk."""
 _LOGS = ("*-json.log*", "local-logs/*", "container-cached.log*")
+_STAGED = regexp.compile(f"/{IMPORT_PREFIX}[0-9a-f]{{64}}")
 _ALWAYS = (
     "containers get new IDs, and so do images from containerd's store; the old ID of an image still finds it",
     "the build cache, the results of health checks and earlier events are not imported",
@@ -69,7 +71,7 @@ def import_docker(path: Path, socket: str, containerd: Path | None = None) -> No
     try:
         trio.run(_import_docker, root, socket)
     except (httpx.HTTPError, ValueError) as error:
-        raise ConfigError(f"the engine at unix://{socket} has failed: {error}. The command can be repeated") from error
+        raise ConfigError(f"the engine at unix://{socket} has ended the import: {error}") from error
 
 
 async def _import_docker(root: DockerRoot, socket: str) -> None:
@@ -142,14 +144,19 @@ async def users_of(client: httpx.AsyncClient, volume: str) -> list[str]:
 async def remove(client: httpx.AsyncClient, labels: Collection[str], *, forget: bool) -> None:
     """Remove those of the objects that exist, and half-imported containers. With `forget`, undo does not keep them."""
     rows = (await client.get("/containers/json?all=1")).raise_for_status().json()
-    staged = [f"container {row['Names'][0][1:]}" for row in rows if row["Names"][0][1:].startswith(IMPORT_PREFIX)]
+    staged = [f"container {name[1:]}" for row in rows for name in row["Names"] if _STAGED.fullmatch(name)]
     # Containers come first, because they use the others, and tags before ids.
     for label in sorted((*staged, *labels), key=lambda label: (not label.startswith("container"), "sha256:" in label)):
-        if found := await inspect(client, label):
-            kind, _, name = label.partition(" ")
-            (await client.delete(f"/{kind}s/{name}?force=1")).raise_for_status()
-            if forget:
-                await client.post("/undo/forget", params={"type": kind, "name": found.get("Id", name)})
+        kind, _, name = label.partition(" ")
+        found = await inspect(client, label)
+        if not found or (name.startswith("sha256:") and found["RepoTags"]):  # Those tags are the user's.
+            continue
+        response = await client.delete(f"/{kind}s/{name}?force=1")
+        if kind == "image" and response.status_code == 409:  # It is in use. A parent is removed with its last child.
+            continue
+        response.raise_for_status()
+        if forget:
+            await client.post("/undo/forget", params={"type": kind, "name": found.get("Id", name)})
 
 
 @dataclasses.dataclass(frozen=True)
@@ -252,7 +259,8 @@ class Importer:
                 loaded = parse_response(await self._client.post("/images/load?quiet=1", content=_output(worker)))
             if self._is_dry_run:
                 self._images[name] = loaded["stream"].split()[-1]
-        await self._post("image", {"Image": self._images.get(name, name), "RepoDigests": image.record["Digests"]})
+        own, parent = (self._images.get(each, each) for each in (name, image.record["Parent"]))
+        await self._post("image", {"Image": own, "RepoDigests": image.record["Digests"], "Parent": parent})
         return EXISTS if not is_new else IMPORTED if free == tags else f"{IMPORTED}, without the names that are in use"
 
     async def _volume(self, volume: DockerObject) -> str:
@@ -290,7 +298,7 @@ class Importer:
         staged = IMPORT_PREFIX + record["ID"]
         await client.delete(f"/containers/{staged}")
         await self._post("container", body, name=staged)
-        await client.head(f"/containers/{staged}/archive?path=/")  # makes its read-write layer
+        await client.get(f"/containers/{staged}/changes")  # makes its read-write layer, and mounts no volume or bind
         created = await inspect(client, f"container {staged}")
         await self._copy(Path(record["UpperDir"]), Path(created["GraphDriver"]["Data"]["UpperDir"]))
         if not self._is_dry_run:

@@ -264,7 +264,9 @@ class _Migration:
         objects = (await DockerObjects.read(progress.root, self._launcher)).objects
         progress.bridges = ["docker0", *(f"br-{each.record['id'][:12]}" for each in objects if each.kind == "network")]
         moving = [each for each in objects if each.label not in progress.left_behind]
-        await report(ishmael, "migrate", reserved=[each.label for each in moving])
+        labels = {each.label for each in moving}
+        stale = {*await report(ishmael, "migrate", reserved=labels)} - labels  # such as containers with --rm
+        await report(ishmael, "migrate", released=stale)
         progress.imported = {label for each in moving for label in each.labels if not await inspect(ishmael, label)}
 
     async def _import(self, progress: Progress, *, gives_up_failures: bool) -> None:
@@ -284,6 +286,7 @@ class _Migration:
                 say(f"{each.label}: {await run.add(each)}")
                 if each.label in run.failed:
                     continue
+                progress.left_behind.pop(each.label, None)
                 if each.kind == "volume" and each.label in progress.imported:
                     progress.volumes |= await volumes.fingerprints(self._launcher, self._data_root, each.name)
                     self._save(progress, Step.IMPORT)
@@ -298,9 +301,10 @@ class _Migration:
                 raise ConfigError(
                     f"{', '.join(run.failed)} could not be imported; everything that does not need that runs"
                 )
+            progress.left_behind |= run.failed
+            self._save(progress, Step.IMPORT)  # After the release, no further attempt would find these.
             await importer.remove(ishmael, progress.imported.intersection(run.failed), forget=True)
             await report(ishmael, "migrate", released=reserved)
-        progress.left_behind |= run.failed
         self._save(progress, Step.START_ISHMAEL)
 
     async def _start_ishmael(self, progress: Progress, *, gives_up_failures: bool) -> None:
@@ -319,9 +323,9 @@ class _Migration:
         progress = self._load()
         if progress is None:
             raise ConfigError("this host was not moved with `ishmaeld migrate`")
-        if progress.step is Step.STOP_DOCKER or (progress.step is Step.IMPORT and await self._is_unused(progress)):
+        if await self._can_give_up(progress):
             progress.step = Step.GIVE_UP
-        elif progress.step not in (Step.GIVE_UP, Step.START_DOCKER):
+        elif progress.step is not Step.START_DOCKER:
             await self._plan_back(progress)
             progress.step = Step.STOP_ISHMAEL
         if self._arguments.dry_run:
@@ -343,9 +347,14 @@ class _Migration:
             self._file.unlink()
             say("Docker is back, and Ishmael has nothing of the attempt.")
 
-    async def _is_unused(self, progress: Progress) -> bool:
-        """Whether nobody has started a container with what an unfinished import has added, or changed its volumes."""
-        if not units.is_beside_docker() or not progress.stopped_at:
+    async def _can_give_up(self, progress: Progress) -> bool:
+        """Whether nobody has started a container with what an unfinished import has added, or changed its volumes.
+
+        That can also happen between two attempts to give up.
+        """
+        if not progress.stopped_at:  # Nothing was imported, unless by version 0.3.0.
+            return progress.step in (Step.STOP_DOCKER, Step.GIVE_UP)
+        if progress.step not in (Step.IMPORT, Step.GIVE_UP) or not units.is_beside_docker():
             return False
         used = {f"volume {name}" for name in await self._changed_volumes(progress)}
         try:
@@ -367,17 +376,19 @@ class _Migration:
             async with _ishmael() as ishmael:
                 await importer.remove(ishmael, progress.imported if progress.stopped_at else (), forget=True)
                 await report(ishmael, "")
+            progress.imported = set()
         except (ConfigError, httpx.HTTPError) as error:
             if not self._arguments.force:
                 raise ConfigError(f"{error}. --force starts Docker all the same") from error
             say(f"Warning: Ishmael may still have some of Docker's objects and bridges: {error}")
-        progress.imported = set()
 
     async def _copy_back(self, progress: Progress) -> None:
         progress.root.check()
         for name, digest in (await self._changed_volumes(progress)).items():
             target = progress.root.path / "volumes" / progress.targets.get(name, name)
-            say(f"volume {target.name}: {await volumes.copy_back(self._launcher, name, self._data_root, target)}")
+            is_new = name not in progress.volumes
+            outcome = await volumes.copy_back(self._launcher, name, self._data_root, target, is_new=is_new)
+            say(f"volume {target.name}: {outcome}")
             progress.volumes[name] = digest
             self._save(progress, Step.STOP_ISHMAEL)
         objects = (await DockerObjects.read(progress.root, self._launcher)).objects

@@ -34,7 +34,7 @@ class ImageFields(RootFields):
 
 
 def describe_root(fields: RootFields) -> Document:
-    """Return images, volumes, networks and containers. Each container also has `UpperDir`, or `Error`."""
+    """Return images, parents, volumes, networks and containers. Each container also has `UpperDir`, or `Error`."""
     with _opened(fields) as root:
         containers = root.containers()
         for container in containers:
@@ -44,6 +44,7 @@ def describe_root(fields: RootFields) -> Document:
                 container.setdefault("Error", f"its files are missing: {error}")
         return {
             "images": root.images(),
+            "parents": root.parents(),
             "volumes": root.volumes(),
             "networks": root.networks(),
             "containers": containers,

@@ -29,7 +29,7 @@ class DockerObject(NamedTuple):
     """An image, volume, network or container.
 
     Attributes:
-        record: What dockerd has stored. For an image `Id`, `Tags` and `Digests`.
+        record: What dockerd has stored. For an image `Id`, `Tags`, `Digests` and `Parent`.
         needs: The labels of the objects without which it cannot be imported.
     """
 
@@ -51,11 +51,7 @@ class DockerObject(NamedTuple):
 
 def objects_of(root: Document) -> list[DockerObject]:
     """Return the objects of `describe_root`, each after those that it needs."""
-    images = {}
-    for image_id, names in root["images"].items():
-        tags = sorted(name for name in names if "@" not in name)
-        record = {"Id": image_id, "Tags": tags, "Digests": sorted({*names} - {*tags})}
-        images[image_id] = DockerObject("image", min(tags, default=image_id), record)
+    images = {image.record["Id"]: image for image in _images(root["images"], root["parents"])}
     volumes = [DockerObject("volume", record["Name"], record) for record in root["volumes"]]
     networks = [DockerObject("network", each["name"], each) for each in root["networks"]]
     names = {each["id"]: each["name"] for each in root["networks"]}
@@ -65,6 +61,20 @@ def objects_of(root: Document) -> list[DockerObject]:
         for each in sorted(root["containers"], key=lambda each: time_ns(each.get("Created")))
     ]
     return [*images.values(), *volumes, *(each for each in networks if each.name not in BUILT_IN_NETWORKS), *containers]
+
+
+def _images(names: Mapping[str, list[str]], parents: Mapping[str, str]) -> Iterator[DockerObject]:
+    """Yield parents first. Only a parent without a name is kept as such, because `docker images` then hides it."""
+    ancestors: dict[str, list[str]] = {image_id: [] for image_id in names}
+    for image_id, found in ancestors.items():
+        while (parent := parents.get(found[-1] if found else image_id)) and parent not in found:
+            found.append(parent)
+    for image_id in sorted(names, key=lambda image_id: len(ancestors[image_id])):
+        tags = sorted(name for name in names[image_id] if "@" not in name)
+        nearest = next((each for each in ancestors[image_id] if each in names), "")
+        record = {"Id": image_id, "Tags": tags, "Digests": sorted({*names[image_id]} - {*tags})}
+        record["Parent"] = "" if names.get(nearest) else nearest
+        yield DockerObject("image", min(tags, default=image_id), record)
 
 
 def _container(record: Document, names: Mapping[str, str], images: Mapping[str, DockerObject]) -> DockerObject:

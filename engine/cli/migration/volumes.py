@@ -28,14 +28,16 @@ async def fingerprints(launcher: Launcher, data_root: Path, name: str = "*") -> 
     return digests
 
 
-async def copy_back(launcher: Launcher, name: str, data_root: Path, target: Path) -> str:
+async def copy_back(launcher: Launcher, name: str, data_root: Path, target: Path, *, is_new: bool) -> str:
     """Replace the files of Docker's volume in the folder `target`, or create it. The former files stay beside the new.
+
+    With `is_new`, no complete import of the volume is recorded, so an empty one replaces nothing.
 
     Returns:
         The outcome, for people.
     """
     data = target / "_data"
-    if not data.parent.exists() and not os.listdir(data_root / "volumes" / name / "_data"):
+    if (is_new or not data.parent.exists()) and not os.listdir(data_root / "volumes" / name / "_data"):
         return "not copied, because it is new and has no files on this host"
     staged = data.with_name("from-ishmael")
     await new_folder(launcher, staged)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import subprocess
 from pathlib import Path
 from typing import Any
 from unittest.mock import ANY, AsyncMock
@@ -189,9 +190,10 @@ async def test_reverting_stops_the_stand_in_unit_but_not_a_running_docker(
     assert [unit for unit in host.stopped_units if unit.startswith("docker")] == stopped
 
 
+@pytest.mark.parametrize("step", [migrate.Step.IMPORT, migrate.Step.GIVE_UP])
 @pytest.mark.parametrize(("stopped_at", "was_started"), [(1, True), (1 << 62, False)])
 async def test_giving_up_removes_the_import_only_if_no_container_has_started(
-    host: Host, monkeypatch: pytest.MonkeyPatch, stopped_at: int, was_started: bool
+    host: Host, monkeypatch: pytest.MonkeyPatch, step: migrate.Step, stopped_at: int, was_started: bool
 ) -> None:
     """A volume whose import is incomplete is never copied back."""
     host.db["HostConfig"]["RestartPolicy"] = {"Name": "no"}
@@ -199,9 +201,58 @@ async def test_giving_up_removes_the_import_only_if_no_container_has_started(
     monkeypatch.setattr(units, "is_beside_docker", lambda: True)
     monkeypatch.setattr(importer, "remove", remove := AsyncMock())
     monkeypatch.setattr(migrate.volumes, "copy_back", copy_back := AsyncMock())
-    await host.go_back(migrate.Step.IMPORT)
+    await host.go_back(step)
     assert [call.args[1] for call in remove.await_args_list] == ([] if was_started else [host.imported])
     copy_back.assert_not_awaited()
+
+
+async def test_the_clean_up_spares_containers_and_images_of_the_user() -> None:
+    staged, tagged, parent = f"importing-{OLD}", f"sha256:{OLD}", f"sha256:{NEW}"
+    answers = {
+        "/containers/json": [{"Names": [f"/{name}"]} for name in (staged, "importing-orders")],
+        **{f"/containers/{name}/json": {"Name": name} for name in (staged, "importing-orders")},
+        f"/images/{tagged}/json": {"RepoTags": ["mine:1"]},
+        f"/images/{parent}/json": {"RepoTags": []},
+    }
+    deleted = []
+
+    def answer(request: httpx.Request) -> httpx.Response:
+        if request.method == "GET":
+            return httpx.Response(200, json=answers[request.url.path])
+        deleted.append(request.url.path)
+        return httpx.Response(409 if parent in request.url.path else 204)
+
+    async with httpx.AsyncClient(transport=httpx.MockTransport(answer), base_url="http://localhost") as client:
+        await importer.remove(client, [f"image {tagged}", f"image {parent}"], forget=False)
+    assert deleted == [f"/containers/{staged}", f"/images/{parent}"]
+
+
+async def test_a_volume_whose_import_version_0_3_0_did_not_finish_does_not_replace_dockers(tmp_path: Path) -> None:
+    for folder in ("volumes/data/_data", "docker/data/_data/table"):
+        (tmp_path / folder).mkdir(parents=True)
+    await migrate.volumes.copy_back(AsyncMock(), "data", tmp_path, tmp_path / "docker/data", is_new=True)
+    assert (tmp_path / "docker/data/_data/table").exists()
+
+
+def test_an_image_comes_after_its_nearest_imported_ancestor_and_keeps_it_as_parent_if_that_has_no_name() -> None:
+    images = {"child": ["app:1"], "used": [], "base": ["base:1"]}
+    parents = {"child": "step", "step": "used", "used": "base"}
+    found = records.objects_of({"images": images, "parents": parents, "volumes": [], "networks": [], "containers": []})
+    assert [(each.record["Id"], each.record["Parent"]) for each in found] == [
+        ("base", ""),
+        ("used", ""),
+        ("child", "used"),
+    ]
+
+
+def test_an_upgrade_completes_the_stand_in_that_version_0_3_0_wrote(tmp_path: Path) -> None:
+    script = (Path(__file__).parents[3] / "deploy/lifecycle").read_text()
+    script = script.replace("/etc/systemd/system", str(tmp_path)).replace("/run/systemd/system", f"{tmp_path}/none")
+    for name, text in units._STAND_INS.items():
+        (tmp_path / name).write_text(text.replace("RefuseManualStop=yes\n", ""))
+    for _ in range(2):
+        subprocess.run(["sh", "-c", script, "lifecycle", "upgraded"], check=True)
+    assert (tmp_path / "docker.socket").read_text().partition("[Socket]")[0].count("\nRefuseManualStop=yes\n") == 1
 
 
 async def test_an_interruption_is_an_error_that_says_how_to_go_on(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -284,7 +335,7 @@ async def test_a_recreated_anonymous_volume_is_copied_back_into_dockers_original
     monkeypatch.setattr(migrate.volumes, "fingerprints", AsyncMock(side_effect=lambda *_: {NEW: "1", OLD: "2"}))
     monkeypatch.setattr(migrate.volumes, "copy_back", copy_back := AsyncMock())
     await host.go_back(migrate.Step.DONE)
-    copy_back.assert_awaited_once_with(ANY, NEW, host.root, host.root / "volumes" / OLD)
+    copy_back.assert_awaited_once_with(ANY, NEW, host.root, host.root / "volumes" / OLD, is_new=True)
 
 
 @pytest.mark.parametrize(
