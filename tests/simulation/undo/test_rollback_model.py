@@ -197,6 +197,10 @@ class SimulatedHistories(Histories):
     def up(self, *, recreate: bool = False, start: bool = True) -> None:
         before = self.model.deployments[-1:]
         super().up(recreate=recreate, start=start)
+        new = [each for each in self.model.deployments[-1:] if each not in before]
+        if self.model.is_sidecar_broken and any(each.counts_sidecar for each in new):
+            # It may have exited before the deployment began. It then fails by `dependency-timeout`.
+            self.host.skip_time(TIMEOUT_S)
         labels = {row["Labels"].get("ishmael.on-failed-update") for row in self.host.containers()} - {None}
         if labels and self.model.deployments[-1:] != before:
             self.host.leave_alone(self.crash_in_response)
