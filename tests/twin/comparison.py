@@ -17,8 +17,9 @@ from tests.twin.machine import TwinMachine
 from tests.twin.observations import comparable, events, is_at_rest, response, unordered
 from tests.twin.twins import Twins
 
-UNORDERED_EVENTS = ("container stop", "container unpause")
-"""In dockerd, `stop` races with `die`, and the `unpause` that a signal causes races with `kill`."""
+UNORDERED_EVENTS = ("container stop", "container unpause", "daemon condition_raised", "daemon condition_cleared")
+"""In dockerd, `stop` races with `die`, and the `unpause` that a signal causes races with `kill`. The engine's
+conditions come with time, not with a request."""
 
 
 class RequestMachine(TwinMachine):
