@@ -529,7 +529,7 @@ class HistoryState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         is_data_restored: The last rollback has exchanged the volumes.
         error: Why the last rollback failed, or "".
         responses: The last `RESPONSES_KEPT` decisions about automatic rollbacks, oldest first.
-        warnings: Those of the last rollback that has succeeded.
+        warnings: The warnings of the last rollback that has succeeded.
         skipped: Why an updater was told to skip the project, or "". The next update resets it.
     """
 
