@@ -437,7 +437,9 @@ def test_a_rollback_starts_a_dependency_and_returns_if_that_is_not_healthy(tell:
         await trio.sleep(5)
         if site.failing:
             failed = await site.world.ask("POST", "/deployments/site/rollback", status=500)
-            assert "which is unhealthy; the former containers are back" in failed.json["message"]
+            cause = "which is unhealthy" if trouble == "unhealthy" else "store has become unhealthy"
+            assert cause in failed.json["message"]
+            assert "the former containers are back" in failed.json["message"]
             assert site.world.state("app").container_id == newer
         site.failing.clear()
         await site.world.ask("POST", "/deployments/site/rollback", status=200)
