@@ -347,16 +347,28 @@ def swarms() -> Iterator[Twins]:
         ("name_in_path", "DELETE /services/{id}", "upper case"),
         ("filter", "GET /containers/json", "id", ""),
         ("filter", "POST /networks/prune", "label!", LABEL),
-        ("filter", "GET /networks", "dangling", None),
-        ("filter", "GET /containers/json", "is-task", None),
-        ("filter", "GET /containers/json", "id", None),
-        ("query", "POST /commit", "changes", ""),
         ("version", "/v{}.0", "/version"),
         ("filter", "POST /build/prune", "label!", "k"),
     ],
     ids=str,
 )
 def test_a_spelling_of_a_real_client(swarms: Twins, spelling: Step) -> None:
+    run_steps(SpellingMachine(swarms), [spelling])
+
+
+@pytest.mark.parametrize(
+    "spelling",
+    [
+        ("filter", "GET /networks", "dangling", None),
+        ("filter", "GET /containers/json", "is-task", None),
+        ("filter", "GET /containers/json", "id", None),
+        ("query", "POST /commit", "changes", ""),
+    ],
+    ids=str,
+)
+def test_a_parameter_without_a_value(swarms: Twins, spelling: Step) -> None:
+    if swarms.peer_version < CURRENT_VERSION:
+        pytest.skip("these spellings need a current dockerd on PATH")
     run_steps(SpellingMachine(swarms), [spelling])
 
 
