@@ -33,9 +33,9 @@ install: setup ## Install Ishmael as a service (root)
 uninstall: setup ## Remove that installation (root)
 	$(BIN)/python -m scripts.package uninstall --prefix $(PREFIX) --destdir "$(DESTDIR)"
 
-# FOR_PYTHON is the Python of the release that a package is for, if it is not this machine's.
+# FOR_PYTHON and FOR_ARCHITECTURE are those of the host that a package is for, if they are not this machine's.
 package: setup ## Build a Debian package and a wheel in dist/
-	$(BIN)/python -m scripts.package deb --python "$(FOR_PYTHON)"
+	$(BIN)/python -m scripts.package deb --python "$(FOR_PYTHON)" $(FOR_ARCHITECTURE:%=--architecture %)
 
 setup: $(SYSTEM) $(SETUP) $(VENV)/.compiled ## Install Debian packages, and Python packages into .venv
 

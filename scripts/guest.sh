@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # guest.sh TEST...: runs each test file (or test) in a new virtual machine (scripts/vm.py).
 # Options of pytest may follow: guest.sh "tests/e2e/network/test_macvlan.py -k ipvlan".
-# GUEST_TIMEOUT_S applies to each.
+# GUEST_TIMEOUT_S applies to each. With VM_ARCHITECTURE=arm64, the guest has that architecture.
 #
 # The virtual machine gets the project as one archive and unpacks it at the same path. Through a shared folder,
 # importing the engine's many small files would take an emulated machine minutes each time.
@@ -11,31 +11,54 @@ project=$PWD
 
 pack=$(mktemp -d)
 trap 'rm -rf "$pack"' EXIT
-cp "$(PATH=.tools/cli/usr/bin:$PATH command -v docker)" "$pack/docker"
-cp "$(command -v tini-static)" "$pack/docker-init"
-cp .tools/usr/libexec/docker/cli-plugins/docker-compose .tools/usr/sbin/runc "$pack"
-# Compiled here, including pytest's own form of the tests, because an emulated machine takes half a minute for it.
-env -u PYTHONDONTWRITEBYTECODE .venv/bin/python -m pytest --collect-only -qq "${@%% *}" >/dev/null
 # Without the programs that check the code, and those for other tests.
-tar -cf "$pack/project.tar" --exclude=./.git --exclude='./.*_cache' --exclude='./.tools/[!.]*' --exclude=./.venv/bin/ruff \
-  --exclude='mypy*' --exclude='*mypyc*' --exclude=site-packages/pip .
+unused=(--exclude=./.git --exclude='./.*_cache' --exclude='./.tools/[!.]*' --exclude=./dist --exclude=./.venv/bin/ruff
+  --exclude='mypy*' --exclude='*mypyc*' --exclude=site-packages/pip)
 
-# The virtual machine may have another version of Python than the environment, so the interpreter comes along.
-python=$(realpath .venv/bin/python)
-prefix=$(.venv/bin/python -c 'import sys; print(sys.base_prefix)')
-library=$(.venv/bin/python -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')
-[ "$prefix" = /usr ] || library=$prefix/lib
-tar -cPf "$pack/python.tar" --exclude=site-packages --exclude='config-3*' "$python" "$library"
+# The guest borrows this machine's programs, and its interpreter, because it may have another version of Python.
+pack_for_amd64() {
+  cp "$(PATH=.tools/cli/usr/bin:$PATH command -v docker)" "$pack/docker"
+  cp "$(command -v tini-static)" "$pack/docker-init"
+  cp .tools/usr/libexec/docker/cli-plugins/docker-compose .tools/usr/sbin/runc "$pack"
+  # Compiled here, including pytest's own form of the tests, because an emulated machine takes half a minute for it.
+  env -u PYTHONDONTWRITEBYTECODE .venv/bin/python -m pytest --collect-only -qq "${@%% *}" >/dev/null
+  tar -cf "$pack/project.tar" "${unused[@]}" .
+  python=$(realpath .venv/bin/python)
+  prefix=$(.venv/bin/python -c 'import sys; print(sys.base_prefix)')
+  library=$(.venv/bin/python -c 'import sysconfig; print(sysconfig.get_path("stdlib"))')
+  [ "$prefix" = /usr ] || library=$prefix/lib
+  tar -cPf "$pack/python.tar" --exclude=site-packages --exclude='config-3*' "$python" "$library"
+}
+
+# The guest has its own programs and Python 3.13, and gets the locked libraries for them.
+pack_for_arm64() {
+  python=/usr/bin/python3.13
+  libraries=$project/build/arm64/.venv/lib/python3.13/site-packages
+  if ! cmp -s requirements.lock build/arm64/installed; then
+    rm -rf build/arm64
+    .venv/bin/python -c "from scripts.package import *; install_locked(ROOT / 'requirements.lock', Path('$libraries'), '3.13', 'arm64')"
+    rm -rf "$libraries/bin"
+    cp -r .venv/lib/*/site-packages/*ishmael* "$libraries"
+    cp requirements.lock build/arm64/installed
+  fi
+  PYENV_VERSION=3.13 python3.13 -m compileall -q engine replay tests scripts "$libraries" >/dev/null ||
+    echo "no python3.13 has compiled the project, so the guest will" >&2
+  tar -cf "$pack/project.tar" "${unused[@]}" --exclude=./build --exclude=./.tools --exclude=./.venv/lib .
+  tar -rf "$pack/project.tar" "${unused[@]}" -C build/arm64 ./.venv
+  ln -s /usr/bin/tini-static "$pack/docker-init"
+}
+
+"pack_for_${VM_ARCHITECTURE:-amd64}" "$@"
 
 status=0
 for test in "$@"; do
   echo "== $test"
-  (cd "$pack" && "$python" "$project/scripts/vm.py" --timeout "${GUEST_TIMEOUT_S:-3600}" -- sh -ec "
+  (cd "$pack" && "$project/.venv/bin/python" "$project/scripts/vm.py" --timeout "${GUEST_TIMEOUT_S:-3600}" -- sh -ec "
     mkdir -p $project
     cp docker-init /usr/local/bin
     [ -e $python ] || tar -xPf python.tar
     tar -xf project.tar -C $project
-    export PATH=\$PWD:\$PATH ISHMAEL_CLIENTS_ON_PATH=1 ISHMAEL_PATIENCE=5 ISHMAEL_SAMPLES=${ISHMAEL_SAMPLES:-} ISHMAEL_SEED=${ISHMAEL_SEED:-}
+    export PATH=\$PWD:\$PATH ISHMAEL_CLIENTS_ON_PATH=1 ISHMAEL_PATIENCE=${ISHMAEL_PATIENCE:-5} ISHMAEL_SAMPLES=${ISHMAEL_SAMPLES:-} ISHMAEL_SEED=${ISHMAEL_SEED:-}
     cd $project
     for name in .venv/bin/python*; do ln -sf $python \$name; done
     .venv/bin/python -m pytest --timeout ${GUEST_TIMEOUT_S:-3600} -p no:cacheprovider $test") || status=1

@@ -59,6 +59,8 @@ FILES = {
 """Below the prefix, each with its source."""
 AWS_SERVICES = frozenset({"logs", "signin", "sso", "sso-oidc", "sts"})
 """The driver awslogs and botocore's search for credentials call these. The others are a quarter of all files."""
+WHEEL_MACHINES = {"amd64": "x86_64", "arm64": "aarch64"}
+"""The architectures for which a package can be built on any machine, by Debian's names."""
 LAUNCHER = """#!/bin/sh
 [ -x {folder}/bin/python ] && exec {folder}/libexec/{command} "$@"
 echo "Ishmael was installed for Python {python}, which this host no longer has. Install the package for this" >&2
@@ -86,6 +88,17 @@ def runtime_lock() -> str:
     names = {canonicalize_name(package.name) for package in seen} - {"pip"}
     entries = re.split(r"^(?=\w)", (ROOT / "requirements.lock").read_text(), flags=re.MULTILINE)
     return "".join(entry for entry in entries if entry.partition("==")[0] in names)
+
+
+def install_locked(lock: Path, target: Path, python: str, architecture: str = "") -> None:
+    """Install the wheels of a lock file into a folder, for a version of Python and a key of `WHEEL_MACHINES`.
+
+    Without an architecture they are those for this machine. Otherwise they need at most the C library of Ubuntu 22.04.
+    """
+    versions = ("2014", *(f"_2_{minor}" for minor in range(17, 36))) if architecture else ()
+    platforms = (f"--platform=manylinux{version}_{WHEEL_MACHINES[architecture]}" for version in versions)
+    options = ("--no-compile", "--python-version", python, "--only-binary=:all:", *platforms)
+    _pip("install", *options, "--target", target, "--require-hashes", "-r", lock)
 
 
 def build_wheel(scratch: Path) -> Path:
@@ -125,16 +138,15 @@ def _link_of(command: str) -> str:
     return f"{CLI_PLUGINS if command.startswith('docker-') else 'bin'}/{command}"
 
 
-def _lay_out(tree: Path, prefix: str, python: str, wheel: Path) -> str:
+def _lay_out(tree: Path, prefix: str, python: str, wheel: Path, architecture: str = "") -> str:
     """Return the name of the build."""
     digest = hashlib.sha256(wheel.read_bytes() + runtime_lock().encode() + python.encode()).hexdigest()
     build = f"{ENGINE_VERSION}-{digest[:12]}"
     packages, lock = lay_out_files(tree, prefix, python, build), wheel.with_name("runtime.lock")
     lock.write_text(runtime_lock())
     _progress(f"Collecting the locked libraries for Python {python}")
-    target = ("install", "--no-compile", "--target", packages, "--python-version", python, "--only-binary=:all:")
-    _pip(*target, "--require-hashes", "-r", lock)
-    _pip(*target, wheel)
+    install_locked(lock, packages, python, architecture)
+    _pip("install", "--no-compile", "--target", packages, "--python-version", python, "--only-binary=:all:", wheel)
     shutil.rmtree(packages / "bin")
     for service in (packages / "botocore/data").iterdir():
         if service.is_dir() and service.name not in AWS_SERVICES:
@@ -142,14 +154,14 @@ def _lay_out(tree: Path, prefix: str, python: str, wheel: Path) -> str:
     return build
 
 
-def deb(scratch: Path, output: Path, python: str, versions: Sequence[str]) -> None:
+def deb(scratch: Path, output: Path, python: str, versions: Sequence[str], architecture: str = "") -> None:
     """Write the wheel, and a package with each version number for the releases that have this version of Python."""
     tree, wheel = scratch / "tree", build_wheel(scratch)
-    build = _lay_out(tree / "usr", "/usr", python, wheel)
+    build = _lay_out(tree / "usr", "/usr", python, wheel, architecture)
     _compile(tree / "usr" / UNPACKED, python, f"/usr/{HOME}/versions/{build}")
     output.mkdir(parents=True, exist_ok=True)
     _progress(f"Wrote {shutil.copy(wheel, output)}")
-    architecture = subprocess.check_output(["dpkg", "--print-architecture"], text=True).strip()
+    architecture = architecture or subprocess.check_output(["dpkg", "--print-architecture"], text=True).strip()
     for version in versions:
         values = {"VERSION": f"{version}+py{python}", "ARCHITECTURE": architecture, "PYTHON": python}
         values["MAINTAINER"] = _packager()
@@ -273,6 +285,7 @@ def main() -> None:
     parser.add_argument("--prefix", default="/usr/local")
     parser.add_argument("--destdir", default="")
     parser.add_argument("--python", default="", help="of the release that the package is for; by default this one's")
+    parser.add_argument("--architecture", choices=WHEEL_MACHINES, help="of the package; by default this machine's")
     parser.add_argument("--version", nargs="+", default=[ENGINE_VERSION], help="of the package")
     parser.add_argument("--output", type=Path, default=ROOT / "dist")
     arguments = parser.parse_args()
@@ -281,7 +294,8 @@ def main() -> None:
     os.umask(0o022)
     with tempfile.TemporaryDirectory(prefix="ishmael-package-") as scratch:
         if arguments.verb == "deb":
-            deb(Path(scratch), arguments.output, arguments.python or OWN_PYTHON, arguments.version)
+            python = arguments.python or OWN_PYTHON
+            deb(Path(scratch), arguments.output, python, arguments.version, arguments.architecture or "")
         elif arguments.verb == "install":
             install(Path(scratch), arguments.prefix, arguments.destdir)
         else:

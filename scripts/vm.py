@@ -6,6 +6,9 @@ saved guest within seconds. It needs root and an x86-64 machine.
 
 The processor is emulated, which works everywhere but is several times slower. Where KVM works, set
 VM_ACCELERATOR="-accel kvm -cpu host". VM_MIRROR names a Debian mirror, if that of the machine is not to be used.
+
+With VM_ARCHITECTURE=arm64, the guest has the processor of a Raspberry Pi 5 and its pages of 16 KiB. Building that image
+needs Linux 6.7 or later.
 """
 
 from __future__ import annotations
@@ -28,20 +31,63 @@ import tempfile
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import NamedTuple
 
+
+class Architecture(NamedTuple):
+    """What differs between the guests.
+
+    Attributes:
+        machine: QEMU's name for the architecture.
+        qemu_package: The Debian package with that emulator.
+        board: The value of `-machine`.
+        processor: The value of `-cpu`.
+        console: The guest's serial device.
+        packages: The kernel, and the programs that the guest cannot borrow from an x86-64 host.
+    """
+
+    machine: str
+    qemu_package: str
+    board: str
+    processor: str
+    console: str
+    packages: str
+
+
+ARCHITECTURES = {
+    "amd64": Architecture(
+        "x86_64",
+        "qemu-system-x86",
+        "pc",
+        "qemu64,+ssse3,+sse4.1,+sse4.2,+popcnt,+aes,+pclmulqdq",
+        "ttyS0",
+        "linux-image-amd64",
+    ),
+    "arm64": Architecture(
+        "aarch64",
+        "qemu-system-arm",
+        "virt",
+        "cortex-a76",
+        "ttyAMA0",
+        "linux-image-arm64-16k netbase tini runc docker-cli docker-compose docker-buildx docker-registry",
+    ),
+}
+"""By Debian's names."""
+ARCHITECTURE = os.environ.get("VM_ARCHITECTURE") or "amd64"
+GUEST = ARCHITECTURES[ARCHITECTURE]
 CACHE = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "ishmael-vm"
-IMAGE = CACHE / "image"
+IMAGE = CACHE / ARCHITECTURE
 BUILD_LOG = CACHE / "build.log"
-QEMU = "qemu-system-x86_64"
-EMULATION = "-accel tcg,thread=multi,tb-size=1024 -cpu qemu64,+ssse3,+sse4.1,+sse4.2,+popcnt,+aes,+pclmulqdq"
-MACHINE = f"""{os.environ.get("VM_ACCELERATOR", EMULATION)} -machine pc -m 4096 -smp 2
+QEMU = f"qemu-system-{GUEST.machine}"
+EMULATION = f"-accel tcg,thread=multi,tb-size=1024 -cpu {GUEST.processor}"
+MACHINE = f"""{os.environ.get("VM_ACCELERATOR", EMULATION)} -machine {GUEST.board} -m 4096 -smp 2
     -nodefaults -no-user-config -display none -no-reboot
     -device virtio-blk-pci,drive=disk -device virtio-rng-pci
-    -netdev user,id=net,restrict=on -device virtio-net-pci,netdev=net
+    -netdev user,id=net,restrict=on -device virtio-net-pci,netdev=net,romfile=
     -device virtio-serial-pci -device virtserialport,chardev=agent,name=agent
     -device virtio-9p-pci,fsdev=host,mount_tag=host""".split()
 KERNEL_ARGUMENTS = (
-    "root=/dev/vda rw console=ttyS0 quiet panic=-1 net.ifnames=0 mitigations=off "
+    f"root=/dev/vda rw console={GUEST.console} quiet panic=-1 net.ifnames=0 mitigations=off "
     "systemd.default_timeout_start_sec=900"  # On a busy machine, units need more than the usual 90 s.
 )
 DISK_BYTES = 16 << 30
@@ -49,9 +95,9 @@ BOOT_S = 3600
 TIMED_OUT, GUEST_FAILED = 124, 125
 """Exit statuses, as those of timeout(1)."""
 
-PACKAGES = """systemd-sysv dbus udev kmod libpam-systemd polkitd apparmor procps psmisc iproute2 iputils-ping nftables
+PACKAGES = f"""systemd-sysv dbus udev kmod libpam-systemd polkitd apparmor procps psmisc iproute2 iputils-ping nftables
     iptables ipset ipvsadm conntrack ethtool xfsprogs e2fsprogs busybox-static ca-certificates curl strace python3
-    python3-venv python3-pip libffi8 libsqlite3-0 libreadline8t64 linux-image-amd64 initramfs-tools zstd""".split()
+    python3-venv python3-pip libffi8 libsqlite3-0 libreadline8t64 initramfs-tools zstd {GUEST.packages}""".split()
 SMALL_INITRD = r"""mkdir -p "$1/etc/initramfs-tools/conf.d"
 echo MODULES=list >"$1/etc/initramfs-tools/conf.d/list"
 printf '%s\n' virtio_pci virtio_blk ext4 >"$1/etc/initramfs-tools/modules"
@@ -87,6 +133,7 @@ WantedBy=multi-user.target
 UNIT_PRESETS = """enable agent.service
 enable systemd-networkd.service
 disable *.timer
+disable docker-registry.service
 disable ipvsadm.service
 disable systemd-networkd-wait-online.service
 """
@@ -101,6 +148,11 @@ GUEST_FILES = {
     "etc/fstab": "/dev/vda / ext4 rw,noatime 0 0\n",
 }
 GUEST_ENVIRONMENT = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin HOME=/root USER=root TERM=dumb"
+ARM64_HANDLER = (
+    r":arm64:M::\x7fELF\x02\x01\x01\x00\x00\x00\x00\x00\x00\x00\x00\x00\x02\x00\xb7\x00"
+    r":\xff\xff\xff\xff\xff\xff\xff\x00\xff\xff\xff\xff\xff\xff\xff\xff\xfe\xff\xff\xff:{}:F"
+)
+"""Makes the kernel run programs for arm64 with an emulator (Documentation/admin-guide/binfmt-misc.rst)."""
 
 
 class GuestError(Exception):
@@ -239,6 +291,41 @@ def build_step(*command: str | Path) -> None:
             raise GuestError(f"{command[0]} failed:\n{tail(BUILD_LOG)}")
 
 
+def emulated_build_step(*command: str | Path) -> None:
+    """Run a step that starts programs of the guest, such as the scripts of its packages.
+
+    For arm64 it runs in a user namespace with the machine's ids, which has a `binfmt_misc` of its own. So the emulator
+    is not registered for the whole machine.
+    """
+    if ARCHITECTURE == "amd64":
+        return build_step(*command)
+    register = 'mount -t binfmt_misc none /proc/sys/fs/binfmt_misc; printf %s "$0" >/proc/sys/fs/binfmt_misc/register'
+    with subprocess.Popen(
+        ["unshare", "--user", "sh", "-c", "echo; read _"], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as holder:
+        assert holder.stdout is not None
+        holder.stdout.readline()
+        for name in ("uid_map", "gid_map"):
+            Path(f"/proc/{holder.pid}/{name}").write_text("0 0 65536")
+        return build_step(
+            "nsenter", "--user", "--target", str(holder.pid), "unshare", "--mount", "--pid", "--fork", "--mount-proc",
+            "sh", "-ec", f'{register}; exec "$@"', ARM64_HANDLER.format(fetch_user_emulator()), *command,
+        )  # fmt: skip
+
+
+def fetch_user_emulator() -> Path:
+    """Return QEMU's static emulator for single programs. Installing its package would register it."""
+    program = CACHE / "qemu-user/usr/bin/qemu-aarch64"
+    for package, path in (("qemu-user-static", program.with_name("qemu-aarch64-static")), ("qemu-user", program)):
+        if not path.is_symlink() and not path.exists():  # Since Debian 13, the first has only links to the second.
+            with tempfile.TemporaryDirectory() as folder:
+                build_step("env", "-C", folder, "apt-get", "-o", "APT::Sandbox::User=root", "download", package)
+                build_step("dpkg-deb", "-x", next(Path(folder).iterdir()), CACHE / "qemu-user")
+        if path.exists():
+            return path
+    raise GuestError("the packages of QEMU have no emulator for arm64")
+
+
 def find_mirror() -> str | None:
     """Return the Debian mirror to use, or None on another distribution."""
     query = ["apt-get", "indextargets", "--format", "$(CODENAME) $(REPO_URI)", "Created-By: Packages", "Origin: Debian"]
@@ -258,7 +345,7 @@ def install_backported_qemu(mirror: str) -> None:
             "-o", f"Dir::State::Lists={lists}/lists", "-o", "DPkg::Lock::Timeout=600",
         ]  # fmt: skip
         build_step(*apt, "update")
-        build_step(*apt, "install", "-t", "bookworm-backports", "qemu-system-x86", "qemu-utils")
+        build_step(*apt, "install", "-t", "bookworm-backports", GUEST.qemu_package, "qemu-utils")
 
 
 def install_tools() -> None:
@@ -270,15 +357,16 @@ def install_tools() -> None:
         except GuestError:
             say(f"that failed (see {BUILD_LOG}); installing the older QEMU of Debian 12")
     installer = Path(__file__).with_name("install-packages.sh")
-    build_step(installer, "qemu-system-x86", "qemu-utils", "mmdebstrap", "debian-archive-keyring")
+    build_step(installer, GUEST.qemu_package, "qemu-utils", "mmdebstrap", "debian-archive-keyring")
 
 
 def build_disk() -> None:
     """Install Debian into `disk.img`, and put its kernel beside it."""
     root = IMAGE / "root"
     mirror = find_mirror()
-    build_step(
+    emulated_build_step(
         "mmdebstrap", "--mode=root", "--variant=minbase", "--aptopt=Acquire::Retries 5",
+        f"--architectures={ARCHITECTURE}", "--skip=check/qemu",
         *(f"--dpkgopt=path-exclude=/usr/share/{name}/*" for name in ("man", "doc", "locale")),
         f"--include={','.join(PACKAGES)}", f"--essential-hook={SMALL_INITRD}", "trixie", root,
         *([mirror] if mirror else []),
@@ -287,8 +375,8 @@ def build_disk() -> None:
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / name).unlink(missing_ok=True)
         (root / name).write_text(text)
-    build_step("chroot", root, "systemctl", "preset-all")
-    build_step("chroot", root, "systemctl", "mask", "serial-getty@.service", "getty@.service")
+    emulated_build_step("chroot", root, "systemctl", "preset-all")
+    emulated_build_step("chroot", root, "systemctl", "mask", "serial-getty@.service", "getty@.service")
     for name in ("vmlinuz", "initrd.img"):
         shutil.copy(root / name, IMAGE / name)
     with (IMAGE / "disk.img").open("wb") as disk:

@@ -37,8 +37,8 @@ def test_the_targets_and_trials_that_pages_and_workflows_name_exist() -> None:
     texts += [path.read_text() for path in ROOT.glob(".github/workflows/*.yml")]
     text = "\n".join(texts)
     assert set(re.findall(r"(?:`|sudo |run: )make ([a-z-]+)", text)) - targets == set()
-    assert set(re.findall(r"make trial NAME=([a-z-]+)", text)) - trials().keys() == set()
-    for name, part in re.findall(r"make trial NAME=([a-z-]+) PART=([a-z-]+)", text):
+    assert set(re.findall(r"make trial NAME=([a-z0-9-]+)", text)) - trials().keys() == set()
+    for name, part in re.findall(r"make trial NAME=([a-z0-9-]+) PART=([a-z0-9-]+)", text):
         assert part in trials()[name].parts
 
 

@@ -21,7 +21,14 @@ from engine.drivers.linux.storage.store import LinuxStorage
 from engine.drivers.registry.client import RegistryClient
 from engine.drivers.registry.policy import RegistryPolicy
 from engine.lib.errors import DriverError, ErrorKind
-from tests.support.images import busybox_image, digest, image_of, layer_of
+from tests.support.images import (
+    ARCHITECTURE,
+    PLATFORM,
+    busybox_image,
+    digest,
+    image_of,
+    layer_of,
+)
 from tests.support.served_engine import MemoryRegistry
 from tests.support.servers.registry import TestRegistry, free_port, running_registry
 
@@ -73,12 +80,12 @@ async def test_a_whole_image_is_pulled_into_the_store(
     registry: TestRegistry, client: RegistryClient, tmp_path: Path
 ) -> None:
     image, other = busybox_image(oci=True, compress="zstd"), image_of(layer_of({"other": b""}), oci=True)
-    registry.push_index("busybox", "latest", {"linux/arm64/v8": other, "linux/amd64": image})
+    registry.push_index("busybox", "latest", {"linux/s390x": other, PLATFORM: image})
     storage = LinuxStorage(str(tmp_path))
     reference = parse(f"{registry.address}/busybox:latest")
     index = parse_manifest((await client.manifest(reference, None)).body)
     assert isinstance(index, ImageIndex)
-    chosen = choose(index, Platform(os="linux", architecture="amd64")).descriptor
+    chosen = choose(index, Platform(os="linux", architecture=ARCHITECTURE)).descriptor
     by_digest = parse(f"{registry.address}/busybox@{chosen.digest}")
     manifest = parse_manifest((await client.manifest(by_digest, None)).body)
     assert isinstance(manifest, Manifest)

@@ -14,6 +14,9 @@ from dataclasses import dataclass, field
 from functools import cache, lru_cache
 
 BUSYBOX = "/bin/busybox"
+ARCHITECTURE, OTHER_ARCHITECTURE = ("arm64", "amd64") if os.uname().machine == "aarch64" else ("amd64", "arm64")
+"""That of this machine and of the images, and one whose programs do not run here."""
+PLATFORM, OTHER_PLATFORM = f"linux/{ARCHITECTURE}", f"linux/{OTHER_ARCHITECTURE}"
 
 
 def digest(data: bytes) -> str:
@@ -172,7 +175,7 @@ def busybox_layer() -> bytes:
 def image_of(*layers: bytes, compress: str = "gzip", oci: bool = False, **config: object) -> TestImage:
     """Return an image with the given layers. Keywords such as `Cmd=[...]` go into its container configuration."""
     document = {
-        "architecture": "amd64",
+        "architecture": ARCHITECTURE,
         "os": "linux",
         "created": "1970-01-01T00:00:00Z",
         "config": config or {"Cmd": ["/bin/sh"], "Env": ["PATH=/bin"]},

@@ -69,10 +69,10 @@ from engine.reactors.volume.plugin_volumes import PluginVolumes
 from engine.reactors.volume.reactor import VolumeReactor
 from tests.deadlines import PATIENCE
 from tests.simulation.drivers.dockerfiles import InProcessDockerfiles
-from tests.support.images import TestImage, digest
+from tests.support.images import ARCHITECTURE, TestImage, digest
 from tests.unit.api.harness import Served, served
 
-HOST = Platform(os="linux", architecture="amd64")
+HOST = Platform(os="linux", architecture=ARCHITECTURE)
 CAUSE = Cause(actor="test", correlation="test")
 LAUNCHER = Launcher()
 """These engines share the sandbox's fork server, whose start takes longer than most of their tests."""

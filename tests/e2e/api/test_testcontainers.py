@@ -4,7 +4,6 @@ and a reaper in a container that uses the engine's mounted socket."""
 from __future__ import annotations
 
 import io
-import itertools
 import tarfile
 from collections.abc import Iterator
 
@@ -13,6 +12,7 @@ import pytest
 from docker.errors import NotFound
 from docker.models.containers import Container
 
+from tests.support.clients.in_container import HOST_PROGRAMS
 from tests.support.engine import Engine
 from tests.support.servers.registry import tool
 
@@ -120,7 +120,7 @@ def test_a_reaper_container_cleans_up_through_the_mounted_socket(engine: Engine,
         "while read -r id; do /docker $kind rm $(test $kind = network || echo -f) $id; done; done"
     )
     # The CLI may be linked with the host's libraries.
-    host = itertools.chain.from_iterable(("-v", f"{path}:{path}:ro") for path in ("/usr", "/lib", "/lib64"))
+    host = HOST_PROGRAMS
     done = engine.cli(
         "run", "--rm", "-v", f"{engine.socket}:/var/run/docker.sock", "-v", f"{tool('docker')}:/docker:ro", *host,
         "-e", "HOME=/tmp", "busybox", "sh", "-c", sweep,

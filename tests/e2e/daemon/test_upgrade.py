@@ -5,6 +5,7 @@ roots/__main__.py says what such a root contains.
 
 from __future__ import annotations
 
+import os
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -47,6 +48,7 @@ def test_all_objects_survive_an_upgrade(engine: Engine) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.skipif(os.uname().machine != "x86_64", reason="has the numbers and instructions of x86")
 def test_an_existing_container_runs_unchanged_after_an_upgrade(engine: Engine) -> None:
     assert "PASSWORD=secret" in engine.json("/containers/greeter/json")["Config"]["Env"]
     before = engine.out("logs", "greeter").count("hello")

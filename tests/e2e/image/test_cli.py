@@ -7,7 +7,14 @@ from pathlib import Path
 import pytest
 
 from tests.support.clients.cli_session import session
-from tests.support.images import busybox_image, digest, image_of, layer_of
+from tests.support.images import (
+    OTHER_PLATFORM,
+    PLATFORM,
+    busybox_image,
+    digest,
+    image_of,
+    layer_of,
+)
 from tests.unit.drivers.registry.test_client import answer, serving
 
 pytestmark = pytest.mark.root
@@ -25,7 +32,7 @@ async def test_pull_list_tag_history_and_remove(tmp_path: Path) -> None:
         assert f"Status: Downloaded newer image for {name}" in output
         assert "Image is up to date" in await docker("pull", name)
         assert await docker("images", "-q", "--no-trunc") == image.image_id
-        assert await docker("image", "inspect", "-f", "{{.Os}}/{{.Architecture}}", name) == "linux/amd64"
+        assert await docker("image", "inspect", "-f", "{{.Os}}/{{.Architecture}}", name) == PLATFORM
         assert "layer 0" in await docker("history", name)
         await docker("tag", name, "mine:v1")
         assert "mine" in await docker("images")
@@ -50,7 +57,7 @@ async def test_pull_all_tags_by_digest_and_for_another_platform(tmp_path: Path) 
         await docker("pull", f"{name}@{manifest_digest}")
         assert await docker("images", "-a", "--digests", "--format", "{{.Digest}}") == manifest_digest
         assert "does not match the specified platform" in await docker(
-            "pull", "--platform", "linux/arm64", f"{name}:one", fails=True
+            "pull", "--platform", OTHER_PLATFORM, f"{name}:one", fails=True
         )
 
 

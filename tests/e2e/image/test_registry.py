@@ -13,7 +13,14 @@ import docker
 import pytest
 
 from tests.support.engine import Engine
-from tests.support.images import busybox_layer, digest, image_of, layer_of
+from tests.support.images import (
+    OTHER_PLATFORM,
+    PLATFORM,
+    busybox_layer,
+    digest,
+    image_of,
+    layer_of,
+)
 from tests.support.network.neighbour_host import standing_in
 from tests.support.servers.registry import TestRegistry, running_registry, tool
 from tests.unit.drivers.registry.test_client import answer, serving
@@ -113,14 +120,14 @@ def test_a_registry_with_a_password(images: Engine, tmp_path: Path) -> None:
 def test_the_registry_is_asked_about_an_image(images: Engine, tmp_path: Path) -> None:
     """With docker-py; nothing is pulled."""
     with registry_beside(images, tmp_path, users={"jonah": "whale"}) as registry, images.client() as client:
-        manifest_digest = registry.push_index("app", "v1", {"linux/amd64": IMAGE})
+        manifest_digest = registry.push_index("app", "v1", {PLATFORM: IMAGE})
         name, login = f"{registry.address}/app:v1", {"username": "jonah", "password": "whale"}
         data = client.images.get_registry_data(name, auth_config=login)
         assert data.id == manifest_digest
-        assert data.has_platform("linux/amd64")
-        assert not data.has_platform("linux/arm64")
+        assert data.has_platform(PLATFORM)
+        assert not data.has_platform(OTHER_PLATFORM)
         alone = f"{registry.address}/app@{digest(IMAGE.manifest)}"
-        assert client.images.get_registry_data(alone, auth_config=login).has_platform("linux/amd64")
+        assert client.images.get_registry_data(alone, auth_config=login).has_platform(PLATFORM)
         for credentials, reference, status in ((None, name, 401), (login, f"{registry.address}/app:v2", 404)):
             with pytest.raises(docker.errors.APIError) as refused:
                 client.images.get_registry_data(reference, auth_config=credentials or {"username": ""})

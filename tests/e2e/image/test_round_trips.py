@@ -12,7 +12,16 @@ import pytest
 from tests.e2e.image.test_push import pushed
 from tests.e2e.image.test_registry import registry_beside, remove_all
 from tests.support.engine import Engine
-from tests.support.images import busybox_layer, digest, image_of, layer_of
+from tests.support.images import (
+    ARCHITECTURE,
+    OTHER_ARCHITECTURE,
+    OTHER_PLATFORM,
+    PLATFORM,
+    busybox_layer,
+    digest,
+    image_of,
+    layer_of,
+)
 from tests.support.servers.registry import TOOLS, tool
 
 pytestmark = pytest.mark.root
@@ -100,18 +109,18 @@ def test_an_archive_written_by_skopeo_is_loaded_and_pushed(images: Engine, skope
 def test_an_index_is_preserved_through_archive_and_skopeo(images: Engine, skopeo: Any, tmp_path: Path) -> None:
     """Both platforms pulled, saved, loaded and pushed; skopeo copies all of it."""
     native, other = image_of(*LAYERS, oci=True), image_of(LAYERS[1], oci=True)
-    other.config = other.config.replace(b"amd64", b"arm64")
+    other.config = other.config.replace(ARCHITECTURE.encode(), OTHER_ARCHITECTURE.encode())
     other.blobs = {}
     other.build()
     archive = tmp_path / "saved.tar"
     with registry_beside(images, tmp_path) as registry:
-        manifest_digest = registry.push_index("app", "v1", {"linux/amd64": native, "linux/arm64": other})
+        manifest_digest = registry.push_index("app", "v1", {PLATFORM: native, OTHER_PLATFORM: other})
         name = f"{registry.address}/app:v1"
         images.cli("pull", "-q", name)
-        images.cli("pull", "-q", "--platform", "linux/arm64", name)
+        images.cli("pull", "-q", "--platform", OTHER_PLATFORM, name)
         assert images.out("images", "-q", "--no-trunc", name) == native.image_id
         assert images.out("run", "--rm", name, "cat", "/hello") == "hello"
-        created = images.out("create", "--platform", "linux/arm64", name, "/x")
+        created = images.out("create", "--platform", OTHER_PLATFORM, name, "/x")
         assert images.json(f"/containers/{created}/json")["Image"] == other.image_id
         images.cli("rm", created)
         images.cli("save", "-o", str(archive), name)

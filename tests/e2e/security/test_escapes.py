@@ -17,12 +17,12 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.clients.in_container import HOST_PROGRAMS
 from tests.support.engine import Engine
 from tests.support.images import add, busybox_layer, image_of
 from tests.support.servers.registry import tool
 
 pytestmark = pytest.mark.root
-HOST_PROGRAMS = ("-v", "/usr:/usr:ro", "-v", "/lib:/lib:ro", "-v", "/lib64:/lib64:ro")
 """Allows dynamic programs of the host to run in a busybox container."""
 
 

@@ -13,12 +13,12 @@ import pytest
 import tests.support.watcher
 from tests.deadlines import PATIENCE
 from tests.sampling import sample_size
+from tests.support.clients.in_container import HOST_PROGRAMS
 from tests.support.engine import Engine, running_engine
 from tests.support.processes import everybody
 from tests.support.servers.registry import tool
 
 pytestmark = pytest.mark.root
-HOST_PROGRAMS = ("-v", "/usr:/usr:ro", "-v", "/lib:/lib:ro", "-v", "/lib64:/lib64:ro")
 TIMES = sample_size(40)
 """The number of processes that enter while one watches; `make trial NAME=races PART=execs` uses thousands."""
 WATCHERS = {

@@ -8,11 +8,11 @@ import signal
 import pytest
 
 from tests.support.clients.hijacked import hijacked
+from tests.support.clients.in_container import HOST_PROGRAMS
 from tests.support.engine import Engine
 from tests.support.processes import everybody
 
 pytestmark = pytest.mark.root
-HOST_PROGRAMS = ("-v", "/usr:/usr:ro", "-v", "/lib:/lib:ro", "-v", "/lib64:/lib64:ro")
 LOCKER = """
 import os, signal, socket, sys
 silent, far = socket.socketpair()

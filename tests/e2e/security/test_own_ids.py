@@ -17,6 +17,7 @@ import pytest
 
 from tests.e2e.security.test_user_namespaces import copy_of_etc
 from tests.support.clients.compose import install_plugin
+from tests.support.clients.in_container import HOST_PROGRAMS
 from tests.support.engine import Engine, running_engine
 from tests.support.guides import Guide, config_flag
 from tests.support.images import busybox_layer, image_of
@@ -25,7 +26,6 @@ pytestmark = pytest.mark.root
 BASE, SIZE = 1_900_000_000, 65536
 OWN = ("--security-opt", "userns=auto")
 ALL_RIGHTS = ("--cap-add", "ALL", "--security-opt", "seccomp=unconfined", "--security-opt", "apparmor=unconfined")
-HOST_PROGRAMS = [f"--volume={path}:{path}:ro" for path in ("/usr", "/lib", "/lib64") if os.path.exists(path)]
 with_and_without_range = pytest.mark.parametrize("userns", [OWN, ()], ids=["own range", "host's ids"])
 
 

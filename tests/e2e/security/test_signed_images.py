@@ -22,7 +22,15 @@ from tests.support.clients.compose import Project, install_plugin
 from tests.support.clients.cosign import COSIGN_ENVIRONMENT, Cosign, cosign_in_guides, major_version, set_policy
 from tests.support.engine import Engine, running_engine
 from tests.support.guides import Guide, config_flag
-from tests.support.images import TestImage, busybox_layer, digest, image_of, layer_of
+from tests.support.images import (
+    OTHER_PLATFORM,
+    PLATFORM,
+    TestImage,
+    busybox_layer,
+    digest,
+    image_of,
+    layer_of,
+)
 from tests.support.servers.registry import TestRegistry
 from tests.support.servers.sigstore import running_sigstore
 from tests.unit.drivers.registry.test_client import answer, serving
@@ -257,15 +265,15 @@ def test_signatures_by_other_keys_or_for_other_images_are_refused(shop: Shop, en
 
 def test_an_index_covers_its_manifests_and_a_manifest_only_itself(shop: Shop, engine: Engine) -> None:
     amd, arm, evil = small("amd"), small("arm"), small("evil")
-    shop.registry.push_index("shop/multi", "signed", {"linux/amd64": amd, "linux/arm64": arm})
+    shop.registry.push_index("shop/multi", "signed", {PLATFORM: amd, OTHER_PLATFORM: arm})
     shop.cosign.sign(shop.name("multi:signed"), "shop")
     engine.cli("pull", shop.name("multi:signed"))
     engine.cli("create", shop.name("multi:signed"))
 
     shop.cosign.sign(shop.name(f"multi@{digest(arm.manifest)}"), "shop")
-    shop.registry.push_index("shop/multi", "mixed", {"linux/amd64": evil, "linux/arm64": arm})
+    shop.registry.push_index("shop/multi", "mixed", {PLATFORM: evil, OTHER_PLATFORM: arm})
     assert "has no signature" in refusal(engine, "pull", shop.name("multi:mixed"))
-    shop.registry.push_index("shop/multi", "wrapped", {"linux/amd64": arm})
+    shop.registry.push_index("shop/multi", "wrapped", {PLATFORM: arm})
     engine.cli("pull", shop.name("multi:wrapped"))
 
 

@@ -39,11 +39,12 @@ from tests.simulation.drivers.storage import (
 )
 from tests.simulation.faults import Faults, Gate, SimulatedClock
 from tests.simulation.machine import Machine
+from tests.support.images import ARCHITECTURE
 
 HOST_PROFILE = HostProfile(
     traits=HostTraits(machine="x86_64", kernel=(6, 6), cgroup_v2=True, profile=None),
     rules=RuleFacts(cpus=frozenset({0, 1}), cgroup_v2=True),
-    platform=Platform(os="linux", architecture="amd64"),
+    platform=Platform(os="linux", architecture=ARCHITECTURE),
     ephemeral=EphemeralRange(first=40000, last=40007),
     read_file=lambda path: "nameserver 192.0.2.53\n" if path == "/etc/resolv.conf" else "",
 )

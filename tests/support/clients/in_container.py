@@ -7,7 +7,8 @@ from pathlib import Path
 from tests.support.engine import Engine
 from tests.support.servers.registry import tool
 
-HOST_PROGRAMS = ("-v", "/usr:/usr:ro", "-v", "/lib:/lib:ro", "-v", "/lib64:/lib64:ro")
+_PROGRAM_FOLDERS = [path for path in ("/usr", "/lib", "/lib64") if Path(path).exists()]  # arm64 has no /lib64
+HOST_PROGRAMS = tuple(word for path in _PROGRAM_FOLDERS for word in ("-v", f"{path}:{path}:ro"))
 SCRIPT = Path(__file__).with_name("socket_client.py")
 
 

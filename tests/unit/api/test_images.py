@@ -22,7 +22,13 @@ from engine.aggregates.image.image import RemoveImage, RequireImage
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig
 from engine.aggregates.values.ids import ContainerID, short
 from engine.lib.errors import Rejected
-from tests.support.images import TestImage, add, image_of, layer_of
+from tests.support.images import (
+    OTHER_ARCHITECTURE,
+    TestImage,
+    add,
+    image_of,
+    layer_of,
+)
 from tests.support.served_engine import TestEngine, running_engine
 
 pytestmark = pytest.mark.root
@@ -153,7 +159,7 @@ async def test_inspect_and_history_show_the_configuration(tmp_path: Path) -> Non
         assert [step["Id"] for step in steps] == [image.image_id, "<missing>"]
         status, answer = await engine.ask("GET", "/images/nothing/json")
         assert (status, answer["message"]) == (404, "No such image: nothing:latest")
-        platform = urllib.parse.urlencode({"platform": '{"os":"linux","architecture":"arm64"}'})
+        platform = urllib.parse.urlencode({"platform": json.dumps({"os": "linux", "architecture": OTHER_ARCHITECTURE})})
         assert (await engine.ask("GET", f"/images/alpine/json?{platform}"))[0] == 404
         assert (await engine.ask("GET", f"/images/alpine/json?manifests=1&{platform}"))[0] == 400
 

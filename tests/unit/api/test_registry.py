@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from engine.drivers.interfaces.registry import SearchResult
-from tests.support.images import digest, image_of, layer_of
+from tests.support.images import ARCHITECTURE, digest, image_of, layer_of
 from tests.support.served_engine import MemoryRegistry, running_engine
 
 pytestmark = pytest.mark.root
@@ -30,7 +30,7 @@ async def test_an_images_platform_is_read_from_its_configuration(tmp_path: Path)
                         "digest": manifest_digest,
                         "size": len(IMAGE.manifest),
                     },
-                    "Platforms": [{"architecture": "amd64", "os": "linux"}],
+                    "Platforms": [{"architecture": ARCHITECTURE, "os": "linux"}],
                 },
             )
         assert (await engine.ask("GET", "/images/json"))[1] == [], "asking brings nothing here"

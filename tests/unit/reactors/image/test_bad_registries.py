@@ -17,7 +17,14 @@ import pytest
 
 from engine.drivers.registry.client import RegistryClient
 from engine.drivers.registry.policy import RegistryPolicy
-from tests.support.images import TestImage, add, digest, image_of, layer_of
+from tests.support.images import (
+    PLATFORM,
+    TestImage,
+    add,
+    digest,
+    image_of,
+    layer_of,
+)
 from tests.support.served_engine import TestEngine, running_engine
 from tests.unit.drivers.registry.test_client import answer, serving
 from tests.unit.reactors.image.test_pull import pull
@@ -213,7 +220,7 @@ def promised_otherwise(request: Any) -> None:
         (huge, "longer than 4194304 bytes"),
         (schema1, "schema"),
         (unknown, "application/x-whale"),
-        (other_platform, "no matching manifest for linux/amd64"),
+        (other_platform, f"no matching manifest for {PLATFORM}"),
         (noise, "manifest"),
         (promised_otherwise, "manifest verification failed for digest sha256:0000"),
     ],

@@ -14,7 +14,16 @@ import pytest
 from engine.aggregates.values.image.descriptor import OCI_INDEX
 from engine.drivers.linux.storage.image.archive_index import Archive, find_images
 from engine.lib.errors import Rejected
-from tests.support.images import TestImage, digest, image_of, layer_of
+from tests.support.images import (
+    ARCHITECTURE,
+    OTHER_ARCHITECTURE,
+    OTHER_PLATFORM,
+    PLATFORM,
+    TestImage,
+    digest,
+    image_of,
+    layer_of,
+)
 from tests.support.served_engine import MemoryRegistry, TestEngine, running_engine
 from tests.unit.reactors.image.test_pull import BASE, TOP, pull
 from tests.unit.reactors.image.test_push import REPOSITORY, push
@@ -30,13 +39,13 @@ def on(architecture: str, *layers: bytes) -> TestImage:
     return image.build()
 
 
-AMD64, ARM64 = image_of(BASE, TOP, oci=True), on("arm64", TOP)
-ARM = urllib.parse.quote('{"os":"linux","architecture":"arm64"}')
+NATIVE, FOREIGN = image_of(BASE, TOP, oci=True), on(OTHER_ARCHITECTURE, TOP)
+FOREIGN_QUERY = urllib.parse.quote(json.dumps({"os": "linux", "architecture": OTHER_ARCHITECTURE}))
 NAME = "docker.io/library/multi"
 
 
 def multi(registry: MemoryRegistry, tag: str = "latest", **more: TestImage) -> str:
-    images = {"linux/amd64": AMD64, "linux/arm64": ARM64}
+    images = {PLATFORM: NATIVE, OTHER_PLATFORM: FOREIGN}
     return registry.push_index(NAME, tag, {**images, **{f"linux/{name}": image for name, image in more.items()}})
 
 
@@ -46,7 +55,7 @@ async def listed(engine: TestEngine, query: str = "") -> list[Any]:
 
 
 async def both(engine: TestEngine) -> None:
-    for query in ({}, {"platform": "linux/arm64"}):
+    for query in ({}, {"platform": OTHER_PLATFORM}):
         lines = await engine.lines("POST", pull("multi", **query))
         assert "Downloaded newer image" in lines[-1]["status"]
 
@@ -57,26 +66,28 @@ async def test_a_tag_stays_with_the_native_platform(tmp_path: Path) -> None:
     index = multi(registry)
     async with running_engine(tmp_path, registry_port=registry) as engine:
         await both(engine)
-        for query in ({}, {"platform": "linux/arm64"}):
+        for query in ({}, {"platform": OTHER_PLATFORM}):
             assert "Image is up to date" in (await engine.lines("POST", pull("multi", **query)))[-1]["status"]
         (entry,) = await listed(engine, "manifests=1")
-        assert (entry["Id"], entry["RepoTags"]) == (AMD64.image_id, ["multi:latest"])
+        assert (entry["Id"], entry["RepoTags"]) == (NATIVE.image_id, ["multi:latest"])
         assert entry["RepoDigests"] == [f"multi@{index}"]
         assert entry["Descriptor"]["digest"] == index
         manifests = {manifest["ImageData"]["Platform"]["architecture"]: manifest for manifest in entry["Manifests"]}
-        for architecture, image in (("amd64", AMD64), ("arm64", ARM64)):
+        for architecture, image in ((ARCHITECTURE, NATIVE), (OTHER_ARCHITECTURE, FOREIGN)):
             manifest = manifests[architecture]
             assert (manifest["ID"], manifest["Kind"], manifest["Available"]) == (digest(image.manifest), "image", True)
             blobs = len(image.manifest) + sum(len(blob) for blob in image.blobs.values())
             unpacked = manifest["ImageData"]["Size"]["Unpacked"]
             assert manifest["Size"] == {"Content": blobs, "Total": blobs + unpacked}
-        assert {row["Id"] for row in await listed(engine, "all=1")} == {AMD64.image_id, ARM64.image_id}
+        assert {row["Id"] for row in await listed(engine, "all=1")} == {NATIVE.image_id, FOREIGN.image_id}
         assert await listed(engine, 'filters={"dangling":["true"]}') == []
-        _, inspected = await engine.ask("GET", f"/images/multi/json?platform={ARM}")
-        assert (inspected["Id"], inspected["Architecture"]) == (ARM64.image_id, "arm64")
-        assert inspected["Descriptor"]["digest"] == digest(ARM64.manifest)
-        assert inspected["Descriptor"]["platform"] == {"os": "linux", "architecture": "arm64"}
-        assert (await engine.ask("GET", f"/images/multi/history?platform={ARM}"))[1][0]["Id"] == ARM64.image_id
+        _, inspected = await engine.ask("GET", f"/images/multi/json?platform={FOREIGN_QUERY}")
+        assert (inspected["Id"], inspected["Architecture"]) == (FOREIGN.image_id, OTHER_ARCHITECTURE)
+        assert inspected["Descriptor"]["digest"] == digest(FOREIGN.manifest)
+        assert inspected["Descriptor"]["platform"] == {"os": "linux", "architecture": OTHER_ARCHITECTURE}
+        assert (await engine.ask("GET", f"/images/multi/history?platform={FOREIGN_QUERY}"))[1][0][
+            "Id"
+        ] == FOREIGN.image_id
         _, inspected = await engine.ask("GET", "/images/multi/json?manifests=1")
         assert [manifest["Available"] for manifest in inspected["Manifests"]] == [True, True]
 
@@ -87,11 +98,11 @@ async def test_the_native_platform_takes_over_the_tag_when_it_is_pulled(tmp_path
     index = multi(registry)
     async with running_engine(tmp_path, registry_port=registry) as engine:
         for tag in ("latest", index):
-            await engine.lines("POST", pull("multi", tag, platform="linux/arm64"))
-            assert [row["Id"] for row in await listed(engine)] == [ARM64.image_id]
+            await engine.lines("POST", pull("multi", tag, platform=OTHER_PLATFORM))
+            assert [row["Id"] for row in await listed(engine)] == [FOREIGN.image_id]
             await engine.lines("POST", pull("multi", tag))
-            assert [row["Id"] for row in await listed(engine)] == [AMD64.image_id]
-            await engine.ask("DELETE", f"/images/{AMD64.image_id}?force=1")
+            assert [row["Id"] for row in await listed(engine)] == [NATIVE.image_id]
+            await engine.ask("DELETE", f"/images/{NATIVE.image_id}?force=1")
             assert await listed(engine, "all=1") == []
             assert (await engine.storage.layers.inventory()).blobs == ()
 
@@ -106,15 +117,15 @@ async def test_removing_or_pruning_a_tag_removes_all_its_platforms(tmp_path: Pat
         assert pruned["ImagesDeleted"] is None
         await engine.ask("POST", "/images/multi/tag?repo=other")
         await engine.ask("DELETE", "/images/multi")
-        _, inspected = await engine.ask("GET", f"/images/other/json?platform={ARM}")
-        assert inspected["Id"] == ARM64.image_id
+        _, inspected = await engine.ask("GET", f"/images/other/json?platform={FOREIGN_QUERY}")
+        assert inspected["Id"] == FOREIGN.image_id
         _, records = await engine.ask("DELETE", "/images/other")
-        assert {"Deleted": AMD64.image_id} in records
-        assert {"Deleted": ARM64.image_id} in records
+        assert {"Deleted": NATIVE.image_id} in records
+        assert {"Deleted": FOREIGN.image_id} in records
         assert (await engine.storage.layers.inventory()).blobs == ()
         await both(engine)
         _, pruned = await engine.ask("POST", '/images/prune?filters={"dangling":["false"]}')
-        assert {"Deleted": ARM64.image_id} in pruned["ImagesDeleted"]
+        assert {"Deleted": FOREIGN.image_id} in pruned["ImagesDeleted"]
         assert await listed(engine, "all=1") == []
 
 
@@ -122,22 +133,22 @@ async def test_single_platforms_are_removed_and_the_name_stays_with_the_others(t
     """Only by force; the name is removed with the last one."""
     registry = MemoryRegistry()
     index = multi(registry)
-    amd = urllib.parse.quote('{"os":"linux","architecture":"amd64"}')
+    native = urllib.parse.quote(json.dumps({"os": "linux", "architecture": ARCHITECTURE}))
     async with running_engine(tmp_path, registry_port=registry) as engine:
         await both(engine)
-        status, refused = await engine.ask("DELETE", f"/images/multi?platforms={amd}")
+        status, refused = await engine.ask("DELETE", f"/images/multi?platforms={native}")
         assert (status, refused["message"][:24]) == (400, "Content will be removed ")
         other = urllib.parse.quote('{"os":"linux","architecture":"arm","variant":"v7"}')
         assert (await engine.ask("DELETE", f"/images/multi?force=1&platforms={other}"))[0] == 404
-        _, records = await engine.ask("DELETE", f"/images/multi?force=1&platforms={amd}")
-        assert {"Deleted": AMD64.image_id} in records
+        _, records = await engine.ask("DELETE", f"/images/multi?force=1&platforms={native}")
+        assert {"Deleted": NATIVE.image_id} in records
         assert not [record for record in records if "Untagged" in record]
         (entry,) = await listed(engine)
-        assert (entry["Id"], entry["RepoTags"]) == (ARM64.image_id, ["multi:latest"])
+        assert (entry["Id"], entry["RepoTags"]) == (FOREIGN.image_id, ["multi:latest"])
         assert (entry["RepoDigests"], entry["Descriptor"]["digest"]) == ([f"multi@{index}"], index)
         await engine.lines("POST", pull("multi"))
-        assert [row["Id"] for row in await listed(engine)] == [AMD64.image_id]
-        _, records = await engine.ask("DELETE", f"/images/multi?force=1&platforms={ARM}&platforms={amd}")
+        assert [row["Id"] for row in await listed(engine)] == [NATIVE.image_id]
+        _, records = await engine.ask("DELETE", f"/images/multi?force=1&platforms={FOREIGN_QUERY}&platforms={native}")
         assert {"Untagged": "multi:latest"} in records
         assert await listed(engine, "all=1") == []
         assert (await engine.storage.layers.inventory()).blobs == ()
@@ -155,9 +166,9 @@ async def test_a_complete_index_is_pushed_with_all_its_images(tmp_path: Path) ->
         kind, body = registry.manifests[f"{NAME}:latest"]
         assert lines[-1]["aux"] == {"Tag": "latest", "Digest": index, "Size": len(body)}
         assert registry.manifests[f"{REPOSITORY}:latest"] == (kind, body)
-        for image in (AMD64, ARM64):
+        for image in (NATIVE, FOREIGN):
             assert registry.manifests[f"{REPOSITORY}:{digest(image.manifest)}"] == (image.media_type, image.manifest)
-        assert registry.holdings[REPOSITORY] == {*AMD64.blobs, *ARM64.blobs}
+        assert registry.holdings[REPOSITORY] == {*NATIVE.blobs, *FOREIGN.blobs}
         _, inspected = await engine.ask("GET", f"/images/{REPOSITORY}/json")
         assert f"{REPOSITORY}@{index}" in inspected["RepoDigests"]
 
@@ -172,16 +183,16 @@ async def test_an_incomplete_index_pushes_one_image_with_a_notice(tmp_path: Path
         notes = [line["aux"] for line in await push(engine) if "aux" in line]
         assert notes[0]["manifestPushedInsteadOfIndex"] is True
         assert notes[0]["originalIndex"]["digest"] == index
-        assert notes[0]["selectedManifest"]["digest"] == notes[1]["Digest"] == digest(AMD64.manifest)
-        assert registry.manifests[f"{REPOSITORY}:latest"][1] == AMD64.manifest
-        lines = await engine.lines("POST", f"/images/{REPOSITORY}/push?tag=latest&platform={ARM}")
-        assert lines[-1]["aux"]["Digest"] == digest(ARM64.manifest)
-        assert registry.manifests[f"{REPOSITORY}:latest"][1] == ARM64.manifest
+        assert notes[0]["selectedManifest"]["digest"] == notes[1]["Digest"] == digest(NATIVE.manifest)
+        assert registry.manifests[f"{REPOSITORY}:latest"][1] == NATIVE.manifest
+        lines = await engine.lines("POST", f"/images/{REPOSITORY}/push?tag=latest&platform={FOREIGN_QUERY}")
+        assert lines[-1]["aux"]["Digest"] == digest(FOREIGN.manifest)
+        assert registry.manifests[f"{REPOSITORY}:latest"][1] == FOREIGN.manifest
         missing = urllib.parse.quote('{"os":"linux","architecture":"s390x"}')
         lines = await engine.lines("POST", f"/images/{REPOSITORY}/push?tag=latest&platform={missing}")
         assert "does not match the specified platform (linux/s390x)" in lines[-1]["error"]
-        await engine.ask("DELETE", f"/images/{AMD64.image_id}?force=1")
-        for architecture in ("arm64", "s390x"):
+        await engine.ask("DELETE", f"/images/{NATIVE.image_id}?force=1")
+        for architecture in (OTHER_ARCHITECTURE, "s390x"):
             await engine.lines("POST", pull("multi", platform=f"linux/{architecture}"))
         await engine.ask("POST", f"/images/multi/tag?repo={REPOSITORY}")
         assert "multiple matching manifests found" in (await push(engine))[-1]["error"]
@@ -190,15 +201,17 @@ async def test_an_incomplete_index_pushes_one_image_with_a_notice(tmp_path: Path
 async def test_an_existing_image_joins_an_index_that_arrives_later(tmp_path: Path) -> None:
     """Existing content is not pulled again."""
     registry = MemoryRegistry()
-    registry.push(NAME, "mine", AMD64)
+    registry.push(NAME, "mine", NATIVE)
     index = multi(registry)
     async with running_engine(tmp_path, registry_port=registry) as engine:
         await engine.lines("POST", pull("multi", "mine"))
-        await engine.lines("POST", pull("multi", platform="linux/arm64"))
+        await engine.lines("POST", pull("multi", platform=OTHER_PLATFORM))
         await engine.ask("POST", f"/images/multi/tag?repo={REPOSITORY}")
         assert (await push(engine))[-1]["aux"]["Digest"] == index
-        _, inspected = await engine.ask("GET", "/images/multi/json?platform=" + ARM.replace("arm64", "amd64"))
-        assert inspected["Id"] == AMD64.image_id
+        _, inspected = await engine.ask(
+            "GET", "/images/multi/json?platform=" + FOREIGN_QUERY.replace(OTHER_ARCHITECTURE, ARCHITECTURE)
+        )
+        assert inspected["Id"] == NATIVE.image_id
 
 
 async def test_a_tag_that_moves_to_a_newer_index_leaves_the_old_platforms_dangling(tmp_path: Path) -> None:
@@ -207,14 +220,14 @@ async def test_a_tag_that_moves_to_a_newer_index_leaves_the_old_platforms_dangli
     newer = image_of(layer_of({"newer": b""}), oci=True)
     async with running_engine(tmp_path, registry_port=registry) as engine:
         await both(engine)
-        registry.push_index(NAME, "latest", {"linux/amd64": newer, "linux/arm64": ARM64})
+        registry.push_index(NAME, "latest", {PLATFORM: newer, OTHER_PLATFORM: FOREIGN})
         await engine.lines("POST", pull("multi"))
         rows = {row["Id"]: row["RepoTags"] for row in await listed(engine)}
-        assert rows == {newer.image_id: ["multi:latest"], AMD64.image_id: []}
+        assert rows == {newer.image_id: ["multi:latest"], NATIVE.image_id: []}
         _, pruned = await engine.ask("POST", "/images/prune")
-        assert {"Deleted": AMD64.image_id} in pruned["ImagesDeleted"]
-        _, inspected = await engine.ask("GET", f"/images/multi/json?platform={ARM}")
-        assert inspected["Id"] == ARM64.image_id
+        assert {"Deleted": NATIVE.image_id} in pruned["ImagesDeleted"]
+        _, inspected = await engine.ask("GET", f"/images/multi/json?platform={FOREIGN_QUERY}")
+        assert inspected["Id"] == FOREIGN.image_id
 
 
 async def saved(engine: TestEngine, query: str) -> bytes:
@@ -241,12 +254,12 @@ async def test_an_index_is_saved_loaded_and_pushed_with_the_digest_it_had(tmp_pa
         (entry,) = json.loads(files["index.json"])["manifests"]
         assert (entry["digest"], entry["annotations"]["io.containerd.image.name"]) == (index, f"{NAME}:latest")
         (table,) = json.loads(files["manifest.json"])
-        assert (table["Config"][13:], table["RepoTags"]) == (AMD64.image_id[7:], ["multi:latest"])
+        assert (table["Config"][13:], table["RepoTags"]) == (NATIVE.image_id[7:], ["multi:latest"])
     async with running_engine(tmp_path / "two", registry_port=registry) as engine:
         lines = await engine.lines("POST", "/images/load", archive)
         assert [line["stream"] for line in lines] == ["Loaded image: multi:latest\n"]
         (row,) = await listed(engine, "manifests=1")
-        assert (row["Id"], row["Descriptor"]["digest"]) == (AMD64.image_id, index)
+        assert (row["Id"], row["Descriptor"]["digest"]) == (NATIVE.image_id, index)
         assert [manifest["Available"] for manifest in row["Manifests"]] == [True, True, False]
         await engine.lines("POST", pull("multi", platform="linux/s390x"))
         await engine.ask("POST", f"/images/multi/tag?repo={REPOSITORY}")
@@ -257,25 +270,27 @@ async def test_single_platforms_are_saved_and_loaded(tmp_path: Path) -> None:
     """One as a single image, several as the index; missing ones are refused."""
     registry = MemoryRegistry()
     index = multi(registry)
-    native = ARM.replace("arm64", "amd64")
+    native = FOREIGN_QUERY.replace(OTHER_ARCHITECTURE, ARCHITECTURE)
     async with running_engine(tmp_path / "one", registry_port=registry) as engine:
         await both(engine)
         everything = await saved(engine, "names=multi")
-        archive = await saved(engine, f"names=multi&platform={ARM}")
+        archive = await saved(engine, f"names=multi&platform={FOREIGN_QUERY}")
         (entry,) = json.loads(members(archive)["index.json"])["manifests"]
-        assert entry["digest"] == digest(ARM64.manifest)
-        two = members(await saved(engine, f"names=multi&platform={ARM}&platform={native}"))
+        assert entry["digest"] == digest(FOREIGN.manifest)
+        two = members(await saved(engine, f"names=multi&platform={FOREIGN_QUERY}&platform={native}"))
         (entry,) = json.loads(two["index.json"])["manifests"]
         assert entry["digest"] == index
-        missing = ARM.replace("arm64", "s390x")
+        missing = FOREIGN_QUERY.replace(OTHER_ARCHITECTURE, "s390x")
         assert (await engine.ask("GET", f"/images/get?names=multi&platform={missing}"))[0] == 404
-        assert (await engine.ask("GET", f"/v1.51/images/get?names=multi&platform={ARM}&platform={native}"))[0] == 400
+        assert (await engine.ask("GET", f"/v1.51/images/get?names=multi&platform={FOREIGN_QUERY}&platform={native}"))[
+            0
+        ] == 400
     async with running_engine(tmp_path / "two", registry_port=registry) as engine:
         lines = await engine.lines("POST", f"/images/load?platform={native}", archive)
-        assert "not for linux/amd64" in lines[-1]["error"]
+        assert f"not for {PLATFORM}" in lines[-1]["error"]
         assert await listed(engine, "all=1") == []
-        assert "error" not in (await engine.lines("POST", f"/images/load?platform={ARM}", everything))[-1]
-        assert [row["Id"] for row in await listed(engine, "all=1")] == [ARM64.image_id]
+        assert "error" not in (await engine.lines("POST", f"/images/load?platform={FOREIGN_QUERY}", everything))[-1]
+        assert [row["Id"] for row in await listed(engine, "all=1")] == [FOREIGN.image_id]
 
 
 def test_an_archive_whose_indexes_multiply_each_other_is_refused(tmp_path: Path) -> None:
@@ -283,7 +298,7 @@ def test_an_archive_whose_indexes_multiply_each_other_is_refused(tmp_path: Path)
         entry = {"mediaType": media_type, "digest": digest(body), "size": len(body)}
         return json.dumps({"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": [entry] * 400}).encode()
 
-    image, collected = on("amd64", BASE), []
+    image, collected = on(ARCHITECTURE, BASE), []
     inner = repeating(image.manifest, image.media_type)
     files = {"oci-layout": b"{}", "index.json": repeating(inner, OCI_INDEX), "a": inner, "b": image.manifest}
     for name, body in (files | image.blobs).items():

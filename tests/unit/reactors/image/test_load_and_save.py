@@ -22,7 +22,7 @@ from engine.aggregates.values.ids import DiffID
 from engine.aggregates.values.image.layers import chain_ids
 from engine.drivers.linux.storage.image.blobs import LAYER_TAR
 from engine.planning.disk import collectable_images
-from tests.support.images import digest, image_of, layer_of
+from tests.support.images import PLATFORM, digest, image_of, layer_of
 from tests.support.served_engine import MemoryRegistry, TestEngine, running_engine
 from tests.unit.api.harness import connected, in_thread
 from tests.unit.api.test_server import read_all
@@ -185,7 +185,7 @@ async def test_an_import_becomes_an_image_with_the_changes_asked_for(tmp_path: P
         query = urllib.parse.urlencode(
             [
                 ("fromSrc", "-"), ("repo", "mine"), ("tag", "v1"), ("message", "from a tar"),
-                ("changes", 'CMD ["/bin/sh"]'), ("changes", "ENV A=1"), ("platform", "linux/amd64"),
+                ("changes", 'CMD ["/bin/sh"]'), ("changes", "ENV A=1"), ("platform", PLATFORM),
             ]
         )  # fmt: skip
         lines = await engine.lines("POST", f"/images/create?{query}", BASE, headers=TAR)

@@ -18,7 +18,7 @@ from engine.aggregates.values.ids import Digest
 from engine.aggregates.values.image.reference import parse
 from engine.planning.image.requests import PullRequest
 from tests.deadlines import DEADLINE_S
-from tests.support.images import digest, image_of, layer_of
+from tests.support.images import OTHER_ARCHITECTURE, OTHER_PLATFORM, PLATFORM, digest, image_of, layer_of
 from tests.support.served_engine import CAUSE, MemoryRegistry, TestEngine, running_engine
 from tests.unit.api.harness import Client, in_thread
 
@@ -106,16 +106,16 @@ async def test_layers_that_are_here_already_are_not_fetched_again(tmp_path: Path
 
 async def test_an_index_gives_the_image_of_the_wanted_platform(tmp_path: Path) -> None:
     registry = MemoryRegistry()
-    native, other = image_of(BASE), _for_architecture("arm64")
-    index = registry.push_index("docker.io/library/multi", "latest", {"linux/amd64": native, "linux/arm64": other})
+    native, other = image_of(BASE), _for_architecture(OTHER_ARCHITECTURE)
+    index = registry.push_index("docker.io/library/multi", "latest", {PLATFORM: native, OTHER_PLATFORM: other})
     async with running_engine(tmp_path, registry_port=registry) as engine:
         await engine.lines("POST", pull("multi"))
         _, inspected = await engine.ask("GET", "/images/multi/json")
         assert inspected["Id"] == native.image_id
         assert inspected["RepoDigests"] == [f"multi@{index}"]
-        await engine.lines("POST", pull("multi", platform="linux/arm64"))
+        await engine.lines("POST", pull("multi", platform=OTHER_PLATFORM))
         _, inspected = await engine.ask("GET", f"/images/{other.image_id}/json")
-        assert inspected["Architecture"] == "arm64"
+        assert inspected["Architecture"] == OTHER_ARCHITECTURE
         status, answer = await engine.ask("POST", pull("multi", platform="linux/s390x"))
         assert status == 404
         assert "no matching manifest for linux/s390x" in answer["message"]
