@@ -5,8 +5,9 @@ that the snapshot is left with what the volume had before. Until the swap is req
 Afterwards the swap is always completed. Snapshots that belong together change in one transaction.
 
 A folder cannot be swapped in one step. Its present files are copied to the snapshot while it is held, and the swap then
-overwrites it from the source, also after a crash. After a failure somebody may repair it by hand, so it is not
-overwritten again. It stays held until a user gives the restore up or asks for another one.
+overwrites it from the source. After a crash the folder is saved once more, and the swap is repeated. After a failure
+somebody may repair it by hand, so it is not overwritten again. It stays held until a user gives the restore up or asks
+for another one.
 """
 
 from __future__ import annotations

@@ -7,6 +7,7 @@ from contextlib import nullcontext
 from functools import partial
 
 import trio
+from msgspec.structs import replace
 
 from engine.aggregates.catalog import SNAPSHOT
 from engine.aggregates.decider import Cause
@@ -27,6 +28,7 @@ from engine.eventlog.store import StateStore, follow_states
 from engine.lib.concurrency.keyed_tasks import KeyedTasks
 from engine.lib.errors import DriverError
 from engine.lib.gocompat.units import binary_bytes
+from engine.planning.snapshot import unused_name
 from engine.reactors.volume.freezing import Freezer, release_sources, wait_for_snapshots
 from engine.reactors.volume.mounts import VolumeMounts
 
@@ -141,14 +143,36 @@ class SnapshotReactor:
 
     async def _restore_folder(self, state: SnapshotState, folder: Folder, cause: Cause) -> None:
         log = self._store.log
-        try:
-            await self._files.restore_folder(log.state(SNAPSHOT, state.spec.source).spec.snapshot_id, folder)
-        except DriverError as error:
+        error_text = await self._save_again(state, cause) if state.spec.snapshot_id in self._of_earlier_engine else ""
+        if not error_text:
+            try:
+                await self._files.restore_folder(log.state(SNAPSHOT, state.spec.source).spec.snapshot_id, folder)
+            except DriverError as error:
+                error_text = error.message
+        if error_text:
             # Unless the failure is recorded, the step is repeated, and overwrites what has been repaired meanwhile.
-            failure = ReportSwapFailed(reference=state.reference, error=error.message)
+            failure = ReportSwapFailed(reference=state.reference, error=error_text)
             await self._store.report_with_retry(NAME, cause.correlation, failure)
         else:
             await log.execute(ReportSnapshotSwapped(reference=state.reference), cause=cause)
+
+    async def _save_again(self, restore: SnapshotState, cause: Cause) -> str:
+        """Take a snapshot of a half-restored folder, which the host may have changed since. Return the error or ""."""
+        store = self._store
+        taken = {state.reference for state in store.views.snapshots}
+        reference = unused_name(f"{restore.reference}-resumed", taken.__contains__)
+        spec = replace(restore.spec, snapshot_id=store.entropy.hex_id(), source=restore.volume)
+        request = CreateSnapshot(reference=reference, at=store.clock.now_ns(), spec=spec)
+        await store.log.execute(request, cause=cause)
+        try:
+            (size_bytes,) = await self.save_folders([request], Progress())
+        except DriverError as error:
+            failure = ReportSnapshotFailed(reference=reference, snapshot_id=spec.snapshot_id, error=error.message)
+            await store.report_with_retry(NAME, cause.correlation, failure)
+            return f"cannot save the present files after a restart of the engine: {error.message}"
+        created = ReportSnapshotCreated(reference=reference, size_bytes=size_bytes)
+        await store.report_with_retry(NAME, cause.correlation, created)
+        return ""
 
 
 def _step_of(state: SnapshotState) -> tuple[str, SnapshotStatus, bool, bool]:

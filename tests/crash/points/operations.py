@@ -439,7 +439,9 @@ def look(engine: Engine) -> dict[str, Any]:
         "data": {mark.parts[-3]: mark.read_text() for mark in engine.data_root.glob(f"volumes/*/_data/{MARK}")},
         "folder": {path.name: path.read_text() for path in folder_of(engine).glob("*")},
         "snapshots": sorted(
-            (Path(row["Volume"]).name, row["Name"].rstrip("0123456789-")) for row in engine.json("/snapshots")
+            (Path(row["Volume"]).name, row["Name"].rstrip("0123456789-"))
+            for row in engine.json("/snapshots")
+            if not row["Name"].endswith("-resumed")  # A folder is saved again before its restore continues.
         ),
         "images": sorted(name for image in engine.json("/images/json") for name in image["RepoTags"]),
     }

@@ -62,11 +62,30 @@ def test_a_folder_whose_restore_failed_is_left_alone_until_the_user_requests_a_r
     tell(story, has_folder=True)
 
 
-def test_a_restore_that_fails_after_a_crash_fails_the_rollback_even_if_it_is_given_up(tell: Any) -> None:
-    async def ask(shop: Shop) -> None:
-        with suppress(EngineGoneError):
-            await roll_back(shop, "with-data=1")
+async def ask(shop: Shop) -> None:
+    with suppress(EngineGoneError):
+        await roll_back(shop, "with-data=1")
 
+
+def test_a_restore_that_continues_after_a_crash_saves_what_the_host_has_written_meanwhile(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.up(ComposeFile(2, "damage"))
+        shop.world.hold("restore folder")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(ask, shop)
+            await trio.sleep(30)
+            shop.world.hold("restore folder").set()
+            shop.world.lives.die()
+            shop.write(REPAIRED)
+        await shop.world.ask("GET", "/_ping")
+        await trio.sleep(30)
+        assert running(shop) == (1, ORDERS)
+        assert {DAMAGED, REPAIRED} <= set(await snapshot_sizes(shop))
+
+    tell(story, has_folder=True)
+
+
+def test_a_restore_that_fails_after_a_crash_fails_the_rollback_even_if_it_is_given_up(tell: Any) -> None:
     async def story(shop: Shop) -> None:
         await shop.up(ComposeFile(2, "damage"))
         shop.world.hold("restore folder")
