@@ -90,6 +90,7 @@ from engine.lib.errors import Reason, Rejected
 ROLLBACK_ACTOR = "reactor:rollback"
 AUTOMATIC_ACTOR = "reactor:failed-update"
 RESPONSES_KEPT = 10
+FAILED_VERSIONS_KEPT = 30
 _NOBODY = Cause(actor="", correlation="")
 
 
@@ -115,6 +116,21 @@ class Standing(enum.Enum):
     IGNORED = "ignored"
 
 
+class Version(msgspec.Struct, frozen=True, kw_only=True):
+    """What Compose compares to decide whether it replaces the containers of a service.
+
+    Attributes:
+        service: The service's name in the Compose file.
+        config_hash: Compose's digest of its settings, which include `image`; "" if it depends on a container's id.
+        image: The name by which the settings refer to the image.
+    """
+
+    service: str
+    config_hash: str
+    image: str
+    image_id: ImageID
+
+
 class Member(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A container of a deployment. After its removal, undo keeps its configuration and its files.
 
@@ -133,6 +149,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         may_exit: A restart after an exit with code 0 is no crash, because its service is new or did that before.
         verdict: Its own verdict. GOOD is final. It is not updated once the deployment is good.
         failure: How it has failed, also after it was good; "" once it has recovered.
+        blamed: Its version, if it is changed and has failed, unless the host was to blame.
     """
 
     container_id: ContainerID
@@ -153,6 +170,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     may_exit: bool = False
     verdict: Verdict = Verdict.UNTRIED
     failure: str = ""
+    blamed: Version | None = None
 
     @property
     def service(self) -> str:
@@ -222,6 +240,11 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return max(replicas, key=lambda member: member.role == other.role, default=None)
 
     @property
+    def failed_versions(self) -> dict[Version, str]:
+        members = () if self.verdict is Verdict.GOOD else self.members
+        return {member.blamed: member.failure for member in members if member.blamed}
+
+    @property
     def marked(self) -> set[VolumeName]:
         return {name for member in self.members for name in member.marked}
 
@@ -262,21 +285,6 @@ class Rollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         return list(map(parse_data, self.restored_volumes))
 
 
-class Version(msgspec.Struct, frozen=True, kw_only=True):
-    """What Compose compares to decide whether it replaces the containers of a service.
-
-    Attributes:
-        service: The service's name in the Compose file.
-        config_hash: Compose's digest of its settings, which include `image`.
-        image: The name by which the settings refer to the image.
-    """
-
-    service: str
-    config_hash: str
-    image: str
-    image_id: ImageID
-
-
 class Response(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The engine's decision whether to roll back an update that has the label `ishmael.on-failed-update`.
 
@@ -287,7 +295,6 @@ class Response(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         at: When it was decided, in ns.
         failure: Why the deployment has failed; "" if a rollback was ruled out before any failure.
         refusal: Why the update is not rolled back, or "".
-        versions: The services that have failed, unless the host was to blame.
         notes: After the rollback: where the newer data is, and the warnings.
     """
 
@@ -295,7 +302,6 @@ class Response(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     at: int
     failure: str = ""
     refusal: str = ""
-    versions: tuple[Version, ...] = ()
     notes: tuple[str, ...] = ()
 
 
@@ -529,6 +535,7 @@ class HistoryState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         is_data_restored: The last rollback has exchanged the volumes.
         error: Why the last rollback failed, or "".
         responses: The last `RESPONSES_KEPT` decisions about automatic rollbacks, oldest first.
+        failed_versions: The last versions that were blamed when a deployment ended, each with its failure.
         warnings: The warnings of the last rollback that has succeeded.
         skipped: Why an updater was told to skip the project, or "". The next update resets it.
     """
@@ -541,6 +548,7 @@ class HistoryState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     is_data_restored: bool = False
     error: str = ""
     responses: tuple[Response, ...] = ()
+    failed_versions: tuple[tuple[Version, str], ...] = ()
     warnings: tuple[str, ...] = ()
     skipped: str = ""
 
@@ -595,6 +603,8 @@ def evolve(state: HistoryState, event: DeploymentEvent) -> HistoryState:
             if state.deployments:
                 ended_at = event.deployment.began_at
                 state = _with_current(state, ended_at=ended_at, snapshots=event.snapshots, missing=event.missing)
+                failed = dict(state.failed_versions) | state.current.failed_versions
+                state = replace(state, failed_versions=tuple(failed.items())[-FAILED_VERSIONS_KEPT:])
             skipped = "" if event.deployment.is_update else state.skipped
             return replace(state, deployments=(*state.deployments, event.deployment), blocked=None, skipped=skipped)
         case UpdateBlocked():

@@ -89,6 +89,7 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
         clean_exits: Counts those at which the program has ended by itself with code 0.
         steady_since: Since when it has run without a crash and without being unhealthy; 0 after either. A restart after
             a clean exit does not change it, and a stop does not reset it.
+        first_healthy_at: When its health check first passed after `steady_since`. Until then it keeps an earlier time.
         follows_failure: Before `steady_since` it had crashed, was unhealthy, or had ended by itself.
         restart_count: Counts the restarts by the policy since the last start by a user, without retries.
     """
@@ -125,6 +126,7 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     exits: int = 0
     clean_exits: int = 0
     steady_since: int = 0
+    first_healthy_at: int = 0
     follows_failure: bool = False
     unended: bool = False
     """A process was started and its end is not reported yet. The pid may be unknown: a restarted engine can find the
@@ -444,6 +446,7 @@ def _with_earlier_runs(state: ContainerState, earlier: e.EarlierRuns) -> Contain
         was_interrupted=was_interrupted,
         clean_exits=earlier.clean_exits,
         steady_since=earlier.started_at * was_interrupted if earlier.steady_since is None else earlier.steady_since,
+        first_healthy_at=earlier.first_healthy_at,
         follows_failure=earlier.follows_failure,
     )
 
@@ -501,11 +504,14 @@ def _restart_scheduled(state: ContainerState, event: e.ContainerRestartScheduled
 
 def _health_reported(state: ContainerState, event: e.ContainerHealthReported) -> ContainerState:
     log = (*state.health.log, event.last)[-HEALTH_LOG_LENGTH:]
+    steady_since = 0 if event.status is HealthStatus.UNHEALTHY else state.steady_since or event.at
+    is_first_pass = event.status is HealthStatus.HEALTHY and state.first_healthy_at < steady_since
     return replace(
         state,
         health=Health(status=event.status, failing_streak=event.failing_streak, log=log),
         health_since=state.health_since if event.status is state.health.status else event.at,
-        steady_since=0 if event.status is HealthStatus.UNHEALTHY else state.steady_since or event.at,
+        steady_since=steady_since,
+        first_healthy_at=event.at if is_first_pass else state.first_healthy_at,
         recovered_at=event.at if state.health.failing_streak and not event.failing_streak else state.recovered_at,
     )
 

@@ -11,30 +11,15 @@ from contextlib import suppress
 from engine.aggregates.container import shared_namespaces
 from engine.aggregates.container.restart import wants_restart
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.deployment import (
-    Activity,
-    Deployment,
-    HistoryState,
-    Member,
-    Response,
-    Standing,
-    Verdict,
-    Version,
-)
-from engine.aggregates.values.container.compose import (
-    CONFIG_HASH_LABEL,
-    SERVICE_LABEL,
-    depends_on,
-    one_off_scope,
-    project_of,
-)
+from engine.aggregates.deployment import Activity, Deployment, HistoryState, Member, Response, Standing, Verdict
+from engine.aggregates.values.container.compose import depends_on, one_off_scope
 from engine.aggregates.values.container.dependencies import Need
 from engine.aggregates.values.labels import OnFailedUpdate
 from engine.aggregates.values.volume.folders import parse_data
 from engine.lib.clock import SECOND_NS
 from engine.lib.errors import Reason, Rejected
 from engine.planning.container.status import is_stopped
-from engine.planning.rollback.members import last_state
+from engine.planning.rollback.members import last_state, version_of
 from engine.planning.rollback.standings import RETRIES_NS, Comparison, uninvolved
 from engine.planning.rollback.targets import best, predecessors
 from engine.planning.rollback.verdicts import counts, is_remainder
@@ -43,8 +28,6 @@ from engine.projections.views import Views
 
 QUIET_NS = 10 * SECOND_NS
 """How long clients must have left a project alone, so that the command that updates it has ended."""
-_BAD_COMMAND_CODES = (126, 127)
-"""Any other failure of a start, such as a taken port, may be the host's."""
 Target = tuple[Deployment, bool]
 """The deployment that an automatic rollback returns to, and whether its data is restored too."""
 
@@ -177,33 +160,22 @@ def way_back(history: HistoryState, views: Views, now_ns: int, timeout_s: int, *
 
 def response_to(history: HistoryState, views: Views, now_ns: int) -> Response:
     """Return the record of a decision to roll the current deployment back."""
-    current = history.current
-    failed = [member for member, _ in triggers(history, views) if member.failure]
-    states = filter(None, (views.containers.get(member.container_id) for member in failed))
-    blamed = (s for s in states if s.failed_run != s.run or s.failure_code in _BAD_COMMAND_CODES)
-    return Response(
-        number=current.number,
-        at=now_ns,
-        failure=failed[0].failure if failed else current.failure,
-        versions=tuple(dict.fromkeys(_version_of(state) for state in blamed if project_of(state.config.labels))),
-    )
-
-
-def _version_of(state: ContainerState) -> Version:
-    labels = state.config.labels or {}
-    service, config_hash = labels.get(SERVICE_LABEL, ""), labels.get(CONFIG_HASH_LABEL, "")
-    return Version(service=service, config_hash=config_hash, image=state.config.image, image_id=state.image_id)
+    failures = (member.failure for member, _ in triggers(history, views) if member.failure)
+    return Response(number=history.current.number, at=now_ns, failure=next(failures, history.current.failure))
 
 
 def reason_to_skip(history: HistoryState, hashes: Mapping[str, str], views: Views) -> str:
     """Return why `compose up` would repeat a failed update, or "". `hashes` has Compose's `config_hash` by service."""
-    members = history.current.members
-    deployed = set(map(_version_of, filter(None, (last_state(member.container_id, views) for member in members))))
-    for response in reversed(history.responses):
-        for version in response.versions:
-            if hashes.get(version.service) == version.config_hash and version not in deployed:
-                with suppress(Rejected):  # The image is gone, so `up` pulls or builds one.
-                    if views.images.find(version.image).image_id == version.image_id:
-                        again = f"{version.service} would get the image and the settings of update {response.number}"
-                        return f"{again}, in which {response.failure}"
+    states = filter(None, (last_state(member.container_id, views) for member in history.current.members))
+    deployed = set(filter(None, map(version_of, states)))
+    image_names = {each.service: each.image for each in deployed if each.service in hashes}
+    for version, failure in reversed(history.failed_versions):
+        if version.config_hash:
+            has_same_settings = hashes.get(version.service) == version.config_hash
+        else:
+            has_same_settings = image_names.get(version.service) == version.image
+        if has_same_settings and version not in deployed:
+            with suppress(Rejected):  # The image is gone, so `up` pulls or builds one.
+                if views.images.find(version.image).image_id == version.image_id:
+                    return f"{version.service} would get the version that has failed before: {failure}"
     return ""

@@ -7,9 +7,10 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from msgspec.structs import replace
 
 from engine.aggregates.catalog import CONTAINER
+from engine.aggregates.container.shared_namespaces import namespace_owners
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.deployment import Activity, Deployment, Member, Verdict
-from engine.aggregates.values.container.compose import SERVICE_LABEL, depends_on
+from engine.aggregates.deployment import Activity, Deployment, Member, Verdict, Version
+from engine.aggregates.values.container.compose import CONFIG_HASH_LABEL, SERVICE_LABEL, depends_on, project_of
 from engine.aggregates.values.container.dependencies import Need
 from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.values.labels import on_failed_update
@@ -28,6 +29,16 @@ def last_state(container_id: str, views: Views) -> ContainerState | None:
     if state is None and record is not None:
         return CONTAINER.evolve(CONTAINER.initial(container_id), record.removed.container)
     return state
+
+
+def version_of(state: ContainerState) -> Version | None:
+    """Return the version of a Compose service that a container runs; None for any other container."""
+    if not project_of(labels := state.config.labels or {}):
+        return None
+    # Compose replaces the name of another service with its container's id before it computes the hash.
+    config_hash = "" if namespace_owners(state.host) or state.host.volumes_from else labels.get(CONFIG_HASH_LABEL, "")
+    service = labels.get(SERVICE_LABEL, "")
+    return Version(service=service, config_hash=config_hash, image=state.config.image, image_id=state.image_id)
 
 
 def member_of(state: ContainerState, views: Views, activity: Activity = Activity.SERVICE) -> Member:

@@ -61,6 +61,7 @@ class Comparison(NamedTuple):
             folders=before.folders if before and before.container_id == member.container_id else {},
             verdict=Verdict.GOOD if has_passed else Verdict.UNTRIED,
             failure="",
+            blamed=None,
         )
         if original is None or previous is None or self._differ(original, member):
             return member

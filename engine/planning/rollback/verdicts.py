@@ -12,11 +12,13 @@ from engine.aggregates.deployment import Activity, HistoryState, Member, Standin
 from engine.aggregates.values.container.health import HealthStatus
 from engine.lib.clock import SECOND_NS
 from engine.planning.container.status import has_completed, is_stopped
-from engine.planning.rollback.members import last_state
+from engine.planning.rollback.members import last_state, version_of
 from engine.planning.rollback.targets import best, predecessors
 from engine.projections.views import Views
 
 CRASHES_MAX = 3
+_BAD_COMMAND_CODES = (126, 127)
+"""Any other failure of a start, such as a taken port, may be the host's."""
 
 
 class Periods(NamedTuple):
@@ -61,8 +63,12 @@ def with_verdict(member: Member, views: Views, periods: Periods, since: int, now
     if not counts(member) or state is None or not state.run:
         return member
     found = _assess(member, state, periods, since, now)
+    if found.verdict is Verdict.UNTRIED:
+        return member
     verdict = Verdict.GOOD if member.verdict is Verdict.GOOD else found.verdict
-    return member if found.verdict is Verdict.UNTRIED else replace(member, verdict=verdict, failure=found.problem)
+    has_run = state.failed_run != state.run or state.failure_code in _BAD_COMMAND_CODES
+    is_blamed = verdict is Verdict.FAILED and member.standing is Standing.CHANGED and has_run
+    return replace(member, verdict=verdict, failure=found.problem, blamed=version_of(state) if is_blamed else None)
 
 
 def assess(members: Iterable[Member], views: Views, periods: Periods, since: int, now: int) -> Assessment:
@@ -118,9 +124,10 @@ def _assess(member: Member, state: ContainerState | None, periods: Periods, sinc
         return Assessment(Verdict.UNTRIED, f"{member.name} was removed")
     is_job, is_unchanged = member.activity is Activity.JOB, member.standing is Standing.WORKING
     allows_crashes = periods.allows_crashes or is_unchanged
-    up_since = None if is_job else _up_since(member, state)
-    # Restarts must not prolong the time of a container that may crash.
-    due_at = max(since, state.client_start_at if allows_crashes else state.started_at) + periods.timeout_s * SECOND_NS
+    up_since = None if is_job else _up_since(member, state, is_known=allows_crashes)
+    # Restarts must not prolong the time of a container that may crash or exit.
+    started_at = (member.may_exit and state.steady_since) or state.started_at
+    due_at = max(since, state.client_start_at if allows_crashes else started_at) + periods.timeout_s * SECOND_NS
     is_late = now >= due_at and (up_since is None or (allows_crashes and up_since > due_at))
     if up_since is not None:
         period_s = periods.running_s if state.health.status is HealthStatus.NONE else periods.healthy_s
@@ -142,10 +149,15 @@ def _assess(member: Member, state: ContainerState | None, periods: Periods, sinc
     return Assessment(Verdict.UNTRIED, due_at=due_at)
 
 
-def _up_since(member: Member, state: ContainerState) -> int | None:
-    """Return when the observation of a service has begun, in ns; None if it is not up."""
+def _up_since(member: Member, state: ContainerState, *, is_known: bool) -> int | None:
+    """Return when the observation of a service has begun, in ns; None if it is not up.
+
+    A helper may always exit before its first probe. That is accepted only for a version that has run before.
+    """
     if member.may_exit and 0 < state.steady_since <= state.finished_at and not is_stopped(state):
-        return state.steady_since
+        if state.health.status is HealthStatus.NONE or (is_known and not state.first_healthy_at):
+            return state.steady_since
+        return state.first_healthy_at if state.first_healthy_at >= state.steady_since else None
     is_up = state.alive and state.health.status in (HealthStatus.NONE, HealthStatus.HEALTHY)
     return state.health_since if is_up else None
 

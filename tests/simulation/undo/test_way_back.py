@@ -12,6 +12,7 @@ import trio
 from engine.aggregates.container.lifecycle import Status
 from tests.simulation.drivers.storage import FREE_BYTES, REGISTRY
 from tests.simulation.lives import IMAGE, EngineGoneError
+from tests.simulation.machine import Behaviour
 from tests.simulation.undo.shop import FOLDER, VOLUME, Shop, body_of
 from tests.simulation.undo.test_automatic_rollback import BAD, CRASHING, refusal, reports, up_without_a_snapshot
 from tests.simulation.undo.test_rollback import DAY_S, ORDERS, roll_back, running, snapshot_sizes, tell
@@ -275,13 +276,45 @@ def test_an_update_is_skipped_as_long_as_it_would_bring_back_what_has_failed(tel
         await ask("POST", f"/images/create?fromImage={shop.app_image}", status=200)
         await shop.up(CRASHING)
         await reports(shop)
-        assert "app would get the image and the settings of update 2" in await reason_to_skip(shop, 2)
+        assert "app would get the version that has failed before" in await reason_to_skip(shop, 2)
         await shop.skip_time(30 * DAY_S)
         assert await causes(shop, "skipped")
         assert (await reason_to_skip(shop, 3), await causes(shop, "skipped")) == ("", [])
         assert await reason_to_skip(shop, 2)
         await ask("POST", f"/images/{IMAGE}/tag?repo={REGISTRY}/bad&tag=1", status=201)
         assert await reason_to_skip(shop, 2) == ""
+
+    tell(story)
+
+
+def test_a_failed_update_that_a_person_has_rolled_back_is_skipped(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.up(replace(CRASHING, on_failure=""))
+        await trio.sleep(30)
+        await roll_back(shop)
+        assert "shop-app-1 has crashed 3 times" in await reason_to_skip(shop, 2)
+
+    tell(story)
+
+
+def test_only_the_image_counts_for_a_service_that_shares_the_network_of_another(tell: Any) -> None:
+    async def deploy(shop: Shop, image: str, behaviour: Behaviour, version: int) -> None:
+        await shop.world.ask("POST", f"/images/{image}/tag?repo=client", status=201)
+        body = body_of("client", behaviour, version=version) | {"Image": "client"}
+        body["HostConfig"]["NetworkMode"] = f"container:{shop.world.state('shop-db-1').container_id}"
+        shop.others["shop-client-1"] = body
+        await shop.up(ComposeFile())
+        await trio.sleep(70)
+
+    async def story(shop: Shop) -> None:
+        ask, check = shop.world.ask, "/deployments/shop/check?service=client=other"
+        await ask("POST", f"/images/create?fromImage={REGISTRY}/bad:1", status=200)
+        await deploy(shop, IMAGE, Behaviour(), 1)
+        await deploy(shop, f"{REGISTRY}/bad:1", Behaviour(after_s=0.01, code=1), 2)
+        await roll_back(shop)
+        assert "shop-client-1 has exited with code 1" in (await ask("POST", check, status=200)).json["Skip"]
+        await ask("POST", f"/images/{IMAGE}/tag?repo=client", status=201)
+        assert (await ask("POST", check, status=200)).json["Skip"] == ""
 
     tell(story)
 

@@ -134,7 +134,7 @@ def test_a_kept_container_has_its_settings_and_runs(
     settings |= {"networks": attached("net"), "host": HostConfig(privileged=True), "config": ContainerConfig(image="a")}
     runs = distinct(
         "run", "started_at", "finished_at", "exit_code", "oom_killed", "error", "restart_count", "checkpoints"
-    ) | {"exits": 1, "steady_since": 2}
+    ) | {"exits": 1, "steady_since": 2, "first_healthy_at": 3}
     state = container(created_at=3, last_addresses="last", needs_copy_up=True, **settings | runs | fields)
     (command,) = keeping.container(TERMS, state, views.networks, was_stopped=was_stopped)
     earlier = EarlierRuns(**runs | {"addresses": "last"} | changed)

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.deployment import Activity, Deployment, Standing, Verdict
+from engine.aggregates.deployment import Activity, Deployment, Standing, Verdict, Version
 from engine.aggregates.values.container.health import Health, HealthStatus
 from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.labels import SNAPSHOT_LABEL, OnFailedUpdate
@@ -217,6 +217,43 @@ def test_the_standing_says_how_a_member_is_judged(
     put(views, container(**fields))
     found = verdicts.assess([member(**recorded)], views, verdicts.Periods(60, 60, 300), 0, now_s * SECOND_NS)
     assert found.verdict is Verdict(verdict)
+
+
+@pytest.mark.parametrize(
+    ("fields", "is_known", "verdict"),
+    [
+        ({}, False, "untried"),
+        ({}, True, "good"),
+        ({"first_healthy_at": SECOND_NS}, False, "good"),
+        ({"first_healthy_at": 2 * SECOND_NS}, False, "untried"),
+        ({"first_healthy_at": 1, "steady_since": 2}, True, "untried"),
+    ],
+)
+def test_a_service_that_may_exit_is_observed_from_its_first_passed_probe(
+    views: Views, fields: dict[str, Any], is_known: bool, verdict: str
+) -> None:
+    put(views, container(**PERIODIC | fields, health=Health(status=HealthStatus.STARTING)))
+    periods = verdicts.Periods(60, 60, 300, allows_crashes=is_known)
+    assert verdicts.assess([member(may_exit=True)], views, periods, 0, 61 * SECOND_NS).verdict is Verdict(verdict)
+
+
+@pytest.mark.parametrize(
+    ("recorded", "fields", "is_blamed"),
+    [
+        ({}, {}, True),
+        ({}, {"failed_run": 1, "failure_code": 127}, True),
+        ({}, {"failed_run": 1, "failure_code": 128}, False),
+        ({"verdict": Verdict.GOOD}, {}, False),
+        (WORKING, {}, False),
+    ],
+)
+def test_a_changed_version_is_blamed_for_an_early_failure_unless_the_host_may_be(
+    views: Views, recorded: dict[str, Any], fields: dict[str, Any], is_blamed: bool
+) -> None:
+    put(views, container(labels=service("web"), **EXITED | {"exit_code": 1, "exits": 1} | fields))
+    found = verdicts.with_verdict(member(**recorded), views, verdicts.Periods(1, 1, 1), 0, 9 * SECOND_NS)
+    version = Version(service="web", config_hash="1", image="shop", image_id="id-shop")
+    assert (bool(found.failure), found.blamed) == (True, version if is_blamed else None)
 
 
 def test_the_member_with_a_problem_decides_the_assessment(views: Views) -> None:

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from engine.aggregates.container.state import ContainerState, StopIntent
-from engine.aggregates.deployment import Activity, Deployment, Response, Rollback, Standing, Verdict, Version
+from engine.aggregates.deployment import Activity, Deployment, Response, Rollback, Standing, Verdict
 from engine.aggregates.snapshot import SnapshotState, SnapshotStatus
 from engine.aggregates.values.labels import OnFailedUpdate
 from engine.config.daemon import DaemonConfig
@@ -34,7 +34,6 @@ from tests.unit.planning.data.objects import (
     mount,
     network,
     put,
-    service,
     volume,
 )
 
@@ -292,16 +291,7 @@ def test_an_automatic_rollback_restores_only_recent_data(
     check(target, expected)
 
 
-@pytest.mark.parametrize(
-    ("fields", "is_blamed"),
-    [(EXITED, True), ({"failed_run": 1, "failure_code": 127}, True), ({"failed_run": 1, "failure_code": 128}, False)],
-)
-def test_a_response_has_the_failed_version_unless_the_host_was_to_blame(
-    views: Views, fields: dict[str, Any], is_blamed: bool
-) -> None:
+def test_a_response_has_the_failure_of_the_service_with_the_label(views: Views) -> None:
     failed = replace(*WITH_DATA, verdict=Verdict.FAILED, failure="exit")
     state = history(deployment(1), deployment(2, "failed", members=(failed,), failed_role="app"))
-    version = Version(service="web", config_hash="1", image="shop", image_id="id-shop")
-    assert automatic.response_to(state, put(views, container(labels=service("web"), **fields)), 7) == Response(
-        number=2, at=7, failure="exit", versions=(version,) * is_blamed
-    )
+    assert automatic.response_to(state, put(views, container()), 7) == Response(number=2, at=7, failure="exit")
