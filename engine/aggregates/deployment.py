@@ -147,9 +147,10 @@ class Member(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         on_failure: Its label `ishmael.on-failed-update`.
         folders: The identity of each marked folder at its last start, by path.
         may_exit: A restart after an exit with code 0 is no crash, because its service is new or did that before.
+        was_healthy: Its service has passed a health check in the target.
         verdict: Its own verdict. GOOD is final. It is not updated once the deployment is good.
         failure: How it has failed, also after it was good; "" once it has recovered.
-        blamed: Its version, if it is changed and has failed, unless the host was to blame.
+        blamed: Its version, if it is changed and has failed, unless the host or a dependency may be the cause.
     """
 
     container_id: ContainerID
@@ -168,6 +169,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     folders: Mapping[str, str] = {}
     standing: Standing = Standing.CHANGED
     may_exit: bool = False
+    was_healthy: bool = False
     verdict: Verdict = Verdict.UNTRIED
     failure: str = ""
     blamed: Version | None = None
@@ -238,11 +240,6 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         """Return the member with the same role, or else another replica of that service."""
         replicas = [member for member in self.members if member.service == other.service]
         return max(replicas, key=lambda member: member.role == other.role, default=None)
-
-    @property
-    def failed_versions(self) -> dict[Version, str]:
-        members = () if self.verdict is Verdict.GOOD else self.members
-        return {member.blamed: member.failure for member in members if member.blamed}
 
     @property
     def marked(self) -> set[VolumeName]:
@@ -603,8 +600,7 @@ def evolve(state: HistoryState, event: DeploymentEvent) -> HistoryState:
             if state.deployments:
                 ended_at = event.deployment.began_at
                 state = _with_current(state, ended_at=ended_at, snapshots=event.snapshots, missing=event.missing)
-                failed = dict(state.failed_versions) | state.current.failed_versions
-                state = replace(state, failed_versions=tuple(failed.items())[-FAILED_VERSIONS_KEPT:])
+                state = _with_failed_versions(state, is_update=event.deployment.is_update)
             skipped = "" if event.deployment.is_update else state.skipped
             return replace(state, deployments=(*state.deployments, event.deployment), blocked=None, skipped=skipped)
         case UpdateBlocked():
@@ -642,6 +638,14 @@ def evolve(state: HistoryState, event: DeploymentEvent) -> HistoryState:
 
 def _with_current(state: HistoryState, **changes: Any) -> HistoryState:
     return replace(state, deployments=(*state.deployments[:-1], replace(state.current, **changes)))
+
+
+def _with_failed_versions(state: HistoryState, *, is_update: bool) -> HistoryState:
+    """Add the blamed versions of the deployment that ends. An update may have changed settings that have no hash."""
+    members = () if state.current.verdict is Verdict.GOOD else state.current.members
+    failed = dict(state.failed_versions) | {member.blamed: member.failure for member in members if member.blamed}
+    kept = [(version, failure) for version, failure in failed.items() if version.config_hash or not is_update]
+    return replace(state, failed_versions=tuple(kept[-FAILED_VERSIONS_KEPT:]))
 
 
 def _with_outcome(state: HistoryState, **changes: Any) -> HistoryState:

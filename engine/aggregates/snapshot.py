@@ -24,6 +24,9 @@ from engine.aggregates.values.ids import ContainerID, VolumeName
 from engine.aggregates.values.volume.folders import Data, Volume, parse_data
 from engine.lib.errors import NameInUseError, Reason, Rejected
 
+RESUMED = "-resumed"
+"""Follows the name of a restore in that of the snapshot which is taken before it continues after a crash."""
+
 
 def volume_of(reference: str) -> VolumeName:
     """Return the volume or the folder in a snapshot's reference."""

@@ -47,7 +47,7 @@ from engine.planning.container.status import is_stopped
 from engine.planning.rollback.members import adopted, data_of, last_state, member_of, members_of, revised
 from engine.planning.rollback.standings import Comparison
 from engine.planning.rollback.targets import best, drops, next_lineage, predecessors
-from engine.planning.rollback.verdicts import Periods, assess, is_remainder, known_activities, with_verdict
+from engine.planning.rollback.verdicts import Periods, assess, is_remainder, known_activities, with_verdicts
 from engine.planning.snapshot import marked_sources, writes_to
 from engine.planning.undo.removals import CLIENT_PAUSE_NS_MAX, is_same_command
 from engine.reactors.settings import LiveSettings
@@ -295,7 +295,7 @@ class DeploymentHistory:
         members, now_ns = await self._with_folders(scope, members), store.clock.now_ns()
         result = assess(members, store.views, self.periods, current.began_at, now_ns)
         if Verdict.GOOD not in (current.verdict, result.verdict):
-            members = tuple(with_verdict(each, store.views, self.periods, current.began_at, now_ns) for each in members)
+            members = with_verdicts(replace(current, members=members), store.views, self.periods, now_ns)
         if members != current.members:
             await store.log.execute(ReportMembers(scope=scope, members=members), cause=OBSERVER)
         if current.verdict is Verdict.GOOD:

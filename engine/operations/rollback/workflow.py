@@ -34,7 +34,7 @@ from engine.aggregates.deployment import (
     Verdict,
 )
 from engine.aggregates.network.network import NetworkStatus
-from engine.aggregates.snapshot import SnapshotStatus
+from engine.aggregates.snapshot import RESUMED, SnapshotStatus
 from engine.aggregates.values.volume.folders import Folder
 from engine.drivers.interfaces.snapshots import Progress
 from engine.eventlog.store import StateStore, follow_states
@@ -182,6 +182,9 @@ class RollbackWorkflow:
             is_unwatched = member.container_id in rollback.unwatched and member.activity is Activity.SERVICE
             if is_unwatched and not comparison.works(member):
                 yield f"{member.name} is failing"
+        for snapshot in views.snapshots.all_ready():
+            if snapshot.name.startswith(rollback.keep_as + RESUMED) and snapshot.volume in rollback.restored_volumes:
+                yield f"what the host wrote while the engine was down is in the snapshot {snapshot.reference}"
         for data in data_of(history.current, (), views):
             if views.snapshots.ready(f"{data.name}@{rollback.keep_as}") is None:
                 yield f"deployment {history.current.number} has no snapshot of {data.name}; the engine's log says why"

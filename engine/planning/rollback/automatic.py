@@ -12,14 +12,14 @@ from engine.aggregates.container import shared_namespaces
 from engine.aggregates.container.restart import wants_restart
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.deployment import Activity, Deployment, HistoryState, Member, Response, Standing, Verdict
-from engine.aggregates.values.container.compose import depends_on, one_off_scope
+from engine.aggregates.values.container.compose import one_off_scope
 from engine.aggregates.values.container.dependencies import Need
 from engine.aggregates.values.labels import OnFailedUpdate
 from engine.aggregates.values.volume.folders import parse_data
 from engine.lib.clock import SECOND_NS
 from engine.lib.errors import Reason, Rejected
 from engine.planning.container.status import is_stopped
-from engine.planning.rollback.members import last_state, version_of
+from engine.planning.rollback.members import last_state, needs_of, version_of
 from engine.planning.rollback.standings import RETRIES_NS, Comparison, uninvolved
 from engine.planning.rollback.targets import best, predecessors
 from engine.planning.rollback.verdicts import counts, is_remainder
@@ -74,22 +74,10 @@ def triggers(history: HistoryState, views: Views) -> Iterator[tuple[Member, OnFa
             continue
         if is_blocked and not (target and member.container_id in target.container_ids):
             yield member, member.on_failure
-        jobs = (other for other, need in _needs(member, current, views) if need is Need.COMPLETED)
+        jobs = (other for other, need in needs_of(member, current, views) if need is Need.COMPLETED)
         for each in (member, *jobs):
             if each.standing is Standing.CHANGED and each.verdict is Verdict.FAILED:
                 yield each, member.on_failure
-
-
-def _needs(member: Member, deployment: Deployment, views: Views) -> Iterator[tuple[Member, Need]]:
-    """Yield the members in the `depends_on` of a member, and in theirs."""
-    project, dependents, seen = member.service.partition("/")[0], [member], {member.service}
-    while dependents:
-        state = last_state(dependents.pop().container_id, views)
-        needs = {f"{project}/{name}": need for name, need in depends_on(state.config.labels if state else None).items()}
-        others = [other for other in deployment.members if other.service in needs]
-        yield from ((other, needs[other.service]) for other in others)
-        dependents += {other.service: other for other in others if other.service not in seen}.values()
-        seen.update(needs)
 
 
 def awaited_jobs(history: HistoryState, views: Views) -> list[str]:
@@ -135,7 +123,7 @@ def target_of(history: HistoryState, comparison: Comparison, boot_id: str, timeo
             raise Rejected(Reason.CONFLICT, f"a client has stopped {state.name} since the update")
     failed = list(triggers(history, views))
     for member, _ in failed:
-        for other, _ in _needs(member, current, views) if member.failure else ():
+        for other, _ in needs_of(member, current, views) if member.failure else ():
             if other.standing is Standing.WORKING and not comparison.works(other):
                 raise Rejected(Reason.CONFLICT, f"{member.name} needs {other.name}, which is unchanged and fails too")
     with_data = any(label is OnFailedUpdate.ROLLBACK_WITH_DATA for _, label in failed)
@@ -168,13 +156,12 @@ def reason_to_skip(history: HistoryState, hashes: Mapping[str, str], views: View
     """Return why `compose up` would repeat a failed update, or "". `hashes` has Compose's `config_hash` by service."""
     states = filter(None, (last_state(member.container_id, views) for member in history.current.members))
     deployed = set(filter(None, map(version_of, states)))
-    image_names = {each.service: each.image for each in deployed if each.service in hashes}
     for version, failure in reversed(history.failed_versions):
-        if version.config_hash:
-            has_same_settings = hashes.get(version.service) == version.config_hash
-        else:
-            has_same_settings = image_names.get(version.service) == version.image
-        if has_same_settings and version not in deployed:
+        if (
+            version.service in hashes
+            and version.config_hash in ("", hashes[version.service])
+            and version not in deployed
+        ):
             with suppress(Rejected):  # The image is gone, so `up` pulls or builds one.
                 if views.images.find(version.image).image_id == version.image_id:
                     return f"{version.service} would get the version that has failed before: {failure}"

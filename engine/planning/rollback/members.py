@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -134,6 +134,18 @@ def revised(
         return replace(member, is_pruned=False)
 
     return tuple(revise(each, states[each.container_id]) if each.container_id in states else each for each in members)
+
+
+def needs_of(member: Member, deployment: Deployment, views: Views) -> Iterator[tuple[Member, Need]]:
+    """Yield the members in the `depends_on` of a member, and in theirs."""
+    project, dependents, seen = member.service.partition("/")[0], [member], {member.service}
+    while dependents:
+        state = last_state(dependents.pop().container_id, views)
+        needs = {f"{project}/{name}": need for name, need in depends_on(state.config.labels if state else None).items()}
+        others = [other for other in deployment.members if other.service in needs]
+        yield from ((other, needs[other.service]) for other in others)
+        dependents += {other.service: other for other in others if other.service not in seen}.values()
+        seen.update(needs)
 
 
 def _jobs(containers: Sequence[ContainerState], services: Collection[str] = ()) -> set[str]:

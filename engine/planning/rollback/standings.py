@@ -58,6 +58,7 @@ class Comparison(NamedTuple):
             member,
             standing=Standing.CHANGED,
             may_exit=original is None or bool(old and old.clean_exits),
+            was_healthy=bool(old and old.first_healthy_at),
             folders=before.folders if before and before.container_id == member.container_id else {},
             verdict=Verdict.GOOD if has_passed else Verdict.UNTRIED,
             failure="",

@@ -8,11 +8,11 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.deployment import Activity, HistoryState, Member, Standing, Verdict
+from engine.aggregates.deployment import Activity, Deployment, HistoryState, Member, Standing, Verdict
 from engine.aggregates.values.container.health import HealthStatus
 from engine.lib.clock import SECOND_NS
 from engine.planning.container.status import has_completed, is_stopped
-from engine.planning.rollback.members import last_state, version_of
+from engine.planning.rollback.members import last_state, needs_of, version_of
 from engine.planning.rollback.targets import best, predecessors
 from engine.projections.views import Views
 
@@ -57,8 +57,19 @@ def counts(member: Member) -> bool:
     return member.activity is not Activity.STOPPED and member.standing is not Standing.IGNORED
 
 
-def with_verdict(member: Member, views: Views, periods: Periods, since: int, now: int) -> Member:
-    """Return a member with its own verdict. One that nobody has tried to start has none."""
+def with_verdicts(deployment: Deployment, views: Views, periods: Periods, now: int) -> tuple[Member, ...]:
+    """Return the members with their own verdicts. One that depends on a failed member is not blamed."""
+    members = tuple(_with_verdict(each, views, periods, deployment.began_at, now) for each in deployment.members)
+    judged = replace(deployment, members=members)
+    return tuple(
+        replace(each, blamed=None)
+        if each.blamed and any(other.failure for other, _ in needs_of(each, judged, views))
+        else each
+        for each in members
+    )
+
+
+def _with_verdict(member: Member, views: Views, periods: Periods, since: int, now: int) -> Member:
     state = views.containers.get(member.container_id)
     if not counts(member) or state is None or not state.run:
         return member
@@ -124,7 +135,7 @@ def _assess(member: Member, state: ContainerState | None, periods: Periods, sinc
         return Assessment(Verdict.UNTRIED, f"{member.name} was removed")
     is_job, is_unchanged = member.activity is Activity.JOB, member.standing is Standing.WORKING
     allows_crashes = periods.allows_crashes or is_unchanged
-    up_since = None if is_job else _up_since(member, state, is_known=allows_crashes)
+    up_since = None if is_job else _up_since(member, state)
     # Restarts must not prolong the time of a container that may crash or exit.
     started_at = (member.may_exit and state.steady_since) or state.started_at
     due_at = max(since, state.client_start_at if allows_crashes else started_at) + periods.timeout_s * SECOND_NS
@@ -149,13 +160,13 @@ def _assess(member: Member, state: ContainerState | None, periods: Periods, sinc
     return Assessment(Verdict.UNTRIED, due_at=due_at)
 
 
-def _up_since(member: Member, state: ContainerState, *, is_known: bool) -> int | None:
+def _up_since(member: Member, state: ContainerState) -> int | None:
     """Return when the observation of a service has begun, in ns; None if it is not up.
 
-    A helper may always exit before its first probe. That is accepted only for a version that has run before.
+    A helper may always exit before its first probe. So only a health check that has passed before must pass again.
     """
     if member.may_exit and 0 < state.steady_since <= state.finished_at and not is_stopped(state):
-        if state.health.status is HealthStatus.NONE or (is_known and not state.first_healthy_at):
+        if state.health.status is HealthStatus.NONE or not (member.was_healthy or state.first_healthy_at):
             return state.steady_since
         return state.first_healthy_at if state.first_healthy_at >= state.steady_since else None
     is_up = state.alive and state.health.status in (HealthStatus.NONE, HealthStatus.HEALTHY)

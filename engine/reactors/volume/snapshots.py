@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from engine.aggregates.catalog import SNAPSHOT
 from engine.aggregates.decider import Cause
 from engine.aggregates.snapshot import (
+    RESUMED,
     CreateSnapshot,
     ReportSnapshotCreated,
     ReportSnapshotFailed,
@@ -143,7 +144,8 @@ class SnapshotReactor:
 
     async def _restore_folder(self, state: SnapshotState, folder: Folder, cause: Cause) -> None:
         log = self._store.log
-        error_text = await self._save_again(state, cause) if state.spec.snapshot_id in self._of_earlier_engine else ""
+        is_resumed = state.spec.snapshot_id in self._of_earlier_engine
+        error_text = await self._save_again(state, folder, cause) if is_resumed else ""
         if not error_text:
             try:
                 await self._files.restore_folder(log.state(SNAPSHOT, state.spec.source).spec.snapshot_id, folder)
@@ -156,16 +158,17 @@ class SnapshotReactor:
         else:
             await log.execute(ReportSnapshotSwapped(reference=state.reference), cause=cause)
 
-    async def _save_again(self, restore: SnapshotState, cause: Cause) -> str:
+    async def _save_again(self, restore: SnapshotState, folder: Folder, cause: Cause) -> str:
         """Take a snapshot of a half-restored folder, which the host may have changed since. Return the error or ""."""
         store = self._store
         taken = {state.reference for state in store.views.snapshots}
-        reference = unused_name(f"{restore.reference}-resumed", taken.__contains__)
-        spec = replace(restore.spec, snapshot_id=store.entropy.hex_id(), source=restore.volume)
+        reference = unused_name(restore.reference + RESUMED, taken.__contains__)
+        spec = replace(restore.spec, snapshot_id=store.entropy.hex_id(), source=folder.name)
         request = CreateSnapshot(reference=reference, at=store.clock.now_ns(), spec=spec)
+        copy = TreeCopy(spec.snapshot_id, folder, restore.spec.snapshot_id)
         await store.log.execute(request, cause=cause)
         try:
-            (size_bytes,) = await self.save_folders([request], Progress())
+            (size_bytes,) = await self._files.copy([copy], Progress(), nullcontext)
         except DriverError as error:
             failure = ReportSnapshotFailed(reference=reference, snapshot_id=spec.snapshot_id, error=error.message)
             await store.report_with_retry(NAME, cause.correlation, failure)

@@ -189,12 +189,14 @@ def test_exits_with_code_0_are_crashes_only_if_they_are_new(tell: Any, first: Be
     tell(story)
 
 
-@pytest.mark.parametrize(("run_s", "expected"), [(20, "good"), (1, "failed")])
-def test_a_changed_service_that_exits_with_code_0_must_pass_its_health_check(
-    tell: Any, run_s: int, expected: str
+@pytest.mark.parametrize(("first_run_s", "expected"), [(20, "failed"), (1, "good")])
+def test_a_service_that_exits_with_code_0_must_pass_a_health_check_that_passed_before(
+    tell: Any, first_run_s: int, expected: str
 ) -> None:
     async def story(shop: Shop) -> None:
-        shop.others["shop-helper-1"] = body_of("helper", Behaviour(after_s=run_s), restart="always", has_check=True)
+        options: dict[str, Any] = {"restart": "always", "has_check": True}
+        await add(shop, "helper", Behaviour(after_s=first_run_s), **options)
+        shop.others["shop-helper-1"] = body_of("helper", Behaviour(after_s=1), version=2, **options)
         await shop.up(ComposeFile())
         await trio.sleep(310)
         assert await verdict(shop) == expected

@@ -81,6 +81,7 @@ def test_a_restore_that_continues_after_a_crash_saves_what_the_host_has_written_
         await trio.sleep(30)
         assert running(shop) == (1, ORDERS)
         assert {DAMAGED, REPAIRED} <= set(await snapshot_sizes(shop))
+        assert events(shop, RolledBack)[0].event.warnings[-1].endswith("-resumed")
 
     tell(story, has_folder=True)
 

@@ -13,7 +13,7 @@ from engine.aggregates.container.lifecycle import Status
 from tests.simulation.drivers.storage import FREE_BYTES, REGISTRY
 from tests.simulation.lives import IMAGE, EngineGoneError
 from tests.simulation.machine import Behaviour
-from tests.simulation.undo.shop import FOLDER, VOLUME, Shop, body_of
+from tests.simulation.undo.shop import COMPOSE, FOLDER, VOLUME, Shop, body_of
 from tests.simulation.undo.test_automatic_rollback import BAD, CRASHING, refusal, reports, up_without_a_snapshot
 from tests.simulation.undo.test_rollback import DAY_S, ORDERS, roll_back, running, snapshot_sizes, tell
 from tests.support.rollback.machine import DAMAGED, ComposeFile
@@ -293,6 +293,18 @@ def test_a_failed_update_that_a_person_has_rolled_back_is_skipped(tell: Any) -> 
         await trio.sleep(30)
         await roll_back(shop)
         assert "shop-app-1 has crashed 3 times" in await reason_to_skip(shop, 2)
+
+    tell(story)
+
+
+def test_a_service_is_not_skipped_for_the_failure_of_its_dependency(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        labels = {COMPOSE + "depends_on": "app:service_started:false"}
+        shop.others["shop-client-1"] = body_of("client", Behaviour(after_s=3, code=1), labels=labels, version=2)
+        await shop.up(CRASHING)
+        assert "It was rolled back" in (await reports(shop))[0]
+        answer = await shop.world.ask("POST", "/deployments/shop/check?service=client=2&service=app=3", status=200)
+        assert answer.json["Skip"] == ""
 
     tell(story)
 

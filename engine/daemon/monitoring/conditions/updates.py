@@ -26,7 +26,9 @@ def failed_updates(store: StateStore) -> Iterator[Condition]:
             yield from _without_response(history.attempted, store)
         if history.skipped:
             cause = f"the update of {history.name} is skipped: {history.skipped}"
-            remedy = "It continues with another image or other settings. `docker compose up` deploys this one anyway."
+            remedy = (
+                "Wait for another image. To deploy other settings, or this version anyway, run `docker compose up`."
+            )
             yield Condition(kind="skipped", subject=history.name, severity=Severity.WARNING, cause=cause, remedy=remedy)
 
 

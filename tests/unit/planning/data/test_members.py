@@ -220,21 +220,23 @@ def test_the_standing_says_how_a_member_is_judged(
 
 
 @pytest.mark.parametrize(
-    ("fields", "is_known", "verdict"),
+    ("fields", "was_healthy", "verdict"),
     [
-        ({}, False, "untried"),
-        ({}, True, "good"),
-        ({"first_healthy_at": SECOND_NS}, False, "good"),
+        ({}, True, "untried"),
+        ({}, False, "good"),
+        ({"first_healthy_at": SECOND_NS}, True, "good"),
         ({"first_healthy_at": 2 * SECOND_NS}, False, "untried"),
-        ({"first_healthy_at": 1, "steady_since": 2}, True, "untried"),
+        ({"first_healthy_at": 1, "steady_since": 2}, False, "untried"),
     ],
 )
 def test_a_service_that_may_exit_is_observed_from_its_first_passed_probe(
-    views: Views, fields: dict[str, Any], is_known: bool, verdict: str
+    views: Views, fields: dict[str, Any], was_healthy: bool, verdict: str
 ) -> None:
     put(views, container(**PERIODIC | fields, health=Health(status=HealthStatus.STARTING)))
-    periods = verdicts.Periods(60, 60, 300, allows_crashes=is_known)
-    assert verdicts.assess([member(may_exit=True)], views, periods, 0, 61 * SECOND_NS).verdict is Verdict(verdict)
+    helper = member(may_exit=True, was_healthy=was_healthy)
+    assert verdicts.assess([helper], views, verdicts.Periods(60, 60, 300), 0, 61 * SECOND_NS).verdict is Verdict(
+        verdict
+    )
 
 
 @pytest.mark.parametrize(
@@ -251,7 +253,8 @@ def test_a_changed_version_is_blamed_for_an_early_failure_unless_the_host_may_be
     views: Views, recorded: dict[str, Any], fields: dict[str, Any], is_blamed: bool
 ) -> None:
     put(views, container(labels=service("web"), **EXITED | {"exit_code": 1, "exits": 1} | fields))
-    found = verdicts.with_verdict(member(**recorded), views, verdicts.Periods(1, 1, 1), 0, 9 * SECOND_NS)
+    update = deployment(2, members=(member(**recorded),), began_at=0)
+    (found,) = verdicts.with_verdicts(update, views, verdicts.Periods(1, 1, 1), 9 * SECOND_NS)
     version = Version(service="web", config_hash="1", image="shop", image_id="id-shop")
     assert (bool(found.failure), found.blamed) == (True, version if is_blamed else None)
 
