@@ -3,6 +3,9 @@
 A trial consists of parts, and a part of rounds. The parts take turns, so that a small budget tries a little of each. A
 round begins only if it is expected to end within the budget. It is never interrupted, because that could hide a failure
 or leave an engine behind, so a round that is slower than expected can exceed the budget.
+
+`make trial NAME=release` runs the rounds that tests/trials.toml gives to a release, of all trials. It records each one,
+and leaves out those that are recorded for the same commit. So it continues after an interruption.
 """
 
 from __future__ import annotations
@@ -18,12 +21,13 @@ import subprocess
 import sys
 import time
 import tomllib
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
+from typing import NamedTuple
 
-from scripts.reference.trial_results import Result, Verdict, checked_out_commit, record, summary
+from scripts.reference.trial_results import Result, Verdict, checked_out_commit, record, recorded_results, summary
 
 ROOT = Path(__file__).parents[1]
 OUTPUT = ROOT / "tests/output/trials"
@@ -42,6 +46,19 @@ NARROWING_VARIABLES = (
     "SURVIVORS",
 )
 """If one of these is set, even to "", a round may do something else than tests/trials.toml says."""
+NEEDS = {
+    "root": '[ "$(id -u)" = 0 ]',
+    "x86-64": '[ "$(uname -m)" = x86_64 ]',
+    "apt": "command -v apt-get",
+    "loop devices": "losetup --find",
+    "dockerd 28 or later": "dockerd --version | grep -E 'version (2[89]|[3-9][0-9])[.]'",
+    "the git history": "git rev-parse --is-shallow-repository | grep false",
+}
+"""The shell commands that check for a need. Any other need is the name of a program on PATH."""
+RELEASE = "release"
+RELEASE_PARTS = ("main", "hosts")
+RELEASE_MINUTES = 100
+OUT_OF_TIME = "did not fit into the budget"
 EXIT_STATUS = {Verdict.PASSED: 0, Verdict.FAILED: 1, Verdict.INCOMPLETE: 3, Verdict.NOT_RUN: 3}
 PYTEST_SKIPS = re.compile(rb"\b(\d+) skipped\b.* in [\d.]+s")
 PYTEST_PASSES = re.compile(rb"\b\d+ passed\b.* in [\d.]+s")
@@ -57,6 +74,8 @@ class Part:
     tests: tuple[str, ...] = ()
     samples: int = 0
     setup: str = ""
+    needs: tuple[str, ...] = ()
+    release: int = 0
 
     @property
     def total_rounds(self) -> int:
@@ -71,6 +90,16 @@ class Trial:
     parts: Mapping[str, Part]
     needs: tuple[str, ...] = ()
     options: str = ""
+    release_part: str = "main"
+
+
+class Step(NamedTuple):
+    """One round of a part of a trial. `number` counts from 0."""
+
+    trial: str
+    name: str
+    part: Part
+    number: int
 
 
 @dataclass(frozen=True)
@@ -84,10 +113,16 @@ class Round:
     has_skipped_all: bool = False
 
 
+Results = dict[str, dict[str, Result]]
+"""By trial and part."""
+
+
 def trials() -> dict[str, Trial]:
+    """Return the trials by name. The needs of a part include those of its trial."""
     tables = tomllib.loads((ROOT / "tests/trials.toml").read_text())
     for table in tables.values():
-        table["parts"] = {name: Part(**part) for name, part in table["parts"].items()}
+        for name, part in table["parts"].items():
+            table["parts"][name] = Part(**part | {"needs": (*table.get("needs", ()), *part.get("needs", ()))})
     return {name: Trial(**table) for name, table in tables.items()}
 
 
@@ -96,10 +131,12 @@ def listing() -> str:
         "Run one with `make trial NAME=...`. MINUTES=10 sets a time budget, and PART=... chooses parts, with commas.",
         "The times are estimates for a complete run on two processors.",
         "",
+        f"{RELEASE:15}The whole suite, and a share of each trial below. It continues after an interruption.",
+        f"{'':15}Takes {RELEASE_MINUTES} minutes for each of its parts: {', '.join(RELEASE_PARTS)}.",
     ]
     for name, trial in trials().items():
         minutes = sum(part.minutes * part.total_rounds for part in trial.parts.values())
-        needs = f" Needs {'; '.join(trial.needs)}." if trial.needs else ""
+        needs = f" Needs {', '.join(trial.needs)}." if trial.needs else ""
         options = f" Options: {trial.options}" if trial.options else ""
         lines += [f"{name:15}{trial.what}", f"{'':15}Takes {minutes:.0f} minutes.{needs}{options}"]
         if len(trial.parts) > 1:
@@ -107,42 +144,82 @@ def listing() -> str:
     return "\n".join(lines)
 
 
-def run_within(
-    budget_s: float, parts: Mapping[str, Part], run_round: Callable[[str, Part, int], Round]
-) -> dict[str, Result]:
-    """Run the rounds that fit into a budget, and return the result of each part.
+def in_turns(trial: str, parts: Mapping[str, Part]) -> Iterator[Step]:
+    """Yield the first round of each part, then the second, and so on."""
+    for number in range(max(part.total_rounds for part in parts.values())):
+        yield from (Step(trial, name, part, number) for name, part in parts.items() if number < part.total_rounds)
 
-    After Ctrl-C, the results of the finished rounds are returned, so that a failure among them is not lost.
+
+def release_steps(release_part: str) -> list[Step]:
+    """Return the rounds of a release: all of the suite, and then those of the other trials in turns."""
+    shares = [
+        [step for step in in_turns(name, trial.parts) if step.number < step.part.release]
+        for name, trial in trials().items()
+        if trial.release_part == release_part
+    ]
+    steps = filter(None, itertools.chain.from_iterable(itertools.zip_longest(*shares)))
+    return sorted(steps, key=lambda step: step.trial != "suite")
+
+
+def no_results(parts: Mapping[str, Part]) -> dict[str, Result]:
+    return {name: Result(rounds=part.total_rounds, samples=part.samples) for name, part in parts.items()}
+
+
+@cache
+def machine_has(need: str) -> bool:
+    command = NEEDS.get(need, f"command -v {shlex.quote(need)}")
+    return subprocess.run(["sh", "-c", command], cwd=ROOT, capture_output=True, check=False).returncode == 0
+
+
+def run_within(
+    budget_s: float,
+    steps: Iterable[Step],
+    results: Results,
+    run_round: Callable[[Step], Round],
+    on_result: Callable[[str], None] = lambda _: None,
+) -> None:
+    """Run the rounds that fit into a budget. Ctrl-C ends this without an error, so that no failure is lost.
 
     Args:
         budget_s: The time for all rounds together; infinite for a complete trial.
-        parts: The parts by name.
-        run_round: Runs a round, given the part's name, the part, and the round's index from 0.
+        steps: The rounds, in the order in which they are to run.
+        results: The results so far, which are updated. Rounds that they include do not run again.
+        run_round: Runs a round.
+        on_result: Called with the name of a trial whose results have changed.
     """
-    done: dict[str, list[Round]] = {name: [] for name in parts}
-    indexes = range(max(part.total_rounds for part in parts.values()))
     with contextlib.suppress(KeyboardInterrupt):
-        for index, (name, part) in itertools.product(indexes, parts.items()):
-            rounds = done[name]
+        for step in steps:
+            result, part = results[step.trial][step.name], step.part
             # A failure ends a part that only repeats itself with other seeds, but not one with a list of tests.
-            has_ended = index >= part.total_rounds or not (part.tests or all(each.has_passed for each in rounds))
-            expected_s = sum(each.seconds for each in rounds) / len(rounds) if rounds else 60 * part.minutes
-            if not has_ended and expected_s <= budget_s:
-                rounds.append(run_round(name, part, index))
-                budget_s -= rounds[-1].seconds
-    return {
-        name: Result(
-            rounds=parts[name].total_rounds,
-            passed=sum(each.has_passed and not each.has_skipped_all for each in rounds),
-            failed_seeds=[each.seed for each in rounds if not each.has_passed],
-            skipped_tests=sum(each.skipped_tests for each in rounds),
-        )
-        for name, rounds in done.items()
-    }
+            if step.number != result.attempted or (result.failed_seeds and not part.tests):
+                continue
+            expected_s = result.seconds / result.attempted if result.attempted else 60 * part.minutes
+            if missing := [need for need in part.needs if not machine_has(need)]:
+                result = replace(result, obstacle=f"needs {', '.join(missing)}")
+            elif expected_s > budget_s:
+                result = replace(result, obstacle=OUT_OF_TIME)
+            else:
+                ended = run_round(step)
+                result, budget_s = with_round(result, ended), budget_s - ended.seconds
+            results[step.trial][step.name] = result
+            on_result(step.trial)
 
 
-def run_script(trial_name: str, trial: Trial, first_seed: int, name: str, part: Part, index: int) -> Round:
+def with_round(result: Result, ended: Round) -> Result:
+    return replace(
+        result,
+        passed=result.passed + (ended.has_passed and not ended.has_skipped_all),
+        failed_seeds=result.failed_seeds + [ended.seed] * (not ended.has_passed),
+        skipped_rounds=result.skipped_rounds + (ended.has_passed and ended.has_skipped_all),
+        skipped_tests=result.skipped_tests + ended.skipped_tests,
+        seconds=round(result.seconds + ended.seconds, 2),
+        obstacle="",
+    )
+
+
+def run_script(first_seed: int, step: Step) -> Round:
     """Run one round of a part. Its output is shown, and is also kept in a file."""
+    trial_name, name, part, index = step
     seed = first_seed + index * SEEDS_PER_ROUND
     variables = {"ISHMAEL_SEED": str(seed)}
     if part.tests:
@@ -160,7 +237,7 @@ def run_script(trial_name: str, trial: Trial, first_seed: int, name: str, part: 
     environment.pop("PYTHONDONTWRITEBYTECODE", None)
     script = f"{part.setup}\n{part.run}" if index == 0 else part.run
     command = ["bash", "-ec", script]
-    if "root" in trial.needs:
+    if "root" in part.needs:
         # Some trials start engines without pytest, which has tests/support/shared_mounts.py for this.
         command = ["unshare", "--mount", "--propagation=slave", "bash", "-ec", f"mount --make-rshared /\n{script}"]
     arguments = " ".join(f"{variable}={shlex.quote(value)}" for variable, value in variables.items())
@@ -190,25 +267,28 @@ def chosen_parts(trial: Trial) -> dict[str, Part]:
     return parts
 
 
-def budget_s() -> float:
+def budget_s(default_minutes: float = math.inf) -> float:
     try:
-        return 60 * float(os.environ.get("MINUTES") or math.inf)
+        return 60 * float(os.environ.get("MINUTES") or default_minutes)
     except ValueError:
         raise SystemExit("MINUTES must be a number, such as 10 or 0.5.") from None
 
 
-def run(name: str, trial: Trial) -> int:
-    """Run a trial, print and record its result, and return 0 only if all of it has run and passed."""
-    parts, budget = chosen_parts(trial), budget_s()
-    if "root" in trial.needs:
+def prepare(name: str, steps: Iterable[Step]) -> Callable[[Step], Round]:
+    """Install the tools that the rounds need, draw a seed, and return the function that runs a round."""
+    if any("root" in step.part.needs for step in steps):
         if os.geteuid() != 0:
             raise SystemExit(f"The trial {name} needs root.")
         if status := subprocess.call(["make", "tools"], cwd=ROOT):
-            return status
-    commit = checked_out_commit(ROOT)
-    seed = int(os.environ.get("ISHMAEL_SEED") or 1 + secrets.randbelow(1_000_000_000))
-    ran = run_within(budget, parts, partial(run_script, name, trial, seed))
-    results = {each: ran.get(each, Result(rounds=part.total_rounds)) for each, part in trial.parts.items()}
+            raise SystemExit(status)
+    return partial(run_script, int(os.environ.get("ISHMAEL_SEED") or 1 + secrets.randbelow(1_000_000_000)))
+
+
+def run(name: str, trial: Trial) -> int:
+    """Run a trial, print and record its result, and return 0 only if all of it has run and passed."""
+    steps, budget = list(in_turns(name, chosen_parts(trial))), budget_s()
+    run_round, commit, results = prepare(name, steps), checked_out_commit(ROOT), no_results(trial.parts)
+    run_within(budget, steps, {name: results}, run_round)
     verdict, details = summary(results)
     if narrowing := [variable for variable in NARROWING_VARIABLES if variable in os.environ]:
         verdict = Verdict.INCOMPLETE if verdict is Verdict.PASSED else verdict
@@ -222,10 +302,66 @@ def run(name: str, trial: Trial) -> int:
     return EXIT_STATUS[verdict]
 
 
+def release() -> int:
+    """Run or continue a part of the release's checks. Return 0 if each round that this machine can run has passed."""
+    release_part, budget = os.environ.get("PART") or RELEASE_PARTS[0], budget_s(RELEASE_MINUTES)
+    if release_part not in RELEASE_PARTS:
+        raise SystemExit(f"There is no part {release_part}. A release has: {', '.join(RELEASE_PARTS)}.")
+    if narrowing := [variable for variable in NARROWING_VARIABLES if variable in os.environ]:
+        raise SystemExit(f"Unset {narrowing[0]}, which would change what runs.")
+    steps = release_steps(release_part)
+    run_round, commit = prepare(RELEASE, steps), checked_out_commit(ROOT)
+    if commit is None:
+        raise SystemExit("A release is checked in a clone without changes. Commit them, or see `git status`.")
+    recorded = recorded_results(ROOT, commit)
+    results = {name: without_share(trial) | recorded.get(name, {}) for name, trial in trials().items()}
+
+    def save(name: str) -> None:
+        if commit != checked_out_commit(ROOT):
+            raise SystemExit("The checkout has changed. The rounds before that are recorded in docs/reliability.md.")
+        record(ROOT, commit, name, results[name])
+
+    for name in results:
+        save(name)
+    run_within(budget, steps, results, run_round, save)
+    return report_release(commit, steps, results)
+
+
+def without_share(trial: Trial) -> dict[str, Result]:
+    """Return empty results for a trial. If a release runs none of its rounds, they say why."""
+    results = no_results(trial.parts)
+    if any(part.release for part in trial.parts.values()):
+        return results
+    obstacles = {name: f"a round takes {part.minutes:.0f} minutes" for name, part in trial.parts.items()}
+    return {name: replace(result, obstacle=obstacles[name]) for name, result in results.items()}
+
+
+def report_release(commit: str, steps: Iterable[Step], results: Results) -> int:
+    """Print what has become of each trial and of the release, and return the exit status."""
+    print()
+    for name, parts in results.items():
+        verdict, details = summary(parts)
+        print(f"{name}: {verdict}", *details, sep="\n  ")
+    possible = [step for step in steps if all(map(machine_has, step.part.needs))]
+    left = sum(step.number >= results[step.trial][step.name].attempted for step in possible)
+    if failed := [name for name, parts in results.items() if summary(parts)[0] is Verdict.FAILED]:
+        verdict, text = Verdict.FAILED, f"See the output of {', '.join(failed)} in tests/output/trials."
+    elif left:
+        verdict, text = Verdict.INCOMPLETE, f"{left} of {len(possible)} rounds are left. Run it again to continue."
+    elif not any(results[step.trial][step.name].passed for step in possible):
+        verdict, text = Verdict.NOT_RUN, "This machine can run none of its rounds."
+    else:
+        verdict, text = Verdict.PASSED, "The lines above name what was left out."
+    print(f"\n{RELEASE} of {commit}: {verdict}", text, "Recorded in docs/reliability.md.", sep="\n  ")
+    return EXIT_STATUS[verdict]
+
+
 def main(name: str = "") -> int:
     if not name:
         print(listing())
         return 0
+    if name == RELEASE:
+        return release()
     if name not in trials():
         raise SystemExit(f"There is no trial {name}. `make trial` lists them.")
     return run(name, trials()[name])

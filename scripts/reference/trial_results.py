@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import json
+import math
 import subprocess
 import tomllib
 from collections.abc import Mapping
@@ -33,15 +34,27 @@ class Result:
 
     Attributes:
         rounds: The number of rounds in a complete run.
+        samples: The number of seeds, kills or attempts in a round; 0 if the part does not count them.
         passed: The number of rounds that have passed.
         failed_seeds: The seed of each round that has failed.
+        skipped_rounds: The number of rounds that have skipped all of their tests. They count as not run.
         skipped_tests: The number of tests that pytest has skipped, in all rounds together.
+        seconds: The duration of all rounds together.
+        obstacle: Why a round that was asked for has not run, such as "needs root"; "" if there is none.
     """
 
     rounds: int
+    samples: int = 0
     passed: int = 0
     failed_seeds: list[int] = field(default_factory=list)
+    skipped_rounds: int = 0
     skipped_tests: int = 0
+    seconds: float = 0
+    obstacle: str = ""
+
+    @property
+    def attempted(self) -> int:
+        return self.passed + len(self.failed_seeds) + self.skipped_rounds
 
     @property
     def not_run(self) -> int:
@@ -53,21 +66,26 @@ def summary(results: Mapping[str, Result]) -> tuple[Verdict, list[str]]:
     parts = results.items()
     lists = {
         "Failed": [f"`{name}` (seed {seed})" for name, part in parts for seed in part.failed_seeds],
-        "Passed": [_rounds(name, part.passed, part.rounds) for name, part in parts if part.passed],
-        "Not run": [_rounds(name, part.not_run, part.rounds) for name, part in parts if part.not_run],
+        "Passed": [_size(name, part.passed, part.rounds, part.samples) for name, part in parts if part.passed],
+        "Could not run": [f"`{name}` ({part.obstacle})" for name, part in parts if part.obstacle],
+        "Not run": [
+            _size(name, part.not_run, part.rounds) for name, part in parts if part.not_run and not part.obstacle
+        ],
         "Skipped tests": [f"{part.skipped_tests} in `{name}`" for name, part in parts if part.skipped_tests],
     }
     if lists["Failed"]:
         verdict = Verdict.FAILED
     elif lists["Passed"]:
-        verdict = Verdict.INCOMPLETE if lists["Not run"] else Verdict.PASSED
+        verdict = Verdict.INCOMPLETE if any(part.not_run for _, part in parts) else Verdict.PASSED
     else:
         verdict = Verdict.NOT_RUN
     return verdict, [f"{title}: {', '.join(items)}." for title, items in lists.items() if items]
 
 
-def _rounds(name: str, count: int, total: int) -> str:
-    return f"`{name}`" if count == total else f"`{name}` ({count} of {total} rounds)"
+def _size(name: str, count: int, total: int, samples_per_round: int = 0) -> str:
+    sizes = [f"{count} of {total} rounds"] * (count != total)
+    sizes += [f"{count * samples_per_round:,} samples"] * (samples_per_round > 0)
+    return f"`{name}` ({', '.join(sizes)})" if sizes else f"`{name}`"
 
 
 def checked_out_commit(root: Path) -> str | None:
@@ -84,16 +102,18 @@ def checked_out_commit(root: Path) -> str | None:
     return _git(root, "rev-parse", "--short=8", "HEAD").stdout.strip()
 
 
+def recorded_results(root: Path, commit: str) -> dict[str, dict[str, Result]]:
+    """Return the results for a commit, by trial and part."""
+    recorded, trials = _read(root)
+    return trials if recorded == commit else {}
+
+
 def record(root: Path, commit: str, trial: str, results: Mapping[str, Result]) -> None:
     """Add a trial's results, and drop those of any other commit.
 
     If a part has run before on this commit, a failure is kept, and otherwise the run with more rounds.
     """
-    if not any(result.passed or result.failed_seeds for result in results.values()):
-        return
-    recorded, trials = _read(root)
-    if recorded != commit:
-        trials = {}
+    trials = recorded_results(root, commit)
     parts = trials.setdefault(trial, {})
     for name, result in results.items():
         parts[name] = max(result, parts.get(name, result), key=lambda each: (len(each.failed_seeds), each.passed))
@@ -105,10 +125,11 @@ def page(root: Path) -> str:
     """Return the text of docs/reliability.md with the current table."""
     commit, trials = _read(root)
     lines = [f"These are the results for the commit {commit}." if commit else "No result has been recorded yet."]
-    lines += ["", "| Trial | Result | Parts |", "|---|---|---|"]
+    lines += ["", "| Trial | Result | Minutes | Parts |", "|---|---|--:|---|"]
     for name in tomllib.loads((root / "tests/trials.toml").read_text()):
-        verdict, details = summary(trials.get(name, {}))
-        lines.append(f"| `{name}` | {verdict} | {' '.join(details)} |")
+        verdict, details = summary(parts := trials.get(name, {}))
+        minutes = math.ceil(sum(part.seconds for part in parts.values()) / 60)
+        lines.append(f"| `{name}` | {verdict} | {minutes or ''} | {' '.join(details)} |")
     before, _, rest = (root / PAGE).read_text().partition(BEGIN)
     return "".join((before, BEGIN, "\n".join(lines), "\n\n", END, rest.partition(END)[2]))
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from scripts.trial import trials
+from scripts.trial import RELEASE_PARTS, trials
 from tests.architecture.docs.test_docs import ROOT, SOURCE_PATH, pages
 
 
@@ -28,7 +28,7 @@ def test_make_alone_lists_the_targets() -> None:
 def test_make_trial_lists_each_trial_with_its_time(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("NAME", "outer")
     monkeypatch.setenv("MAKEFLAGS", "-- NAME=outer")
-    assert re.findall(r"^(\S+) +.+\n +Takes ", make("trial"), re.MULTILINE) == list(trials())
+    assert re.findall(r"^(\S+) +.+\n +Takes ", make("trial"), re.MULTILINE) == ["release", *trials()]
 
 
 def test_the_targets_and_trials_that_pages_and_workflows_name_exist() -> None:
@@ -37,9 +37,9 @@ def test_the_targets_and_trials_that_pages_and_workflows_name_exist() -> None:
     texts += [path.read_text() for path in ROOT.glob(".github/workflows/*.yml")]
     text = "\n".join(texts)
     assert set(re.findall(r"(?:`|sudo |run: )make ([a-z-]+)", text)) - targets == set()
-    assert set(re.findall(r"make trial NAME=([a-z0-9-]+)", text)) - trials().keys() == set()
+    assert set(re.findall(r"make trial NAME=([a-z0-9-]+)", text)) - trials().keys() == {"release"}
     for name, part in re.findall(r"make trial NAME=([a-z0-9-]+) PART=([a-z0-9-]+)", text):
-        assert part in trials()[name].parts
+        assert part in (RELEASE_PARTS if name == "release" else trials()[name].parts)
 
 
 def test_the_scripts_of_trials_are_valid_and_name_existing_files() -> None:

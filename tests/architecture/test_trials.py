@@ -3,19 +3,21 @@
 from __future__ import annotations
 
 import math
+import signal
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
 from scripts import trial
 from scripts.reference.trial_results import BEGIN, END, PAGE, RESULTS, Verdict, page, summary
-from scripts.trial import ROOT, Part, Round, run_within, trials
+from scripts.trial import ROOT, Part, Round, Step, in_turns, no_results, release_steps, run_within, trials
 
 EXAMPLE = """
 [quick]
 what = "Passes unless FAIL is set."
-parts.first = { minutes = 0.01, rounds = 2, run = 'test -z "$FAIL"; echo "3 passed, 1 skipped in 0.01s"' }
+parts.first = { minutes = 0.01, rounds = 2, release = 1, run = 'test -z "$FAIL"; echo "3 passed, 1 skipped in 0.01s"' }
 parts.second = { minutes = 10, run = "true" }
 [other]
 what = "Passes."
@@ -23,11 +25,33 @@ parts.only = { minutes = 0.01, run = "true" }
 [skipping]
 what = "Skips all of its tests."
 parts.only = { minutes = 0.01, run = 'echo "2 skipped in 0.01s"' }
+[counting]
+what = "Notes each round in the file COUNT, and runs IN_SECOND_ROUND."
+[counting.parts.only]
+minutes = 0.01
+rounds = 5
+release = 3
+samples = 10
+run = 'echo $ISHMAEL_SEED >> $COUNT; [ $ISHMAEL_SEED != 10007 ] || eval "$IN_SECOND_ROUND"'
+[needy]
+what = "Cannot run."
+parts.only = { minutes = 0.01, release = 1, needs = ["no-such-program"], run = "false" }
 """
 
 
 def test_there_are_at_most_twenty_trials() -> None:
-    assert len(trials()) <= 20
+    assert len(["release", *trials()]) <= 20
+
+
+@pytest.mark.parametrize("release_part", trial.RELEASE_PARTS)
+def test_each_part_of_a_release_is_expected_to_fit_into_its_budget(release_part: str) -> None:
+    assert 0 < sum(step.part.minutes for step in release_steps(release_part)) <= trial.RELEASE_MINUTES
+
+
+def test_a_release_has_the_whole_suite_and_a_share_of_each_trial_with_short_rounds() -> None:
+    assert all(part.release == part.total_rounds for part in trials()["suite"].parts.values())
+    shared = {step.trial for release_part in trial.RELEASE_PARTS for step in release_steps(release_part)}
+    assert all(part.minutes > 60 for name in trials().keys() - shared for part in trials()[name].parts.values())
 
 
 def test_the_trial_fuzz_runs_every_fuzzer() -> None:
@@ -55,17 +79,18 @@ def test_parts_take_turns_while_their_rounds_fit(budget_s: float, order: str, ve
     }
     started = []
 
-    def run_round(name: str, part: Part, index: int) -> Round:
-        started.append(name)
-        return Round(seed=index, has_passed=True, seconds={"a": 100, "b": 600, "c": 10}[name])
+    def run_round(step: Step) -> Round:
+        started.append(step.name)
+        return Round(seed=0, has_passed=True, seconds={"a": 100, "b": 600, "c": 10}[step.name])
 
-    assert summary(run_within(budget_s, parts, run_round))[0] is verdict
+    run_within(budget_s, in_turns("", parts), {"": (results := no_results(parts))}, run_round)
+    assert summary(results)[0] is verdict
     assert started == order.split()
 
 
 @pytest.fixture
 def checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Return a repository with three small trials, in which `trial.main` runs."""
+    """Return a repository with small trials, in which `trial.main` runs."""
     root = tmp_path / "checkout"
     for name, text in {
         "tests/trials.toml": EXAMPLE,
@@ -81,6 +106,7 @@ def checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     for variable in (*trial.NARROWING_VARIABLES, "PART", "MINUTES"):
         monkeypatch.delenv(variable, raising=False)
     monkeypatch.setenv("ISHMAEL_SEED", "7")
+    monkeypatch.setenv("COUNT", str(tmp_path / "count"))
     return root
 
 
@@ -96,8 +122,8 @@ def row(root: Path, name: str) -> str:
 def test_a_trial_that_is_cut_short_says_what_did_not_fit(checkout: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MINUTES", "5")
     assert trial.main("quick") == 3
-    details = "Passed: `first`. Not run: `second`. Skipped tests: 2 in `first`."
-    assert row(checkout, "quick") == f"| `quick` | incomplete | {details} |"
+    details = "Passed: `first`. Could not run: `second` (did not fit into the budget). Skipped tests: 2 in `first`."
+    assert row(checkout, "quick") == f"| `quick` | incomplete | 1 | {details} |"
     assert "| not run |" in row(checkout, "other")
 
 
@@ -106,7 +132,7 @@ def test_a_later_pass_does_not_hide_a_failure(checkout: Path, monkeypatch: pytes
     assert trial.main("quick") == 1
     monkeypatch.delenv("FAIL")
     assert trial.main("quick") == 0
-    assert "| failed | Failed: `first` (seed 7)." in row(checkout, "quick")
+    assert "| failed | 1 | Failed: `first` (seed 7)." in row(checkout, "quick")
 
 
 def test_a_round_that_skips_all_of_its_tests_has_not_passed(checkout: Path) -> None:
@@ -116,13 +142,14 @@ def test_a_round_that_skips_all_of_its_tests_has_not_passed(checkout: Path) -> N
 
 @pytest.mark.parametrize(("has_passed", "verdict"), [(True, Verdict.INCOMPLETE), (False, Verdict.FAILED)])
 def test_an_interrupted_trial_reports_its_finished_rounds(has_passed: bool, verdict: Verdict) -> None:
-    def run_round(name: str, part: Part, index: int) -> Round:
-        if name == "b":
+    def run_round(step: Step) -> Round:
+        if step.name == "b":
             raise KeyboardInterrupt
-        return Round(seed=index, has_passed=has_passed, seconds=1)
+        return Round(seed=0, has_passed=has_passed, seconds=1)
 
     parts = {name: Part(run="", minutes=1) for name in "ab"}
-    assert summary(run_within(math.inf, parts, run_round))[0] is verdict
+    run_within(math.inf, in_turns("", parts), {"": (results := no_results(parts))}, run_round)
+    assert summary(results)[0] is verdict
 
 
 @pytest.mark.parametrize(("variable", "value"), [("PYTEST_ADDOPTS", "--collect-only"), ("ISHMAEL_SAMPLES", "")])
@@ -154,3 +181,47 @@ def test_runs_with_fewer_samples_or_changed_code_are_not_recorded(
     (checkout / "code.py").touch()
     assert trial.main("other") == 0
     assert (checkout / PAGE).read_text() == BEGIN + END
+
+
+def test_a_release_runs_the_shares_and_says_why_others_could_not_run(checkout: Path) -> None:
+    assert trial.main("release") == 0
+    assert "Passed: `only` (3 of 5 rounds, 30 samples). Not run: `only` (2 of 5 rounds)." in row(checkout, "counting")
+    assert "| not run |  | Could not run: `only` (needs no-such-program). |" in row(checkout, "needy")
+    assert "Could not run: `only` (a round takes" in row(checkout, "other")
+
+
+def test_a_release_that_was_killed_continues_on_the_same_commit_only(
+    checkout: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    program = f"from scripts import trial; trial.ROOT = trial.Path('{checkout}'); trial.OUTPUT = trial.ROOT.parent"
+    command = f'export IN_SECOND_ROUND="kill -9 $$"; exec {sys.executable} -c "{program}; trial.main(\'release\')"'
+    assert subprocess.run(["sh", "-c", command], cwd=ROOT, capture_output=True).returncode == -signal.SIGKILL
+    assert trial.main("release") == trial.main("release") == 0
+    assert (tmp_path / "count").read_text().split() == ["7", "10007", "10007", "20007"]
+    (checkout / "code.py").touch()
+    commit(checkout)
+    assert trial.main("release") == 0
+    assert (tmp_path / "count").read_text().split()[4:] == ["7", "10007", "20007"]
+
+
+def test_a_release_keeps_a_failure_and_runs_the_other_trials(checkout: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("FAIL", "1")
+    assert trial.main("release") == 1
+    monkeypatch.delenv("FAIL")
+    assert trial.main("release") == 1
+    assert "3 of 5 rounds" in row(checkout, "counting")
+
+
+def test_a_release_is_incomplete_if_its_budget_is_too_small(checkout: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("MINUTES", "0.001")
+    assert trial.main("release") == 3
+    assert "did not fit" in row(checkout, "counting")
+
+
+def test_a_release_stops_when_the_checkout_changes(checkout: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("IN_SECOND_ROUND", "touch code.py")
+    with pytest.raises(SystemExit, match="has changed"):
+        trial.main("release")
+    assert "1 of 5 rounds" in row(checkout, "counting")
+    with pytest.raises(SystemExit, match="without changes"):
+        trial.main("release")

@@ -1,6 +1,6 @@
 """An upgrade from a release while its containers run, and so its supervisor and its resolver.
 
-`make trial NAME=upgrade FORMER=...` names the release's source tree in ISHMAEL_FORMER. The tests
+`make trial NAME=upgrade` names the release's source tree in ISHMAEL_FORMER. The tests
 share one host, and run in this order: the last one ends the former supervisor.
 """
 

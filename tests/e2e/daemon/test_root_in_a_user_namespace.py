@@ -1,4 +1,4 @@
-"""The smallest guest: root in a user namespace with one id. `make trial NAME=lxc` has one with 65,536."""
+"""The smallest guest: root in a user namespace with one id. `make trial NAME=guest PART=lxc` has 65,536."""
 
 from __future__ import annotations
 

@@ -12,7 +12,7 @@ from tests.sampling import TRIAL
 from tests.support.engine import Engine
 
 MB = 1_000_000
-IS_FULL_TRIAL = TRIAL == "full-disk"
+IS_FULL_TRIAL = TRIAL == "crash"
 
 
 @contextlib.contextmanager

@@ -1,4 +1,4 @@
-"""A real engine with `keep-free` on a small disk. The trial `full-disk` runs it with 1,000 images on 1 GB."""
+"""A real engine with `keep-free` on a small disk. The trial `crash` runs it with 1,000 images on 1 GB."""
 
 from __future__ import annotations
 
