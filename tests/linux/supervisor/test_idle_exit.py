@@ -5,9 +5,13 @@ from __future__ import annotations
 import errno
 import os
 import signal
+import socket
+from functools import partial
+from typing import Any
 
 import pytest
 import trio
+import trio.testing
 
 from engine.drivers.linux.runtime import connection, driver
 from engine.drivers.linux.supervisor.protocol import messages
@@ -59,6 +63,33 @@ async def test_requests_that_wait_for_a_supervisor_keep_their_order(port: Runtim
             nursery.start_soon(request, "second")
             await request("first")
         assert sent == ["first", "second"]
+
+
+async def test_an_attachment_outwaits_a_slow_supervisor_and_gets_the_output(
+    port: RuntimeFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Otherwise a later start could succeed, and `docker run` would end with code 0 and without output."""
+    may_start, real = trio.Event(), trio.run_process
+
+    async def start_slowly(*arguments: Any, **options: Any) -> Any:
+        await may_start.wait()
+        return await real(*arguments, **options)
+
+    await until_dismissed(port)
+    launch, (ours, theirs) = port.launch("echo", "ahoy"), socket.socketpair()
+    attach = partial(port.runtime.attach, stdin=False, stdout=True, stderr=True, multiplexed=False)
+    with ours, theirs:
+        async with trio.open_nursery() as nursery:
+            with monkeypatch.context() as slow:
+                slow.setattr(trio, "run_process", start_slowly)
+                slow.setattr(connection, "REQUEST_WAIT_S", 0.01)
+                nursery.start_soon(attach, launch.container_id, theirs.fileno())
+                await trio.testing.wait_all_tasks_blocked()
+                with pytest.raises(DriverError, match="not reachable"):
+                    await port.runtime.signal("nobody", signal.SIGTERM)
+            may_start.set()
+            await port.runtime.start(launch)
+        assert ours.recv(100) == b"ahoy\n"
 
 
 @pytest.mark.slow

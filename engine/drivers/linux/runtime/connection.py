@@ -389,6 +389,7 @@ class Connection:
         fds: tuple[int, ...] = (),
         *,
         sent: Callable[[], object] = lambda: None,
+        is_patient: bool = False,
     ) -> Reply:
         """Send a request and return the reply. Requests are sent in the order of the calls.
 
@@ -397,6 +398,7 @@ class Connection:
             arguments: The request's arguments.
             fds: Descriptors to pass.
             sent: Called when the supervisor has the request. It handles later requests after it.
+            is_patient: Wait for a supervisor without the limit `REQUEST_WAIT_S`.
 
         Raises:
             SupervisorError: The request has failed.
@@ -406,7 +408,7 @@ class Connection:
             self._used_at = trio.current_time()
         if (self._sock is None or self._waiting.locked()) and not self._is_shut_down:
             self._needed.set()
-            with trio.move_on_after(REQUEST_WAIT_S):
+            with trio.move_on_after(math.inf if is_patient else REQUEST_WAIT_S):
                 async with self._waiting:
                     await self._connected.wait()
         sock = self._sock

@@ -441,9 +441,10 @@ class LinuxRuntime:
         fds: tuple[int, ...] = (),
         *,
         sent: Callable[[], object] = lambda: None,
+        is_patient: bool = False,
     ) -> Reply:
         try:
-            return await self._connection.request(verb, arguments, fds, sent=sent)
+            return await self._connection.request(verb, arguments, fds, sent=sent, is_patient=is_patient)
         except SupervisorError as failure:
             kind = ErrorKind.NOT_FOUND if failure.errno == errno.ESRCH else ErrorKind.SYSTEM
             raise DriverError(verb.name, failure.message, errno=failure.errno, kind=kind) from failure
@@ -606,7 +607,9 @@ class LinuxRuntime:
             detach_keys=detach_keys,
             early_input=early_input,
         )
-        attachment_id = await self._request(messages.ATTACH, request, (client_fd,), sent=registered)
+        # A container's start does not wait for this request. If it gave up, that run would lose its output unnoticed.
+        fds, is_patient = (client_fd,), not (exec_id or run)
+        attachment_id = await self._request(messages.ATTACH, request, fds, sent=registered, is_patient=is_patient)
         ended = self._attachments.setdefault(attachment_id, trio.Event())
         try:
             await ended.wait()
