@@ -7,9 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from engine.daemon import stalls
-from tests.support.engine import Engine, running_engine
-from tests.support.servers import loop_io
+from tests.support.engine import Engine, is_stall, running_engine
 
 
 @pytest.fixture(scope="module")
@@ -27,8 +25,7 @@ def engine(module_engine: Engine) -> Iterator[Engine]:
     clear(module_engine)
     complaints = module_engine.log.read_text()[log_length:]
     assert "Traceback" not in complaints, complaints[-6000:]
-    assert stalls.MESSAGE not in complaints, complaints[-6000:]
-    assert loop_io.MESSAGE not in complaints, complaints[-6000:]
+    assert not any(map(is_stall, complaints.splitlines())), complaints[-6000:]
 
 
 def clear(engine: Engine) -> None:

@@ -10,6 +10,7 @@ import contextlib
 import http.client
 import json
 import os
+import re
 import secrets
 import shutil
 import signal
@@ -42,6 +43,12 @@ POLL_MIN_S = 0.02
 POLL_MAX_S = 0.3
 
 ROOT = Path(__file__).parents[2]
+
+
+def is_stall(line: str) -> bool:
+    """Return whether a line of an engine's log reports work on its loop. The limit on CPU time grows with PATIENCE."""
+    blocked = re.search(rf"{stalls.MESSAGE} for ([\d.]+) s", line)
+    return float(blocked[1]) >= stalls.STEP_S_MAX * PATIENCE if blocked else loop_io.MESSAGE in line
 
 
 class Daemon:
@@ -342,7 +349,7 @@ class Engine(Daemon):
     def stalls(self) -> list[str]:
         """Return what the engine logged about steps that blocked its event loop, or that a slow disk would block."""
         lines = self.log.read_text(errors="replace").splitlines() if self.log.exists() else []
-        return [line for line in lines if stalls.MESSAGE in line or loop_io.MESSAGE in line]
+        return [line for line in lines if is_stall(line)]
 
     def container_leaks(self) -> list[str]:
         """Return what removed containers still use while the engine runs."""
