@@ -10,7 +10,6 @@ import socket
 import struct
 import subprocess
 import tracemalloc
-from pathlib import Path
 
 import pytest
 import trio
@@ -32,6 +31,7 @@ from tests.support.network.netns import (
     open_world,
     published,
     running,
+    tracked_flows,
 )
 
 pytestmark = pytest.mark.root
@@ -422,7 +422,7 @@ async def test_a_client_whose_first_packet_was_lost_reaches_the_next_container(
         client.setblocking(False)
         assert client.connect_ex((HOST_ADDRESS, 8080)) == errno.EINPROGRESS
         with trio.fail_after(10 * PATIENCE):
-            while "dport=8080" not in await world.inside(HOST, Path("/proc/thread-self/net/nf_conntrack").read_text):
+            while not any(port == 8080 for _, _, port in await world.inside(HOST, tracked_flows)):
                 await trio.sleep(0.01)
         if reservation is not None:
             reservation.close()

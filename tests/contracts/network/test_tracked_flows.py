@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import re
 import socket
 import subprocess
 from collections.abc import Callable, Collection
-from pathlib import Path
 
 import pytest
 
 from engine.drivers.linux.network.netlink import conntrack
-from tests.support.network.netns import own_network_namespace
+from tests.support.network.netns import own_network_namespace, tracked_flows
 
 pytestmark = pytest.mark.root
 TRACKING = "table inet test { chain output { type filter hook output priority 0; ct state new; }; }"
@@ -30,6 +28,6 @@ def test_only_the_flows_from_and_to_the_addresses_are_deleted(
                 sock.bind((source, 0))
                 sock.sendto(b"", (destination, 9))
         forget(released)
-        table = Path("/proc/thread-self/net/nf_conntrack").read_text().replace("0000:" * 7 + "0001", "::1")
-    left = set(re.findall(r"udp .*? src=(\S+) dst=(\S+)", table))
+        flows = tracked_flows() | tracked_flows(socket.AF_INET6)
+    left = {(source, destination) for source, destination, port in flows if port == 9}
     assert left == {flow for flow in FLOWS if released.isdisjoint(flow)}

@@ -23,6 +23,7 @@ import msgspec
 import trio
 from outcome import Outcome
 from pyroute2 import IPRoute
+from pyroute2.conntrack import Conntrack
 
 from engine.aggregates.values.ids import ContainerID, NetworkID
 from engine.aggregates.values.network.endpoints import Endpoint, PublishedPort
@@ -252,6 +253,15 @@ def _bound_udp(address: str, port: int) -> socket.socket:
     opened.bind((address, port))
     opened.setblocking(False)
     return opened
+
+
+def tracked_flows(family: int = socket.AF_INET) -> set[tuple[str, str, int]]:
+    """Return the source, the destination and its port of each flow that the calling thread's namespace tracks.
+
+    Many kernels, such as Ubuntu's, have no /proc/net/nf_conntrack.
+    """
+    with Conntrack(nfgen_family=family) as table:
+        return {(flow.saddr, flow.daddr, flow.dport) for flow in (each.tuple_orig for each in table.dump_entries())}
 
 
 def link_names() -> list[str]:
