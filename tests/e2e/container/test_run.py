@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from concurrent.futures import ThreadPoolExecutor
+
 import pytest
 
 from tests.support.engine import Engine
@@ -148,10 +150,15 @@ def test_exec_needs_a_running_container(engine: Engine) -> None:
 
 def test_attach_shows_only_new_output(engine: Engine) -> None:
     """The attach ends with the container's exit code."""
-    script = "while [ ! -e /tmp/go ]; do sleep 0.02; done; echo late; exit 7"
-    engine.cli("run", "-d", "--name", "slow", "busybox", "sh", "-c", script)
-    engine.cli("exec", "-d", "slow", "sh", "-c", "sleep 0.5; touch /tmp/go")
-    done = engine.cli("attach", "--no-stdin", "slow", check=False)
+    script = "echo early; while [ ! -e /tmp/go ]; do sleep 0.02; done; echo late; exit 7"
+    container_id = engine.out("run", "-d", "--name", "slow", "busybox", "sh", "-c", script)
+    engine.wait_for(lambda: engine.out("logs", "slow") == "early")
+    attachments = ("events", "--since=0", "--until=0s", "-f", "event=attach", "-f", f"container={container_id}")
+    with ThreadPoolExecutor() as threads:
+        attached = threads.submit(engine.cli, "attach", "--no-stdin", "slow", check=False)
+        engine.wait_for(lambda: engine.out(*attachments))
+        engine.touch_to_exit("slow", "/tmp/go")
+        done = attached.result()
     assert (done.stdout, done.returncode) == ("late\n", 7)
 
 
