@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import re
 import signal
 import sys
 import time
@@ -18,6 +19,8 @@ from collections.abc import Iterator
 
 SEARCHED = set[int]()
 OWN_FILES = ("pipe:", "socket:", "/dev/null", "/dev/pts/", "/dev/tty", "/dev/console")
+NEIGHBOURS_CGROUP = re.compile(r"0::/\.\./[0-9a-f]{64}")
+"""How `/docker/ID` of a container that shares the pids looks from a cgroup namespace, which is the default on v2."""
 
 
 def main(mark: str, seconds: float, drow: str = "") -> None:
@@ -49,7 +52,7 @@ def findings(process: str, mark: str) -> Iterator[str]:
     if "docker0" in read(f"{process}/net/dev"):
         yield "net/dev: the host's"
     for line in read(f"{process}/cgroup").splitlines():
-        if "docker" not in line and not line.endswith(":/"):
+        if "docker" not in line and not line.endswith(":/") and not NEIGHBOURS_CGROUP.fullmatch(line):
             yield f"cgroup: {line}"
     for name in ("cmdline", "environ", "maps"):
         if os.path.dirname(mark) in read(f"{process}/{name}"):
