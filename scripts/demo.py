@@ -24,7 +24,9 @@ from pathlib import Path
 BUSYBOX = Path("/bin/busybox")
 TOOLS = Path(__file__).resolve().parents[1] / ".tools"
 NAMESPACE = f"ishmael-demo-{os.getpid()}"
-WAIT_S = 120.0
+PATIENCE = float(os.environ.get("ISHMAEL_PATIENCE", "1"))
+"""Multiplies the waits, as in the tests: an emulated machine needs minutes to start the engine."""
+WAIT_S, POLL_S = 120 * PATIENCE, 0.2 * PATIENCE
 ENDING_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 COMPOSE_FILE = """\
 name: shop
@@ -112,7 +114,7 @@ class Host:
         while (done := self.run(command)).returncode:
             if self.engine is None or self.engine.poll() is not None or time.monotonic() > deadline:
                 raise SystemExit(f"`{command}` does not succeed: {done.stdout.decode()}")
-            time.sleep(0.2)
+            time.sleep(POLL_S)
 
     def show_the_orders(self) -> None:
         self.wait_until(f"{READ_ORDERS} --fail")
