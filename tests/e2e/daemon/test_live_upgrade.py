@@ -38,6 +38,19 @@ pytestmark = [
 SERVE = "echo started; echo page > /www/index.html; exec httpd -f -h /www"
 HEALTH = ("--health-cmd", "test ! -e /sick", "--health-interval", "500ms", "--health-retries", "1")
 NEEDS_SUPERVISOR = "needs a newer supervisor"
+PROJECT = """
+name: shop
+services:
+  app:
+    image: busybox
+    init: true
+    command: sh -c 'echo VERSION | tee -a /data/versions >> /config/versions; exec sleep 10000'
+    volumes: [data:/data, ./config:/config]
+    labels: {ishmael.snapshot: "/data,/config", ishmael.on-failed-update: rollback-with-data}
+  sidecar: {image: busybox, init: true, command: sleep 10000}
+volumes:
+  data:
+"""
 
 
 @dataclass
@@ -47,12 +60,14 @@ class Host:
     Attributes:
         pids: Those of its containers before the upgrade, by name.
         helpers: The pids of the former supervisor and of its own children.
+        project: The folder of the Compose project `shop`.
     """
 
     engine: Engine
     internet: Internet
     pids: dict[str, int]
     helpers: set[int]
+    project: Path
 
     @property
     def read_only_socket(self) -> Path:
@@ -84,6 +99,29 @@ def start_containers(engine: Engine) -> dict[str, int]:
     return {name: int(state(engine, name, "Pid")) for name in ("web", "client", "plain")}
 
 
+def deploy(engine: Engine, project: Path, version: int) -> None:
+    (project / "compose.yaml").write_text(PROJECT.replace("VERSION", str(version)))
+    engine.cli("compose", "--project-directory", str(project), "up", "-d")
+    engine.wait_for(lambda: versions(engine)[-1:] == [str(version)])
+
+
+def versions(engine: Engine) -> list[str]:
+    """Return the versions of `shop` that have written to its volume, and then those that have written to its folder."""
+    return engine.out("exec", "shop-app-1", "cat", "/data/versions", "/config/versions", check=False).split()
+
+
+def make_history(engine: Engine, project: Path) -> None:
+    """Leave an updated project, a snapshot of a volume that has changed since, and a removed container and volume."""
+    deploy(engine, project, 1)
+    deploy(engine, project, 2)
+    engine.cli("run", "--rm", "-v", "notes:/notes", "busybox", "sh", "-c", "echo first > /notes/text")
+    engine.post("/snapshots/create?of=notes&name=first")
+    engine.cli("run", "--rm", "-v", "notes:/notes", "busybox", "sh", "-c", "echo second > /notes/text")
+    script = "echo run >> /log; echo run >> /kept/log; cat /log /kept/log"
+    engine.cli("run", "--name", "removed", "-v", "/kept", "busybox", "sh", "-c", script)
+    engine.cli("rm", "-v", "removed")
+
+
 @pytest.fixture(scope="module")
 def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Host]:
     folder, former = tmp_path_factory.mktemp("upgrade"), Path(FORMER).resolve()
@@ -96,7 +134,9 @@ def host(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Host]:
         engine.start()
         engine.load_busybox()
         with internet_around(engine) as internet:
-            host = Host(engine, internet, start_containers(engine), set(engine.supervisors()))
+            project = tmp_path_factory.mktemp("shop")
+            make_history(engine, project)
+            host = Host(engine, internet, start_containers(engine), set(engine.supervisors()), project)
             (resolver,) = resolvers(engine.exec_root)
             assert f"PYTHONPATH={former}:".encode() in content(resolver, "environ")
             assert all(bytes(former) in content(pid, "cmdline") for pid in host.helpers)
@@ -130,6 +170,25 @@ def test_an_egress_list_holds_from_its_first_look_up(host: Host) -> None:
     assert f"tried to reach {EVIL}:80 once" in host.why("job")
     assert "tried to look up stolen.example.org" in host.why("job")
     assert host.engine.out("exec", "client", "wget", "-qO-", "example.org") == "hello"
+
+
+def test_a_project_goes_back_to_a_deployment_of_the_former_engine(host: Host) -> None:
+    engine = host.engine
+    sidecar = state(engine, "shop-sidecar-1", "Pid")
+    deploy(engine, host.project, 3)
+    assert (versions(engine), state(engine, "shop-sidecar-1", "Pid")) == (["1", "2", "3"] * 2, sidecar)
+    engine.cli("rollback", "--to", "1", "--with-data", "--force", "shop")
+    assert versions(engine) == ["1", "1"] * 2
+
+
+def test_a_snapshot_of_the_former_engine_is_restored(host: Host) -> None:
+    host.engine.cli("snapshot", "restore", "notes@first")
+    assert host.engine.out("run", "--rm", "-v", "notes:/notes", "busybox", "cat", "/notes/text") == "first"
+
+
+def test_a_removal_of_the_former_engine_is_undone(host: Host) -> None:
+    host.engine.cli("undo", "removed")
+    assert host.engine.out("start", "--attach", "removed").split() == ["run"] * 4
 
 
 def test_health_checks_continue(host: Host) -> None:
