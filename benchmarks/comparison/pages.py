@@ -38,8 +38,8 @@ ROWS = [
     Row("images", "pull_ms", "Pull it from a local registry"),
     Row("build", "build_ms", "Build six steps, without cache or BuildKit"),
     Row("restart", "engine_start_ms", "Start the engine with 100 containers"),
-    Row("idle-writes", "idle_mb_a_day", "Written to disk in a day, idle"),
-    Row("health-writes", "health_mb_a_day", "The same with 30 health checks"),
+    Row("idle-writes", "idle_mb_a_day", "Written to disk in a day, idle", is_in_readme=True),
+    Row("health-writes", "health_mb_a_day", "The same with 30 health checks", is_in_readme=True),
     Row("memory", "idle_mib", "Memory when idle", is_in_readme=True),
     Row("memory", "running_mib", "Memory with 20 running containers", is_in_readme=True),
 ]
