@@ -25,7 +25,12 @@ jobs:
       - name: Check the tag and write the release notes
         run: .venv/bin/python -m scripts.release_notes "$GITHUB_REF_NAME" > notes.md
       - name: Build the wheel, and packages for Debian 12, Ubuntu 24.04 and Debian 13
-        run: for python in 3.11 3.12 3.13; do sudo make package FOR_PYTHON="$python"; done
+        run: |
+          for python in 3.11 3.12 3.13; do
+            for architecture in amd64 arm64; do
+              sudo make package FOR_PYTHON="$python" FOR_ARCHITECTURE="$architecture"
+            done
+          done
       - name: Publish
         run: |
           (cd dist && sha256sum -- *) > SHA256SUMS
