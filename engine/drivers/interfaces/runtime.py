@@ -310,7 +310,7 @@ class Streams(Protocol):
         detach_keys: bytes = b"",
         early_input: bytes = b"",
         run: int = 0,
-        registered: Callable[[], object] = lambda: None,
+        registered: Callable[[], object] | None = None,
     ) -> StreamEnd:
         """Pass the client's socket to the copier and wait until it is done. May be called before `start`.
 

@@ -86,7 +86,7 @@ async def test_an_attachment_outwaits_a_slow_supervisor_and_gets_the_output(
                 nursery.start_soon(attach, launch.container_id, theirs.fileno())
                 await trio.testing.wait_all_tasks_blocked()
                 with pytest.raises(DriverError, match="not reachable"):
-                    await port.runtime.signal("nobody", signal.SIGTERM)
+                    await attach("step", theirs.fileno(), registered=lambda: None)  # A build waits for this one.
             may_start.set()
             await port.runtime.start(launch)
         assert ours.recv(100) == b"ahoy\n"

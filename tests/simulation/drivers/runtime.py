@@ -264,10 +264,11 @@ class SimulatedRuntime:
         detach_keys: bytes = b"",
         early_input: bytes = b"",
         run: int = 0,
-        registered: Callable[[], object] = lambda: None,
+        registered: Callable[[], object] | None = None,
     ) -> StreamEnd:
         """A process writes one word when it ends."""
-        registered()
+        if registered:
+            registered()
         own_fd = os.dup(client_fd)
         before = len(self._machine.begun)
         try:

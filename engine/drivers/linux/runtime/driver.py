@@ -594,7 +594,7 @@ class LinuxRuntime:
         detach_keys: bytes = b"",
         early_input: bytes = b"",
         run: int = 0,
-        registered: Callable[[], object] = lambda: None,
+        registered: Callable[[], object] | None = None,
     ) -> StreamEnd:
         request = messages.AttachRequest(
             container_id=container_id,
@@ -607,9 +607,9 @@ class LinuxRuntime:
             detach_keys=detach_keys,
             early_input=early_input,
         )
-        # A container's start does not wait for this request. If it gave up, that run would lose its output unnoticed.
-        fds, is_patient = (client_fd,), not (exec_id or run)
-        attachment_id = await self._request(messages.ATTACH, request, fds, sent=registered, is_patient=is_patient)
+        # Without `registered`, no start waits for this request. If it gave up, a run would lose its output unnoticed.
+        sent, is_patient = registered or (lambda: None), registered is None and not run
+        attachment_id = await self._request(messages.ATTACH, request, (client_fd,), sent=sent, is_patient=is_patient)
         ended = self._attachments.setdefault(attachment_id, trio.Event())
         try:
             await ended.wait()
