@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from engine.aggregates.catalog import DEPLOYMENT
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.decider import Cause
+from engine.aggregates.decider import Cause, Command
 from engine.aggregates.deployment import (
     ROLLBACK_ACTOR,
     BeginDeployment,
@@ -296,15 +296,15 @@ class DeploymentHistory:
         result = assess(members, store.views, self.periods, current.began_at, now_ns)
         if Verdict.GOOD not in (current.verdict, result.verdict):
             members = with_verdicts(replace(current, members=members), store.views, self.periods, now_ns)
-        if members != current.members:
-            await store.log.execute(ReportMembers(scope=scope, members=members), cause=OBSERVER)
-        if current.verdict is Verdict.GOOD:
-            return None
-        if result.verdict is Verdict.GOOD and is_remainder(history):
-            return None
-        verdict = JudgeDeployment(scope=scope, verdict=result.verdict, failure=result.problem, role=result.role)
-        await store.log.execute(verdict, cause=OBSERVER)
-        return result.due_at
+        commands: list[Command] = [ReportMembers(scope=scope, members=members)] * (members != current.members)
+        is_open = current.verdict is not Verdict.GOOD and not (result.verdict is Verdict.GOOD and is_remainder(history))
+        if is_open:
+            commands.append(
+                JudgeDeployment(scope=scope, verdict=result.verdict, failure=result.problem, role=result.role)
+            )
+        if commands:  # Together, or a failed member of an untried deployment would be reported as not rolled back.
+            await store.log.execute(*commands, cause=OBSERVER)
+        return result.due_at if is_open else None
 
     async def _with_folders(self, scope: str, members: tuple[Member, ...]) -> tuple[Member, ...]:
         """Record the folders of the members that have started. Before that is too early: a start may create them."""

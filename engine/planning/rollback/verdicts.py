@@ -79,7 +79,10 @@ def _with_verdict(member: Member, views: Views, periods: Periods, since: int, no
     verdict = Verdict.GOOD if member.verdict is Verdict.GOOD else found.verdict
     has_run = state.failed_run != state.run or state.failure_code in _BAD_COMMAND_CODES
     is_blamed = verdict is Verdict.FAILED and member.standing is Standing.CHANGED and has_run
-    return replace(member, verdict=verdict, failure=found.problem, blamed=version_of(state) if is_blamed else None)
+    blamed = version_of(state) if is_blamed else None
+    if found.problem == member.failure:  # A dependency that has recovered since may still have been the cause.
+        blamed = member.blamed
+    return replace(member, verdict=verdict, failure=found.problem, blamed=blamed)
 
 
 def assess(members: Iterable[Member], views: Views, periods: Periods, since: int, now: int) -> Assessment:

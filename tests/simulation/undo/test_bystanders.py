@@ -8,7 +8,8 @@ from typing import Any
 import pytest
 import trio
 
-from engine.aggregates.deployment import RollbackRequested
+from engine.aggregates.catalog import DEPLOYMENT
+from engine.aggregates.deployment import RollbackRequested, Verdict
 from tests.simulation.lives import IMAGE
 from tests.simulation.machine import Behaviour
 from tests.simulation.undo.shop import COMPOSE, VOLUME, Shop, body_of
@@ -132,6 +133,26 @@ def test_the_label_counts_only_for_its_own_service(tell: Any) -> None:
             shop.end("shop-app-1", 1)
             await trio.sleep(1)
         assert "shop-app-1 has crashed 3 times. It was rolled back" in (await reports(shop))[0]
+
+    tell(story)
+
+
+def test_the_failure_of_a_member_and_that_of_its_deployment_become_visible_together(tell: Any) -> None:
+    """In between, the engine would report that it does not roll the update back."""
+
+    async def story(shop: Shop) -> None:
+        log, verdicts = shop.world.lives.engine.store.log, []
+        execute = log.execute
+
+        async def observed(*commands: Any, **options: Any) -> Any:
+            result = await execute(*commands, **options)
+            current = log.newest(DEPLOYMENT, "project/shop").current
+            verdicts.extend(current.verdict for member in current.members if member.failure)
+            return result
+
+        log.execute = observed
+        await shop.up(CRASHING)
+        assert set(verdicts) == {Verdict.FAILED}
 
     tell(story)
 

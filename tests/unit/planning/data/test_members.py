@@ -247,6 +247,7 @@ def test_a_service_that_may_exit_is_observed_from_its_first_passed_probe(
         ({}, {"failed_run": 1, "failure_code": 128}, False),
         ({"verdict": Verdict.GOOD}, {}, False),
         (WORKING, {}, False),
+        ({"verdict": Verdict.FAILED, "failure": "app has exited with code 1"}, {}, False),
     ],
 )
 def test_a_changed_version_is_blamed_for_an_early_failure_unless_the_host_may_be(
