@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import resource
 import time
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
@@ -43,6 +44,9 @@ def engines_leave_nothing_behind() -> Iterator[None]:
 def pytest_configure() -> None:
     """Separate the tests from the machine's mounts, and from the user's settings such as DOCKER_CONTEXT."""
     shared_mounts.enter_namespace()
+    # Engines get the limit of ishmael.service. A login has a soft limit of 1,024, which lowers those on connections.
+    open_files_max = min(resource.getrlimit(resource.RLIMIT_NOFILE)[1], 524_288)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (open_files_max, open_files_max))
     for name in list(os.environ):
         if name.startswith(("DOCKER_", "BUILDX_", "BUILDKIT_", "COMPOSE_")):
             del os.environ[name]

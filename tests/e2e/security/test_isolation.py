@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import os
 import re
-import resource
 import shlex
 from collections.abc import Iterator
 from pathlib import Path
@@ -25,11 +24,7 @@ RUNTIMES = ("native", "runc")
 
 @pytest.fixture(scope="module")
 def module_engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
-    flags = ["--add-runtime", f"runc={modest_runc(tmp_path_factory.mktemp('runc') / 'runc')}"]
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if soft < hard:  # As after a login. A runc that Go 1.19 has compiled raises its limit, and containers inherit that.
-        flags += ["--default-ulimit", f"nofile={soft}:{hard}"]
-    with running_engine(*flags) as engine:
+    with running_engine("--add-runtime", f"runc={modest_runc(tmp_path_factory.mktemp('runc') / 'runc')}") as engine:
         yield engine
 
 
