@@ -149,8 +149,9 @@ def _assess(member: Member, state: ContainerState | None, periods: Periods, sinc
     if (up_since is not None and now >= due_at) or (is_job and has_completed(state)):
         return Assessment(Verdict.GOOD)
     failure, crashes = _failure(member, state, since), _crashes(member, state)
-    if not failure and is_stopped(state) and (state.was_interrupted or (has_completed(state) and not is_unchanged)):
-        return Assessment(Verdict.UNTRIED, f"{member.name} {'was stopped' if state.was_interrupted else 'has exited'}")
+    was_stopped = state.was_interrupted or state.manually_stopped  # A client can also stop it between two runs.
+    if not failure and is_stopped(state) and (was_stopped or (has_completed(state) and not is_unchanged)):
+        return Assessment(Verdict.UNTRIED, f"{member.name} {'was stopped' if was_stopped else 'has exited'}")
     if crashes >= CRASHES_MAX and (is_late or failure or not allows_crashes):
         failure = f"has crashed {CRASHES_MAX} times"
     if is_late and not failure:

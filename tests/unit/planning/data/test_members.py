@@ -203,6 +203,7 @@ WORKING = {"standing": Standing.WORKING}
         (WORKING, {"health": UNHEALTHY}, 300, "failed"),
         (WORKING, EXITED, 300, "failed"),
         (WORKING, STOPPED, 300, "untried"),
+        (WORKING, {**EXITED, "manually_stopped": True}, 300, "untried"),
         (WORKING, {"health_since": 290 * SECOND_NS}, 310, "untried"),
         (WORKING, {"health_since": 305 * SECOND_NS}, 310, "failed"),
         ({}, PERIODIC, 59, "failed"),
