@@ -104,13 +104,17 @@ class Step(NamedTuple):
 
 @dataclass(frozen=True)
 class Round:
-    """How one run of a part's script has ended. A round that has skipped all of its tests counts as not run."""
+    """How one run of a part's script has ended. A round that has skipped all of its tests counts as not run.
+
+    So does one whose `setup` has failed, for example because of a download.
+    """
 
     seed: int
     has_passed: bool
     seconds: float
     skipped_tests: int = 0
     has_skipped_all: bool = False
+    is_set_up: bool = True
 
 
 Results = dict[str, dict[str, Result]]
@@ -206,6 +210,8 @@ def run_within(
 
 
 def with_round(result: Result, ended: Round) -> Result:
+    if not ended.is_set_up:
+        return replace(result, obstacle="its setup has failed")
     return replace(
         result,
         passed=result.passed + (ended.has_passed and not ended.has_skipped_all),
@@ -235,17 +241,18 @@ def run_script(first_seed: int, step: Step) -> Round:
         "ISHMAEL_TRIAL": trial_name,
     }
     environment.pop("PYTHONDONTWRITEBYTECODE", None)
-    script = f"{part.setup}\n{part.run}" if index == 0 else part.run
-    command = ["bash", "-ec", script]
+    began_s = time.monotonic()
+    if index == 0 and part.setup and subprocess.call(["bash", "-ec", part.setup], cwd=ROOT, env=environment):
+        return Round(seed, False, time.monotonic() - began_s, is_set_up=False)
+    command = ["bash", "-ec", part.run]
     if "root" in part.needs:
         # Some trials start engines without pytest, which has tests/support/shared_mounts.py for this.
-        command = ["unshare", "--mount", "--propagation=slave", "bash", "-ec", f"mount --make-rshared /\n{script}"]
+        command = ["unshare", "--mount", "--propagation=slave", "bash", "-ec", f"mount --make-rshared /\n{part.run}"]
     arguments = " ".join(f"{variable}={shlex.quote(value)}" for variable, value in variables.items())
     print(f"\n== Round {index + 1} of {part.total_rounds}: make trial NAME={trial_name} PART={name} {arguments}")
     sys.stdout.flush()
     OUTPUT.mkdir(parents=True, exist_ok=True)
     log = OUTPUT / f"{trial_name}-{name}-{index + 1}.log"
-    began_s = time.monotonic()
     with_log = ["bash", "-o", "pipefail", "-c", '"$@" 2>&1 | tee "$0"', str(log), *command]
     status = subprocess.call(with_log, cwd=ROOT, env=environment)
     output = log.read_bytes()
@@ -344,10 +351,13 @@ def report_release(commit: str, steps: Iterable[Step], results: Results) -> int:
         print(f"{name}: {verdict}", *details, sep="\n  ")
     possible = [step for step in steps if all(map(machine_has, step.part.needs))]
     left = sum(step.number >= results[step.trial][step.name].attempted for step in possible)
+    skipped = {step.trial for step in possible if results[step.trial][step.name].skipped_rounds}
     if failed := [name for name, parts in results.items() if summary(parts)[0] is Verdict.FAILED]:
         verdict, text = Verdict.FAILED, f"See the output of {', '.join(failed)} in tests/output/trials."
     elif left:
         verdict, text = Verdict.INCOMPLETE, f"{left} of {len(possible)} rounds are left. Run it again to continue."
+    elif skipped:
+        verdict, text = Verdict.INCOMPLETE, f"A round has skipped all of its tests: {', '.join(sorted(skipped))}."
     elif not any(results[step.trial][step.name].passed for step in possible):
         verdict, text = Verdict.NOT_RUN, "This machine can run none of its rounds."
     else:

@@ -116,9 +116,13 @@ def record(root: Path, commit: str, trial: str, results: Mapping[str, Result]) -
     trials = recorded_results(root, commit)
     parts = trials.setdefault(trial, {})
     for name, result in results.items():
-        parts[name] = max(result, parts.get(name, result), key=lambda each: (len(each.failed_seeds), each.passed))
+        parts[name] = max(result, parts.get(name, result), key=_weight)
     (root / RESULTS).write_text(json.dumps({"commit": commit, "trials": trials}, default=asdict, indent=1) + "\n")
     (root / PAGE).write_text(page(root))
+
+
+def _weight(result: Result) -> tuple[int, ...]:
+    return len(result.failed_seeds), result.passed, result.attempted, bool(result.obstacle)
 
 
 def page(root: Path) -> str:

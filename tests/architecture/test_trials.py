@@ -35,6 +35,7 @@ samples = 10
 run = 'echo $ISHMAEL_SEED >> $COUNT; [ $ISHMAEL_SEED != 10007 ] || eval "$IN_SECOND_ROUND"'
 [needy]
 what = "Cannot run."
+parts.set-up = { minutes = 0.01, release = 1, setup = 'test -z "$OFFLINE"', run = 'echo "$SUMMARY"' }
 parts.only = { minutes = 0.01, release = 1, needs = ["no-such-program"], run = "false" }
 """
 
@@ -186,7 +187,7 @@ def test_runs_with_fewer_samples_or_changed_code_are_not_recorded(
 def test_a_release_runs_the_shares_and_says_why_others_could_not_run(checkout: Path) -> None:
     assert trial.main("release") == 0
     assert "Passed: `only` (3 of 5 rounds, 30 samples). Not run: `only` (2 of 5 rounds)." in row(checkout, "counting")
-    assert "| not run |  | Could not run: `only` (needs no-such-program). |" in row(checkout, "needy")
+    assert "Could not run: `only` (needs no-such-program)." in row(checkout, "needy")
     assert "Could not run: `only` (a round takes" in row(checkout, "other")
 
 
@@ -225,3 +226,18 @@ def test_a_release_stops_when_the_checkout_changes(checkout: Path, monkeypatch: 
     assert "1 of 5 rounds" in row(checkout, "counting")
     with pytest.raises(SystemExit, match="without changes"):
         trial.main("release")
+
+
+def test_a_round_whose_setup_has_failed_is_tried_again(checkout: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("OFFLINE", "1")
+    assert trial.main("release") == 3
+    assert "`set-up` (its setup has failed)" in row(checkout, "needy")
+    monkeypatch.delenv("OFFLINE")
+    assert trial.main("release") == 0
+
+
+def test_a_release_with_a_round_that_skips_all_tests_is_incomplete(
+    checkout: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("SUMMARY", "2 skipped in 0.01s")
+    assert trial.main("release") == 3

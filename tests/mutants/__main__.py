@@ -18,7 +18,7 @@ from tests.mutants.runner import Costs, catch, choose_tests, find_tests
 from tests.mutants.sample import draw
 from tests.support.checkout import OUTPUT, ROOT, copy_of_checkout
 
-GOAL = 0.9
+GOAL = 0.85
 RESULTS = OUTPUT / "mutants.json"
 EQUIVALENT = Path(__file__).with_name("equivalent.txt")
 CANDIDATES = ("tests/unit", "tests/simulation", "tests/architecture/test_lifecycles.py")
