@@ -18,6 +18,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import initialize, precondition, rule, run_state_machine_as_test
 
+from engine.aggregates.catalog import DEPLOYMENT
 from engine.aggregates.deployment import RollbackRequested
 from engine.config.disk import DiskConfig
 from tests.sampling import sample_size
@@ -135,6 +136,8 @@ class SimulatedHost:
                 result = 0, None
             nursery.cancel_scope.cancel()
         await self._world.ask("GET", "/_ping")
+        # After a crash, a rollback to a slow migration still waits for `dependency-timeout`.
+        await self._world.lives.engine.store.pump.until(DEPLOYMENT, "project/shop", lambda now: not now.rollback)
         await trio.sleep(PAUSE_S if result[0] else 3 * PAUSE_S)
         return result
 
@@ -206,7 +209,7 @@ class SimulatedHistories(Histories):
             self.host.leave_alone(self.crash_in_response)
             if self.model.respond(labels.pop(), self.removed_volume):
                 self.pruned -= self.model.containers
-                assert self.not_running() == self.ids(service="migrate")
+                assert self.not_running() == self.jobs()
 
     def observe(self) -> None:
         super().observe()
@@ -314,7 +317,7 @@ class SimulatedHistories(Histories):
         self.model.containers = self.ids()
         self.host.leave_alone(events)
         if self.model.block(label):
-            assert self.not_running() == self.ids(service="migrate")
+            assert self.not_running() == self.jobs()
 
     @rule()
     def wait_a_month(self) -> None:

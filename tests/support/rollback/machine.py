@@ -110,6 +110,10 @@ class Histories(RuleBasedStateMachine):
         rows = (row for row in self.host.containers() if service in row["Names"][0] and row["State"] != other_than)
         return frozenset(row["Id"] for row in rows)
 
+    def jobs(self) -> frozenset[str]:
+        """Return the containers that have completed in any deployment to which a rollback succeeds."""
+        return self.ids(service="migrate") | self.ids(service="backup")
+
     def not_running(self) -> frozenset[str]:
         rows = (row for row in self.host.containers() if row["Names"][0] not in BYSTANDERS)
         return frozenset(row["Id"] for row in rows if row["State"] != "running")
@@ -245,7 +249,7 @@ class Histories(RuleBasedStateMachine):
         before = self.not_running()
         status, answer = self.host.request("POST", f"/deployments/shop/rollback?to={to}&with-data={with_data:d}")
         assert not status or (status == 200) == succeeds, answer  # Without a status, the engine has crashed.
-        assert self.not_running() == (self.ids(service="migrate") if succeeds else before)
+        assert self.not_running() == (self.jobs() if succeeds else before)
         self.pruned -= self.model.containers
         self.last_down = None
 
