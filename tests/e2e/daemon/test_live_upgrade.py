@@ -21,6 +21,7 @@ import pytest
 from tests.e2e.security.test_own_ids import BASE, OWN
 from tests.e2e.security.test_user_namespaces import copy_of_etc
 from tests.support.clients.cli_plugins import install_cli_plugins
+from tests.support.clients.compose import install_plugin
 from tests.support.clients.in_container import run_client
 from tests.support.engine import COMMAND_S, ROOT, Engine
 from tests.support.guides import config_flag
@@ -112,6 +113,7 @@ def versions(engine: Engine) -> list[str]:
 
 def make_history(engine: Engine, project: Path) -> None:
     """Leave an updated project, a snapshot of a volume that has changed since, and a removed container and volume."""
+    install_plugin(engine)
     deploy(engine, project, 1)
     deploy(engine, project, 2)
     engine.cli("run", "--rm", "-v", "notes:/notes", "busybox", "sh", "-c", "echo first > /notes/text")
