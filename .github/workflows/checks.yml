@@ -25,8 +25,6 @@ jobs:
   test:
     name: Tests on Python ${{ matrix.python }}, ${{ matrix.runner }}
     runs-on: ${{ matrix.runner }}
-    # The engine has not run on arm64 yet, so a failure there blocks nothing.
-    continue-on-error: ${{ endsWith(matrix.runner, '-arm') }}
     timeout-minutes: 60
     strategy:
       fail-fast: false
