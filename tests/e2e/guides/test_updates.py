@@ -47,7 +47,7 @@ def update(guide: Guide, engine: Engine, registry: TestRegistry, folder: Path) -
     container_id = engine.json("/containers/wiki-wiki-1/json")["Id"]
     script = as_script("ishmael-update@.service").replace("/srv/wiki", str(folder))
     done = subprocess.run(["bash", "-ec", script], env=engine.environment, capture_output=True, text=True, check=False)
-    assert done.returncode == 1 and "Skip the update of wiki: wiki would get the image" in done.stderr, done.stderr
+    assert done.returncode == 1 and "Skip the update of wiki: wiki would get the version" in done.stderr, done.stderr
     assert engine.json("/containers/wiki-wiki-1/json")["Id"] == container_id
     engine.wait_for(lambda: "update of wiki is skipped" in engine.out("why", "wiki"))
 
