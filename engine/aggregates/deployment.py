@@ -138,7 +138,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         role: The name that it shares with its replacement: its place in a Compose project (`shop/web/1`), or else its
             container name.
         exits: The number of its exits before the deployment.
-        clean_exits: How many of these had the code 0.
+        failed_exits: How many of these were errors of its program.
         images: The image that it runs, and those that it mounts.
         networks: The networks on which it ran. To change one, Compose disconnects the old containers.
         volumes: The creation time of each volume, in ns, which distinguishes it from a later volume with the same name.
@@ -159,7 +159,7 @@ class Member(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     created_at: int = 0
     activity: Activity = Activity.SERVICE
     exits: int = 0
-    clean_exits: int = 0
+    failed_exits: int = 0
     images: tuple[ImageID, ...] = ()
     networks: tuple[NetworkAttachment, ...] = ()
     volumes: Mapping[VolumeName, int] = {}

@@ -42,6 +42,7 @@ class EarlierRuns(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     checkpoints: tuple[Checkpoint, ...] = ()
     was_interrupted: bool = False
     clean_exits: int = 0
+    failed_exits: int = 0
     steady_since: int | None = None
     """None in logs of version 0.3. The last run then counts as steady if it was interrupted."""
     first_healthy_at: int = 0

@@ -87,6 +87,7 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
         settled_runs: Counts the starts that have an outcome.
         exits: Counts the ends of the process, so that a waiting client can tell which exit it waits for.
         clean_exits: Counts those at which the program has ended by itself with code 0.
+        failed_exits: Counts those at which it has ended by itself with another code.
         steady_since: Since when it has run without a crash and without being unhealthy; 0 after either. A restart after
             a clean exit does not change it, and a stop does not reset it.
         first_healthy_at: When its health check first passed after `steady_since`. Until then it keeps an earlier time.
@@ -125,6 +126,7 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     """The `exit_code` of that run's ContainerStartFailed."""
     exits: int = 0
     clean_exits: int = 0
+    failed_exits: int = 0
     steady_since: int = 0
     first_healthy_at: int = 0
     follows_failure: bool = False
@@ -445,6 +447,7 @@ def _with_earlier_runs(state: ContainerState, earlier: e.EarlierRuns) -> Contain
         checkpoints=earlier.checkpoints,
         was_interrupted=was_interrupted,
         clean_exits=earlier.clean_exits,
+        failed_exits=earlier.failed_exits,
         steady_since=earlier.started_at * was_interrupted if earlier.steady_since is None else earlier.steady_since,
         first_healthy_at=earlier.first_healthy_at,
         follows_failure=earlier.follows_failure,
@@ -572,6 +575,7 @@ def _exited(state: ContainerState, event: e.ContainerExited) -> ContainerState:
         unended=False,
         exits=state.exits + 1,
         clean_exits=state.clean_exits + (not event.exit_code and not was_interrupted),
+        failed_exits=state.failed_exits + (event.exit_code != 0 and not was_interrupted),
         steady_since=state.steady_since if was_interrupted or not event.exit_code else 0,
         exit_code=event.exit_code,
         oom_killed=state.oom_killed or event.oom_killed,

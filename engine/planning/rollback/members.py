@@ -50,7 +50,7 @@ def member_of(state: ContainerState, views: Views, activity: Activity = Activity
         created_at=state.created_at,
         activity=activity,
         exits=state.exits,
-        clean_exits=state.clean_exits,
+        failed_exits=state.failed_exits,
         images=(state.image_id, *(point.image_id for point in state.mounts if point.image_id)),
         networks=tuple(_resolved(attachment, views) for attachment in state.networks),
         volumes={volume.name: volume.created_at for volume in volumes},
@@ -96,7 +96,7 @@ def adopted(containers: Sequence[ContainerState], views: Views, observation_ns: 
             replace(
                 member,
                 exits=0,
-                clean_exits=0,
+                failed_exits=0,
                 may_exit=True,
                 volumes={name: min(at, began_at) for name, at in member.volumes.items()},
             )

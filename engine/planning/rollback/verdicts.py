@@ -178,8 +178,8 @@ def _up_since(member: Member, state: ContainerState) -> int | None:
 
 
 def _crashes(member: Member, state: ContainerState) -> int:
-    excused = state.clean_exits - member.clean_exits if member.may_exit else 0
-    return min(state.restart_count, state.exits - member.exits - excused)
+    count = state.failed_exits - member.failed_exits if member.may_exit else state.exits - member.exits
+    return min(state.restart_count, count)
 
 
 def _failure(member: Member, state: ContainerState, since: int) -> str:

@@ -94,6 +94,7 @@ def _creation(state: ContainerState, removed_at: int) -> ContainerCreated:
         checkpoints=state.checkpoints,
         was_interrupted=state.was_interrupted or not is_stopped(state),
         clean_exits=state.clean_exits,
+        failed_exits=state.failed_exits,
         steady_since=state.steady_since,
         first_healthy_at=state.first_healthy_at,
         follows_failure=state.follows_failure,

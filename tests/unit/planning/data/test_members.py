@@ -209,7 +209,8 @@ WORKING = {"standing": Standing.WORKING}
         ({}, PERIODIC, 59, "failed"),
         ({"may_exit": True}, PERIODIC, 59, "untried"),
         ({"may_exit": True}, PERIODIC, 61, "good"),
-        ({"may_exit": True}, {**PERIODIC, "clean_exits": 6, "steady_since": 0}, 61, "failed"),
+        ({"may_exit": True}, {**PERIODIC, "clean_exits": 6, "failed_exits": 3, "steady_since": 0}, 61, "failed"),
+        ({"may_exit": True}, {**PERIODIC, "clean_exits": 6}, 59, "untried"),
     ],
 )
 def test_the_standing_says_how_a_member_is_judged(
