@@ -292,7 +292,7 @@ class SimulatedHistories(Histories):
         self.host.request("POST", "/containers/shop-sidecar-1/start")
         self.recover()
 
-    @precondition(Histories.is_good)
+    @precondition(lambda self: self.is_good() and not self.ids(service="backup"))
     @rule(code=st.integers(0, 1))
     def run_a_backup_job_and_remove_it(self, code: int) -> None:
         self.host.run_backup(code)
