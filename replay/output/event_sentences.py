@@ -278,6 +278,12 @@ def _own_sentence(event: Event) -> str:
             return f"the update is skipped: {event.skipped}" if event.skipped else "the update is no longer skipped"
         case deployment.RollbackRequested():
             return f"asked to roll back to deployment {event.rollback.to}"
+        case deployment.RolledBack():
+            return "rolled back" + ", with warnings" * bool(event.warnings)
+        case deployment.RollbackAborted():
+            return f"the rollback is being undone: {event.error}"
+        case deployment.RollbackFailed():
+            return f"the rollback failed: {event.error}"
         # The engine and its host
         case daemon.DaemonStarted():
             upgraded = f", upgraded from {event.upgraded_from}" if event.upgraded_from else ""

@@ -12,6 +12,7 @@ from engine.aggregates.deployment import RollbackRequested
 from engine.config.undo import UndoConfig
 from engine.lib.clock import SECOND_NS
 from tests.simulation.checkers import history
+from tests.simulation.explanations import project_changes
 from tests.simulation.lives import IMAGE
 from tests.simulation.machine import Behaviour
 from tests.simulation.undo.shop import Shop
@@ -55,6 +56,7 @@ def test_a_failed_update_is_rolled_back_and_reported_until_a_later_one_succeeds(
         assert cause.startswith("the update of shop has failed: shop-migrate-1 has exited with code 1. It was rolled")
         assert running(shop) == (1, data)
         assert DAMAGED in await snapshot_sizes(shop)
+        assert project_changes(shop.world, "shop")[-1] == "rolled back, with warnings"
         await shop.up(ComposeFile(3, on_failure=label))
         assert await reports(shop) == [cause]
         await trio.sleep(AMPLE_S)
@@ -282,6 +284,7 @@ def test_a_rollback_that_fails_is_reported_and_not_repeated(tell: Any) -> None:
         await shop.skip_time(60)
         assert "It was not rolled back: the rollback has failed: shop-app-1" in (await reports(shop))[0]
         assert len(events(shop, RollbackRequested)) == 1
+        assert any(each.startswith("the rollback failed: shop-app-1") for each in project_changes(shop.world, "shop"))
 
     tell(story)
 
