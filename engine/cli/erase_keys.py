@@ -20,6 +20,7 @@ import trio
 from engine.eventlog.vault import Vault
 from engine.lib.entropy import SystemEntropy
 from engine.lib.errors import DriverError
+from engine.lib.files import closing_fd
 from engine.lib.printable import printable
 
 
@@ -27,11 +28,8 @@ def run(arguments: argparse.Namespace) -> int:
     """Erase the keys, and return the exit status: 0, 1 if a container has no key, 2 on failure."""
     root = Path(arguments.data_root)
     try:
-        lock = _lock_root(root)
-        try:
+        with closing_fd(_lock_root(root)):
             unknown = _erase(root, [f"container:{name.removeprefix('container:')}" for name in arguments.containers])
-        finally:
-            os.close(lock)
     except BlockingIOError:
         print(
             f"an engine is running on {root}: stop it, or remove the containers and run `docker undo --forget`",

@@ -18,6 +18,7 @@ import stat
 from collections.abc import Iterator, Mapping, Sequence
 
 from engine.config.daemon import ConfigError, DaemonConfig, split_host
+from engine.lib.files import closing_fd
 
 log = logging.getLogger(__name__)
 
@@ -211,12 +212,9 @@ def _lock_folder(folder: str) -> Iterator[None]:
 
     Otherwise the second of two engines could remove the first one's socket before that one listens.
     """
-    fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
+    with closing_fd(os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)) as fd:
         fcntl.flock(fd, fcntl.LOCK_EX)
         yield
-    finally:
-        os.close(fd)
 
 
 def _bind_unix(path: str, group: str, mode: int) -> socket.socket:

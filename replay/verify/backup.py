@@ -16,6 +16,7 @@ from pathlib import Path
 from engine.eventlog.archive.segment import SegmentError
 from engine.eventlog.archive.store import FOLDER, manifest
 from engine.eventlog.codec import LogError
+from engine.lib.files import sync_path
 from replay.log.reader import UNREADABLE, open_read_only
 from replay.verify.hash_chain import Verification, verify
 from replay.verify.rewind import rewind
@@ -54,7 +55,7 @@ def backup(log: Path, folder: Path, *, keys: bool, processes: int = 1, until: in
         if until:
             rewind(folder / "events.db", until)
         if keys and log.with_name("keys").exists():  # of a swarm
-            _sync(Path(shutil.copy(log.with_name("keys"), folder)))
+            sync_path(Path(shutil.copy(log.with_name("keys"), folder)))
         elif keys:
             _copy_database(log.with_name("keys.db"), folder / "keys.db")
         return verify(folder / "events.db", processes=processes)
@@ -76,7 +77,7 @@ def _copy_database(source: Path, target: Path) -> None:
             source_connection.backup(target_connection)
     except UNREADABLE as error:
         raise LogError(f"{source} cannot be copied: {error} (see `replay verify`)") from error
-    _sync(target)
+    sync_path(target)
 
 
 def _copy_archive(archive: Path, folder: Path) -> None:
@@ -98,19 +99,11 @@ def _copy_archive(archive: Path, folder: Path) -> None:
     for segment in segments:
         if not (target / segment.name).exists():
             shutil.copyfile(archive / segment.name, target / segment.name)
-            _sync(target / segment.name)
+            sync_path(target / segment.name)
         with contextlib.suppress(FileNotFoundError):  # most segments have none, and without it only reading is slower
             shutil.copyfile(archive / segment.states_name, target / segment.states_name)
     named = {name for segment in segments for name in (segment.name, segment.states_name)}
     for path in target.iterdir():
         if path.name not in named:
             path.unlink()
-    _sync(target)
-
-
-def _sync(path: Path) -> None:
-    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)
+    sync_path(target)

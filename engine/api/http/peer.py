@@ -20,6 +20,7 @@ from engine.aggregates.values.traceparent import traceparent
 from engine.config import rootless
 from engine.drivers.interfaces.host import ClientIdentifier
 from engine.lib.errors import DriverError
+from engine.lib.files import closing_fd
 from engine.lib.gocompat import regexp
 from engine.lib.printable import printable
 
@@ -191,11 +192,8 @@ def _escaped(value: str) -> str:
 
 def _read(path: str) -> bytes:
     """Read the first lines of a file in /proc. A `Path` takes three times as long, for every client with a command."""
-    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    try:
+    with closing_fd(os.open(path, os.O_RDONLY | os.O_CLOEXEC)) as fd:
         return os.read(fd, 256)
-    finally:
-        os.close(fd)
 
 
 @functools.lru_cache(maxsize=256)

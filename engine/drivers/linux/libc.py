@@ -17,6 +17,7 @@ import struct
 from collections.abc import Iterator
 
 from engine.drivers.linux.supervisor.kernel import UNPRIVILEGED, mount_overlay_by_descriptors
+from engine.lib.files import closing_fd
 
 CLONE_NEWNET = 0x40000000
 
@@ -206,11 +207,8 @@ def inotify_rm_watch(fd: int, watch: int) -> None:
 
 def syncfs(directory: str | os.PathLike[str]) -> None:
     """Flush the file system that holds a directory. Raises OSError."""
-    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
+    with closing_fd(os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)) as fd:
         _check(_libc.syncfs(fd), "syncfs")
-    finally:
-        os.close(fd)
 
 
 def mark_top_directory(path: str) -> None:
@@ -219,16 +217,11 @@ def mark_top_directory(path: str) -> None:
     ext4 then spreads the trees over the disk's block groups. Creating a layer near recently deleted inodes can take
     twenty times as long.
     """
-    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
+    with closing_fd(os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)) as fd, contextlib.suppress(OSError):
         flags = array.array("l", [0])
         fcntl.ioctl(fd, _FS_IOC_GETFLAGS, flags, True)
         flags[0] |= _EXT4_TOPDIR
         fcntl.ioctl(fd, _FS_IOC_SETFLAGS, flags)
-    except OSError:
-        pass
-    finally:
-        os.close(fd)
 
 
 def mount_overlay(target: str, lowers: tuple[str, ...], upper: str, work: str, *, volatile: bool) -> None:
@@ -262,10 +255,8 @@ def mount_overlay(target: str, lowers: tuple[str, ...], upper: str, work: str, *
         return
     finally:
         os.close(fs)
-    try:
+    with closing_fd(tree):
         syscall(_SYS_MOVE_MOUNT, tree, b"", _AT_FDCWD, os.fsencode(target), _MOVE_MOUNT_F_EMPTY_PATH, filename=target)
-    finally:
-        os.close(tree)
 
 
 def _fsconfig(fs: int, name: str, value: str) -> None:

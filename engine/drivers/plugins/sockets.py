@@ -8,14 +8,13 @@ import os
 import stat
 from collections.abc import Iterator
 
+from engine.lib.files import closing_fd
+
 
 @contextlib.contextmanager
 def pinned(path: str) -> Iterator[str]:
     """Yield a path that leads to the socket which is there now, whatever replaces it. Raises OSError."""
-    fd = os.open(path, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)
-    try:
+    with closing_fd(os.open(path, os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC)) as fd:
         if not stat.S_ISSOCK(os.fstat(fd).st_mode):
             raise OSError(errno.ENOTSOCK, "not a socket")
         yield f"/proc/self/fd/{fd}"
-    finally:
-        os.close(fd)

@@ -13,6 +13,7 @@ from typing import NamedTuple
 import trio
 
 from engine.lib.errors import DriverError
+from engine.lib.files import closing_fd
 
 FILE = "last-applied"
 _RECORD = struct.Struct("<QQQ")
@@ -52,8 +53,5 @@ class HighWaterMark:
         self.applied = applied
 
     def _write(self, record: bytes) -> None:
-        fd = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_DSYNC | os.O_CLOEXEC, 0o600)
-        try:
+        with closing_fd(os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_DSYNC | os.O_CLOEXEC, 0o600)) as fd:
             os.write(fd, record)
-        finally:
-            os.close(fd)

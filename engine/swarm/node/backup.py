@@ -20,11 +20,12 @@ from engine.eventlog.cluster_keys import KeyFile, KeysLockedError, ValueCipher
 from engine.eventlog.salvage import salvage
 from engine.lib.entropy import Entropy
 from engine.lib.errors import Reason, Rejected
+from engine.lib.files import sync_path
 from engine.planning.swarm.membership import PORT, node_addresses, split_address
 from engine.projections.swarm.views import SwarmViews
 from engine.raft.peers.certificates import identity_of
 from engine.swarm.ids import new_history, new_peer
-from engine.swarm.node.folder import DISPOSABLE, KEYS, LOG, sync_path
+from engine.swarm.node.folder import DISPOSABLE, KEYS, LOG
 
 _LOCKED = "the swarm in the backup is locked: `ishmaeld restore-swarm --unlock-key-file FILE` needs its unlock key"
 

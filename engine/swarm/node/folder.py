@@ -6,7 +6,6 @@ module too.
 
 from __future__ import annotations
 
-import os
 import shutil
 import tempfile
 from functools import partial
@@ -15,6 +14,7 @@ from pathlib import Path
 import trio
 
 from engine.lib.errors import DriverError
+from engine.lib.files import sync_path
 
 KEYS = "keys"
 LOG = "events.db"
@@ -75,12 +75,3 @@ class SwarmFolder:
         if self.path.exists():
             await trio.to_thread.run_sync(self.remove_log)  # first, so that no crash leaves it without its mark
         await trio.to_thread.run_sync(partial(shutil.rmtree, self.path, ignore_errors=True))
-
-
-def sync_path(path: Path) -> None:
-    """Write a file, or the names in a folder, to disk. Raises OSError."""
-    fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)

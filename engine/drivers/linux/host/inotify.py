@@ -17,6 +17,7 @@ import trio
 from engine.drivers.linux import libc
 from engine.lib.concurrency.background import cancelled_at_exit
 from engine.lib.concurrency.bulkhead import Bulkhead, run_forever
+from engine.lib.files import closing_fd
 
 IN_MODIFY = 0x2
 IN_MOVED_FROM = 0x40
@@ -129,11 +130,8 @@ class Watches:
 @contextlib.asynccontextmanager
 async def watches() -> AsyncIterator[Watches]:
     """Yield the engine's inotify instance. Raises OSError (EMFILE)."""
-    fd = libc.inotify_init()
-    try:
+    with closing_fd(libc.inotify_init()) as fd:
         async with cancelled_at_exit() as nursery:
             instance = Watches(fd, nursery)
             run_forever(nursery, "inotify", instance.run)
             yield instance
-    finally:
-        os.close(fd)

@@ -24,6 +24,7 @@ from engine.aggregates.values.container.id_map import KERNEL_MIN, IdMap, joined,
 from engine.config.daemon import ConfigError
 from engine.drivers.linux import libc
 from engine.drivers.linux.supervisor import kernel
+from engine.lib.files import closing_fd
 
 DEFAULT_USER = "dockremap"
 SUBORDINATE_SIZE = 65536
@@ -166,15 +167,9 @@ def check_host(data_root: str, id_map: IdMap, release: tuple[int, int]) -> None:
     if release < KERNEL_MIN:
         raise ConfigError("userns-remap needs Linux 5.19, for overlays of id-mapped layers")
     try:
-        namespace = new_user_namespace(id_map)
-        try:
-            tree = kernel.open_tree(os.fsencode(data_root), recursive=False)
-            try:
+        with closing_fd(new_user_namespace(id_map)) as namespace:
+            with closing_fd(kernel.open_tree(os.fsencode(data_root), recursive=False)) as tree:
                 kernel.shift_owners(tree, namespace, recursive=False)
-            finally:
-                os.close(tree)
-        finally:
-            os.close(namespace)
     except OSError as error:
         reason = (error.strerror or str(error)).lower()
         raise ConfigError(

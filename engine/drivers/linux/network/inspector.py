@@ -34,6 +34,7 @@ from engine.drivers.linux.network.netlink.links import Link
 from engine.drivers.linux.network.sandbox.joining import is_bridged, publications_of, reattach_requests, veth_name
 from engine.drivers.linux.network.sandbox.sandboxes import LinuxSandboxes
 from engine.lib.errors import DriverError, ErrorKind
+from engine.lib.files import closing_fd
 
 BRIDGE, ADDRESS, VETH_PAIR, PORT = "bridge", "bridge address", "veth", "published port"
 OPENING, PARENT_LINK, ROUTE = "link opening", "parent interface", "bridge route"
@@ -225,11 +226,8 @@ class LinuxNetworkInspector:
         if not join.fixed:
             prefix = join.interface.rstrip("0123456789")
             join = replace(join, interface=await self._sandboxes.free_interface(owner, endpoint.pid, prefix))
-        netns_fd = await self._sandboxes.enter(owner, endpoint.pid)
-        try:
+        with closing_fd(await self._sandboxes.enter(owner, endpoint.pid)) as netns_fd:
             await self._sandboxes.join(owner, netns_fd, (join,))
-        finally:
-            os.close(netns_fd)
 
     def _attach(self, endpoint: LiveEndpoint) -> None:
         join = endpoint.join

@@ -27,6 +27,7 @@ from engine.drivers.linux import libc
 from engine.drivers.linux.host import user_namespaces
 from engine.drivers.linux.network.netlink import links, transport
 from engine.drivers.linux.supervisor import remedies
+from engine.lib.files import closing_fd
 
 T = TypeVar("T")
 
@@ -90,13 +91,11 @@ class NamespaceThread:
             home = open_current()
         else:
             _set_namespace(home)
-        try:
+        with closing_fd(home):
             while (job := self._jobs.get()) is not None:
                 job.result = outcome.capture(self._enter_and_call, job, home)
                 with contextlib.suppress(trio.RunFinishedError):
                     job.token.run_sync_soon(job.done.set)
-        finally:
-            os.close(home)
 
     @staticmethod
     def _enter_and_call(job: _Job[T], home: int) -> T:
@@ -212,10 +211,8 @@ def write_sysctls(sysctls: Mapping[str, str]) -> None:
         path = sysctl_path(name)
         try:
             fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC)  # a file object would make three more system calls
-            try:
+            with closing_fd(fd):
                 os.write(fd, value.encode())
-            finally:
-                os.close(fd)
         except OSError as error:
             error.filename = path  # errors about a value come from the write, without a name
             raise

@@ -15,6 +15,7 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
 from engine.aggregates.values.container.checkpoint import Checkpoint
+from engine.lib.files import closing_fd
 
 
 class CheckpointCopy:
@@ -106,10 +107,8 @@ def _opened(parent: int | None, name: str) -> Iterator[int]:
         folder = os.open(name, os.O_DIRECTORY | os.O_NOFOLLOW, dir_fd=parent)
     except NotADirectoryError as error:
         raise OSError(errno.ENOTDIR, "not a directory (symbolic links are not followed)", name) from error
-    try:
+    with closing_fd(folder):
         yield folder
-    finally:
-        os.close(folder)
 
 
 def _create_file(folder: int, name: str) -> int:

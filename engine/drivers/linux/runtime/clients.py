@@ -19,6 +19,7 @@ import socket
 from engine.drivers.interfaces.host import ConnectedSocket
 from engine.drivers.linux.host.cgroups import discover
 from engine.lib.errors import DriverError
+from engine.lib.files import closing_fd
 from engine.lib.gocompat import regexp
 
 SO_PEERPIDFD = 77
@@ -53,13 +54,10 @@ class LinuxClientIdentifier:
         try:
             if self.obstacle:
                 return ""
-            pidfd = sock.getsockopt(socket.SOL_SOCKET, SO_PEERPIDFD)
-            try:
+            with closing_fd(sock.getsockopt(socket.SOL_SOCKET, SO_PEERPIDFD)) as pidfd:
                 container_id = "" if self._shares_mounts(pid) else self._by_cgroup(pid)
                 if _has_ended(pidfd):
                     raise _unidentified("its process has ended")
-            finally:
-                os.close(pidfd)
         except OSError as error:
             has_ended = error.errno in (errno.ESRCH, errno.ENOENT, errno.EINVAL)
             raise _unidentified("its process has ended" if has_ended else str(error.strerror)) from error

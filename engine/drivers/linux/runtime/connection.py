@@ -38,6 +38,7 @@ from engine.drivers.linux.supervisor.protocol.messages import (
     Verb,
 )
 from engine.lib.errors import DriverError, ErrorKind
+from engine.lib.files import closing_fd
 
 _logger = logging.getLogger(__name__)
 
@@ -303,8 +304,7 @@ class Connection:
         The interpreter loads few modules (-S -E -I), because a small process forks fast.
         """
         command = [sys.executable, "-S", "-E", "-I", SCRIPT, self._exec_root, self._data_root]
-        interpreter = kernel.open_read_only(os.fsencode(sys.executable))
-        try:
+        with closing_fd(kernel.open_read_only(os.fsencode(sys.executable))) as interpreter:
             result = await trio.run_process(
                 command,
                 executable=f"/proc/self/fd/{interpreter}",
@@ -316,8 +316,6 @@ class Connection:
                 stdout=subprocess.DEVNULL,
                 capture_stderr=True,
             )
-        finally:
-            os.close(interpreter)
         if result.returncode < 0 or result.returncode == KILLED:
             # by the kernel because of low memory, or by an administrator
             _logger.warning("the supervisor was killed while it started")

@@ -15,6 +15,7 @@ import trio
 from engine.drivers.linux.host import listing
 from engine.drivers.linux.supervisor import cgroups
 from engine.drivers.linux.supervisor.kernel import status_fields
+from engine.lib.files import closing_fd
 
 _PARENT, _SESSION, _START_TIME = 4, 6, 22
 _ROUNDS_MAX = 100
@@ -28,11 +29,8 @@ async def kill(leader: int, freezer: str = "") -> None:
     Each is first moved into `freezer`, a cgroup of v1, because it cannot end in one that it has frozen.
     """
     with suppress(ProcessLookupError):
-        pidfd = os.pidfd_open(leader)
-        try:
+        with closing_fd(os.pidfd_open(leader)) as pidfd:
             await trio.to_thread.run_sync(_kill, leader, pidfd, freezer, limiter=_SCANS)
-        finally:
-            os.close(pidfd)
 
 
 def _kill(leader: int, pidfd: int, freezer: str) -> None:
@@ -61,12 +59,9 @@ def _kill(leader: int, pidfd: int, freezer: str) -> None:
 def _send(pid: int, start_time: bytes, number: signal.Signals, freezer: str = "") -> None:
     """Send a signal, unless the pid belongs to another process by now."""
     with suppress(ProcessLookupError):
-        pidfd = os.pidfd_open(pid)
-        try:
+        with closing_fd(os.pidfd_open(pid)) as pidfd:
             if status_fields(pid).get(_START_TIME) == start_time:
                 if freezer:
                     with suppress(OSError):  # It has ended.
                         cgroups.write(f"{freezer}/cgroup.procs", b"%d" % pid)
                 signal.pidfd_send_signal(pidfd, number)
-        finally:
-            os.close(pidfd)

@@ -15,6 +15,7 @@ import os
 from engine.aggregates.values.container.id_map import IdRange
 from engine.drivers.linux.host import listing
 from engine.drivers.linux.supervisor import kernel
+from engine.lib.files import closing_fd
 
 _logger = logging.getLogger(__name__)
 
@@ -22,11 +23,8 @@ _logger = logging.getLogger(__name__)
 def abort_connections(uids: IdRange) -> None:
     """Abort the connections whose owner is one of these users of the host. Blocking; errors are only logged."""
     try:
-        control = kernel.make_filesystem(b"fusectl", [])  # The host need not have mounted it.
-        try:
+        with closing_fd(kernel.make_filesystem(b"fusectl", [])) as control:  # The host need not have mounted it.
             _abort_owned(f"/proc/self/fd/{control}", uids)
-        finally:
-            os.close(control)
     except OSError as error:
         if error.errno != errno.ENODEV:  # The kernel has no FUSE.
             _logger.warning("cannot abort the FUSE connections of a container: %s", error)

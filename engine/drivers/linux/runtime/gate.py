@@ -15,6 +15,7 @@ import trio
 from engine.drivers.interfaces.runtime import Launch, Prerequisite
 from engine.drivers.linux.runtime.scope_plan import scope_of
 from engine.lib.errors import DriverError
+from engine.lib.files import closing_fd
 
 PASSES = b"!!"
 """A process reads one byte. The second is for older supervisors, which may replace the process after the gate."""
@@ -53,7 +54,7 @@ async def start_behind(prerequisite: Prerequisite, start: Callable[[int], Awaita
         finally:
             os.close(opener)
 
-    try:
+    with closing_fd(gate):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(open_gate, name="gate")
             try:
@@ -67,8 +68,6 @@ async def start_behind(prerequisite: Prerequisite, start: Callable[[int], Awaita
         if withdrawn and not errors:
             # This gate is open. The request has met the process of an earlier attempt, which had not left its own yet.
             return await start(gate)
-    finally:
-        os.close(gate)
     if errors:
         raise errors[0]
     return pid

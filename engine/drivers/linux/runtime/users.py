@@ -27,6 +27,7 @@ from engine.drivers.linux.storage.workers import ENTER_CONTAINER, READ_TREES
 from engine.formats.oci.spec import Identity
 from engine.lib.concurrency.caches import Cache
 from engine.lib.errors import DriverError
+from engine.lib.files import closing_fd
 
 _FUNCTION = "engine.drivers.linux.storage.tasks.users:look_up_user"
 LOOK_UP = Task(_FUNCTION, UserFields[Overlay], User, READ_TREES)
@@ -110,7 +111,7 @@ class LinuxIdentities:
         user, groups = query
         # The container's file system may never answer. That must delay only this container.
         limiter = self._own_limiters.setdefault(container_id, trio.CapacityLimiter(WORKERS_PER_CONTAINER))
-        with _opened(os.open(f"/proc/{pid}", _DIRECTORY)) as process, container_deadline(_OPERATION):
+        with closing_fd(os.open(f"/proc/{pid}", _DIRECTORY)) as process, container_deadline(_OPERATION):
             call = LOOK_UP_IN_RUNNING(
                 root="/", user=user, groups=groups, process=OpenFile(process), with_mounts=True, writable=False
             )
@@ -190,7 +191,7 @@ def _stamps_in_layers(layers: Sequence[str]) -> Stamps | None:
             continue
         except NotADirectoryError:
             return None
-        with _opened(etc):
+        with closing_fd(etc):
             for name in _FILES:
                 if name in stamps or not os.access(name, os.F_OK, dir_fd=etc, follow_symlinks=False):
                     continue
@@ -209,11 +210,3 @@ def _as_driver_error() -> Iterator[None]:
         yield
     except OSError as error:
         raise DriverError(_OPERATION, str(error), errno=error.errno or 0) from error
-
-
-@contextlib.contextmanager
-def _opened(fd: int) -> Iterator[int]:
-    try:
-        yield fd
-    finally:
-        os.close(fd)

@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from engine.drivers.linux.host import listing
 from engine.drivers.linux.sandbox.protocol import Limit
+from engine.lib.files import closing_fd
 
 PREFIX = "ishmael-sandbox-"
 _ABANDONED_AFTER_S = 60
@@ -106,11 +107,8 @@ def remove_unused(hierarchies: Hierarchies, own_prefix: str) -> None:
 
 
 def _write(path: str, value: int) -> None:
-    fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC)
-    try:
+    with closing_fd(os.open(path, os.O_WRONLY | os.O_CLOEXEC)) as fd:
         os.write(fd, b"%d" % value)
-    finally:
-        os.close(fd)
 
 
 def _counter(path: str, name: str) -> int:

@@ -14,10 +14,11 @@ from engine.drivers.interfaces.storage import DiskSpace
 from engine.drivers.linux.host import user_paths
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.measuring import tree_sizes
-from engine.drivers.linux.storage.paths import DIRECTORY_MODE, DataRootLayout, sync_directory
+from engine.drivers.linux.storage.paths import DIRECTORY_MODE, DataRootLayout
 from engine.drivers.linux.storage.workers import Workers
 from engine.lib.concurrency.disk_thread import on_disk
 from engine.lib.errors import DriverError, ErrorKind
+from engine.lib.files import sync_path
 
 
 class LinuxKeptFiles:
@@ -59,7 +60,7 @@ class LinuxKeptFiles:
         """Make a rename durable. If the log were ahead of it after a power cut, the folder would count as stray."""
         for parent in (self._kept, self._volumes):
             with contextlib.suppress(FileNotFoundError):
-                await trio.to_thread.run_sync(sync_directory, parent, limiter=self._limiter)
+                await trio.to_thread.run_sync(sync_path, parent, limiter=self._limiter)
 
     async def discard_volume(self, kept_id: KeptID) -> None:
         with as_driver_error("discard volume"):

@@ -111,15 +111,6 @@ def hex_of(digest: str) -> str:
     return digest[len("sha256:") :]
 
 
-def sync_directory(path: str) -> None:
-    """Make a rename or link in a directory durable."""
-    fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY)
-    try:
-        os.fsync(fd)
-    finally:
-        os.close(fd)
-
-
 def mark_durable(parent: str, directories: list[str], mark: str) -> None:
     """Flush the file system of `parent`, then create the file `mark` in each of the directories that still exists."""
     if directories:

@@ -33,6 +33,7 @@ from engine.drivers.linux.storage.workers import DIFF_ARCHIVE, EMPTY_DIRECTORY, 
 from engine.drivers.plugins.sockets import pinned
 from engine.lib.concurrency.disk_thread import on_disk
 from engine.lib.errors import DriverError, ErrorKind
+from engine.lib.files import closing_fd
 
 logger = logging.getLogger("ishmael.plugins")
 MS_SHARED = 1 << 20
@@ -189,10 +190,8 @@ class LinuxPluginFiles:
             with contextlib.suppress(FileExistsError):
                 os.mkfifo(pipe, 0o600)
             both_ends = os.open(pipe, os.O_RDWR | os.O_CLOEXEC)
-        try:
+        with closing_fd(both_ends):
             yield
-        finally:
-            os.close(both_ends)
 
     async def remove_pipe(self, pipe: str) -> bool:
         if not os.path.exists(pipe):

@@ -15,6 +15,7 @@ import struct
 from collections.abc import Iterator
 
 from engine.drivers.linux import libc
+from engine.lib.files import closing_fd
 
 _PARENTS = ("rootfs", "volumes", "snapshots", "kept", "tmp", "trash")
 """The folders with limited directories. A deleted tree counts for its project until it is really deleted, so the trash
@@ -44,12 +45,9 @@ def limit(directory: str, data_root: str, limit_bytes: int) -> None:
     """Limit the size of an empty directory in one of the `_PARENTS`. Raises OSError."""
     with _free_project(data_root) as project:
         _set_limit(directory, project, limit_bytes)
-        fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
+        with closing_fd(os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)) as fd:
             flags, extent, extents, _, cow, rest = _attributes(fd)
             fcntl.ioctl(fd, _SET_ATTRIBUTES, _ATTRIBUTES.pack(flags | _INHERITED, extent, extents, project, cow, rest))
-        finally:
-            os.close(fd)
 
 
 @contextlib.contextmanager
@@ -58,15 +56,12 @@ def _free_project(data_root: str) -> Iterator[int]:
 
     It is higher than that of any tree, and than the data root's own, which an administrator may have set.
     """
-    fd = os.open(data_root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
+    with closing_fd(os.open(data_root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)) as fd:
         fcntl.flock(fd, fcntl.LOCK_EX)
         parents = [f"{data_root}/{parent}" for parent in _PARENTS]
         trees = [tree for parent in parents if os.path.isdir(parent) for tree in os.scandir(parent)]
         projects = [_project_of(tree.path) for tree in trees if tree.is_dir(follow_symlinks=False)]
         yield max([_project_of(data_root), *map(_project_of, parents), *projects]) + 1
-    finally:
-        os.close(fd)
 
 
 def _project_of(path: str) -> int:
@@ -97,8 +92,5 @@ def _set_limit(directory: str, project: int, limit_bytes: int) -> None:
     quota = _DISK_QUOTA.pack(
         _VERSION, _PROJECT, _SOFT_AND_HARD_BLOCKS, project, blocks, blocks, *([0] * 18), bytes(8)
     )  # fmt: skip
-    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    try:
+    with closing_fd(os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)) as fd:
         libc.syscall(_SYS_QUOTACTL_FD, fd, _SET_LIMIT, project, quota, filename=directory)
-    finally:
-        os.close(fd)

@@ -12,6 +12,7 @@ from pathlib import Path
 from engine.drivers.linux.host import user_paths
 from engine.drivers.linux.volume.relabelling import relabel
 from engine.lib.errors import DriverError, ErrorKind
+from engine.lib.files import closing_fd
 
 
 class LinuxHostPaths:
@@ -99,12 +100,9 @@ def _owner_of(path: str) -> tuple[int, int]:
 def _mount_of(path: str) -> tuple[str, list[str]]:
     """Return the mount point that a path is on, and that mount's optional fields. Source: proc_pid_mountinfo(5)."""
     try:
-        fd = os.open(path, os.O_PATH | os.O_CLOEXEC)
-        try:
+        with closing_fd(os.open(path, os.O_PATH | os.O_CLOEXEC)) as fd:
             mount_id = Path(f"/proc/self/fdinfo/{fd}").read_text().partition("mnt_id:")[2].split()[0]
             table = Path("/proc/self/mountinfo").read_text(errors="replace")
-        finally:
-            os.close(fd)
     except OSError as error:
         raise DriverError("bind", f"lstat {path}: {os.strerror(error.errno or 0).lower()}") from error
     for line in table.split("\n"):

@@ -40,6 +40,7 @@ from engine.drivers.linux.volume.options import (
 )
 from engine.lib.concurrency.disk_thread import on_disk
 from engine.lib.errors import DriverError, ErrorKind
+from engine.lib.files import closing_fd
 from engine.lib.printable import without_password
 
 MOUNT_TIMEOUT_S = 200.0
@@ -261,11 +262,8 @@ def _is_empty(data: str, subpath: str) -> bool:
         return False
     finally:
         os.close(root)
-    try:
-        with os.scandir(directory) as children:
-            return next(children, None) is None
-    finally:
-        os.close(directory)
+    with closing_fd(directory), os.scandir(directory) as children:
+        return next(children, None) is None
 
 
 def make_directories(data_root: str, folder: str, owner: tuple[int, int], size_bytes: int) -> None:

@@ -17,6 +17,7 @@ from engine.drivers.linux.runtime.mount_options import MS_NODEV, MS_NOSUID
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.supervisor import kernel
 from engine.lib.errors import DriverError
+from engine.lib.files import closing_fd
 
 _FOLDER_MODE = 0o710
 _TMPFS_MAGIC = 0x01021994
@@ -63,10 +64,7 @@ class LinuxMemoryFiles:
 
     def _make_root(self) -> None:
         self._root.mkdir(_FOLDER_MODE, exist_ok=True)
-        fd = os.open(self._root, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
-        try:
+        with closing_fd(os.open(self._root, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)) as fd:
             is_in_memory = kernel.filesystem_type(fd) == _TMPFS_MAGIC
-        finally:
-            os.close(fd)
         if not is_in_memory:
             kernel.mount(b"tmpfs", os.fsencode(self._root), b"tmpfs", MS_NOSUID | MS_NODEV, b"mode=%o" % _FOLDER_MODE)

@@ -29,6 +29,7 @@ from engine.drivers.linux.volume.local import MOUNT_TIMEOUT_S, LocalVolumes, is_
 from engine.drivers.linux.volume.options import mount_request
 from engine.lib.concurrency.disk_thread import on_disk
 from engine.lib.errors import DriverError, ErrorKind
+from engine.lib.files import closing_fd
 
 
 class _Mounted(Answer, frozen=True):
@@ -128,10 +129,8 @@ def opened_on_host(plugin: Plugin, path: str) -> Iterator[int]:
     except OSError as error:
         message = f"plugin {plugin.name}: invalid mountpoint {path[:200]!r}: {os.strerror(error.errno or 0).lower()}"
         raise DriverError("mount volume", message, errno=error.errno or 0) from error
-    try:
+    with closing_fd(fd):
         yield fd
-    finally:
-        os.close(fd)
 
 
 def _open_in_folders(plugin: Plugin, path: str) -> int:
@@ -141,10 +140,7 @@ def _open_in_folders(plugin: Plugin, path: str) -> int:
         return os.open(path, os.O_PATH | os.O_CLOEXEC)
     for inside, outside in plugin.folders:
         if Path(path).is_relative_to(inside):
-            folder = os.open(outside, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
-            try:
+            with closing_fd(os.open(outside, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)) as folder:
                 relative = os.fsencode(Path(path).relative_to(inside))
                 return libc.openat2(folder, relative, os.O_PATH, resolve=libc.RESOLVE_BENEATH)
-            finally:
-                os.close(folder)
     raise OSError(errno.ENOENT, "not in a folder of the plugin")

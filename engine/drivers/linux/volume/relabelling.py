@@ -8,6 +8,7 @@ import os
 
 from engine.drivers.linux.storage.tree.walking import DIRECTORY, Walk
 from engine.lib.errors import DriverError, ErrorKind
+from engine.lib.files import closing_fd
 
 XATTR = "security.selinux"
 SYSTEM_PATHS = frozenset(
@@ -40,14 +41,12 @@ def _label_below(path: str, value: bytes) -> None:
         root = os.open(path, DIRECTORY)
     except (FileNotFoundError, NotADirectoryError):
         return
-    try:
+    with closing_fd(root):
         with Walk(root) as walk:
             for name in filter(None, walk):
                 _label(f"/proc/self/fd/{walk.directories[0]}/{os.fsdecode(name)}", value)
                 with contextlib.suppress(FileNotFoundError, NotADirectoryError, PermissionError):
                     walk.enter()
-    finally:
-        os.close(root)
 
 
 def _label(path: str, value: bytes) -> None:

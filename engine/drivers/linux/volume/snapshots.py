@@ -31,7 +31,7 @@ from engine.drivers.linux.sandbox.launcher import PIPE, Call, checked
 from engine.drivers.linux.sandbox.trees import Bind, Mounted, encode_id_map
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.measuring import tree_sizes
-from engine.drivers.linux.storage.paths import DataRootLayout, sync_directory
+from engine.drivers.linux.storage.paths import DataRootLayout
 from engine.drivers.linux.storage.tasks.fields import FolderFields, RevertFields
 from engine.drivers.linux.storage.workers import (
     ARCHIVE_VOLUME,
@@ -46,6 +46,7 @@ from engine.drivers.linux.volume.folders import find_folder, make_folder
 from engine.drivers.linux.volume.local import make_directories
 from engine.lib.concurrency.disk_thread import on_disk
 from engine.lib.errors import DriverError, ErrorKind
+from engine.lib.files import sync_path
 
 RESERVE_BYTES = 64 << 20
 """A copy must leave this much of the disk, for the log and for the containers."""
@@ -261,7 +262,7 @@ class LinuxSnapshotFiles:
 
     async def _sync(self, *directories: str) -> None:
         for directory in directories:
-            await trio.to_thread.run_sync(sync_directory, directory, limiter=self._syncing)
+            await trio.to_thread.run_sync(sync_path, directory, limiter=self._syncing)
 
 
 def _origin_of(folder: str) -> str:

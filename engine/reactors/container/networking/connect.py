@@ -7,9 +7,6 @@ address is released.
 from __future__ import annotations
 
 import logging
-import os
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
 
 from msgspec.structs import replace
 
@@ -23,6 +20,7 @@ from engine.aggregates.values.network.endpoints import Endpoint, NetworkAttachme
 from engine.drivers.interfaces.network import Join
 from engine.eventlog.store import StateStore
 from engine.lib.errors import DriverError, Rejected
+from engine.lib.files import closing_fd
 from engine.reactors.container import plan as effects
 from engine.reactors.container.networking.port_mover import NAME
 from engine.reactors.container.networking.sandbox import ContainerNetwork
@@ -63,7 +61,7 @@ class NetworkConnections:
             endpoint = self._endpoint(effect)
             if self._network.has_plugins(endpoint):
                 created = [*joins((endpoint,), (), (), self._store.views.networks)]
-                async with self._namespace(state) as netns_fd:
+                with closing_fd(await self._sandboxes.enter(state.container_id, state.pid)) as netns_fd:
                     await self._network.plugin_networks.attach(state, endpoint, netns_fd, correlation)
                 endpoint = self._endpoint(effect)
                 created = [replace(join, endpoint=endpoint) for join in created]
@@ -136,7 +134,7 @@ class NetworkConnections:
             interface = await self._sandboxes.free_interface(state.container_id, state.pid, prefix)
             join = replace(join, interface=interface)
         try:
-            async with self._namespace(state) as netns_fd:
+            with closing_fd(await self._sandboxes.enter(state.container_id, state.pid)) as netns_fd:
                 await self._network.join(state, netns_fd, (join,))
         except DriverError:
             await self._network.egress.leave(state, (join,))
@@ -166,7 +164,7 @@ class NetworkConnections:
         earlier = gateways_of(joins_of(state, self._store.views.networks))
         try:
             for gateway in (join for join in planned if join.default_routes):
-                async with self._namespace(state) as netns_fd:
+                with closing_fd(await self._sandboxes.enter(state.container_id, state.pid)) as netns_fd:
                     await self._sandboxes.route(state.container_id, netns_fd, replace(gateway, replaces=earlier))
         except DriverError as error:  # The container may have routes of its own, which must not prevent a disconnect.
             logger.warning("cannot move the default route of %s: %s", state.name, error.message)
@@ -175,11 +173,3 @@ class NetworkConnections:
         except (DriverError, Rejected) as error:
             logger.warning("cannot move the published ports of %s: %s", state.name, error.message)
             return ()
-
-    @asynccontextmanager
-    async def _namespace(self, state: ContainerState) -> AsyncIterator[int]:
-        netns_fd = await self._sandboxes.enter(state.container_id, state.pid)
-        try:
-            yield netns_fd
-        finally:
-            os.close(netns_fd)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Mapping, Sequence
 
 from engine.aggregates.catalog import NETWORK
@@ -19,6 +18,7 @@ from engine.aggregates.values.network.endpoints import Endpoint
 from engine.drivers.interfaces.network import LinkAliases, NameRecord, Resolver, Sandboxes
 from engine.eventlog.store import StateStore, follow_log
 from engine.lib.concurrency.bulkhead import Bulkhead
+from engine.lib.files import closing_fd
 from engine.reactors.network.joins import name_records
 from engine.reactors.settings import LiveSettings
 
@@ -121,11 +121,8 @@ class DnsNames:
         """
         if not state.pid or not self.is_served(state, (*state.endpoints, *earlier)):
             return
-        netns_fd = await self._sandboxes.enter(state.container_id, state.pid)
-        try:
+        with closing_fd(await self._sandboxes.enter(state.container_id, state.pid)) as netns_fd:
             await self._serve(state, netns_fd, state.endpoints)
-        finally:
-            os.close(netns_fd)
         self.watch(state.container_id, state.pid)
 
     async def settle(self) -> None:

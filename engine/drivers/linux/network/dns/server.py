@@ -38,6 +38,7 @@ from engine.drivers.linux.network.dns.questions import (
 from engine.drivers.linux.network.dns.resolver_protocol import Serve, SetRecords
 from engine.drivers.linux.network.dns.zones import NamedZone, Zone, find, make_zone, reverse
 from engine.lib.concurrency.bulkhead import Bulkhead
+from engine.lib.files import closing_fd
 
 TTL_S = 600
 _CACHED_QUERY_BYTES_MAX = 512
@@ -186,11 +187,8 @@ class DnsServer:
         return sandbox
 
     async def _stop_at_exit(self, container_id: ContainerID, pidfd: int, watcher: trio.CancelScope) -> None:
-        try:
-            with watcher:
-                await trio.lowlevel.wait_readable(pidfd)
-        finally:
-            os.close(pidfd)
+        with closing_fd(pidfd), watcher:
+            await trio.lowlevel.wait_readable(pidfd)
         if not watcher.cancel_called:
             self.stop_serving(container_id)
 

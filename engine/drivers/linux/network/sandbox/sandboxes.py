@@ -52,6 +52,7 @@ from engine.drivers.linux.network.sandbox.joining import (
 )
 from engine.drivers.linux.supervisor import remedies
 from engine.lib.errors import DriverError, ErrorKind
+from engine.lib.files import closing_fd
 
 _ABANDONED_MAX = 4096
 
@@ -521,12 +522,8 @@ def _link_with(inside: socket.socket, endpoint: Endpoint) -> links.Link | None:
 
 def _route_inside(netns_fd: int) -> socket.socket:
     """Return a routing socket in the namespace. Call it on the link thread."""
-    home = namespaces.open_current()
-    try:
-        with namespaces.entered(netns_fd, home):
-            return transport.open_socket(transport.ROUTE)
-    finally:
-        os.close(home)
+    with closing_fd(namespaces.open_current()) as home, namespaces.entered(netns_fd, home):
+        return transport.open_socket(transport.ROUTE)
 
 
 def _disable_host_ipv6(join: Join) -> None:

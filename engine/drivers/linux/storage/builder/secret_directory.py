@@ -16,6 +16,7 @@ import trio
 from engine.drivers.interfaces.build_trees import Permissions
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.supervisor import kernel
+from engine.lib.files import closing_fd
 
 
 class LinuxSecretDirectory:
@@ -57,7 +58,5 @@ def open_secret_directory() -> Iterator[LinuxSecretDirectory]:
     """
     with as_driver_error("make a directory for secrets"):
         fd = kernel.make_filesystem(b"tmpfs", [(b"source", b"tmpfs"), (b"mode", b"700")])
-    try:
+    with closing_fd(fd):
         yield LinuxSecretDirectory(fd)
-    finally:
-        os.close(fd)

@@ -18,6 +18,7 @@ from engine.drivers.linux.storage.container.output_files import discard_rotated,
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, DataRootLayout
 from engine.lib.concurrency.disk_thread import on_disk
+from engine.lib.files import closing_fd
 
 FILE_MODE = 0o644
 EDIT_BYTES_MAX = 1 << 20
@@ -45,13 +46,10 @@ class LinuxContainerFolders:
     def _write(self, folder: str, files: Mapping[str, str]) -> None:
         os.makedirs(folder, DIRECTORY_MODE, exist_ok=True)
         for name, content in files.items():
-            fd = _open_truncated(f"{folder}/{name}")
-            try:
+            with closing_fd(_open_truncated(f"{folder}/{name}")) as fd:
                 os.write(fd, content.encode())
                 if self._owner != (0, 0):
                     os.fchown(fd, *self._owner)
-            finally:
-                os.close(fd)
 
     async def read(self, container_id: ContainerID, name: str) -> str:
         with as_driver_error(f"read {name}"), contextlib.suppress(FileNotFoundError):

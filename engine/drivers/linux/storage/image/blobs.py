@@ -22,9 +22,10 @@ from engine.aggregates.values.image.manifest import CONFIG_BYTES_MAX
 from engine.drivers.interfaces.storage import Progress
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.image.growing_blobs import GrowingBlobs
-from engine.drivers.linux.storage.paths import DIRECTORY_MODE, DataRootLayout, hex_of, sync_directory
+from engine.drivers.linux.storage.paths import DIRECTORY_MODE, DataRootLayout, hex_of
 from engine.lib.concurrency.disk_thread import on_disk
 from engine.lib.errors import DriverError, ErrorKind
+from engine.lib.files import closing_fd, sync_path
 
 T = TypeVar("T")
 
@@ -158,12 +159,10 @@ class LinuxBlobStore:
     async def stream(self, digest: Digest, offset: int = 0) -> AsyncGenerator[bytes, None]:
         with as_driver_error("read blob"):
             fd = os.open(self._layout.blob(digest), os.O_RDONLY | os.O_CLOEXEC)
-        try:
+        with closing_fd(fd):
             os.lseek(fd, offset, os.SEEK_SET)
             while chunk := await self._in_thread(os.read, fd, _BATCH):
                 yield chunk
-        finally:
-            os.close(fd)
 
     async def discard(self, digest: Digest) -> None:
         with as_driver_error("discard blob"):
@@ -182,7 +181,7 @@ def adopt(layout: DataRootLayout, path: str, digest: Digest) -> None:
         return
     os.makedirs(layout.content, DIRECTORY_MODE, exist_ok=True)
     os.rename(path, target)
-    sync_directory(layout.content)
+    sync_path(layout.content)
 
 
 class _Writer:
@@ -224,7 +223,7 @@ class _Writer:
         os.fsync(self.fd)
         os.chmod(self.fd, 0o644)
         os.rename(self._path, path)
-        sync_directory(os.path.dirname(path))
+        sync_path(os.path.dirname(path))
 
     def discard_on_close(self) -> None:
         """Do not keep the received data for a later attempt."""

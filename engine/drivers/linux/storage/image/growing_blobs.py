@@ -9,6 +9,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 import trio
 
 from engine.aggregates.values.ids import Digest
+from engine.lib.files import closing_fd
 
 _READ_BYTES = 1 << 20
 
@@ -44,12 +45,9 @@ class GrowingBlob:
         Raises:
             OSError: The file cannot be opened or read.
         """
-        fd = os.dup(self._fd)
-        try:
+        with closing_fd(os.dup(self._fd)) as fd:
             async with contextlib.aclosing(self._chunks(fd, on_progress)) as chunks:
                 yield chunks
-        finally:
-            os.close(fd)
 
     async def _chunks(self, fd: int, on_progress: Callable[[int], None]) -> AsyncGenerator[bytes, None]:
         offset = 0

@@ -32,6 +32,7 @@ from engine.drivers.linux.storage.paths import DIRECTORY_MODE, DataRootLayout, m
 from engine.drivers.linux.storage.workers import Workers
 from engine.lib.concurrency.disk_thread import on_disk
 from engine.lib.errors import DriverError, ErrorKind
+from engine.lib.files import closing_fd
 
 _DURABLE = "durable"
 
@@ -201,7 +202,7 @@ class LinuxLayerStore:
     async def _tree(self, blob: Digest, diff_id: DiffID, below: str | None, progress: Progress | None) -> Tree:
         with as_driver_error("unpack"):
             file = os.open(self._layout.blob(blob), os.O_RDONLY | os.O_CLOEXEC)
-        try:
+        with closing_fd(file):
             tree = await self.speculative.take(blob, diff_id, progress)
             if tree is not None:
                 if progress is not None:
@@ -210,8 +211,6 @@ class LinuxLayerStore:
                 return tree
             is_verified = str(blob) == diff_id  # An uncompressed blob was verified when it was received.
             return await self.trees.make(file, expects=diff_id, hashed=not is_verified, below=below, progress=progress)
-        finally:
-            os.close(file)
 
     async def _ancestors(self, parent: ChainID | None) -> tuple[ChainID, ...]:
         """Return the chain up to `parent`, lowest first, waiting for layers that another caller is unpacking.

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Sequence
 
 from engine.drivers.linux import libc
 from engine.drivers.linux.storage.tree.copying import copy_xattrs
+from engine.lib.files import closing_fd
 
 _PATH_DIR = os.O_PATH | os.O_DIRECTORY
 
@@ -40,18 +41,7 @@ def _directory_in(root: str, path: bytes) -> Iterator[str]:
 
     No symlink is followed: a later entry of the archive may have replaced the directory by a link to the host.
     """
-    with _opened(root) as root_fd:
+    with closing_fd(os.open(root, _PATH_DIR | os.O_CLOEXEC)) as root_fd:
         fd = libc.openat2(root_fd, path, _PATH_DIR, resolve=libc.RESOLVE_BENEATH | libc.RESOLVE_NO_SYMLINKS)
-    try:
+    with closing_fd(fd):
         yield f"/proc/self/fd/{fd}"
-    finally:
-        os.close(fd)
-
-
-@contextlib.contextmanager
-def _opened(path: str) -> Iterator[int]:
-    fd = os.open(path, _PATH_DIR | os.O_CLOEXEC)
-    try:
-        yield fd
-    finally:
-        os.close(fd)

@@ -35,6 +35,7 @@ from engine.drivers.linux.storage.tree.removal import remove_tree
 from engine.drivers.linux.storage.tree.spilling import Table
 from engine.drivers.linux.storage.tree.walking import PATH_MAX, open_below
 from engine.drivers.linux.storage.tree.xattrs import OPAQUE_XATTR, UNPRIVILEGED, is_data, is_private
+from engine.lib.files import closing_fd
 
 WHITEOUT_PREFIX = b".wh."
 WHITEOUT_META_PREFIX = b".wh..wh."
@@ -157,7 +158,7 @@ class Unpacker:
         except FileExistsError:
             self._make_room(entry, directory, base)
             fd = os.open(base, _CREATE, entry.mode & 0o777, dir_fd=directory)
-        try:
+        with closing_fd(fd):
             if entry.sparse is not None:
                 _write_sparse(fd, entry, reader)
             elif (small := reader.buffered_data()) is not None:
@@ -172,8 +173,6 @@ class Unpacker:
             if entry.xattrs:
                 self._set_xattrs(entry, directory, base)
             os.utime(fd, ns=(entry.mtime_ns, entry.mtime_ns))
-        finally:
-            os.close(fd)
         self.size += entry.size
 
     def _directory(self, entry: Entry, directory: int, base: bytes, reader: TarReader) -> None:
@@ -278,11 +277,8 @@ class Unpacker:
             else:
                 os.unlink(name, dir_fd=directory)
         elif is_directory:
-            below = os.open(name, _PATH_DIR | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
-            try:
+            with closing_fd(os.open(name, _PATH_DIR | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)) as below:
                 self._remove_below(below, path)
-            finally:
-                os.close(below)
 
     def _remove_below(self, directory: int, path: bytes) -> None:
         for name in os.listdir(f"/proc/self/fd/{directory}"):

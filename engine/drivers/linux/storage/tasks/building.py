@@ -33,6 +33,7 @@ from engine.drivers.linux.storage.tree.removal import remove_tree
 from engine.drivers.linux.storage.tree.rooted import LayerRoot, NotRegularError, Root, split, walk
 from engine.drivers.linux.storage.tree.selecting import matches, new_mode, selection
 from engine.drivers.linux.storage.tree.vanishing import skip_if_vanished
+from engine.lib.files import closing_fd
 
 _USER_FILE_BYTES_MAX = 10 << 20
 
@@ -191,24 +192,18 @@ def _make_file(action: Action, target: Root, sources: list[Root]) -> None:
     existing = target.stat(resolved)
     if existing is not None and not stat.S_ISREG(existing.st_mode):  # the data would go to a device of the host
         raise TaskError("invalid", f"open {action['path']}: not a regular file")
-    fd = target.directory(parent)
-    try:
+    with closing_fd(target.directory(parent)) as fd:
         flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW | os.O_CLOEXEC
         with open(os.open(base, flags, action["mode"] & 0o777, dir_fd=fd), "wb") as file:
             file.write(base64.b64decode(action["data"]))
         _set_owner_and_time(action, f"/proc/self/fd/{fd}/{os.fsdecode(base)}", target, sources)
-    finally:
-        os.close(fd)
 
 
 def _make_symlink(action: Action, target: Root, sources: list[Root]) -> None:
     parent, base = split(target.resolve(os.fsencode(action["new_path"])))
-    fd = target.directory(parent)
-    try:
+    with closing_fd(target.directory(parent)) as fd:
         os.symlink(action["old_path"], base, dir_fd=fd)
         _set_owner_and_time(action, f"/proc/self/fd/{fd}/{os.fsdecode(base)}", target, sources)
-    finally:
-        os.close(fd)
 
 
 def _set_owner_and_time(action: Action, path: str, target: Root, sources: list[Root]) -> None:
@@ -232,14 +227,11 @@ def _remove(action: Action, target: Root, sources: list[Root]) -> None:
             if action["allow_missing"]:
                 continue
             raise TaskError("not found", f"stat {os.fsdecode(match)}: no such file or directory")
-        fd = target.directory(parent)
-        try:
+        with closing_fd(target.directory(parent)) as fd:
             if stat.S_ISDIR(status.st_mode):
                 remove_tree(fd, base)
             else:
                 os.unlink(base, dir_fd=fd)
-        finally:
-            os.close(fd)
 
 
 _ACTIONS = {

@@ -19,6 +19,7 @@ from engine.drivers.linux.storage.tasks.fields import RootFields
 from engine.drivers.linux.supervisor import id_maps, kernel
 from engine.drivers.linux.supervisor.confinement.plans import Mount
 from engine.drivers.linux.supervisor.confinement.root import NO_DEVICES, NO_PROGRAMS, unshare_mounts
+from engine.lib.files import closing_fd
 
 _KERNEL_FILE_SYSTEMS = frozenset(
     b"binfmt_misc bpf cgroup cgroup2 configfs debugfs devpts efivarfs mqueue proc securityfs sysfs tracefs".split()
@@ -185,12 +186,9 @@ def _mount_point(root: int, source: str, destination: str) -> int:
 
 
 def _make_file(root: int, path: bytes) -> None:
-    directory = openat2(root, path.rpartition(b"/")[0] or b".", os.O_PATH | os.O_DIRECTORY)
-    try:
+    with closing_fd(openat2(root, path.rpartition(b"/")[0] or b".", os.O_PATH | os.O_DIRECTORY)) as directory:
         flags = os.O_WRONLY | os.O_CREAT | os.O_NONBLOCK
         id_maps.create_in(directory, lambda: os.close(openat2(root, path, flags, mode=0o755)))
-    finally:
-        os.close(directory)
 
 
 def _make_directories(root: int, path: bytes) -> None:
@@ -201,9 +199,6 @@ def _make_directories(root: int, path: bytes) -> None:
 
 def _make_directory(root: int, path: bytes) -> None:
     parent, _, base = path.rpartition(b"/")
-    directory = openat2(root, parent or b".", os.O_PATH | os.O_DIRECTORY)
-    try:
+    with closing_fd(openat2(root, parent or b".", os.O_PATH | os.O_DIRECTORY)) as directory:
         with contextlib.suppress(FileExistsError):
             id_maps.create_in(directory, lambda: os.mkdir(base, 0o755, dir_fd=directory))
-    finally:
-        os.close(directory)

@@ -32,6 +32,7 @@ from engine.drivers.linux.storage.tree import packets
 from engine.drivers.linux.storage.tree.overlay_view import is_opaque
 from engine.drivers.linux.storage.tree.rooted import LayerRoot, Root, split, visible_entries, walk
 from engine.drivers.linux.storage.tree.spilling import Table
+from engine.lib.files import closing_fd
 
 ENTRIES_MAX = 100_000
 
@@ -98,12 +99,9 @@ def find_opaque(fields: FindOpaqueFields[str]) -> list[bool]:
 
 
 def _has_opaque_directory(root: Root) -> bool:
-    fd = root.directory(b"")
-    try:
+    with closing_fd(root.directory(b"")) as fd:
         directories = (path for path, status in walk(fd, b"") if stat.S_ISDIR(status.st_mode))
         return any(is_opaque(b"/proc/self/fd/%d/%s" % (fd, path)) for path in directories)
-    finally:
-        os.close(fd)
 
 
 def newest_in_archive(fields: DirectoryFields[str]) -> int:

@@ -10,6 +10,7 @@ from engine.drivers.linux.storage.tasks.fields import DiffFields, MeasureFields
 from engine.drivers.linux.storage.tree.comparison import changed_size
 from engine.drivers.linux.storage.tree.spilling import Table, inode_of
 from engine.drivers.linux.storage.tree.walking import DirectoryMovedError, entries_below
+from engine.lib.files import closing_fd
 
 _BLOCK_BYTES = 512
 """The unit of `st_blocks`."""
@@ -35,10 +36,8 @@ def tree_size(path: str, *, allocated: bool = False) -> int:
         root = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     except (FileNotFoundError, NotADirectoryError):
         return 0
-    try:
+    with closing_fd(root):
         return _size_of(root, allocated=allocated)
-    finally:
-        os.close(root)
 
 
 def _size_of(root: int, *, allocated: bool) -> int:

@@ -27,6 +27,7 @@ from engine.drivers.linux.storage.tasks.fields import (
     ReceivedArchive,
     WrittenFile,
 )
+from engine.lib.files import closing_fd
 
 _TAR_MAGIC, _TAR_MAGIC_AT = b"ustar", 257
 _HEAD_BYTES = _TAR_MAGIC_AT + len(_TAR_MAGIC)
@@ -150,8 +151,7 @@ def _write(chunks: Iterable[memoryview], path: str, sync: Callable[[int], None] 
     content_hash = hashlib.sha256()
     size = 0
     head = b""
-    fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)
-    try:
+    with closing_fd(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o644)) as fd:
         for chunk in chunks:
             content_hash.update(chunk)
             size += len(chunk)
@@ -160,8 +160,6 @@ def _write(chunks: Iterable[memoryview], path: str, sync: Callable[[int], None] 
             while chunk:
                 chunk = chunk[os.write(fd, chunk) :]
         sync(fd)
-    finally:
-        os.close(fd)
     return {
         "digest": "sha256:" + content_hash.hexdigest(),
         "size": size,

@@ -24,6 +24,7 @@ from engine.drivers.linux.storage.tree.packets import Entry, Packet, PacketError
 from engine.drivers.linux.storage.tree.rooted import ParentDirectory, Root, count_entries, walk
 from engine.drivers.linux.storage.tree.spilling import Table, inode_of
 from engine.drivers.linux.storage.tree.xattrs import DIGEST_XATTR, is_private
+from engine.lib.files import closing_fd
 
 ENTRIES_MAX = 10_000_000
 REQUESTS_MAX = 2048
@@ -198,11 +199,8 @@ class _Receiver:
         """Count the entries of the previous transfer that are missing now."""
         if self._previous is None:
             return
-        fd = self._previous.directory(b"")
-        try:
+        with closing_fd(self._previous.directory(b"")) as fd:
             self._missing = count_entries(fd) - (self._entries - self._new)
-        finally:
-            os.close(fd)
         if self._missing and not self._differs:
             self._create_unchanged()
 
@@ -305,13 +303,10 @@ class _Receiver:
     def _note_deleted(self) -> None:
         """Note the files of the previous transfer that no longer exist."""
         assert self._previous is not None, "it was compared with it"
-        fd = self._previous.directory(b"")
-        try:
+        with closing_fd(self._previous.directory(b"")) as fd:
             for path, status in walk(fd, b""):
                 if not stat.S_ISDIR(status.st_mode) and not self._tree.has(path):
                     self._note_change(path)
-        finally:
-            os.close(fd)
 
 
 def _is_kept(xattr: bytes) -> bool:
@@ -404,12 +399,9 @@ def described(root: int, path: bytes, status: os.stat_result, names: Table) -> E
 
 
 def _send(root: Root, path: bytes, number: int) -> None:
-    fd = root.open(path, os.O_RDONLY | os.O_NOFOLLOW)
-    try:
+    with closing_fd(root.open(path, os.O_RDONLY | os.O_NOFOLLOW)) as fd:
         while data := os.read(fd, _DATA_BYTES):
             _write(packets.framed(packets.DATA, number, data))
-    finally:
-        os.close(fd)
     _write(packets.framed(packets.DATA, number))
 
 

@@ -20,6 +20,7 @@ from engine.drivers.linux.storage.tree.forking import Job, run_all
 from engine.drivers.linux.storage.tree.removal import remove_tree
 from engine.drivers.linux.storage.tree.rooted import Root, joined, split, visible_entries
 from engine.drivers.linux.storage.tree.spilling import Table, inode_of
+from engine.lib.files import closing_fd
 
 DIRECTORY_MODE = 0o755
 UNCHANGED = -1
@@ -137,15 +138,13 @@ class Copier:
             self._copy_directory(source, source_path, target_path, status)
             return
         source_parent, name = split(source_path)
-        source_fd = source.directory(source_parent)
-        target_fd = self._target.directory(parent)
-        try:
+        with (
+            closing_fd(source.directory(source_parent)) as source_fd,
+            closing_fd(self._target.directory(parent)) as target_fd,
+        ):
             self._make_room(target_fd, base, target_path)
             self._file(source_fd, name, target_fd, base, target_path, status)
             self._flush()
-        finally:
-            os.close(source_fd)
-            os.close(target_fd)
 
     def make_directories(self, resolved: bytes, mode: int = DIRECTORY_MODE) -> None:
         """Create a directory with its parents. Existing ones are unchanged."""
@@ -156,12 +155,9 @@ class Copier:
             raise TaskError("system", f"mkdir /{os.fsdecode(resolved)}: not a directory")
         parent, base = split(resolved)
         self.make_directories(parent, mode)
-        fd = self._target.directory(parent)
-        try:
+        with closing_fd(self._target.directory(parent)) as fd:
             os.mkdir(base, 0o700, dir_fd=fd)
             self._attributes.apply_to_new(_at(fd, base), mode)
-        finally:
-            os.close(fd)
 
     def _copy_directory(self, source: Root, source_path: bytes, target_path: bytes, status: os.stat_result) -> None:
         self._directory(_Directory(None, target_path, source.directory(source_path), status), b"", selected=True)

@@ -16,6 +16,7 @@ from engine.drivers.linux.sandbox.protocol import TaskError
 from engine.drivers.linux.storage.tree.removal import remove_tree
 from engine.drivers.linux.storage.tree.xattrs import OVERLAY_PREFIX, is_private
 from engine.drivers.linux.supervisor.confinement.plans import IdMaps, IdRanges
+from engine.lib.files import closing_fd
 
 _COPY_BYTES = 1 << 24
 _SMALL_BYTES = 32 << 10
@@ -52,13 +53,8 @@ def _host_id(ranges: IdRanges, inside: int) -> int:
 def copy_tree(source: str, target: str, *, missing: bool = False) -> None:
     """Copy a directory's contents and attributes to another. With `missing`, copy only what the target lacks."""
     flags = os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC
-    source_fd = os.open(source, flags)
-    target_fd = os.open(target, flags)
-    try:
+    with closing_fd(os.open(source, flags)) as source_fd, closing_fd(os.open(target, flags)) as target_fd:
         (_copy_missing if missing else copy_directory)(source_fd, target_fd, Copy())
-    finally:
-        os.close(source_fd)
-        os.close(target_fd)
 
 
 def copy_directory(source: int, target: int, copy: Copy) -> None:
@@ -123,13 +119,11 @@ def _copy_tree(source: int, target: int, name: str, status: os.stat_result, copy
 @contextlib.contextmanager
 def _open_children(source: int, target: int, name: str) -> Iterator[tuple[int, int]]:
     flags = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
-    source_child = os.open(name, flags, dir_fd=source)
-    target_child = os.open(name, flags, dir_fd=target)
-    try:
+    with (
+        closing_fd(os.open(name, flags, dir_fd=source)) as source_child,
+        closing_fd(os.open(name, flags, dir_fd=target)) as target_child,
+    ):
         yield source_child, target_child
-    finally:
-        os.close(source_child)
-        os.close(target_child)
 
 
 def _copy_file(source: int, target: int, name: str, status: os.stat_result, copy: Copy) -> None:
@@ -163,20 +157,14 @@ def copy_content(
 ) -> None:
     """Copy a regular file's content to a new file in another directory, then call `finish` with both descriptors."""
     # Non-blocking, because a container may have replaced the file by a FIFO.
-    reader = os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC, dir_fd=source)
-    try:
+    with closing_fd(os.open(name, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC, dir_fd=source)) as reader:
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
-        writer = os.open(name if new_name is None else new_name, flags, mode, dir_fd=target)
-        try:
+        with closing_fd(os.open(name if new_name is None else new_name, flags, mode, dir_fd=target)) as writer:
             head = os.read(reader, _SMALL_BYTES)
             if len(head) == _SMALL_BYTES or os.write(writer, head) < len(head):
                 copy_extents(reader, writer)
             if finish is not None:
                 finish(reader, writer)
-        finally:
-            os.close(writer)
-    finally:
-        os.close(reader)
 
 
 def copy_extents(reader: int, writer: int, on_copied: Callable[[int], None] | None = None) -> None:

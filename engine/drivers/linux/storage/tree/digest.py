@@ -15,6 +15,7 @@ from collections.abc import Iterable
 from engine.drivers.linux.storage.tree.build_copy import Selection
 from engine.drivers.linux.storage.tree.rooted import Root, joined, split, visible_entries
 from engine.drivers.linux.storage.tree.xattrs import DIGEST_XATTR, is_private
+from engine.lib.files import closing_fd
 
 _FLAGS = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 _ONLY_DIGEST = [os.fsdecode(DIGEST_XATTR)]
@@ -41,20 +42,14 @@ class TreeDigest:
                 return ""
             total.update(os.path.basename(path) + b"\0" if named else b"\0")
             if stat.S_ISDIR(status.st_mode):
-                fd = self._root.directory(resolved)
-                try:
+                with closing_fd(self._root.directory(resolved)) as fd:
                     total.update(_metadata(f"/proc/self/fd/{fd}/.", status))
                     self._directory(fd, b"", total, selected, [])
                     total.update(b"/")  # Otherwise its last entry would look like the next path.
-                finally:
-                    os.close(fd)
             else:
                 parent, name = split(resolved)
-                fd = self._root.directory(parent)
-                try:
+                with closing_fd(self._root.directory(parent)) as fd:
                     self._file(fd, name, status, total)
-                finally:
-                    os.close(fd)
         return f"sha256:{total.hexdigest()}" if status else ""
 
     def _directory(
@@ -72,8 +67,7 @@ class TreeDigest:
                 total.update(b"".join(parents))
                 parents.clear()
             if stat.S_ISDIR(status.st_mode):
-                child = os.open(name, _FLAGS, dir_fd=fd)
-                try:
+                with closing_fd(os.open(name, _FLAGS, dir_fd=fd)) as child:
                     entry = path + b"\0" + _metadata(f"/proc/self/fd/{child}/.", status)
                     if is_selected:
                         total.update(entry)
@@ -81,8 +75,6 @@ class TreeDigest:
                         parents.append(entry)
                     self._directory(child, path, total, selected, parents)
                     del parents[-1:]
-                finally:
-                    os.close(child)
             elif is_selected:
                 total.update(path + b"\0")
                 self._file(fd, name, status, total)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import os
 from itertools import islice
 
+from engine.lib.files import closing_fd
+
 _LISTED_DIR = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 _DEPTH_MAX = 500
 _REMOVED_AT_ONCE = 20_000
@@ -12,11 +14,8 @@ _REMOVED_AT_ONCE = 20_000
 
 def remove_tree(directory: int, base: bytes) -> None:
     """Delete the tree `base` in a directory."""
-    top = os.open(base, _LISTED_DIR, dir_fd=directory)
-    try:
+    with closing_fd(os.open(base, _LISTED_DIR, dir_fd=directory)) as top:
         _empty(top, top, 0)
-    finally:
-        os.close(top)
     os.rmdir(base, dir_fd=directory)
 
 
@@ -33,11 +32,8 @@ def _empty(fd: int, top: int, depth: int) -> None:
             elif depth == _DEPTH_MAX:
                 os.rename(name, os.urandom(16).hex(), src_dir_fd=fd, dst_dir_fd=top)
             else:
-                child = os.open(name, _LISTED_DIR, dir_fd=fd)
-                try:
+                with closing_fd(os.open(name, _LISTED_DIR, dir_fd=fd)) as child:
                     _empty(child, top, depth + 1)
-                finally:
-                    os.close(child)
                 os.rmdir(name, dir_fd=fd)
         if len(children) < (_REMOVED_AT_ONCE if depth else 1):
             return

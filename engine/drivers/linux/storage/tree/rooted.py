@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from engine.drivers.linux.libc import RESOLVE_IN_ROOT, RESOLVE_NO_SYMLINKS, openat2
 from engine.drivers.linux.storage.tree.overlay_view import is_whiteout
 from engine.drivers.linux.storage.tree.spilling import sorted_names
+from engine.lib.files import closing_fd
 
 LINKS_MAX = 255
 _PATH_DIR = os.O_PATH | os.O_DIRECTORY
@@ -65,10 +66,8 @@ class Root:
             fd = self.open(resolved, os.O_PATH | os.O_NOFOLLOW)
         except (FileNotFoundError, NotADirectoryError):
             return None
-        try:
+        with closing_fd(fd):
             return os.fstat(fd)
-        finally:
-            os.close(fd)
 
     def is_directory(self, resolved: bytes) -> bool:
         status = self.stat(resolved)
@@ -99,12 +98,9 @@ class Root:
 
     def link(self, resolved: bytes, directory: int, name: bytes) -> None:
         """Add a name for a file of this tree, in a directory given by its fd. No part of the path is followed."""
-        fd = self.open(resolved, os.O_PATH | os.O_NOFOLLOW)
-        try:
+        with closing_fd(self.open(resolved, os.O_PATH | os.O_NOFOLLOW)) as fd:
             # Follows only the link of the fd itself
             os.link(f"/proc/self/fd/{fd}", name, dst_dir_fd=directory, follow_symlinks=True)
-        finally:
-            os.close(fd)
 
     def _link(self, resolved: bytes) -> bytes | None:
         """Return the target of a link; None if the path is not a link."""
@@ -112,10 +108,8 @@ class Root:
             fd = self.open(resolved, os.O_PATH | os.O_NOFOLLOW)
         except (FileNotFoundError, NotADirectoryError):
             return None
-        try:
+        with closing_fd(fd):
             return os.readlink(b"", dir_fd=fd) if stat.S_ISLNK(os.fstat(fd).st_mode) else None
-        finally:
-            os.close(fd)
 
 
 class LayerRoot(Root):
@@ -160,10 +154,8 @@ def count_entries(directory: int) -> int:
             count += 1
             if entry.is_dir(follow_symlinks=False):
                 fd = os.open(entry.name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
-                try:
+                with closing_fd(fd):
                     count += count_entries(fd)
-                finally:
-                    os.close(fd)
     return count
 
 
@@ -185,10 +177,8 @@ def walk(directory: int, prefix: bytes) -> Iterator[tuple[bytes, os.stat_result]
         yield path, status
         if stat.S_ISDIR(status.st_mode):
             fd = os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)
-            try:
+            with closing_fd(fd):
                 yield from walk(fd, path)
-            finally:
-                os.close(fd)
 
 
 def split(path: bytes) -> tuple[bytes, bytes]:

@@ -14,6 +14,7 @@ from engine.drivers.linux.sandbox.protocol import TaskError
 from engine.drivers.linux.storage.tree.build_copy import UNCHANGED, NewMode, Selection
 from engine.drivers.linux.storage.tree.rooted import Root, joined
 from engine.drivers.linux.storage.tree.spilling import sorted_names
+from engine.lib.files import closing_fd
 from engine.lib.gocompat.path_match import PatternError, name_matches
 
 _WILD = re.compile(rb"[*?\[\\]")
@@ -56,11 +57,8 @@ def _below(root: Root, directory: bytes, patterns: list[bytes]) -> Iterator[byte
     if not patterns:
         yield directory
     elif root.is_directory(directory):
-        fd = root.directory(directory)
-        try:
+        with closing_fd(root.directory(directory)) as fd:
             names = sorted_names(fd)
-        finally:
-            os.close(fd)
         try:
             for name in names:
                 path = joined(directory, name)
