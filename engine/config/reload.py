@@ -73,7 +73,7 @@ def attributes(config: DaemonConfig) -> dict[str, str]:
     return {
         "authorization-plugins": json.dumps(config.authorization_plugins, separators=(",", ":")),
         "authorization-rules": msgspec.json.encode(config.authorization_rules).decode(),
-        "debug": _go_bool(config.debug),
+        "debug": str(config.debug).lower(),
         "default-cgroupns-mode": config.default_cgroupns_mode,
         "default-ipc-mode": config.default_ipc_mode,
         "default-runtime": config.default_runtime,
@@ -81,12 +81,12 @@ def attributes(config: DaemonConfig) -> dict[str, str]:
         "default-stop-timeout": str(config.default_stop_timeout_s),
         "dependency-timeout": str(config.dependency_timeout_s),
         "features": msgspec.json.encode(config.features).decode(),
-        "hold-ports": _go_bool(config.hold_ports),
+        "hold-ports": str(config.hold_ports).lower(),
         "hold-ports-timeout": str(config.hold_ports_timeout_s),
         "image-policy": msgspec.json.encode(config.image_policy).decode(),
         "insecure-registries": json.dumps(config.insecure_registries, separators=(",", ":")),
         "labels": json.dumps(config.labels, separators=(",", ":")),
-        "live-restore": _go_bool(config.live_restore),
+        "live-restore": str(config.live_restore).lower(),
         "max-concurrent-downloads": str(config.max_concurrent_downloads),
         "max-concurrent-uploads": str(config.max_concurrent_uploads),
         "max-download-attempts": str(config.max_download_attempts),
@@ -100,7 +100,3 @@ def attributes(config: DaemonConfig) -> dict[str, str]:
 
 def log_level(config: DaemonConfig) -> int:
     return logging.DEBUG if config.debug else LEVELS[config.log_level.lower()]
-
-
-def _go_bool(value: bool) -> str:
-    return "true" if value else "false"

@@ -13,12 +13,11 @@ import msgspec
 
 from engine.lib.errors import Reason, Rejected
 from engine.lib.gocompat import regexp, regexp_limits
+from engine.lib.gocompat.strconv import FALSE, TRUE
 
 VALUES_MAX = 1024
 """The most filter values of one request. Each value is compared with each object, on the event loop."""
 _LITERAL = regexp.compile(r"[\w/-]*")
-_TRUE = frozenset({"1", "true", "True", "TRUE", "t", "T"})
-_FALSE = frozenset({"0", "false", "False", "FALSE", "f", "F"})
 
 
 class NameMatcher:
@@ -90,8 +89,8 @@ class Filters(msgspec.Struct, frozen=True):
         if key not in self.values:
             return default
         values = self.get(key)
-        truth = any(value in _TRUE for value in values)
-        falsehood = any(value in _FALSE for value in values)
+        truth = any(value in TRUE for value in values)
+        falsehood = any(value in FALSE for value in values)
         if len(values) != 1 or truth == falsehood:
             raise self.invalid(key)
         return truth

@@ -18,6 +18,7 @@ from engine.aggregates.swarm.membership import SELF
 from engine.aggregates.system.refusal import RequestRefused
 from engine.lib.clock import SECOND_NS
 from engine.lib.gocompat import regexp
+from engine.lib.gocompat.rfc3339 import fixed_time_of
 from replay.cli import render
 from replay.cli.arguments import Commands
 from replay.cli.invocation import Invocation, UsageError
@@ -45,7 +46,7 @@ from replay.log.reader import LogReader
 from replay.log.state import NotFoundError, StateAt, UnknownNameError
 from replay.output.local_time import LocalTime
 from replay.output.people import is_container
-from replay.output.to_plain import plain, record, rfc3339
+from replay.output.to_plain import plain, record
 
 _TASK_NAME = regexp.compile(r"[^.]+\.\w+\.[0-9a-z]{25}")
 _ASK_A_MANAGER = "This node is a worker of a swarm: ask a manager about services, tasks and nodes."
@@ -243,7 +244,7 @@ def _as_json(explanation: Explanation) -> dict[str, Any]:
         "verdict": explanation.verdict,
         "failure": explanation.failure,
         "output": list(explanation.output),
-        "before": [{"time": rfc3339(change.time_ns), "what": change.text} for change in explanation.before],
+        "before": [{"time": fixed_time_of(change.time_ns), "what": change.text} for change in explanation.before],
         "lately": explanation.lately,
         "facts": dict(explanation.facts),
         "steps": step_documents,

@@ -15,6 +15,7 @@ from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.ids import short
 from engine.lib.clock import SECOND_NS
 from engine.lib.gocompat import regexp
+from engine.lib.gocompat.rfc3339 import fixed_time_of
 from replay.log.reader import UnknownEvent, name_of
 
 SEALED = "<sealed>"
@@ -60,7 +61,7 @@ def record(recorded: Recorded) -> dict[str, Any]:
     """Return an event with its metadata, for `--json`."""
     return {
         "position": recorded.position,
-        "time": rfc3339(recorded.time_ns),
+        "time": fixed_time_of(recorded.time_ns),
         "stream": recorded.stream,
         "version": recorded.version,
         "name": name_of(recorded.event),
@@ -79,12 +80,6 @@ def without_defaults(value: Any) -> Any:
     if isinstance(value, list):
         return [without_defaults(item) for item in value]
     return value
-
-
-def rfc3339(time_ns: int) -> str:
-    """UTC with nanoseconds: `2026-11-23T19:13:50.000000001Z`."""
-    seconds, fraction = divmod(time_ns, SECOND_NS)
-    return f"{datetime.fromtimestamp(seconds, UTC):%Y-%m-%dT%H:%M:%S}.{fraction:09d}Z"
 
 
 def clock_time(time_ns: int) -> str:

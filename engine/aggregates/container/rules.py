@@ -17,7 +17,6 @@ from engine.aggregates.values.container import capabilities, console
 from engine.aggregates.values.container.config import ContainerConfig, HealthConfig, HostConfig, RestartPolicy
 from engine.aggregates.values.container.dependencies import ON_UNHEALTHY_LABEL
 from engine.aggregates.values.container.etc_files import parse_extra_host
-from engine.aggregates.values.container.security import FALSE, TRUE
 from engine.aggregates.values.container.selinux import SecurityLabels
 from engine.aggregates.values.container.signals import parse_signal
 from engine.aggregates.values.container.sysctls import dotted, sysctl_path
@@ -26,6 +25,7 @@ from engine.aggregates.values.network.subnet import parse_address, parse_mac_add
 from engine.aggregates.values.volume import drivers as volume_drivers
 from engine.aggregates.values.volume.drivers import VolumeDriver
 from engine.lib.errors import Reason, Rejected
+from engine.lib.gocompat.strconv import FALSE, TRUE
 
 HEALTH_NS_MIN = 1_000_000
 MOUNTS_MAX = 2048

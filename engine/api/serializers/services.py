@@ -18,6 +18,7 @@ from engine.aggregates.values.swarm.service import ServiceSpec
 from engine.api.serializers.nodes import generic_resources
 from engine.api.serializers.swarm import meta
 from engine.api.serializers.times import rfc3339_nano
+from engine.lib.gocompat.json_fields import omit_empty
 from engine.operations.swarm.services import desired_state, node_of
 from engine.planning.swarm.assignment.containers import generic_claims
 from engine.planning.swarm.replicas import count_tasks
@@ -60,12 +61,12 @@ class ServiceSerializer:
             "ID": state.id,
             **meta(state.version, state.created_at, state.updated_at),
             "Spec": _spec(with_defaults(spec) if defaults else spec),
-            "Endpoint": {"Spec": spec.endpoint_spec or {}, **_non_empty(Ports=state.ports, VirtualIPs=vips)},
+            "Endpoint": {"Spec": spec.endpoint_spec or {}, **omit_empty(Ports=state.ports, VirtualIPs=vips)},
         }
         if state.previous:
             document["PreviousSpec"] = _spec(state.revisions[state.previous].opened(self._decrypt))
         if (update := state.update) is not None:
-            document["UpdateStatus"] = _non_empty(
+            document["UpdateStatus"] = omit_empty(
                 State=update.state.value,
                 StartedAt=rfc3339_nano(update.started_at),
                 CompletedAt=update.completed_at and rfc3339_nano(update.completed_at),
@@ -102,11 +103,11 @@ class ServiceSerializer:
                 "Timestamp": rfc3339_nano(state.seen_at),
                 "State": observed.phase.value,
                 "Message": MESSAGES.get(observed.phase, observed.phase.value),
-                **_non_empty(Err=observed.error, ContainerStatus=observed.has_container and container),
-                "PortStatus": _non_empty(Ports=observed.ports),
+                **omit_empty(Err=observed.error, ContainerStatus=observed.has_container and container),
+                "PortStatus": omit_empty(Ports=observed.ports),
             },
             "DesiredState": desired_state(state, service),
-            **_non_empty(
+            **omit_empty(
                 Slot=state.slot_number,
                 NodeID=node_of(state, service),
                 NetworksAttachments=[
@@ -145,10 +146,6 @@ class ServiceSerializer:
         return [f"{address}/{pool.subnet.partition('/')[2]}" for address, pool in pairs if pool is not None]
 
 
-def _non_empty(**fields: object) -> Document:
-    return {name: value for name, value in fields.items() if value}
-
-
 def _spec(spec: ServiceSpec) -> Document:
     """Return a spec with the fields that Go writes even if they are empty."""
     document: Document = {"Name": spec.name, "Labels": {}, **msgspec.to_builtins(spec)}
@@ -162,7 +159,7 @@ def _spec(spec: ServiceSpec) -> Document:
 
 def _network(state: SwarmNetworkState) -> Document:
     settings = state.settings
-    pools = [_non_empty(Subnet=pool.subnet, Range=pool.ip_range, Gateway=pool.gateway) for pool in settings.pools]
+    pools = [omit_empty(Subnet=pool.subnet, Range=pool.ip_range, Gateway=pool.gateway) for pool in settings.pools]
     return {
         "ID": state.id,
         **meta(1, state.created_at, state.created_at),
@@ -170,7 +167,7 @@ def _network(state: SwarmNetworkState) -> Document:
             "Name": settings.name,
             "Labels": settings.labels,
             "DriverConfiguration": {"Name": settings.driver},
-            **_non_empty(IPv6Enabled=settings.enable_ipv6, Internal=settings.internal, Attachable=settings.attachable),
+            **omit_empty(IPv6Enabled=settings.enable_ipv6, Internal=settings.internal, Attachable=settings.attachable),
             "Scope": "swarm",
         },
         "DriverState": {"Name": settings.driver, "Options": settings.options},

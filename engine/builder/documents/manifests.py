@@ -18,6 +18,7 @@ from engine.aggregates.values.image.reference import Reference
 from engine.builder.documents.outputs import Output, invalid
 from engine.formats.dockerfile.platforms import format_platform
 from engine.formats.llb.operations import Platform
+from engine.lib.gocompat.json_fields import omit_empty
 
 IN_TOTO, PREDICATE_TYPE = "application/vnd.in-toto+json", "in-toto.io/predicate-type"
 _UNKNOWN = {"architecture": "unknown", "os": "unknown"}
@@ -101,10 +102,10 @@ class Layout:
         fields: Json = {
             "config": descriptor(config),
             "layers": [
-                layer_entry(layer, is_oci=self._is_oci) | present(annotations=annotations.get(layer))
+                layer_entry(layer, is_oci=self._is_oci) | omit_empty(annotations=annotations.get(layer))
                 for layer in image.layers
             ],
-            **present(annotations=self._output.annotated("manifest", format_platform(image.platform))),
+            **omit_empty(annotations=self._output.annotated("manifest", format_platform(image.platform))),
         }
         return self._document(types.OCI_MANIFEST if self._is_oci else types.DOCKER_MANIFEST, fields)
 
@@ -140,7 +141,7 @@ class Layout:
             if blobs:
                 annotations = {ATTESTATION_OF: manifest.digest, ATTESTATION: "attestation-manifest"}
                 attested.append(entry(blobs[0], annotations=annotations, platform=_UNKNOWN))
-        fields = present(manifests=entries + attested, annotations=self._output.annotated("index"))
+        fields = omit_empty(manifests=entries + attested, annotations=self._output.annotated("index"))
         return self._document(types.OCI_INDEX if self._is_oci else types.DOCKER_MANIFEST_LIST, fields)
 
     def _document(self, media_type: str, fields: Json) -> Descriptor:
@@ -172,14 +173,9 @@ def rendered(media_type: str, fields: Json) -> bytes:
     return msgspec.json.format(msgspec.json.encode({"schemaVersion": 2, "mediaType": media_type, **fields}), indent=2)
 
 
-def present(**fields: object) -> Json:
-    """Return the fields that are not empty, like Go's `omitempty`."""
-    return {name: value for name, value in fields.items() if value}
-
-
 def entry(blob: Descriptor, **fields: object) -> Json:
     """Return an OCI descriptor with further fields."""
-    return descriptor(blob) | present(**fields)
+    return descriptor(blob) | omit_empty(**fields)
 
 
 def layer_entry(blob: Descriptor, *, is_oci: bool) -> Json:
@@ -189,7 +185,7 @@ def layer_entry(blob: Descriptor, *, is_oci: bool) -> Json:
 
 def platform_json(platform: Platform) -> Json:
     optional = {"os.version": platform.os_version, "os.features": platform.os_features, "variant": platform.variant}
-    return {"architecture": platform.architecture, "os": platform.os, **present(**optional)}
+    return {"architecture": platform.architecture, "os": platform.os, **omit_empty(**optional)}
 
 
 def digest_set(digest: str) -> dict[str, str]:
@@ -200,7 +196,7 @@ def digest_set(digest: str) -> dict[str, str]:
 
 def package_url(name: Reference, platform: Platform | None, kind: str = "docker") -> str:
     """Return the purl of an image: `pkg:docker/alpine@3?platform=linux%2Famd64`."""
-    qualifiers = present(digest=name.digest, platform=platform and quote(format_platform(platform), safe=""))
+    qualifiers = omit_empty(digest=name.digest, platform=platform and quote(format_platform(platform), safe=""))
     tag = name.tag or ("" if name.digest else "latest")
     query = "&".join(f"{key}={value}" for key, value in qualifiers.items())
     return f"pkg:{kind}/{quote(name.familiar_name)}{tag and '@'}{tag}{query and '?'}{query}"

@@ -12,7 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from engine.aggregates.values.image.reference import parse
-from engine.builder.documents.manifests import Attestation, Json, digest_set, package_url, present
+from engine.builder.documents.manifests import Attestation, Json, digest_set, package_url
 from engine.builder.documents.outputs import flag, invalid, one_of
 from engine.builder.documents.redaction import ARGUMENT
 from engine.formats.dockerfile.interface import DOCKERFILE, DOCKERFILE_VERSION
@@ -29,6 +29,7 @@ from engine.formats.llb.operations import (
     User,
 )
 from engine.lib.gocompat import regexp
+from engine.lib.gocompat.json_fields import omit_empty
 from engine.lib.gocompat.rfc3339 import fixed_time_of
 from engine.lib.printable import without_credentials
 
@@ -133,7 +134,7 @@ class _Facts:
         self._hidden = {
             name for name in invocation.options if not parameters.is_max_mode and name.startswith((ARGUMENT, "label:"))
         }
-        self._language = present(dockerfileVersion=invocation.frontend == DOCKERFILE and DOCKERFILE_VERSION)
+        self._language = omit_empty(dockerfileVersion=invocation.frontend == DOCKERFILE and DOCKERFILE_VERSION)
         self._has_request = bool(invocation.frontend) and not self._hidden
         self._is_hermetic = not self.folders and all(operation.network == Network.NONE for operation in self._execs)
         self._steps: dict[str, str] = {
@@ -141,11 +142,11 @@ class _Facts:
         }
 
     def as_v1(self) -> Json:
-        definition = present(
+        definition = omit_empty(
             buildType=_TYPE_V1,
             resolvedDependencies=self._materials(),
             externalParameters={"configSource": self._config_source("path"), "request": self._request()},
-            internalParameters=present(
+            internalParameters=omit_empty(
                 buildConfig=self._build_config(),
                 builderPlatform=format_platform(self._invocation.host),
                 **self._language,
@@ -157,13 +158,13 @@ class _Facts:
             "finishedOn": fixed_time_of(self._invocation.finished_at),
             "buildkit_metadata": self._extension(),
             "buildkit_completeness": {"request": self._has_request, "resolvedDependencies": not self.folders},
-            **present(buildkit_hermetic=self._is_hermetic, buildkit_reproducible=self._parameters.is_reproducible),
+            **omit_empty(buildkit_hermetic=self._is_hermetic, buildkit_reproducible=self._parameters.is_reproducible),
         }
         details = {"builder": {"id": self._parameters.builder}, "metadata": metadata}
         return {"buildDefinition": definition, "runDetails": details}
 
     def as_v02(self) -> Json:
-        return present(
+        return omit_empty(
             builder={"id": self._parameters.builder},
             buildType=_TYPE_V02,
             materials=self._materials(),
@@ -190,13 +191,13 @@ class _Facts:
     def _config_source(self, path_field: str) -> Json:
         uri = self._options.get("context", "")
         digest = self._digests.get(_without_folder(uri))
-        return present(uri=uri, digest=digest and digest_set(digest), **{path_field: self._options.get("filename")})
+        return omit_empty(uri=uri, digest=digest and digest_set(digest), **{path_field: self._options.get("filename")})
 
     def _request(self) -> Json:
         visible = [name for name in self._options if name not in self._hidden and not _NOT_ARGUMENTS.fullmatch(name)]
         execs = self._execs if self._parameters.is_max_mode else []
         mounts = [mount for operation in execs for mount in operation.mounts]
-        return present(
+        return omit_empty(
             frontend=self._invocation.frontend,
             args={name: self._options[name] for name in sorted(visible)},
             secrets=_ids(
@@ -214,9 +215,9 @@ class _Facts:
         if not self._parameters.is_max_mode or graph.result is None:
             return {}
         steps = [
-            present(
+            omit_empty(
                 id=self._steps[digest],
-                op=present(
+                op=omit_empty(
                     Op={type(vertex.operation).__name__.lower(): _go_json(vertex.operation)},
                     platform=_go_json(vertex.platform),
                 ),
@@ -230,14 +231,14 @@ class _Facts:
 
     def _extension(self) -> Json:
         graph = self._invocation.graph if self._parameters.is_max_mode else Graph()
-        source = present(
+        source = omit_empty(
             locations={
                 self._steps[digest]: {"locations": _go_json(places)} for digest, places in graph.locations.items()
             },
-            infos=[present(filename=file.filename, language=file.language, data=file.data) for file in graph.files],
+            infos=[omit_empty(filename=file.filename, language=file.language, data=file.data) for file in graph.files],
         )
         vcs = {name[4:]: value for name, value in self._options.items() if name.startswith("vcs:") and value}
-        return present(vcs=vcs, source=source)
+        return omit_empty(vcs=vcs, source=source)
 
 
 def _uri(vertex: Vertex, digest: str) -> str:
@@ -268,7 +269,7 @@ def _ids(secrets: Iterable[SecretOptions | SecretVariable | None]) -> list[Json]
             continue
         name = secret.id or "default"
         optional[name] = secret.optional and optional.get(name, True)
-    return [present(id=name, optional=optional[name]) for name in sorted(optional)]
+    return [omit_empty(id=name, optional=optional[name]) for name in sorted(optional)]
 
 
 def _go_json(value: object) -> object:

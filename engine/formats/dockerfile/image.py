@@ -12,6 +12,7 @@ import msgspec
 from engine.aggregates.values.container.config import HealthConfig
 from engine.aggregates.values.image.manifest import HistoryEntry, ImageConfig, parse_image_config
 from engine.formats.llb.operations import Platform
+from engine.lib.gocompat.json_fields import omit_empty
 
 COMMENT = "buildkit.dockerfile.v0"
 PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
@@ -109,7 +110,7 @@ class ImageDraft:
             "os.version": platform.os_version,
             "os.features": platform.os_features,
             "variant": platform.variant,
-            "config": _without_empty(self._config()),
+            "config": omit_empty(**self._config()),
             "rootfs": {"type": "layers", "diff_ids": self.diff_ids},
             "history": self.history,
         }
@@ -133,7 +134,3 @@ class ImageDraft:
             "OnBuild": self.triggers,
             "Shell": self.shell,
         }
-
-
-def _without_empty(document: Mapping[str, Any]) -> Mapping[str, Any]:
-    return {name: value for name, value in document.items() if value}

@@ -16,6 +16,7 @@ from engine.formats.dockerfile.syntax.excerpt import excerpt
 from engine.formats.dockerfile.syntax.instructions import Dockerfile
 from engine.formats.dockerfile.syntax.lint import Finding
 from engine.formats.llb.graph import SourceFile
+from engine.lib.gocompat.json_fields import omit_empty
 
 OUTLINE, TARGETS, LINT, DESCRIBE = (
     f"frontend.{name}" for name in ("outline", "targets", "lint", "subrequests.describe")
@@ -49,13 +50,9 @@ def _location(ranges: Ranges) -> Mapping[str, Any]:
     """Return protobuf's JSON in Go's own encoding, which omits zeros."""
     return {
         "ranges": [
-            {"start": _omit_empty(line=span.start.line), "end": _omit_empty(line=span.end.line)} for span in ranges
+            {"start": omit_empty(line=span.start.line), "end": omit_empty(line=span.end.line)} for span in ranges
         ]
     }
-
-
-def _omit_empty(**fields: Any) -> Mapping[str, Any]:
-    return {name: value for name, value in fields.items() if value}
 
 
 # -- questions ---------------------------------------------------------------------------------------------------------
@@ -88,7 +85,7 @@ def targets(dockerfile: Dockerfile, file: SourceFile) -> Mapping[str, bytes]:
     """Return the stages for `--target`."""
     last = dockerfile.stages[-1]
     entries = [
-        _omit_empty(
+        omit_empty(
             name=stage.name,
             default=stage is last,
             description=stage.description,
@@ -127,7 +124,7 @@ def outline(target: StageState, file: SourceFile) -> Mapping[str, bytes]:
     stage = target.stage
     name, description = (stage.name, stage.description) if stage else ("", "")
     entries = [
-        _omit_empty(
+        omit_empty(
             name=declared.argument.name,
             description=declared.argument.description,
             value=declared.value,
@@ -137,7 +134,7 @@ def outline(target: StageState, file: SourceFile) -> Mapping[str, bytes]:
             arguments.values(), key=lambda declared: declared.ranges[0].start.line if declared.ranges else 0
         )
     ]
-    document = _omit_empty(
+    document = omit_empty(
         name=name,
         description=description,
         args=entries,
@@ -162,7 +159,7 @@ def _used_arguments(state: StageState) -> Iterable[str]:
 
 def _secret_entries(uses: Mapping[str, SecretUse]) -> Sequence[Mapping[str, Any]]:
     ordered = sorted(uses.items(), key=lambda pair: pair[1].ranges[0].start.line)
-    return [_omit_empty(name=name, required=use.is_required, location=_location(use.ranges)) for name, use in ordered]
+    return [omit_empty(name=name, required=use.is_required, location=_location(use.ranges)) for name, use in ordered]
 
 
 def _outline_text(document: Mapping[str, Any]) -> str:
@@ -189,7 +186,7 @@ def check(findings: Sequence[Finding], error: DockerfileSyntaxError | None, file
     """Return the output of `--check`. `result.statuscode` is 1 if there are findings."""
     warnings = [
         {
-            **_omit_empty(
+            **omit_empty(
                 ruleName=finding.rule.name,
                 description=finding.rule.description,
                 url=finding.rule.url,
@@ -199,7 +196,7 @@ def check(findings: Sequence[Finding], error: DockerfileSyntaxError | None, file
         }
         for finding in findings
     ]
-    source = _omit_empty(filename=file.filename, data=_base64(file.data), language=file.language)
+    source = omit_empty(filename=file.filename, data=_base64(file.data), language=file.language)
     document: dict[str, Any] = {"warnings": warnings or None, "sources": [source]}
     if error is not None:
         merged = _merged(error.places)

@@ -16,7 +16,6 @@ from engine.aggregates.values.container.config import ContainerConfig, HostConfi
 from engine.aggregates.values.container.id_map import IdMap
 from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.container.security import (
-    FALSE,
     apparmor_profile,
     has_writable_cgroups,
     is_privileged_inside,
@@ -30,6 +29,7 @@ from engine.aggregates.values.container.sysctls import dotted
 from engine.formats.oci import id_mappings, resources, seccomp, user_namespace
 from engine.formats.oci.resources import DeviceNode
 from engine.lib.errors import Reason, Rejected
+from engine.lib.gocompat.strconv import FALSE
 
 OCI_VERSION = "1.0.2"
 DEFAULT_PATH = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"

@@ -7,15 +7,16 @@ from engine.lib.gocompat.text import quoted
 
 INT64_MAX = 2**63 - 1
 _INT64_DIGITS = 19
-_TRUE = frozenset({"1", "t", "T", "TRUE", "true", "True"})
-_FALSE = frozenset({"0", "f", "F", "FALSE", "false", "False"})
+TRUE = frozenset({"1", "t", "T", "TRUE", "true", "True"})
+FALSE = frozenset({"0", "f", "F", "FALSE", "false", "False"})
+"""The texts that `ParseBool` accepts."""
 
 
 def boolean(text: str) -> bool:
     """Parse `true`, `1`, `F` and the like (`ParseBool`)."""
-    if text in _TRUE:
+    if text in TRUE:
         return True
-    if text in _FALSE:
+    if text in FALSE:
         return False
     raise ValueError(f"strconv.ParseBool: parsing {quoted(text)}: invalid syntax")
 

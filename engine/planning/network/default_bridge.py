@@ -60,8 +60,8 @@ def settings(
         enable_ipv6=config.ipv6,
         options={
             "com.docker.network.bridge.default_bridge": "true",
-            "com.docker.network.bridge.enable_icc": _go_bool(config.icc),
-            "com.docker.network.bridge.enable_ip_masquerade": _go_bool(config.ip_masq),
+            "com.docker.network.bridge.enable_icc": str(config.icc).lower(),
+            "com.docker.network.bridge.enable_ip_masquerade": str(config.ip_masq).lower(),
             HOST_BINDING: config.ip,
             BRIDGE_NAME: config.bridge or config.default_bridge_name,
             "com.docker.network.driver.mtu": str(config.mtu),
@@ -182,7 +182,3 @@ def _pools(config: DaemonConfig, version: int, host_id: str) -> list[AddressPool
     pools = [AddressPool(base=pool.base, size=pool.size) for pool in config.default_address_pools]
     fitting = [pool for pool in pools if (":" in pool.base) == (version == 6)]
     return fitting or ([unique_local_pool(host_id)] if version == 6 else [])
-
-
-def _go_bool(flag: bool) -> str:
-    return "true" if flag else "false"

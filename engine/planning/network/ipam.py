@@ -17,7 +17,7 @@ from engine.aggregates.values.container.config import EndpointConfig, EndpointIP
 from engine.aggregates.values.container.links import parse_link
 from engine.aggregates.values.ids import NetworkID, short
 from engine.aggregates.values.network import endpoint_options
-from engine.aggregates.values.network.bridge_options import BRIDGE_NAME, DEFAULT_GATEWAYS, TRUE
+from engine.aggregates.values.network.bridge_options import BRIDGE_NAME, DEFAULT_GATEWAYS
 from engine.aggregates.values.network.drivers import BRIDGE, HOST, NULL_IPAM, Available
 from engine.aggregates.values.network.subnet import (
     AddressPool,
@@ -32,6 +32,7 @@ from engine.aggregates.values.network.subnet import (
 )
 from engine.lib.errors import Reason, Rejected
 from engine.lib.gocompat import regexp
+from engine.lib.gocompat.strconv import FALSE, TRUE
 from engine.planning.network.requests import CreateNetworkBody, IPAMBody, IPAMConfigBody
 
 ENABLE_IPV4 = "com.docker.network.enable_ipv4"
@@ -114,7 +115,7 @@ def families(body: CreateNetworkBody, options: dict[str, str]) -> tuple[bool, bo
 def _boolean(option: str, text: str) -> bool:
     if text in TRUE:
         return True
-    if text in ("0", "f", "F", "false", "FALSE", "False"):
+    if text in FALSE:
         return False
     raise Rejected(Reason.INVALID, f'driver-opt "{option}" is not a valid bool')
 

@@ -16,6 +16,7 @@ from engine.aggregates.swarm.task import TaskState
 from engine.aggregates.values.swarm.service import ServiceSpec
 from engine.drivers.interfaces.plugins import SECRET, Answer, PluginRefused, Plugins
 from engine.lib.errors import DriverError, Rejected
+from engine.lib.gocompat.json_fields import omit_empty
 from engine.planning.swarm.assignment.items import FileItem
 from engine.projections.swarm.views import SwarmViews
 
@@ -71,7 +72,7 @@ class SecretPlugins:
 
 def _request(secret: secrets.SecretState, task: TaskState, spec: ServiceSpec) -> dict[str, object]:
     ports = [
-        _without_empty(
+        omit_empty(
             Name=port.name,
             Protocol=PROTOCOL_NUMBERS[port.protocol],
             TargetPort=port.target_port,
@@ -80,7 +81,7 @@ def _request(secret: secrets.SecretState, task: TaskState, spec: ServiceSpec) ->
         )
         for port in spec.endpoint.ports
     ]
-    request = _without_empty(
+    request = omit_empty(
         SecretName=secret.name,
         SecretLabels=secret.labels,
         ServiceHostname=spec.container.hostname,
@@ -93,9 +94,5 @@ def _request(secret: secrets.SecretState, task: TaskState, spec: ServiceSpec) ->
         NodeID=task.node_id,
     )
     if spec.endpoint_spec is not None:
-        request["ServiceEndpointSpec"] = _without_empty(Mode=int(spec.endpoint.mode == "dnsrr"), Ports=ports)
+        request["ServiceEndpointSpec"] = omit_empty(Mode=int(spec.endpoint.mode == "dnsrr"), Ports=ports)
     return request
-
-
-def _without_empty(**fields: object) -> dict[str, object]:
-    return {name: value for name, value in fields.items() if value}

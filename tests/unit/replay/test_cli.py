@@ -21,9 +21,9 @@ from engine.aggregates import volume
 from engine.aggregates.catalog import ALL_DECIDERS
 from engine.eventlog.codec import EventCodec
 from engine.eventlog.write.application import Application
+from engine.lib.gocompat.rfc3339 import fixed_time_of
 from replay.cli.main import main
 from replay.log.reader import LogReader
-from replay.output.to_plain import rfc3339
 from tests.deadlines import DEADLINE_S
 from tests.support.checkout import ROOT, python_as_nobody
 from tests.support.models.counter import CAUSE, COUNTER, Add, SteppingClock, counters
@@ -281,7 +281,7 @@ async def test_follow_prints_what_a_running_engine_appends(tmp_path: Path) -> No
 
 
 def test_times_are_printed_with_all_their_nanoseconds() -> None:
-    assert rfc3339(1_700_000_000_000_000_001) == "2023-11-14T22:13:20.000000001Z"
+    assert fixed_time_of(1_700_000_000_000_000_001) == "2023-11-14T22:13:20.000000001Z"
 
 
 def create_volume(name: str) -> volume.CreateVolume:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from engine.aggregates.values.container.config import HostConfig
+from engine.lib.gocompat.strconv import TRUE
 
 APPARMOR_DEFAULT = "docker-default"
 APPARMOR_UNCONFINED = "unconfined"
@@ -21,8 +22,6 @@ MASKED_PATHS = (
     "/sys/devices/virtual/powercap",
     "/sys/firmware",
 )
-TRUE, FALSE = ("1", "t", "T", "true", "TRUE", "True"), ("0", "f", "F", "false", "FALSE", "False")
-"""Boolean values that Go's strconv.ParseBool accepts."""
 READONLY_PATHS = ("/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger")
 """MASKED_PATHS are hidden from a container and READONLY_PATHS are read-only in it, by default."""
 

@@ -10,6 +10,7 @@ from collections.abc import Mapping
 
 from engine.aggregates.values.network.ports import ANY_ADDRESSES
 from engine.aggregates.values.network.subnet import Pool
+from engine.lib.gocompat.strconv import TRUE
 
 BRIDGE_NAME = "com.docker.network.bridge.name"
 HOST_BINDING = "com.docker.network.bridge.host_binding_ipv4"
@@ -20,7 +21,6 @@ GATEWAY_MODES = {
 }
 ROUTED = "routed"
 INHIBIT_IPV4 = "com.docker.network.bridge.inhibit_ipv4"
-TRUE = ("1", "t", "T", "TRUE", "true", "True")
 DEFAULT_GATEWAYS = {4: "DefaultGatewayIPv4", 6: "DefaultGatewayIPv6"}
 """Names of auxiliary addresses that replace the bridge as the containers' default gateway."""
 

@@ -15,13 +15,13 @@ from engine.api.params import Query, cause_of
 from engine.api.serializers import swarm as serializers
 from engine.config.daemon import DaemonConfig
 from engine.lib.errors import Reason, Rejected
+from engine.lib.gocompat.strconv import FALSE, TRUE
 from engine.operations.swarm.access import SwarmAccess
 from engine.operations.swarm.interfaces import Swarm
 from engine.planning.swarm.membership import Rotations
 
 STALE = '110 - "no majority of managers has confirmed this state"'
 """The header `Warning` of such a response (RFC 7234, 5.5.1)."""
-_TRUE, _FALSE = frozenset("1 t T TRUE true True".split()), frozenset("0 f F FALSE false False".split())
 
 EntryBody = TypeVar("EntryBody", serializers.InitBody, serializers.JoinBody)
 
@@ -111,9 +111,9 @@ async def _add_stale_warning(response: ResponseTypes) -> ResponseTypes:
 
 def _flag(query: Query, name: str) -> bool:
     text = query.text(name)
-    if text in _TRUE:
+    if text in TRUE:
         return True
-    if text and text not in _FALSE:
+    if text and text not in FALSE:
         raise Rejected(Reason.INVALID, f"invalid value for {name}: {text}")
     return False
 

@@ -32,7 +32,6 @@ from engine.planning.container.status import counts_as_running
 from engine.version import ApiVersion
 
 TYPES = ("container", "image", "volume", "build-cache")
-TRUE, FALSE = frozenset({"1", "t", "T", "true", "TRUE", "True"}), frozenset({"0", "f", "F", "false", "FALSE", "False"})
 
 
 def blueprint(store: StateStore, data_root: str, sizes: Sizes, builder: BuilderLoader | None) -> Blueprint:

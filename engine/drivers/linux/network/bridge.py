@@ -18,7 +18,6 @@ from engine.aggregates.values.network.bridge_options import (
     HOST_BINDING,
     INHIBIT_IPV4,
     ROUTED,
-    TRUE,
 )
 from engine.aggregates.values.network.drivers import (
     BRIDGE,
@@ -42,6 +41,7 @@ from engine.drivers.linux.network.netlink.links import Link
 from engine.drivers.linux.network.route_table import RouteTable
 from engine.lib.errors import DriverError, ErrorKind
 from engine.lib.gocompat import regexp
+from engine.lib.gocompat.strconv import FALSE, TRUE
 
 _ICC = "com.docker.network.bridge.enable_icc"
 _MASQUERADE = "com.docker.network.bridge.enable_ip_masquerade"
@@ -51,7 +51,6 @@ _INTERFACE = regexp.compile(r'[^\s/:"*]{1,15}')
 _IPV6_MTU_MIN = 1280
 _DEFAULT_NETWORK_BRIDGE = "docker0"
 VETH = regexp.compile(r"veth([0-9a-f]{7})")
-_FALSE = ("0", "f", "F", "FALSE", "false", "False")
 
 
 def bridge_name(spec: NetworkSpec) -> str:
@@ -160,7 +159,7 @@ def _flag(spec: NetworkSpec, option: str, *, default: bool) -> bool:
     text = spec.options.get(option, "")
     if not text:
         return default
-    if text not in TRUE + _FALSE:
+    if text not in TRUE | FALSE:
         raise DriverError(
             "create", f'failed to parse {option} value: "{text}" (type string): invalid syntax', kind=ErrorKind.INVALID
         )

@@ -19,6 +19,7 @@ from google.auth.transport.requests import AuthorizedSession
 
 from engine.aggregates.values.logging.subject import LogSubject, attributes
 from engine.drivers.linux.logging.shipper.destination import REQUEST_S, Destination, DestinationError, LogRecord
+from engine.lib.gocompat.json_fields import omit_empty
 from engine.lib.gocompat.rfc3339 import fixed_time_of
 
 _SCOPE = "https://www.googleapis.com/auth/logging.write"
@@ -34,7 +35,7 @@ class CloudLogging(Destination):
     def __init__(self, subject: LogSubject) -> None:
         self._options = subject.config
         self._opened = contextlib.ExitStack()
-        self._container = _non_empty(
+        self._container = omit_empty(
             name=f"/{subject.name}",
             id=subject.container_id,
             imageName=subject.image_name,
@@ -53,7 +54,7 @@ class CloudLogging(Destination):
                 "No project was specified and couldn't read project from the metadata server. Please specify a project"
             )
         named = {key: host.get(key) or options.get(f"gcp-meta-{key}", "") for key in ("zone", "name", "id")}
-        self._instance = _non_empty(**named)
+        self._instance = omit_empty(**named)
         self.repeated_bytes = len(json.dumps((self._instance, self._container)))
         self._resource = {"type": "global", "labels": {"project_id": self._project}}
         if self._instance:
@@ -71,7 +72,7 @@ class CloudLogging(Destination):
             {
                 "timestamp": fixed_time_of(record.time_ns),
                 "insertId": record.ids.hex(),  # It orders lines of one moment, and makes a repetition harmless.
-                "jsonPayload": _non_empty(
+                "jsonPayload": omit_empty(
                     instance=self._instance, container=self._container, message=record.text.decode()
                 ),
             }
@@ -102,7 +103,3 @@ def _metadata(_period: float) -> Mapping[str, str]:
             return {key: client.get(path).raise_for_status().text.rpartition("/")[2] for key, path in _METADATA.items()}
     except httpx.HTTPError:
         return {}
-
-
-def _non_empty(**fields: object) -> dict[str, object]:
-    return {name: value for name, value in fields.items() if value}

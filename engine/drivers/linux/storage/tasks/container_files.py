@@ -24,17 +24,8 @@ from engine.drivers.linux.storage.tar.writer import TreeWriter
 from engine.drivers.linux.storage.tasks.container_root import mapped_owner
 from engine.drivers.linux.storage.tasks.fields import ExtractFields, FilesFields, FileStat
 from engine.drivers.linux.storage.tasks.users import read_file, resolve_user
+from engine.drivers.linux.storage.tree.packets import go_mode
 from engine.drivers.linux.storage.tree.rooted import Root
-
-_GO_MODES = {
-    stat_bits.S_IFDIR: 1 << 31,
-    stat_bits.S_IFLNK: 1 << 27,
-    stat_bits.S_IFBLK: 1 << 26,
-    stat_bits.S_IFCHR: 1 << 26 | 1 << 21,
-    stat_bits.S_IFIFO: 1 << 25,
-    stat_bits.S_IFSOCK: 1 << 24,
-}
-_GO_SETUID, _GO_SETGID, _GO_STICKY = 1 << 23, 1 << 22, 1 << 20
 
 
 def stat(fields: FilesFields[str, int]) -> FileStat:
@@ -45,7 +36,7 @@ def stat(fields: FilesFields[str, int]) -> FileStat:
     return {
         "name": _base(path),
         "size": status.st_size,
-        "mode": go_file_mode(status.st_mode),
+        "mode": go_mode(status.st_mode),
         "mtime": rfc3339(status.st_mtime_ns),
         "link_target": link,
     }
@@ -166,14 +157,6 @@ def _owner(user: str) -> tuple[int, int]:
     """Return uid and gid of `user[:group]`, from the container's own files."""
     owner = resolve_user(user, (), partial(read_file, Root("/")))
     return owner.uid, owner.gid
-
-
-def go_file_mode(mode: int) -> int:
-    """Convert st_mode to Go's os.FileMode."""
-    bits = (mode & 0o777) | _GO_MODES.get(stat_bits.S_IFMT(mode), 0)
-    for unix, go in ((0o4000, _GO_SETUID), (0o2000, _GO_SETGID), (0o1000, _GO_STICKY)):
-        bits |= go if mode & unix else 0
-    return bits
 
 
 def rfc3339(time_ns: int) -> str:

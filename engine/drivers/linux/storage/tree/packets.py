@@ -120,6 +120,7 @@ def encoded(entry: Entry) -> bytes:
 
 
 def go_mode(mode: int) -> int:
+    """Convert st_mode to Go's os.FileMode."""
     kind = stat.S_IFMT(mode)
     go_kind = next((go for go, unix in _KINDS if unix == kind), 0)
     return go_kind | mode & 0o777 | sum(go for go, unix in _SPECIAL if mode & unix)
