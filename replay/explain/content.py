@@ -10,10 +10,11 @@ from collections.abc import Iterator, Sequence, Set
 
 from engine.aggregates.decider import Event, Recorded
 from engine.aggregates.image import content, image, transfer
+from engine.aggregates.values.image.reference import familiar
 from engine.lib.printable import abridged
 from replay.explain.explanation import Explanation, steps
 from replay.log.reader import LogReader
-from replay.log.state import AmbiguousNameError, StateAt, UnknownNameError, familiar
+from replay.log.state import AmbiguousNameError, StateAt, UnknownNameError
 from replay.output import event_sentences
 from replay.output.to_plain import clock_time
 

@@ -12,13 +12,14 @@ from engine.aggregates.decider import Recorded
 from engine.aggregates.image import image
 from engine.aggregates.network import network
 from engine.aggregates.values.ids import short
+from engine.aggregates.values.image.reference import familiar
 from engine.lib.gocompat.duration import human_duration
 from engine.lib.printable import abridged
 from replay.explain.explanation import CHANGES_MAX, Change, Explanation
 from replay.explain.snapshot import snapshot_changes
 from replay.log.names import container_name
 from replay.log.reader import Log, LogReader, UnknownEvent
-from replay.log.state import familiar, living_at
+from replay.log.state import living_at
 from replay.log.swarm_objects import state_of
 from replay.output.local_time import LocalTime
 from replay.output.people import as_sentences, is_person, person

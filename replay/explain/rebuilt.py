@@ -20,10 +20,11 @@ from engine.aggregates.builder.build import (
     Step,
 )
 from engine.aggregates.builder.cache import ResultsDiscarded
+from engine.aggregates.values.image.reference import familiar
 from engine.formats.llb.keys import COMMAND, Key, identity
 from engine.lib.gocompat import regexp
 from replay.log.reader import LogReader
-from replay.log.state import NotFoundError, familiar
+from replay.log.state import NotFoundError
 
 _PLACE = regexp.compile(r"^\[([^\]]*)\] ")
 _NETWORK = "network "

@@ -9,10 +9,11 @@ from typing import Protocol
 
 from engine.aggregates.image.image import ImageTagged
 from engine.aggregates.values.ids import short
+from engine.aggregates.values.image.reference import familiar
 from replay.log import swarm_objects
 from replay.log.names import container_name, network_name
 from replay.log.reader import Log
-from replay.log.state import NAMED_KINDS, SINGLETON_LABELS, familiar
+from replay.log.state import NAMED_KINDS, SINGLETON_LABELS
 
 FEW_EVENTS = 20_000
 

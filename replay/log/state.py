@@ -18,7 +18,7 @@ from engine.aggregates.swarm.service import ServiceState
 from engine.aggregates.swarm.task import TaskState
 from engine.aggregates.swarm.volume import ClusterVolumeState
 from engine.aggregates.swarm_catalog import SWARM_DECIDERS
-from engine.aggregates.values.image.reference import parse
+from engine.aggregates.values.image.reference import familiar
 from engine.aggregates.volume import VolumeState
 from engine.eventlog.archive import states
 from engine.eventlog.codec import LogError
@@ -212,14 +212,6 @@ def names_of(state: Any) -> tuple[str, ...]:
             return tuple(familiar(reference) for reference in sorted(state.references))
         case _:
             return ()
-
-
-def familiar(reference: str) -> str:
-    """Return `alpine:3.20` for `docker.io/library/alpine:3.20`; unchanged if it is not a reference."""
-    try:
-        return parse(reference).familiar
-    except Exception:
-        return reference
 
 
 def _key(stream: str) -> str:

@@ -19,13 +19,13 @@ from engine.aggregates.system import conditions, daemon, disk, drift, id_ranges,
 from engine.aggregates.system.refusal import RequestRefused
 from engine.aggregates.values.actor import ActorKind, parse_actor
 from engine.aggregates.values.ids import short
+from engine.aggregates.values.image.reference import familiar
 from engine.aggregates.values.network.egress import summary
 from engine.aggregates.values.network.endpoints import Endpoint, PublishedPort
 from engine.aggregates.values.network.port_holds import HoldReason
 from engine.lib.gocompat.duration import human_duration
 from engine.lib.gocompat.units import human_size
 from replay.log.reader import name_of
-from replay.log.state import familiar
 from replay.output.dependency_sentences import of_dependencies
 from replay.output.people import process_of
 from replay.output.refusal_sentences import attempt, reason

@@ -28,12 +28,13 @@ from engine.aggregates.system.drift import DriftLeft
 from engine.aggregates.system.refusal import RequestRefused
 from engine.aggregates.values.container.health import HealthStatus
 from engine.aggregates.values.ids import short
+from engine.aggregates.values.image.reference import familiar
 from engine.aggregates.volume import VolumeState
 from engine.lib.gocompat import regexp
 from replay.explain.explanation import Failure
 from replay.log.groups import group_of
 from replay.log.reader import name_of
-from replay.log.state import SINGLETON_LABELS, StateAt, familiar
+from replay.log.state import SINGLETON_LABELS, StateAt
 from replay.output import event_sentences
 from replay.output.people import is_person
 from replay.output.swarm_event_sentences import BOOKKEEPING, image_of, with_node_names

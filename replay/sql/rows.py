@@ -19,10 +19,11 @@ from engine.aggregates.image import image
 from engine.aggregates.swarm import task
 from engine.aggregates.swarm_catalog import EVERY_DECIDER
 from engine.aggregates.system.refusal import RequestRefused
+from engine.aggregates.values.image.reference import familiar
 from engine.lib.clock import SECOND_NS
 from replay.explain.container.runs import end_request, history_of
 from replay.log.reader import name_of
-from replay.log.state import StateAt, familiar
+from replay.log.state import StateAt
 from replay.output import event_sentences
 from replay.output.brief import is_notable
 from replay.output.people import is_person, person

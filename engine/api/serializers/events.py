@@ -7,8 +7,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from engine.aggregates.values.image import reference
-from engine.lib.errors import Rejected
+from engine.aggregates.values.image.reference import familiar_name
 from engine.operations.filters import Filters
 from engine.projections.events.messages import FeedMessage
 from engine.version import ApiVersion
@@ -69,12 +68,6 @@ def _matches_image(item: FeedMessage, filters: Filters) -> bool:
         return True
     name = item.details.get("name" if item.type == "image" else "image", "")
     return any(
-        filters.exact("image", text) for text in (item.actor_id, name, _without_tag(item.actor_id), _without_tag(name))
+        filters.exact("image", text)
+        for text in (item.actor_id, name, familiar_name(item.actor_id), familiar_name(name))
     )
-
-
-def _without_tag(text: str) -> str:
-    try:
-        return reference.parse(text).familiar_name
-    except Rejected:
-        return text

@@ -18,9 +18,10 @@ import msgspec
 
 from engine.aggregates.values.ids import Digest
 from engine.aggregates.values.image.descriptor import Descriptor
-from engine.builder.content.stores import Chunks, chunks_of, read_small
+from engine.builder.content.stores import Chunks, read_small
 from engine.builder.documents.outputs import invalid
 from engine.drivers.interfaces.registry import Registry, WebRequest, WebStatusError
+from engine.drivers.interfaces.storage import chunks_of
 from engine.lib.errors import DriverError, ErrorKind
 from engine.lib.gocompat import regexp
 from engine.lib.retries import Retries, retried

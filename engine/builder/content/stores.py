@@ -20,7 +20,7 @@ from engine.aggregates.values.image.layers import chain_id
 from engine.aggregates.values.image.reference import Reference
 from engine.builder.session.sessions import Session, decode_response
 from engine.drivers.interfaces.registry import Credentials, Registry
-from engine.drivers.interfaces.storage import BlobStore, LayerStore
+from engine.drivers.interfaces.storage import BlobStore, LayerStore, chunks_of
 from engine.lib.concurrency.keyed_tasks import KeyedLimiters
 from engine.lib.errors import DriverError, ErrorKind
 from engine.lib.rpc import grpc
@@ -187,10 +187,6 @@ async def read_small(source: AsyncIterator[bytes], name: str) -> bytes:
             if len(body) > DOCUMENT_BYTES_MAX:
                 raise DriverError("read", f"{name} is larger than {DOCUMENT_BYTES_MAX} bytes", kind=ErrorKind.INVALID)
     return bytes(body)
-
-
-async def chunks_of(body: bytes, offset: int = 0) -> AsyncIterator[bytes]:
-    yield body[offset:]
 
 
 def closed_after(chunks: AsyncIterator[bytes]) -> aclosing[AsyncGenerator[bytes, None]]:

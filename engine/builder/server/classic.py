@@ -31,7 +31,7 @@ from engine.formats.dockerfile.interface import DOCKERFILE, BuiltImage, Instruct
 from engine.formats.llb.graph import Graph
 from engine.lib.errors import DriverError, Reason, Rejected
 from engine.planning.builder.requests import ArchiveBuild
-from engine.reactors.image.content.layers import Emit
+from engine.reactors.image.progress import Emit
 
 
 class ClassicBuilds:

@@ -30,7 +30,7 @@ from engine.lib.rpc.grpc import Status
 from engine.lib.rpc.messages import encode
 from engine.lib.rpc.proto import buildkit_pb2 as pb
 from engine.planning.builder.requests import UPLOAD, ArchiveBuild
-from engine.reactors.image.content.layers import Emit
+from engine.reactors.image.progress import Emit
 
 UPLOAD_TIMEOUT_S = 30.0
 """How long a build and the request with its context wait for each other."""

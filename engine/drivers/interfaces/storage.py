@@ -26,6 +26,11 @@ Claim = Callable[[Sequence[Digest]], Awaitable[None]]
 that they are not discarded meanwhile."""
 
 
+async def chunks_of(body: bytes, offset: int = 0) -> AsyncIterator[bytes]:
+    """Turn bytes into a stream, such as the source of a blob."""
+    yield body[offset:]
+
+
 class Layer(msgspec.Struct, frozen=True, kw_only=True):
     """An unpacked layer, with the total size of its files in bytes."""
 

@@ -25,8 +25,7 @@ from engine.aggregates.image import image, transfer
 from engine.aggregates.network import network
 from engine.aggregates.swarm import membership
 from engine.aggregates.system import conditions, daemon, drift, prune
-from engine.aggregates.values.image import reference
-from engine.lib.errors import Rejected
+from engine.aggregates.values.image.reference import familiar, familiar_name
 
 CURSORS_PER_EVENT = 1024
 """A cursor is position x CURSORS_PER_EVENT + index within the event.
@@ -226,7 +225,7 @@ class EventTranslator:
                 old_name = "/" + event.old_name.removeprefix("/")
                 return renamed, [("container", "rename", key, renamed.attributes(oldName=old_name))]
             case container.ContainerCommitted() as event:
-                extra = {"comment": event.comment, "imageID": event.image_id, "imageRef": _familiar(event.reference)}
+                extra = {"comment": event.comment, "imageID": event.image_id, "imageRef": familiar(event.reference)}
                 return before, [("container", "commit", key, before.attributes(**extra))]
             case container.ContainerNoted() as event:
                 return before, [("container", event.action, key, before.attributes(**event.attributes))]
@@ -311,7 +310,7 @@ class EventTranslator:
             case image.ImageTagged(reference=name):
                 if self._is_part_of_transfer(recorded):
                     return []  # A pull or load also tags, but has one message for the whole transfer.
-                return [("image", "tag", key, self._image_attributes(key, _familiar(name)))]
+                return [("image", "tag", key, self._image_attributes(key, familiar(name)))]
             case image.ImageUntagged(implied=False):
                 return [("image", "untag", key, self._image_attributes(key, key))]
             case image.ImageNoted(action=action):
@@ -341,9 +340,9 @@ class EventTranslator:
             return []
         if kind in ("pull", "push"):
             first_image = event.images[0] if event.images else ""
-            return [("image", kind, _familiar(name), self._image_attributes(first_image, _familiar_name(name)))]
+            return [("image", kind, familiar(name), self._image_attributes(first_image, familiar_name(name)))]
         return [
-            ("image", kind, image_id, self._image_attributes(image_id, _familiar(name) or image_id))
+            ("image", kind, image_id, self._image_attributes(image_id, familiar(name) or image_id))
             for image_id in event.images
         ]
 
@@ -520,17 +519,3 @@ def _mount_message(container_id: str, name: str, driver: str, destination: str, 
         "read/write": "true" if rw else "false",
     }
     return ("volume", "mount", name, attributes)
-
-
-def _familiar(text: str) -> str:
-    try:
-        return reference.parse(text).familiar
-    except Rejected:
-        return text
-
-
-def _familiar_name(text: str) -> str:
-    try:
-        return reference.parse(text).familiar_name
-    except Rejected:
-        return text

@@ -9,7 +9,7 @@ Source: moby daemon/commit.go, image/image.go NewChildImage.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import msgspec
@@ -28,7 +28,7 @@ from engine.aggregates.values.image.commit import CommitRequest
 from engine.aggregates.values.image.descriptor import DOCKER_CONFIG, descriptor_of
 from engine.aggregates.values.image.layers import chain_id
 from engine.aggregates.values.image.manifest import parse_image_config
-from engine.drivers.interfaces.storage import ImportedLayer
+from engine.drivers.interfaces.storage import ImportedLayer, chunks_of
 from engine.eventlog.store import StateStore
 from engine.lib.errors import Reason, Rejected, most_relevant_error
 from engine.lib.gocompat.rfc3339 import fixed_time_of
@@ -152,7 +152,7 @@ class ImageCommitter:
         body = msgspec.json.encode(child_config(inherited, state, config, request, layer.diff_id, at))
         descriptor = descriptor_of(body, DOCKER_CONFIG)
         await hold.add((descriptor.digest,))
-        await self._blobs.ingest(_as_stream(body), descriptor.digest)
+        await self._blobs.ingest(chunks_of(body), descriptor.digest)
         parsed = parse_image_config(body)
         check_config(parsed, len(parent.layers) + (layer.diff_id != EMPTY_TAR))
         layers = await self._stack_layer(parent, layer, hold)
@@ -213,7 +213,3 @@ def child_config(
         "history": [*(parent.get("history") or ()), step],
         "rootfs": {"type": "layers", "diff_ids": list(diff_ids)},
     }
-
-
-async def _as_stream(body: bytes) -> AsyncIterator[bytes]:
-    yield body

@@ -21,17 +21,18 @@ from engine.aggregates.values.image.descriptor import DOCKER_CONFIG, Descriptor,
 from engine.aggregates.values.image.manifest import ImageIndex, parse_image_config, parse_manifest
 from engine.aggregates.values.image.platform import Platform, fallbacks
 from engine.aggregates.values.image.reference import Reference, parse
-from engine.drivers.interfaces.storage import LoadedImage, LoadedLayer
+from engine.drivers.interfaces.storage import LoadedImage, LoadedLayer, chunks_of
 from engine.eventlog.store import StateStore
 from engine.lib.errors import Reason, Rejected
 from engine.planning.image.requests import ImportRequest, LoadRequest
 from engine.reactors.image import progress as messages
 from engine.reactors.image.content.holds import Hold, Holds
-from engine.reactors.image.content.layers import Emit, LayerSpec, layer_specs, progress_of
+from engine.reactors.image.content.layers import LayerSpec, layer_specs, progress_of
 from engine.reactors.image.content.leases import needless
 from engine.reactors.image.content.staging import StagingArea
 from engine.reactors.image.content.transfers import Transfer, recorded_transfer
 from engine.reactors.image.drivers import ImageDrivers
+from engine.reactors.image.progress import Emit, ignore_progress
 from engine.reactors.image.pull import add_image, check_config
 from engine.reactors.image.registrar import ImageRegistrar, SourceIndex
 
@@ -111,8 +112,8 @@ class ImageLoader:
                 names=(request.reference,) if request.reference is not None else (),
             )
             await hold.add((image.config.digest,))
-            await self._blobs.ingest(_as_stream(body), image.config.digest)
-            add = await self._unpack_layers(image, hold, transfer, _silent, origin="import")
+            await self._blobs.ingest(chunks_of(body), image.config.digest)
+            add = await self._unpack_layers(image, hold, transfer, ignore_progress, origin="import")
             await self._registrar.add(add, cause=transfer.cause, names=image.names)
             return (add.image_id,)
 
@@ -150,7 +151,9 @@ class ImageLoader:
         names: set[str] = set()
         images = []
         for image in staged:
-            add = await self._unpack_layers(image, hold, transfer, _silent if request.quiet else emit, origin="load")
+            add = await self._unpack_layers(
+                image, hold, transfer, ignore_progress if request.quiet else emit, origin="load"
+            )
             _check_platform(add, request.platforms)
             await self._add(image, add, names, emit, transfer.cause)
             images.append(add.image_id)
@@ -256,11 +259,3 @@ def _imported_config(config: ContainerConfig, platform: Platform, message: str, 
         "rootfs": {"type": "layers", "diff_ids": [layer]},
     }
     return msgspec.json.encode(document)
-
-
-async def _as_stream(body: bytes) -> AsyncIterator[bytes]:
-    yield body
-
-
-async def _silent(message: object) -> None:
-    await trio.lowlevel.checkpoint()

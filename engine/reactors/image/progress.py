@@ -1,4 +1,4 @@
-"""Docker's progress messages, from which the CLI draws its bars. Pure.
+"""Docker's progress messages, from which the CLI draws its bars.
 
 Source: moby api/pkg/progress, daemon/internal/streamformatter, api/types/jsonstream; go-units HumanSize. The text in
 `progress` is for clients that do not draw their own bars.
@@ -6,11 +6,21 @@ Source: moby api/pkg/progress, daemon/internal/streamformatter, api/types/jsonst
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
+
+import trio
+
 from engine.lib.gocompat.units import human_size
 
 BAR_WIDTH = 50
 
 Message = dict[str, object]
+Emit = Callable[[object], Awaitable[None]]
+
+
+async def ignore_progress(_message: object) -> None:
+    """Take the messages of a transfer that no client watches."""
+    await trio.lowlevel.checkpoint()
 
 
 def status(text: str, identifier: str = "") -> Message:

@@ -8,8 +8,6 @@ Source: moby daemon/internal/distribution/pull_v2.go.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable
-
 import msgspec
 from msgspec.structs import replace
 
@@ -38,6 +36,7 @@ from engine.aggregates.values.image.manifest import (
 from engine.aggregates.values.image.platform import Platform, fallbacks
 from engine.aggregates.values.image.reference import Reference
 from engine.drivers.interfaces.registry import RemoteManifest
+from engine.drivers.interfaces.storage import chunks_of
 from engine.eventlog.store import StateStore
 from engine.lib.errors import Reason, Rejected
 from engine.planning.image.requests import PullRequest
@@ -49,9 +48,8 @@ from engine.reactors.image.content.leases import superseded
 from engine.reactors.image.content.transfers import Transfer, recorded_transfer
 from engine.reactors.image.drivers import ImageDrivers
 from engine.reactors.image.policy import PolicyEnforcer
+from engine.reactors.image.progress import Emit
 from engine.reactors.image.registrar import ImageRegistrar, SourceIndex
-
-Emit = Callable[[object], Awaitable[None]]
 
 
 class Resolved(msgspec.Struct, frozen=True, kw_only=True):
@@ -261,7 +259,7 @@ class ImagePuller:
             body = existing.manifest or body
         for document in (resolved.remote, resolved.top) if existing is None or resolved.index is not None else ():
             if not await self._blobs.has(document.descriptor.digest):
-                await self._blobs.ingest(_as_stream(document.body), document.descriptor.digest)
+                await self._blobs.ingest(chunks_of(document.body), document.descriptor.digest)
         return add_image(config, manifest.config, layers, at=self._store.clock.now_ns(), origin="pull", manifest=body)
 
     async def _fetch_config(self, request: PullRequest, manifest: Manifest) -> ImageConfig:
@@ -335,7 +333,3 @@ def add_image(
         parent=parent,
         origin=origin,
     )
-
-
-async def _as_stream(body: bytes) -> AsyncIterator[bytes]:
-    yield body

@@ -9,7 +9,7 @@ Source: moby daemon/internal/distribution/push.go and push_v2.go.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 
 import msgspec
@@ -33,9 +33,8 @@ from engine.reactors.image.content.holds import Hold
 from engine.reactors.image.content.staging import StagingArea
 from engine.reactors.image.content.transfers import recorded_transfer
 from engine.reactors.image.content.uploads import LayerPush, Uploads
+from engine.reactors.image.progress import Emit
 from engine.reactors.image.push_targets import Target, TargetResolver
-
-Emit = Callable[[object], Awaitable[None]]
 
 
 class _Upload(msgspec.Struct, frozen=True, kw_only=True):

@@ -28,7 +28,6 @@ from engine.reactors.image.content.compression import Compression
 from engine.reactors.image.content.discards import Discarder
 from engine.reactors.image.content.downloads import UNLIMITED, Downloads
 from engine.reactors.image.content.holds import Hold, Holds
-from engine.reactors.image.content.layers import Emit
 from engine.reactors.image.content.staging import StagingArea
 from engine.reactors.image.content.transfers import LEASE_KEPT_NS, NAME
 from engine.reactors.image.content.uploads import Uploads
@@ -36,6 +35,7 @@ from engine.reactors.image.drivers import ImageDrivers
 from engine.reactors.image.image_configs import ImageConfigs
 from engine.reactors.image.load import ImageLoader
 from engine.reactors.image.policy import PolicyEnforcer
+from engine.reactors.image.progress import Emit
 from engine.reactors.image.pull import ImagePuller, RemoteImage
 from engine.reactors.image.push import ImagePusher
 from engine.reactors.image.push_targets import Target, TargetResolver

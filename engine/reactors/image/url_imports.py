@@ -8,7 +8,8 @@ from contextlib import asynccontextmanager
 from engine.drivers.interfaces.registry import Registry, WebContent
 from engine.drivers.interfaces.storage import Progress
 from engine.reactors.image import progress as messages
-from engine.reactors.image.content.layers import Emit, progress_of
+from engine.reactors.image.content.layers import progress_of
+from engine.reactors.image.progress import Emit
 
 
 @asynccontextmanager

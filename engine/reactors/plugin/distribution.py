@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from functools import partial
 
 import msgspec
@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.decider import Cause
 from engine.aggregates.plugin import Release
-from engine.aggregates.values.ids import Digest
+from engine.aggregates.values.ids import Digest, short
 from engine.aggregates.values.image import manifest as manifests
 from engine.aggregates.values.image.descriptor import DOCKER_MANIFEST, Descriptor
 from engine.aggregates.values.image.platform import Platform
@@ -22,8 +22,7 @@ from engine.drivers.interfaces.registry import Credentials, Registry
 from engine.lib.errors import Reason, Rejected
 from engine.reactors.image import progress
 from engine.reactors.image.policy import PolicyEnforcer
-
-Emit = Callable[[object], Awaitable[None]]
+from engine.reactors.image.progress import Emit
 
 
 class Remote:
@@ -65,10 +64,10 @@ class Remote:
         """Make the release's tree."""
 
         async def reported(layer: Descriptor) -> AsyncIterator[bytes]:
-            await emit(progress.update(_short(layer), "Downloading"))
+            await emit(progress.update(short(layer.digest), "Downloading"))
             async for chunk in self._blob(layer):
                 yield chunk
-            await emit(progress.update(_short(layer), "Download complete"))
+            await emit(progress.update(short(layer.digest), "Download complete"))
 
         await self._files.unpack(release.tree, [(layer, reported(layer)) for layer in release.layers])
 
@@ -86,7 +85,7 @@ class Remote:
                 await self._registry.push_blob(
                     reference, layer, partial(self._files.blob, release.tree, layer), credentials
                 )
-            await emit(progress.update(_short(layer), "Pushed"))
+            await emit(progress.update(short(layer.digest), "Pushed"))
         config_blob = _descriptor(CONFIG_MEDIA_TYPE, config)
         await self._registry.push_blob(reference, config_blob, config_from, credentials)
         fields = {
@@ -107,7 +106,3 @@ def _descriptor(media_type: str, body: bytes) -> Descriptor:
     return Descriptor(
         media_type=media_type, digest=Digest(f"sha256:{hashlib.sha256(body).hexdigest()}"), size=len(body)
     )
-
-
-def _short(layer: Descriptor) -> str:
-    return layer.digest.partition(":")[2][:12]

@@ -30,7 +30,8 @@ from engine.planning.volume import host_paths
 from engine.reactors.container.oci_process import ProcessSpecs
 from engine.reactors.image import progress
 from engine.reactors.image.policy import PolicyEnforcer
-from engine.reactors.plugin.distribution import Emit, Remote
+from engine.reactors.image.progress import Emit, ignore_progress
+from engine.reactors.plugin.distribution import Remote
 from engine.reactors.plugin.drivers import PluginDrivers
 from engine.reactors.plugin.process import PluginProcess
 
@@ -177,7 +178,7 @@ class PluginReactor:
         self, request: PluginPull, service_id: str, task_id: str, variables: Mapping[str, str], cause: Cause
     ) -> None:
         """Like `pull`, with any variables. The old release runs until the new one is here."""
-        async with self._downloaded(request, _ignore_progress, cause) as pulled:
+        async with self._downloaded(request, ignore_progress, cause) as pulled:
             config = values.with_settable(pulled.config, variables)
             release = replace(pulled, config=config, service_id=service_id, task_id=task_id)
             if request.upgrade and self.find(request.name).enabled:
@@ -360,10 +361,6 @@ class PluginReactor:
             self._processes.pop(state.plugin_id, None)
             for name in _names(state):
                 self._drivers.plugins.register(name, None)
-
-
-async def _ignore_progress(_message: object) -> None:
-    """Take the progress of a pull that has no client."""
 
 
 def _names(state: p.PluginState) -> tuple[str, str]:

@@ -14,8 +14,9 @@ from trio.testing import MockClock
 
 from engine.aggregates.values.image.descriptor import Descriptor, descriptor_of
 from engine.builder.content.actions_store import ActionsStore
-from engine.builder.content.stores import chunks_of, read_small
+from engine.builder.content.stores import read_small
 from engine.drivers.interfaces.registry import WebContent, WebRequest, WebStatusError
+from engine.drivers.interfaces.storage import chunks_of
 from engine.formats.llb.graph import digest_of
 from engine.lib.errors import DriverError
 

@@ -100,6 +100,22 @@ def parse(text: str) -> Reference:
     return Reference(domain=domain, path=path, tag=match["tag"] or "", digest=match["digest"] or "")
 
 
+def familiar(text: str) -> str:
+    """Return `alpine:3.20` for `docker.io/library/alpine:3.20`; unchanged if it is not a reference."""
+    try:
+        return parse(text).familiar
+    except Rejected:
+        return text
+
+
+def familiar_name(text: str) -> str:
+    """Like `familiar`, but without tag and digest."""
+    try:
+        return parse(text).familiar_name
+    except Rejected:
+        return text
+
+
 def _split_domain(name: str) -> tuple[str, str]:
     """Split into registry and path. The first component is a registry if it has a dot, a colon or capitals.
 

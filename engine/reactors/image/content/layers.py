@@ -6,7 +6,7 @@ parent was, and the store keeps that order.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 
@@ -24,8 +24,7 @@ from engine.lib.concurrency.background import cancelled_at_exit
 from engine.lib.printable import printable
 from engine.reactors.image import progress as messages
 from engine.reactors.image.content.downloads import Download, Downloads, Phase
-
-Emit = Callable[[object], Awaitable[None]]
+from engine.reactors.image.progress import Emit
 
 PROGRESS_INTERVAL_S = 0.1
 

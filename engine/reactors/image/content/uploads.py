@@ -27,7 +27,8 @@ from engine.lib.errors import DriverError
 from engine.projections.images import Images
 from engine.reactors.image import progress as messages
 from engine.reactors.image.content.downloads import UNLIMITED
-from engine.reactors.image.content.layers import Emit, progress_of
+from engine.reactors.image.content.layers import progress_of
+from engine.reactors.image.progress import Emit
 
 MOUNTS_MAX = 3
 """The maximal number of repositories from which a mount is tried before the layer is sent."""

@@ -15,7 +15,8 @@ from trio.testing import MockClock
 from engine.aggregates.values.image.descriptor import descriptor_of
 from engine.aggregates.values.image.reference import parse
 from engine.builder.content.actions_store import ActionsStore
-from engine.builder.content.stores import chunks_of, read_small
+from engine.builder.content.stores import read_small
+from engine.drivers.interfaces.storage import chunks_of
 from engine.drivers.registry.client import RegistryClient
 from engine.drivers.registry.policy import RegistryPolicy
 from engine.lib.errors import DriverError

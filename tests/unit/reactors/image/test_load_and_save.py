@@ -19,8 +19,8 @@ import pytest
 from engine.aggregates.catalog import TRANSFER
 from engine.aggregates.image.transfer import BeginTransfer, LeaseContent, TransferFailed
 from engine.aggregates.values.ids import DiffID
+from engine.aggregates.values.image.descriptor import DOCKER_LAYER
 from engine.aggregates.values.image.layers import chain_ids
-from engine.drivers.linux.storage.image.blobs import LAYER_TAR
 from engine.planning.disk import collectable_images
 from tests.support.images import PLATFORM, digest, image_of, layer_of
 from tests.support.served_engine import MemoryRegistry, TestEngine, running_engine
@@ -210,7 +210,7 @@ async def test_complete_layers_survive_a_crash_during_a_load(tmp_path: Path) -> 
         begin = BeginTransfer(transfer_id="t1", at=1, kind="load", reference="")
         await engine.execute(begin, LeaseContent(transfer_id="t1", layers=chain))
         blob = await engine.storage.blobs.ingest(once(BASE))
-        await engine.storage.layers.unpack(blob.digest, LAYER_TAR, DiffID(image.diff_ids[0]), None)
+        await engine.storage.layers.unpack(blob.digest, DOCKER_LAYER, DiffID(image.diff_ids[0]), None)
         assert await engine.images.recover() == 1, "the blob, which the next archive brings again"
         assert (await engine.storage.layers.inventory()).layers == chain[:1]
 

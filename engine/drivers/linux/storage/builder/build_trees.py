@@ -22,7 +22,7 @@ import msgspec
 import trio
 
 from engine.aggregates.values.ids import ChainID, DiffID, Digest
-from engine.aggregates.values.image.descriptor import Descriptor
+from engine.aggregates.values.image.descriptor import DOCKER_LAYER, Descriptor
 from engine.aggregates.values.image.layers import LAYERS_MAX, TOO_MANY_LAYERS
 from engine.aggregates.values.image.layers import chain_id as chain_id_of
 from engine.drivers.interfaces.build_trees import (
@@ -45,7 +45,7 @@ from engine.drivers.linux.storage.builder.preloaded_files import PATHS_MAX, Prel
 from engine.drivers.linux.storage.builder.secret_directory import open_secret_directory
 from engine.drivers.linux.storage.container.rootfs import make_init_layer
 from engine.drivers.linux.storage.errors import as_driver_error
-from engine.drivers.linux.storage.image.blobs import LAYER_TAR, adopt
+from engine.drivers.linux.storage.image.blobs import adopt
 from engine.drivers.linux.storage.image.incoming import exchange, feed, save
 from engine.drivers.linux.storage.image.layers import LayerMeta, LinuxLayerStore, boot_id
 from engine.drivers.linux.storage.image.trees import LAYER_ROOT_MODE
@@ -477,7 +477,7 @@ class LinuxBuildTrees:
 
     def _record_blob(self, snapshot: SnapshotID, archive: DiffArchive, latest_s: int | None) -> ImportedLayer:
         """Write the result of `diff_archive` beside a snapshot."""
-        blob = Descriptor(media_type=LAYER_TAR, digest=Digest(archive["digest"]), size=archive["size"])
+        blob = Descriptor(media_type=DOCKER_LAYER, digest=Digest(archive["digest"]), size=archive["size"])
         layer = ImportedLayer(diff_id=DiffID(blob.digest), blob=blob)
         with as_driver_error("store layer"):
             if archive["exact"]:

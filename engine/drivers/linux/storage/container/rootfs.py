@@ -16,14 +16,14 @@ from collections.abc import Mapping, Sequence
 import trio
 
 from engine.aggregates.values.ids import ChainID, ContainerID, DiffID, Digest
-from engine.aggregates.values.image.descriptor import Descriptor
+from engine.aggregates.values.image.descriptor import DOCKER_LAYER, Descriptor
 from engine.drivers.interfaces.runtime import RootFilesystem
 from engine.drivers.interfaces.storage import Change, Claim, ImportedLayer
 from engine.drivers.linux.sandbox.trees import Bind, Mounted
 from engine.drivers.linux.storage import quota
 from engine.drivers.linux.storage.container.docker_layout import add_mount_id
 from engine.drivers.linux.storage.errors import as_driver_error
-from engine.drivers.linux.storage.image.blobs import LAYER_TAR, adopt
+from engine.drivers.linux.storage.image.blobs import adopt
 from engine.drivers.linux.storage.image.layers import LinuxLayerStore
 from engine.drivers.linux.storage.measuring import tree_sizes
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, DataRootLayout
@@ -152,7 +152,7 @@ async def archived_diff(
     finally:
         await on_disk(layout.discard, destination)
     return ImportedLayer(
-        diff_id=DiffID(digest), blob=Descriptor(media_type=LAYER_TAR, digest=digest, size=archive["size"])
+        diff_id=DiffID(digest), blob=Descriptor(media_type=DOCKER_LAYER, digest=digest, size=archive["size"])
     )
 
 

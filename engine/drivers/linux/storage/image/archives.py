@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.values.ids import DiffID, Digest
 from engine.aggregates.values.image.descriptor import (
+    DOCKER_LAYER,
     DOCKER_LAYERS,
     DOCKER_MANIFEST,
     GZIP,
@@ -44,11 +45,12 @@ from engine.drivers.interfaces.storage import (
     Progress,
     SavedImage,
     SavedIndex,
+    chunks_of,
 )
 from engine.drivers.linux.sandbox.trees import Bind
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.image.archive_index import Archive, FoundImage, find_images
-from engine.drivers.linux.storage.image.blobs import LAYER_TAR, adopt
+from engine.drivers.linux.storage.image.blobs import adopt
 from engine.drivers.linux.storage.image.incoming import feed
 from engine.drivers.linux.storage.image.speculative_unpack import Speculate, SpeculativeUnpacker
 from engine.drivers.linux.storage.paths import DataRootLayout
@@ -133,7 +135,7 @@ class LinuxImageArchives:
             written = await feed(self._workers, call, source, progress)
             await claim([Digest(written["digest"])])
             await self._adopt(path, Digest(written["digest"]))
-        blob = Descriptor(media_type=LAYER_TAR, digest=Digest(written["digest"]), size=written["size"])
+        blob = Descriptor(media_type=DOCKER_LAYER, digest=Digest(written["digest"]), size=written["size"])
         return ImportedLayer(diff_id=DiffID(blob.digest), blob=blob)
 
     async def compress_layer(
@@ -218,7 +220,7 @@ class LinuxImageArchives:
         await claim([*members, manifest.digest])
         for digest in members:
             await self._adopt(archive.file_of(digest), digest)
-        await self._blobs.ingest(_once(body), manifest.digest)
+        await self._blobs.ingest(chunks_of(body), manifest.digest)
         return LoadedImage(
             config=image.config,
             manifest=manifest,
@@ -326,7 +328,3 @@ def _tar_entry(name: str, body: bytes) -> bytes:
 
 def _json(document: object) -> bytes:
     return msgspec.json.encode(document)
-
-
-async def _once(body: bytes) -> AsyncIterator[bytes]:
-    yield body

@@ -36,7 +36,6 @@ _BATCH = 1 << 20
 100 KB."""
 
 
-LAYER_TAR = "application/vnd.docker.image.rootfs.diff.tar"
 """The media type of uncompressed layers that were made on this host."""
 
 
