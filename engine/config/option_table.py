@@ -101,12 +101,12 @@ def _accept(
 
 
 def _refuse(
-    flag: str, kind: Kind, default: object, why: str, *, key: str = "", short: str = "", also: tuple[object, ...] = ()
+    flag: str, kind: Kind, default: object, why: str, *, short: str = "", also: tuple[object, ...] = ()
 ) -> Option:
     """Describe an option that is refused, unless its value is `default` or in `also`, as the engine behaves anyway."""
     accepted = (default, *also)
     return Option(
-        flag=flag, kind=kind, help=why, key=key or flag, short=short, why=why, otherwise=why,
+        flag=flag, kind=kind, help=why, key=flag, short=short, why=why, otherwise=why,
         accepts=lambda value: value in accepted, accepted="" if default is None else f"`{json.dumps(default)}`",
     )  # fmt: skip
 

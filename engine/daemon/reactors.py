@@ -187,7 +187,6 @@ class Reactors:
         store, drivers, config, host = self._store, self._drivers, self._settings.config, self._settings.host
         support = TaskSupport(
             creator=self.creator,
-            containers=self.container_operations,
             ephemeral=host.ephemeral,
             images=self.images,
             network=self.parts.network,

@@ -53,10 +53,6 @@ class EventCodec:
         """Made at first use. Each decodes envelope and event in one pass, without a dict in between."""
         self._upcasters = upcasters
 
-    @property
-    def types(self) -> tuple[type[Event], ...]:
-        return tuple(self._types.values())
-
     def type_of(self, topic: str) -> type[Event]:
         """Return the event class of a topic of any version. Raises UnknownEventError."""
         name, version = split_topic(topic)

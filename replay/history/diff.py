@@ -32,26 +32,13 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
     fields: tuple[FieldChange, ...] = ()
 
 
-def living_states(engine_state: StateAt, kinds: frozenset[str] | None) -> dict[str, Any]:
-    """Return the existing objects as plain values, by stream; with `kinds`, only those of these aggregates."""
-    return {
-        stream: plain(state)
-        for stream, state in engine_state.states.items()
-        if not engine_state.ended(stream) and (kinds is None or stream.partition(":")[0] in kinds)
-    }
-
-
-def between(before: StateAt, after: StateAt) -> list[Change]:
+def between(earlier: StateAt, later: StateAt) -> list[Change]:
     """Return the changes from one state to a later one, which is given the names of the earlier one."""
-    after.names = {**before.names, **after.names}
-    return compare(living_states(before, None), living_states(after, None), after)
-
-
-def compare(before: dict[str, Any], after: dict[str, Any], engine_state: StateAt) -> list[Change]:
-    """Return the changes between two results of `living_states`. `engine_state` supplies the names."""
+    later.names = {**earlier.names, **later.names}
+    before, after = _living_states(earlier), _living_states(later)
     changes = []
     for stream in sorted(before.keys() | after.keys()):
-        label = engine_state.label(stream)
+        label = later.label(stream)
         if stream not in before:
             changes.append(Change(kind="added", stream=stream, label=label))
         elif stream not in after:
@@ -59,6 +46,11 @@ def compare(before: dict[str, Any], after: dict[str, Any], engine_state: StateAt
         elif fields := tuple(fields_between(before[stream], after[stream])):
             changes.append(Change(kind="changed", stream=stream, label=label, fields=fields))
     return changes
+
+
+def _living_states(engine_state: StateAt) -> dict[str, Any]:
+    """Return the existing objects as plain values, by stream."""
+    return {stream: plain(state) for stream, state in engine_state.states.items() if not engine_state.ended(stream)}
 
 
 def fields_between(before: dict[str, Any], after: dict[str, Any]) -> Iterator[FieldChange]:

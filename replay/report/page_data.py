@@ -179,10 +179,6 @@ class LaneBuilder:
                     self._lanes[lane].status = self._status(state)
                     self._lanes[lane].says = _facts(state)
 
-    @property
-    def position(self) -> int:
-        return self._engine_state.position
-
     def add_events(self, events: Iterable[Recorded]) -> None:
         for recorded in events:
             before = self._engine_state.states.get(recorded.stream)

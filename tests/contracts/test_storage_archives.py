@@ -58,13 +58,11 @@ async def written(storage: LinuxStorage, *images: SavedImage) -> bytes:
 async def test_a_plain_layer_is_compressed_to_the_same_bytes_each_time(storage: LinuxStorage) -> None:
     uncompressed = layer_of({"noise": os.urandom(3_000_000), "zeros": bytes(3_000_000)})
     stored = await storage.blobs.ingest(stream(uncompressed))
-    seen: list[int] = []
-    compressed = await storage.archives.compress_layer(stored.digest, nobody, lambda done, _: seen.append(done))
+    compressed = await storage.archives.compress_layer(stored.digest, nobody)
     body = b"".join([part async for part in storage.blobs.stream(compressed.digest)])
     assert (digest(body), len(body)) == (compressed.digest, compressed.size)
     assert compressed.media_type == "application/vnd.docker.image.rootfs.diff.tar.gzip"
     assert gzip.decompress(body) == uncompressed
-    assert seen[-1] == len(uncompressed)
     await storage.blobs.discard(compressed.digest)
     assert await storage.archives.compress_layer(stored.digest, nobody) == compressed
 

@@ -20,9 +20,9 @@ from engine.aggregates.values.container.config import ContainerConfig, HostConfi
 from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.logging.files import log_file
 from engine.aggregates.values.logging.subject import LogSubject
+from engine.daemon.host_facts import SECCOMP_PROFILE
 from engine.drivers.interfaces.runtime import ExecLaunch, Exit, Launch, LogSpec, RootFilesystem, Stdio
 from engine.drivers.linux.runtime.driver import LinuxRuntime
-from engine.drivers.linux.seccomp.compiler import default_profile
 from engine.formats.oci import spec as oci
 from tests.deadlines import DEADLINE_S
 
@@ -90,7 +90,7 @@ class RuntimeFixture:
                 machine=self.runtime.facts.machine,
                 kernel=self.runtime.facts.kernel,
                 cgroup_v2=self.runtime.facts.version == 2,
-                profile=default_profile(),
+                profile=json.loads(SECCOMP_PROFILE.read_bytes()),
             ),
         )
         return Launch(

@@ -10,7 +10,7 @@ import fcntl
 import socket
 import struct
 import termios
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import TYPE_CHECKING, cast
 
@@ -93,13 +93,13 @@ def stream_content_type(api_version: tuple[int, int], *, multiplexed: bool) -> s
     return MULTIPLEXED_STREAM if multiplexed and api_version >= MULTIPLEXED_SINCE else RAW_STREAM
 
 
-def head(upgrade: str, content_type: str, extra: Mapping[str, str]) -> bytes:
+def head(upgrade: str, content_type: str) -> bytes:
     """Return the response headers: 101 if the client asked for an upgrade, else 200 with a body of unknown length."""
     if upgrade:
         lines = ["HTTP/1.1 101 UPGRADED", f"Content-Type: {content_type}", "Connection: Upgrade", f"Upgrade: {upgrade}"]
     else:
         lines = ["HTTP/1.1 200 OK", f"Content-Type: {content_type}"]
-    lines += [f"{name}: {value}" for name, value in {**COMMON_HEADERS, **extra}.items()]
+    lines += [f"{name}: {value}" for name, value in COMMON_HEADERS.items()]
     return ("\r\n".join(lines) + "\r\n\r\n").encode("latin-1")
 
 
@@ -112,9 +112,7 @@ def _unread_bytes(fd: int) -> int:
 
 
 @asynccontextmanager
-async def hijack(
-    request: EngineRequest, *, multiplexed: bool, headers: Mapping[str, str] | None = None, response_head: bytes = b""
-) -> AsyncIterator[Hijacked]:
+async def hijack(request: EngineRequest, *, multiplexed: bool, response_head: bytes = b"") -> AsyncIterator[Hijacked]:
     """Take the connection out of HTTP, send the response's head, and yield the socket.
 
     Until the block is entered, an exception becomes a normal HTTP error, so make all checks before.
@@ -122,7 +120,6 @@ async def hijack(
     Args:
         request: The request, whose body must have been read.
         multiplexed: The output comes in frames.
-        headers: Added to the usual ones.
         response_head: Replaces the usual status line and headers.
 
     Raises:
@@ -136,7 +133,7 @@ async def hijack(
     try:
         client = Hijacked(stream, early_input)
         content_type = stream_content_type(request.api_version, multiplexed=multiplexed)
-        await client.send_all(response_head or head(upgrade, content_type, headers or {}))
+        await client.send_all(response_head or head(upgrade, content_type))
         client.listening = False
         yield client
     finally:

@@ -27,7 +27,6 @@ NDJSON = "application/x-ndjson"
 JSON_SEQUENCE = "application/json-seq"
 RECORD_SEPARATOR = b"\x1e"
 
-STDIN, STDOUT, STDERR = 0, 1, 2
 
 _FRAME_HEAD = struct.Struct(">BxxxL")
 
@@ -78,9 +77,7 @@ def json_stream(messages: AsyncIterator[object], content_type: str = JSON) -> Re
     return Response(lines(), content_type=content_type)
 
 
-async def progress_stream(
-    produce: Callable[[Emit], Awaitable[None]], content_type: str = JSON, *, always_ok: bool = False
-) -> Response:
+async def progress_stream(produce: Callable[[Emit], Awaitable[None]], *, always_ok: bool = False) -> Response:
     """Respond to pull, push, load and build with a stream of JSON messages.
 
     An exception before the first message is raised here and becomes a status code. A later one becomes Docker's last
@@ -88,7 +85,6 @@ async def progress_stream(
 
     Args:
         produce: Does the work and emits the messages, in a task of the request.
-        content_type: The content type of the response.
         always_ok: Send an early exception as a line too, because clients of load read only the stream.
     """
     outgoing, incoming = trio.open_memory_channel[object](0)
@@ -115,7 +111,7 @@ async def progress_stream(
         if failures:
             yield error_line(failures[0])
 
-    return json_stream(messages(), content_type)
+    return json_stream(messages())
 
 
 def error_line(error: Exception) -> dict[str, object]:

@@ -62,7 +62,6 @@ class Control:
         new_bridge: NewBridge,
         span_readers: Sequence[Callable[[bytes], None]],
     ) -> None:
-        self._store = store
         self._lifecycle = lifecycle
         self._worker = lifecycle.worker
         self._span_readers = span_readers

@@ -273,7 +273,7 @@ class StepProcesses:
                 extra_hosts=process.extra_hosts,
                 host_gateway=self.host_gateway(),
             ),
-            "resolv.conf": rendered.text,
+            "resolv.conf": rendered,
         }
 
     # -- the process itself --------------------------------------------------------------------------------------------

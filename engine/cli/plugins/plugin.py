@@ -69,9 +69,9 @@ class Command(NamedTuple):
     examples: str = ""
 
 
-def run_plugin(plugin: Command, argv: Sequence[str] | None = None) -> int:
+def run_plugin(plugin: Command) -> int:
     """Do what the docker CLI asks of a plugin, and return the exit code."""
-    global_options, words = _split_global_options(sys.argv[1:] if argv is None else argv)
+    global_options, words = _split_global_options(sys.argv[1:])
     first = words[0] if words else ""
     if first == METADATA:
         metadata = {"SchemaVersion": "0.1.0", "Vendor": "Ishmael", "Version": ENGINE_VERSION}

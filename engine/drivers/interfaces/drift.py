@@ -36,7 +36,6 @@ class ExpectedContainer(msgspec.Struct, frozen=True, kw_only=True):
     container_id: ContainerID
     run: int
     alive: bool
-    starting: bool
     settled: bool
     has_been_started: bool
 

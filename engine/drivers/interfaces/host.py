@@ -16,7 +16,6 @@ class HostFacts(msgspec.Struct, frozen=True, kw_only=True):
         architecture: Go's name, such as `amd64`.
         machine: The kernel's name, such as `x86_64`.
         cgroup_version: `1` or `2`.
-        controllers: The cgroup controllers that can limit containers.
         limits: The names of the supported limits (resource_rules.ALL_LIMITS).
         mems: The memory nodes that containers may use.
         systemd: The host was booted with it.
@@ -37,7 +36,6 @@ class HostFacts(msgspec.Struct, frozen=True, kw_only=True):
     cpus: int
     memory_bytes: int
     cgroup_version: str
-    controllers: frozenset[str]
     limits: frozenset[str]
     mems: frozenset[int] = frozenset({0})
     systemd: bool = False

@@ -388,15 +388,11 @@ class ImageArchives(Protocol):
         """
         ...
 
-    async def import_layer(
-        self, source: AsyncIterator[bytes], claim: Claim, progress: Progress | None = None
-    ) -> ImportedLayer:
+    async def import_layer(self, source: AsyncIterator[bytes], claim: Claim) -> ImportedLayer:
         """Load a tar of a root file system, compressed or not."""
         ...
 
-    async def compress_layer(
-        self, blob: Digest, claim: Claim, progress: Progress | None = None, codec: Codec = GZIP
-    ) -> Descriptor:
+    async def compress_layer(self, blob: Digest, claim: Claim, codec: Codec = GZIP) -> Descriptor:
         """Store a layer with another codec as a separate blob. The same layer always gives the same bytes."""
         ...
 

@@ -125,12 +125,6 @@ class Stream:
         """
         return self._connection.count_held(self, size)
 
-    async def head(self) -> Headers:
-        """Return the response headers. Raises StreamClosedError."""
-        while not self.headers:
-            await self._wait()
-        return self.headers
-
     def send_headers(self, headers: Headers, *, end: bool = False) -> None:
         """Queue headers or trailers. Raises StreamClosedError."""
         self._connection.queue_frames(lambda frames: frames.send_headers(self.id, headers, end_stream=end))

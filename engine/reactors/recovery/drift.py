@@ -292,9 +292,7 @@ def _is_recreated(difference: Difference) -> bool:
 
 def _step_holder(step_id: ContainerID) -> ExpectedContainer:
     """Return the entry of a build step's process, which has the same resources as a container and is never at rest."""
-    return ExpectedContainer(
-        container_id=step_id, run=1, alive=True, starting=True, settled=False, has_been_started=False
-    )
+    return ExpectedContainer(container_id=step_id, run=1, alive=True, settled=False, has_been_started=False)
 
 
 def _holder(state: ContainerState) -> ExpectedContainer:
@@ -302,7 +300,6 @@ def _holder(state: ContainerState) -> ExpectedContainer:
         container_id=state.container_id,
         run=state.run,
         alive=state.alive or state.starting,
-        starting=state.starting,
         settled=state.status in STABLE_STATUSES
         and not state.connecting
         and not state.disconnecting

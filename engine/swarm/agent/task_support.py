@@ -8,7 +8,6 @@ import msgspec
 
 from engine.aggregates.values.swarm.cluster import NodeDescription
 from engine.operations.container.create import ContainerCreator
-from engine.operations.container.lifecycle import ContainerOperations
 from engine.planning.transactions import EphemeralRange
 from engine.reactors.container.networking.sandbox import ContainerNetwork
 from engine.reactors.image.reactor import ImageReactor
@@ -20,7 +19,6 @@ class TaskSupport(msgspec.Struct, frozen=True, kw_only=True):
     """What the agent uses of its engine. `describe` returns the node's hostname, resources and plugins."""
 
     creator: ContainerCreator
-    containers: ContainerOperations
     ephemeral: EphemeralRange
     images: ImageReactor
     network: ContainerNetwork

@@ -13,11 +13,13 @@ from typing import Any
 import pytest
 
 from engine.aggregates.values.container import capabilities
+from engine.daemon.host_facts import SECCOMP_PROFILE
 from engine.drivers.linux.seccomp import compiler
 from engine.drivers.linux.seccomp.arguments import argument_bits, for_libseccomp
-from engine.drivers.linux.seccomp.compiler import ACTIONS, AUDIT, LAST_STEPS, compile_filter, default_profile, filter_of
+from engine.drivers.linux.seccomp.compiler import ACTIONS, AUDIT, LAST_STEPS, compile_filter, filter_of
 from engine.formats.oci import seccomp as profiles
 
+DEFAULT_PROFILE = json.loads(SECCOMP_PROFILE.read_bytes())
 ALLOW = ACTIONS["SCMP_ACT_ALLOW"]
 EPERM = ACTIONS["SCMP_ACT_ERRNO"] | 1
 KILL = 0x80000000
@@ -77,7 +79,7 @@ def test_operators_compare_all_64_bits(operator: str, holds: Any) -> None:
 @pytest.fixture(scope="module")
 def docker() -> bytes:
 
-    resolved = profiles.for_process(default_profile(), frozenset(capabilities.DEFAULT), "x86_64", (6, 1))
+    resolved = profiles.for_process(DEFAULT_PROFILE, frozenset(capabilities.DEFAULT), "x86_64", (6, 1))
     return compile_filter(resolved, "x86_64")
 
 
@@ -95,7 +97,7 @@ def test_dockers_profile_allows_and_refuses(docker: bytes) -> None:
 
 def test_a_filter_is_loaded_early_only_if_it_allows_the_remaining_setup_calls() -> None:
     """Otherwise a strict profile would have to allow more than with runc."""
-    docker = profiles.for_process(default_profile(), frozenset(capabilities.DEFAULT), "x86_64", (6, 1))
+    docker = profiles.for_process(DEFAULT_PROFILE, frozenset(capabilities.DEFAULT), "x86_64", (6, 1))
     assert filter_of(docker, "x86_64").early
     steps = LAST_STEPS | {"clone"}
     allowed = {"names": sorted(steps), "action": "SCMP_ACT_ALLOW"}

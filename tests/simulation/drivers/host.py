@@ -36,7 +36,6 @@ class SimulatedHost:
             cpus=2,
             memory_bytes=8 << 30,
             cgroup_version="2",
-            controllers=frozenset({"cpu", "memory", "pids"}),
             limits=frozenset(),
             security=frozenset({"seccomp"}),
             ip_forwarding=True,

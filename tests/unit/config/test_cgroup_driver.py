@@ -14,7 +14,7 @@ NOTHING = frozenset[str]()
 def host(version: str, *, systemd: bool) -> HostFacts:
     return HostFacts(
         name="", kernel_version="", operating_system="", os_version="", architecture="", machine="", cpus=1,
-        memory_bytes=0, cgroup_version=version, controllers=NOTHING, limits=NOTHING, security=NOTHING,
+        memory_bytes=0, cgroup_version=version, limits=NOTHING, security=NOTHING,
         ip_forwarding=True, open_files=0, systemd=systemd,
     )  # fmt: skip
 

@@ -58,13 +58,6 @@ class ResolvConf(msgspec.Struct, frozen=True, kw_only=True):
     ndots_from: str = ""
 
 
-class RenderedResolvConf(msgspec.Struct, frozen=True, kw_only=True):
-    """A container's resolv.conf, and the nameservers to which the embedded resolver forwards, if it has one."""
-
-    text: str
-    upstreams: tuple[str, ...] = ()
-
-
 @lru_cache(maxsize=4)
 def parse_resolv_conf(text: str, path: str = HOST_RESOLV_CONF) -> ResolvConf:
     """Parse a resolv.conf: all nameservers, the last `search` or `domain`, and the options of all lines."""
@@ -113,7 +106,7 @@ def override(
     return msgspec.structs.replace(conf, overrides=tuple(overrides))
 
 
-def for_default_bridge(conf: ResolvConf, *, ipv6: bool) -> RenderedResolvConf:
+def for_default_bridge(conf: ResolvConf, *, ipv6: bool) -> str:
     """Return the file for a container without the embedded resolver.
 
     The host's loopback nameservers are removed, because a container cannot reach them, and IPv6 ones if the container
@@ -126,10 +119,10 @@ def for_default_bridge(conf: ResolvConf, *, ipv6: bool) -> RenderedResolvConf:
             nameservers = _FALLBACK_IPV4 + (_FALLBACK_IPV6 if ipv6 else ())
             warnings.append("Used default nameservers.")
         conf = msgspec.structs.replace(conf, nameservers=nameservers)
-    return RenderedResolvConf(text=_render(conf, "legacy", warnings, ()))
+    return _render(conf, "legacy", warnings, ())
 
 
-def for_embedded_resolver(conf: ResolvConf, address: str = RESOLVER_ADDRESS) -> RenderedResolvConf:
+def for_embedded_resolver(conf: ResolvConf, address: str = RESOLVER_ADDRESS) -> str:
     """Return the file that names only the embedded resolver. The original nameservers become its upstreams."""
     from_user = "nameservers" in conf.overrides
     upstreams = tuple(server for server in conf.nameservers if not (from_user and server == RESOLVER_ADDRESS))
@@ -141,12 +134,12 @@ def for_embedded_resolver(conf: ResolvConf, address: str = RESOLVER_ADDRESS) -> 
     conf = msgspec.structs.replace(conf, nameservers=(address,), options=tuple(options), ndots_from=ndots_from)
     warnings = [] if upstreams else ["NO EXTERNAL NAMESERVERS DEFINED"]
     external = tuple(server if from_user else f"host({server})" for server in upstreams)
-    return RenderedResolvConf(text=_render(conf, "internal resolver", warnings, external), upstreams=upstreams)
+    return _render(conf, "internal resolver", warnings, external)
 
 
-def for_host(conf: ResolvConf) -> RenderedResolvConf:
+def for_host(conf: ResolvConf) -> str:
     """For host networking: the host's file with the user's overrides."""
-    return RenderedResolvConf(text=_render(conf, "", [], ()))
+    return _render(conf, "", [], ())
 
 
 def _render(conf: ResolvConf, transform: str, warnings: Sequence[str], external: Sequence[str]) -> str:

@@ -99,7 +99,6 @@ class LinuxHost:
             cpus=len(os.sched_getaffinity(0)),
             memory_bytes=self._memory_bytes(),
             cgroup_version="2" if self._unified else "1",
-            controllers=self._controllers,
             limits=self._limits,
             mems=self._mems(),
             systemd=self._cgroup_root is not None and (self._root / "run/systemd/system").is_dir(),  # as sd_booted(3)

@@ -11,7 +11,6 @@ SCMP_ACT_NOTIFY needs a listener and is refused.
 from __future__ import annotations
 
 import errno
-import functools
 import json
 import struct
 from collections.abc import Iterable, Mapping, Sequence
@@ -64,18 +63,9 @@ NATIVE = {"x86_64": "SCMP_ARCH_X86_64", "aarch64": "SCMP_ARCH_AARCH64"}
 FLAGS = {"SECCOMP_FILTER_FLAG_TSYNC": 1, "SECCOMP_FILTER_FLAG_LOG": 2, "SECCOMP_FILTER_FLAG_SPEC_ALLOW": 4}
 
 
-@functools.cache
-def default_profile() -> dict[str, Any]:
-    """Return Docker's built-in profile (a data file; do not change the result)."""
-    return json.loads(_data("seccomp-default.json"))  # type: ignore[no-any-return]  # a JSON object by construction
-
-
 def _tables() -> dict[str, dict[str, int]]:
-    return json.loads(_data("syscalls.json"))  # type: ignore[no-any-return]  # a JSON object by construction
-
-
-def _data(name: str) -> bytes:
-    return (Path(__file__).parent / "data" / name).read_bytes()
+    text = (Path(__file__).parent / "data/syscalls.json").read_bytes()
+    return json.loads(text)  # type: ignore[no-any-return]  # a JSON object by construction
 
 
 class Filter(msgspec.Struct, frozen=True):

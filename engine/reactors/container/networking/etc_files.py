@@ -156,7 +156,7 @@ class EtcFiles:
             options=tuple(state.host.dns_options or ()) or self._config.dns_opts,
         )
         if on_host:
-            return render.for_host(conf).text
+            return render.for_host(conf)
         if is_served:
-            return render.for_embedded_resolver(conf, self._names.address(state)).text
-        return render.for_default_bridge(conf, ipv6=any(endpoint.ipv6_address for endpoint in endpoints)).text
+            return render.for_embedded_resolver(conf, self._names.address(state))
+        return render.for_default_bridge(conf, ipv6=any(endpoint.ipv6_address for endpoint in endpoints))

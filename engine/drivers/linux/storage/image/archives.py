@@ -125,27 +125,23 @@ class LinuxImageArchives:
             layers = [_complete_layers(image, stored) for image in images]
             return tuple([await self._store_image(*each, archive, claim) for each in zip(images, layers, strict=True)])
 
-    async def import_layer(
-        self, source: AsyncIterator[bytes], claim: Claim, progress: Progress | None = None
-    ) -> ImportedLayer:
+    async def import_layer(self, source: AsyncIterator[bytes], claim: Claim) -> ImportedLayer:
         async with self._temporary("import") as directory:
             path = f"{directory}/layer"
             with as_driver_error("import"):
                 call = RECEIVE_LAYER(file=await on_disk(new_output_file, path))
-            written = await feed(self._workers, call, source, progress)
+            written = await feed(self._workers, call, source)
             await claim([Digest(written["digest"])])
             await self._adopt(path, Digest(written["digest"]))
         blob = Descriptor(media_type=DOCKER_LAYER, digest=Digest(written["digest"]), size=written["size"])
         return ImportedLayer(diff_id=DiffID(blob.digest), blob=blob)
 
-    async def compress_layer(
-        self, blob: Digest, claim: Claim, progress: Progress | None = None, codec: Codec = GZIP
-    ) -> Descriptor:
+    async def compress_layer(self, blob: Digest, claim: Claim, codec: Codec = GZIP) -> Descriptor:
         async with self._temporary("compress") as directory:
             path = f"{directory}/layer"
             with as_driver_error("compress"):
                 call = COMPRESS_LAYER(file=await on_disk(new_output_file, path), codec=codec.name, level=codec.level)
-            written = await feed(self._workers, call, self._blobs.stream(blob), progress)
+            written = await feed(self._workers, call, self._blobs.stream(blob))
             await claim([Digest(written["digest"])])
             await self._adopt(path, Digest(written["digest"]))
         return Descriptor(media_type=DOCKER_LAYERS[codec.name], digest=Digest(written["digest"]), size=written["size"])
