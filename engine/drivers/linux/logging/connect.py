@@ -8,7 +8,7 @@ from __future__ import annotations
 import errno
 import os
 import socket
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 import trio
@@ -85,29 +85,23 @@ def _dial_error_message(error: BaseException, server: dict[str, Any], address: s
 
 
 async def _connect_local(paths: list[tuple[str, str]]) -> int:
-    last_error = OSError(errno.ENOENT, os.strerror(errno.ENOENT))
-    for network, path in paths:
-        sock = trio.socket.socket(socket.AF_UNIX, SOCKET_TYPES[network])
-        try:
-            await sock.connect(path)
-        except OSError as error:
-            last_error = error
-            sock.close()
-            continue
-        except BaseException:
-            sock.close()
-            raise
-        return sock.detach()
-    raise last_error
+    candidates = [(socket.AF_UNIX, SOCKET_TYPES[network], path) for network, path in paths]
+    return (await _connect_first(candidates, errno.ENOENT)).detach()
 
 
 async def _connect_remote(server: dict[str, Any]) -> trio.socket.SocketType:
     kind = SOCKET_TYPES.get(server["network"], socket.SOCK_STREAM)
-    last_error = OSError(errno.EHOSTUNREACH, os.strerror(errno.EHOSTUNREACH))
     # Encoded here, because Python refuses to encode a name with a label of more than 63 bytes. The lookup then finds
     # nothing.
     host = server["host"].encode() or None
-    for family, _, _, _, address in await trio.socket.getaddrinfo(host, server["port"], type=kind):
+    found = await trio.socket.getaddrinfo(host, server["port"], type=kind)
+    return await _connect_first([(family, kind, address) for family, _, _, _, address in found], errno.EHOSTUNREACH)
+
+
+async def _connect_first(candidates: Iterable[tuple[int, int, Any]], errno_if_none: int) -> trio.socket.SocketType:
+    """Connect to the first of (family, type, address) that accepts. Raises the OSError of the last."""
+    last_error = OSError(errno_if_none, os.strerror(errno_if_none))
+    for family, kind, address in candidates:
         sock = trio.socket.socket(family, kind)
         try:
             await sock.connect(address)

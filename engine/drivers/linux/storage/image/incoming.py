@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 import socket
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from functools import partial
 from typing import TypeVar
@@ -31,20 +31,12 @@ async def feed(
     on_found: OnFound | None = None,
 ) -> T:
     """Run a task with `source` as its input, and return its result. Raises the DriverError that it reports."""
-    done = 0
-
-    def advance(size: int) -> None:
-        nonlocal done
-        done += size
-        if progress is not None:
-            progress(done, 0)
-
     async with workers.start(call, stdin=PIPE) as worker:
         failure: DriverError | None = None
         async with trio.open_nursery() as nursery:
             nursery.start_soon(partial(worker.feed, source), name=f"feed {call.task.name}")
             try:
-                outcome = await worker.outcome(advance, on_found)
+                outcome = await worker.outcome(_counter(progress), on_found)
             except DriverError as error:
                 failure = error  # raised outside the nursery, which would wrap it in a group
             nursery.cancel_scope.cancel()
@@ -70,14 +62,6 @@ async def save(directory: str, file: NewFile, chunks: AsyncIterator[bytes]) -> D
 
 async def exchange(workers: Workers, call: Call[T], peer: Peer, progress: Progress | None = None) -> T:
     """Run a task whose stdin is a socket to a remote peer, and return its result. Raises the errors of both."""
-    done = 0
-
-    def advance(size: int) -> None:
-        nonlocal done
-        done += size
-        if progress is not None:
-            progress(done, 0)
-
     engine_end, worker_end = socket.socketpair()
     engine_end.setblocking(False)
     engine_end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4 << 20)  # as far as the host allows
@@ -95,7 +79,7 @@ async def exchange(workers: Workers, call: Call[T], peer: Peer, progress: Progre
             nursery.start_soon(forward_to_peer, name=f"{call.task.name} to peer")
             nursery.start_soon(_forward_to_worker, stream, peer, name=f"{call.task.name} from peer")
             try:
-                outcome = await workers.run(call, stdin=worker_end.fileno(), on_progress=advance)
+                outcome = await workers.run(call, stdin=worker_end.fileno(), on_progress=_counter(progress))
                 worker_end.shutdown(socket.SHUT_WR)
                 await all_sent.wait()
             except DriverError as error:
@@ -104,6 +88,19 @@ async def exchange(workers: Workers, call: Call[T], peer: Peer, progress: Progre
     if failure is not None:
         raise failure
     return outcome
+
+
+def _counter(progress: Progress | None) -> Callable[[int], None]:
+    """Return a function that adds up the sizes that a worker reports, and passes the sum to `progress`."""
+    done = 0
+
+    def advance(size: int) -> None:
+        nonlocal done
+        done += size
+        if progress is not None:
+            progress(done, 0)
+
+    return advance
 
 
 async def _forward_to_worker(stream: trio.SocketStream, peer: Peer) -> None:
