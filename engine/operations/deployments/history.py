@@ -268,7 +268,8 @@ class DeploymentHistory:
                 return None
             self._retry_at = {key: at for key, at in self._retry_at.items() if at > store.clock.now_ns()}
             try:
-                await self._adopt(scope)
+                if not store.unfinished_import.reserved:  # Otherwise some of its containers may still be to come.
+                    await self._adopt(scope)
                 times = (
                     await self._judge(scope),
                     self._retry_at.get(scope) or await self._record_change(scope, request),

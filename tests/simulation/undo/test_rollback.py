@@ -12,10 +12,11 @@ import trio
 from engine.aggregates.container.lifecycle import Status
 from engine.config.disk import DiskConfig
 from engine.config.undo import UndoConfig
+from engine.lib.clock import SECOND_NS
 from tests.simulation.drivers.storage import FREE_BYTES
 from tests.simulation.machine import Behaviour
 from tests.simulation.test_regressions import World, play
-from tests.simulation.undo.shop import Shop
+from tests.simulation.undo.shop import COMPOSE, Shop, body_of
 from tests.support.rollback.machine import DAMAGED, ComposeFile
 
 ORDERS = 5 << 30
@@ -327,3 +328,25 @@ def test_messages_do_not_call_a_folder_a_volume(tell: Any) -> None:
         assert f"has no snapshot of {shop.source}" in (await roll_back(shop))["Warnings"][-1]
 
     tell(story, has_folder=True)
+
+
+def test_a_project_that_is_imported_from_docker_is_one_deployment(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        ask, names = shop.world.ask, ("db", "web")
+        progress = {"unfinished": "migrate", "reserved": [f"container {name}" for name in names]}
+        await ask("POST", "/imports/progress", progress, status=200)
+        image = shop.world.state("shop-app-1").image_id
+        earlier = {"started_at": 1, "finished_at": DAY_S * SECOND_NS, "manually_stopped": True}
+        origin = {"image": image, "created_at": 1, "earlier": earlier, "mounts": [], "networks": {}}
+        for name in names:
+            body = body_of(name, labels={COMPOSE + "project": "wiki"}) | {"Origin": origin}
+            body["HostConfig"]["LogConfig"] = {"Type": "json-file"}
+            await ask("POST", f"/imports/container?name=importing-{name}", body, status=201)
+            await ask("POST", f"/containers/importing-{name}/rename?name={name}", status=204)
+            await shop.skip_time(1)
+            await ask("POST", "/imports/progress", {"unfinished": "migrate", "released": [f"container {name}"]})
+        for name in names:
+            await ask("POST", f"/containers/{name}/start", status=204)
+        assert [row["Verdict"] for row in (await ask("GET", "/deployments/wiki")).json] == ["good"]
+
+    tell(story)
