@@ -96,7 +96,7 @@ class Comparison(NamedTuple):
                 if key not in needed or (state is not None and state.alive):
                     found[key] = ""
             elif member.activity is Activity.SERVICE and (was_failing or (is_failing and key in aside)):
-                found[key] = f"{member.name} is unchanged and was already failing, so the rollback does not wait for it"
+                found[key] = f"{member.name} is unchanged and was failing before the rollback, so it is not awaited"
             elif is_automatic and key in aside:
                 found[key] = ""
         return found

@@ -77,7 +77,7 @@ def test_a_sidecar_that_was_already_failing_is_named_and_prevents_nothing(tell: 
         await shop.up(GOOD, recreate=recreate)
         await trio.sleep(60)
         await shop.up(replace(BAD, version=3), recreate=recreate)
-        assert f"{SIDECAR} is unchanged and was already failing" in (await reports(shop))[0]
+        assert f"{SIDECAR} is unchanged and was failing before the rollback" in (await reports(shop))[0]
         assert running(shop) == (2, ORDERS)
 
     tell(story)
