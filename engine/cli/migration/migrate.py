@@ -157,7 +157,7 @@ class _Migration:
         if progress.step in _BACK:
             raise ConfigError("the way back to Docker is unfinished")
         if self._arguments.dry_run and progress.step is not Step.DONE:
-            say(f"Nothing was changed. The next step is: {progress.step.value}")
+            say(f"Nothing was changed. The next step is `ishmaeld migrate`, which will {progress.step.value}.")
             return
         gives_up_failures = is_retry and self._arguments.force
         if progress.step is Step.STOP_DOCKER:
@@ -167,6 +167,8 @@ class _Migration:
         if progress.step is Step.START_ISHMAEL:
             await self._start_ishmael(progress, gives_up_failures=gives_up_failures)
         say("Ishmael has taken the place of Docker. `ishmaeld migrate-back` goes back.")
+        if os.environ.get("DOCKER_HOST", "").endswith(units.SOCKET_BESIDE_DOCKER):
+            say(f"It now listens on {units.DOCKER_SOCKET}: run `unset DOCKER_HOST`.")
         for label, reason in progress.left_behind.items():
             say(f"Left behind in Docker's data root: {label}: {reason}")
         async with _ishmael() as ishmael:
@@ -178,8 +180,10 @@ class _Migration:
         Returns:
             The first state, and the labels of Ishmael's objects that an earlier migration has left.
         """
-        if not units.is_beside_docker() or not os.path.exists(units.DOCKER_SOCKET):  # noqa: ASYNC240 - on a tmpfs
-            raise ConfigError("no Docker runs beside Ishmael: start it, or use `ishmaeld import-docker`")
+        if not units.is_beside_docker() or not units.is_docker_active():
+            raise ConfigError(
+                "no Docker runs beside Ishmael: run `systemctl start docker`, or use `ishmaeld import-docker`"
+            )
         async with connect(units.DOCKER_SOCKET) as docker, _ishmael() as ishmael:
             await importer.check_engine(ishmael, units.ishmael_socket())
             info = parse_response(await docker.get("/info"))

@@ -17,7 +17,7 @@ FOLDER = Path("/etc/systemd/system")
 DOCKER = ("docker.socket", "docker.service")
 ISHMAEL = ("ishmael.socket", "ishmael.service")
 DOCKER_SOCKET = "/run/docker.sock"
-_SOCKET_BESIDE_DOCKER = "/run/ishmael.sock"
+SOCKET_BESIDE_DOCKER = "/run/ishmael.sock"
 _SOCKET_DROP_IN = "ishmael.socket.d/beside-docker.conf"
 _SERVICE_DROP_IN = "ishmael.service.d/beside-docker.conf"
 _DOCKER_FILES = (*DOCKER, *(f"{unit}.d" for unit in DOCKER), _SERVICE_DROP_IN)
@@ -100,8 +100,13 @@ def is_beside_docker() -> bool:
     return (FOLDER / _SOCKET_DROP_IN).exists()
 
 
+def is_docker_active() -> bool:
+    """Return whether Docker runs, or a request would start it. Its socket file outlasts a stop."""
+    return any(show(unit, "ActiveState") == "active" for unit in DOCKER)
+
+
 def ishmael_socket() -> str:
-    return _SOCKET_BESIDE_DOCKER if is_beside_docker() else DOCKER_SOCKET
+    return SOCKET_BESIDE_DOCKER if is_beside_docker() else DOCKER_SOCKET
 
 
 def has_stand_in(name: str = "docker.service") -> bool:

@@ -88,7 +88,7 @@ class Client:
 
     def _error_of(self, response: http.client.HTTPResponse, path: str) -> str:
         if response.status == HTTPStatus.NOT_FOUND and path != "/version" and not self._is_ishmael():
-            return "This command needs the Ishmael engine. `docker context ls` shows which engine is in use."
+            return "This command needs the Ishmael engine. Beside Docker, set DOCKER_HOST=unix:///run/ishmael.sock."
         text = response.read().decode(errors="replace")
         with suppress(ValueError, LookupError, TypeError):
             text = json.loads(text)["message"]

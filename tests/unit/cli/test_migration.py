@@ -328,6 +328,23 @@ async def test_a_resumed_migration_checks_again(host: Host, monkeypatch: pytest.
         await host.run("migrate", migrate.Step.STOP_DOCKER, dry_run=True)
 
 
+async def test_a_docker_that_was_stopped_first_is_named(host: Host, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(units, "is_beside_docker", lambda: True)
+    monkeypatch.setattr(units, "DOCKER_SOCKET", str(host.root))  # The file outlasts a stop.
+    with pytest.raises(ConfigError, match="run `systemctl start docker`"):
+        await host.run("migrate", migrate.Step.STOP_DOCKER, dry_run=True)
+
+
+@pytest.mark.parametrize(("socket", "is_stale"), [("/run/ishmael.sock", True), ("/run/docker.sock", False)])
+async def test_a_shell_that_points_at_the_former_socket_is_told_so(
+    host: Host, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], socket: str, is_stale: bool
+) -> None:
+    monkeypatch.setenv("DOCKER_HOST", f"unix://{socket}")
+    monkeypatch.setattr(checks, "binds_into", AsyncMock(return_value=[]))
+    await host.run("migrate", migrate.Step.DONE)
+    assert ("unset DOCKER_HOST" in capsys.readouterr().out) == is_stale
+
+
 async def test_a_recreated_anonymous_volume_is_copied_back_into_dockers_original_volume(
     host: Host, monkeypatch: pytest.MonkeyPatch
 ) -> None:
