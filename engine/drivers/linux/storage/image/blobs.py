@@ -36,9 +36,6 @@ _BATCH = 1 << 20
 100 KB."""
 
 
-"""The media type of uncompressed layers that were made on this host."""
-
-
 class LinuxBlobStore:
     """Implements `BlobStore`."""
 
