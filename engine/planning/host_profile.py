@@ -44,5 +44,5 @@ class HostProfile(msgspec.Struct, frozen=True, kw_only=True):
         """
         conf = parse_resolv_conf(self.read_file(HOST_RESOLV_CONF))
         if not reaches_loopback and set(conf.nameservers) == {"127.0.0.53"}:
-            return parse_resolv_conf(self.read_file(ALTERNATE_RESOLV_CONF))
+            return parse_resolv_conf(self.read_file(ALTERNATE_RESOLV_CONF), ALTERNATE_RESOLV_CONF)
         return conf

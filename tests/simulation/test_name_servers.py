@@ -81,6 +81,7 @@ def test_the_servers_behind_systemd_resolved_are_followed_and_kept_while_there_a
         assert f"nameserver {OLD}" in files["resolv.conf"]
         await change(world, path="/run/systemd/resolve/resolv.conf")
         assert f"nameserver {NEW}" in files["resolv.conf"]
+        assert "# Based on host file: '/run/systemd/resolve/resolv.conf'" in files["resolv.conf"]
 
     play(tmp_path, story)
 
