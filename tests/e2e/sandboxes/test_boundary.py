@@ -106,6 +106,7 @@ def test_device_nodes_of_an_image_do_not_open_even_with_a_device_rule(engine: En
     engine.cli("rmi", "nodes")
 
 
+@pytest.mark.current_cli
 def test_device_nodes_do_not_open_in_mounted_images_subpaths_or_own_mounts(engine: Engine) -> None:
     load_image_with_nodes(engine, ("data/zero", tarfile.CHRTYPE, "1:5"), ("data/sub/zero", tarfile.CHRTYPE, "1:5"))
     engine.cli("run", "--rm", "--volume=filled:/data", "nodes", "true")
