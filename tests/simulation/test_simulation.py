@@ -70,6 +70,7 @@ def test_seeds_that_once_failed_pass() -> None:
     simulate(*map(str, FOUND))
 
 
+@pytest.mark.slow
 def test_a_seed_is_repeatable() -> None:
     """The output is identical."""
     first, second = simulate("7"), simulate("7")

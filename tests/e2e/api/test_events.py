@@ -240,6 +240,7 @@ def test_impossible_times_are_refused(engine: Engine) -> None:
     assert any(json.loads(line)["Action"] == "create" for line in past)
 
 
+@pytest.mark.slow
 def test_a_slow_reader_misses_no_events(engine: Engine) -> None:
     """There are more events than dockerd keeps, the reader starts after all of them, and gets every one."""
     container_id = engine.out("create", "--name", "one", "busybox")

@@ -251,6 +251,7 @@ def test_the_cache_rotates_as_configured(engine: Engine) -> None:
     assert engine.out("logs", "--tail", "2", "web") == "4999\n5000"
 
 
+@pytest.mark.slow
 def test_a_stalled_log_server_blocks_only_its_own_container(engine: Engine) -> None:
     """In mode blocking the output of that container is not read; non-blocking drops the oldest entries
     instead."""

@@ -91,6 +91,7 @@ def run_privileged(engine: Engine) -> None:
         engine.cli("run", "--rm", "--privileged", "--network=none", "busybox", "true")
 
 
+@pytest.mark.slow
 def test_privileged_containers_start_while_devices_come_and_go() -> None:
     with running_engine() as engine, changing_host():
         run_privileged(engine)

@@ -69,6 +69,7 @@ def test_pull_tag_inspect_remove(images: Engine, tmp_path: Path) -> None:
         assert "not found" in images.cli("pull", f"{registry.address}/app:nosuch", check=False).stderr
 
 
+@pytest.mark.slow
 def test_an_image_may_have_more_layers_than_dockers_classic_store_takes(images: Engine, tmp_path: Path) -> None:
     """An image with 135 layers is built and runs. More than an overlay takes are refused."""
     more = [layer_of({f"f{number}": f"{number}\n".encode()}) for number in range(499)]

@@ -295,6 +295,7 @@ def test_without_a_majority_a_dead_task_leaves_the_published_port(hosts: Hosts) 
     manager.wait_for(lambda: set(victims.values()).isdisjoint(map(container, running(manager, "web", 2))))
 
 
+@pytest.mark.slow
 def test_tasks_leave_a_silent_host_and_a_drained_one(hosts: Hosts) -> None:
     manager, worker, drained = hosts[0], hosts[3], node_id(hosts[1])
     create(manager, "web", "--replicas", "4", "--network", "net")

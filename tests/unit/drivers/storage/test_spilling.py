@@ -91,6 +91,7 @@ async def built(root: Path) -> tuple[object, ...]:
         await storage.workers.launcher.retire(idle_s=0)
 
 
+@pytest.mark.slow
 @pytest.mark.root
 async def test_a_layer_is_the_same_if_every_table_spills(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     in_memory = await built(tmp_path / "memory")
