@@ -135,11 +135,14 @@ class SimulatedHost:
             except EngineGoneError:
                 result = 0, None
             nursery.cancel_scope.cancel()
-        await self._world.ask("GET", "/_ping")
-        # After a crash, a rollback to a slow migration still waits for `dependency-timeout`.
-        await self._world.lives.engine.store.pump.until(DEPLOYMENT, "project/shop", lambda now: not now.rollback)
+        await self._finish_rollback()
         await trio.sleep(PAUSE_S if result[0] else 3 * PAUSE_S)
         return result
+
+    async def _finish_rollback(self) -> None:
+        """Wait until a crashed engine is back, and has ended a rollback. That can take up to `dependency-timeout`."""
+        await self._world.ask("GET", "/_ping")
+        await self._world.lives.engine.store.pump.until(DEPLOYMENT, "project/shop", lambda now: not now.rollback)
 
     def leave_alone(self, crash_after_events: int | None) -> None:
         """Give the engine the time for an automatic rollback."""
@@ -149,7 +152,7 @@ class SimulatedHost:
                 if crash_after_events is not None:
                     await self._crash(crash_after_events)
                 await trio.sleep_forever()
-            await self._world.ask("GET", "/_ping")
+            await self._finish_rollback()
 
         self._run(wait)
 
