@@ -23,8 +23,8 @@ RESULTS = OUTPUT / "mutants.json"
 EQUIVALENT = Path(__file__).with_name("equivalent.txt")
 CANDIDATES = ("tests/unit", "tests/simulation", "tests/architecture/test_lifecycles.py")
 """The tests that run the code without a real engine. Coverage decides which of them are tried on a mutant."""
-ENVIRONMENT = {"PYTHONHASHSEED": "0", "ISHMAEL_SEED": "0"}
-"""Makes tests repeatable."""
+ENVIRONMENT = {"PYTHONHASHSEED": "0", "ISHMAEL_SEED": "0", "ISHMAEL_SAMPLES": "0"}
+"""Gives the tests the seeds and samples of the suite. Those of the trial are meant for the mutants."""
 
 
 class Result(msgspec.Struct):
