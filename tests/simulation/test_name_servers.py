@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from pathlib import Path
 from typing import Any, cast
 
@@ -112,5 +113,13 @@ def test_the_next_engine_completes_an_interrupted_rewrite(tmp_path: Path, edits_
         await trio.sleep(30)
         assert f"nameserver {NEW}" in files["resolv.conf"]
         assert updates(world, "web") == [ContainerDnsUpdated(nameservers=(NEW,))]
+
+    play(tmp_path, story)
+
+
+def test_a_container_on_the_hosts_network_has_the_hosts_name(tmp_path: Path) -> None:
+    async def story(world: World) -> None:
+        assert (await run(world, "on-host", NetworkMode="host"))["hostname"] == f"{socket.gethostname()}\n"
+        assert (await run(world, "web"))["hostname"] == f"{world.state('web').container_id[:12]}\n"
 
     play(tmp_path, story)

@@ -30,6 +30,7 @@ from tests.unit.eventlog.test_archive import POLICY, archiver, fill, rows_in_fil
 
 LAST_POSITION = 605
 """Of the fixture `archived`: 600 events of counters, and the records of five segments."""
+ZSTD_MAGIC = bytes.fromhex("28b52ffd")
 
 
 @pytest.fixture
@@ -100,6 +101,23 @@ async def test_only_the_events_before_the_damage_are_served(
     assert problem in salvaged.problem
     assert (salvaged.position, totals.told) == (position, position)
     assert f"is damaged after position {position}: {salvaged.problem}." in salvaged.statement
+
+
+async def test_a_segment_with_a_damaged_index_is_named(archived: Path) -> None:
+    victim = segments(archived)[0]
+    data = victim.read_bytes()
+    index_offset = data.rindex(ZSTD_MAGIC)
+    victim.write_bytes(data[:index_offset] + bytes(4) + data[index_offset + 4 :])
+    with pytest.raises(SegmentError) as refusal:
+        SegmentFile(victim)
+    assert str(refusal.value).startswith(f"{victim}: ")
+
+
+async def test_a_snapshot_is_not_used_for_a_segment_with_another_chain_hash(archived: Path) -> None:
+    async with counters(archived).running() as application:
+        archive, newest = application.archive, application.archive.segments[-1]
+        assert states.read(archive, newest) is not None
+        assert states.read(archive, msgspec.structs.replace(newest, chain_hash=bytes(32))) is None
 
 
 async def test_the_log_of_a_newer_version_is_not_called_damaged(archived: Path) -> None:

@@ -52,6 +52,13 @@ def test_tasks_share_a_volume_as_its_access_mode_says(
     assert set(model.views.volumes.find("data").publications) == {task.node_id for task in model.live()}
 
 
+def test_a_task_that_waits_for_another_task_says_that_the_volume_is_in_use() -> None:
+    model = ModelSwarm()
+    add_volume(model, "data", "multi", "none")
+    deploy(model, "data", 2)
+    assert "volume data is in use" in model.errors().pop()
+
+
 @pytest.mark.parametrize("source", ["group:all", "data{{.Task.Slot}}"])
 def test_each_replica_gets_its_own_volume_within_topologies_and_limits(source: str) -> None:
     model = ModelSwarm()

@@ -11,13 +11,15 @@ from engine.aggregates.catalog import IMAGE
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.deployment import Deployment, HistoryState, HistoryStatus, Member
-from engine.aggregates.image.image import ImageLayer, ImageState, ImageStatus, Membership
+from engine.aggregates.image.image import FAILED_STEP, BaseImage, ImageLayer, ImageState, ImageStatus, Membership
 from engine.aggregates.values.ids import ChainID, ContainerID, DiffID, Digest, ImageID
 from engine.aggregates.values.image.descriptor import Descriptor
+from engine.aggregates.values.image.platform import Platform
 from engine.config.disk import DiskConfig
 from engine.drivers.interfaces.storage import DiskSpace, OutputFiles, RotatedFile
 from engine.operations.disk.watch import interval_s
 from engine.planning import disk
+from engine.planning.image.removal import RemovalPlans
 from engine.projections.events.feed import EventsFeed
 from engine.projections.image_uses import ImageUse
 from engine.projections.views import Views
@@ -75,6 +77,26 @@ def test_an_image_that_is_still_needed_is_not_collected(views: Views) -> None:
     history = HistoryState(scope="shop", status=HistoryStatus.DEPLOYED, deployments=(deployment,))
     views.deployments.settle("deployment:shop", history)
     assert collectable(views) == ["unused"]
+
+
+def test_the_build_cache_has_no_image_that_a_user_has_pulled_or_loaded(views: Views) -> None:
+    platform = Platform(os="linux", architecture="amd64")
+    bases = (BaseImage(reference="docker.io/library/debian:13", platform=platform, digest=Digest("d"), fetched_at=1),)
+    add_image(views, "fetched by a build", bases=bases)
+    add_image(views, "failed step", use=ImageUse(), origin=FAILED_STEP)
+    add_image(views, "pulled")
+    add_image(views, "fetched, and then loaded", use=ImageUse(), bases=bases)
+    assert {state.image_id for state in disk.images_of_build_cache(views)} == {"fetched by a build", "failed step"}
+
+
+def test_an_unnamed_parent_goes_with_its_child_unless_a_container_uses_it(views: Views) -> None:
+    add_image(views, "parent")
+    child = ImageState(image_id=ImageID("child"), parent=ImageID("parent"))
+    plans = RemovalPlans(views.images, views.containers)
+    assert plans.parent_left(child) == views.images.get("parent")
+    container = ContainerState(container_id=ContainerID("web"), status=Status.EXITED, image_id=ImageID("parent"))
+    views.containers.settle("container:web", container)
+    assert plans.parent_left(child) is None
 
 
 def test_a_shared_layer_counts_for_the_last_image_that_has_it(views: Views) -> None:

@@ -371,6 +371,17 @@ def test_an_update_is_not_rolled_back_to_a_spec_whose_network_is_gone(model: Mod
     assert model.web.update.message.endswith("cannot be rolled back: network net not found")
 
 
+def test_a_rollback_whose_task_fails_too_is_paused(model: ModelSwarm) -> None:
+    model.deploy(replicas=2)
+    model.deploy(0.1, replicas=2, image="bad", UpdateConfig={"FailureAction": "rollback"})
+    assert model.web.update.state.value == "rollback_started"
+    task = max(model.live(), key=lambda each: each.revision)
+    model.execute(ReportTask(task_id=task.id, at=model.now, node_id=task.node_id, seen=Observation(phase=Phase.FAILED)))
+    model.wait()
+    assert model.web.update.state.value == "rollback_paused"
+    assert model.web.update.message == f"rollback paused due to failure or early termination of task {task.id}"
+
+
 def test_a_new_constraint_moves_only_the_tasks_that_break_it(model: ModelSwarm) -> None:
     model.deploy(replicas=3)
     model.deploy(replicas=3, Placement={"Constraints": ["node.labels.zone==b"]})

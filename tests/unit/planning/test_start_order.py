@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.container.compose import COMPOSE
-from engine.aggregates.values.container.config import ContainerConfig
+from engine.aggregates.values.container.config import ContainerConfig, HostConfig
 from engine.aggregates.values.container.dependencies import Readiness
 from engine.aggregates.values.ids import ContainerID
 from engine.planning.container.start_order import DependencyGraph
@@ -66,3 +66,10 @@ def test_an_update_sees_new_states_names_and_cycles() -> None:
     assert after(replace(db, name="db")) == ("db", Readiness.READY)
     assert after(db, store) == ("1", Readiness.CIRCULAR)
     assert after() == ("1", Readiness.MISSING)
+
+
+def test_a_removed_source_of_volumes_is_named_as_missing() -> None:
+    app = replace(service(0, ()), host=HostConfig(volumes_from=("data:ro",)))
+    assert [(each.name, each.readiness) for each in DependencyGraph([app]).dependencies(app)] == [
+        ("data", Readiness.MISSING)
+    ]

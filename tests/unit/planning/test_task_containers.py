@@ -18,8 +18,8 @@ from engine.aggregates.values.swarm.service import ContainerSpec, Revision
 from engine.planning.container.create import Request
 from engine.planning.network.requests import CreateNetworkBody
 from engine.planning.swarm.assignment.assignments import Assignments
-from engine.planning.swarm.assignment.containers import container_request, with_volumes
-from engine.planning.swarm.assignment.items import PEERS, Assigned, spec_key
+from engine.planning.swarm.assignment.containers import container_request, task_files, with_volumes
+from engine.planning.swarm.assignment.items import PEERS, Assigned, FileItem, spec_key
 from engine.planning.swarm.assignment.node_network import plan_data_path
 from engine.planning.swarm.networks import create_swarm_network
 from engine.planning.swarm.templates import TaskTemplates
@@ -111,3 +111,26 @@ def test_a_node_without_a_task_forwards_a_published_port_to_the_node_that_has_on
     assigned = Assigned(Assignments(model.views, bytes).items_for(node_key(1), {}))
     (port,) = plan_data_path(assigned, node_key(1), (), local, {}).mesh.ports
     assert (port.place, port.local, port.remote) == ("8080/tcp", (), {1: 1})
+
+
+def test_a_port_that_an_update_adds_leads_only_to_the_nodes_with_a_new_task() -> None:
+    model, ports = ModelSwarm(2), [{"TargetPort": 80, "PublishedPort": 8080}, {"TargetPort": 81, "PublishedPort": 8081}]
+    body = CreateNetworkBody(name="mesh", driver="overlay", ingress=True)
+    model.execute(*create_swarm_network(model.views, body, "mesh", model.now))
+    model.deploy(replicas=2, EndpointSpec={"Ports": ports[:1]})
+    slowly = {"Parallelism": 1, "Delay": 3600 * 10**9}
+    model.deploy(replicas=2, image="v2", EndpointSpec={"Ports": ports}, UpdateConfig=slowly)
+    old, new = sorted(model.live(), key=lambda task: task.revision)
+    item = Assignments(model.views, bytes).items_for(node_key(0), {})["web"]
+    assert (item.serving, item.serving_at) == ({old.node_id: 1, new.node_id: 1}, {"8081/tcp": {new.node_id: 1}})
+
+
+def test_the_template_of_a_config_reads_the_secrets_of_its_task() -> None:
+    secrets = [{"SecretID": "s1", "SecretName": "key", "File": {"Name": "key"}}]
+    configs = [{"ConfigID": "c1", "ConfigName": "ini", "File": {"Name": "etc/ini"}}]
+    spec = spec_of(ContainerSpec={"Image": "v1", "Secrets": secrets, "Configs": configs})
+    assigned = Assigned(
+        {"s1": FileItem(data=b"hush"), "c1": FileItem(data=b'key={{secret "key"}}', templating="golang")}
+    )
+    files = task_files("t1", spec, TaskTemplates(spec, TaskState(id="t1"), NodeDescription()), assigned)
+    assert {target.name: data for target, data in files} == {"/run/secrets/key": b"hush", "/etc/ini": b"key=hush"}

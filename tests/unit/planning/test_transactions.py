@@ -9,8 +9,10 @@ from msgspec.structs import replace
 
 from engine.aggregates.container import commands as c
 from engine.aggregates.container.lifecycle import Status
+from engine.aggregates.network.network import NetworkState
 from engine.aggregates.values.container.config import ContainerConfig, EndpointConfig, EndpointIPAMConfig
 from engine.aggregates.values.container.mounts import MountPoint
+from engine.aggregates.values.network.bridge_options import HOST_BINDING
 from engine.aggregates.values.network.endpoints import NetworkAttachment
 from engine.lib.errors import Reason, Rejected
 from engine.planning import transactions
@@ -103,6 +105,26 @@ def test_a_start_on_a_network_that_is_gone_is_refused() -> None:
             containers=(),
         )
     assert caught.value.reason is Reason.NOT_FOUND
+
+
+def test_ports_are_published_only_on_the_address_that_the_network_names() -> None:
+    host = world(published=True)
+
+    def find_network(reference: str) -> NetworkState:
+        network = host.find_network(reference)
+        return replace(network, settings=replace(network.settings, options={HOST_BINDING: "127.0.0.1"}))
+
+    commands = transactions.start(
+        host.container(WEB),
+        c.StartContainer(container_id=WEB, at=1),
+        find_network=find_network,
+        endpoint_ids=host.random_hex,
+        seed=bytes,
+        ephemeral=transactions.EphemeralRange(),
+        containers=(),
+    )
+    host.memory.execute(*commands)
+    assert {port.host_ip for port in host.memory.state("ports", "host").held[WEB]} == {"127.0.0.1"}
 
 
 def test_a_container_without_a_bridge_publishes_nothing() -> None:

@@ -10,6 +10,7 @@ from engine.aggregates.container import events as e
 from engine.aggregates.container.decide import DECIDER, restarts_at_boot
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.decider import Command
+from engine.aggregates.values.container.checkpoint import Checkpoint
 from engine.aggregates.values.container.config import (
     ContainerConfig,
     HealthConfig,
@@ -234,6 +235,11 @@ def test_a_container_frozen_by_commits_is_thawed_when_the_last_one_ends() -> Non
     assert frozen.frozen_by_commit
 
 
+def test_a_commit_does_not_end_a_pause_that_a_user_began_during_it() -> None:
+    paused = live(*LIVES[S.RUNNING], COMMIT, REPORT_PAUSED, UNPAUSE, REPORT_UNPAUSED, PAUSE, REPORT_PAUSED)
+    assert outcome(DECIDER, paused, COMMITTED) == "committed"
+
+
 def test_a_stop_that_is_overdue_becomes_a_kill_once() -> None:
     """The kill is a separate event; an overdue restart still starts the container again."""
     assert outcome(DECIDER, live(*LIVES[S.RUNNING]), OVERDUE) == "nothing"
@@ -345,6 +351,7 @@ def test_a_report_about_an_earlier_run_changes_nothing(report: Command) -> None:
     [
         (None, HealthStatus.NONE),
         (HealthConfig(test=("NONE",)), HealthStatus.NONE),
+        (HealthConfig(retries=2), HealthStatus.NONE),
         (HealthConfig(test=("CMD", "true")), HealthStatus.STARTING),
     ],
 )
@@ -438,6 +445,7 @@ def test_only_sigkill_is_repeated_until_the_process_is_gone() -> None:
 def test_a_lost_exit_is_reported_as_lost() -> None:
     lost = c.ReportExited(container_id=ID, run=1, at=NOW, exit_code=255, oom_killed=False, lost=True)
     assert history(*LIVES[S.RUNNING], lost)[-1] == e.ContainerExited(run=1, at=NOW, exit_code=255, lost=True)
+    assert live(*LIVES[S.RUNNING], lost).failed_exits == 0
 
 
 def test_the_exit_time_is_never_before_the_start_time() -> None:
@@ -566,6 +574,13 @@ def test_a_restart_policy_conflicts_with_auto_remove() -> None:
         f"Cannot update container {ID}: "
         "Restart policy cannot be updated because AutoRemove is enabled for the container",
     )
+
+
+@pytest.mark.parametrize("name", ["", "no"])
+def test_an_auto_remove_container_can_be_updated_without_a_restart_policy(name: str) -> None:
+    """`docker update --memory` sends a policy with an empty name."""
+    command = replace(UPDATE, restart_policy=RestartPolicy(name=name))
+    assert outcome(DECIDER, live(create(auto_remove=True)), command) == "updated"
 
 
 def test_new_limits_of_a_running_container_count_only_after_the_kernel_applied_them() -> None:
@@ -734,3 +749,35 @@ def test_a_restart_of_a_stopped_container_is_its_next_run() -> None:
 def test_without_a_measured_duration_the_times_of_a_run_decide_its_backoff(ran_for_s: int, delay_ms: int) -> None:
     second_run = (*LIVES[S.RESTARTING], START, started(2))
     assert live(*second_run, exited(2, at=NOW + ran_for_s * SECOND)).restart_delay_ms == delay_ms
+
+
+@pytest.mark.parametrize(
+    ("ending", "expected"),
+    [((), "stop_requested"), ((kill(),), "nothing"), ((kill(15),), "nothing"), ((stop(),), "nothing")],
+)
+def test_an_unhealthy_container_is_not_restarted_while_a_user_ends_it(
+    ending: tuple[Command, ...], expected: str
+) -> None:
+    state = live(*LIVES[S.RUNNING], replace(HEALTH, status=HealthStatus.UNHEALTHY), *ending)
+    restart = c.RestartUnhealthy(container_id=ID, run=1, at=NOW, signal=15, deadline=NOW + SECOND)
+    assert outcome(DECIDER, state, restart) == expected
+
+
+def checkpoint(*, exits: bool) -> tuple[Command, Command]:
+    """Return the request for a checkpoint, and the report of its success."""
+    nightly = Checkpoint(name="nightly")
+    request = c.CheckpointContainer(container_id=ID, checkpoint=nightly, exits=exits)
+    return request, c.ReportCheckpointed(container_id=ID, checkpoint=nightly)
+
+
+@pytest.mark.parametrize(("exits", "status"), [(True, S.EXITED), (False, S.RESTARTING)])
+def test_a_checkpoint_that_ends_a_container_suppresses_the_restart_policy(exits: bool, status: Status) -> None:
+    state = live(create(restart_policy=ALWAYS), START, started(), *checkpoint(exits=exits), exited(code=137))
+    assert state.status is status
+
+
+def test_a_checkpoint_does_not_replace_one_of_the_same_name() -> None:
+    request, report = checkpoint(exits=False)
+    Story(DECIDER, ID).when(*LIVES[S.RUNNING], request, report, request).rejected(
+        CONFLICT, "checkpoint with name nightly already exists for container web"
+    )

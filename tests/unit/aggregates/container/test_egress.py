@@ -132,3 +132,9 @@ def test_the_builders_list_is_checked_when_it_is_read() -> None:
     assert builder.read({"egress": []}).egress == "none"
     with pytest.raises(ValueError, match="is not HOST:PORT"):
         builder.read({"egress": "a.com"})
+
+
+def test_a_wildcard_allows_names_but_is_not_a_name_itself() -> None:
+    policy = parse_policy(("*.example.com:443",))
+    assert policy.allows_name("www.example.com", 443)
+    assert not policy.allows_name("*.example.com", 443)

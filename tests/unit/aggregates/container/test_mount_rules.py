@@ -235,6 +235,13 @@ def test_a_mount_is_refused_with_dockers_message(kind: str, fields: str, message
     assert caught.value.message == f'invalid mount config for type "{kind}": {message}'
 
 
+@pytest.mark.parametrize("kind", ["npipe", "cluster"])
+def test_a_known_mount_type_that_the_engine_lacks_is_reported_as_not_implemented(kind: str) -> None:
+    with pytest.raises(Rejected, match=f"mounts of type {kind} are not implemented") as caught:
+        read(f'{{"Type": "{kind}", "Target": "/b"}}')
+    assert caught.value.reason is Reason.NOT_IMPLEMENTED
+
+
 def test_a_volume_declared_by_the_image_becomes_an_anonymous_volume() -> None:
     assert points({"volumes": {"/data/": {}}}) == {
         "/data": MountPoint(type="volume", destination="/data", name=NEW, driver="local", anonymous=True, copy_up=True)
@@ -284,6 +291,7 @@ def test_the_mounts_of_another_container_come_without_its_tmpfs(mode: str, writa
     assert set(mount_points_found) == {"/data", "/conf"}
     assert (mount_points_found["/data"].rw, mount_points_found["/conf"].rw) == (writable, False)
     assert mount_points_found["/data"].anonymous, "as in Docker, `rm -v` of the last user removes the volume"
+    assert not mount_points_found["/data"].copy_up, "the files of this image must not fill another container's volume"
 
 
 def test_a_containers_own_mount_overrides_one_from_volumes_from() -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from engine.aggregates.values.plugins import CONFIG_BYTES_MAX, parse_config
+from engine.aggregates.values.plugins import CONFIG_BYTES_MAX, parse_config, privileges
 from engine.lib.errors import Reason, Rejected
 
 
@@ -22,3 +22,19 @@ def test_a_dangerous_configuration_is_refused(body: bytes, problem: str) -> None
     with pytest.raises(Rejected) as refusal:
         parse_config(body)
     assert (refusal.value.reason, refusal.value.message) == (Reason.INVALID, f"invalid config json: {problem}")
+
+
+def test_the_user_is_asked_for_every_privilege_under_dockers_name() -> None:
+    config = parse_config(
+        b"""{"Network": {"Type": "host"}, "IpcHost": true, "PidHost": true, "Mounts": [{"Source": "/etc"}],
+        "Linux": {"Devices": [{"Path": "/dev/fuse"}], "AllowAllDevices": true, "Capabilities": ["CAP_SYS_ADMIN"]}}"""
+    )
+    assert {each.name: each.value for each in privileges(config)} == {
+        "network": ("host",),
+        "host ipc namespace": ("true",),
+        "host pid namespace": ("true",),
+        "mount": ("/etc",),
+        "device": ("/dev/fuse",),
+        "allow-all-devices": ("true",),
+        "capabilities": ("CAP_SYS_ADMIN",),
+    }

@@ -128,3 +128,11 @@ def test_the_ranges_of_an_image_are_limited_but_not_the_ports_of_a_request() -> 
     assert len(merge(everything, one_protocol).exposed_ports or ()) == 4
     with pytest.raises(Rejected, match="ranges of more than 65536 ports"):
         merge(one_protocol, everything)
+
+
+def test_bindings_of_one_port_are_merged_across_spellings_and_null_adds_none() -> None:
+    first, second = PortBinding(host_port="8080"), PortBinding(host_port="8081")
+    assert ports.normalized_bindings({"80": [first], "80/tcp": [second], "80/TCP": None, "53/udp": None}) == {
+        "80/tcp": (first, second),
+        "53/udp": None,
+    }

@@ -200,3 +200,10 @@ def test_the_smallest_subnet_is_a_single_address() -> None:
     assert subnet.choose_subnet((), size=32) == "172.17.0.0/32"
     with pytest.raises(Rejected, match="invalid address pool"):
         subnet.choose_subnet((), size=33)
+
+
+def test_addresses_come_from_the_second_subnet_only_when_the_first_is_full() -> None:
+    back = Pool(subnet="10.2.0.0/29", gateway="10.2.0.1")
+    assert subnet.next_in_pools((FRONT, back), (), "", {FRONT.subnet: "10.1.0.3"}) == (FRONT, "10.1.0.4")
+    taken = [f"10.1.0.{number}" for number in range(2, 7)]
+    assert subnet.next_in_pools((FRONT, back), taken, "", {}) == (back, "10.2.0.2")

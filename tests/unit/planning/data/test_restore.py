@@ -206,6 +206,12 @@ def test_a_name_or_subnet_in_use_is_refused(
     check(lambda: restore.commands_for(records, put(views, *others), TERMS.by, 300), (Reason.CONFLICT, message))
 
 
+def test_a_network_is_not_restored_on_a_parent_interface_that_another_one_uses(views: Views) -> None:
+    removed, other = (network(name, driver="macvlan", options={"parent": "eth0"}) for name in "ab")
+    expected = Reason.SYSTEM, "is already using parent interface eth0"
+    check(lambda: restore.commands_for([kept(removed)], put(views, other), TERMS.by, 300), expected)
+
+
 def test_an_existing_image_gets_its_tag_back_without_an_index_that_it_lacks(views: Views) -> None:
     put(views, image(references=frozenset()), image("other", repository_digests=frozenset({DIGEST})))
     record = kept(image(tagged_indexes={tag("shop"): "gone"}, repository_digests=frozenset({DIGEST})), deleted=False)
