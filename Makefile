@@ -45,14 +45,14 @@ check: setup ## Check style, types and imports
 	$(BIN)/mypy
 	$(BIN)/lint-imports
 
-quick: setup ## Run the unit tests that need no root (two minutes)
+quick: setup ## Run the unit tests that need no root (2 to 4 minutes)
 	$(PYTEST) -n auto -m "not root and not slow" tests/unit
 
-test: setup ## Run the checks and the main tests (root, ten minutes)
+test: setup ## Run the checks and the main tests (root, 10 to 20 minutes)
 	@$(MAKE) --no-print-directory --jobs --output-sync tools check collect
 	$(PYTEST) -n $(WORKERS) -m "not slow" --durations-file=tests/output/durations.tsv
 
-test-all: test ## Run `make test`, and then the slow tests (root, 25 minutes)
+test-all: test ## Run `make test`, and then the slow tests (root, 25 to 50 minutes)
 	$(PYTEST) -n $(WORKERS) -m slow --durations-file=tests/output/durations-slow.tsv
 
 trial: $(if $(NAME),setup) ## List the long trials, or run one with NAME=crash MINUTES=30
