@@ -58,7 +58,7 @@ test-all: test ## Run `make test`, and then the slow tests (root, 25 to 50 minut
 trial: $(if $(NAME),setup) ## List the long trials, or run one with NAME=crash MINUTES=30
 	@$(PYTHON) -m scripts.trial $(NAME)
 
-bench: setup tools ## Measure Ishmael beside dockerd and podman (root, twenty minutes)
+bench: setup tools ## Measure Ishmael beside dockerd and podman (root, 15 minutes)
 	$(BIN)/python -m benchmarks.comparison $(BENCH)
 
 docs: setup ## Generate the reference, and build the site in build/site
