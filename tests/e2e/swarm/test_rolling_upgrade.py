@@ -4,10 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import os
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
 
+from engine.aggregates.values.swarm.cluster import PROTOCOL
 from tests.sampling import only_in_trial
 from tests.support.engine import ROOT, Engine
 from tests.support.services import add_client, ask, create, running
@@ -38,9 +41,15 @@ def has_new_version(manager: Engine) -> bool:
     return "cluster.protocol_raised" in manager.replay("log", "--all", "--json").stdout
 
 
+def protocol_of(source: Path) -> int:
+    program = "from engine.aggregates.values.swarm.cluster import PROTOCOL; print(PROTOCOL)"
+    return int(subprocess.check_output([sys.executable, "-c", program], cwd=source))
+
+
 @pytest.mark.timeout(900)
 def test_a_manager_that_was_unreachable_during_the_upgrade_still_reads_the_log() -> None:
     former = Path(os.environ["ISHMAEL_FORMER"]).resolve()
+    raises_protocol = protocol_of(former) < PROTOCOL
     with contextlib.closing(Hosts(4, "--live-restore")) as hosts:
         first, second, absent, worker = hosts.engines
         for number, engine in enumerate(hosts.engines, 1):
@@ -59,17 +68,18 @@ def test_a_manager_that_was_unreachable_during_the_upgrade_still_reads_the_log()
             first.wait_for(lambda: is_settled(first, 3), WAIT_S)
         first.cli("service", "update", "-d", "--no-resolve-image", "--env-add", "VERSION=2", "web")
         first.wait_for(lambda: ask(hosts.switch, hosts.address(worker), PORT)[1:2] == ["2"], WAIT_S)
-        first.wait_for(lambda: "nodes run an older release: host3 " in first.cli("info").stderr, WAIT_S)
+        if raises_protocol:
+            first.wait_for(lambda: "nodes run an older release: host3 " in first.cli("info").stderr, WAIT_S)
 
         hosts.mend(absent)
         absent.wait_for(lambda: b"VERSION=2" in absent.request("GET", "/services/web")[1], WAIT_S)
         first.wait_for(lambda: is_settled(first, 4), WAIT_S)
         absent.cli("service", "scale", "-d", "web=5")
         running(absent, "web", 5)
-        assert not has_new_version(first)
+        assert not (raises_protocol and has_new_version(first))
 
         upgrade(absent)
-        absent.wait_for(lambda: is_settled(absent, 4) and has_new_version(absent), WAIT_S)
+        absent.wait_for(lambda: is_settled(absent, 4) and (has_new_version(absent) or not raises_protocol), WAIT_S)
         for engine in hosts.engines:
             engine.wait_for(lambda: ask(hosts.switch, hosts.address(engine), PORT), WAIT_S)
             assert "damaged" not in engine.log.read_text()
@@ -77,5 +87,8 @@ def test_a_manager_that_was_unreachable_during_the_upgrade_still_reads_the_log()
         worker.stop()
         worker.source = former
         worker.start()
-        worker.wait_for(lambda: "too old for the swarm" in worker.json("/info")["Swarm"]["Error"], WAIT_S)
+        if raises_protocol:
+            worker.wait_for(lambda: "too old for the swarm" in worker.json("/info")["Swarm"]["Error"], WAIT_S)
+        else:
+            worker.wait_for(lambda: worker.json("/info")["Swarm"]["LocalNodeState"] == "active", WAIT_S)
         upgrade(worker)
