@@ -28,7 +28,6 @@ from tests.support.network.neighbour_host import standing_in
 from tests.support.servers.registry import running_registry
 
 OUTPUT = ROOT / "build/soak"
-FULL_MINUTES = 60
 PAUSE_S_MIN = 1.0
 """Before each sample, so that workers end and the engine returns its free memory."""
 
@@ -112,7 +111,7 @@ def prepared_soak() -> Iterator[Soak]:
 
 def main() -> int:
     parser = argparse.ArgumentParser(prog="python -m benchmarks.soak", description=__doc__)
-    parser.add_argument("--minutes", type=float, default=FULL_MINUTES, help="shorter runs end before caches are full")
+    parser.add_argument("--minutes", type=float, default=verdict.FULL_MINUTES, help="shorter runs judge fewer measures")
     parser.add_argument("--cores", type=float, default=0.25, help="the CPU time that the whole test may use")
     parser.add_argument("--samples", type=Path, help="judge the samples of an earlier run, and run nothing")
     options = parser.parse_args()
@@ -135,8 +134,6 @@ def main() -> int:
         (OUTPUT / "soak.svg").write_text(soak_chart(measured))
         print(verdict.table(measured))
         problems += [f"{finding.title} {finding.text}" for finding in verdict.judge(measured) if finding.has_failed]
-        if measured[-1]["seconds"] < 60 * FULL_MINUTES:
-            print("The limits are meant for an hour. In a shorter run, caches still fill, and small leaks pass.")
     print("\n".join(f"FAILED: {problem}" for problem in problems) or "Passed.")
     return 1 if problems else 0
 

@@ -16,6 +16,7 @@ from benchmarks.soak.samples import MIB, Sample
 BUSY_LOAD = 0.75
 """From this load per CPU, wall times say more about the machine than about the engine."""
 SAMPLES_MIN = 9
+FULL_MINUTES = 60
 
 
 @dataclass(frozen=True)
@@ -26,16 +27,19 @@ class Measure:
         tolerance: By how much it may grow, in its unit.
         share: By which share of its value it may grow in addition.
         bytes_per_event: If it is not expected to level off: by how much it may grow with each event.
+        needs_full_run: A shorter run says nothing about it, because caches still fill, and the history has not been
+            archived or compressed yet.
     """
 
     title: str
     tolerance: float = 0
     share: float = 0
     bytes_per_event: int = 0
+    needs_full_run: bool = False
 
 
 MEASURES = {
-    "engine_mib": Measure("Memory of the engine (MiB)", 2),
+    "engine_mib": Measure("Memory of the engine (MiB)", 2, needs_full_run=True),
     "helpers_mib": Measure("Memory of its helpers (MiB)", 1),
     "threads": Measure("Threads", 3),
     "engine_descriptors": Measure("Descriptors of the engine", 2),
@@ -43,10 +47,10 @@ MEASURES = {
     "kernel_objects": Measure("Objects in the kernel", 2),
     "start_ms": Measure("A start (ms)", share=0.25),
     "start_cpu_ms": Measure("Engine's CPU time for a start (ms)", share=0.25),
-    "files_mib": Measure("Images, containers, caches (MiB)", 2),
-    "log_mib": Measure("events.db (MiB)", share=0.1),
-    "archive_mib": Measure("Archive (MiB)", bytes_per_event=100),
-    "feed_mib": Measure("Messages of /events (MiB)", bytes_per_event=50),
+    "files_mib": Measure("Images, containers, caches (MiB)", 2, needs_full_run=True),
+    "log_mib": Measure("events.db (MiB)", share=0.1, needs_full_run=True),
+    "archive_mib": Measure("Archive (MiB)", bytes_per_event=100, needs_full_run=True),
+    "feed_mib": Measure("Messages of /events (MiB)", bytes_per_event=50, needs_full_run=True),
 }
 
 
@@ -75,7 +79,10 @@ def _finding(name: str, middle: Sequence[Sample], last: Sequence[Sample]) -> Fin
 
     measure = MEASURES[name]
     before, after = medians(name)
-    if measure.bytes_per_event:
+    if measure.needs_full_run and last[-1]["seconds"] < 60 * FULL_MINUTES:
+        has_failed = False
+        text = f"not judged: it needs a run of {FULL_MINUTES} minutes"
+    elif measure.bytes_per_event:
         per_event = _bytes_per_event(name, (*middle, *last))
         has_failed = per_event > measure.bytes_per_event
         text = f"grows by {per_event:.0f} bytes for each event (limit: {measure.bytes_per_event})"

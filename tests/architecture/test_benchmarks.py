@@ -71,4 +71,7 @@ def test_the_soak_test_distinguishes_a_leak_from_a_growing_cache() -> None:
     ]
     failed = [finding.title for finding in verdict.judge(samples) if finding.has_failed]
     assert failed == ["Descriptors of the engine", "Messages of /events (MiB)"]
+    assert not [finding for finding in verdict.judge(samples[:30]) if finding.has_failed]
+    leaking = [sample | {"threads": sample["seconds"]} for sample in samples[:30]]
+    assert [finding.title for finding in verdict.judge(leaking) if finding.has_failed] == ["Threads"]
     assert len(ElementTree.fromstring(soak_chart(samples)).findall(".//{*}polyline")) == len(verdict.MEASURES)
