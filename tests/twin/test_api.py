@@ -50,6 +50,23 @@ def test_a_container_without_a_network_has_no_ports(machine: ApiMachine) -> None
     machine.select(("containers", {"expose": ["80"]}))
 
 
+def test_a_container_in_the_host_network_can_be_disconnected_only_while_it_is_stopped(machine: ApiMachine) -> None:
+    machine.create("xa", {"HostConfig": {"NetworkMode": "host"}})
+    machine.disconnect("host", "xa", force=True)
+    machine.connect("host", "xa", {})
+    machine.connect("host", "xa", {})
+    machine.start("xa")
+    machine.disconnect("host", "xa", force=True)
+    machine.stop("xa")
+    machine.disconnect("host", "xa", force=False)
+    machine.start("xa")
+    if machine.twins.peer_version >= CURRENT_VERSION:
+        machine.connect("host", "xa", {})
+        machine.connect("host", "xa", {})
+        machine.create("xb", {})
+        machine.connect("host", "xb", {})
+
+
 def test_a_fixed_address(machine: ApiMachine) -> None:
     machine.create_network("na", {})
     machine.create_network("nb", {})

@@ -26,6 +26,7 @@ from engine.aggregates.values.protection import protection_error
 from engine.lib.errors import Reason, Rejected, UpdateInProgressError
 
 HOST_NETWORK_IS_FIXED = "cannot disconnect container from host network - container was created in host network mode"
+NOT_IN_HOST_MODE = "cannot connect container to host network - container must be created in host network mode"
 NONE_IS_ALONE = "container cannot be connected to multiple networks with one of the networks in private (none) mode"
 SHARED_NETWORK_IS_FIXED = (
     "container sharing network namespace with another container or host cannot be connected to any other network"
@@ -275,7 +276,10 @@ def _update(state: ContainerState, command: c.UpdateContainer) -> Events:
 def _connect(state: ContainerState, command: c.ConnectContainer) -> Events:
     attachment = command.attachment
     _check_networks_may_change(state)
-    if state.host.network_mode == "host" or state.host.network_mode.startswith("container:"):
+    mode = state.host.network_mode
+    if attachment.name == "host" and mode != "host":
+        raise Rejected(Reason.INVALID, NOT_IN_HOST_MODE)
+    if (mode == "host" and attachment.name != "host") or mode.startswith("container:"):
         raise Rejected(Reason.INVALID, SHARED_NETWORK_IS_FIXED)
     attachments = (*state.networks, *state.connecting)
     is_attached = any(_is_attachment_to(attached, attachment.network_id, attachment.name) for attached in attachments)
@@ -319,7 +323,8 @@ def _disconnect(state: ContainerState, command: c.DisconnectContainer) -> Events
         network = command.name or command.network_id
         noun = "network" if state.status in ALIVE and command.network_id else "the network"
         raise Rejected(Reason.SYSTEM, f"container {state.container_id} is not connected to {noun} {network}")
-    if state.host.network_mode == "host":
+    if state.host.network_mode == "host" and state.status in ALIVE:
+        # As in moby, a stopped container may be disconnected. Its network mode stays, and decides at its next start.
         raise Rejected(Reason.INVALID, HOST_NETWORK_IS_FIXED)
     is_joined = any(endpoint.network_id == command.network_id for endpoint in state.endpoints)
     if command.network_id in state.disconnecting:

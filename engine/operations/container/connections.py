@@ -70,7 +70,7 @@ class ContainerConnections:
     ) -> None:
         store = self._store
         network_id, name = network.network_id, network.settings.name
-        ipam.check_connect(network, config)
+        ipam.check_endpoint(network, config)
         check_egress_network(store.container(container_id).host, name, network.settings.driver)
         attachment = NetworkAttachment(name=name, network_id=network_id, config=config)
         attachment = await encrypt_attachment(store.vault, container_id, attachment)

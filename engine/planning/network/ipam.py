@@ -18,7 +18,7 @@ from engine.aggregates.values.container.links import parse_link
 from engine.aggregates.values.ids import NetworkID, short
 from engine.aggregates.values.network import endpoint_options
 from engine.aggregates.values.network.bridge_options import BRIDGE_NAME, DEFAULT_GATEWAYS
-from engine.aggregates.values.network.drivers import BRIDGE, HOST, NULL_IPAM, Available
+from engine.aggregates.values.network.drivers import BRIDGE, NULL_IPAM, Available
 from engine.aggregates.values.network.subnet import (
     AddressPool,
     Pool,
@@ -221,14 +221,6 @@ def _free_subnet(taken: Sequence[str], avoided: Sequence[str], pools: Sequence[A
             return choose_subnet((*taken, *avoided), pools, size=size)
         avoided = avoided[: len(avoided) // 2]
     return choose_subnet(taken, pools, size=size)
-
-
-def check_connect(network: NetworkState, config: EndpointConfig) -> None:
-    """Check the settings for a container's connection to a network. Raises Rejected(INVALID)."""
-    check_endpoint(network, config)
-    if network.settings.driver == HOST.name:
-        message = "cannot connect container to host network - container must be created in host network mode"
-        raise Rejected(Reason.INVALID, message)
 
 
 def check_endpoint(network: NetworkState | None, config: EndpointConfig) -> None:

@@ -639,6 +639,21 @@ def test_a_container_without_a_network_namespace_of_its_own_joins_no_network(mod
     Story(DECIDER, ID, *history(command)).when(CONNECT).rejected(INVALID, message)
 
 
+def test_only_a_container_in_the_mode_host_leaves_and_joins_the_host_network_and_only_while_stopped() -> None:
+    host = replace(WISH, name="host")
+    connect = replace(CONNECT, attachment=host)
+    disconnect = c.DisconnectContainer(container_id=ID, at=connect.at, network_id=host.network_id, name="host")
+    on_host = replace(create(), host=HostConfig(network_mode="host"), networks=(host,))
+    assert live(on_host, disconnect).networks == ()
+    assert [attachment.name for attachment in live(on_host, disconnect, connect).networks] == ["host"]
+    Story(DECIDER, ID, *history(on_host, *LIVES[S.RUNNING][1:])).when(disconnect).rejected(
+        INVALID, "cannot disconnect container from host network - container was created in host network mode"
+    )
+    Story(DECIDER, ID, *history(create())).when(connect).rejected(
+        INVALID, "cannot connect container to host network - container must be created in host network mode"
+    )
+
+
 def test_a_running_container_is_connected_only_after_the_driver_reports_success() -> None:
     state = live(*LIVES[S.RUNNING], CONNECT)
     assert (state.connecting, state.networks, state.endpoints) == ((WISH,), (ATTACHED,), (HELD,))
