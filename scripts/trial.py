@@ -5,7 +5,8 @@ round begins only if it is expected to end within the budget. It is never interr
 or leave an engine behind, so a round that is slower than expected can exceed the budget.
 
 `make trial NAME=release` runs the rounds that tests/trials.toml gives to a release, of all trials. It records each one,
-and leaves out those that are recorded for the same commit. So it continues after an interruption.
+and leaves out those that are recorded for the same commit. So it continues after an interruption. Its seeds follow from
+the commit, so a round that was interrupted is repeated as it was, and an interruption cannot get rid of a bad seed.
 """
 
 from __future__ import annotations
@@ -27,14 +28,23 @@ from functools import cache, partial
 from pathlib import Path
 from typing import NamedTuple
 
-from scripts.reference.trial_results import Result, Verdict, checked_out_commit, record, recorded_results, summary
+from scripts.reference.trial_results import (
+    OUTPUT,
+    Result,
+    Verdict,
+    checked_out_commit,
+    record,
+    recorded_results,
+    summary,
+)
 
 ROOT = Path(__file__).parents[1]
-OUTPUT = ROOT / "tests/output/trials"
 SEEDS_PER_ROUND = 10_000
 """The distance between the seeds of two rounds. A round may use consecutive seeds from its own."""
+MAX_FIRST_SEED = 1_000_000_000
 NARROWING_VARIABLES = (
     "TESTS",
+    "FORMER",
     "PYTEST_ADDOPTS",
     "ISHMAEL_SAMPLES",
     "ISHMAEL_CRASH_ONLY",
@@ -51,6 +61,7 @@ NEEDS = {
     "x86-64": '[ "$(uname -m)" = x86_64 ]',
     "apt": "command -v apt-get",
     "loop devices": "losetup --find",
+    "CNI plugins": "PATH=$PATH:/opt/cni/bin:/usr/lib/cni command -v host-local",
     "dockerd 28 or later": "dockerd --version | grep -E 'version (2[89]|[3-9][0-9])[.]'",
     "the git history": "git rev-parse --is-shallow-repository | grep false",
 }
@@ -223,8 +234,14 @@ def with_round(result: Result, ended: Round) -> Result:
     )
 
 
-def run_script(first_seed: int, step: Step) -> Round:
-    """Run one round of a part. Its output is shown, and is also kept in a file."""
+def run_script(first_seed: int, set_up: set[str], step: Step) -> Round:
+    """Run one round of a part. Its output is shown, and is also kept in a file.
+
+    Args:
+        first_seed: The seed of the part's first round.
+        set_up: The `setup` scripts that this process has run, which are updated.
+        step: The round.
+    """
     trial_name, name, part, index = step
     seed = first_seed + index * SEEDS_PER_ROUND
     variables = {"ISHMAEL_SEED": str(seed)}
@@ -241,9 +258,11 @@ def run_script(first_seed: int, step: Step) -> Round:
         "ISHMAEL_TRIAL": trial_name,
     }
     environment.pop("PYTHONDONTWRITEBYTECODE", None)
+    environment.pop("MAKEFLAGS", None)  # After `make -i trial`, a round's own `make` would ignore errors.
     began_s = time.monotonic()
-    if index == 0 and part.setup and subprocess.call(["bash", "-ec", part.setup], cwd=ROOT, env=environment):
+    if part.setup not in set_up and subprocess.call(["bash", "-ec", part.setup], cwd=ROOT, env=environment):
         return Round(seed, False, time.monotonic() - began_s, is_set_up=False)
+    set_up.add(part.setup)
     command = ["bash", "-ec", part.run]
     if "root" in part.needs:
         # Some trials start engines without pytest, which has tests/support/shared_mounts.py for this.
@@ -251,10 +270,11 @@ def run_script(first_seed: int, step: Step) -> Round:
     arguments = " ".join(f"{variable}={shlex.quote(value)}" for variable, value in variables.items())
     print(f"\n== Round {index + 1} of {part.total_rounds}: make trial NAME={trial_name} PART={name} {arguments}")
     sys.stdout.flush()
-    OUTPUT.mkdir(parents=True, exist_ok=True)
-    log = OUTPUT / f"{trial_name}-{name}-{index + 1}.log"
-    with_log = ["bash", "-o", "pipefail", "-c", '"$@" 2>&1 | tee "$0"', str(log), *command]
-    status = subprocess.call(with_log, cwd=ROOT, env=environment)
+    (output_folder := ROOT / OUTPUT).mkdir(parents=True, exist_ok=True)
+    log, lock = output_folder / f"{trial_name}-{name}-{seed}.log", output_folder / f"{trial_name}.lock"
+    with_log = ["bash", "-o", "pipefail", "-c", '"$@" 2>&1 | tee -p "$0"', str(log), *command]
+    # If only this process was killed, its round still runs, and the next round of that trial has to wait for it.
+    status = subprocess.call(["flock", "-o", str(lock), *with_log], cwd=ROOT, env=environment)
     output = log.read_bytes()
     skipped_tests = sum(map(int, PYTEST_SKIPS.findall(output)))
     has_skipped_all = skipped_tests > 0 and not PYTEST_PASSES.search(output)
@@ -281,21 +301,22 @@ def budget_s(default_minutes: float = math.inf) -> float:
         raise SystemExit("MINUTES must be a number, such as 10 or 0.5.") from None
 
 
-def prepare(name: str, steps: Iterable[Step]) -> Callable[[Step], Round]:
-    """Install the tools that the rounds need, draw a seed, and return the function that runs a round."""
+def prepare(name: str, steps: Iterable[Step]) -> None:
+    """Install the tools that the rounds need."""
     if any("root" in step.part.needs for step in steps):
         if os.geteuid() != 0:
             raise SystemExit(f"The trial {name} needs root.")
         if status := subprocess.call(["make", "tools"], cwd=ROOT):
             raise SystemExit(status)
-    return partial(run_script, int(os.environ.get("ISHMAEL_SEED") or 1 + secrets.randbelow(1_000_000_000)))
 
 
 def run(name: str, trial: Trial) -> int:
     """Run a trial, print and record its result, and return 0 only if all of it has run and passed."""
     steps, budget = list(in_turns(name, chosen_parts(trial))), budget_s()
-    run_round, commit, results = prepare(name, steps), checked_out_commit(ROOT), no_results(trial.parts)
-    run_within(budget, steps, {name: results}, run_round)
+    prepare(name, steps)
+    commit, results = checked_out_commit(ROOT), no_results(trial.parts)
+    seed = int(os.environ.get("ISHMAEL_SEED") or 1 + secrets.randbelow(MAX_FIRST_SEED))
+    run_within(budget, steps, {name: results}, partial(run_script, seed, set()))
     verdict, details = summary(results)
     if narrowing := [variable for variable in NARROWING_VARIABLES if variable in os.environ]:
         verdict = Verdict.INCOMPLETE if verdict is Verdict.PASSED else verdict
@@ -314,24 +335,30 @@ def release() -> int:
     release_part, budget = os.environ.get("PART") or RELEASE_PARTS[0], budget_s(RELEASE_MINUTES)
     if release_part not in RELEASE_PARTS:
         raise SystemExit(f"There is no part {release_part}. A release has: {', '.join(RELEASE_PARTS)}.")
-    if narrowing := [variable for variable in NARROWING_VARIABLES if variable in os.environ]:
+    if narrowing := [variable for variable in (*NARROWING_VARIABLES, "ISHMAEL_SEED") if variable in os.environ]:
         raise SystemExit(f"Unset {narrowing[0]}, which would change what runs.")
     steps = release_steps(release_part)
-    run_round, commit = prepare(RELEASE, steps), checked_out_commit(ROOT)
-    if commit is None:
+    prepare(RELEASE, steps)
+    if (commit := checked_out_commit(ROOT)) is None:
         raise SystemExit("A release is checked in a clone without changes. Commit them, or see `git status`.")
     recorded = recorded_results(ROOT, commit)
-    results = {name: without_share(trial) | recorded.get(name, {}) for name, trial in trials().items()}
+    results = {name: without_share(trial) | final(recorded.get(name, {})) for name, trial in trials().items()}
 
     def save(name: str) -> None:
         if commit != checked_out_commit(ROOT):
             raise SystemExit("The checkout has changed. The rounds before that are recorded in docs/reliability.md.")
         record(ROOT, commit, name, results[name])
 
+    run_within(budget, steps, results, partial(run_script, 1 + int(commit, 16) % MAX_FIRST_SEED, set()), save)
     for name in results:
         save(name)
-    run_within(budget, steps, results, run_round, save)
-    return report_release(commit, steps, results)
+    # What is recorded may have more, because the other part of the release can run at the same time.
+    return report_release(commit, steps, recorded_results(ROOT, commit))
+
+
+def final(parts: Mapping[str, Result]) -> dict[str, Result]:
+    """Leave out the parts that are to be tried again, because a round has skipped all tests and none has failed."""
+    return {name: result for name, result in parts.items() if result.failed_seeds or not result.skipped_rounds}
 
 
 def without_share(trial: Trial) -> dict[str, Result]:
@@ -346,14 +373,14 @@ def without_share(trial: Trial) -> dict[str, Result]:
 def report_release(commit: str, steps: Iterable[Step], results: Results) -> int:
     """Print what has become of each trial and of the release, and return the exit status."""
     print()
-    for name, parts in results.items():
-        verdict, details = summary(parts)
+    for name in trials():
+        verdict, details = summary(results[name])
         print(f"{name}: {verdict}", *details, sep="\n  ")
     possible = [step for step in steps if all(map(machine_has, step.part.needs))]
     left = sum(step.number >= results[step.trial][step.name].attempted for step in possible)
     skipped = {step.trial for step in possible if results[step.trial][step.name].skipped_rounds}
     if failed := [name for name, parts in results.items() if summary(parts)[0] is Verdict.FAILED]:
-        verdict, text = Verdict.FAILED, f"See the output of {', '.join(failed)} in tests/output/trials."
+        verdict, text = Verdict.FAILED, f"See the output of {', '.join(failed)} in {OUTPUT}."
     elif left:
         verdict, text = Verdict.INCOMPLETE, f"{left} of {len(possible)} rounds are left. Run it again to continue."
     elif skipped:

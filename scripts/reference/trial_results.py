@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import json
 import math
 import subprocess
@@ -16,6 +17,8 @@ from pathlib import Path
 
 RESULTS = "tests/trial_results.json"
 PAGE = "docs/reliability.md"
+OUTPUT = "tests/output/trials"
+"""Has the output of the rounds, locks and unfinished files. Git ignores it."""
 BEGIN, END = "<!-- Written by `make trial`. Do not edit. -->\n", "<!-- End of the results. -->"
 WITHOUT_RESULTS = ("--", ".", f":!{RESULTS}", f":!{PAGE}")
 """Selects for git all files but those that a trial writes."""
@@ -97,7 +100,8 @@ def checked_out_commit(root: Path) -> str | None:
         return None
     recorded, _ = _read(root)
     # A commit that only adds results does not begin a new table.
-    if recorded and _git(root, "diff", "--quiet", recorded, "HEAD", *WITHOUT_RESULTS).returncode == 0:
+    is_ancestor = recorded and _git(root, "merge-base", "--is-ancestor", recorded, "HEAD").returncode == 0
+    if is_ancestor and _git(root, "diff", "--quiet", recorded, "HEAD", *WITHOUT_RESULTS).returncode == 0:
         return recorded
     return _git(root, "rev-parse", "--short=8", "HEAD").stdout.strip()
 
@@ -113,12 +117,22 @@ def record(root: Path, commit: str, trial: str, results: Mapping[str, Result]) -
 
     If a part has run before on this commit, a failure is kept, and otherwise the run with more rounds.
     """
-    trials = recorded_results(root, commit)
-    parts = trials.setdefault(trial, {})
-    for name, result in results.items():
-        parts[name] = max(result, parts.get(name, result), key=_weight)
-    (root / RESULTS).write_text(json.dumps({"commit": commit, "trials": trials}, default=asdict, indent=1) + "\n")
-    (root / PAGE).write_text(page(root))
+    (root / OUTPUT).mkdir(parents=True, exist_ok=True)
+    with (root / OUTPUT / "results.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        trials = recorded_results(root, commit)
+        parts = trials.setdefault(trial, {})
+        for name, result in results.items():
+            parts[name] = max(result, parts.get(name, result), key=_weight)
+        _write(root, RESULTS, json.dumps({"commit": commit, "trials": trials}, default=asdict, indent=1) + "\n")
+        _write(root, PAGE, page(root))
+
+
+def _write(root: Path, name: str, text: str) -> None:
+    """Replace a file in one step, so that an interruption cannot leave it empty."""
+    unfinished = root / OUTPUT / "unfinished"
+    unfinished.write_text(text)
+    unfinished.replace(root / name)
 
 
 def _weight(result: Result) -> tuple[int, ...]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import shlex
 import signal
 import subprocess
 import sys
@@ -11,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from scripts import trial
-from scripts.reference.trial_results import BEGIN, END, PAGE, RESULTS, Verdict, page, summary
+from scripts.reference.trial_results import BEGIN, END, OUTPUT, PAGE, RESULTS, Verdict, page, summary
 from scripts.trial import ROOT, Part, Round, Step, in_turns, no_results, release_steps, run_within, trials
 
 EXAMPLE = """
@@ -32,11 +33,16 @@ minutes = 0.01
 rounds = 5
 release = 3
 samples = 10
-run = 'echo $ISHMAEL_SEED >> $COUNT; [ $ISHMAEL_SEED != 10007 ] || eval "$IN_SECOND_ROUND"'
+setup = 'touch $COUNT.ready'
+run = 'test -e $COUNT.ready; echo $ISHMAEL_SEED >> $COUNT; [ $(wc -l < $COUNT) != 2 ] || eval "$IN_SECOND_ROUND"'
 [needy]
 what = "Cannot run."
 parts.set-up = { minutes = 0.01, release = 1, setup = 'test -z "$OFFLINE"', run = 'echo "$SUMMARY"' }
 parts.only = { minutes = 0.01, release = 1, needs = ["no-such-program"], run = "false" }
+[elsewhere]
+what = "Fails."
+release_part = "hosts"
+parts.only = { minutes = 0.01, release = 1, run = "false" }
 """
 
 
@@ -94,6 +100,7 @@ def checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     """Return a repository with small trials, in which `trial.main` runs."""
     root = tmp_path / "checkout"
     for name, text in {
+        ".gitignore": OUTPUT,
         "tests/trials.toml": EXAMPLE,
         RESULTS: '{"commit": "", "trials": {}}',
         PAGE: BEGIN + END,
@@ -103,17 +110,21 @@ def checkout(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
     subprocess.run(["git", "init", "-q"], cwd=root, check=True)
     commit(root)
     monkeypatch.setattr(trial, "ROOT", root)
-    monkeypatch.setattr(trial, "OUTPUT", tmp_path / "output")
-    for variable in (*trial.NARROWING_VARIABLES, "PART", "MINUTES"):
+    for variable in (*trial.NARROWING_VARIABLES, "PART", "MINUTES", "ISHMAEL_SEED"):
         monkeypatch.delenv(variable, raising=False)
-    monkeypatch.setenv("ISHMAEL_SEED", "7")
     monkeypatch.setenv("COUNT", str(tmp_path / "count"))
     return root
 
 
-def commit(root: Path) -> None:
-    script = "git add . && git -c user.name=Test -c user.email=test@example.com commit -qm change"
+def commit(root: Path, options: str = "") -> None:
+    script = f"git add . && git -c user.name=Test -c user.email=test@example.com commit -qm change {options}"
     subprocess.run(["sh", "-c", script], cwd=root, check=True)
+
+
+def release_command(root: Path) -> str:
+    """Return a shell command that runs a release of the repository in a process of its own."""
+    program = f"from scripts import trial; trial.ROOT = trial.Path('{root}'); trial.main('release')"
+    return f"env -C {ROOT} {sys.executable} -c {shlex.quote(program)}"
 
 
 def row(root: Path, name: str) -> str:
@@ -130,6 +141,7 @@ def test_a_trial_that_is_cut_short_says_what_did_not_fit(checkout: Path, monkeyp
 
 def test_a_later_pass_does_not_hide_a_failure(checkout: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("FAIL", "1")
+    monkeypatch.setenv("ISHMAEL_SEED", "7")
     assert trial.main("quick") == 1
     monkeypatch.delenv("FAIL")
     assert trial.main("quick") == 0
@@ -191,18 +203,65 @@ def test_a_release_runs_the_shares_and_says_why_others_could_not_run(checkout: P
     assert "Could not run: `only` (a round takes" in row(checkout, "other")
 
 
-def test_a_release_that_was_killed_continues_on_the_same_commit_only(
-    checkout: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+def test_a_release_that_was_killed_continues_with_its_seeds_on_the_same_commit_only(
+    checkout: Path, tmp_path: Path
 ) -> None:
-    program = f"from scripts import trial; trial.ROOT = trial.Path('{checkout}'); trial.OUTPUT = trial.ROOT.parent"
-    command = f'export IN_SECOND_ROUND="kill -9 $$"; exec {sys.executable} -c "{program}; trial.main(\'release\')"'
-    assert subprocess.run(["sh", "-c", command], cwd=ROOT, capture_output=True).returncode == -signal.SIGKILL
+    command = f'export IN_SECOND_ROUND="kill -9 $$"; exec {release_command(checkout)}'
+    assert subprocess.run(["sh", "-c", command], capture_output=True).returncode == -signal.SIGKILL
+    (tmp_path / "count.ready").unlink()
     assert trial.main("release") == trial.main("release") == 0
-    assert (tmp_path / "count").read_text().split() == ["7", "10007", "10007", "20007"]
+    seeds = list(map(int, (tmp_path / "count").read_text().split()))
+    assert [seed - seeds[0] for seed in seeds] == [0, 10_000, 10_000, 20_000]
     (checkout / "code.py").touch()
     commit(checkout)
     assert trial.main("release") == 0
-    assert (tmp_path / "count").read_text().split()[4:] == ["7", "10007", "20007"]
+    assert len(set((tmp_path / "count").read_text().split())) == 6
+
+
+def test_a_release_reports_a_failure_of_its_other_part_that_ran_meanwhile(
+    checkout: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("IN_SECOND_ROUND", f"unset ISHMAEL_SEED ISHMAEL_SAMPLES; PART=hosts {release_command(checkout)}")
+    assert trial.main("release") == 1
+    assert "| failed |" in row(checkout, "elsewhere")
+    assert "Failed" not in row(checkout, "counting")
+    assert "3 of 5 rounds" in row(checkout, "counting")
+
+
+def test_a_round_does_not_fail_when_the_reader_of_its_output_ends(checkout: Path) -> None:
+    subprocess.run(["sh", "-c", f"{release_command(checkout)} | head -n 2"], capture_output=True, check=True)
+    assert trial.main("release") == 0
+
+
+def test_an_interruption_while_a_result_is_written_loses_no_file(
+    checkout: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def truncate_only(path: Path, _text: str) -> None:
+        path.write_bytes(b"")
+        raise KeyboardInterrupt
+
+    trial.main("quick")
+    with monkeypatch.context() as patch, pytest.raises(KeyboardInterrupt):
+        patch.setattr(Path, "write_text", truncate_only)
+        trial.main("other")
+    trial.main("other")
+    assert "| passed |" in row(checkout, "quick")
+
+
+def test_the_table_does_not_name_a_commit_that_was_amended(checkout: Path) -> None:
+    trial.main("quick")
+    commit(checkout, "--amend")
+    trial.main("other")
+    assert "| not run |" in row(checkout, "quick")
+
+
+@pytest.mark.parametrize("variable", ["ISHMAEL_SEED", "FORMER"])
+def test_a_release_refuses_a_chosen_seed_or_former_version(
+    checkout: Path, monkeypatch: pytest.MonkeyPatch, variable: str
+) -> None:
+    monkeypatch.setenv(variable, "0")
+    with pytest.raises(SystemExit, match=f"Unset {variable}"):
+        trial.main("release")
 
 
 def test_a_release_keeps_a_failure_and_runs_the_other_trials(checkout: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -236,8 +295,10 @@ def test_a_round_whose_setup_has_failed_is_tried_again(checkout: Path, monkeypat
     assert trial.main("release") == 0
 
 
-def test_a_release_with_a_round_that_skips_all_tests_is_incomplete(
+def test_a_release_is_incomplete_until_a_round_no_longer_skips_all_tests(
     checkout: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("SUMMARY", "2 skipped in 0.01s")
     assert trial.main("release") == 3
+    monkeypatch.delenv("SUMMARY")
+    assert trial.main("release") == 0
