@@ -74,6 +74,8 @@ class RequestMachine(TwinMachine):
         since = time.time()
         responses = self.exchange(method, path, body, **query)
         self.compare(topic, *responses)
+        if responses[0]["status"] >= 400 and self.twins.history:
+            self.twins.history[-1] += "  # failed"
         self.compare_states()
         self.compare_events(topic if responses[0]["status"] < 400 else f"failed_{topic}", since)
 

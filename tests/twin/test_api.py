@@ -55,14 +55,12 @@ def test_a_container_in_the_host_network_can_be_disconnected_only_while_it_is_st
     machine.disconnect("host", "xa", force=True)
     machine.connect("host", "xa", {})
     machine.connect("host", "xa", {})
-    machine.start("xa")
-    machine.disconnect("host", "xa", force=True)
-    machine.stop("xa")
     machine.disconnect("host", "xa", force=False)
     machine.start("xa")
-    if machine.twins.peer_version >= CURRENT_VERSION:
+    if machine.twins.peer_version >= CURRENT_VERSION:  # Older versions have other messages.
         machine.connect("host", "xa", {})
         machine.connect("host", "xa", {})
+        machine.disconnect("host", "xa", force=True)
         machine.create("xb", {})
         machine.connect("host", "xb", {})
 
@@ -258,6 +256,16 @@ def test_the_health_after_a_pause(twins: Twins) -> None:
     machine.pause("xc")
     machine.unpause("xc")
     assert twins.ishmael.json("/containers/xc/json")["State"]["Health"]["Status"] == "starting"
+
+
+def test_a_start_that_fails_at_its_second_network_leaves_no_address(twins: Twins) -> None:
+    machine = ApiMachine(twins)
+    machine.create("xa", {})
+    machine.connect("na", "xa", {})
+    for _ in range(3):  # dockerd joins the networks in a random order.
+        machine.start("xa")
+    (row,) = twins.ishmael.json("/containers/json?all=1")
+    assert not row["NetworkSettings"]["Networks"]["bridge"]["IPAddress"]
 
 
 @trial

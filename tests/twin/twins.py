@@ -146,6 +146,8 @@ class Twins:
     def clear(self) -> None:
         """Remove all objects but the image `busybox`, and begin a new history."""
         self.both(self.remove_objects)
+        # The condition for a removed container ends a little later, and its event would belong to the next history.
+        self.ishmael.wait_for(lambda: b'"interrupted"' not in self.ishmael.request("GET", "/health")[1])
         self.history.clear()
 
     def remove_objects(self, daemon: Daemon, but: Collection[str] = ()) -> None:
