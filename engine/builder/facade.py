@@ -34,6 +34,7 @@ from engine.builder.sources.sources import Sources
 from engine.builder.worker import Worker
 from engine.config.daemon import DaemonConfig
 from engine.eventlog.store import StateStore
+from engine.lib.errors import DriverError
 from engine.lib.rpc.http2 import ByteStream, Stream
 from engine.planning.builder.cache_policy import Prune, Record
 from engine.planning.builder.requests import ArchiveBuild
@@ -66,9 +67,8 @@ class Builder:
         self._cache = BuildCache(
             store, trees, source_cache, CachedImages(store, images), self._in_use, config.builder, retention
         )
-        self._lifecycle = BuildLifecycle(
-            store, trees, worker, images.staging, source_cache, partial(tasks.retry_later, "sweep", self._cache.sweep)
-        )
+        self._schedule_sweep = partial(tasks.retry_later, "sweep", self._cache.sweep)
+        self._lifecycle = BuildLifecycle(store, trees, worker, images.staging, source_cache, self._schedule_sweep)
 
         remote = RemoteSources(trees, sessions, source_cache, drivers.registry, drivers.repositories, store.entropy)
         sources = Sources(store, drivers, config.builder.egress, images, content, sessions, remote)
@@ -141,7 +141,11 @@ class Builder:
 
     async def prune(self, selection: Prune, cause: Cause) -> Sequence[Record]:
         """Remove records from the build cache, and return them."""
-        return await self._cache.prune(selection, cause)
+        try:
+            return await self._cache.prune(selection, cause)
+        except DriverError:
+            self._schedule_sweep()  # The records are gone already, so another prune would not find their files.
+            raise
 
     async def collect_garbage(self) -> None:
         """Keep the build cache within the limits of its policy."""

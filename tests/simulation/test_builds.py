@@ -18,6 +18,7 @@ from engine.lib.rpc.proto import buildkit_pb2 as pb
 from tests.e2e.builder.test_protocol import CONTROL, calling, solving, step
 from tests.simulation.lives import IMAGE
 from tests.simulation.test_regressions import World, play
+from tests.support.images import layer_of
 from tests.support.served_engine import CAUSE
 
 
@@ -61,5 +62,19 @@ def test_a_session_whose_client_is_frozen_is_closed(tmp_path: Path) -> None:
                 await builds.serve_session("idle", "", (), answering, b"")
             assert patience.cancelled_caught
             nursery.cancel_scope.cancel()
+
+    play(tmp_path, story)
+
+
+def test_the_files_that_a_prune_has_failed_to_delete_are_deleted_later(tmp_path: Path) -> None:
+    context = layer_of({"Dockerfile": f"FROM {IMAGE}\nCOPY f /f\n".encode(), "f": b"text"})
+
+    async def story(world: World) -> None:
+        await world.ask("POST", "/build?t=built", context, status=200)
+        await world.wait_until_settled()
+        world.refuse("discard step")
+        await world.ask("POST", "/build/prune?all=1", status=500)
+        await world.wait_until_settled()
+        assert not world.machine.parts
 
     play(tmp_path, story)
