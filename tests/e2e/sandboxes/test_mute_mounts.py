@@ -135,7 +135,8 @@ def test_every_operation_on_an_unresponsive_root_ends_while_pings_are_answered(e
         while wait([*errors.values(), upload, others], timeout=0.2).not_done:
             assert engine.request("GET", "/_ping")[0] == 200
     others.result()
-    assert (upload.result()[0], NO_ANSWER in upload.result()[1].decode()) == (500, True)
+    status, message = upload.result()
+    assert (status, NO_ANSWER in message.decode()) == (500, True), message
     assert [command for command, done in errors.items() if not done.result().returncode] == []
     assert all(NO_ANSWER in done.result().stdout + done.result().stderr for done in list(errors.values())[:4])
 

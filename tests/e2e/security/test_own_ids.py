@@ -23,7 +23,10 @@ from tests.support.guides import Guide, config_flag
 from tests.support.images import busybox_layer, image_of
 
 pytestmark = pytest.mark.root
-BASE, SIZE = 1_900_000_000, 65536
+SIZE = 65536
+BASE = 1_900_000_000 + (int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) + 1) * (1 << 23)
+"""The first id of the pool. Tests that run at the same time need pools of their own, because at a container's end an
+engine aborts all FUSE connections that belong to its ids. The lowest ids are left to the tests of the guides."""
 OWN = ("--security-opt", "userns=auto")
 ALL_RIGHTS = ("--cap-add", "ALL", "--security-opt", "seccomp=unconfined", "--security-opt", "apparmor=unconfined")
 with_and_without_range = pytest.mark.parametrize("userns", [OWN, ()], ids=["own range", "host's ids"])
@@ -145,7 +148,7 @@ def test_the_guide(restartable: Engine, etc: Path, tmp_path: Path) -> None:
         guide.run(engine)
     assert "name=userns" in engine.json("/info")["SecurityOptions"]
     assert "--userns=host exempts" in refusal(engine, "create", "--network=host", "busybox")
-    assert int(shell(engine, "cat /proc/self/uid_map", "--privileged")[1]) >= BASE
+    assert int(shell(engine, "cat /proc/self/uid_map", "--privileged")[1]) >= 1_900_000_000
     assert shell(engine, "cat /proc/self/uid_map", "--userns=host", "--privileged")[1] == "0"
 
 
