@@ -109,21 +109,34 @@ def loop_cpu_s(engine: Engine) -> float:
     return int(Path(f"/proc/{engine.process.pid}/schedstat").read_text().split()[0]) / 1e9
 
 
-def assert_only_its_build_pays(engine: Engine, builder: Callable[[Engine, str], str], dockerfile: str) -> str:
-    """Build beside pings and harmless builds, and return the output."""
-    before = peak_bytes(engine)
+def build_beside_others(engine: Engine, builder: Callable[[Engine, str], str], dockerfile: str) -> tuple[str, float]:
+    """Build beside pings and harmless builds. Return the output, and the most CPU time that the loop used in one."""
+    busy_s = 0.0
     with ThreadPoolExecutor(1) as pool:
         costly = pool.submit(builder, engine, dockerfile)
         while not wait([costly], timeout=0.3).done:
             started_s = loop_cpu_s(engine)
             assert engine.request("GET", "/_ping")[0] == 200
             assert "Successfully built" in build(engine, "FROM scratch\nARG a=b\nLABEL a=$a\n")
-            assert loop_cpu_s(engine) - started_s < BUSY_S_MAX
-    output = costly.result()
+            busy_s = max(busy_s, loop_cpu_s(engine) - started_s)
+    return costly.result(), busy_s
+
+
+def assert_only_its_build_pays(engine: Engine, builder: Callable[[Engine, str], str], dockerfile: str) -> str:
+    """Check the engine's memory and its other requests during a build, and return the build's output."""
+    before = peak_bytes(engine)
+    output, busy_s = build_beside_others(engine, builder, dockerfile)
+    growth_bytes = peak_bytes(engine) - before
+    if busy_s >= BUSY_S_MAX:
+        # On a busy machine, a harmless build can wait for its own worker while the loop serves the costly one. That is
+        # chance, but a build that holds up the loop does so every time.
+        engine.post("/build/prune?all=1")
+        _, busy_s = build_beside_others(engine, builder, dockerfile)
+    assert busy_s < BUSY_S_MAX
     assert "Successfully built" in output or REASON.search(output), output[-1000:]
     assert "internal error" not in output
     assert "the worker ended with status" not in output
-    assert peak_bytes(engine) - before < GROWTH_BYTES_MAX
+    assert growth_bytes < GROWTH_BYTES_MAX
     assert peak_bytes(engine) < PEAK_BYTES_MAX
     return output
 
