@@ -146,7 +146,7 @@ def listing() -> str:
         "Run one with `make trial NAME=...`. MINUTES=10 sets a time budget, and PART=... chooses parts, with commas.",
         "The times are estimates for a complete run on two processors.",
         "",
-        f"{RELEASE:15}The whole suite, and a share of each trial below. It continues after an interruption.",
+        f"{RELEASE:15}The whole suite, and a share of most trials below. It continues after an interruption.",
         f"{'':15}Takes {RELEASE_MINUTES} minutes for each of its parts: {', '.join(RELEASE_PARTS)}.",
     ]
     for name, trial in trials().items():
