@@ -15,6 +15,9 @@ from tests.support.processes import content
 PR_SET_CHILD_SUBREAPER = 36
 CONTAINER_CGROUP = re.compile(rb"/docker[/-][0-9a-f]{64}")
 TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
+HELPER_AGE_S_MIN = 5.0
+FORK_SERVER_NAME = b"ishmael-sandbox"
+"""The name of the sandbox's fork server, and of its spare children until they get a task."""
 
 
 def adopt_orphans() -> None:
@@ -75,6 +78,22 @@ def helpers(engine_pid: int) -> dict[int, bytes]:
     return titles
 
 
+def lasting_helpers(engine_pid: int) -> list[int]:
+    """Return the pids of the helpers, without young processes that have a single task.
+
+    One that stays is returned by a later call. The fork server's spare children count at any age, because every task
+    replaces one of them.
+    """
+    return [pid for pid in helpers(engine_pid) if name(pid) == FORK_SERVER_NAME or age_seconds(pid) >= HELPER_AGE_S_MIN]
+
+
+def name(pid: int) -> bytes:
+    """Return the name of a process, as in /proc/PID/comm; empty if it has ended."""
+    with contextlib.suppress(OSError):
+        return content(pid, "comm").strip()
+    return b""
+
+
 def _is_in_container(pid: int) -> bool:
     """Whether a process is in a container's cgroup, other than one in which this test itself runs."""
     own, other = (set(CONTAINER_CGROUP.findall(content(each, "cgroup"))) for each in (os.getpid(), pid))
@@ -93,7 +112,7 @@ def status(pid: int, *fields: str) -> int:
     """Return the sum of some fields of /proc/PID/status; 0 if the process has ended."""
     with contextlib.suppress(OSError):
         rows = (line.partition(":") for line in content(pid, "status").decode(errors="replace").splitlines())
-        return sum(int(value.split()[0]) for name, _, value in rows if name in fields)
+        return sum(int(value.split()[0]) for field, _, value in rows if field in fields)
     return 0
 
 

@@ -18,8 +18,6 @@ from tests.support.processes import content
 
 MIB = 1 << 20
 WAL_BYTES_KEPT = 32 * MIB
-HELPER_AGE_S_MIN = 5.0
-"""Younger processes are workers with one task. One that stays is counted in the next sample."""
 Sample = dict[str, float]
 """The values of one moment, by the names in `verdict.MEASURES` and those of `take`."""
 
@@ -28,7 +26,7 @@ def take(engine: Engine, starts: Sequence[tuple[float, float]]) -> Sample:
     """Measure an engine. `starts` has the wall time and the CPU time of recent starts, in seconds."""
     assert engine.process is not None
     pid = engine.process.pid
-    helpers = [helper for helper in processes.helpers(pid) if processes.age_seconds(helper) >= HELPER_AGE_S_MIN]
+    helpers = processes.lasting_helpers(pid)
     root = engine.data_root
     with LogReader(root / "events.db", EventCodec(())) as reader:
         events = reader.head
