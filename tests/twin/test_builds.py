@@ -49,6 +49,26 @@ def steps_that_ran(progress: str) -> set[str]:
     return {name for number, name in steps.items() if f"\n{number} CACHED" not in progress and "] FROM " not in name}
 
 
+class DeferredMerges:
+    """The `COPY --link` instructions that dockerd has run, but whose layer it has not yet merged with those below.
+
+    It merges only when a later step needs the files, which may be in another build. That build then shows the step as
+    "merging" instead of CACHED, although it copies nothing.
+    """
+
+    def __init__(self) -> None:
+        self._instructions: set[str] = set()
+
+    def completed_by(self, progress: str) -> set[str]:
+        """Take note of a build by dockerd, and return the names of its steps that have made a deferred merge."""
+        merged = {name for number, name in _STEP.findall(progress) if f"\n{number} merging" in progress}
+        links = {name: name.partition("] ")[2] for name in steps_that_ran(progress) if " --link " in name}
+        completed = {name for name in merged if links.get(name) in self._instructions}
+        self._instructions -= {instruction for name, instruction in links.items() if name in merged}
+        self._instructions |= {instruction for name, instruction in links.items() if name not in merged}
+        return completed
+
+
 def described(layer: tarfile.TarFile, member: tarfile.TarInfo) -> dict[str, object]:
     content = layer.extractfile(member).read() if member.isreg() else b""
     return {
@@ -130,6 +150,7 @@ class BuildMachine(TwinMachine):
         self.base = "first"
         self.time_s = dockerfiles.OLD_TIME_S
         self.has_ignored_cache = False
+        self.deferred_merges = DeferredMerges()
         self.built = built
         self.new_dockerfile = ""
         dockerfiles.write_context(self.context)
@@ -243,6 +264,7 @@ class BuildMachine(TwinMachine):
             return
         self.twins.counts["images"] += 1
         by_docker, by_ishmael = steps_that_ran(docker.stderr), steps_that_ran(ishmael.stderr)
+        by_docker -= self.deferred_merges.completed_by(docker.stderr) - by_ishmael
         topic = f"build.only ran.from {self.base}" + " after no-cache" * self.has_ignored_cache
         self.twins.compare(topic, sorted(by_docker - by_ishmael), sorted(by_ishmael - by_docker))
         images = self.twins.both(saved_image)
@@ -279,6 +301,14 @@ def test_a_changed_file_runs_the_same_steps_again(machine: BuildMachine) -> None
 @pytest.mark.slow
 def test_a_step_can_write_the_hostname_file(machine: BuildMachine) -> None:
     machine.write_dockerfile([], "first", ["RUN echo /etc/* > /tmp/names && echo a > /etc/hostname"])
+
+
+@trial
+def test_a_step_added_after_a_linked_copy_is_the_only_one_that_runs(machine: BuildMachine) -> None:
+    if machine.twins.peer_version < CURRENT_VERSION:
+        pytest.skip("these Dockerfiles need a current dockerd on PATH")
+    machine.write_dockerfile([], "first", ["COPY --link --from=whiteouts /w /out/"])
+    machine.replace_in_last_stage(1, "RUN touch /file", ())
 
 
 @trial
