@@ -40,33 +40,25 @@ pytestmark = pytest.mark.root
 RECENT_S = 1_600_000_000
 """A later time is that of a build, and differs."""
 PUSH_OPTIONS = ("--provenance=false", "--provenance=true", "--annotation=k=v", "--cache-to=type=inline")
-_STEP = re.compile(r"^(#\d+) (\[(?!internal)[^]]*\d+/\d+\] .*)$", re.MULTILINE)
+_STEP = re.compile(r"\[(?!internal)[^]]*\d+/\d+\] (?!FROM )")
 
 
 def steps_that_ran(progress: str) -> set[str]:
-    """Return the names of the instructions that did not come from the cache."""
-    steps = dict(_STEP.findall(progress))
-    return {name for number, name in steps.items() if f"\n{number} CACHED" not in progress and "] FROM " not in name}
+    """Return the names of the instructions that did not come from the cache.
 
+    The plain progress cannot tell this. dockerd merges the layer of a `COPY --link` only when a later step needs the
+    files, which may be in another build. That build reports the step as cached, and then again while it merges.
 
-class DeferredMerges:
-    """The `COPY --link` instructions that dockerd has run, but whose layer it has not yet merged with those below.
-
-    It merges only when a later step needs the files, which may be in another build. That build then shows the step as
-    "merging" instead of CACHED, although it copies nothing.
+    Args:
+        progress: The output of `--progress=rawjson`.
     """
-
-    def __init__(self) -> None:
-        self._instructions: set[str] = set()
-
-    def completed_by(self, progress: str) -> set[str]:
-        """Take note of a build by dockerd, and return the names of its steps that have made a deferred merge."""
-        merged = {name for number, name in _STEP.findall(progress) if f"\n{number} merging" in progress}
-        links = {name: name.partition("] ")[2] for name in steps_that_ran(progress) if " --link " in name}
-        completed = {name for name in merged if links.get(name) in self._instructions}
-        self._instructions -= {instruction for name, instruction in links.items() if name in merged}
-        self._instructions |= {instruction for name, instruction in links.items() if name not in merged}
-        return completed
+    # buildx 0.13 indents each update and capitalizes its keys. Later versions do neither.
+    decoder = json.JSONDecoder(object_pairs_hook=lambda pairs: {key.lower(): value for key, value in pairs})
+    updates = [decoder.raw_decode(progress, start.start())[0] for start in re.finditer(r"^{", progress, re.MULTILINE)]
+    vertices = [vertex for update in updates for vertex in update.get("vertexes") or ()]
+    cached = {vertex["digest"] for vertex in vertices if vertex.get("cached")}
+    names = {vertex["name"] for vertex in vertices if vertex.get("completed") and vertex["digest"] not in cached}
+    return {name.replace("] LINK ", "] ") for name in names if _STEP.match(name)}
 
 
 def described(layer: tarfile.TarFile, member: tarfile.TarInfo) -> dict[str, object]:
@@ -150,7 +142,6 @@ class BuildMachine(TwinMachine):
         self.base = "first"
         self.time_s = dockerfiles.OLD_TIME_S
         self.has_ignored_cache = False
-        self.deferred_merges = DeferredMerges()
         self.built = built
         self.new_dockerfile = ""
         dockerfiles.write_context(self.context)
@@ -245,7 +236,7 @@ class BuildMachine(TwinMachine):
         command = (
             "buildx",
             "build",
-            "--progress=plain",
+            "--progress=rawjson",
             "--secret",
             secret,
             "-t",
@@ -264,7 +255,6 @@ class BuildMachine(TwinMachine):
             return
         self.twins.counts["images"] += 1
         by_docker, by_ishmael = steps_that_ran(docker.stderr), steps_that_ran(ishmael.stderr)
-        by_docker -= self.deferred_merges.completed_by(docker.stderr) - by_ishmael
         topic = f"build.only ran.from {self.base}" + " after no-cache" * self.has_ignored_cache
         self.twins.compare(topic, sorted(by_docker - by_ishmael), sorted(by_ishmael - by_docker))
         images = self.twins.both(saved_image)
@@ -305,10 +295,13 @@ def test_a_step_can_write_the_hostname_file(machine: BuildMachine) -> None:
 
 @trial
 def test_a_step_added_after_a_linked_copy_is_the_only_one_that_runs(machine: BuildMachine) -> None:
+    """The same copy is put on two different layers, so dockerd defers two merges."""
     if machine.twins.peer_version < CURRENT_VERSION:
         pytest.skip("these Dockerfiles need a current dockerd on PATH")
-    machine.write_dockerfile([], "first", ["COPY --link --from=whiteouts /w /out/"])
-    machine.replace_in_last_stage(1, "RUN touch /file", ())
+    link = "COPY --link --from=whiteouts /w /out/"
+    for added in ([], ["RUN touch /file"]):
+        for below in ("RUN touch /one", "RUN touch /two"):
+            machine.write_dockerfile([], "first", [below, link, *added])
 
 
 @trial
