@@ -278,9 +278,11 @@ async def test_a_sandbox_without_endpoints_has_loopback_and_nothing_else(world: 
     os.close(netns_fd)
 
 
-async def test_a_killed_engine_leaves_bridges_and_ports_but_no_namespaces_of_its_own(namespace: None) -> None:
+async def test_a_killed_engine_leaves_bridges_and_ports_but_no_namespaces_of_its_own(
+    namespace: None, tmp_path: Path
+) -> None:
     home = Path(__file__).parents[3]
-    process = subprocess.Popen([sys.executable, "-c", _ENGINE], stdout=subprocess.PIPE, text=True, cwd=home)
+    process = subprocess.Popen([sys.executable, "-c", _ENGINE, tmp_path], stdout=subprocess.PIPE, text=True, cwd=home)
     assert process.stdout is not None
     assert await trio.to_thread.run_sync(process.stdout.readline) == "joined\n"
     with transport.open_socket(transport.ROUTE) as route:
@@ -302,6 +304,9 @@ async def test_a_killed_engine_leaves_bridges_and_ports_but_no_namespaces_of_its
 
 
 _ENGINE = """
+import sys
+from pathlib import Path
+
 import trio
 
 from engine.aggregates.values.network.endpoints import PublishedPort
@@ -310,7 +315,7 @@ from tests.deadlines import DEADLINE_S, PATIENCE
 from tests.support.network.netns import open_world
 
 async def main():
-    async with open_world() as world:
+    async with open_world(exec_root=Path(sys.argv[1])) as world:
         spec = await world.network(18)
         await world.container(spec, 2, PublishedPort(host_ip="0.0.0.0", host_port=8080, container_port=80))
         with trio.fail_after(10 * PATIENCE):
