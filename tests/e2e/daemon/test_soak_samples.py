@@ -20,6 +20,10 @@ def test_a_spare_worker_is_counted_as_soon_as_it_exists(engine: Engine) -> None:
     def spares() -> set[int]:
         return {pid for pid in processes.children(server) if processes.name(pid) == b"ishmael-sandbox"}
 
-    spares_before = engine.wait_for(spares)
-    counted = set(processes.lasting_helpers(engine.process.pid))
-    assert spares_before & spares() <= counted  # A discarded spare may have ended meanwhile.
+    def is_counted() -> dict[int, bool]:
+        assert engine.process is not None
+        spares_before = spares()
+        counted = set(processes.lasting_helpers(engine.process.pid))
+        return {pid: pid in counted for pid in spares_before & spares()}  # A discarded spare may have ended meanwhile.
+
+    assert all(engine.wait_for(is_counted).values())
