@@ -161,7 +161,9 @@ class RollbackWorkflow:
                 raise Rejected(Reason.SYSTEM, f"cannot start {state.name}: {error_text}")
         if not rollback.detach:
             watched = (member for member in members if member.container_id not in rollback.unwatched)
-            await self._wait_until_healthy([replace(each, standing=Standing.CHANGED) for each in watched], since)
+            if problem := await self._check_health([replace(m, standing=Standing.CHANGED) for m in watched], since):
+                hint = "" if history.is_responding else " (use --detach to skip this check)"
+                raise Rejected(Reason.SYSTEM, problem + hint)
         members = members if rollback.detach else self._as_they_are(members)  # Crashes on the way up do not count.
         return tuple(
             replace(m, standing=Standing.IGNORED) if m.container_id in rollback.unwatched else m for m in members
@@ -270,16 +272,15 @@ class RollbackWorkflow:
             return "" if error.reason is Reason.NOT_MODIFIED else error.message
         return ""
 
-    async def _wait_until_healthy(self, members: Sequence[Member], since: int) -> None:
+    async def _check_health(self, members: Sequence[Member], since: int) -> str:
+        """Wait until the members run well or one has failed, and return the problem or ""."""
         store = self._store
         periods = self._history.periods._replace(healthy_s=0, running_s=STAY_UP_S, allows_crashes=True)
         while True:
             now_ns = store.clock.now_ns()
             result = assess(members, store.views, periods, since, now_ns)
-            if result.problem:
-                raise Rejected(Reason.SYSTEM, f"{result.problem} (use --detach to skip this check)")
-            if result.due_at is None:
-                return
+            if result.problem or result.due_at is None:
+                return result.problem
             states = filter(None, (store.views.containers.get(member.container_id) for member in members))
             with trio.move_on_after((result.due_at - now_ns) / SECOND_NS + 0.001):
                 await until_first(*(partial(store.until_container_changes, state) for state in states))

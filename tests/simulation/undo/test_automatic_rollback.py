@@ -282,7 +282,9 @@ def test_a_rollback_that_fails_is_reported_and_not_repeated(tell: Any) -> None:
         )
         await trio.sleep(AMPLE_S)
         await shop.skip_time(60)
-        assert "It was not rolled back: the rollback has failed: shop-app-1" in (await reports(shop))[0]
+        report = (await reports(shop))[0]
+        assert "It was not rolled back: the rollback has failed: shop-app-1" in report
+        assert "--detach" not in report, "nobody has run a command"
         assert len(events(shop, RollbackRequested)) == 1
         assert any(each.startswith("the rollback failed: shop-app-1") for each in project_changes(shop.world, "shop"))
 
