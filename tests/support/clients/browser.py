@@ -46,9 +46,12 @@ class Browser:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        self._socket.close()
-        self._process.terminate()
-        self._process.communicate(timeout=START_S)
+        try:  # If a signal ends Chromium, it leaves a folder in /tmp.
+            self._socket.send(json.dumps({"id": next(self._numbers), "method": "Browser.close"}))
+            self._process.communicate(timeout=START_S)
+        finally:
+            self._socket.close()
+            self._process.kill()
 
     def _ask(self, method: str, **parameters: Any) -> Any:
         number = next(self._numbers)
