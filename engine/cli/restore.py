@@ -22,6 +22,7 @@ from engine.config.daemon import ConfigError
 from engine.eventlog.salvage import salvage
 from engine.eventlog.write.application import Application
 from engine.lib.clock import SystemClock
+from engine.lib.removal import temporary_folder
 from engine.projections.containers import Containers
 from engine.projections.images import Images
 
@@ -45,8 +46,7 @@ def restore(backup: Path, root: Path, *, force: bool) -> Iterator[str]:
     """
     if not (backup / "events.db").is_file() or root.resolve().is_relative_to(backup.resolve()):
         raise ConfigError(f"{backup} is not a folder created by `replay backup`")
-    (root / "tmp").mkdir(0o710, exist_ok=True)
-    with tempfile.TemporaryDirectory(dir=root / "tmp") as scratch:
+    with temporary_folder(root, "restoring-") as scratch:
         staged = Path(shutil.copytree(backup, Path(scratch, "log")))
         containers = Containers()
         images = Images()

@@ -553,7 +553,7 @@ def _host_profile(config: DaemonConfig, host: LinuxHost, id_map: IdMap | None) -
     profile = read_host_profile(config, host.facts(), id_map)
     rules = replace(
         profile.rules,
-        volume_quotas=quota.supported(config.data_root),
+        volume_quotas=quota.supported(config.data_root, f"{config.data_root}/volumes"),
         selinux=_selinux_labels() if config.selinux_enabled else None,
         volume_drivers={driver.name: driver for driver in VOLUME_DRIVERS},
         log_drivers={driver.record.name: driver.record for driver in LOG_DRIVERS},

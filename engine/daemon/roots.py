@@ -51,6 +51,7 @@ _FILES = (
     "last-seen",  # of versions up to 0.3
     "lock",
     "reserve",
+    "restoring-",
     "storage-driver",
     "views.db",
     "views-events.db",

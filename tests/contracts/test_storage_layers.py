@@ -345,7 +345,7 @@ async def test_the_obsolete_grounds_folder_of_an_earlier_version_is_deleted(tmp_
     storage.layout.abandon_temporaries()
     await storage.sweep_once()
     assert not (tmp_path / "grounds").exists()
-    assert storage.layout.trash_is_empty()
+    assert not storage.layout.filled_trashes()
 
 
 async def test_sweeping_waits_for_running_ingests(storage: LinuxStorage, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -357,10 +357,10 @@ async def test_sweeping_waits_for_running_ingests(storage: LinuxStorage, monkeyp
     async with storage.workers.start(call, stdin=PIPE):
         with trio.move_on_after(0.2):  # limits the time of its attempts
             await storage.sweep()
-        assert not storage.layout.trash_is_empty()
+        assert storage.layout.filled_trashes()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(storage.sweep)
-        while not storage.layout.trash_is_empty():
+        while storage.layout.filled_trashes():
             await trio.sleep(0.01)
         nursery.cancel_scope.cancel()
 

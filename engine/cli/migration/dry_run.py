@@ -10,7 +10,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import pickle
-import shutil
 import socket
 import subprocess
 import sys
@@ -27,6 +26,7 @@ from engine.config.daemon import ConfigError, DaemonConfig
 from engine.daemon import bootstrap
 from engine.drivers.linux.network.netlink import links, transport
 from engine.lib.errors import first_of
+from engine.lib.removal import remove_path
 
 _NAMESPACES = ("unshare", "--net", "--pid", "--fork", "--kill-child", "--mount-proc")
 _TURNED_OFF = (
@@ -71,7 +71,7 @@ def _is_deleted_by_stop(record: dict[str, dict[str, bool]]) -> bool:
 @contextlib.asynccontextmanager
 async def _scratch_engine(config: DaemonConfig) -> AsyncIterator[httpx.AsyncClient]:
     folder = Path(config.data_root, "dry-run")
-    shutil.rmtree(folder, ignore_errors=True)  # of a dry run that was killed
+    remove_path(folder)  # of a dry run that was killed
     await trio.Path(folder).mkdir()
     config = replace(
         config,
@@ -102,7 +102,7 @@ async def _scratch_engine(config: DaemonConfig) -> AsyncIterator[httpx.AsyncClie
         with trio.CancelScope(shield=True):
             await process.stdin.aclose()
             await process.wait()
-        shutil.rmtree(folder)
+        remove_path(folder)
 
 
 async def _answers(client: httpx.AsyncClient) -> bool:

@@ -60,6 +60,7 @@ _FSCONFIG_CMD_CREATE = 6
 _MOVE_MOUNT_F_EMPTY_PATH = 4
 _AT_SYMLINK_NOFOLLOW = 0x100
 _STATX_INO, _STATX_BTIME = 0x100, 0x800
+_STATX_MNT_ID = 0x1000
 _AT_FDCWD = -100
 _RENAME_NOREPLACE = 1
 _RENAME_EXCHANGE = 2
@@ -115,6 +116,13 @@ def identity_of(path: str) -> str:
     _check(_libc.statx(_AT_FDCWD, os.fsencode(path), _AT_SYMLINK_NOFOLLOW, _STATX_INO | _STATX_BTIME, status), path)
     mask, inode, seconds, nanoseconds = struct.unpack_from("=I28xQ40xqI", status)
     return f"{inode} {seconds}.{nanoseconds:09}" if mask & _STATX_BTIME and seconds else str(inode)
+
+
+def mount_id_of(path: str) -> int:
+    """Return the number that the mount of a path has in /proc/self/mountinfo. Links are followed."""
+    status = ctypes.create_string_buffer(256)
+    _check(_libc.statx(_AT_FDCWD, os.fsencode(path), 0, _STATX_MNT_ID, status), path)
+    return int(struct.unpack_from("=144xQ", status)[0])
 
 
 def exchange(first: str, second: str) -> None:

@@ -6,15 +6,15 @@ module too.
 
 from __future__ import annotations
 
-import shutil
 import tempfile
-from functools import partial
+from contextlib import suppress
 from pathlib import Path
 
 import trio
 
 from engine.lib.errors import DriverError
 from engine.lib.files import sync_path
+from engine.lib.removal import remove_path
 
 KEYS = "keys"
 LOG = "events.db"
@@ -57,7 +57,8 @@ class SwarmFolder:
         """Remove the log of a worker, which may have been a manager. Blocking. Raises OSError."""
         for path in self.path.iterdir():
             if path.is_dir():
-                shutil.rmtree(path, ignore_errors=True)
+                with suppress(OSError):
+                    remove_path(path)
             elif path.name not in (KEYS, DISPOSABLE):
                 path.unlink(missing_ok=True)
         self.unmark_disposable()
@@ -74,4 +75,6 @@ class SwarmFolder:
     async def remove(self) -> None:
         if self.path.exists():
             await trio.to_thread.run_sync(self.remove_log)  # first, so that no crash leaves it without its mark
-        await trio.to_thread.run_sync(partial(shutil.rmtree, self.path, ignore_errors=True))
+        with suppress(OSError):  # The folder itself may be a mount or a link, and then stays.
+            await trio.Path(self.path, KEYS).unlink(missing_ok=True)
+            await trio.Path(self.path).rmdir()

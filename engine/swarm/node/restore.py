@@ -13,7 +13,6 @@ Each verifies first, because a fork cannot be undone, and then only records `For
 from __future__ import annotations
 
 import logging
-import tempfile
 from pathlib import Path
 
 import trio
@@ -24,6 +23,7 @@ from engine.drivers.interfaces.network import NetworkReader
 from engine.drivers.interfaces.peers import PeerNetwork
 from engine.eventlog.store import StateStore
 from engine.lib.errors import DriverError, Reason, Rejected
+from engine.lib.removal import temporary_folder
 from engine.planning.swarm.membership import JOIN_S, InitSwarm
 from engine.swarm.identity import requested_root
 from engine.swarm.ids import new_history, new_peer
@@ -98,7 +98,7 @@ class SwarmRestorer:
             Rejected, DriverError, OSError: The backup or the addresses cannot be used.
         """
         store = self._store
-        with tempfile.TemporaryDirectory(dir=self._folder.path.parent, prefix="restoring-") as scratch:
+        with temporary_folder(self._folder.path.parent, "restoring-") as scratch:
             staged = await trio.to_thread.run_sync(stage_backup, path, Path(scratch))
             backup = await self._read(staged, unlock_key)
             addresses = backup.addresses(requested, await self._networks.interfaces())

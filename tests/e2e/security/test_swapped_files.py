@@ -18,8 +18,8 @@ import pytest
 from engine.cli.migration.importer import copy_files
 from engine.drivers.linux.libc import exchange
 from engine.drivers.linux.sandbox.launcher import Launcher
-from engine.drivers.linux.storage.tree.removal import remove_tree
 from engine.lib.errors import DriverError
+from engine.lib.removal import remove_tree
 from tests.support.engine import Engine
 
 pytestmark = pytest.mark.root

@@ -51,7 +51,7 @@ async def storage(xfs: Path) -> AsyncIterator[LinuxStorage]:
 async def test_a_read_write_layer_cannot_exceed_its_quota(xfs: Path, storage: LinuxStorage) -> None:
     """Each container has its own limit, beside those of volumes, also after a restart. Without the option there
     is none."""
-    assert quota.supported(str(xfs))
+    assert quota.supported(str(xfs), str(xfs))
     chain = await unpacked(storage, layer_of({"f": b"x"}))
     uppers = []
     for number, limit in enumerate((4 << 20, 8 << 20, 0)):
@@ -60,7 +60,7 @@ async def test_a_read_write_layer_cannot_exceed_its_quota(xfs: Path, storage: Li
         prepared = await again.rootfs.prepare(container_id, chain, volatile=False, limit_bytes=limit)
         uppers.append(Path(prepared.upper))
     volume = Path(await LocalVolumes(storage.layout, storage.workers).create(VolumeName("kept"), {"size": "6M"}))
-    assert quota.supported(str(xfs)), "asking again takes nobody's limit away"
+    assert quota.supported(str(xfs), str(xfs)), "asking again takes nobody's limit away"
 
     def written(upper: Path) -> int:
         for number in range(12):

@@ -10,7 +10,6 @@ import itertools
 import logging
 import math
 import os
-import shutil
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -27,6 +26,7 @@ from engine.drivers.linux.runtime.checkpoint_copies import CheckpointCopy
 from engine.drivers.linux.runtime.driver import LinuxRuntime
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.lib.errors import DriverError
+from engine.lib.removal import remove_path
 
 logger = logging.getLogger("ishmael.runtime")
 T = TypeVar("T")
@@ -69,7 +69,7 @@ class LinuxCheckpoints:
         if checkpoint.directory:
             await self._in_thread(CheckpointCopy(container_id, checkpoint).remove, checkpoint.directory)
         elif await self.exists(container_id, checkpoint):
-            await self._in_thread(partial(shutil.rmtree, checkpoint.path(self._folders.path(container_id))))
+            await self._in_thread(partial(remove_path, checkpoint.path(self._folders.path(container_id))))
 
     async def _dump(self, container_id: ContainerID, run: int, checkpoint: Checkpoint, *, exits: bool) -> None:
         folder = self._folders.path(container_id)

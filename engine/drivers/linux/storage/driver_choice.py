@@ -85,7 +85,7 @@ async def _probe_overlay(data_root: str) -> str:
     """Return the reason why no overlay can be mounted on the data root, or ""."""
     layout = DataRootLayout(data_root)
     with as_driver_error("storage driver"):
-        directory = layout.new_temporary("probe")
+        directory = layout.new_temporary("probe", into=layout.rootfs)
         lower, upper, work = (f"{directory}/{name}" for name in ("lower", "upper", "work"))
         for path in (directory, lower, upper, work):
             os.mkdir(path, 0o700)

@@ -2,16 +2,21 @@
 
 Owns paths (docs/internals/design/storage.md) and the trash: deleted trees are renamed into it at once, and the sweeper
 (store.py) deletes them later, so that no request waits for it. The constructor creates nothing.
+
+A rename cannot leave a mount or a btrfs subvolume. A folder that is one therefore gets its own `.tmp` and `.trash`, and
+`volumes` also its own `.kept` and `.snapshots`. No object has a name that begins with a dot.
 """
 
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import secrets
 
 import msgspec
 
+from engine.aggregates.values.data_root import DataFolder
 from engine.aggregates.values.ids import SHA256_DIGEST, ChainID, ContainerID, Digest
 from engine.drivers.linux import libc
 from engine.lib.errors import DriverError, ErrorKind
@@ -51,6 +56,10 @@ class DataRootLayout(msgspec.Struct, frozen=True):
         return f"{self.data_root}/cache-mounts"
 
     @property
+    def volumes(self) -> str:
+        return f"{self.data_root}/volumes"
+
+    @property
     def temporary(self) -> str:
         return f"{self.data_root}/tmp"
 
@@ -78,30 +87,93 @@ class DataRootLayout(msgspec.Struct, frozen=True):
             raise DriverError("storage", f"invalid id {snapshot!r}", kind=ErrorKind.INVALID)
         return f"{self.builds}/{snapshot}"
 
-    def new_temporary(self, prefix: str) -> str:
-        """Return a path for a new file or directory on the same file system, and create its parent."""
-        return f"{create_top_directory(self.temporary)}/{prefix}-{self.run}-{secrets.token_hex(8)}"
+    def reachable(self, name: str, directory: str) -> str:
+        """Return the folder `name`, such as `tmp`, to and from which the entries of a directory can be renamed.
+
+        Raises:
+            OSError: One of the two cannot be examined.
+        """
+        shared = f"{self.data_root}/{name}"
+        return shared if can_rename(shared, directory) else self._private(name, directory)
+
+    def _private(self, name: str, path: str) -> str:
+        top_folder = os.path.relpath(path, self.data_root).partition("/")[0]
+        return f"{self.data_root}/{top_folder}/.{name}"
+
+    def all_named(self, name: str) -> list[str]:
+        """Return every folder that `reachable` can return for a name. Most of them do not exist."""
+        private = (f"{self.data_root}/{folder}/.{name}" for folder in (*DataFolder, "tmp"))
+        return [f"{self.data_root}/{name}", *private]
+
+    def new_temporary(self, prefix: str, *, into: str = "") -> str:
+        """Return a path for a new file or directory, and create its parent.
+
+        Args:
+            prefix: The start of its name.
+            into: The directory into which it will be renamed, if any.
+        """
+        parent = self.reachable("tmp", into) if into else self.temporary
+        return f"{create_top_directory(parent)}/{prefix}-{self.run}-{secrets.token_hex(8)}"
 
     def discard(self, path: str) -> None:
-        """Rename into the trash. Does nothing if the path does not exist."""
-        if not os.path.isdir(self.trash):
-            os.makedirs(self.trash, DIRECTORY_MODE, exist_ok=True)
-        with contextlib.suppress(FileNotFoundError):
-            # Long names are shortened, because the suffix must fit too.
-            os.rename(path, f"{self.trash}/{os.path.basename(path)[:200]}-{secrets.token_hex(8)}")
+        """Rename into the trash of the path's file system. Does nothing if the path does not exist."""
+        try:
+            _move_to_trash(path, self.trash)
+        except OSError as error:
+            if error.errno != errno.EXDEV:
+                raise
+            _move_to_trash(path, self._private("trash", path))
 
-    def trash_is_empty(self) -> bool:
-        return not _children(self.trash)
+    def filled_trashes(self) -> list[str]:
+        """Return the trash folders that have entries. One on a failed disk does not keep the others full."""
+        filled = []
+        for trash in self.all_named("trash"):
+            with contextlib.suppress(OSError):
+                if _children(trash):
+                    filled.append(trash)
+        return filled
+
+    def prepare_scratch_folders(self) -> None:
+        """Create the folders for temporaries and trash, while there is room for them. Called at the start."""
+        for folder in DataFolder:
+            with contextlib.suppress(OSError):  # Their first use tries again.
+                trash = self.reachable("trash", f"{self.data_root}/{folder}")
+                os.makedirs(trash, DIRECTORY_MODE, exist_ok=True)
+        for directory in (self.temporary, self.content, self.layers, self.rootfs, self.cache_mounts):
+            with contextlib.suppress(OSError):
+                create_top_directory(self.reachable("tmp", directory))
 
     def abandon_temporaries(self) -> None:
         """Delete what an earlier run left unfinished. Called at the start."""
         if os.path.isdir(grounds := f"{self.data_root}/grounds"):  # Earlier versions kept empty directories there.
             self.discard(grounds)
-        with contextlib.suppress(OSError):  # Then `new_temporary` only returns a name. On a full disk it tries again.
-            create_top_directory(self.temporary)
-        for path in _children(self.temporary):
-            if not self.run or f"{self.run}-" not in os.path.basename(path):
-                self.discard(path)
+        for path in (path for folder in self.all_named("tmp") for path in _children(folder)):
+            name = os.path.basename(path)
+            is_current = bool(self.run) and f"{self.run}-" in name
+            if not is_current and name != ".trash":
+                with contextlib.suppress(OSError):  # A mount point stays. After other errors, the next start tries.
+                    self.discard(path)
+
+
+def _move_to_trash(path: str, trash: str) -> None:
+    if not os.path.isdir(trash):
+        os.makedirs(trash, DIRECTORY_MODE, exist_ok=True)
+    with contextlib.suppress(FileNotFoundError):
+        # Long names are shortened, because the suffix must fit too.
+        os.rename(path, f"{trash}/{os.path.basename(path)[:200]}-{secrets.token_hex(8)}")
+
+
+def can_rename(first: str, second: str) -> bool:
+    """Return whether entries can be renamed between two directories, which need not exist yet. Raises OSError."""
+    return _mount_and_device(first) == _mount_and_device(second)
+
+
+def _mount_and_device(directory: str) -> tuple[int, int]:
+    """Binds of one disk differ only in the mount, and btrfs subvolumes only in the device."""
+    try:
+        return libc.mount_id_of(directory), os.stat(directory).st_dev
+    except FileNotFoundError:
+        return _mount_and_device(os.path.dirname(os.path.abspath(directory)))
 
 
 def hex_of(digest: str) -> str:

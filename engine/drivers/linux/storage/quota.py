@@ -15,6 +15,7 @@ import struct
 from collections.abc import Iterator
 
 from engine.drivers.linux import libc
+from engine.drivers.linux.storage.paths import DataRootLayout
 from engine.lib.files import closing_fd
 
 _PARENTS = ("rootfs", "volumes", "snapshots", "kept", "tmp", "trash")
@@ -31,11 +32,11 @@ _ATTRIBUTES = struct.Struct("=5I8s")
 _INHERITED = 0x200
 
 
-def supported(data_root: str) -> bool:
-    """Whether trees below the data root can be limited. Tested with a project that has no files."""
+def supported(data_root: str, directory: str) -> bool:
+    """Whether trees in a directory of the data root can be limited. Tested with a project that has no files."""
     try:
         with _free_project(data_root) as project:
-            _set_limit(data_root, project, 0)
+            _set_limit(directory if os.path.lexists(directory) else data_root, project, 0)
     except OSError:
         return False
     return True
@@ -58,7 +59,7 @@ def _free_project(data_root: str) -> Iterator[int]:
     """
     with closing_fd(os.open(data_root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)) as fd:
         fcntl.flock(fd, fcntl.LOCK_EX)
-        parents = [f"{data_root}/{parent}" for parent in _PARENTS]
+        parents = [parent for name in _PARENTS for parent in DataRootLayout(data_root).all_named(name)]
         trees = [tree for parent in parents if os.path.isdir(parent) for tree in os.scandir(parent)]
         projects = [_project_of(tree.path) for tree in trees if tree.is_dir(follow_symlinks=False)]
         yield max([_project_of(data_root), *map(_project_of, parents), *projects]) + 1

@@ -31,7 +31,7 @@ from engine.lib.errors import DriverError
 _logger = logging.getLogger(__name__)
 
 SWEEP_INTERVAL_S = 5.0
-"""The interval between checks of the trash. If it is empty, a check reads one directory."""
+"""The interval between checks of the trash. If it is empty, a check starts no worker."""
 SWEEP_PATIENCE_S = 60.0
 """The maximum delay of sweeping while workers have tasks, because these need disk and CPU first (a pull after an
 `rmi`)."""
@@ -75,6 +75,7 @@ class LinuxStorage:
 
         It first deletes what an earlier run left unfinished. The caller must call `repair` before containers start.
         """
+        self.layout.prepare_scratch_folders()
         self.layout.abandon_temporaries()
         try:
             swept_at = trio.current_time()
@@ -100,11 +101,10 @@ class LinuxStorage:
             await self.build_trees.sync()
 
     async def _empty_trash(self, *, is_urgent: bool = False) -> int:
+        removed = 0
         async with self._emptying:
-            if self.layout.trash_is_empty():
-                return 0
-            trash = Bind(self.layout.trash, writable=True)
-            outcome = await self.workers.run(
-                EMPTY_DIRECTORY(directory=trash) if is_urgent else EMPTY_TRASH(trash=trash)
-            )
-        return outcome["removed"]
+            for path in await trio.to_thread.run_sync(self.layout.filled_trashes, abandon_on_cancel=True):
+                trash = Bind(path, writable=True)
+                call = EMPTY_DIRECTORY(directory=trash) if is_urgent else EMPTY_TRASH(trash=trash)
+                removed += (await self.workers.run(call))["removed"]
+        return removed

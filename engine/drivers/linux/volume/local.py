@@ -270,7 +270,7 @@ def make_directories(data_root: str, folder: str, owner: tuple[int, int], size_b
     """Create a volume's folder, limited to `size_bytes` unless that is 0, and its data directory for `owner`."""
     os.makedirs(os.path.dirname(folder), _ROOT_MODE, exist_ok=True)
     if size_bytes and not _has_data(folder):
-        if not quota.supported(data_root):
+        if not quota.supported(data_root, os.path.dirname(folder)):
             raise DriverError("create volume", NO_QUOTAS, kind=ErrorKind.INVALID)
         with contextlib.suppress(FileExistsError):
             os.mkdir(folder, _ROOT_MODE)

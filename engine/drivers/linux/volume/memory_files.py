@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import shutil
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -18,6 +17,7 @@ from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.supervisor import kernel
 from engine.lib.errors import DriverError
 from engine.lib.files import closing_fd
+from engine.lib.removal import remove_path
 
 _FOLDER_MODE = 0o710
 _TMPFS_MAGIC = 0x01021994
@@ -55,7 +55,8 @@ class LinuxMemoryFiles:
         return os.listdir(self._root) if self._root.exists() else ()
 
     def discard(self, owner: str) -> None:
-        shutil.rmtree(self._root / owner, ignore_errors=True)
+        with contextlib.suppress(OSError):
+            remove_path(self._root / owner)
         if not self.owners():
             with contextlib.suppress(OSError):  # the next `write` uses what is left
                 if self._root.is_mount():

@@ -107,8 +107,6 @@ class LinuxBuildTrees:
         self._uses_vfs = uses_vfs
         self._tasks = Slots(max(2, len(os.sched_getaffinity(0))))
         """Limits the workers: a graph may have thousands of vertices that are ready."""
-        self._unlisted: set[str] = set()
-        """Snapshots that are about to become cache mounts."""
         self._preloaded = PreloadedFiles()
 
     async def begin(
@@ -159,9 +157,8 @@ class LinuxBuildTrees:
         await self._edit(snapshot, (), [operations.FileAction(input=-1, copy=everything)], [source])
 
     async def cache_mounts(self) -> tuple[CacheMount, ...]:
-        directories = {
-            name: f"{self._layout.cache_mounts}/{name}" for name in sorted(names_in(self._layout.cache_mounts))
-        }
+        names = sorted(name for name in names_in(self._layout.cache_mounts) if len(name) == 64)
+        directories = {name: f"{self._layout.cache_mounts}/{name}" for name in names}
         sizes = await tree_sizes(self._workers, {name: f"{directory}/diff" for name, directory in directories.items()})
         mounts = []
         for mount_id, directory in directories.items():
@@ -198,7 +195,6 @@ class LinuxBuildTrees:
 
     async def _make_cache(self, name: str, directory: str, tree: Tree, selector: str) -> None:
         """Create a cache mount. If two calls create the same one at once, the first to finish wins."""
-        staging = hashlib.sha256(os.urandom(32)).hexdigest()
         action = operations.FileAction(
             input=-1, mkdir=operations.MakeDirectory(path=CACHE_PATH, mode=0o755, timestamp=-1)
         )
@@ -207,23 +203,25 @@ class LinuxBuildTrees:
                 src=selector or "/", dest=CACHE_PATH, mode=-1, timestamp=-1, create_dest=True, follow_symlink=True
             )
             action = operations.FileAction(input=-1, copy=everything)
-        self._unlisted.add(staging)
-        try:
-            await self.edit(staging, (), [action], [tree])
-            await self._place_cache(staging, name, directory)
-        finally:
-            self._unlisted.discard(staging)
-
-    async def _place_cache(self, staging: SnapshotID, name: str, directory: str) -> None:
         with as_driver_error("make cache mount"):
-            await trio.Path(f"{self._layout.snapshot(staging)}/{_NAME}").write_text(name)
-            await on_disk(os.makedirs, self._layout.cache_mounts, DIRECTORY_MODE, exist_ok=True)
+            staging = await on_disk(self._layout.new_temporary, "cache", into=self._layout.cache_mounts)
             try:
-                await on_disk(os.rename, self._layout.snapshot(staging), directory)
-            except OSError as error:
-                if error.errno not in (errno.EEXIST, errno.ENOTEMPTY):
-                    raise
-                await on_disk(self._layout.discard, self._layout.snapshot(staging))
+                await on_disk(self._make_at, staging, ())
+                await self._apply(staging, (), [action], [self._overlay(tree)])
+                await on_disk(self._place_cache, staging, name, directory)
+            finally:
+                await on_disk(self._layout.discard, staging)
+
+    def _place_cache(self, staging: str, name: str, directory: str) -> None:
+        self._layout.discard(f"{staging}/work")
+        with open(f"{staging}/{_NAME}", "w") as file:
+            file.write(name)
+        os.makedirs(self._layout.cache_mounts, DIRECTORY_MODE, exist_ok=True)
+        try:
+            os.rename(staging, directory)
+        except OSError as error:
+            if error.errno not in (errno.EEXIST, errno.ENOTEMPTY):
+                raise
 
     def secret_directory(self) -> contextlib.AbstractContextManager[SecretDirectory]:
         return open_secret_directory()
@@ -238,14 +236,19 @@ class LinuxBuildTrees:
     ) -> None:
         lowers = self.directories(below)
         async with self._new_snapshot(snapshot, lowers) as directory:
-            call = EDIT_TREE(
-                # Volatile, because an unfinished tree is not used again after a power failure.
-                target=Overlay(lowers, f"{directory}/diff", f"{directory}/work", volatile=True),
-                upper=_files_of(directory) if lowers else None,
-                sources=sources,
-                actions=[_action_fields(action) for action in actions],
-            )
-            await self._run(call)
+            await self._apply(directory, lowers, actions, sources)
+
+    async def _apply(
+        self, directory: str, lowers: tuple[str, ...], actions: Sequence[operations.FileAction], sources: list[Mounted]
+    ) -> None:
+        call = EDIT_TREE(
+            # Volatile, because an unfinished tree is not used again after a power failure.
+            target=Overlay(lowers, f"{directory}/diff", f"{directory}/work", volatile=True),
+            upper=_files_of(directory) if lowers else None,
+            sources=sources,
+            actions=[_action_fields(action) for action in actions],
+        )
+        await self._run(call)
 
     async def receive(
         self,
@@ -365,7 +368,7 @@ class LinuxBuildTrees:
         if existing is not None:
             return existing
         with as_driver_error("store layer"):
-            directory = self._layout.new_temporary("layer")
+            directory = self._layout.new_temporary("layer", into=self._layout.layers)
             size = b""
             with contextlib.suppress(FileNotFoundError):  # `pack` notes it if the blob omits nothing
                 size = _read_metadata(f"{self._layout.snapshot(snapshot)}/{_SIZE}")
@@ -452,7 +455,7 @@ class LinuxBuildTrees:
     ) -> dict[SnapshotID, ImportedLayer]:
         async with contextlib.AsyncExitStack() as cleanup:
             cleanup.enter_context(as_driver_error("pack layer"))
-            paths = [self._layout.new_temporary("diff") for _ in snapshots]
+            paths = [self._layout.new_temporary("diff", into=self._layout.content) for _ in snapshots]
             requests: list[DiffArchiveFields[Mounted]] = []
             for snapshot, path in zip(snapshots, paths, strict=True):
                 cleanup.push_async_callback(on_disk, self._layout.discard, path)
@@ -500,7 +503,7 @@ class LinuxBuildTrees:
     async def snapshots(self) -> tuple[SnapshotID, ...]:
         with as_driver_error("list steps"):
             names = names_in(self._layout.builds)
-        return tuple(sorted(name for name in names if len(name) == 64 and name not in self._unlisted))
+        return tuple(sorted(name for name in names if len(name) == 64))
 
     async def usages(self, snapshots: Sequence[SnapshotID]) -> Mapping[SnapshotID, int]:
         return await tree_sizes(
@@ -521,12 +524,14 @@ class LinuxBuildTrees:
     # ---------------------------------------------------------------------------------------------------------
 
     def _make(self, snapshot: SnapshotID, lowers: Sequence[str]) -> str:
-        """Create a snapshot's directory.
+        create_top_directory(self._layout.builds)
+        return self._make_at(self._layout.snapshot(snapshot), lowers)
+
+    def _make_at(self, directory: str, lowers: Sequence[str]) -> str:
+        """Create the directory of a snapshot or a cache mount.
 
         Its root takes the attributes of the root below, because an overlay shows those of its upper directory.
         """
-        directory = self._layout.snapshot(snapshot)
-        create_top_directory(self._layout.builds)
         os.mkdir(directory, DIRECTORY_MODE)
         os.mkdir(f"{directory}/work", 0o700)
         os.mkdir(f"{directory}/diff", LAYER_ROOT_MODE)
@@ -553,10 +558,11 @@ class LinuxBuildTrees:
         if self._uses_vfs:
             message = "building images needs the storage driver overlay2: not supported with vfs"
             raise DriverError("build", message, kind=ErrorKind.NOT_IMPLEMENTED)
-        directories: dict[int, str] = {}  # by inode: a snapshot and its layer count once, as the upper of them
+        directories: dict[tuple[int, int], str] = {}  # by inode: a snapshot and its layer count once, as the upper one
         for snapshot, path in reversed(list(zip(tree, self._paths(tree), strict=True))):
             try:
-                directories.setdefault(os.stat(path).st_ino, path)
+                status = os.stat(path)
+                directories.setdefault((status.st_dev, status.st_ino), path)
             except OSError as error:
                 raise DriverError("build", f"layer {snapshot} no longer exists", kind=ErrorKind.NOT_FOUND) from error
         if len(directories) > LAYERS_MAX:

@@ -12,7 +12,7 @@ import os
 
 from engine.aggregates.values.ids import ChainID
 from engine.drivers.linux import libc
-from engine.drivers.linux.storage.paths import DIRECTORY_MODE, DataRootLayout, hex_of
+from engine.drivers.linux.storage.paths import DIRECTORY_MODE, DataRootLayout, can_rename, hex_of
 
 _BORROWER = "borrower"
 """A link beside the snapshot's `diff` to the layer, which need not exist."""
@@ -23,7 +23,10 @@ def lend(layout: DataRootLayout, snapshot: str, layer: ChainID, directory: str) 
 
     Returns:
         False if the snapshot is already lent to another layer, because an overlay takes a directory only once.
+        Also if builds or layers are on another disk, because the links are relative, and the files are moved later.
     """
+    if any(map(os.path.islink, (layout.builds, layout.layers))) or not can_rename(layout.builds, layout.layers):
+        return False
     borrower_link = f"{layout.snapshot(snapshot)}/{_BORROWER}"
     target = f"../../layers/{hex_of(layer)}"
     with contextlib.suppress(FileExistsError):
@@ -38,9 +41,12 @@ def lend(layout: DataRootLayout, snapshot: str, layer: ChainID, directory: str) 
 def discard_snapshot(layout: DataRootLayout, snapshot: str) -> None:
     """Leave the files to the layer that has borrowed them, and discard the rest. Idempotent. Raises OSError."""
     directory = layout.snapshot(snapshot)
-    borrowed = f"{directory}/{_BORROWER}/diff"
     with contextlib.suppress(FileNotFoundError):
+        layer = os.path.basename(os.readlink(f"{directory}/{_BORROWER}"))
+        borrowed = f"{layout.layers}/{layer}/diff"
         if os.path.islink(borrowed) and os.readlink(borrowed) == _link_to(snapshot):
+            if not can_rename(layout.builds, layout.layers):
+                return  # One of them has moved to another disk since. The files stay here as long as the layer exists.
             libc.exchange(f"{directory}/diff", borrowed)
     layout.discard(directory)
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import shutil
 import stat
 from collections.abc import Mapping, Sequence
 
@@ -32,6 +31,7 @@ from engine.drivers.linux.storage.tree.copying import Copy, copy_attributes
 from engine.drivers.linux.storage.workers import DIFF_ARCHIVE, LIST_CHANGES, Workers, new_output_file
 from engine.lib.concurrency.disk_thread import on_disk
 from engine.lib.errors import DriverError, ErrorKind
+from engine.lib.removal import remove_path
 
 _INIT_DIRECTORIES = ("dev", "dev/pts", "dev/shm", "etc", "proc", "sys")
 _INIT_FILES = ("dev/console", "etc/hosts", "etc/resolv.conf")
@@ -89,8 +89,7 @@ class LinuxRootFilesystems(Roots):
             else:
                 # The kernel puts this mark into the work directory of a volatile overlay, and refuses to mount the
                 # overlay again.
-                with contextlib.suppress(FileNotFoundError):
-                    shutil.rmtree(f"{directory}/work/work/incompat")
+                remove_path(f"{directory}/work/work/incompat")
         add_mount_id(self._layout, "overlay2", container_id)
         return lowers
 
@@ -140,7 +139,7 @@ async def archived_diff(
 ) -> ImportedLayer:
     """Store the changes in a container's tree as a layer's blob."""
     with as_driver_error("commit"):
-        destination = layout.new_temporary("diff")
+        destination = layout.new_temporary("diff", into=layout.content)
         output = await on_disk(new_output_file, destination)
     try:
         async with workers.limiter:
@@ -162,9 +161,9 @@ def _make_layer(layout: DataRootLayout, directory: str, lowers: tuple[str, ...],
     `upper` takes the attributes of the root below, because the container sees them as those of `/`. The list of
     `lowers` is stored next to it for `changes`, which gets only the container's id.
     """
-    temporary = layout.new_temporary("rootfs")
+    temporary = layout.new_temporary("rootfs", into=layout.rootfs)
     os.mkdir(temporary, DIRECTORY_MODE)
-    if limit_bytes and quota.supported(layout.data_root):
+    if limit_bytes and quota.supported(layout.data_root, temporary):
         quota.limit(temporary, layout.data_root, limit_bytes)
     os.mkdir(f"{temporary}/work", 0o700)
     os.mkdir(f"{temporary}/upper")
@@ -197,7 +196,7 @@ def _make_mount_points(layout: DataRootLayout, layer: str, image: Sequence[str] 
     if os.path.isdir(layer):
         return f"{layer}/diff"
     os.makedirs(layout.layers, DIRECTORY_MODE, exist_ok=True)
-    temporary = layout.new_temporary("init")
+    temporary = layout.new_temporary("init", into=layout.layers)
     root = f"{temporary}/diff"
     for path in ("", *_INIT_DIRECTORIES):
         os.makedirs(f"{root}/{path}")

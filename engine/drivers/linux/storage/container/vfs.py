@@ -84,7 +84,7 @@ class VfsRootFilesystems(Roots):
 
 def _new_root_directory(layout: DataRootLayout, lowers: Sequence[str]) -> str:
     """Create a temporary directory for a root. `lowers` is stored in it for calls that get only the container's id."""
-    temporary = layout.new_temporary("rootfs")
+    temporary = layout.new_temporary("rootfs", into=layout.rootfs)
     os.makedirs(f"{temporary}/upper", DIRECTORY_MODE)
     with open(f"{temporary}/lowers", "w") as file:
         file.write("\n".join(lowers))

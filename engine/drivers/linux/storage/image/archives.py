@@ -248,7 +248,7 @@ class LinuxImageArchives:
     @asynccontextmanager
     async def _temporary(self, operation: str) -> AsyncIterator[str]:
         with as_driver_error(operation):
-            directory = self._layout.new_temporary(operation)
+            directory = self._layout.new_temporary(operation, into=self._layout.content)
             await on_disk(os.mkdir, directory, 0o700)
         try:
             yield directory

@@ -192,7 +192,7 @@ class _Writer:
         self.size = 0
         self._keeps_partial = resumed is not None
         if resumed is None:
-            self._path = layout.new_temporary("blob")
+            self._path = layout.new_temporary("blob", into=layout.content)
             self.fd = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
         else:
             os.makedirs(layout.partial, DIRECTORY_MODE, exist_ok=True)

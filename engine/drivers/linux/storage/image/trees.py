@@ -92,7 +92,7 @@ class Trees:
     async def _new_directory(self) -> AsyncIterator[str]:
         """Yield a directory with an empty `diff`. It is discarded if the block fails."""
         with as_driver_error("unpack"):
-            directory = self._layout.new_temporary("layer")
+            directory = self._layout.new_temporary("layer", into=self._layout.layers)
             await trio.to_thread.run_sync(os.mkdir, directory, DIRECTORY_MODE, limiter=self._limiter)
         try:
             with as_driver_error("unpack"):

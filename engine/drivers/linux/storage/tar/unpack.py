@@ -31,11 +31,11 @@ from engine.drivers.linux.storage.tar.reader import (
     TarReader,
 )
 from engine.drivers.linux.storage.tree.overlay_view import is_whiteout
-from engine.drivers.linux.storage.tree.removal import remove_tree
 from engine.drivers.linux.storage.tree.spilling import Table
 from engine.drivers.linux.storage.tree.walking import PATH_MAX, open_below
 from engine.drivers.linux.storage.tree.xattrs import OPAQUE_XATTR, UNPRIVILEGED, is_data, is_private
 from engine.lib.files import closing_fd
+from engine.lib.removal import remove_tree
 
 WHITEOUT_PREFIX = b".wh."
 WHITEOUT_META_PREFIX = b".wh..wh."

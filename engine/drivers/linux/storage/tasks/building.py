@@ -29,11 +29,11 @@ from engine.drivers.linux.storage.tasks.users import checked_id, parse_group, pa
 from engine.drivers.linux.storage.tree.build_copy import DIRECTORY_MODE, UNCHANGED, Attributes, Copier
 from engine.drivers.linux.storage.tree.digest import TreeDigest
 from engine.drivers.linux.storage.tree.file_contents import read_file, read_small_files
-from engine.drivers.linux.storage.tree.removal import remove_tree
 from engine.drivers.linux.storage.tree.rooted import LayerRoot, NotRegularError, Root, split, walk
 from engine.drivers.linux.storage.tree.selecting import matches, new_mode, selection
 from engine.drivers.linux.storage.tree.vanishing import skip_if_vanished
 from engine.lib.files import closing_fd
+from engine.lib.removal import remove_tree
 
 _USER_FILE_BYTES_MAX = 10 << 20
 

@@ -15,7 +15,7 @@ import os
 from engine.drivers.linux import libc
 from engine.drivers.linux.storage.tasks.fields import DiscardFillFields, FillFields
 from engine.drivers.linux.storage.tree.copying import Copy, copy_directory_attributes, copy_entries
-from engine.drivers.linux.storage.tree.removal import remove_tree
+from engine.lib.removal import remove_tree
 
 STAGING = b".ishmael-fill"
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC

@@ -9,7 +9,6 @@ Source: moby/buildkit source/git/source.go, util/gitutil.
 from __future__ import annotations
 
 import os
-import shutil
 import string
 import subprocess
 from contextlib import suppress
@@ -17,6 +16,7 @@ from urllib.parse import urlsplit
 
 from engine.drivers.linux.sandbox.protocol import TaskError
 from engine.drivers.linux.storage.tasks.fields import CheckoutFields, CommitInfo
+from engine.lib.removal import remove_path
 
 SILENCE_S = 60
 """A transfer fails if the server sends less than a kilobyte per second for this long."""
@@ -186,9 +186,8 @@ def _set_times(directory: str, time_ns: int) -> None:
 def _remove_git(directory: str, keep: bool) -> None:
     """Remove all of `.git`, or only the files that differ between two checkouts of the same commit."""
     if not keep:
-        shutil.rmtree(f"{directory}/.git", ignore_errors=True)
+        remove_path(f"{directory}/.git")
         return
     for name in ("FETCH_HEAD", "ORIG_HEAD", "logs"):
-        with suppress(FileNotFoundError, NotADirectoryError):
-            path = f"{directory}/.git/{name}"
-            shutil.rmtree(path) if os.path.isdir(path) else os.unlink(path)
+        with suppress(NotADirectoryError):
+            remove_path(f"{directory}/.git/{name}")

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 
 from engine.drivers.linux.storage.tasks.fields import DirectoryFields, Removal, TrashFields
-from engine.drivers.linux.storage.tree.removal import remove_tree
+from engine.lib.removal import remove_tree
 
 _NICENESS = 10
 """Low priority, because nothing waits for it."""

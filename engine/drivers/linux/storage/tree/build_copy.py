@@ -17,10 +17,10 @@ from functools import partial
 from engine.drivers.linux.sandbox.protocol import TaskError
 from engine.drivers.linux.storage.tree.copying import copy_content, copy_xattrs
 from engine.drivers.linux.storage.tree.forking import Job, run_all
-from engine.drivers.linux.storage.tree.removal import remove_tree
 from engine.drivers.linux.storage.tree.rooted import Root, joined, split, visible_entries
 from engine.drivers.linux.storage.tree.spilling import Table, inode_of
 from engine.lib.files import closing_fd
+from engine.lib.removal import remove_tree
 
 DIRECTORY_MODE = 0o755
 UNCHANGED = -1

@@ -13,10 +13,10 @@ import stat
 from collections.abc import Callable, Iterator
 
 from engine.drivers.linux.sandbox.protocol import TaskError
-from engine.drivers.linux.storage.tree.removal import remove_tree
 from engine.drivers.linux.storage.tree.xattrs import OVERLAY_PREFIX, is_private
 from engine.drivers.linux.supervisor.confinement.plans import IdMaps, IdRanges
 from engine.lib.files import closing_fd
+from engine.lib.removal import remove_tree
 
 _COPY_BYTES = 1 << 24
 _SMALL_BYTES = 32 << 10

@@ -23,7 +23,6 @@ from typing import BinaryIO
 
 from engine.drivers.linux import libc
 from engine.drivers.linux.storage.tree.copying import Copy, copy_attributes, copy_extents
-from engine.drivers.linux.storage.tree.removal import remove_tree
 from engine.drivers.linux.storage.tree.spilling import Table, inode_of
 from engine.drivers.linux.storage.tree.walking import (
     CHANGED_MEANWHILE,
@@ -34,6 +33,7 @@ from engine.drivers.linux.storage.tree.walking import (
     open_below,
 )
 from engine.drivers.linux.supervisor.kernel import filesystem_type
+from engine.lib.removal import remove_tree
 
 LINKS_MAX = 65_000
 """The names that a file can have on ext4."""

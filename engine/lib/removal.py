@@ -1,0 +1,88 @@
+"""The one module that deletes trees (tests/architecture/test_deletion.py).
+
+Inside a tree it follows no symbolic link and enters no mount, because what lies behind either is somebody else's. It
+loads nothing but the standard library, because workers import it. The functions block.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from itertools import islice
+
+from engine.lib.files import closing_fd
+
+_LISTED_DIR = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+_DEPTH_MAX = 250
+_REMOVED_AT_ONCE = 20_000
+
+
+@contextmanager
+def temporary_folder(parent: str | os.PathLike[str], prefix: str) -> Iterator[str]:
+    """Yield a new private folder in `parent`, and delete it at the end of the block. Raises OSError."""
+    path = os.path.join(parent, prefix + os.urandom(8).hex())
+    os.mkdir(path, 0o700)
+    try:
+        yield path
+    finally:
+        remove_path(path)
+
+
+def remove_path(path: str | os.PathLike[str]) -> None:
+    """Delete a tree, a file or a link, if it exists.
+
+    Raises:
+        OSError: See `remove_tree`.
+    """
+    parent, name = os.path.split(os.path.abspath(path))
+    try:
+        os.unlink(path)
+    except FileNotFoundError:
+        return
+    except IsADirectoryError:
+        with closing_fd(os.open(parent, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)) as directory:
+            remove_tree(directory, os.fsencode(name))
+
+
+def remove_tree(directory: int, base: bytes) -> None:
+    """Delete the tree `base` in an open directory. It may have any depth.
+
+    Raises:
+        OSError: An entry cannot be deleted, and the rest of the tree stays. The error is EBUSY for a mount point.
+    """
+    _remove_directory(directory, base, None, 0)
+
+
+def _remove_directory(parent: int, name: str | bytes, top: int | None, depth: int) -> None:
+    # rmdir(2) answers EBUSY for a mount point before it looks for entries, also for a bind of the same file system.
+    # The directory is opened first, so that a mount which arrives after this test is not entered either.
+    with closing_fd(os.open(name, _LISTED_DIR, dir_fd=parent)) as fd:
+        try:
+            os.rmdir(name, dir_fd=parent)
+        except OSError as error:
+            if error.errno not in (errno.ENOTEMPTY, errno.EEXIST):
+                raise
+        else:
+            return
+        _empty(fd, fd if top is None else top, depth)
+    os.rmdir(name, dir_fd=parent)
+
+
+def _empty(fd: int, top: int, depth: int) -> None:
+    # A container can nest directories without limit, so very deep ones are moved to the top and deleted from there.
+    while True:
+        with os.scandir(fd) as entries:
+            children = [
+                (entry.name, entry.is_dir(follow_symlinks=False)) for entry in islice(entries, _REMOVED_AT_ONCE)
+            ]
+        for name, is_directory in children:
+            if not is_directory:
+                os.unlink(name, dir_fd=fd)
+            elif depth == _DEPTH_MAX:
+                os.rename(name, os.urandom(16).hex(), src_dir_fd=fd, dst_dir_fd=top)
+            else:
+                _remove_directory(fd, name, top, depth + 1)
+        if len(children) < (_REMOVED_AT_ONCE if depth else 1):
+            return
