@@ -130,7 +130,7 @@ async def test_a_copy_contains_the_tree_as_it_was_during_the_freeze(
 
 async def test_a_repeated_swap_does_not_swap_back(linux: SnapshotFiles, data: Path, tmp_path: Path) -> None:
     (data / "file").write_text("old")
-    await linux.copy([TreeCopy("one", DB)], Progress())
+    await linux.copy([TreeCopy("one", DB, is_for_swap=True)], Progress())
     (data / "file").write_text("new")
     for _ in range(2):
         await linux.swap("one", DB)
@@ -210,3 +210,23 @@ async def test_a_growing_volume_does_not_take_the_last_space_of_the_disk(
     grow = freeze_after(lambda: (data / "film").write_bytes(bytes(12 << 20)))
     with pytest.raises(DriverError, match="no space left on device"):
         await linux.copy([TreeCopy("one", DB)], Progress(), grow)
+
+
+async def test_snapshots_share_files_with_each_other_but_never_with_the_volume(
+    linux: SnapshotFiles, data: Path, tmp_path: Path
+) -> None:
+    one, two = (tmp_path / "snapshots" / name / "_data" for name in ("one", "two"))
+    for name in ("same", "changed"):
+        (data / name).write_text("old")
+    await trio.sleep(1.1)  # Younger files are never taken for unchanged.
+    await linux.copy([TreeCopy("one", DB)], Progress(), contextlib.nullcontext)
+    (data / "changed").write_text("new")
+    await linux.copy([TreeCopy("two", DB, "one")], Progress(), contextlib.nullcontext)
+    assert (one / "same").samefile(two / "same")
+    assert [(tree / "changed").read_text() for tree in (one, two)] == ["old", "new"]
+
+    with pytest.raises(DriverError, match="may share files"):
+        await linux.swap("two", DB)
+    await linux.copy([TreeCopy("restore", from_snapshot_id="two")], Progress())
+    await linux.swap("restore", DB)
+    assert (data / "same").stat().st_nlink == 1

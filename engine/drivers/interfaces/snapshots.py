@@ -18,14 +18,16 @@ class TreeCopy(NamedTuple):
     """A new snapshot and its source, which is a volume, a folder or another snapshot.
 
     Attributes:
-        from_snapshot_id: Without `source`, the snapshot to copy. For a folder, one that shares its unchanged files.
+        from_snapshot_id: Without `source`, the snapshot to copy. Otherwise one that shares its unchanged files.
         limit_bytes: The quota of the copy, for a volume that will get it; 0 for none.
+        is_for_swap: A volume will get the copy, so it shares no file. Neither does any copy of a snapshot.
     """
 
     snapshot_id: str
     source: VolumeName | Folder | None = None
     from_snapshot_id: str = ""
     limit_bytes: int = 0
+    is_for_swap: bool = False
 
 
 @dataclasses.dataclass

@@ -42,7 +42,7 @@ class VolumeRestore:
 
     async def prepare(self, progress: Progress, cause: Cause) -> Sizes:
         if self.sources:
-            await self.reactor.copy(self.requests, self.sources, progress, cause, with_limits=True)
+            await self.reactor.copy(self.requests, self.sources, progress, cause, is_for_swap=True)
         return await self.volumes.usages(list(self.existing))
 
     async def save(self, progress: Progress) -> Sizes:

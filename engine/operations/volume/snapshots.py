@@ -191,7 +191,7 @@ class SnapshotOperations:
         requests = [self._request(f"{volume.name}@{name}", volume, volume, terms) for volume in volumes]
         self._reactor.freezer.check(map(data_in, volumes))
         async with self._begun(requests, cause):
-            sizes = await self._reactor.copy(requests, volumes, progress, cause, with_limits=False)
+            sizes = await self._reactor.copy(requests, volumes, progress, cause, is_for_swap=False)
             self._check_sources(volumes)
             reports = [
                 ReportSnapshotCreated(reference=request.reference, size_bytes=size)
@@ -321,7 +321,7 @@ class SnapshotOperations:
         reference = f"{volume.name}@{self.new_name('clone-', [volume.name])}"
         request = CreateSnapshot(reference=reference, at=volume.at, spec=spec)
         async with self._begun([request], cause):
-            await self._reactor.copy([request], [source], Progress(), cause, with_limits=True)
+            await self._reactor.copy([request], [source], Progress(), cause, is_for_swap=True)
             self._check_sources([source])
             await self._swap([request], {}, cause, volume)
             await self._wait_for_swaps([reference])

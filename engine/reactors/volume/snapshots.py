@@ -22,7 +22,7 @@ from engine.aggregates.snapshot import (
     SnapshotState,
     SnapshotStatus,
 )
-from engine.aggregates.values.volume.folders import Folder, Volume
+from engine.aggregates.values.volume.folders import Data, Folder, Volume
 from engine.aggregates.volume import VolumeState
 from engine.drivers.interfaces.snapshots import Progress, SnapshotFiles, TreeCopy
 from engine.eventlog.store import StateStore, follow_states
@@ -61,18 +61,20 @@ class SnapshotReactor:
         progress: Progress,
         cause: Cause,
         *,
-        with_limits: bool,
+        is_for_swap: bool,
     ) -> Sequence[int]:
         """Copy each source for its request, and return the sizes. Either all sources are snapshots, or none."""
         copies = []
         for request, source in zip(requests, sources, strict=True):
             spec = request.spec
-            copy = TreeCopy(spec.snapshot_id, limit_bytes=binary_bytes(spec.limit) if with_limits and spec.limit else 0)
+            limit_bytes = binary_bytes(spec.limit) if is_for_swap and spec.limit else 0
+            copy = TreeCopy(spec.snapshot_id, limit_bytes=limit_bytes, is_for_swap=is_for_swap)
             if isinstance(source, VolumeState):
                 await wait_for_snapshots(self._store, [Volume(source.name)])
                 # A volume's directory is created at its first use.
                 await self._mounts.create_directory(source)
-                copies.append(copy._replace(source=source.name))
+                previous = "" if is_for_swap else self._previous(Volume(source.name))
+                copies.append(copy._replace(source=source.name, from_snapshot_id=previous))
             elif isinstance(source, Folder):
                 copies.append(self._of_folder(spec.snapshot_id, source))
             else:
@@ -88,8 +90,13 @@ class SnapshotReactor:
         return await self._files.copy(copies, progress, nullcontext) if copies else ()
 
     def _of_folder(self, snapshot_id: str, folder: Folder) -> TreeCopy:
-        earlier = [state for state in self._store.views.snapshots.all_ready() if state.data == folder]
-        return TreeCopy(snapshot_id, folder, earlier[-1].spec.snapshot_id if earlier else "")
+        return TreeCopy(snapshot_id, folder, self._previous(folder))
+
+    def _previous(self, data: Data) -> str:
+        """Return the id of the snapshot with which a new one shares unchanged files, or ""."""
+        ready = self._store.views.snapshots.all_ready()
+        earlier = [state for state in ready if state.data == data and _may_share(state)]
+        return earlier[-1].spec.snapshot_id if earlier else ""
 
     async def unpack(
         self, requests: Mapping[str, CreateSnapshot | None], archive: AsyncIterator[bytes], cause: Cause
@@ -186,9 +193,14 @@ def _is_not_swapping(state: SnapshotState) -> bool:
     return state.status is not SnapshotStatus.SWAPPING
 
 
+def _may_share(state: SnapshotState) -> bool:
+    """Return whether a snapshot is a copy of its own volume or folder, and so is never swapped with a volume."""
+    return isinstance(state.data, Folder) or state.spec.source == state.volume
+
+
 def _reads(reader: SnapshotState, state: SnapshotState) -> bool:
-    """Return whether the files of a folder's snapshot are being restored, or may be shared with a new snapshot."""
-    if isinstance(state.data, Volume) or reader.data != state.data:
+    """Return whether the files of a snapshot are being restored in place, or may be shared with a new snapshot."""
+    if reader.data != state.data or not _may_share(reader):
         return False
     is_restoring = reader.status is SnapshotStatus.SWAPPING and reader.spec.source == state.reference
     return is_restoring or reader.status in (SnapshotStatus.COPYING, SnapshotStatus.HOLDING)

@@ -3,8 +3,8 @@
 A snapshot's folder has the layout of a volume's, so that the two can be exchanged. A link `origin` in it has the id for
 which it was made. It moves with the folder, and so tells whether the exchange has happened.
 
-The snapshots of a bind folder are never exchanged, and so can share unchanged files as hard links. A file `versions`
-lists the originals that their files equal.
+Snapshots that are never exchanged share unchanged files as hard links. Only they have a file `versions`, which lists
+the originals that their files equal.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from engine.drivers.linux.sandbox.trees import Bind, Mounted, encode_id_map
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.measuring import tree_sizes
 from engine.drivers.linux.storage.paths import DataRootLayout
-from engine.drivers.linux.storage.tasks.fields import FolderFields, RevertFields
+from engine.drivers.linux.storage.tasks.fields import FolderFields, RevertFields, SharingFields
 from engine.drivers.linux.storage.workers import (
     ARCHIVE_VOLUME,
     COMPARE_SNAPSHOT,
@@ -51,6 +51,7 @@ from engine.lib.files import sync_path
 RESERVE_BYTES = 64 << 20
 """A copy must leave this much of the disk, for the log and for the containers."""
 _ORIGIN = "origin"
+_VERSIONS = "versions"
 _FICLONE = 0x40049409
 _CHUNK_BYTES = 256 << 10
 
@@ -173,6 +174,8 @@ class LinuxSnapshotFiles:
     def _swap(self, snapshot_id: str, volume_folder: str, *, back: bool) -> None:
         is_swapped = _origin_of(volume_folder) == snapshot_id
         if is_swapped == back:
+            if _VERSIONS in os.listdir(self._folder(snapshot_id)):  # A container would write to other snapshots.
+                raise DriverError("restore volume", "the copy may share files with a snapshot", kind=ErrorKind.INVALID)
             make_directories(self._layout.data_root, volume_folder, self._owner, 0)
             libc.exchange(self._folder(snapshot_id), volume_folder)
 
@@ -206,19 +209,25 @@ class LinuxSnapshotFiles:
                 yield bytes(chunk)
             await worker.outcome()
 
-    def _trees(self, copy: TreeCopy, target: str) -> tuple[Mounted, Mounted, FolderFields[Mounted] | None]:
-        if not isinstance(copy.source, Folder):
-            source = self._tree(copy.source) if copy.source else self._files(copy.from_snapshot_id)
-            return source, Bind(target, writable=True), None
-        previous, parent = copy.from_snapshot_id, self._snapshots if copy.from_snapshot_id else ""
-        fields = FolderFields[Mounted](
-            path=copy.source.name,
-            identity=copy.source.identity,
-            limit_bytes=self._folder_bytes_max,
+    def _trees(
+        self, copy: TreeCopy, target: str
+    ) -> tuple[Mounted, Mounted, FolderFields | None, SharingFields[Mounted] | None]:
+        if copy.source is None:
+            return self._files(copy.from_snapshot_id), Bind(target, writable=True), None, None
+        if copy.is_for_swap:
+            return self._tree(copy.source), Bind(target, writable=True), None, None
+        folder = None
+        if isinstance(copy.source, Folder):
+            folder = FolderFields(
+                path=copy.source.name, identity=copy.source.identity, limit_bytes=self._folder_bytes_max
+            )
+        previous = copy.from_snapshot_id
+        parent = self._snapshots if previous else ""
+        sharing = SharingFields[Mounted](
             versions=new_output_file(self._versions(copy.snapshot_id).source),
             previous=(self._files(previous, parent), self._versions(previous)) if previous else None,
         )
-        return self._tree(copy.source), Bind(target, writable=True, shared_parent=parent), fields
+        return self._tree(copy.source), Bind(target, writable=True, shared_parent=parent), folder, sharing
 
     def _comparison(
         self, snapshot_id: str, present: VolumeName | Folder, *, writable: bool = False
@@ -240,7 +249,7 @@ class LinuxSnapshotFiles:
         return Bind(path, writable=bool(shared_parent), follow_links=False, shared_parent=shared_parent)
 
     def _versions(self, snapshot_id: str) -> Bind:
-        return Bind(f"{self._folder(snapshot_id)}/versions", optional=True)
+        return Bind(f"{self._folder(snapshot_id)}/{_VERSIONS}", optional=True)
 
     def _folder(self, snapshot_id: str) -> str:
         assert snapshot_id.isalnum(), "the engine generates these ids"

@@ -448,20 +448,28 @@ class ImportTreeFields(TypedDict, Generic[Tree]):
     target: Tree
 
 
-class FolderFields(TypedDict, Generic[Tree]):
+class FolderFields(TypedDict):
     """What the snapshot of a folder needs besides its source and its target.
 
     Attributes:
         path: The folder's path on the host, for messages.
         identity: What `libc.identity_of` must return for it, possibly followed by ` on ` and its file system.
         limit_bytes: The disk space that its files may take.
-        versions: An empty file, which gets the list of unchanged files for the next snapshot.
-        previous: The previous snapshot, on the target's mount, and its list.
     """
 
     path: str
     identity: str
     limit_bytes: int
+
+
+class SharingFields(TypedDict, Generic[Tree]):
+    """What a snapshot needs to share unchanged files with the previous and the next one.
+
+    Attributes:
+        versions: An empty file, which gets the list of unchanged files for the next snapshot.
+        previous: The previous snapshot, on the target's mount, and its list.
+    """
+
     versions: Tree
     previous: tuple[Tree, Tree] | None
 
@@ -470,13 +478,13 @@ class CopyVolumesFields(TypedDict, Generic[Tree]):
     """Copies of volumes, folders or snapshots.
 
     Attributes:
-        trees: The trees to copy, each as (the source, an empty directory, more for a folder).
+        trees: The trees to copy, each as (the source, an empty directory, more for a folder, more for sharing).
         is_live: Containers may be changing the sources.
         room_bytes: The disk space that the copies may take.
         has_reflinks: Copies within the targets' file system take no space.
     """
 
-    trees: list[tuple[Tree, Tree, FolderFields[Tree] | None]]
+    trees: list[tuple[Tree, Tree, FolderFields | None, SharingFields[Tree] | None]]
     is_live: bool
     room_bytes: int
     has_reflinks: bool

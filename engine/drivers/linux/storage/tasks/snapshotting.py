@@ -50,17 +50,17 @@ def copy_volumes(fields: CopyVolumesFields[str]) -> list[int]:
 
     with ExitStack() as files:
         mirrors, lists, needed_bytes, new_bytes = [], [], 0, 0
-        for source, target, folder in fields["trees"]:
+        for source, target, folder, sharing in fields["trees"]:
             previous = None
             if folder is not None:
                 _check_identity(source, folder["identity"])
-                if folder["previous"] and (lines := _read_versions(files, folder["previous"][1])):
-                    previous = (folder["previous"][0], lines)
+            if sharing and sharing["previous"] and (lines := _read_versions(files, sharing["previous"][1])):
+                previous = (sharing["previous"][0], lines)
             takes_room = not fields["has_reflinks"] or os.stat(source).st_dev != os.stat(target).st_dev
             reserve_bytes = _free_bytes(target) - fields["room_bytes"] if takes_room else None
             check = partial(_check_limits, folder, target, reserve_bytes)
             mirrors.append(Mirror(source, target, on_copied, previous, check))
-            lists.append(files.enter_context(open(folder["versions"], "wb")) if folder else None)
+            lists.append(files.enter_context(open(sharing["versions"], "wb")) if sharing else None)
             total_bytes, unshared_bytes = mirrors[-1].measure()
             _check_limits(folder, target, None, total_bytes)
             new_bytes += unshared_bytes
@@ -81,7 +81,7 @@ def copy_volumes(fields: CopyVolumesFields[str]) -> list[int]:
     return sizes
 
 
-def _check_limits(folder: FolderFields[str] | None, target: str, reserve_bytes: int | None, size_bytes: int) -> None:
+def _check_limits(folder: FolderFields | None, target: str, reserve_bytes: int | None, size_bytes: int) -> None:
     if folder is not None and size_bytes > folder["limit_bytes"]:
         amounts = f"{size_bytes >> 20} MiB or more, and folder-snapshot-limit is {folder['limit_bytes'] >> 20} MiB"
         raise TaskError("invalid", f"folder {folder['path']} is too large for a snapshot: it has {amounts}")
@@ -116,7 +116,7 @@ def _check_identity(path: str, expected: str) -> None:
 
 
 def _read_versions(files: ExitStack, path: str) -> BinaryIO | None:
-    """Open a snapshot's `Versions`. Only those that were taken of a folder have them."""
+    """Open a snapshot's `Versions`. Only those that may share files have them."""
     return files.enter_context(open(path, "rb")) if os.path.exists(path) else None
 
 
