@@ -289,3 +289,48 @@ async def test_symlinks_swapped_in_during_a_restore_are_not_followed(linux: Snap
         attacker.kill()
     await linux.restore_folder("one", folder)
     assert (describe_tree(outside), describe_tree(config)) == (before, clean)
+
+
+@contextmanager
+def as_share(path: Path, *options: str) -> Iterator[None]:
+    """Cover a folder with a view of itself that has fewer abilities."""
+    if shutil.which("bindfs") is None:
+        pytest.skip("needs bindfs")
+    subprocess.run(["bindfs", *options, path, path], check=True)
+    try:
+        yield
+    finally:
+        subprocess.run(["umount", "--lazy", path], check=True)
+
+
+@pytest.mark.parametrize("option", ["--xattr-none", "--chown-deny"])
+async def test_a_folder_on_a_share_with_few_abilities_is_restored(
+    linux: SnapshotFiles, config: Path, option: str
+) -> None:
+    (config / "pages").mkdir()
+    (config / "pages/first").write_text("old")
+    (config / "untouched").touch()
+    os.chown(config / "untouched", 999, 999)
+    before = describe_tree(config)
+    with as_share(config, option):
+        folder = await take(linux, config, "one")
+        shutil.rmtree(config / "pages")
+        await linux.rehearse_restore("one", folder)
+        assert await changes(linux, "one", folder) == ["D /pages"]
+        await linux.restore_folder("one", folder)
+    assert describe_tree(config) == before
+
+
+@pytest.mark.parametrize("option", ["--chown-deny", "--chmod-deny"])
+async def test_a_rehearsal_names_the_file_that_a_share_would_refuse(
+    linux: SnapshotFiles, config: Path, option: str
+) -> None:
+    (config / "page").write_text("old")
+    (config / "page").chmod(0o644)
+    os.chown(config / "page", 999, 999)
+    with as_share(config, option):
+        folder = await take(linux, config, "one")
+        (config / "page").write_text("newer")
+        with pytest.raises(DriverError, match="/page: cannot set its owner or mode"):
+            await linux.rehearse_restore("one", folder)
+    assert {path.name: path.read_text() for path in config.iterdir()} == {"page": "newer"}

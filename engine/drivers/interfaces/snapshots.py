@@ -107,6 +107,10 @@ class SnapshotFiles(SnapshotReader, Protocol):
         """Exchange the files of a new snapshot and of a volume in one step, or with `back` reverse that. Idempotent."""
         ...
 
+    async def rehearse_restore(self, snapshot_id: str, folder: Folder) -> None:
+        """Raise DriverError if the folder's file system refuses the files, owners or modes that a restore needs."""
+        ...
+
     async def restore_folder(self, snapshot_id: str, folder: Folder) -> None:
         """Make a folder equal to a snapshot, in place, unless it has another identity. Repeat it after a failure."""
         ...

@@ -239,6 +239,7 @@ class RollbackOperations:
                 remedy = "bring it back, or if that was meant, use `docker rollback --accept-folders`"
                 await self._history.check_folders((m for m in target.members if role in ("", m.role)), remedy)
             outcome, images = await self._rehearse_when_settled(history, rollback, target)
+            await self._snapshots.rehearse(map(store.views.snapshots.find, rollback.restore))
         warnings = (*filter(None, unwatched.values()), *outcome.warnings)
         outcome = replace(outcome, warnings=warnings, revision=_revision(history, present))
         return Plan(history.scope, replace(rollback, warnings=warnings), outcome, images)

@@ -272,7 +272,16 @@ class SnapshotOperations:
         existing = {volume.name: volume for each in data if (volume := self._store.views.volumes.get(each.name))}
         for volume in existing.values():
             check_own_files(volume)
+        await self.rehearse(snapshots)
         return existing
+
+    async def rehearse(self, snapshots: Iterable[SnapshotState]) -> None:
+        """Raise Rejected if a file system would refuse a part of the restore of these snapshots."""
+        for snapshot in snapshots:
+            try:
+                await self._reactor.rehearse_restore(snapshot)
+            except DriverError as error:
+                raise Rejected(Reason.SYSTEM, f"cannot restore {snapshot.reference}: {error.message}") from error
 
     async def swap_back(self, references: Sequence[str], cause: Cause) -> None:
         """Take a restore back, given the snapshots that got the replaced data. Idempotent."""

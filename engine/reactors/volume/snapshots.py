@@ -113,6 +113,11 @@ class SnapshotReactor:
         await self._store.log.execute(*reports, cause=cause)
         return demoted
 
+    async def rehearse_restore(self, snapshot: SnapshotState) -> None:
+        """Raise DriverError if a restore in place would stop halfway. A swap cannot."""
+        if isinstance(snapshot.data, Folder):
+            await self._files.rehearse_restore(snapshot.spec.snapshot_id, snapshot.data)
+
     async def make_folder(self, path: str) -> Folder:
         return await self._files.make_folder(path)
 

@@ -66,6 +66,9 @@ class SimulatedSnapshotFiles(Part):
     async def real_path(self, path: str) -> str:
         return path
 
+    async def rehearse_restore(self, snapshot_id: str, folder: Folder) -> None:
+        await self.perform("rehearse restore", lambda: self._require(snapshot_id))
+
     async def restore_folder(self, snapshot_id: str, folder: Folder) -> None:
         def overwrite() -> None:
             self._require(snapshot_id)

@@ -108,3 +108,14 @@ def test_a_restore_that_fails_after_a_crash_fails_the_rollback_even_if_it_is_giv
         assert running(shop) == (2, DAMAGED)
 
     tell(story, has_folder=True)
+
+
+def test_a_rollback_whose_restore_would_fail_stops_nothing(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.up(ComposeFile(2, "damage"))
+        before = shop.world.state("shop-db-1")
+        shop.world.refuse("rehearse restore")
+        assert f"cannot restore {FOLDER}@" in (await roll_back(shop, "with-data=1", status=500))["message"]
+        assert shop.world.state("shop-db-1") == before
+
+    tell(story, has_folder=True)

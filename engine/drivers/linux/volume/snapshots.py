@@ -37,6 +37,7 @@ from engine.drivers.linux.storage.workers import (
     ARCHIVE_VOLUME,
     COMPARE_SNAPSHOT,
     COPY_VOLUMES,
+    REHEARSE_RESTORE,
     RESTORE_FOLDER,
     UNPACK_VOLUME,
     Workers,
@@ -159,6 +160,10 @@ class LinuxSnapshotFiles:
 
     def changes(self, snapshot_id: str, present: VolumeName | Folder) -> AsyncGenerator[bytes, None]:
         return self._output_of(COMPARE_SNAPSHOT(**self._comparison(snapshot_id, present)))
+
+    async def rehearse_restore(self, snapshot_id: str, folder: Folder) -> None:
+        async with self._workers.limiter:
+            await self._workers.run(REHEARSE_RESTORE(**self._comparison(snapshot_id, folder, writable=True)))
 
     async def restore_folder(self, snapshot_id: str, folder: Folder) -> None:
         if await self.find_folder(folder.name) != folder:  # After a crash, much can have changed since the request.

@@ -27,6 +27,7 @@ from engine.drivers.linux.storage.tasks.fields import (
     UnpackVolumeFields,
 )
 from engine.drivers.linux.storage.tree.mirroring import SIZE_BYTES_MAX, Mirror, opened
+from engine.drivers.linux.storage.tree.rehearsing import rehearse
 from engine.drivers.linux.storage.tree.reverting import Reversion
 
 _PROGRESS_STEP_BYTES = 8 << 20
@@ -100,6 +101,12 @@ def restore_folder(fields: RevertFields[str]) -> None:
     with ExitStack() as files:
         Reversion(fields["snapshot"], fields["present"], _read_versions(files, fields["versions"])).final_pass()
     libc.syncfs(fields["present"])
+
+
+def rehearse_restore(fields: RevertFields[str]) -> None:
+    """Fail if the file system would refuse what `restore_folder` does."""
+    _check_identity(fields["present"], fields["identity"])
+    rehearse(fields["snapshot"], fields["present"])
 
 
 def list_changes(fields: RevertFields[str]) -> None:

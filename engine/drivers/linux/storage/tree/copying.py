@@ -13,7 +13,7 @@ import stat
 from collections.abc import Callable, Iterator
 
 from engine.drivers.linux.sandbox.protocol import TaskError
-from engine.drivers.linux.storage.tree.xattrs import OVERLAY_PREFIX, is_private
+from engine.drivers.linux.storage.tree.xattrs import OVERLAY_PREFIX, is_private, list_xattrs
 from engine.drivers.linux.supervisor.confinement.plans import IdMaps, IdRanges
 from engine.lib.files import closing_fd
 from engine.lib.removal import remove_tree
@@ -212,7 +212,7 @@ def copy_attributes(source: str, target: str, status: os.stat_result, copy: Copy
 
 def copy_xattrs(source: str | int, target: str | int, *, follow: bool, with_overlay: bool = False) -> None:
     """Copy all xattrs except those of the engine, and by default those of the overlay."""
-    for name in os.listxattr(source, follow_symlinks=follow):
+    for name in list_xattrs(source, follow=follow):
         if not is_private(name) or (with_overlay and os.fsencode(name).startswith(OVERLAY_PREFIX)):
             try:
                 os.setxattr(target, name, os.getxattr(source, name, follow_symlinks=follow), follow_symlinks=follow)

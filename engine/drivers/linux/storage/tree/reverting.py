@@ -7,7 +7,7 @@ import stat
 from collections.abc import Iterator
 from typing import BinaryIO
 
-from engine.drivers.linux.storage.tree.copying import next_data
+from engine.drivers.linux.storage.tree.copying import copy_xattrs, next_data
 from engine.drivers.linux.storage.tree.mirroring import (
     ENTRY,
     FILE,
@@ -20,7 +20,7 @@ from engine.drivers.linux.storage.tree.mirroring import (
 )
 from engine.drivers.linux.storage.tree.spilling import Table, inode_of
 from engine.drivers.linux.storage.tree.walking import CHANGED_MEANWHILE, Walk
-from engine.drivers.linux.storage.tree.xattrs import is_data
+from engine.drivers.linux.storage.tree.xattrs import is_data, list_xattrs
 
 _CHUNK_BYTES = 1 << 20
 
@@ -73,11 +73,29 @@ class Reversion(Mirror):
         return version in self._unchanged or _are_equal(snapshot, present, name)
 
     def _set_attributes(self, source: int, target: int, status: os.stat_result) -> None:
-        if _attributes(source) != _attributes(target):
-            if (present := _xattrs(target)) != _xattrs(source):
-                for name in present:  # All of them, because old and new values may not fit side by side.
-                    os.removexattr(f"/proc/self/fd/{target}", name)
-            super()._set_attributes(source, target, status)
+        """Set only what differs, because a share may refuse even a call that would change nothing."""
+        path = f"/proc/self/fd/{target}"
+        set_owner_and_mode(target, owner_of(status), stat.S_IMODE(status.st_mode))
+        if (present := _xattrs(target)) != _xattrs(source):
+            for name in present:  # All of them, because old and new values may not fit side by side.
+                os.removexattr(path, name)
+            copy_xattrs(f"/proc/self/fd/{source}", path, follow=True, with_overlay=True)
+        if os.fstat(target).st_mtime_ns != status.st_mtime_ns:
+            os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
+
+
+def set_owner_and_mode(fd: int, owner: tuple[int, int] | None, mode: int | None) -> None:
+    """Give an open file an owner and a mode, unless it has them. None leaves one as it is."""
+    path = f"/proc/self/fd/{fd}"
+    if owner is not None and owner != owner_of(os.fstat(fd)):
+        os.chown(path, *owner)
+    status = os.fstat(fd)  # A change of the owner clears the set-id bits.
+    if mode is not None and mode != stat.S_IMODE(status.st_mode) and not stat.S_ISLNK(status.st_mode):
+        os.chmod(path, mode)
+
+
+def owner_of(status: os.stat_result) -> tuple[int, int]:
+    return status.st_uid, status.st_gid
 
 
 def _are_equal(snapshot: int, present: int, name: bytes) -> bool:
@@ -111,4 +129,4 @@ def _attributes(fd: int) -> tuple[object, ...]:
 
 def _xattrs(fd: int) -> dict[str, bytes]:
     path = f"/proc/self/fd/{fd}"
-    return {name: os.getxattr(path, name) for name in os.listxattr(path) if is_data(name)}
+    return {name: os.getxattr(path, name) for name in list_xattrs(path) if is_data(name)}

@@ -3,6 +3,7 @@
 Only the host's root may use `trusted.`. In a user namespace, overlays are mounted with `userxattr` and use `user.`.
 """
 
+import errno
 import os
 
 _PROC_USER_INIT_INO = 0xEFFFFFFD
@@ -26,3 +27,13 @@ def is_private(name: str | bytes) -> bool:
 def is_data(name: str | bytes) -> bool:
     """Whether a snapshot keeps an attribute. That includes the overlay's: a volume can hold another engine's layers."""
     return not is_private(name) or os.fsencode(name).startswith(OVERLAY_PREFIX)
+
+
+def list_xattrs(file: str | int, *, follow: bool = True) -> list[str]:
+    """Return the names of a file's attributes. On a file system that does not support them, it has none."""
+    try:
+        return os.listxattr(file, follow_symlinks=follow)
+    except OSError as error:
+        if error.errno != errno.ENOTSUP:
+            raise
+        return []

@@ -1,0 +1,103 @@
+"""Finds out whether a file system would refuse a restore in place. Standard library only, for workers.
+
+No call tells what a share allows, so the owners and modes that the restore would set are tried on an empty file.
+Contents are not compared: a file with the snapshot's attributes, size and time is assumed to stay.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import stat
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from typing import NamedTuple
+
+from engine.drivers.linux.storage.tree.mirroring import opened, status_of
+from engine.drivers.linux.storage.tree.reverting import owner_of, set_owner_and_mode
+from engine.drivers.linux.storage.tree.spilling import Table
+from engine.drivers.linux.storage.tree.walking import CHANGED_MEANWHILE, DirectoryMovedError, Walk, entries_below
+
+_NO_REFUSAL = (*CHANGED_MEANWHILE, errno.ENOSPC, errno.EDQUOT)
+"""Containers still run during a rehearsal, and the restore may free the space that it needs."""
+
+
+class _Write(NamedTuple):
+    """A change in a directory, with the owner and the mode that it sets, if any."""
+
+    owner: tuple[int, int] | None = None
+    mode: int | None = None
+
+
+def rehearse(snapshot: str, present: str) -> None:
+    """Raise OSError, with the path in the tree, for the first change that the present tree's file system refuses."""
+    allowed = Table()
+    with opened(snapshot) as old, opened(present) as new, suppress(DirectoryMovedError), Walk(old, new) as walk:
+        for name in walk:
+            try:
+                for write in _writes_for_entry(walk, name) if name else _writes_for_directory(walk):
+                    parent = os.fstat(walk.directories[1])
+                    key = repr((write, owner_of(parent), parent.st_mode)).encode()
+                    if allowed.get(key) is None:
+                        _try(write, walk.directories[1])
+                        allowed[key] = b""
+            except OSError as error:
+                if error.errno not in _NO_REFUSAL:
+                    raise
+
+
+def _writes_for_entry(walk: Walk, name: bytes) -> Iterator[_Write]:
+    """Yield what a restore does to an entry. A directory that both trees have is entered instead."""
+    before, now = (status_of(directory, name) for directory in walk.directories)
+    if before is None:
+        yield _Write()
+    elif not stat.S_ISDIR(before.st_mode):
+        if now is None or _summary(now) != _summary(before):
+            yield _creation(before)
+    elif now is not None and stat.S_ISDIR(now.st_mode):
+        walk.enter()
+    else:
+        yield _creation(before)
+        with opened(name, walk.directories[0]) as missing:
+            yield from (_creation(status) for _, status in entries_below(missing))
+
+
+def _writes_for_directory(walk: Walk) -> Iterator[_Write]:
+    before, now = map(os.fstat, walk.directories)
+    if owner_of(before) != owner_of(now):
+        yield _Write(owner=owner_of(before))
+    if before.st_mode != now.st_mode:
+        yield _Write(mode=before.st_mode & 0o777)
+
+
+def _creation(status: os.stat_result) -> _Write:
+    # A share may have one fixed mode for files and another for directories, so a file can only stand for a file.
+    return _Write(owner_of(status), status.st_mode & 0o777 if stat.S_ISREG(status.st_mode) else None)
+
+
+def _summary(status: os.stat_result) -> tuple[object, ...]:
+    return owner_of(status), status.st_mode, status.st_size, status.st_mtime_ns
+
+
+def _try(write: _Write, directory: int) -> None:
+    with _temporary_file(directory) as fd:
+        try:
+            set_owner_and_mode(fd, write.owner, write.mode)
+        except OSError as error:
+            raise OSError(error.errno, f"cannot set its owner or mode: {error.strerror}") from error
+
+
+@contextmanager
+def _temporary_file(directory: int) -> Iterator[int]:
+    """Yield a new file. It has a name only on a file system that needs one."""
+    with ExitStack() as stack:
+        try:
+            fd = os.open(".", os.O_WRONLY | os.O_TMPFILE | os.O_CLOEXEC, 0o600, dir_fd=directory)
+        except OSError as error:
+            if error.errno != errno.ENOTSUP:
+                raise
+            name = f".ishmael-{os.urandom(8).hex()}"
+            fd = os.open(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600, dir_fd=directory)
+            stack.callback(os.unlink, name, dir_fd=directory)
+        stack.callback(os.close, fd)
+        yield fd
