@@ -9,7 +9,7 @@ import shutil
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 
@@ -22,6 +22,7 @@ from engine.drivers.linux.storage.store import LinuxStorage
 from engine.drivers.linux.volume.snapshots import LinuxSnapshotFiles
 from engine.lib.errors import DriverError, ErrorKind
 from tests.contracts.test_snapshots import files, fill, freeze_after
+from tests.deadlines import DEADLINE_S
 from tests.support.trees import describe_tree
 
 __all__ = ["files"]
@@ -40,6 +41,17 @@ while True:
                 os.link("../outside/secret", "../link")
                 os.rename("../link", name)
 """
+LEASE_HOLDER = """
+import fcntl, os, signal, time
+signal.signal(signal.SIGIO, signal.SIG_IGN)
+files = [os.open(name, os.O_RDONLY) for name in os.listdir()]
+for fd in files:
+    fcntl.fcntl(fd, fcntl.F_SETLEASE, fcntl.F_WRLCK)
+print(flush=True)
+while any(fcntl.fcntl(fd, fcntl.F_GETLEASE) == fcntl.F_WRLCK for fd in files):
+    time.sleep(0.01)
+"""
+"""Takes a lease on each file, and releases none until it has been asked for all."""
 
 
 @pytest.fixture
@@ -334,3 +346,50 @@ async def test_a_rehearsal_names_the_file_that_a_share_would_refuse(
         with pytest.raises(DriverError, match="/page: cannot set its owner or mode"):
             await linux.rehearse_restore("one", folder)
     assert {path.name: path.read_text() for path in config.iterdir()} == {"page": "newer"}
+
+
+@contextmanager
+def leased(folder: Path) -> Iterator[subprocess.Popen[bytes]]:
+    with subprocess.Popen([sys.executable, "-c", LEASE_HOLDER], cwd=folder, stdout=subprocess.PIPE) as holder:
+        try:
+            assert holder.stdout is not None and holder.stdout.readline()
+            yield holder
+        finally:
+            holder.kill()
+
+
+@pytest.mark.parametrize("in_memory", [False, True])
+async def test_the_holder_of_leases_is_asked_before_the_pause(
+    linux: SnapshotFiles, config: Path, in_memory: bool
+) -> None:
+    with mounted("tmpfs", "tmpfs", config) if in_memory else nullcontext():
+        (config / "old").write_text("old")
+        await trio.sleep(1.1)  # Younger files are left to the final pass.
+        (config / "young").write_text("young")
+        with leased(config) as holder:
+            copy = TreeCopy("one", await linux.find_folder(str(config)))
+            await linux.copy([copy], Progress(), freeze_after(lambda: holder.wait(DEADLINE_S)))
+        assert describe_tree(stored(config, "one")) == describe_tree(config)
+
+
+async def test_leases_that_remain_in_the_pause_are_broken_together(linux: SnapshotFiles, config: Path) -> None:
+    """One after the other, they would take 45 seconds each."""
+    with ExitStack() as stack:
+
+        def write_and_lease() -> None:
+            for number in range(20):
+                (config / f"file{number}").write_text("data")
+            stack.enter_context(leased(config))
+
+        copy = TreeCopy("one", await linux.find_folder(str(config)))
+        await linux.copy([copy], Progress(), freeze_after(write_and_lease))
+    assert describe_tree(stored(config, "one")) == describe_tree(config)
+
+
+async def test_a_file_with_a_lease_is_restored(linux: SnapshotFiles, config: Path) -> None:
+    (config / "page").write_text("old")
+    folder = await take(linux, config, "one")
+    rewrite(config / "page", "new")
+    with leased(config):
+        await linux.restore_folder("one", folder)
+    assert (config / "page").read_text() == "old"

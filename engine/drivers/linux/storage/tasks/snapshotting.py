@@ -26,6 +26,7 @@ from engine.drivers.linux.storage.tasks.fields import (
     UnpackedTrees,
     UnpackVolumeFields,
 )
+from engine.drivers.linux.storage.tree.leases import Leases
 from engine.drivers.linux.storage.tree.mirroring import SIZE_BYTES_MAX, Mirror, opened
 from engine.drivers.linux.storage.tree.rehearsing import rehearse
 from engine.drivers.linux.storage.tree.reverting import Reversion
@@ -49,6 +50,7 @@ def copy_volumes(fields: CopyVolumesFields[str]) -> list[int]:
             report(progress=copied_bytes + count)
         copied_bytes += count
 
+    leases = Leases([source for source, *_ in fields["trees"]])
     with ExitStack() as files:
         mirrors, lists, needed_bytes, new_bytes = [], [], 0, 0
         for source, target, folder, sharing in fields["trees"]:
@@ -60,7 +62,7 @@ def copy_volumes(fields: CopyVolumesFields[str]) -> list[int]:
             takes_room = not fields["has_reflinks"] or os.stat(source).st_dev != os.stat(target).st_dev
             reserve_bytes = _free_bytes(target) - fields["room_bytes"] if takes_room else None
             check = partial(_check_limits, folder, target, reserve_bytes)
-            mirrors.append(Mirror(source, target, on_copied, previous, check))
+            mirrors.append(Mirror(source, target, on_copied, previous, check, leases))
             lists.append(files.enter_context(open(sharing["versions"], "wb")) if sharing else None)
             total_bytes, unshared_bytes = mirrors[-1].measure()
             _check_limits(folder, target, None, total_bytes)
@@ -74,6 +76,7 @@ def copy_volumes(fields: CopyVolumesFields[str]) -> list[int]:
             for number, mirror in enumerate(mirrors):
                 mirror.first_pass(files.enter_context(open(f"{SCRATCH}/{number}", "w+b")))
                 os.unlink(f"{SCRATCH}/{number}")
+            leases.let_holders_release()
             report(ready=True)
             os.read(0, 1)
         sizes = [mirror.final_pass(lines) for mirror, lines in zip(mirrors, lists, strict=True)]

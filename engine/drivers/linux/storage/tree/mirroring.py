@@ -5,7 +5,7 @@ and notes their inodes and change times. The final pass needs a tree at rest, an
 
 Writes through `mmap` update the change time only when they dirty a clean page. That is why the file system is flushed
 at that moment, and why a file that has changed since then is never taken for unchanged. Where a flush does not
-clean pages, as on tmpfs, or where the times come from a server or a cache, no file is: the first pass does nothing.
+clean pages, as on tmpfs, or where the times come from a server or a cache, no file is: the first pass copies nothing.
 
 Nothing is changed by its name after it was created, only through a descriptor, and no existing file is written to. So
 whoever swaps entries meanwhile cannot direct a write, an owner or a mode to another file.
@@ -23,16 +23,20 @@ from typing import BinaryIO
 
 from engine.drivers.linux import libc
 from engine.drivers.linux.storage.tree.copying import Copy, copy_attributes, copy_extents
+from engine.drivers.linux.storage.tree.leases import Leases
 from engine.drivers.linux.storage.tree.spilling import Table, inode_of
 from engine.drivers.linux.storage.tree.walking import (
     CHANGED_MEANWHILE,
     DIRECTORY,
+    ENTRY,
+    FILE,
     DirectoryMovedError,
     Walk,
     entries_below,
     open_below,
 )
 from engine.drivers.linux.supervisor.kernel import filesystem_type
+from engine.lib.files import closing_fd
 from engine.lib.removal import remove_tree
 
 LINKS_MAX = 65_000
@@ -42,9 +46,6 @@ SIZE_BYTES_MAX = 1 << 60
 _TIME_GRANULARITY_NS = 1_000_000_000
 _RELIABLE_TIMES = (0xEF53, 0x58465342, 0x9123683E, 0xF2F52010)
 """The magic numbers of ext4, xfs, btrfs and f2fs."""
-ENTRY = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
-FILE = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
-"""Non-blocking, because a container may have replaced the file by a FIFO."""
 _EXACT = Copy(is_layer=True)
 """A volume can hold the layers of another engine."""
 
@@ -84,6 +85,7 @@ class Mirror:
         on_copied: Called with each number of bytes that were copied.
         previous: An earlier copy on the target's mount, with its versions. Unchanged files become hard links to it.
         check: Called after each entry and each 16 MiB with the bytes that the tree takes so far. It raises to stop.
+        leases: Those of all trees that are copied together.
     """
 
     def __init__(
@@ -93,11 +95,13 @@ class Mirror:
         on_copied: Callable[[int], None],
         previous: tuple[str, BinaryIO] | None = None,
         check: Callable[[int], None] = lambda _: None,
+        leases: Leases | None = None,
     ) -> None:
         self._source = source
         self._target = target
         self._on_copied = on_copied
         self._check = check
+        self._leases = leases or Leases([source])
         self._previous = previous[0] if previous else ""
         self._previous_lines = previous[1] if previous else None
         self._shared = self._copied = Versions()
@@ -126,6 +130,7 @@ class Mirror:
         """Copy the files that are at rest, and list them in an empty file, which the final pass reads."""
         with opened(self._source) as source:
             if filesystem_type(source) not in _RELIABLE_TIMES:
+                self._leases.ask_below(self._source)
                 return
         self._quiet_since_ns = time.time_ns() - _TIME_GRANULARITY_NS
         libc.syncfs(self._source)
@@ -163,8 +168,15 @@ class Mirror:
             self._disk_bytes += status.st_blocks * 512
             self._check(self._disk_bytes)
             walk.enter()
-        elif self._quiet_since_ns is None or status.st_ctime_ns < self._quiet_since_ns:
+        elif self._quiet_since_ns is None:
             self._file(walk, name, status)
+        elif status.st_ctime_ns < self._quiet_since_ns:
+            try:
+                self._file(walk, name, status)
+            except BlockingIOError:
+                self._leases.ask(source, name)
+        elif stat.S_ISREG(status.st_mode):
+            self._leases.ask(source, name)
 
     def _file(self, walk: Walk, name: bytes, status: os.stat_result) -> None:
         source, target = walk.directories
@@ -210,7 +222,7 @@ class Mirror:
     def _copy(self, source: int, target: int, name: bytes, listed: os.stat_result) -> os.stat_result:
         """Replace an entry of the target. Return the status of the original, which may be newer than the listed one."""
         _remove(target, name)
-        with opened(name, source, FILE if stat.S_ISREG(listed.st_mode) else ENTRY) as original:
+        with closing_fd(self._open(source, name, listed)) as original:
             status = _same_kind(original, listed, name)
             if stat.S_ISREG(status.st_mode):
                 with opened(name, target, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC) as writer:
@@ -225,6 +237,15 @@ class Mirror:
                 _same_kind(copy, status, name)
                 self._set_attributes(original, copy, status)
         return status
+
+    def _open(self, source: int, name: bytes, listed: os.stat_result) -> int:
+        """Open an original. Only the final pass waits for a lease; the first one gets BlockingIOError."""
+        try:
+            return os.open(name, FILE if stat.S_ISREG(listed.st_mode) else ENTRY, dir_fd=source)
+        except BlockingIOError:
+            if self._quiet_since_ns is not None:
+                raise
+            return self._leases.open_when_released(source, name)
 
     def _count(self, copied_bytes: int) -> None:
         self._disk_bytes += copied_bytes

@@ -9,8 +9,6 @@ from typing import BinaryIO
 
 from engine.drivers.linux.storage.tree.copying import copy_xattrs, next_data
 from engine.drivers.linux.storage.tree.mirroring import (
-    ENTRY,
-    FILE,
     LINKS_MAX,
     Mirror,
     Versions,
@@ -19,7 +17,7 @@ from engine.drivers.linux.storage.tree.mirroring import (
     version_of,
 )
 from engine.drivers.linux.storage.tree.spilling import Table, inode_of
-from engine.drivers.linux.storage.tree.walking import CHANGED_MEANWHILE, Walk
+from engine.drivers.linux.storage.tree.walking import CHANGED_MEANWHILE, ENTRY, FILE, Walk
 from engine.drivers.linux.storage.tree.xattrs import is_data, list_xattrs
 
 _CHUNK_BYTES = 1 << 20
@@ -70,7 +68,10 @@ class Reversion(Mirror):
             self._kept[inode_of(now)] = b""
 
     def _is_unchanged(self, snapshot: int, present: int, name: bytes, version: bytes | None) -> bool:
-        return version in self._unchanged or _are_equal(snapshot, present, name)
+        try:
+            return version in self._unchanged or _are_equal(snapshot, present, name)
+        except BlockingIOError:  # A file with a write lease cannot be read now, but it can be replaced.
+            return False
 
     def _set_attributes(self, source: int, target: int, status: os.stat_result) -> None:
         """Set only what differs, because a share may refuse even a call that would change nothing."""

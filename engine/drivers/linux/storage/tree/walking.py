@@ -21,6 +21,9 @@ from engine.drivers.linux.storage.tree.spilling import inode_of, sorted_names
 PATH_MAX = 4096
 """A system call takes paths that are shorter than this, in bytes."""
 DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
+ENTRY = os.O_PATH | os.O_NOFOLLOW | os.O_CLOEXEC
+FILE = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC
+"""Non-blocking, because a container may have replaced the file by a FIFO."""
 CHANGED_MEANWHILE = (errno.ENOENT, errno.ELOOP, errno.ENOTDIR, errno.EISDIR, errno.ENXIO, errno.EINVAL, errno.ESPIPE)
 _OPEN_LEVELS_MAX = 64
 _SHOWN_BYTES = 150
