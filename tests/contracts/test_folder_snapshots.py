@@ -211,6 +211,15 @@ async def test_a_folder_that_is_too_large_is_refused_before_the_copy(linux: Snap
     assert not stored(config, "one").parent.exists()
 
 
+async def test_space_that_is_only_reserved_does_not_count(linux: SnapshotFiles, config: Path) -> None:
+    with (config / "download").open("wb") as file:
+        os.posix_fallocate(file.fileno(), 0, 8 * LIMIT_BYTES)
+    await take(linux, config, "one")
+    copied = (stored(config, "one") / "download").stat()
+    assert copied.st_size == 8 * LIMIT_BYTES
+    assert copied.st_blocks * 512 < LIMIT_BYTES
+
+
 async def test_a_file_with_hard_links_is_counted_once(linux: SnapshotFiles, config: Path) -> None:
     (config / "film").write_bytes(bytes(LIMIT_BYTES * 2 // 3))
     os.link(config / "film", config / "same")

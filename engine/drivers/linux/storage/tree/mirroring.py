@@ -22,7 +22,7 @@ from contextlib import contextmanager, suppress
 from typing import BinaryIO
 
 from engine.drivers.linux import libc
-from engine.drivers.linux.storage.tree.copying import Copy, copy_attributes, copy_extents
+from engine.drivers.linux.storage.tree.copying import Copy, copy_attributes, copy_extents, next_data
 from engine.drivers.linux.storage.tree.leases import Leases
 from engine.drivers.linux.storage.tree.spilling import Table, inode_of
 from engine.drivers.linux.storage.tree.walking import (
@@ -43,6 +43,8 @@ LINKS_MAX = 65_000
 """The names that a file can have on ext4."""
 SIZE_BYTES_MAX = 1 << 60
 """Sizes are stored in 64 bits, and on xfs a single file with a hole can fill them."""
+_SMALL_FILE_BYTES = 1 << 20
+"""A smaller file is measured by its blocks, without opening it."""
 _TIME_GRANULARITY_NS = 1_000_000_000
 _RELIABLE_TIMES = (0xEF53, 0x58465342, 0x9123683E, 0xF2F52010)
 """The magic numbers of ext4, xfs, btrfs and f2fs."""
@@ -115,11 +117,11 @@ class Mirror:
         self._size_bytes = self._disk_bytes = 0
 
     def measure(self) -> tuple[int, int]:
-        """Return the disk space that the source's files take now, and how much of that the previous copy lacks."""
+        """Return the disk space that a copy of the source needs, and how much of that the previous copy lacks."""
         shared, seen, total_bytes, new_bytes = Versions(self._previous_lines), Table(), 0, 0
         with opened(self._source) as source, suppress(DirectoryMovedError):
             for path, status in entries_below(source):
-                size = status.st_blocks * 512 if seen.get(inode_of(status)) is None else 0
+                size = _bytes_to_copy(source, path, status) if seen.get(inode_of(status)) is None else 0
                 if status.st_nlink > 1 and not stat.S_ISDIR(status.st_mode):
                     seen[inode_of(status)] = b""
                 total_bytes += size
@@ -188,7 +190,7 @@ class Mirror:
             finally:
                 os.close(directory)
             return
-        listed_bytes = self._disk_bytes + status.st_blocks * 512
+        listed_bytes = self._disk_bytes + _bytes_to_copy(source, name, status)
         self._update(source, target, name, walk.short_path, status)
         self._disk_bytes = max(self._disk_bytes, listed_bytes)  # It may have been shared, or have grown meanwhile.
         self._check(self._disk_bytes)
@@ -254,6 +256,22 @@ class Mirror:
 
     def _set_attributes(self, source: int, target: int, status: os.stat_result) -> None:
         copy_attributes(f"/proc/self/fd/{source}", f"/proc/self/fd/{target}", status, _EXACT, follow=True)
+
+
+def _bytes_to_copy(directory: int, path: bytes | None, status: os.stat_result) -> int:
+    """Return the disk space of an entry's copy. Blocks that `fallocate` has only reserved become holes in it."""
+    allocated_bytes = status.st_blocks * 512
+    if path is None or allocated_bytes < _SMALL_FILE_BYTES or not stat.S_ISREG(status.st_mode):
+        return allocated_bytes
+    data_bytes = end = 0
+    try:
+        with closing_fd(open_below(directory, path, FILE)) as fd:
+            while (start := next_data(fd, end, status.st_size)) < status.st_size:
+                end = os.lseek(fd, start, os.SEEK_HOLE)
+                data_bytes += end - start
+    except OSError:  # It has a lease, or has changed. The copy reports any other error.
+        return allocated_bytes
+    return min(data_bytes, allocated_bytes)
 
 
 def _same_kind(fd: int, expected: os.stat_result, name: bytes) -> os.stat_result:
