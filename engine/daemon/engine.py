@@ -265,6 +265,7 @@ class Engine:
             self._reactors.disk_alarm.conditions,
             partial(checks.migration, store),
             partial(checks.unkillable, views),
+            partial(checks.stuck_steps, store),
             partial(failed_updates, store),
             partial(interrupted_updates, store, self._reactors.deployments.is_beginning),
             self._reactors.rollback_readiness.conditions,

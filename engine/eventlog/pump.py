@@ -21,6 +21,7 @@ import trio
 
 from engine.aggregates.decider import Decider, Recorded
 from engine.eventlog.derived.folds import Folds
+from engine.lib.errors import StuckError
 
 S = TypeVar("S")
 RING_EVENTS = 2048
@@ -34,10 +35,11 @@ Read = Callable[[int, int], Sequence[Recorded]]
 class _Waiter:
     """One caller of `until`: its predicate, and the result when there is one."""
 
-    __slots__ = ("arrived", "error", "predicate", "state")
+    __slots__ = ("arrived", "error", "is_for_outcome", "predicate", "state")
 
-    def __init__(self, predicate: Callable[[Any], object]) -> None:
+    def __init__(self, predicate: Callable[[Any], object], *, is_for_outcome: bool) -> None:
         self.predicate = predicate
+        self.is_for_outcome = is_for_outcome
         self.arrived = trio.Event()
         self.state: Any = None
         self.error: Exception | None = None
@@ -173,8 +175,25 @@ class Pump:
         Also returns when the stream ends, because no further state will come; check the result. A stream without events
         has not ended. Cancel-safe; the caller sets deadlines.
         """
+        return await self._wait(decider, key, _Waiter(predicate, is_for_outcome=False))
+
+    async def outcome(self, decider: Decider[S], key: str, predicate: Callable[[S], object]) -> S:
+        """Like `until`, for a state that a reactor must bring about.
+
+        Raises:
+            StuckError: A step for this stream has failed for a minute, and has just failed again.
+        """
+        return await self._wait(decider, key, _Waiter(predicate, is_for_outcome=True))
+
+    def fail_outcomes(self, stream: str, error: StuckError) -> None:
+        """End the calls of `outcome` that wait for a stream now."""
+        for waiter in self._waiters.get(stream, ()):
+            if waiter.is_for_outcome and not waiter.arrived.is_set():
+                waiter.error = error.again()
+                waiter.arrived.set()
+
+    async def _wait(self, decider: Decider[S], key: str, waiter: _Waiter) -> S:
         stream = decider.stream(key)
-        waiter = _Waiter(predicate)
         waiters = self._waiters.setdefault(stream, [])
         waiters.append(waiter)
         try:

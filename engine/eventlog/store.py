@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import TypeVar
 
@@ -19,9 +20,11 @@ from engine.eventlog.pump import Pump
 from engine.eventlog.vault import Vault, decrypt_strings
 from engine.eventlog.write.application import Committed
 from engine.lib.clock import Clock
+from engine.lib.concurrency.backoff import Backoff, reporting_to
 from engine.lib.concurrency.bulkhead import Bulkhead
 from engine.lib.concurrency.keyed_tasks import KeyedTasks, retry_until_done
 from engine.lib.entropy import Entropy
+from engine.lib.errors import StuckError
 from engine.projections.views import Views
 
 S = TypeVar("S")
@@ -37,6 +40,7 @@ class StateStore(msgspec.Struct, frozen=True, kw_only=True):
         clock: The source of the times in commands.
         entropy: The source of new ids.
         engine_id: The id of the engine that owns the log.
+        stuck_steps: The subject and the last error of each step that keeps failing.
     """
 
     log: EventLog
@@ -46,6 +50,7 @@ class StateStore(msgspec.Struct, frozen=True, kw_only=True):
     entropy: Entropy
     engine_id: str
     backlog: Backlog = msgspec.field(default_factory=Backlog)
+    stuck_steps: dict[Backoff, tuple[str, str]] = msgspec.field(default_factory=dict)
 
     @property
     def pump(self) -> Pump:
@@ -70,6 +75,26 @@ class StateStore(msgspec.Struct, frozen=True, kw_only=True):
     def newest(self, container_id: str) -> ContainerState:
         """Return the newest state, including uncommitted events, for composing transactions (`Application.newest`)."""
         return self.log.newest(CONTAINER, container_id)
+
+    def working_on(
+        self, subject: str, streams: Callable[[], Iterable[str]] | None = None
+    ) -> AbstractContextManager[None]:
+        """Return a block whose stuck steps, and those of the tasks that it starts, are conditions and end waits.
+
+        Args:
+            subject: The stream that the work is for, or a name for work on several.
+            streams: Returns the streams whose outcomes need the work now, if that is not just the subject.
+        """
+
+        def listen(step: Backoff, error: StuckError | None) -> None:
+            if error is None:
+                del self.stuck_steps[step]
+                return
+            self.stuck_steps[step] = (subject, error.message)
+            for stream in streams() if streams else (subject,):
+                self.pump.fail_outcomes(stream, error)
+
+        return reporting_to(listen)
 
     async def report(self, reactor: str, correlation: str, *commands: Command, causation: str = "") -> Committed:
         """Append the result of an effect, with the reactor as its actor."""
@@ -132,7 +157,7 @@ async def follow_log(
 async def follow_states(
     store: StateStore,
     decider: Decider[S],
-    states: Iterable[S],
+    keys: Iterable[str],
     dispatch: Callable[[KeyedTasks, S, str], None],
     after: int,
     task_status: trio.TaskStatus[None],
@@ -142,7 +167,7 @@ async def follow_states(
     Args:
         store: The log and its projections.
         decider: The kind of aggregate.
-        states: The states that exist now.
+        keys: The keys of the states that exist now.
         dispatch: Takes tasks, state and correlation id, and starts the tasks that the state requires. It is called
             again after every event of such an aggregate.
         after: The position from which the log is followed.
@@ -153,10 +178,11 @@ async def follow_states(
         tasks = KeyedTasks(nursery)
 
         def handle(recorded: Recorded) -> None:
-            dispatch(tasks, store.log.state(decider, recorded.key), recorded.cause.correlation)
+            with store.working_on(recorded.stream):
+                dispatch(tasks, store.log.state(decider, recorded.key), recorded.cause.correlation)
 
-        for state in states:
-            with Bulkhead(name).contain():
-                dispatch(tasks, state, "start-up")
+        for key in keys:
+            with Bulkhead(name).contain(), store.working_on(decider.stream(key)):
+                dispatch(tasks, store.log.state(decider, key), "start-up")
         task_status.started()
         await follow_log(store, name, after, decider.name, handle=handle)

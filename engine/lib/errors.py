@@ -115,6 +115,10 @@ class MissingCredentialsError(DriverError):
     """A registry requires a user name and a password, and the client sent none."""
 
 
+class StuckError(DriverError):
+    """A step has failed for a minute. The engine goes on trying it, but nobody should wait for that."""
+
+
 class LogDamaged(DriverError):  # noqa: N818 - it says what the log is
     """The log does not hold what was written to it, so nothing may be appended."""
 

@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Sequence
+from typing import Any
 
 import trio
 
-from engine.aggregates.catalog import KEPT, NETWORK
+from engine.aggregates.catalog import CONTAINER, IMAGE, KEPT, NETWORK, VOLUME
 from engine.aggregates.container.lifecycle import Status
-from engine.aggregates.decider import Cause, Recorded
+from engine.aggregates.decider import Cause, Decider, Recorded
 from engine.aggregates.image.image import ImageStatus
 from engine.aggregates.kept import (
     DiscardKept,
     KeptDiscardRequested,
     KeptState,
     KeptStatus,
+    ObjectKind,
     ReportKeptDiscarded,
     ReportKeptSize,
 )
@@ -24,6 +27,7 @@ from engine.aggregates.volume import VolumeStatus
 from engine.drivers.interfaces.kept import KeptFiles
 from engine.drivers.interfaces.storage import DiskSpace
 from engine.eventlog.store import StateStore, follow_log
+from engine.lib.concurrency.backoff import Backoff
 from engine.lib.concurrency.bulkhead import run_forever
 from engine.lib.concurrency.keyed_tasks import log_failure
 from engine.lib.concurrency.waiting import Notifier
@@ -33,11 +37,18 @@ from engine.reactors.container.files.storage import ContainerStorage
 from engine.reactors.image.reactor import ImageReactor
 from engine.reactors.key_erasure import keys_in_use
 
+logger = logging.getLogger("ishmael.reactors")
 NAME = "undo"
 CAUSE = Cause(actor=f"reactor:{NAME}", correlation=NAME)
 MEASURE_DELAY_S = 3.0
 """Measuring starts a process, so it waits for the other removals of the same command."""
 RETRY_S = 1.0
+_DECIDERS: dict[ObjectKind, Decider[Any]] = {
+    ObjectKind.CONTAINER: CONTAINER,
+    ObjectKind.IMAGE: IMAGE,
+    ObjectKind.NETWORK: NETWORK,
+    ObjectKind.VOLUME: VOLUME,
+}
 
 
 class KeptFileReactor:
@@ -98,12 +109,28 @@ class KeptFileReactor:
     async def _discard_forever(self) -> None:
         while True:
             requested = self._discard_requested.next
-            await log_failure(self._complete_discards, "cannot delete kept files")
-            if any(record.status is KeptStatus.DISCARDING for record in self._kept):
+            with self._store.working_on("kept files", self._discarding_streams):
+                await self._discard_until_done()
+            if self._discarding_streams():  # Their objects are still being removed.
                 with trio.move_on_after(RETRY_S):
                     await requested.wait()
             else:
                 await requested.wait()
+
+    async def _discard_until_done(self) -> None:
+        with Backoff() as backoff:
+            while True:
+                requested = self._discard_requested.next
+                try:
+                    return await self._complete_discards()
+                except DriverError as error:
+                    logger.warning("cannot delete kept files: %s", error.message)
+                    due_at = backoff.next_attempt_at(error)
+                with trio.move_on_at(due_at):  # A new discard does not wait behind one that fails.
+                    await requested.wait()
+
+    def _discarding_streams(self) -> list[str]:
+        return [KEPT.stream(record.kept_id) for record in self._kept if record.status is KeptStatus.DISCARDING]
 
     async def _complete_discards(self) -> None:
         """Delete files and keys, except those of objects whose removal is still in progress.
@@ -177,3 +204,11 @@ def is_being_removed(store: StateStore, record: KeptState) -> bool:
         return store.log.state(NETWORK, removed.key).status is NetworkStatus.REMOVING
     image = views.images.get(removed.key)
     return image is not None and image.status is ImageStatus.REMOVING
+
+
+async def wait_until_discarded(store: StateStore, record: KeptState) -> None:
+    """Wait until the discard of a record is complete. Raises StuckError, also for the removal that must end first."""
+    if is_being_removed(store, record):
+        decider = _DECIDERS[record.removed.kind]
+        await store.pump.outcome(decider, record.removed.key, lambda _: not is_being_removed(store, record))
+    await store.pump.outcome(KEPT, record.kept_id, lambda now: now.status is not KeptStatus.DISCARDING)

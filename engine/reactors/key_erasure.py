@@ -23,6 +23,7 @@ from engine.aggregates.network.network import (
 )
 from engine.aggregates.volume import VolumeCreated, VolumeRemoved
 from engine.eventlog.store import StateStore, follow_log
+from engine.lib.concurrency.backoff import Backoff
 from engine.lib.concurrency.bulkhead import run_forever
 from engine.lib.concurrency.waiting import Notifier
 from engine.lib.errors import DriverError
@@ -30,7 +31,6 @@ from engine.projections.views import Views
 
 logger = logging.getLogger("ishmael.keys")
 BATCH_S = 1.0
-RETRY_S = 60.0
 
 
 class KeyReactor:
@@ -91,15 +91,22 @@ class KeyReactor:
             while not self._unused_owners:
                 await self._scheduled.next.wait()
             await trio.sleep(BATCH_S)
-            owners, self._unused_owners = self._unused_owners - keys_in_use(self._store.views), set()
-            try:
-                await self._store.vault.erase(*owners)
-            except Exception as error:
-                logger.warning("%d keys could not be erased: %s; retrying in a minute", len(owners), error)
-                if not isinstance(error, DriverError):
-                    logger.exception("an erasure failed unexpectedly")
-                self._unused_owners |= owners
-                await trio.sleep(RETRY_S)
+            with self._store.working_on("keys"), Backoff() as backoff:
+                while error := await self._erase_unused():  # noqa: ASYNC110 - the delay of a retry
+                    await trio.sleep_until(backoff.next_attempt_at(error))
+
+    async def _erase_unused(self) -> Exception | None:
+        """Erase the scheduled keys. After a failure they stay scheduled, and the error is returned."""
+        owners, self._unused_owners = self._unused_owners - keys_in_use(self._store.views), set()
+        try:
+            await self._store.vault.erase(*owners)
+        except Exception as error:
+            logger.warning("%d keys could not be erased: %s; retrying", len(owners), error)
+            if not isinstance(error, DriverError):
+                logger.exception("an erasure failed unexpectedly")
+            self._unused_owners |= owners
+            return error
+        return None
 
 
 def keys_in_use(views: Views) -> set[str]:

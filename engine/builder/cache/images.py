@@ -66,7 +66,7 @@ class CachedImages:
                 with trio.CancelScope(shield=True):
                     await store.log.execute(*removals, cause=cause)
         for removal in removals:
-            await store.pump.until(IMAGE, removal.image_id, lambda state: state.status is not ImageStatus.REMOVING)
+            await store.pump.outcome(IMAGE, removal.image_id, lambda state: state.status is not ImageStatus.REMOVING)
 
 
 def _record_id(state: ImageState) -> str:

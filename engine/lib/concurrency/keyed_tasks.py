@@ -13,11 +13,11 @@ from weakref import WeakValueDictionary
 
 import trio
 
+from engine.lib.concurrency.backoff import Backoff
 from engine.lib.errors import DriverError, ErrorKind
 
 logger = logging.getLogger("ishmael.reactors")
 T = TypeVar("T")
-RETRY_S_MIN, RETRY_S_MAX = 0.1, 30.0
 
 
 class KeyedTasks:
@@ -59,16 +59,13 @@ class KeyedTasks:
     async def _run(
         self, key: Hashable, work: Callable[[], Awaitable[None]], is_needed: Callable[[], bool] | None
     ) -> None:
-        delay_s = RETRY_S_MIN
         try:
-            while is_needed is None or is_needed():
-                self._requested_again.discard(key)
-                done = await self._try(key, work)
-                if is_needed is None or (done and key not in self._requested_again):
-                    return
-                if not done:
-                    await trio.sleep(delay_s)
-                    delay_s = min(2 * delay_s, RETRY_S_MAX)
+            if is_needed is None:
+                await self._try(key, work)
+                return
+            self._requested_again.add(key)
+            while key in self._requested_again:
+                await self._repeat(key, work, is_needed)
         except Exception:
             # `is_needed` failed, so it is unknown whether to continue. The next event of the stream requests the task
             # again.
@@ -77,8 +74,17 @@ class KeyedTasks:
             self._requested_again.discard(key)
             self._running.pop(key).set()
 
+    async def _repeat(self, key: Hashable, work: Callable[[], Awaitable[None]], is_needed: Callable[[], bool]) -> None:
+        """Try the work until it succeeds, or is no longer needed."""
+        with Backoff() as backoff:
+            while True:
+                self._requested_again.discard(key)
+                if not is_needed() or (error := await self._try(key, work)) is None:
+                    return
+                await trio.sleep_until(backoff.next_attempt_at(error))
+
     @staticmethod
-    async def _try(key: Hashable, work: Callable[[], Awaitable[None]]) -> bool:
+    async def _try(key: Hashable, work: Callable[[], Awaitable[None]]) -> Exception | None:
         try:
             await work()
         except DriverError as error:
@@ -86,24 +92,24 @@ class KeyedTasks:
                 logger.exception("work %r failed", key)
             else:
                 logger.warning("task %r failed and will be retried: %s", key, error.message)
-            return False
-        except Exception:
+            return error
+        except Exception as error:
             # A bug, or an unexpected error of the system. The intent stays open in the log.
             logger.exception("work %r failed", key)
-            return False
-        return True
+            return error
+        return None
 
 
 async def retry_until_done(attempt: Callable[[], Awaitable[T]], log_prefix: str) -> T:
     """Repeat an idempotent operation until it raises no DriverError, with delays from 0.1 s to 30 s."""
-    delay_s = RETRY_S_MIN
-    while True:
-        try:
-            return await attempt()
-        except DriverError as error:
-            logger.warning("%s: %s; retrying in %.1f s", log_prefix, error.message, delay_s)
-        await trio.sleep(delay_s)
-        delay_s = min(2 * delay_s, RETRY_S_MAX)
+    with Backoff() as backoff:
+        while True:
+            try:
+                return await attempt()
+            except DriverError as error:
+                due_at = backoff.next_attempt_at(error)
+                logger.warning("%s: %s; retrying in %.1f s", log_prefix, error.message, due_at - trio.current_time())
+            await trio.sleep_until(due_at)
 
 
 async def log_failure(work: Callable[[], Awaitable[object]], log_prefix: str) -> bool:

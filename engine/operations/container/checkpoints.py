@@ -51,11 +51,11 @@ class CheckpointOperations:
             raise exists_already(state, checkpoint.name)
         command = c.CheckpointContainer(container_id=state.container_id, checkpoint=checkpoint, exits=exits)
         await store.log.execute(command, cause=cause)
-        after = await store.pump.until(CONTAINER, state.container_id, lambda now: now.checkpointing is None)
+        after = await store.pump.outcome(CONTAINER, state.container_id, lambda now: now.checkpointing is None)
         if checkpoint not in after.checkpoints:
             raise Rejected(Reason.SYSTEM, f"Cannot checkpoint container {container}: {after.checkpoint_error}")
         if exits:
-            await store.pump.until(CONTAINER, state.container_id, lambda now: now.exits > state.exits)
+            await store.pump.outcome(CONTAINER, state.container_id, lambda now: now.exits > state.exits)
 
     async def remove(self, container: str, name: str, directory: str, cause: Cause) -> None:
         self.check_enabled()

@@ -230,7 +230,7 @@ class ExecOperations:
         return list(msgspec.json.decode(self._store.vault.decrypt(state.secret))["cmd"])
 
     async def _wait_for_start(self, exec_id: ExecID) -> ExecState:
-        return await self._store.pump.until(EXEC, exec_id, lambda now: now.settled)
+        return await self._store.pump.outcome(EXEC, exec_id, lambda now: now.settled)
 
     async def _wait_for_exit(self, exec_id: ExecID) -> None:
-        await self._store.pump.until(EXEC, exec_id, lambda now: now.status in (ExecStatus.EXITED, ExecStatus.REMOVED))
+        await self._store.pump.outcome(EXEC, exec_id, lambda now: now.status in (ExecStatus.EXITED, ExecStatus.REMOVED))

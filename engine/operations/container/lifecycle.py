@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import NamedTuple
 
 import trio
@@ -159,7 +160,7 @@ class ContainerOperations:
 
     async def _wait_for_start(self, container_id: ContainerID) -> None:
         run = self._store.newest(container_id).run
-        state = await self._until(container_id, lambda state: state.settled_runs >= run or state.run > run)
+        state = await self._outcome(container_id, lambda state: state.settled_runs >= run or state.run > run)
         if state.failed_run == run:
             raise Rejected(Reason.INVALID if state.failure_code in (126, 127) else Reason.SYSTEM, state.error)
 
@@ -171,7 +172,7 @@ class ContainerOperations:
         state = self._store.newest(container_id)
         if state.host.auto_remove and state.status is Status.REMOVING:
             with trio.move_on_after(AUTO_REMOVAL_WAIT_S):
-                await self._wait_for_removal(container_id)
+                await self.wait_for_removal(container_id)
                 await trio.sleep(WAITERS_HEAD_START_S)
 
     # -- stop, restart, kill -------------------------------------------------------------------------------------------
@@ -238,12 +239,12 @@ class ContainerOperations:
         """
         container_id = command.container_id
         while True:
-            await self._until(container_id, lambda state: state.run > stopped_run or not state.alive)
+            await self._outcome(container_id, lambda state: state.run > stopped_run or not state.alive)
             newest = self._store.newest(container_id)
             if newest.run > stopped_run:
                 return
             if newest.status is Status.RESTARTING:
-                await self._until(container_id, lambda state: state.status is not Status.RESTARTING)
+                await self._outcome(container_id, lambda state: state.status is not Status.RESTARTING)
             elif not newest.alive:
                 await self._request_start(newest, command, cause)
                 return
@@ -275,7 +276,7 @@ class ContainerOperations:
     async def _wait_for_exit(self, state: ContainerState, error_prefix: str) -> None:
         """Wait for the end of the state's run. Raises Rejected if its process outlives SIGKILL."""
         run = state.run
-        after = await self._until(state.container_id, lambda now: now.run != run or not now.alive or now.unkillable)
+        after = await self._outcome(state.container_id, lambda now: now.run != run or not now.alive or now.unkillable)
         if after.run == run and after.unkillable:
             reason = f"tried to kill container, but did not receive an exit event: {after.unkillable}"
             raise Rejected(Reason.SYSTEM, f"{error_prefix}{reason}")
@@ -287,14 +288,16 @@ class ContainerOperations:
             state: Exits count from this state on, so that none is missed.
             condition: "next-exit", "removed", or anything else for "not-running".
         """
+        # Not `outcome`: this client has asked for no change, and still wants the exit code if it comes late.
+        until = partial(self._store.pump.until, CONTAINER, state.container_id)
         match condition:
             case "next-exit":
-                after = await self._until(state.container_id, lambda now: now.exits > state.exits)
+                return await until(lambda now: now.exits > state.exits)
             case "removed":
-                after = await self._wait_for_removal(state.container_id)
+                self._removal_delay.skip(state.container_id)
+                return await until(lambda now: now.status in (Status.REMOVED, Status.ABSENT))
             case _:
-                after = await self._until(state.container_id, is_stopped)
-        return after
+                return await until(is_stopped)
 
     # -- pause, rename, update -----------------------------------------------------------------------------------------
 
@@ -318,7 +321,7 @@ class ContainerOperations:
         before = await wait_until_settled(store, container_id, pauses=True)
         command = command_type(container_id=container_id, at=store.clock.now_ns())
         await store.log.execute(command, cause=cause)
-        after = await self._until(container_id, lambda now: now.status not in (Status.PAUSING, Status.UNPAUSING))
+        after = await self._outcome(container_id, lambda now: now.status not in (Status.PAUSING, Status.UNPAUSING))
         if after.freeze_failures > before.freeze_failures:
             raise Rejected(Reason.SYSTEM, f"{error_prefix} container {container_id}: {after.freeze_error}")
 
@@ -353,7 +356,7 @@ class ContainerOperations:
         """
         container_id = state.container_id
         while True:
-            await self._until(container_id, lambda now: now.updating is None and not now.starting)
+            await self._outcome(container_id, lambda now: now.updating is None and not now.starting)
             command = c.UpdateContainer(
                 container_id=container_id,
                 at=self._store.clock.now_ns(),
@@ -371,7 +374,7 @@ class ContainerOperations:
             return
 
     async def _wait_for_update(self, container_id: ContainerID, number: int) -> None:
-        after = await self._until(container_id, lambda now: now.updating is None or now.updates > number)
+        after = await self._outcome(container_id, lambda now: now.updating is None or now.updates > number)
         if after.failed_update == number:
             raise Rejected(Reason.SYSTEM, f"Cannot update container {container_id}: {after.update_error}")
 
@@ -416,11 +419,12 @@ class ContainerOperations:
             await self._when_settled(container_id, request, pauses=True)
         error_prefix = f'cannot remove container "{state.name}": could not kill container: '
         await self._wait_for_exit(store.newest(container_id), error_prefix)
-        await self._wait_for_removal(container_id)
+        await self.wait_for_removal(container_id)
 
-    async def _wait_for_removal(self, container_id: ContainerID) -> ContainerState:
+    async def wait_for_removal(self, container_id: ContainerID) -> ContainerState:
+        """Wait until a removal that has begun is complete. Raises StuckError."""
         self._removal_delay.skip(container_id)
-        return await self._until(container_id, lambda state: state.status in (Status.REMOVED, Status.ABSENT))
+        return await self._outcome(container_id, lambda state: state.status in (Status.REMOVED, Status.ABSENT))
 
     async def unlink(self, name: str, cause: Cause) -> None:
         """Remove a link's name (`docker rm --link web/db`). Both containers stay."""
@@ -480,5 +484,7 @@ class ContainerOperations:
             else:
                 return state
 
-    async def _until(self, container_id: ContainerID, predicate: Callable[[ContainerState], object]) -> ContainerState:
-        return await self._store.pump.until(CONTAINER, container_id, predicate)
+    async def _outcome(
+        self, container_id: ContainerID, predicate: Callable[[ContainerState], object]
+    ) -> ContainerState:
+        return await self._store.pump.outcome(CONTAINER, container_id, predicate)

@@ -89,9 +89,9 @@ class NewMounts:
         """
         store = self._store
         if command.needs_copy_up:
-            after = await store.pump.until(CONTAINER, command.container_id, lambda now: not now.filling)
+            after = await store.pump.outcome(CONTAINER, command.container_id, lambda now: not now.filling)
             if after.error:
-                await store.pump.until(CONTAINER, command.container_id, lambda now: now.status is Status.REMOVED)
+                await store.pump.outcome(CONTAINER, command.container_id, lambda now: now.status is Status.REMOVED)
                 raise DriverError("create", f"failed to populate volume: {after.error}")
             return
         for name in transactions.volume_names(command.mounts):

@@ -14,8 +14,9 @@ from engine.aggregates.values.container.compose import one_off_scope
 from engine.config.daemon import DaemonConfig
 from engine.eventlog.store import StateStore, follow_log
 from engine.lib.clock import SECOND_NS
+from engine.lib.concurrency.backoff import RETRY_S_MAX
 from engine.lib.concurrency.bulkhead import run_forever
-from engine.lib.concurrency.keyed_tasks import RETRY_S_MAX, KeyedTasks, log_failure
+from engine.lib.concurrency.keyed_tasks import KeyedTasks, log_failure
 from engine.lib.errors import Rejected
 from engine.operations.deployments.history import OBSERVER, DeploymentHistory
 from engine.operations.volume.snapshots import SnapshotOperations

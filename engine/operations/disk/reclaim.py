@@ -222,5 +222,5 @@ class SpaceReclaimer:
             with trio.CancelScope(shield=True):  # The next holder of the locks must see this commit.
                 await store.log.execute(*commands, cause=cause)
         for state, _ in chosen:
-            await store.pump.until(IMAGE, state.image_id, lambda now: now.status is not ImageStatus.REMOVING)
+            await store.pump.outcome(IMAGE, state.image_id, lambda now: now.status is not ImageStatus.REMOVING)
         return Freed(len(chosen), sum(size for _, size in chosen))

@@ -13,7 +13,7 @@ import trio
 
 from engine.aggregates.catalog import IMAGE
 from engine.aggregates.decider import Cause
-from engine.aggregates.image.image import ImageRemoved, ImageState
+from engine.aggregates.image.image import ImageRemoved, ImageState, ImageStatus
 from engine.aggregates.kept import ObjectKind
 from engine.aggregates.values.image.platform import Platform
 from engine.aggregates.values.image.reference import parse
@@ -196,8 +196,10 @@ class ImageRemovals:
     async def _removed_layers(self, image_id: str, after: int) -> tuple[str, ...]:
         """Wait until the reactor has removed the image, and return the layers that went with it.
 
-        There is no deadline, because the reactor only renames files, and a disconnect cancels the wait.
+        Raises:
+            StuckError: The reactor cannot discard its files.
         """
+        await self._store.pump.outcome(IMAGE, image_id, lambda now: now.status is not ImageStatus.REMOVING)
         async with aclosing(cast(Any, self._store.pump.subscribe(after, "image"))) as events:
             async for recorded in events:
                 if recorded.stream == f"image:{image_id}" and isinstance(recorded.event, ImageRemoved):

@@ -11,7 +11,7 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from engine.aggregates.catalog import DEPLOYMENT, IMAGE, KEPT
+from engine.aggregates.catalog import DEPLOYMENT, IMAGE
 from engine.aggregates.container import shared_namespaces
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
@@ -25,7 +25,7 @@ from engine.aggregates.deployment import (
     RequestRollback,
     Rollback,
 )
-from engine.aggregates.kept import DiscardKept, KeptState, KeptStatus, ObjectKind
+from engine.aggregates.kept import DiscardKept, KeptState, ObjectKind
 from engine.aggregates.snapshot import SnapshotState
 from engine.aggregates.values.container.compose import one_off_scope, replica_of
 from engine.aggregates.values.ids import short
@@ -50,6 +50,7 @@ from engine.planning.undo.restore import Rehearsal, commands_for
 from engine.planning.undo.successors import Successors, check_kept, removal_of
 from engine.reactors.container.start_stop import wait_until_settled
 from engine.reactors.image.policy import PolicyEnforcer
+from engine.reactors.kept_files import wait_until_discarded
 from engine.reactors.retention import RetentionPolicy
 from engine.reactors.volume.freezing import users_of
 
@@ -185,7 +186,7 @@ class RollbackOperations:
             commands += [DiscardKept(kept_id=record.kept_id, reason=reason, forget=True) for record in records]
             await self._snapshots.remove([each for each in snapshots if each not in staying], cause, *commands)
         for record in records:
-            await store.pump.until(KEPT, record.kept_id, lambda now: now.status is not KeptStatus.DISCARDING)
+            await wait_until_discarded(store, record)
         return len(dropped), [snapshot.reference for snapshot in staying]
 
     async def roll_back(
@@ -213,7 +214,7 @@ class RollbackOperations:
         if options.dry_run:
             return outcome
         await self.request(plan, cause, credentials)
-        after = await store.pump.until(DEPLOYMENT, history.scope, lambda state: state.rollback is None)
+        after = await store.pump.outcome(DEPLOYMENT, history.scope, lambda state: state.rollback is None)
         if after.error:
             raise Rejected(Reason.SYSTEM, f"the rollback of {name} has failed: {after.error}")
         return replace(outcome, warnings=after.warnings)

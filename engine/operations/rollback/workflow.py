@@ -95,7 +95,7 @@ class RollbackWorkflow:
         """Continue the rollbacks of an earlier engine, then follow the log from `after`."""
         store = self._store
         with self.cancel_scope:
-            await follow_states(store, DEPLOYMENT, store.views.deployments, self._dispatch, after, task_status)
+            await follow_states(store, DEPLOYMENT, store.views.deployments.keys(), self._dispatch, after, task_status)
 
     def _dispatch(self, tasks: KeyedTasks, history: HistoryState, _correlation: str) -> None:
         state = partial(self._store.log.state, DEPLOYMENT, history.scope)
@@ -128,7 +128,7 @@ class RollbackWorkflow:
         store, cause = self._store, _cause(rollback)
         for snapshot in store.views.snapshots:
             if snapshot.name == rollback.keep_as:  # The copy of an earlier attempt is being swapped or removed.
-                await store.pump.until(SNAPSHOT, snapshot.reference, lambda now: now.status in _SETTLED_SNAPSHOT)
+                await store.pump.outcome(SNAPSHOT, snapshot.reference, lambda now: now.status in _SETTLED_SNAPSHOT)
         for data in rollback.restored_data if history.is_data_restored else ():
             reference = f"{data.name}@{rollback.keep_as}"
             if isinstance(data, Folder) and (error_text := store.views.snapshots.find(reference).error):
@@ -234,13 +234,13 @@ class RollbackWorkflow:
         await self._containers.stop_in_order(removals.stop, cause)
         for state in removals.containers:
             if store.newest(state.container_id).status in (Status.REMOVING, Status.REMOVED, Status.ABSENT):
-                await self._containers.wait(state, "removed")
+                await self._containers.wait_for_removal(state.container_id)
             else:
                 await self._containers.remove(state, cause, force=True, volumes=False, requester=rollback.by)
         for network in removals.networks:
             if network.status is not NetworkStatus.REMOVING:
                 await self._networks.remove(network, cause, requester=rollback.by)
-            await store.pump.until(NETWORK, network.network_id, lambda now: now.status is not NetworkStatus.REMOVING)
+            await store.pump.outcome(NETWORK, network.network_id, lambda now: now.status is not NetworkStatus.REMOVING)
 
     async def _save_data(self, ending: Deployment, rollback: Rollback) -> None:
         """Snapshot the marked volumes that are not restored. Unlike an update, a rollback goes on if that fails."""

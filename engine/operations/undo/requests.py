@@ -42,7 +42,7 @@ from engine.planning.undo.subnets import with_free_subnets
 from engine.planning.undo.successors import successors_of, superseded
 from engine.reactors.container.start_stop import wait_until_settled
 from engine.reactors.image.reactor import ImageReactor
-from engine.reactors.kept_files import is_being_removed
+from engine.reactors.kept_files import is_being_removed, wait_until_discarded
 from engine.reactors.network.planning import NetworkPlanning
 from engine.reactors.settings import LiveSettings
 
@@ -205,7 +205,7 @@ class UndoOperations:
         forgotten = {recorded.key for recorded in await store.execute_in_batches(commands, cause)}
         for record in store.views.kept:
             if record.forget and (choice is None or record.kept_id in forgotten):
-                await store.pump.until(KEPT, record.kept_id, lambda state: state.status is KeptStatus.ABSENT)
+                await wait_until_discarded(store, record)
         return replace(outcome, records=[record for record in removal.records if record.kept_id in forgotten])
 
     def _select(self, choice: Choice, cause: Cause) -> Removal:
@@ -367,7 +367,7 @@ class UndoOperations:
                 removal = image_removal.Removal(names=image_removal.names_of(state), delete=True)
                 with suppress(Rejected, DriverError):
                     await store.log.execute(*removal.commands(state, store.clock.now_ns()), cause=cause)
-                    await store.pump.until(IMAGE, image_id, lambda now: now.status is not ImageStatus.REMOVING)
+                    await store.pump.outcome(IMAGE, image_id, lambda now: now.status is not ImageStatus.REMOVING)
 
     # -- the outcome ---------------------------------------------------------------------------------------------------
 
@@ -377,7 +377,7 @@ class UndoOperations:
         errors = []
         for record in records:
             removed = record.removed
-            after = await store.pump.until(KEPT, record.kept_id, lambda now: now.status is not KeptStatus.RESTORING)
+            after = await store.pump.outcome(KEPT, record.kept_id, lambda now: now.status is not KeptStatus.RESTORING)
             if after.error:
                 errors.append(f"{removed} could not be created, and is still kept: {after.error}")
             if removed.was_running:

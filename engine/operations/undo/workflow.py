@@ -101,7 +101,8 @@ class UndoWorkflow:
         def pending() -> list[KeptState]:
             return [r for r in self._kept if r.status is KeptStatus.RESTORING and r.restored_by == requester]
 
-        tasks.start(requester, lambda: self._complete_restore(pending(), requester), lambda: bool(pending()))
+        with self._store.working_on(NAME, lambda: [KEPT.stream(record.kept_id) for record in pending()]):
+            tasks.start(requester, lambda: self._complete_restore(pending(), requester), lambda: bool(pending()))
 
     async def _complete_restore(self, records: Sequence[KeptState], requester: Cause) -> None:
         """Wait for the volumes and networks of one undo, and then start its containers, each after its dependencies."""
@@ -127,9 +128,9 @@ class UndoWorkflow:
             # It may have another name now, so it is found by its record.
             for volume in self._store.views.volumes:
                 if volume.kept_id == record.kept_id:
-                    await pump.until(VOLUME, volume.name, lambda now: now.status is not VolumeStatus.RESTORING)
+                    await pump.outcome(VOLUME, volume.name, lambda now: now.status is not VolumeStatus.RESTORING)
         elif removed.network is not None:
-            network = await pump.until(NETWORK, removed.key, lambda now: now.settled)
+            network = await pump.outcome(NETWORK, removed.key, lambda now: now.settled)
             return network.error if network.status is NetworkStatus.FAILED else ""
         return ""
 

@@ -471,14 +471,14 @@ class SnapshotOperations:
     async def _wait_for_swaps(self, references: Iterable[str]) -> None:
         for key in references:
             check_restored(
-                await self._store.pump.until(
+                await self._store.pump.outcome(
                     SNAPSHOT, key, lambda s: s.status is not SnapshotStatus.SWAPPING and not s.paused
                 )
             )
 
     async def _wait_while(self, references: Iterable[str], statuses: Collection[SnapshotStatus]) -> None:
         for reference in references:
-            await self._store.pump.until(SNAPSHOT, reference, lambda state: state.status not in statuses)
+            await self._store.pump.outcome(SNAPSHOT, reference, lambda state: state.status not in statuses)
 
 
 def _of(kind: type[Data], snapshots: Iterable[_Snapshot]) -> list[_Snapshot]:

@@ -113,7 +113,8 @@ class ExecReactor:
     def _follow(self, tasks: KeyedTasks, recorded: Recorded) -> None:
         state = self._store.log.state(EXEC, recorded.key)
         if state.status is ExecStatus.STARTING:
-            tasks.start(("start", state.exec_id), partial(self._start, state, recorded.cause.correlation))
+            with self._store.working_on(recorded.stream):
+                tasks.start(("start", state.exec_id), partial(self._start, state, recorded.cause.correlation))
         self._kill_if_requested(tasks, state.exec_id)
 
     def _kill_if_requested(self, tasks: KeyedTasks, exec_id: ExecID) -> None:
@@ -124,7 +125,8 @@ class ExecReactor:
         if is_needed():
             state = self._store.log.state(EXEC, exec_id)
             kill = partial(self._runtime.kill_exec, state.container_id, exec_id, state.pid)
-            tasks.start(("kill", exec_id), kill, is_needed)
+            with self._store.working_on(EXEC.stream(exec_id)):
+                tasks.start(("kill", exec_id), kill, is_needed)
 
     async def _start(self, state: ExecState, correlation: str) -> None:
         pending = self._pending[state.exec_id] = _PendingStart()

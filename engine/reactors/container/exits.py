@@ -76,7 +76,9 @@ class ExitRecorder:
             record_exit = self._record_exec_exit if exited.exec_id else self._record_exit
             # Always repeated: an exit that cannot be reported now (a full disk, a firewall error) must be reported
             # later.
-            tasks.start(key, partial(record_exit, exited), lambda: True)
+            stream = EXEC.stream(exited.exec_id) if exited.exec_id else CONTAINER.stream(exited.container_id)
+            with self._store.working_on(stream):
+                tasks.start(key, partial(record_exit, exited), lambda: True)
 
     async def follow_ooms(self, tasks: KeyedTasks) -> None:
         """Report every container that runs out of memory, whether or not it continues."""

@@ -156,7 +156,8 @@ class ContainerReactor:
         correlation = recorded.cause.correlation if recorded is not None else "start-up"
         for effect in effects.plan(state):
             is_planned = partial(self._is_planned, effect)
-            tasks.start(effect, partial(self._perform, effect, correlation), is_planned)
+            with self._store.working_on(CONTAINER.stream(state.container_id)):
+                tasks.start(effect, partial(self._perform, effect, correlation), is_planned)
 
     def _is_planned(self, effect: effects.Effect) -> bool:
         return effect in effects.plan(self._store.container(effect.container_id))

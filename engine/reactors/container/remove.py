@@ -79,7 +79,7 @@ class RemoveHandler:
             with suppress(Rejected):  # another container uses it now, it is protected, or it is already being removed
                 await self._store.report(NAME, correlation, release, *kept, remove)
         for volume in unshared:
-            await self._store.pump.until(VOLUME, volume.name, lambda now: now.status is not VolumeStatus.REMOVING)
+            await self._store.pump.outcome(VOLUME, volume.name, lambda now: now.status is not VolumeStatus.REMOVING)
 
     async def _terms(self, state: ContainerState, volume: str, *, existed_before: bool) -> keeping.Terms | None:
         """Return the terms under which undo keeps a volume; None if it does not.

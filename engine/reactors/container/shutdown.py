@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from contextlib import suppress
 
 import trio
 
@@ -11,7 +12,7 @@ from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause
 from engine.aggregates.system.daemon import TEARDOWN_ACTOR
 from engine.eventlog.store import StateStore
-from engine.lib.errors import Rejected
+from engine.lib.errors import Rejected, StuckError
 from engine.planning.container.start_order import RECORDED_MAX, DependencyGraph, stopped_before
 from engine.planning.container.status import is_stopped
 from engine.reactors.container.start_stop import request_stop, stop_timeout_s, wait_until_settled
@@ -48,7 +49,7 @@ async def stop_containers(store: StateStore, timeout_s: int, default_s: int, cau
             for dependent in first:
                 await ended[dependent.container_id].wait()
         after = tuple(dependent.name for dependent in first if ended[dependent.container_id].is_set())
-        with trio.move_on_after(limit_s):
+        with trio.move_on_after(limit_s), suppress(StuckError):
             settled = await wait_until_settled(store, state.container_id)
             if await request_shutdown_stop(store, settled, default_s, cause, after[:RECORDED_MAX]):
                 await store.pump.until(CONTAINER, state.container_id, lambda now: not now.alive)

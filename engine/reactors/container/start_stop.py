@@ -148,7 +148,7 @@ async def wait_until_settled(store: StateStore, container_id: ContainerID, *, pa
         return not (state.starting or state.filling) and not (pauses and is_pausing)
 
     while True:
-        await store.pump.until(CONTAINER, container_id, is_settled)
+        await store.pump.outcome(CONTAINER, container_id, is_settled)
         state = store.newest(container_id)
         if is_settled(state) or state.status is Status.REMOVED:
             return state

@@ -117,7 +117,7 @@ class ImageCommitter:
     async def _wait_until_paused(self, state: ContainerState) -> None:
         """Wait until a pause in progress has its outcome. Raises Rejected if it failed."""
         failures = state.freeze_failures
-        current: ContainerState = await self._store.pump.until(
+        current: ContainerState = await self._store.pump.outcome(
             CONTAINER, state.container_id, lambda current: current.status is not Status.PAUSING
         )
         if current.freeze_failures > failures:
@@ -125,7 +125,7 @@ class ImageCommitter:
 
     async def _wait_until_resumed(self, state: ContainerState) -> None:
         """Wait until the container runs again, which moby also does before it responds."""
-        await self._store.pump.until(
+        await self._store.pump.outcome(
             CONTAINER, state.container_id, lambda current: current.status is not Status.UNPAUSING
         )
 

@@ -187,4 +187,4 @@ class ImageRegistrar:
         def settled(state: ImageState) -> bool:
             return state.status is not ImageStatus.REMOVING
 
-        await self._store.pump.until(IMAGE, image_id, settled)
+        await self._store.pump.outcome(IMAGE, image_id, settled)

@@ -18,8 +18,9 @@ from engine.aggregates.image.image import ImageState, ImageStatus, ReportImageRe
 from engine.aggregates.values.ids import ChainID, Digest
 from engine.drivers.interfaces.storage import BlobStore, LayerStore
 from engine.eventlog.store import StateStore, follow_states
+from engine.lib.concurrency.backoff import RETRY_S_MAX
 from engine.lib.concurrency.bulkhead import Bulkhead
-from engine.lib.concurrency.keyed_tasks import RETRY_S_MAX, KeyedTasks, log_failure
+from engine.lib.concurrency.keyed_tasks import KeyedTasks, log_failure
 from engine.reactors.image.content.discards import Discarder
 from engine.reactors.image.content.holds import Holds
 from engine.reactors.image.content.leases import needed, release, used_only_by
@@ -40,7 +41,7 @@ class ImageRemover:
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Complete all open removals, then follow the log from `after`."""
         images = self._store.views.images
-        await follow_states(self._store, IMAGE, images, self._dispatch, after, task_status)
+        await follow_states(self._store, IMAGE, images.keys(), self._dispatch, after, task_status)
 
     def _dispatch(self, tasks: KeyedTasks, state: ImageState, correlation: str) -> None:
         if state.status is ImageStatus.REMOVING:

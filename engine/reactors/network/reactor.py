@@ -50,7 +50,7 @@ class NetworkReactor:
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Execute the effects that all networks require now, then follow the log from `after`."""
         networks = self._store.views.networks
-        await follow_states(self._store, NETWORK, networks, self._dispatch, after, task_status)
+        await follow_states(self._store, NETWORK, networks.keys(), self._dispatch, after, task_status)
 
     def _dispatch(self, tasks: KeyedTasks, state: NetworkState, correlation: str) -> None:
         def is_unchanged() -> bool:

@@ -99,7 +99,7 @@ class Freezer:
     async def _wait_for_pauses(self, snapshots: Sequence[CreateSnapshot]) -> None:
         store = self._store
         for container_id in store.log.newest(SNAPSHOT, snapshots[0].reference).paused if snapshots else ():
-            state = await store.pump.until(CONTAINER, container_id, lambda now: now.status not in _CHANGING)
+            state = await store.pump.outcome(CONTAINER, container_id, lambda now: now.status not in _CHANGING)
             if state.status is Status.RUNNING:
                 raise Rejected(Reason.CONFLICT, f"cannot pause container {state.name}: {state.freeze_error}")
 
@@ -115,9 +115,9 @@ class Freezer:
         while True:
             writers = {writer.container_id: writer for writer in find_writers()}
             if busy := next(filter(_is_busy, writers.values()), None):
-                await store.pump.until(CONTAINER, busy.container_id, lambda now: not _is_busy(now))
+                await store.pump.outcome(CONTAINER, busy.container_id, lambda now: not _is_busy(now))
             elif other := next((each for each in store.views.snapshots if writers.keys() & each.paused), None):
-                await store.pump.until(SNAPSHOT, other.reference, lambda now: not now.paused)
+                await store.pump.outcome(SNAPSHOT, other.reference, lambda now: not now.paused)
             else:
                 return [writer for writer in writers.values() if writer.alive]
 
@@ -144,7 +144,7 @@ async def wait_for_snapshots(store: StateStore, data: Collection[Data], *, with_
     """
     while (snapshot := store.views.snapshots.holding(data, with_stuck=with_stuck)) is not None:
         check_restored(snapshot)
-        await store.pump.until(SNAPSHOT, snapshot.reference, lambda state: bool(state.error) or not state.held)
+        await store.pump.outcome(SNAPSHOT, snapshot.reference, lambda state: bool(state.error) or not state.held)
 
 
 def check_restored(state: SnapshotState) -> None:
@@ -173,13 +173,13 @@ async def release_sources(store: StateStore, references: Sequence[str], cause: C
     states = (store.log.newest(SNAPSHOT, reference) for reference in references)
     paused = sorted({container_id for state in states for container_id in state.paused})
     for container_id in paused:
-        await store.pump.until(CONTAINER, container_id, lambda now: now.status is not Status.PAUSING)
+        await store.pump.outcome(CONTAINER, container_id, lambda now: now.status is not Status.PAUSING)
     still_paused = [container_id for container_id in paused if store.newest(container_id).status is Status.PAUSED]
     now_ns = store.clock.now_ns()
     unpauses = [UnpauseContainer(container_id=container_id, at=now_ns) for container_id in still_paused]
     await store.log.execute(*unpauses, cause=cause)
     for container_id in paused:
-        state = await store.pump.until(CONTAINER, container_id, lambda now: now.status is not Status.UNPAUSING)
+        state = await store.pump.outcome(CONTAINER, container_id, lambda now: now.status is not Status.UNPAUSING)
         if state.status is Status.PAUSED:
             raise DriverError("unpause", f"cannot unpause container {state.name}: {state.freeze_error}", retriable=True)
     await store.log.execute(*(ReportSourceReleased(reference=name) for name in references), cause=cause)

@@ -39,7 +39,7 @@ async def wait_for_restored_volumes(store: StateStore, state: ContainerState) ->
     for name in transactions.volume_names(state.mounts):
         volume = store.views.volumes.get(name)
         if volume is not None and volume.status is VolumeStatus.RESTORING:
-            await store.pump.until(VOLUME, name, lambda now: now.status is not VolumeStatus.RESTORING)
+            await store.pump.outcome(VOLUME, name, lambda now: now.status is not VolumeStatus.RESTORING)
 
 
 class VolumeMounts:

@@ -55,7 +55,7 @@ class VolumeReactor:
         volumes = self._store.views.volumes
         async with trio.open_nursery() as nursery:
             run_forever(nursery, "volumes that nobody uses", partial(self._release, after))
-            await follow_states(self._store, VOLUME, volumes, self._dispatch, after, task_status)
+            await follow_states(self._store, VOLUME, volumes.keys(), self._dispatch, after, task_status)
 
     async def _release(self, after: int) -> None:
         """Unmount what the previous engine may have left, and then, after each exit of a container, its volumes."""

@@ -52,7 +52,7 @@ class SnapshotReactor:
         """Execute the effects that all snapshots require now, then follow the log from `after`."""
         snapshots = self._store.views.snapshots
         self._of_earlier_engine = frozenset(state.spec.snapshot_id for state in snapshots)
-        await follow_states(self._store, SNAPSHOT, snapshots, self._dispatch, after, task_status)
+        await follow_states(self._store, SNAPSHOT, snapshots.keys(), self._dispatch, after, task_status)
 
     async def copy(
         self,
@@ -141,7 +141,7 @@ class SnapshotReactor:
             case SnapshotStatus.ABANDONED | SnapshotStatus.READY:
                 for other in self._store.views.snapshots:  # The other folders of a restore need the same pauses.
                     if other.paused:
-                        await self._store.pump.until(SNAPSHOT, other.reference, _is_not_swapping)
+                        await self._store.pump.outcome(SNAPSHOT, other.reference, _is_not_swapping)
                 await release_sources(self._store, [reference], cause)
             case SnapshotStatus.SWAPPING if isinstance(state.data, Folder):
                 await self._restore_folder(state, state.data, cause)
@@ -150,7 +150,7 @@ class SnapshotReactor:
                 await execute(ReportSnapshotSwapped(reference=reference))
             case SnapshotStatus.REMOVING:
                 while reader := next((each for each in self._store.views.snapshots if _reads(each, state)), None):
-                    await self._store.pump.until(SNAPSHOT, reader.reference, lambda now: not _reads(now, state))
+                    await self._store.pump.outcome(SNAPSHOT, reader.reference, lambda now: not _reads(now, state))
                 await self._files.discard(snapshot_id)
                 await execute(ReportSnapshotRemoved(reference=reference))
 

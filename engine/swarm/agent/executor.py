@@ -30,7 +30,8 @@ from engine.aggregates.values.swarm.service import PluginSpec, TaskID
 from engine.drivers.interfaces.registry import Credentials
 from engine.drivers.interfaces.swarm import MemoryFiles
 from engine.eventlog.store import StateStore
-from engine.lib.concurrency.keyed_tasks import RETRY_S_MIN, KeyedTasks
+from engine.lib.concurrency.backoff import RETRY_S_MIN
+from engine.lib.concurrency.keyed_tasks import KeyedTasks
 from engine.lib.concurrency.waiting import Notifier
 from engine.lib.errors import DriverError, Rejected
 from engine.operations.container.create import CreateOptions

@@ -42,7 +42,7 @@ def blueprint(store: StateStore, images: ImageReactor, files: ContainerFiles, *,
         )
         state = store.views.containers.find(query.text("container"))
         # Wait for operations in progress, as moby's container lock does.
-        state = await store.pump.until(
+        state = await store.pump.outcome(
             CONTAINER, state.container_id, lambda now: now.status not in UNSETTLED or now.commits
         )
         await files.prepare_commit(state)

@@ -77,6 +77,14 @@ def unkillable(views: Views) -> Iterator[Condition]:
             yield Condition(kind="unkillable", subject=state.name, cause=cause, remedy=remedy)
 
 
+def stuck_steps(store: StateStore) -> Iterator[Condition]:
+    """Report the steps that have failed for a minute. One condition names all, because they often have one cause."""
+    if errors := dict(store.stuck_steps.values()):
+        cause = f"the work on {listed(errors)} is stuck: {errors[min(errors)]}"
+        remedy = "Remove the cause, and the work is completed within 30 seconds. The engine's log has each error."
+        yield Condition(kind="stuck", cause=cause, remedy=remedy)
+
+
 def dropped_output(views: Views, runtime: Runtime, exec_root: str) -> Iterator[Condition]:
     """One condition for all containers, so that they cannot flood the log with it."""
     container_ids = runtime.dropped_output(DROPPED_RECENTLY_S)

@@ -12,7 +12,8 @@ import trio
 import trio.testing
 
 from engine.eventlog.store import follow_log
-from engine.lib.concurrency.keyed_tasks import RETRY_S_MAX, RETRY_S_MIN, KeyedTasks
+from engine.lib.concurrency.backoff import RETRY_S_MAX, RETRY_S_MIN, STUCK_AFTER_S
+from engine.lib.concurrency.keyed_tasks import KeyedTasks
 
 
 @pytest.fixture
@@ -47,6 +48,8 @@ async def test_failed_work_is_retried_with_growing_delays(tasks: KeyedTasks, aut
     pauses = [later - sooner for sooner, later in zip(work.times, work.times[1:], strict=False)]
     assert len(work.times) == 13
     assert pauses[0] == pytest.approx(RETRY_S_MIN)
+    assert sum(pauses[:10]) == pytest.approx(STUCK_AFTER_S)
+    del pauses[9]  # It is cut short, for an attempt at the end of the minute.
     assert all(sooner <= later + 1e-6 for sooner, later in itertools.pairwise(pauses))
     assert pauses[-1] == pytest.approx(RETRY_S_MAX)
 
