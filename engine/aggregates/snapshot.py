@@ -2,7 +2,8 @@
 
 Restores and clones are snapshots too. Their copy is made from a source, and then swapped with the volume's files, so
 that the snapshot is left with what the volume had before. Until the swap is requested, a failure removes the copy.
-Afterwards the swap is always completed. Snapshots that belong together change in one transaction.
+Afterwards the swap is completed, also after a crash. If it keeps failing, the volume stays held, like a folder below,
+or until it is swapped back. Snapshots that belong together change in one transaction.
 
 A folder cannot be swapped in one step. Its present files are copied to the snapshot while it is held, and the swap then
 overwrites it from the source. After a crash the folder is saved once more, and the swap is repeated. After a failure
@@ -135,7 +136,7 @@ class ReportSwapFailed(SnapshotCommand, frozen=True, kw_only=True):
 
 
 class AbandonSwap(SnapshotCommand, frozen=True, kw_only=True):
-    """Release the folder of a failed restore. Does nothing to other snapshots."""
+    """Release the data of a failed restore. Does nothing to other snapshots."""
 
 
 class RemoveSnapshot(SnapshotCommand, frozen=True, kw_only=True):
@@ -194,14 +195,14 @@ class SnapshotSwapped(Event, frozen=True, kw_only=True):
 
 
 class SnapshotSwapFailed(Event, frozen=True, kw_only=True):
-    """A folder's restore has failed halfway. No container starts on the folder; the snapshot has its former files."""
+    """A restore has failed, possibly halfway. No container starts on its volume or folder."""
 
     NAME: ClassVar[str] = "snapshot.swap_failed"
     error: str
 
 
 class SnapshotSwapAbandoned(Event, frozen=True, kw_only=True):
-    """A failed restore no longer holds its folder, because its source was removed or another restore has begun."""
+    """A failed restore no longer holds its data, because its source was removed or another restore has begun."""
 
     NAME: ClassVar[str] = "snapshot.swap_abandoned"
 
@@ -283,7 +284,7 @@ class SnapshotState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         reference: `VOLUME@NAME`.
         taken_at: The moment that its files show, in ns.
         paused: The containers to unpause when the source is released. A folder's restore does that after the swap.
-        error: Why the restore of a folder has failed, or "".
+        error: Why the restore has failed, or "".
     """
 
     reference: str
@@ -299,7 +300,7 @@ class SnapshotState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
 
     @property
     def is_stuck(self) -> bool:
-        """Whether this is a failed restore that still keeps containers from starting on its folder."""
+        """Whether this is a failed restore that still keeps containers from starting on its volume or folder."""
         return self.status is S.READY and bool(self.error) and not self.is_abandoned
 
     @property
@@ -357,7 +358,13 @@ def evolve(state: SnapshotState, event: SnapshotEvent) -> SnapshotState:
             return replace(state, size_bytes=event.size_bytes)
         case SnapshotSwapRequested():
             return replace(
-                state, taken_at=event.at, size_bytes=event.size_bytes, keep=event.keep, is_swapped_back=event.back
+                state,
+                taken_at=event.at,
+                size_bytes=event.size_bytes,
+                keep=event.keep,
+                is_swapped_back=event.back,
+                error="",
+                is_abandoned=False,
             )
         case SnapshotRemoved():
             return initial(state.reference)
@@ -397,13 +404,11 @@ def decide(state: SnapshotState, command: SnapshotCommands) -> tuple[Event, ...]
             request = SnapshotSwapRequested(at=command.at, size_bytes=command.size_bytes, back=True)
             return () if state.is_swapped_back else (request,)
         case ReportSnapshotSwapped():
-            if state.status is not S.SWAPPING:
-                return ()
-            return (SnapshotSwapped(),) if state.keep else (SnapshotSwapped(), SnapshotRemoveRequested())
+            return _ending(state, SnapshotSwapped()) if state.status is S.SWAPPING else ()
         case ReportSwapFailed():
             return (SnapshotSwapFailed(error=command.error),) if state.status is S.SWAPPING else ()
         case AbandonSwap():
-            return (SnapshotSwapAbandoned(),) if state.is_stuck else ()
+            return _ending(state, SnapshotSwapAbandoned()) if state.is_stuck else ()
         case RemoveSnapshot():
             if state.status is not S.READY or state.paused:
                 raise no_such_snapshot(state.reference)
@@ -412,6 +417,11 @@ def decide(state: SnapshotState, command: SnapshotCommands) -> tuple[Event, ...]
             return (SnapshotRemoved(),) if state.status is S.REMOVING else ()
         case _:
             assert_never(command)
+
+
+def _ending(state: SnapshotState, event: Event) -> tuple[Event, ...]:
+    """Return the last event of a restore, and the removal of its snapshot unless that keeps the former data."""
+    return (event,) if state.keep else (event, SnapshotRemoveRequested())
 
 
 def _while_copying(state: SnapshotState, event: Event) -> tuple[Event, ...]:

@@ -69,10 +69,19 @@ def no_snapshots_of(volume: VolumeState) -> str:
 
 
 def failure_of_restore(state: SnapshotState) -> tuple[str, str]:
-    """Return the cause and the remedy for a folder that could not be overwritten, without full stops."""
-    return f"the restore of {state.volume} is incomplete, so no container starts on it: {state.error}", (
-        f"Use `docker snapshot restore` with {state.spec.source} to try again, or with {state.reference} for the "
-        "former data. To keep the folder as it is, remove one of the two"
+    """Return the cause and the remedy for a restore that has failed, without full stops."""
+    cause = f"the restore of {state.volume} is incomplete, so no container starts on it: {state.error}"
+    again = f"Use `docker snapshot restore` with {state.spec.source} to try again"
+    if not state.keep:
+        return cause, f"{again}. To keep the {state.data.kind} as it is, remove the snapshot {state.reference}"
+    if isinstance(state.data, Folder):
+        return cause, (
+            f"{again}, or with {state.reference} for the former data. "
+            "To keep the folder as it is, remove one of the two"
+        )
+    return cause, (  # A swap can fail before or after the exchange.
+        f"{again}. The former data is either in the volume or in {state.reference}. "
+        "To keep the volume as it is, remove one of the two snapshots"
     )
 
 

@@ -256,9 +256,9 @@ def _own_sentence(event: Event) -> str:
         case snapshot.SnapshotSwapped():
             return "exchanged its files with the volume"
         case snapshot.SnapshotSwapFailed():
-            return f"could not overwrite its folder: {event.error}"
+            return f"could not restore its volume or folder: {event.error}"
         case snapshot.SnapshotSwapAbandoned():
-            return "no longer keeps containers from starting on its folder"
+            return "no longer keeps containers from starting on its volume or folder"
         # Deployments
         case deployment.DeploymentBegan(deployment=new):
             missing = (f"; {path} was missing or could not have snapshots" for path in event.missing)

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 
 import trio
@@ -35,13 +36,12 @@ from engine.aggregates.deployment import (
 )
 from engine.aggregates.network.network import NetworkStatus
 from engine.aggregates.snapshot import RESUMED, SnapshotStatus
-from engine.aggregates.values.volume.folders import Folder
 from engine.drivers.interfaces.snapshots import Progress
 from engine.eventlog.store import StateStore, follow_states
 from engine.lib.clock import SECOND_NS
 from engine.lib.concurrency.keyed_tasks import KeyedTasks, retry_until_done
 from engine.lib.concurrency.waiting import until_first
-from engine.lib.errors import DriverError, ErrorKind, Reason, Rejected
+from engine.lib.errors import DriverError, ErrorKind, Reason, Rejected, StuckError
 from engine.operations.container.dependencies import DependencyWait
 from engine.operations.container.lifecycle import ContainerOperations
 from engine.operations.deployments.history import DeploymentHistory
@@ -109,14 +109,20 @@ class RollbackWorkflow:
         await self._booted.wait()
         execute = partial(self._store.log.execute, cause=_cause(rollback))
         if history.status is HistoryStatus.COMPENSATING:
-            if errors := await self._compensate(history, rollback):
+            try:
+                with _giving_up_when_stuck():
+                    errors = await self._compensate(history, rollback)
+            except Rejected as failure:
+                errors = [failure.message]
+            if errors:
                 result = f"restoring the previous state also failed: {'; '.join(errors)}"
             else:
                 result = f"the former containers{' and data' * history.is_data_restored} are back"
             await execute(ReportRolledBack(scope=scope, error=f"{history.error}; {result}"))
             return
         try:
-            members = await self._roll_back(history, rollback)
+            with _giving_up_when_stuck():
+                members = await self._roll_back(history, rollback)
         except Rejected as failure:
             await execute(AbortRollback(scope=scope, error=failure.message))
         else:
@@ -131,7 +137,9 @@ class RollbackWorkflow:
                 await store.pump.outcome(SNAPSHOT, snapshot.reference, lambda now: now.status in _SETTLED_SNAPSHOT)
         for data in rollback.restored_data if history.is_data_restored else ():
             reference = f"{data.name}@{rollback.keep_as}"
-            if isinstance(data, Folder) and (error_text := store.views.snapshots.find(reference).error):
+            is_kept = data.name not in rollback.new_volumes
+            restore = store.views.snapshots.find(reference) if is_kept else store.log.state(SNAPSHOT, reference)
+            if error_text := restore.error:
                 raise Rejected(Reason.SYSTEM, f"the restore of {data.name} has failed: {error_text}")
         restart = () if history.is_data_restored else steps.to_restart(rollback, store.views)
         take_down = partial(self._take_down, history.scope, rollback, rollback.wanted, rollback.former, restart)
@@ -198,6 +206,8 @@ class RollbackWorkflow:
         replaced = [f"{data.name}@{rollback.keep_as}" for data in restored if data.name not in rollback.new_volumes]
         restart = {each.container_id for each in rollback.former if restored or each.activity is Activity.STOPPED}
         restart -= steps.spared_jobs(rollback, store.views)
+        # A stop that is stuck would end its container later, so that one is not back yet.
+        restart |= {each.container_id for each in rollback.former if store.container(each.container_id).stop}
         try:
             await self._take_down(history.scope, rollback, rollback.former, rollback.wanted, restart)
             # Other containers may have been started on the restored data meanwhile.
@@ -231,16 +241,19 @@ class RollbackWorkflow:
     ) -> None:
         store, cause = self._store, _cause(rollback)
         removals = steps.removals(scope, wanted, others, restart, store.views)
-        await self._containers.stop_in_order(removals.stop, cause)
-        for state in removals.containers:
-            if store.newest(state.container_id).status in (Status.REMOVING, Status.REMOVED, Status.ABSENT):
-                await self._containers.wait_for_removal(state.container_id)
-            else:
-                await self._containers.remove(state, cause, force=True, volumes=False, requester=rollback.by)
-        for network in removals.networks:
-            if network.status is not NetworkStatus.REMOVING:
-                await self._networks.remove(network, cause, requester=rollback.by)
-            await store.pump.outcome(NETWORK, network.network_id, lambda now: now.status is not NetworkStatus.REMOVING)
+        with _giving_up_when_stuck():
+            await self._containers.stop_in_order(removals.stop, cause)
+            for state in removals.containers:
+                if store.newest(state.container_id).status in (Status.REMOVING, Status.REMOVED, Status.ABSENT):
+                    await self._containers.wait_for_removal(state.container_id)
+                else:
+                    await self._containers.remove(state, cause, force=True, volumes=False, requester=rollback.by)
+            for network in removals.networks:
+                if network.status is not NetworkStatus.REMOVING:
+                    await self._networks.remove(network, cause, requester=rollback.by)
+                await store.pump.outcome(
+                    NETWORK, network.network_id, lambda now: now.status is not NetworkStatus.REMOVING
+                )
 
     async def _save_data(self, ending: Deployment, rollback: Rollback) -> None:
         """Snapshot the marked volumes that are not restored. Unlike an update, a rollback goes on if that fails."""
@@ -308,6 +321,17 @@ class RollbackWorkflow:
         return BeginDeployment(scope=history.scope, deployment=deployment, snapshots=snapshots)
 
 
+@contextmanager
+def _giving_up_when_stuck() -> Iterator[None]:
+    """Raise Rejected for a step that is stuck. On a full disk no end could be recorded, so the rollback waits."""
+    try:
+        yield
+    except StuckError as error:
+        if error.kind is ErrorKind.DISK_FULL:
+            raise
+        raise Rejected(Reason.SYSTEM, error.message) from error
+
+
 async def _with_retries(step: Callable[[], Awaitable[None]]) -> None:
     """Repeat a step a few times after a failure of the system, such as a lost supervisor.
 
@@ -321,7 +345,7 @@ async def _with_retries(step: Callable[[], Awaitable[None]]) -> None:
         except DriverError as error:
             if error.kind is ErrorKind.DISK_FULL:
                 raise
-            if delay_s is None:
+            if delay_s is None or isinstance(error, StuckError):
                 raise Rejected(Reason.SYSTEM, error.message) from error
         except Rejected as error:
             if delay_s is None or error.reason is not Reason.SYSTEM:

@@ -86,7 +86,7 @@ _MANUAL = SnapshotTerms()
 class SnapshotOperations:
     """The life cycle of snapshots. Methods raise Rejected and DriverError, and have then changed nothing.
 
-    The exception is a folder that cannot be overwritten: it stays held, and the error says so.
+    The exception is a restore that fails and cannot be taken back: its data stays held, and the error says so.
     """
 
     def __init__(
@@ -254,10 +254,22 @@ class SnapshotOperations:
                 self._check_unused(data, paused)
                 await self._swap(requests, sizes, cause, *volumes.commands(store.clock.now_ns()), *terms.commands())
             # 5. The reactor swaps the volumes and overwrites the folders, also after a crash.
+            if stop_users is None and not folders.requests:  # A rollback takes its restore back itself.
+                await self._undo_failed_swaps([request.reference for request in requests], cause)
             await self._wait_for_swaps(request.reference for request in requests)
         return {
             volume_of(r.reference): r.reference for r in requests if r.data.name in existing or r in folders.requests
         }
+
+    async def _undo_failed_swaps(self, references: Sequence[str], cause: Cause) -> None:
+        """Wait for swaps. If one has failed, give all volumes their former data again, and raise DriverError."""
+        await self._wait_while(references, (SnapshotStatus.SWAPPING,))
+        states = (self._store.log.state(SNAPSHOT, reference) for reference in references)
+        kept = [state for state in states if state.status is SnapshotStatus.READY and state.keep]
+        if failed := [state for state in kept if state.is_stuck]:
+            await self.swap_back([state.reference for state in kept], cause)
+            await self.remove(failed, cause)  # The other copies were volumes for a moment, and may have new data.
+            raise DriverError("restore", f"cannot restore {failed[0].volume}, which is unchanged: {failed[0].error}")
 
     async def _check_restorable(
         self, snapshots: Sequence[SnapshotState], *, must_be_unused: bool
@@ -298,7 +310,7 @@ class SnapshotOperations:
             for each in snapshots
         ]
         await store.log.execute(*commands, cause=cause)
-        await self._wait_while(references, (SnapshotStatus.SWAPPING,))
+        await self._wait_for_swaps(snapshot.reference for snapshot in snapshots)
 
     async def _overwrite_back(self, former: Sequence[SnapshotState], cause: Cause) -> None:
         """Restore folders to their former data, unless an earlier call has committed that.
@@ -375,7 +387,7 @@ class SnapshotOperations:
         commands = [RemoveSnapshot(reference=snapshot.reference) for snapshot in snapshots]
         references = {snapshot.reference for snapshot in snapshots}
         given_up = (each for each in self._store.views.snapshots.stuck() if each.spec.source in references)
-        abandons = [AbandonSwap(reference=each.reference) for each in given_up]
+        abandons = [AbandonSwap(reference=each.reference) for each in given_up if each.reference not in references]
         await self._store.log.execute(*first, *abandons, *commands, cause=cause)
         await self._wait_while((command.key for command in commands), _ENDING)
 

@@ -140,7 +140,7 @@ async def wait_for_snapshots(store: StateStore, data: Collection[Data], *, with_
     """Wait until none of the volumes or folders is in the last step of a snapshot, or is being given the files of one.
 
     Raises:
-        DriverError: The restore of a folder has failed and still holds it; only `with_stuck`.
+        DriverError: A restore has failed and still holds its data; only `with_stuck`.
     """
     while (snapshot := store.views.snapshots.holding(data, with_stuck=with_stuck)) is not None:
         check_restored(snapshot)
@@ -148,9 +148,9 @@ async def wait_for_snapshots(store: StateStore, data: Collection[Data], *, with_
 
 
 def check_restored(state: SnapshotState) -> None:
-    """Raise DriverError if the restore of a folder has failed."""
+    """Raise DriverError if a restore has failed."""
     if state.error:
-        raise DriverError("restore folder", ". ".join(failure_of_restore(state)), retriable=True)
+        raise DriverError("restore", ". ".join(failure_of_restore(state)), retriable=True)
 
 
 def users_of(store: StateStore, sources: Iterable[Data]) -> list[tuple[Data, ContainerState]]:

@@ -103,7 +103,7 @@ class VolumeReactor:
         # Otherwise a concurrent creation would create the directory again after the removal.
         await tasks.settled(("make", state.name, state.created_at))
         name = VolumeName(state.name)
-        await wait_for_snapshots(self._store, [Volume(name)])
+        await wait_for_snapshots(self._store, [Volume(name)], with_stuck=False)
         try:
             await self._volumes.unmount(name, state.local_options)
             if PLUGIN in state.local_options:

@@ -34,6 +34,7 @@ from engine.reactors.volume.freezing import Freezer, release_sources, wait_for_s
 from engine.reactors.volume.mounts import VolumeMounts
 
 NAME = "snapshots"
+SWAP_RETRY_DELAYS_S = (0.1, 0.2, 0.5, 1.0, 2.0, 5.0)
 INTERRUPTED = "interrupted by a restart of the engine"
 
 
@@ -146,13 +147,25 @@ class SnapshotReactor:
             case SnapshotStatus.SWAPPING if isinstance(state.data, Folder):
                 await self._restore_folder(state, state.data, cause)
             case SnapshotStatus.SWAPPING:
-                await self._files.swap(snapshot_id, state.volume, back=state.is_swapped_back)
-                await execute(ReportSnapshotSwapped(reference=reference))
+                await self._store.report_with_retry(NAME, cause.correlation, await self._swap(state))
             case SnapshotStatus.REMOVING:
                 while reader := next((each for each in self._store.views.snapshots if _reads(each, state)), None):
                     await self._store.pump.outcome(SNAPSHOT, reader.reference, lambda now: not _reads(now, state))
                 await self._files.discard(snapshot_id)
                 await execute(ReportSnapshotRemoved(reference=reference))
+
+    async def _swap(self, state: SnapshotState) -> ReportSnapshotSwapped | ReportSwapFailed:
+        """Exchange the files, and return the outcome. Containers wait for it, so a failure is soon final."""
+        delays_s = list(SWAP_RETRY_DELAYS_S)
+        while True:
+            try:
+                await self._files.swap(state.spec.snapshot_id, state.volume, back=state.is_swapped_back)
+            except DriverError as error:
+                if not delays_s:
+                    return ReportSwapFailed(reference=state.reference, error=error.message)
+                await trio.sleep(delays_s.pop(0))
+            else:
+                return ReportSnapshotSwapped(reference=state.reference)
 
     async def _restore_folder(self, state: SnapshotState, folder: Folder, cause: Cause) -> None:
         log = self._store.log

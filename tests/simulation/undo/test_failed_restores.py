@@ -11,6 +11,7 @@ import trio
 from engine.aggregates.catalog import SNAPSHOT
 from engine.aggregates.deployment import RolledBack
 from engine.aggregates.values.volume.folders import Folder
+from engine.reactors.volume.snapshots import SWAP_RETRY_DELAYS_S
 from tests.simulation.drivers.snapshots import HALF_RESTORED
 from tests.simulation.lives import EngineGoneError
 from tests.simulation.undo.shop import FOLDER, Shop
@@ -119,3 +120,48 @@ def test_a_rollback_whose_restore_would_fail_stops_nothing(tell: Any) -> None:
         assert shop.world.state("shop-db-1") == before
 
     tell(story, has_folder=True)
+
+
+SWAP_ATTEMPTS = len(SWAP_RETRY_DELAYS_S) + 1
+
+
+async def stop_and_restore(shop: Shop, query: str = "") -> str:
+    """Restore the snapshot of the last update, and return the answer."""
+    for row in await shop.containers():
+        await shop.world.ask("POST", f"/containers/{row['Id']}/stop")
+    name = (await shop.world.ask("GET", "/snapshots")).json[0]["Name"]
+    return (await shop.world.ask("POST", f"/snapshots/restore?snapshot=@{name}&{query}")).body.decode()
+
+
+@pytest.mark.parametrize("after", [False, True], ids=["before the exchange", "after the exchange"])
+def test_a_swap_that_keeps_failing_is_taken_back(tell: Any, after: bool) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.up(ComposeFile(2, "damage"))
+        shop.world.refuse("swap snapshot", SWAP_ATTEMPTS, after=after)
+        answer = await roll_back(shop, "with-data=1", status=500)
+        assert answer["message"].endswith("the former containers and data are back")
+        assert running(shop) == (2, DAMAGED)
+
+        snapshots = await snapshot_sizes(shop)
+        shop.world.refuse("swap snapshot", SWAP_ATTEMPTS, after=after)
+        assert "which is unchanged" in await stop_and_restore(shop)
+        assert (shop.data, await snapshot_sizes(shop)) == (DAMAGED, snapshots)
+        await shop.world.ask("POST", "/containers/shop-db-1/start", status=204)
+
+    tell(story)
+
+
+def test_a_volume_that_cannot_be_swapped_back_is_closed_until_a_restore_succeeds(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.up(ComposeFile(2, "damage"))
+        shop.world.refuse("swap snapshot", 2 * SWAP_ATTEMPTS)
+        assert "also failed" in (await roll_back(shop, "with-data=1", status=500))["message"]
+        await shop.skip_time(60)
+        assert [each["Subject"] for each in await shop.conditions("restore")] == [shop.source]
+        await shop.world.ask("POST", "/containers/shop-db-1/start", status=500)
+        await roll_back(shop, "with-data=1&to=1")
+        assert running(shop) == (1, ORDERS)
+        assert DAMAGED in await snapshot_sizes(shop)
+        assert await errors(shop) == []
+
+    tell(story)
