@@ -112,7 +112,8 @@ class SwapSnapshot(SnapshotCommand, frozen=True, kw_only=True):
 
     Attributes:
         size_bytes: The size of the volume's present files.
-        keep: Whether the present files stay as the snapshot. False for a volume created in the same transaction.
+        keep: Whether the present files stay as the snapshot. False for a volume created in the same transaction,
+            and if the user discards them.
     """
 
     at: int

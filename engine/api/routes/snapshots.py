@@ -62,9 +62,10 @@ def blueprint(
     async def restore() -> Response:
         cause = cause_of(request)
         chosen = [state for reference in Query.of(request).all("snapshot") for state in snapshots.matching(reference)]
+        terms = SnapshotTerms(discards_present=Query.of(request).flag("discard-present"))
 
         async def work(progress: Progress) -> object:
-            former = await operations.restore(chosen, progress, cause)
+            former = await operations.restore(chosen, progress, cause, terms=terms)
             return [{"Snapshot": state.reference, "FormerData": former.get(state.volume)} for state in chosen]
 
         return await _with_progress(work)

@@ -45,7 +45,7 @@ def _list(client: Client, arguments: Namespace) -> None:
 
 
 def _restore(client: Client, arguments: Namespace) -> None:
-    query = {"snapshot": list(map(_absolute, arguments.snapshots))}
+    query = {"snapshot": list(map(_absolute, arguments.snapshots)), "discard-present": arguments.discard_present}
     for row in follow_progress(client.messages("POST", "/snapshots/restore", query)):
         former = f" The former data is in {row['FormerData']}." if row["FormerData"] else ""
         print(f"Restored {row['Snapshot']}.{former}")
@@ -204,7 +204,10 @@ PLUGIN = Command(
             ),
         ),
         Command(
-            "restore", "Restore volumes or folders, and save their current data as snapshots", _restore, (_SNAPSHOTS,)
+            "restore",
+            "Restore volumes or folders, and save their current data as snapshots",
+            _restore,
+            (_SNAPSHOTS, Argument("--discard-present", "do not save the current data, which is then lost")),
         ),
         Command("diff", "List the files that have changed since a snapshot", _diff, (_SNAPSHOT,)),
         Command("rm", "Remove snapshots", _remove, (_SNAPSHOTS,)),

@@ -11,6 +11,7 @@ from engine.aggregates.snapshot import CreateSnapshot, SnapshotState, volume_of
 from engine.aggregates.values.ids import VolumeName
 from engine.drivers.interfaces.snapshots import Progress
 from engine.drivers.interfaces.volume import VolumeReader
+from engine.lib.errors import DriverError
 from engine.planning.snapshot import volume_for
 from engine.reactors.volume.snapshots import SnapshotReactor
 
@@ -64,5 +65,10 @@ class FolderRestore:
         return {}
 
     async def save(self, progress: Progress) -> Sizes:
-        sizes = await self.reactor.save_folders(self.requests, progress)
+        try:
+            sizes = await self.reactor.save_folders(self.requests, progress)
+        except DriverError as error:
+            remedy = "`docker snapshot restore --discard-present` restores without saving it"
+            message = f"cannot save the present data: {error.message}; {remedy}"
+            raise DriverError(error.operation, message, kind=error.kind, errno=error.errno) from error
         return {volume_of(request.reference): size for request, size in zip(self.requests, sizes, strict=True)}

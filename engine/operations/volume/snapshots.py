@@ -35,6 +35,7 @@ from engine.aggregates.snapshot import (
     volume_of,
 )
 from engine.aggregates.values.ids import VolumeName
+from engine.aggregates.values.protection import KEEP_LABEL
 from engine.aggregates.values.volume.folders import Data, Folder, Volume, is_within, overlap, parse_data
 from engine.aggregates.volume import CreateVolume, VolumeState, VolumeStatus
 from engine.drivers.interfaces.host import ProcessTable
@@ -67,17 +68,19 @@ _Snapshot = TypeVar("_Snapshot", SnapshotState, CreateSnapshot)
 
 
 class SnapshotTerms(NamedTuple):
-    """The terms of snapshots that are taken for a deployment or a project.
+    """The terms of snapshots that are taken for a deployment, a project or a restore.
 
     Attributes:
         keep_for_ns: See `SnapshotSpec`.
         project: See `SnapshotSpec`.
+        discards_present: For a restore: the replaced data gets no snapshot. Only a user may ask for that.
         commands: Returns more commands for the transaction that completes the copy.
     """
 
     keep_for_ns: int | None = None
     commands: Callable[[], Iterable[Command]] = tuple
     project: ProjectData | None = None
+    discards_present: bool = False
 
 
 _MANUAL = SnapshotTerms()
@@ -223,7 +226,7 @@ class SnapshotOperations:
             terms: The terms of the snapshots that get the replaced data.
 
         Returns:
-            For each volume that existed, the reference of the snapshot with its former data.
+            For each volume whose former data was saved, the reference of that snapshot.
         """
         store, data = self._store, [snapshot.data for snapshot in snapshots]
         existing = await self._check_restorable(snapshots, must_be_unused=stop_users is None and not may_pause)
@@ -246,20 +249,19 @@ class SnapshotOperations:
                 paused = {each.container_id for each in await self.check_folders(data, may_pause=may_pause)}
                 self._check_unused(data, paused)
                 # 3. Save the present data. If a snapshot or a volume was removed meanwhile, files may be missing.
-                for part in parts:
+                for part in () if terms.discards_present else parts:
                     sizes |= await part.save(progress)
                 self._check_sources([*snapshots, *existing.values()])
                 # 4. Commit. Volumes are not held before that, so a container may have started on one during step 3.
                 # Nothing is awaited between this check and the decision, which lets no other start.
                 self._check_unused(data, paused)
-                await self._swap(requests, sizes, cause, *volumes.commands(store.clock.now_ns()), *terms.commands())
+                first = (*volumes.commands(store.clock.now_ns()), *terms.commands())
+                await self._swap(requests, sizes, cause, *first, keep=not terms.discards_present)
             # 5. The reactor swaps the volumes and overwrites the folders, also after a crash.
             if stop_users is None and not folders.requests:  # A rollback takes its restore back itself.
                 await self._undo_failed_swaps([request.reference for request in requests], cause)
             await self._wait_for_swaps(request.reference for request in requests)
-        return {
-            volume_of(r.reference): r.reference for r in requests if r.data.name in existing or r in folders.requests
-        }
+        return {volume_of(r.reference): r.reference for r in requests if store.views.snapshots.ready(r.reference)}
 
     async def _undo_failed_swaps(self, references: Sequence[str], cause: Cause) -> None:
         """Wait for swaps. If one has failed, give all volumes their former data again, and raise DriverError."""
@@ -278,6 +280,9 @@ class SnapshotOperations:
         data = [snapshot.data for snapshot in snapshots]
         if not data or any(overlap(*pair) for pair in combinations(data, 2)):
             raise Rejected(Reason.INVALID, "specify only one snapshot for each volume or folder")
+        for snapshot in snapshots:
+            if not snapshot.keep:
+                raise Rejected(Reason.CONFLICT, f"{snapshot.reference} only marks a failed restore, and has no data")
         if must_be_unused:  # This closes no race. It only refuses before a long copy is made in vain.
             self._check_unused(data)
             await self.check_folders(data)
@@ -462,7 +467,9 @@ class SnapshotOperations:
             if (user.alive or user.starting) and not (user.container_id in paused and user.status is Status.PAUSED):
                 raise _in_use(data, user.name)
 
-    async def _swap(self, requests: Sequence[CreateSnapshot], sizes: Sizes, cause: Cause, *first: Command) -> None:
+    async def _swap(
+        self, requests: Sequence[CreateSnapshot], sizes: Sizes, cause: Cause, *first: Command, keep: bool = True
+    ) -> None:
         """Execute the commands `first`, and request that all volumes get their copies. It decides before it awaits."""
         store = self._store
         created = {command.name for command in first if isinstance(command, CreateVolume)}
@@ -472,11 +479,15 @@ class SnapshotOperations:
         commands, now_ns = list(first), store.clock.now_ns()
         for request in requests:
             name = volume_of(request.reference)
+            if not keep and store.log.newest(VOLUME, name).is_protected:
+                raise Rejected(
+                    Reason.FORBIDDEN, f"cannot discard the data of {name}: the label {KEEP_LABEL} protects it"
+                )
             size = sizes.get(name, 0)
             repaired = (each for each in store.views.snapshots.stuck() if is_within(each.data, request.data))
             commands += (AbandonSwap(reference=each.reference) for each in repaired)
             commands.append(
-                SwapSnapshot(reference=request.reference, at=now_ns, size_bytes=size, keep=name not in created)
+                SwapSnapshot(reference=request.reference, at=now_ns, size_bytes=size, keep=keep and name not in created)
             )
         await store.log.execute(*commands, cause=cause)
 

@@ -96,7 +96,7 @@ class SnapshotReactor:
     def _previous(self, data: Data) -> str:
         """Return the id of the snapshot with which a new one shares unchanged files, or ""."""
         ready = self._store.views.snapshots.all_ready()
-        earlier = [state for state in ready if state.data == data and _may_share(state)]
+        earlier = [state for state in ready if state.data == data and state.keep and _may_share(state)]
         return earlier[-1].spec.snapshot_id if earlier else ""
 
     async def unpack(
@@ -170,7 +170,7 @@ class SnapshotReactor:
     async def _restore_folder(self, state: SnapshotState, folder: Folder, cause: Cause) -> None:
         log = self._store.log
         is_resumed = state.spec.snapshot_id in self._of_earlier_engine
-        error_text = await self._save_again(state, folder, cause) if is_resumed else ""
+        error_text = await self._save_again(state, folder, cause) if is_resumed and state.keep else ""
         if not error_text:
             try:
                 await self._files.restore_folder(log.state(SNAPSHOT, state.spec.source).spec.snapshot_id, folder)

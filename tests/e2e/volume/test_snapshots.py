@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -100,3 +101,17 @@ def test_bad_requests_change_nothing(engine: Engine) -> None:
     assert [row["Name"] for row in engine.json("/snapshots")] == ["one"]
     assert len(engine.json("/volumes")["Volumes"]) == 2
     settled_without_leaks(engine, besides=TRASH)
+
+
+def test_snapshots_share_files_and_a_restore_can_discard_the_present(engine: Engine) -> None:
+    engine.cli("run", "--rm", "-v", "pages:/data", "busybox", "sh", "-c", "echo old > /data/shared-page")
+    page = data_of(engine, "pages") / "shared-page"
+    engine.wait_for(lambda: time.time() > page.stat().st_ctime + 1.1)  # Younger files are never taken for unchanged.
+    for name in ("one", "two", "three"):
+        engine.cli("snapshot", "create", "--name", name, "pages")
+    copies = list(engine.data_root.glob("snapshots/*/_data/shared-page"))
+    assert [copy.stat().st_nlink for copy in copies] == [3] * 3
+    page.write_text("new")
+    assert engine.out("snapshot", "restore", "--discard-present", "pages@two") == "Restored pages@two."
+    assert (page.read_text(), page.stat().st_nlink) == ("old\n", 1)
+    assert len(engine.json("/snapshots?volume=pages")) == 3

@@ -165,3 +165,21 @@ def test_a_volume_that_cannot_be_swapped_back_is_closed_until_a_restore_succeeds
         assert await errors(shop) == []
 
     tell(story)
+
+
+@pytest.mark.parametrize("has_folder", [False, True])
+def test_a_restore_can_discard_the_present(tell: Any, has_folder: bool) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.up(ComposeFile(2, "damage"))
+        if has_folder:
+            shop.world.refuse("copy volumes", times=100)
+            assert "--discard-present" in (await roll_back(shop, "with-data=1", status=500))["message"]
+            assert running(shop) == (2, DAMAGED)
+            shop.world.machine.failing_restores = 1
+            assert "is incomplete" in await stop_and_restore(shop, "discard-present=1")
+            await shop.world.ask("POST", "/containers/shop-db-1/start", status=500)
+        assert '"FormerData":null' in await stop_and_restore(shop, "discard-present=1")
+        assert (shop.data, await snapshot_sizes(shop)) == (ORDERS, [ORDERS])
+        await shop.world.ask("POST", "/containers/shop-db-1/start", status=204)
+
+    tell(story, has_folder=has_folder)
