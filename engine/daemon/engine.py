@@ -48,6 +48,7 @@ from engine.eventlog.archive.archiver import Archiver, Policy
 from engine.eventlog.disk_space import require_room
 from engine.eventlog.interfaces import EventLog
 from engine.eventlog.salvage import ReadOnlyLog, salvage
+from engine.eventlog.steady_time import SteadyTime
 from engine.eventlog.store import StateStore
 from engine.eventlog.vault import Vault
 from engine.eventlog.write.application import Application
@@ -239,11 +240,14 @@ class Engine:
         return self._drivers.plugin_files.metrics_listener()
 
     def _create_store(self, log: EventLog, views: Views, vault: Vault) -> None:
+        steady_clock = SteadyTime(self._clock)
+        steady_clock.now_ns()  # Only the time at the start is trusted.
         self.store = StateStore(
             log=log,
             views=views,
             vault=vault,
             clock=self._clock,
+            steady_clock=steady_clock,
             entropy=self._entropy,
             engine_id=engine_id(self.config.data_root, self._entropy),
         )

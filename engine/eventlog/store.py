@@ -38,6 +38,7 @@ class StateStore(msgspec.Struct, frozen=True, kw_only=True):
         views: The projections of the log.
         vault: The keys of the log's encrypted values.
         clock: The source of the times in commands.
+        steady_clock: The time by which kept objects and snapshots expire (`SteadyTime`).
         entropy: The source of new ids.
         engine_id: The id of the engine that owns the log.
         stuck_steps: The subject and the last error of each step that keeps failing.
@@ -47,6 +48,7 @@ class StateStore(msgspec.Struct, frozen=True, kw_only=True):
     views: Views
     vault: Vault
     clock: Clock
+    steady_clock: Clock
     entropy: Entropy
     engine_id: str
     backlog: Backlog = msgspec.field(default_factory=Backlog)

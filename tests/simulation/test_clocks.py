@@ -12,7 +12,8 @@ import trio
 
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.values.container.health import HealthStatus
-from engine.eventlog.archive.archiver import DAY_NS, SteadyTime
+from engine.eventlog.archive.archiver import DAY_NS
+from engine.eventlog.steady_time import SteadyTime
 from tests.simulation.faults import SimulatedClock
 from tests.simulation.lives import IMAGE, EngineGoneError
 from tests.simulation.machine import Behaviour

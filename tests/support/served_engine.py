@@ -417,6 +417,7 @@ async def running_engine(
             views=views,
             vault=vault,
             clock=SystemClock(),
+            steady_clock=SystemClock(),
             entropy=SystemEntropy(),
             engine_id="host",
         )

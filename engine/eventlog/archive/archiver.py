@@ -32,15 +32,13 @@ from engine.eventlog.archive.retention import Level
 from engine.eventlog.archive.segment import SegmentError
 from engine.eventlog.archive.states import superfluous
 from engine.eventlog.archive.store import Archive, SegmentEntry
+from engine.eventlog.steady_time import SteadyTime
 from engine.lib.clock import Clock
 from engine.lib.errors import DriverError
 
 SEGMENT_EVENTS = 16_384
 INTERVAL_S = 20.0
 DAY_NS = 86_400 * 1_000_000_000
-JUMP_NS = 3_600 * 1_000_000_000
-JUMP_IGNORED_S = 86_400.0
-"""A jump of the clock by more than JUMP_NS is ignored for DOUBTED_S."""
 
 _ARCHIVE_SUFFIXES = ("segment", "segment.new", "states", "states.new")
 _LOGGER = logging.getLogger("ishmael.archive")
@@ -84,33 +82,6 @@ WorkerResult = SegmentEntry | list[SegmentEntry] | None
 Worker = Callable[[list[str]], Awaitable[WorkerResult]]
 """Runs engine.eventlog.archive.worker with these arguments. Returns the segment, or for `--states` all changed
 segments. Raises SegmentError."""
-
-
-class SteadyTime:
-    """Wall time for decisions that cannot be undone.
-
-    A jump forward counts only after it has lasted for a day, because events that retention removed do not come back
-    when the clock is corrected.
-    """
-
-    def __init__(self, clock: Clock) -> None:
-        self._clock = clock
-        self._accepted: tuple[int, float] | None = None
-        """The last accepted time, by the wall clock and by trio's clock."""
-        self._jumped_at = 0.0
-
-    def now_ns(self) -> int:
-        wall_ns = self._clock.now_ns()
-        monotonic_s = trio.current_time()
-        if self._accepted is not None:
-            expected_ns = self._accepted[0] + int((monotonic_s - self._accepted[1]) * 1e9)
-            if wall_ns > expected_ns + JUMP_NS:
-                self._jumped_at = self._jumped_at or monotonic_s
-                if monotonic_s - self._jumped_at < JUMP_IGNORED_S:
-                    return expected_ns
-        self._accepted = (wall_ns, monotonic_s)
-        self._jumped_at = 0.0
-        return wall_ns
 
 
 class Archiver:

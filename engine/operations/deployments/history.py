@@ -274,7 +274,7 @@ class DeploymentHistory:
                     await self._judge(scope),
                     self._retry_at.get(scope) or await self._record_change(scope, request),
                 )
-                commands = drops(self.state(scope), store.views, self._settings.config, store.clock.now_ns())
+                commands = drops(self.state(scope), store.views, self._settings.config, store.steady_clock.now_ns())
                 await store.log.execute(*commands, cause=OBSERVER)
             except (Rejected, DriverError) as error:
                 logger.warning("cannot record the deployment of %s: %s", scope, error.message)

@@ -94,11 +94,14 @@ class DeploymentWatch:
         views = self._store.views
         while True:
             await trio.sleep(TIDY_DELAY_S)
-            self._tidy_due, now_ns = trio.Event(), self._store.clock.now_ns()
+            self._tidy_due = trio.Event()
+            now_ns = self._store.steady_clock.now_ns()
             if await log_failure(partial(self._tidy, tasks, now_ns), "cannot remove snapshots"):
                 ends = (expiry_of(history, views, self._config) for history in views.deployments)
                 times = (*ends, *(state.expires_at for state in views.snapshots))
-                await self._wait(self._tidy_due, min((t for t in times if t is not None and t > now_ns), default=None))
+                next_ns = min((at for at in times if at is not None and at > now_ns), default=math.inf)
+                with trio.move_on_after((next_ns - now_ns) / SECOND_NS):
+                    await self._tidy_due.wait()
             else:
                 await trio.sleep(RETRY_S_MAX)
 

@@ -178,7 +178,7 @@ class RollbackOperations:
             ]
             references = (reference for each in dropped for reference in each.snapshots)
             snapshots = list(filter(None, map(views.snapshots.ready, references)))
-            staying = [each for each in snapshots if (each.expires_at or 0) > store.clock.now_ns()]
+            staying = [each for each in snapshots if (each.expires_at or 0) > store.steady_clock.now_ns()]
             container_ids = {key for each in history.deployments for key in each.container_ids}
             if dropped == history.deployments:  # After `down`, the last containers are an ordinary removal.
                 container_ids -= history.current.container_ids

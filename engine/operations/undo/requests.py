@@ -210,7 +210,7 @@ class UndoOperations:
 
     def _select(self, choice: Choice, cause: Cause) -> Removal:
         """Find a choice. What a deployment keeps beyond its time needs a name, because later removals have expired."""
-        now_ns = self._store.clock.now_ns()
+        now_ns = self._store.steady_clock.now_ns()
         removals = [removal for removal in self.removals() if choice.name or removal.records[-1].until > now_ns]
         return select(removals, choice, cause.actor)
 

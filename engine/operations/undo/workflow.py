@@ -169,7 +169,7 @@ class UndoWorkflow:
                 await self._changed.next.wait()
             disk = await self._watch.next_reading()
             if trio.current_time() >= due_at or disk.free < due_below_bytes:
-                expiry_ns = limits.next_expiry(self._kept, self._config, self._store.clock.now_ns())
+                expiry_ns = limits.next_expiry(self._kept, self._config, self._store.steady_clock.now_ns())
                 inputs = (self._store.log.position, expiry_ns, limits.shortage_of(self._config, disk))
                 if inputs != applied:
                     is_done = await log_failure(partial(self._apply_limits, disk), "cannot apply the limits of undo")
@@ -187,7 +187,7 @@ class UndoWorkflow:
                 await trio.sleep(SETTLE_S)
                 disk = await self._kept_reader.disk()
         await trio.lowlevel.checkpoint()  # Both halves look at every record.
-        now_ns = store.clock.now_ns()
+        now_ns = store.steady_clock.now_ns()
         if expired := limits.over_time_or_number(expirable(store.views, now_ns), self._config, now_ns):
             await store.execute_in_batches(expired, CAUSE)
 

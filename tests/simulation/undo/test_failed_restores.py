@@ -183,3 +183,18 @@ def test_a_restore_can_discard_the_present(tell: Any, has_folder: bool) -> None:
         await shop.world.ask("POST", "/containers/shop-db-1/start", status=204)
 
     tell(story, has_folder=has_folder)
+
+
+def test_replaced_data_expires_by_a_step_of_the_clock_only_after_a_day(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.up(ComposeFile(2, "damage"))
+        await roll_back(shop, "with-data=1")
+        await shop.world.ask("DELETE", "/deployments/shop", status=200)
+        shop.world.lives.engine.store.clock.set_by_ns = 30 * DAY_S * 10**9
+        for elapsed_s, is_kept in ((0, True), (DAY_S, False)):
+            trio.lowlevel.current_clock().jump(elapsed_s)
+            await shop.world.ask("POST", "/containers/shop-db-1/restart", status=204)  # Any event has it look again.
+            await trio.sleep(10)
+            assert (DAMAGED in await snapshot_sizes(shop)) == is_kept
+
+    tell(story)

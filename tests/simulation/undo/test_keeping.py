@@ -34,12 +34,29 @@ def test_kept_files_and_keys_are_deleted_when_they_expire(tmp_path: Path) -> Non
         await remove_web_and_data(world)
         assert world.lives.engine is not None
         store = world.lives.engine.store
-        for hours, is_kept in ((23, True), (25, False)):
-            store.clock.set_by_ns = hours * HOUR_NS  # type: ignore[attr-defined]
+        for hours, is_kept in ((23, True), (2, False)):
+            trio.lowlevel.current_clock().jump(hours * 3600)  # type: ignore[attr-defined]
             await trio.sleep(10)
             remains = (world.machine.rootfs, world.machine.kept_volumes, store.vault.owners())
             assert [bool(remain) for remain in remains] == [is_kept] * 3
         await world.ask("POST", "/undo/restore", status=404)
+
+    play(tmp_path, story)
+
+
+@pytest.mark.parametrize("steps_h", [(0, 1000), (-1000, 0)], ids=["forward", "back and corrected"])
+def test_a_step_of_the_clock_erases_nothing(tmp_path: Path, steps_h: tuple[int, int]) -> None:
+    async def story(world: World) -> None:
+        await world.ask("GET", "/_ping")
+        clock = world.lives.engine.store.clock
+        clock.set_by_ns = steps_h[0] * HOUR_NS
+        await remove_web_and_data(world)
+        await trio.sleep(10)
+        clock.set_by_ns = steps_h[1] * HOUR_NS
+        await trio.sleep(30)
+        await world.ask("POST", "/undo/restore", status=200)
+        await trio.sleep(30)
+        assert "data" in world.machine.volumes
 
     play(tmp_path, story)
 

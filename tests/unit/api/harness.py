@@ -55,6 +55,7 @@ def store(**changes: Any) -> StateStore:
             events=EventsFeed(),
         ),
         "clock": SystemClock(),
+        "steady_clock": SystemClock(),
         "entropy": SystemEntropy(),
         "engine_id": "b3c1f3a2-0000-4000-8000-000000000000",
     }
