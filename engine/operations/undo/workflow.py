@@ -42,8 +42,8 @@ from engine.reactors.settings import LiveSettings
 NAME = "undo"
 CHECK_S = 5.0
 SHRINK_BYTES = 1 << 20
-"""The limits are applied again after CHECK_S, or when the free space has shrunk by this much. That is skipped if the
-log has no new event, no record has expired, and the free space has not crossed a limit."""
+"""The limits are applied again after CHECK_S, or when space is short and has shrunk by this much. That is skipped
+if the log has no new event, no record has expired, and the free space has not crossed a limit."""
 SETTLE_S = 0.1
 """The pause after a discard, in which removals that are still in progress free their space."""
 
@@ -168,9 +168,10 @@ class UndoWorkflow:
             while not self._kept:
                 await self._changed.next.wait()
             disk = await self._watch.next_reading()
-            if trio.current_time() >= due_at or disk.free < due_below_bytes:
+            shortage = limits.shortage_of(self._config, disk)
+            if trio.current_time() >= due_at or (any(shortage) and disk.free < due_below_bytes):
                 expiry_ns = limits.next_expiry(self._kept, self._config, self._store.steady_clock.now_ns())
-                inputs = (self._store.log.position, expiry_ns, limits.shortage_of(self._config, disk))
+                inputs = (self._store.log.position, expiry_ns, shortage)
                 if inputs != applied:
                     is_done = await log_failure(partial(self._apply_limits, disk), "cannot apply the limits of undo")
                     applied = inputs if is_done else None

@@ -205,3 +205,21 @@ def test_no_route_scales_worse_than_linearly_or_blocks_the_event_loop(tmp_path: 
             step = cost.longest_step
             findings.append(f"{request} has a step of {step.total()} lines: {step.most_common(5)}")
     assert not findings, "\n".join(findings)
+
+
+def test_writes_to_a_disk_with_room_do_not_make_undo_look_at_all_records_again(tmp_path: Path) -> None:
+    """The log of a long prune is such a writer."""
+
+    async def story(world: World) -> None:
+        await fill(world, N)
+        lines = []
+        for written_bytes in (0, 2 << 20):
+            with Cost() as cost:
+                for number in range(60):
+                    world.machine.foreign_bytes += written_bytes
+                    await world.ask("POST", "/volumes/create", {"Name": f"new-{written_bytes}-{number}"}, status=201)
+                    await trio.sleep(1)
+            lines.append(cost.lines["sizes_of"])
+        assert 0 < lines[1] < 1.3 * lines[0]
+
+    play(tmp_path, story)
