@@ -205,6 +205,9 @@ class TarReader:
             entry.xattrs = {
                 name.replace(b"%3D", b"=").replace(b"%25", b"%"): value for name, value in entry.xattrs.items()
             }
+        # Last, so that it covers every record that can set a name. The fields of a header end at their first NUL.
+        if pax and any(b"\0" in name for name in (entry.name, entry.link, *(entry.xattrs or ()))):
+            raise TarError("archive/tar: a name with a NUL byte")
 
     def _old_gnu_sparse(self, entry: Entry, header: bytes) -> None:
         # The map is in the header and in extension blocks before the data, which the size does not include.
@@ -397,8 +400,6 @@ def _apply_pax(entry: Entry, pax: dict[bytes, bytes]) -> None:
             entry.gid = _decimal(value)
         elif key == b"mtime":
             entry.mtime_ns = _pax_time(value)
-    if b"\0" in entry.name or b"\0" in entry.link:
-        raise TarError("archive/tar: a name with a NUL byte")
 
 
 def _pax_time(text: bytes) -> int:

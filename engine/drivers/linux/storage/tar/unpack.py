@@ -118,6 +118,8 @@ class Unpacker:
                 self.entries += 1
                 try:
                     self._apply_one(entry, reader)
+                except OverflowError as error:  # An owner or a device number does not fit its system call.
+                    raise UnpackError(f"{_text(entry.name)}: a number is out of range: {error}") from error
                 except OSError as error:
                     if not UNPRIVILEGED or error.errno != errno.EINVAL:
                         raise
