@@ -206,8 +206,6 @@ class RollbackWorkflow:
         replaced = [f"{data.name}@{rollback.keep_as}" for data in restored if data.name not in rollback.new_volumes]
         restart = {each.container_id for each in rollback.former if restored or each.activity is Activity.STOPPED}
         restart -= steps.spared_jobs(rollback, store.views)
-        # A stop that is stuck would end its container later, so that one is not back yet.
-        restart |= {each.container_id for each in rollback.former if store.container(each.container_id).stop}
         try:
             await self._take_down(history.scope, rollback, rollback.former, rollback.wanted, restart)
             # Other containers may have been started on the restored data meanwhile.
@@ -226,6 +224,10 @@ class RollbackWorkflow:
             await dependencies.wait(state)  # It ran before, so it starts also if a condition is not met.
             if error_text := await self._start(state, cause):
                 errors.append(f"cannot start {state.name}: {error_text}")
+        for member in rollback.former:
+            state = store.container(member.container_id)
+            if state.alive and state.stop is not None:  # The stop is stuck, and will end it later.
+                errors.append(f"{state.name} is still being stopped")
         return errors
 
     async def _restore(self, members: Sequence[Member], cause: Cause) -> None:

@@ -11,6 +11,7 @@ import trio
 from engine.aggregates.catalog import SNAPSHOT
 from engine.aggregates.deployment import RolledBack
 from engine.aggregates.values.volume.folders import Folder
+from engine.lib.errors import DriverError
 from engine.reactors.volume.snapshots import SWAP_RETRY_DELAYS_S
 from tests.simulation.drivers.snapshots import HALF_RESTORED
 from tests.simulation.lives import EngineGoneError
@@ -196,5 +197,26 @@ def test_replaced_data_expires_by_a_step_of_the_clock_only_after_a_day(tell: Any
             await shop.world.ask("POST", "/containers/shop-db-1/restart", status=204)  # Any event has it look again.
             await trio.sleep(10)
             assert (DAMAGED in await snapshot_sizes(shop)) == is_kept
+
+    tell(story)
+
+
+def test_a_rollback_that_cannot_stop_one_container_starts_the_others_again(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.up(ComposeFile(2, "damage"))
+        runtime = shop.world.lives.engine._drivers.runtime
+        send_signal = runtime.signal
+
+        async def refuse_for_the_database(container_id: str, number: int) -> None:
+            if container_id == shop.world.state("shop-db-1").container_id:
+                raise DriverError("signal", "permission denied")
+            await send_signal(container_id, number)
+
+        runtime.signal = refuse_for_the_database
+        answer = await roll_back(shop, "with-data=1", status=500)
+        assert answer["message"].endswith("shop-db-1 is still being stopped")
+        assert running(shop) == (2, DAMAGED)
+        assert await shop.conditions("stuck")
+        runtime.signal = send_signal
 
     tell(story)
