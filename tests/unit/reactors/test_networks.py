@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from types import SimpleNamespace
 from typing import Any, cast
 from unittest import mock
@@ -9,6 +10,7 @@ from unittest import mock
 import trio
 from msgspec.structs import replace
 
+from engine.aggregates.catalog import NETWORK
 from engine.aggregates.network.network import NetworkSettings, NetworkState, NetworkStatus
 from engine.aggregates.values.ids import NetworkID
 from engine.drivers.interfaces.network import NetworkSpec
@@ -40,7 +42,12 @@ async def test_a_network_that_is_removed_while_it_is_made_again_leaves_no_bridge
     async def removal(*_: object) -> Any:
         await trio.sleep(0.5)  # the bridge is being created
         states[READY.network_id] = replace(READY, status=NetworkStatus.REMOVING)
-        yield SimpleNamespace(position=1, key=READY.network_id, cause=SimpleNamespace(correlation="rm"))
+        yield SimpleNamespace(
+            position=1,
+            stream=NETWORK.stream(READY.network_id),
+            key=READY.network_id,
+            cause=SimpleNamespace(correlation="rm"),
+        )
         await trio.sleep_forever()
 
     async def report(reactor: str, correlation: str, *commands: object) -> None:
@@ -49,9 +56,10 @@ async def test_a_network_that_is_removed_while_it_is_made_again_leaves_no_bridge
     bridges = SlowBridges()
     store = SimpleNamespace(
         log=SimpleNamespace(state=lambda kind, key: states[key]),
-        views=SimpleNamespace(networks=[READY]),
+        views=SimpleNamespace(networks=states),
         pump=SimpleNamespace(subscribe=removal),
         report=report,
+        working_on=nullcontext,
     )
     reactor = NetworkReactor(
         cast("Any", store), cast("Any", bridges), mock.sentinel.no_plugins, unrestored={READY.network_id}
