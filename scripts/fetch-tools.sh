@@ -4,6 +4,7 @@
 #   runc, crun        foreign OCI runtimes
 #   docker            the CLI, unless one of version 28 is on PATH; version 26 if no newer one can be fetched
 #   docker compose    version 2, as a plugin of the CLI; docker buildx, too
+#   a current Compose from conda-forge, if the machine has micromamba: Debian's has no `pre_start` hooks
 #   cosign            signs images
 #   restic            backs up the data of a project
 #   skopeo, dockerd   other programs with which images are exchanged
@@ -146,6 +147,18 @@ fetch_skopeo() {
     ! lacks skopeo libgpg-error || fetch libgpg-error0 "$libraries/libgpg-error.so.0"
 }
 fetch_skopeo || echo "no skopeo: its tests will be skipped" >&2
+
+fetch_current_compose() (
+    [ ! -e "$tools/current/docker-compose" ] || return 0
+    command -v micromamba >/dev/null || return 1
+    work=$(mktemp -d "$tools/current.XXXXXX")
+    trap 'rm -rf "$work"' EXIT
+    micromamba create --quiet --yes --no-deps --root-prefix "$work/root" --prefix "$work/env" \
+        --channel conda-forge docker-compose=5.5.1 || return 1
+    mkdir -p "$tools/current"
+    cp -L "$work/env/bin/docker-compose" "$work/" && mv "$work/docker-compose" "$tools/current/" && echo current Compose
+)
+fetch_current_compose || echo "no micromamba, or no current Compose: the tests that need it will be skipped" >&2
 
 # Debian 12 does not have it.
 fetch_cosign() {

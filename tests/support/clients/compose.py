@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from tests.support.engine import COMMAND_S, Daemon
+from tests.support.engine import COMMAND_S, ROOT, Daemon
 from tests.support.servers.registry import find_plugins, tool
 
 CLEAR_LINE = "\x1b[2K"
@@ -28,6 +28,16 @@ def install_plugin(engine: Daemon) -> None:
             (plugins / name).symlink_to(path)
     if engine.cli("compose", "version", check=False).returncode:
         pytest.skip("no docker compose: run scripts/fetch-tools.sh")
+
+
+def install_current_plugin(engine: Daemon) -> None:
+    """Like `install_plugin`, for a version that has `pre_start` hooks."""
+    program = ROOT / ".tools/current/docker-compose"
+    if not program.exists():
+        pytest.skip("needs the current Compose, which `make tools` fetches only with micromamba")
+    plugins = Path(engine.environment["DOCKER_CONFIG"]) / "cli-plugins"
+    plugins.mkdir(exist_ok=True)
+    (plugins / program.name).symlink_to(program)
 
 
 class Project:
