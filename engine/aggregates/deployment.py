@@ -7,18 +7,11 @@ Theory of operation
 
 A *deployment* is a period in which one set of containers ran. The next one begins when a new container starts, when
 containers were removed and the others keep running, or when a rollback succeeds. `compose down` begins none. Its
-*verdict* is untried at first, failed if a member breaks, and good once all have run well for the observation period.
+*verdict* is untried at first, failed while an essential service is in trouble that counts, and good once all of them
+have run well. docs/guides/updates.md defines these terms, and `judge` in planning/rollback/verdicts.py applies them.
 
-The verdict judges the change and not the project. When a container becomes a member, it gets a *standing* by comparison
-with the target (see below), because the facts for that are gone later:
-
-- *Changed*: its service is new, or has another image or other settings. It fails at the first sign of trouble.
-- *Working*: it is an unchanged service that worked before. It delays "good", and fails only if it stays down.
-- *Ignored*: it is an unchanged job, or an unchanged service that was already failing.
-
-Each member also has a verdict of its own, and an automatic rollback looks only at those of changed members. So it does
-not matter in which order members fail, and one that delays "good" does not prolong the time in which others are rolled
-back. A *bystander* is an unchanged service that mounts no marked data and on which nothing depends.
+Two facts are recorded with a member, because they are gone later: whether it differs from the target (see below), and
+how its hook has ended. A *bystander* is a service that is not essential and mounts no marked data.
 
 The *data* of a deployment is the snapshot of its marked volumes and folders at its end. That is the moment at which the
 next one begins, before the new containers can write. The current deployment has no data yet.
@@ -90,12 +83,12 @@ from engine.lib.errors import Reason, Rejected
 ROLLBACK_ACTOR = "reactor:rollback"
 AUTOMATIC_ACTOR = "reactor:failed-update"
 RESPONSES_KEPT = 10
-FAILED_VERSIONS_KEPT = 30
+TAKEN_BACK_KEPT = 10
 _NOBODY = Cause(actor="", correlation="")
 
 
 class Activity(enum.Enum):
-    """How a container behaves in a deployment: it stays up, it runs to completion, or it does not run."""
+    """What a container last did in a deployment: it was to run, it had completed, or it was left stopped."""
 
     SERVICE = "service"
     JOB = "job"
@@ -106,14 +99,6 @@ class Verdict(enum.Enum):
     GOOD = "good"
     UNTRIED = "untried"
     FAILED = "failed"
-
-
-class Standing(enum.Enum):
-    """How a member counts for the verdict. See the theory of operation."""
-
-    CHANGED = "changed"
-    WORKING = "working"
-    IGNORED = "ignored"
 
 
 class Version(msgspec.Struct, frozen=True, kw_only=True):
@@ -131,6 +116,23 @@ class Version(msgspec.Struct, frozen=True, kw_only=True):
     image_id: ImageID
 
 
+class Hook(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """The last `pre_start` hook of a member. Compose removes its container when it has succeeded. Times are in ns.
+
+    Attributes:
+        run: The number of the member's starts before the hook. After another start, a failure no longer counts.
+        has_run: The program of this hook or of an earlier one was started.
+        trouble: How it has failed, or "".
+    """
+
+    container_id: ContainerID = ContainerID("")
+    run: int = 0
+    started_at: int = 0
+    ended_at: int = 0
+    has_run: bool = False
+    trouble: str = ""
+
+
 class Member(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A container of a deployment. After its removal, undo keeps its configuration and its files.
 
@@ -138,7 +140,6 @@ class Member(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         role: The name that it shares with its replacement: its place in a Compose project (`shop/web/1`), or else its
             container name.
         exits: The number of its exits before the deployment.
-        failed_exits: How many of these were errors of its program.
         images: The image that it runs, and those that it mounts.
         networks: The networks on which it ran. To change one, Compose disconnects the old containers.
         volumes: The creation time of each volume, in ns, which distinguishes it from a later volume with the same name.
@@ -146,11 +147,9 @@ class Member(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         is_pruned: A prune has removed it, which does not end the deployment.
         on_failure: Its label `ishmael.on-failed-update`.
         folders: The identity of each marked folder at its last start, by path.
-        may_exit: A restart after an exit with code 0 is no crash, because its service is new or did that before.
-        was_healthy: Its service has passed a health check in the target.
-        verdict: Its own verdict. GOOD is final. It is not updated once the deployment is good.
-        failure: How it has failed, also after it was good; "" once it has recovered.
-        blamed: Its version, if it is changed and has failed, unless the host or a dependency may be the cause.
+        is_changed: Its service is new, or has had another image or other settings since the target.
+        failure: Its trouble, as long as that makes the deployment failed.
+        outage: Why it is an error whatever the verdict, until it has been well for long enough. It needs the label.
     """
 
     container_id: ContainerID
@@ -159,7 +158,6 @@ class Member(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     created_at: int = 0
     activity: Activity = Activity.SERVICE
     exits: int = 0
-    failed_exits: int = 0
     images: tuple[ImageID, ...] = ()
     networks: tuple[NetworkAttachment, ...] = ()
     volumes: Mapping[VolumeName, int] = {}
@@ -167,12 +165,14 @@ class Member(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     is_pruned: bool = False
     on_failure: OnFailedUpdate = OnFailedUpdate.NONE
     folders: Mapping[str, str] = {}
-    standing: Standing = Standing.CHANGED
-    may_exit: bool = False
-    was_healthy: bool = False
-    verdict: Verdict = Verdict.UNTRIED
+    is_changed: bool = True
+    hook: Hook | None = None
     failure: str = ""
-    blamed: Version | None = None
+    outage: str = ""
+
+    @property
+    def is_labelled(self) -> bool:
+        return self.on_failure is not OnFailedUpdate.NONE
 
     @property
     def service(self) -> str:
@@ -188,8 +188,9 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
             and a rollback copies the lineage of its target. For example, if deployment 3 is a rollback to deployment 1,
             both have `(1,)`, and the next update has `(1, 4)`.
         by: The request that has started its first container, or the reactor that has noticed it.
-        is_update: It adds a container to the deployment before, and neither a rollback nor an undo has made it.
-        boot_id: The boot of the host in which an update began.
+        is_update: It adds a container to the deployment before, and neither a rollback nor an undo has made it. Or
+            it continues such an update without a service that is not essential.
+        boot_id: The boot of the host in which it began.
         failure: Why the verdict is `FAILED`.
         failed_role: The role of the container that has failed.
         left_out: The numbers of the last and the first deployment whose data was not restored by the rollbacks to this
@@ -236,6 +237,21 @@ class Deployment(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     def services(self) -> set[str]:
         return {member.service for member in self.members}
 
+    @property
+    def changed(self) -> set[str]:
+        """The services that are changed."""
+        return {member.service for member in self.members if member.is_changed}
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether it is an update whose snapshot has failed, and not one of its containers."""
+        return self.verdict is Verdict.FAILED and not self.failed_role
+
+    @property
+    def is_return(self) -> bool:
+        """Whether a rollback or an undo has made it."""
+        return self.lineage[-1] != self.number
+
     def member_like(self, other: Member) -> Member | None:
         """Return the member with the same role, or else another replica of that service."""
         replicas = [member for member in self.members if member.service == other.service]
@@ -258,6 +274,7 @@ class Rollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         keep_as: The name of the snapshots in which the current data is saved.
         detach: Do not wait until the containers are healthy.
         unwatched: The wanted containers whose failure does not fail the rollback. Jobs among them are left alone.
+        taken_back: The versions of the update that it takes back, which `docker upgrade` is not to repeat.
         warnings: What the rehearsal has found.
         by: The request. `docker undo` lists the objects that the rollback removes under this request's user.
     """
@@ -270,12 +287,17 @@ class Rollback(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     keep_as: str = ""
     detach: bool = False
     unwatched: tuple[ContainerID, ...] = ()
+    taken_back: tuple[Version, ...] = ()
     warnings: tuple[str, ...] = ()
     by: Cause = _NOBODY
 
     @property
     def restored_volumes(self) -> list[VolumeName]:
         return [volume_of(reference) for reference in self.restore]
+
+    def outcome(self, name: str) -> str:
+        """Return a sentence that says what runs after it has succeeded for this project, and which data went back."""
+        return f"{name} runs deployment {self.to} again, and {', '.join(self.restored_volumes) or 'no data'} went back"
 
     @property
     def restored_data(self) -> list[Data]:
@@ -292,6 +314,7 @@ class Response(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         at: When it was decided, in ns.
         failure: Why the deployment has failed; "" if a rollback was ruled out before any failure.
         refusal: Why the update is not rolled back, or "".
+        outcome: After the rollback: what runs, and which data went back.
         notes: After the rollback: where the newer data is, and the warnings.
     """
 
@@ -299,6 +322,7 @@ class Response(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     at: int
     failure: str = ""
     refusal: str = ""
+    outcome: str = ""
     notes: tuple[str, ...] = ()
 
 
@@ -325,7 +349,7 @@ class ReportMembers(DeploymentCommand, frozen=True, kw_only=True):
 class JudgeDeployment(DeploymentCommand, frozen=True, kw_only=True):
     """Record a verdict on a deployment.
 
-    Does nothing unless an untried deployment gets a verdict, or a failed one becomes good.
+    Does nothing if the deployment is good, or has this verdict because of the same role.
     """
 
     verdict: Verdict
@@ -342,8 +366,10 @@ class RespondToUpdate(DeploymentCommand, frozen=True, kw_only=True):
     response: Response
 
 
-class ReportUpdateChecked(DeploymentCommand, frozen=True, kw_only=True):
-    skipped: str
+class ReportUpgrade(DeploymentCommand, frozen=True, kw_only=True):
+    """Record each failure of `docker upgrade`, and the first success after one."""
+
+    failure: str
 
 
 class RequestRollback(DeploymentCommand, frozen=True, kw_only=True):
@@ -416,8 +442,15 @@ class UpdateRespondedTo(Event, frozen=True, kw_only=True):
     response: Response
 
 
+class UpgradeEnded(Event, frozen=True, kw_only=True):
+    """`docker upgrade` has failed, or has succeeded after a failure."""
+
+    NAME: ClassVar[str] = "deployment.upgrade_ended"
+    failure: str = ""
+
+
 class UpdateChecked(Event, frozen=True, kw_only=True):
-    """An updater has asked whether to update, and has got another answer than before. `skipped` says why not to."""
+    """Only in logs of version 0.4, where `skipped` says why an updater was not to run. It is ignored."""
 
     NAME: ClassVar[str] = "deployment.update_checked"
     skipped: str = ""
@@ -473,6 +506,7 @@ DeploymentEvent = (
     | DeploymentDropped
     | DeploymentsEnded
     | UpdateRespondedTo
+    | UpgradeEnded
     | UpdateChecked
     | RollbackRequested
     | DataRolledBack
@@ -486,7 +520,7 @@ DeploymentCommands = (
     | JudgeDeployment
     | DropDeployment
     | RespondToUpdate
-    | ReportUpdateChecked
+    | ReportUpgrade
     | RequestRollback
     | ReportDataRolledBack
     | AbortRollback
@@ -511,7 +545,10 @@ TRANSITIONS: dict[tuple[HistoryStatus, type[Event]], tuple[HistoryStatus, str]] 
     (S.DEPLOYED, DeploymentDropped): (S.DEPLOYED, "user or deployments reactor"),
     (S.DEPLOYED, DeploymentsEnded): (S.ABSENT, "user or deployments reactor"),
     (S.DEPLOYED, UpdateRespondedTo): (S.DEPLOYED, "deployments reactor"),
-    (S.DEPLOYED, UpdateChecked): (S.DEPLOYED, "user"),
+    (S.DEPLOYED, UpgradeEnded): (S.DEPLOYED, "user"),
+    (S.ROLLING_BACK, UpgradeEnded): (S.ROLLING_BACK, "user"),
+    (S.COMPENSATING, UpgradeEnded): (S.COMPENSATING, "user"),
+    (S.DEPLOYED, UpdateChecked): (S.DEPLOYED, "version 0.4"),
     (S.DEPLOYED, RollbackRequested): (S.ROLLING_BACK, "user or deployments reactor"),
     (S.ROLLING_BACK, DataRolledBack): (S.ROLLING_BACK, "rollback workflow"),
     (S.ROLLING_BACK, DeploymentBegan): (S.ROLLING_BACK, "rollback workflow"),
@@ -532,9 +569,9 @@ class HistoryState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         is_data_restored: The last rollback has exchanged the volumes.
         error: Why the last rollback failed, or "".
         responses: The last `RESPONSES_KEPT` decisions about automatic rollbacks, oldest first.
-        failed_versions: The last versions that were blamed when a deployment ended, each with its failure.
+        taken_back: The `Rollback.taken_back` of the last rollbacks that have succeeded.
         warnings: The warnings of the last rollback that has succeeded.
-        skipped: Why an updater was told to skip the project, or "". The next update resets it.
+        upgrade_failure: Why the last `docker upgrade` has failed, or "".
     """
 
     scope: str
@@ -545,9 +582,9 @@ class HistoryState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     is_data_restored: bool = False
     error: str = ""
     responses: tuple[Response, ...] = ()
-    failed_versions: tuple[tuple[Version, str], ...] = ()
+    taken_back: tuple[tuple[Version, ...], ...] = ()
     warnings: tuple[str, ...] = ()
-    skipped: str = ""
+    upgrade_failure: str = ""
 
     @property
     def name(self) -> str:
@@ -600,9 +637,7 @@ def evolve(state: HistoryState, event: DeploymentEvent) -> HistoryState:
             if state.deployments:
                 ended_at = event.deployment.began_at
                 state = _with_current(state, ended_at=ended_at, snapshots=event.snapshots, missing=event.missing)
-                state = _with_failed_versions(state, is_update=event.deployment.is_update)
-            skipped = "" if event.deployment.is_update else state.skipped
-            return replace(state, deployments=(*state.deployments, event.deployment), blocked=None, skipped=skipped)
+            return replace(state, deployments=(*state.deployments, event.deployment), blocked=None)
         case UpdateBlocked():
             return replace(state, blocked=event.deployment)
         case DeploymentMembersChanged():
@@ -617,7 +652,9 @@ def evolve(state: HistoryState, event: DeploymentEvent) -> HistoryState:
         case UpdateRespondedTo():
             return replace(state, responses=(*state.responses, event.response)[-RESPONSES_KEPT:])
         case UpdateChecked():
-            return replace(state, skipped=event.skipped)
+            return state
+        case UpgradeEnded():
+            return replace(state, upgrade_failure=event.failure)
         case RollbackRequested():
             return replace(state, rollback=event.rollback, is_data_restored=False, error="")
         case DataRolledBack():
@@ -625,10 +662,12 @@ def evolve(state: HistoryState, event: DeploymentEvent) -> HistoryState:
         case RollbackAborted():
             return replace(state, error=event.error)
         case RolledBack():
-            assert state.rollback is not None
-            saved = [f"The newer data is in the snapshot @{state.rollback.keep_as}"] * state.is_data_restored
-            state = _with_outcome(state, notes=(*saved, *event.warnings))
-            return replace(state, rollback=None, warnings=event.warnings)
+            rollback = state.rollback
+            assert rollback is not None
+            saved = [f"The newer data is in the snapshot @{rollback.keep_as}"] * state.is_data_restored
+            state = _with_outcome(state, outcome=rollback.outcome(state.name), notes=(*saved, *event.warnings))
+            taken_back = tuple(filter(None, (*state.taken_back, rollback.taken_back)))[-TAKEN_BACK_KEPT:]
+            return replace(state, rollback=None, warnings=event.warnings, taken_back=taken_back)
         case RollbackFailed():
             state = _with_outcome(state, refusal=f"the rollback has failed: {event.error}")
             return replace(state, rollback=None, error=event.error)
@@ -638,14 +677,6 @@ def evolve(state: HistoryState, event: DeploymentEvent) -> HistoryState:
 
 def _with_current(state: HistoryState, **changes: Any) -> HistoryState:
     return replace(state, deployments=(*state.deployments[:-1], replace(state.current, **changes)))
-
-
-def _with_failed_versions(state: HistoryState, *, is_update: bool) -> HistoryState:
-    """Add the blamed versions of the deployment that ends. An update may have changed settings that have no hash."""
-    members = () if state.current.verdict is Verdict.GOOD else state.current.members
-    failed = dict(state.failed_versions) | {member.blamed: member.failure for member in members if member.blamed}
-    kept = [(version, failure) for version, failure in failed.items() if version.config_hash or not is_update]
-    return replace(state, failed_versions=tuple(kept[-FAILED_VERSIONS_KEPT:]))
 
 
 def _with_outcome(state: HistoryState, **changes: Any) -> HistoryState:
@@ -668,12 +699,12 @@ def decide(state: HistoryState, command: DeploymentCommands) -> tuple[Event, ...
         case ReportMembers():
             return _changes(state.current, command.members) if state.status is S.DEPLOYED else ()
         case JudgeDeployment(verdict=verdict):
-            if state.status is not S.DEPLOYED or state.current.verdict in (verdict, Verdict.GOOD):
+            if state.status is not S.DEPLOYED or state.current.verdict is Verdict.GOOD:
                 return ()
             judged = DeploymentJudged(
                 number=state.current.number, verdict=verdict, failure=command.failure, role=command.role
             )
-            return () if verdict is Verdict.UNTRIED else (judged,)
+            return () if (verdict, command.role) == (state.current.verdict, state.current.failed_role) else (judged,)
         case DropDeployment():
             check_idle(state)
             if state.numbered(command.number) is None:
@@ -684,9 +715,10 @@ def decide(state: HistoryState, command: DeploymentCommands) -> tuple[Event, ...
             if not state.awaits_response or command.response.number != state.attempted.current.number:
                 raise Rejected(Reason.CONFLICT, f"the deployments of {state.name} have changed")
             return (UpdateRespondedTo(response=command.response),)
-        case ReportUpdateChecked():
-            check_idle(state)
-            return () if command.skipped == state.skipped else (UpdateChecked(skipped=command.skipped),)
+        case ReportUpgrade():
+            if state.status is S.ABSENT:
+                raise Rejected(Reason.NOT_FOUND, f"the project {state.name} has no deployment")
+            return (UpgradeEnded(failure=command.failure),) if command.failure or state.upgrade_failure else ()
         case RequestRollback():
             check_idle(state)
             if state.numbered(command.rollback.to) is None:

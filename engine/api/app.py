@@ -83,7 +83,7 @@ def blueprints(backends: Backends) -> tuple[Blueprint, ...]:
         snapshots.blueprint(store, backends.snapshots, backends.retention, backends.deployments),
         imports.blueprint(store, settings, backends.images, backends.volumes, backends.networks, backends.creation),
         undo.blueprint(backends.undo, backends.successors),
-        deployments.blueprint(backends.rollbacks, backends.swarm),
+        deployments.blueprint(backends.rollbacks, backends.upgrades, backends.swarm),
         build.blueprint(
             store, backends.retention, backends.builder, backends.images.host_platform, experimental=config.experimental
         ),

@@ -26,6 +26,7 @@ from engine.operations.container.lifecycle import ContainerOperations
 from engine.operations.container.logs import ContainerLogs
 from engine.operations.container.stats import StatsSampler
 from engine.operations.deployments.history import DeploymentHistory
+from engine.operations.deployments.upgrades import UpgradeOperations
 from engine.operations.disk_usage import Sizes
 from engine.operations.image.delete import ImageRemovals
 from engine.operations.network.lifecycle import NetworkOperations
@@ -80,6 +81,7 @@ class Backends:
     undo: UndoOperations
     successors: SuccessorRemover
     deployments: DeploymentHistory
+    upgrades: UpgradeOperations
     rollbacks: RollbackOperations
     retention: RetentionPolicy
     sizes: Sizes

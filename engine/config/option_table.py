@@ -139,13 +139,13 @@ OPTIONS: tuple[Option, ...] = (
     _option(
         "dependency-timeout",
         Kind.NUMBER,
-        "seconds that a restart policy, an undo or a rollback waits for a dependency",
+        "seconds that a start waits for a dependency, and that an update may be in trouble",
         field="dependency_timeout_s",
     ),
     _option(
         "deployment-observation",
         Kind.NUMBER,
-        "seconds that a deployment's services must run without failure before it counts as good",
+        "seconds that a deployment's essential services must run without trouble before it is good",
         field="deployment_observation_s",
     ),
     _option("deployments-kept", Kind.NUMBER, "earlier deployments that a project keeps besides the rollback target"),

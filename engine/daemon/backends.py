@@ -25,6 +25,7 @@ from engine.operations.container.execs import ExecOperations
 from engine.operations.container.files import ContainerFiles
 from engine.operations.container.logs import ContainerLogs
 from engine.operations.container.stats import StatsSampler
+from engine.operations.deployments.upgrades import UpgradeOperations
 from engine.operations.image.delete import ImageRemovals
 from engine.operations.network.lifecycle import NetworkOperations
 from engine.operations.refusals import Refusals
@@ -83,6 +84,7 @@ def create_backends(
         undo=undo,
         successors=SuccessorRemover(store, reactors.container_operations, networks, volumes, retention, sizes),
         deployments=reactors.deployments,
+        upgrades=UpgradeOperations(store, reactors.deployments, snapshots, can_pause=settings.config.can_pause),
         rollbacks=reactors.rollbacks,
         retention=retention,
         sizes=sizes,

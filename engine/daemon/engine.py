@@ -38,7 +38,7 @@ from engine.daemon.monitoring.conditions import checks
 from engine.daemon.monitoring.conditions.monitor import ConditionMonitor, Probe
 from engine.daemon.monitoring.conditions.services import ServiceCheck
 from engine.daemon.monitoring.conditions.swarm import swarm_conditions
-from engine.daemon.monitoring.conditions.updates import failed_restores, failed_updates, interrupted_updates
+from engine.daemon.monitoring.conditions.updates import failed_restores, updates
 from engine.daemon.monitoring.startup import start_tracing, start_webhooks
 from engine.daemon.reactors import Loaders, Reactors
 from engine.daemon.roots import engine_id
@@ -270,8 +270,7 @@ class Engine:
             partial(checks.migration, store),
             partial(checks.unkillable, views),
             partial(checks.stuck_steps, store),
-            partial(failed_updates, store),
-            partial(interrupted_updates, store, self._reactors.deployments.is_beginning),
+            partial(updates, store, self._reactors.deployments),
             self._reactors.rollback_readiness.conditions,
             partial(failed_restores, store),
             partial(checks.dropped_output, views, drivers.runtime, config.exec_root),

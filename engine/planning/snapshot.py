@@ -13,7 +13,7 @@ from engine.aggregates.snapshot import ProjectData, SnapshotState
 from engine.aggregates.values.container.compose import PROJECT_LABEL, SERVICE_LABEL
 from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.ids import RESTRICTED_NAME, VolumeName
-from engine.aggregates.values.labels import ALL, ON_REPLACE, SNAPSHOT_LABEL, marked_paths
+from engine.aggregates.values.labels import ALL, ON_REPLACE, SNAPSHOT_LABEL, excluded_paths, marked_paths
 from engine.aggregates.values.volume.drivers import LOCAL
 from engine.aggregates.values.volume.folders import Data, Folder, Volume, is_within, overlap, parse_data
 from engine.aggregates.values.volume.secrets import is_bind
@@ -152,7 +152,8 @@ def marked_sources(container: ContainerState | CreateContainer, views: Views) ->
     A folder may be a huge share, so it gets a snapshot only if the label names its path.
     """
     paths, marked = marked_paths(container.config.labels or {}), []
-    for point in container.mounts:
+    excluded = excluded_paths(container.config.labels or {})
+    for point in (point for point in container.mounts if point.destination not in excluded):
         data, volume = source_of(point, views), views.volumes.get(point.name)
         is_named = point.destination in paths
         is_implied = volume is not None and (ALL in paths or volume.labels.get(SNAPSHOT_LABEL) == ON_REPLACE)

@@ -64,7 +64,7 @@ def why_deployment(log: Log, stream: str, times: LocalTime) -> Explanation:
 
 def _open_conditions(log: Log, state: deployment.HistoryState) -> list[Condition]:
     """Return the conditions about a project, except those that only repeat a recorded response."""
-    subjects = {(kind, state.name) for kind in ("interrupted", "no_rollback", "skipped")}
+    subjects = {(kind, state.name) for kind in ("interrupted", "no_rollback", "outage", "slow_job", "upgrade")}
     if state.awaits_response:
         subjects.add(("rollback", f"{state.name}/{state.current.number}"))
     held = state_of(log, conditions.DECIDER, conditions.HOST).open.values()
@@ -84,9 +84,9 @@ def _automatic_rollback(events: Sequence[Recorded], request: Recorded, times: Lo
         if isinstance(recorded.event, deployment.RollbackFailed):
             return text
         if isinstance(recorded.event, deployment.RolledBack):
-            data = f"with {', '.join(rollback.restored_volumes)}" if rollback.restore else "without its data"
+            outcome = rollback.outcome(request.key.partition("/")[2])
             saved = f" The newer data is in the snapshot @{rollback.keep_as}." if rollback.restore else ""
-            return f"{text} It was rolled back {times.at(recorded.time_ns)}, {data}.{saved}"
+            return f"Now {outcome}. {text} It was rolled back {times.at(recorded.time_ns)}.{saved}"
     return f"{text} It is being rolled back."
 
 

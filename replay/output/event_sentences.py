@@ -266,7 +266,9 @@ def _own_sentence(event: Event) -> str:
         case deployment.UpdateBlocked(deployment=new):
             return f"update {new.number} failed: {new.failure}"
         case deployment.DeploymentJudged():
-            return f"deployment {event.number} " + (f"failed: {event.failure}" if event.failure else "is good")
+            return f"deployment {event.number} " + (
+                f"failed: {event.failure}" if event.failure else f"is {event.verdict.value}"
+            )
         case deployment.DeploymentDropped():
             return f"deployment {event.number} dropped: {event.reason}"
         case deployment.DeploymentsEnded():
@@ -274,6 +276,8 @@ def _own_sentence(event: Event) -> str:
         case deployment.UpdateRespondedTo(response=response):
             outcome = f"is not rolled back: {response.refusal}" if response.refusal else "is to be rolled back"
             return f"deployment {response.number} {outcome}"
+        case deployment.UpgradeEnded():
+            return f"docker upgrade failed: {event.failure}" if event.failure else "docker upgrade succeeded"
         case deployment.UpdateChecked():
             return f"the update is skipped: {event.skipped}" if event.skipped else "the update is no longer skipped"
         case deployment.RollbackRequested():

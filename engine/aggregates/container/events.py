@@ -18,6 +18,7 @@ from engine.aggregates.values.container.health import HealthResult, HealthStatus
 from engine.aggregates.values.container.links import Link
 from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.container.selinux import SecurityLabels
+from engine.aggregates.values.container.track_record import TrackRecord
 from engine.aggregates.values.container.usage import Usage
 from engine.aggregates.values.encrypted import EncryptedValue
 from engine.aggregates.values.ids import ChainID, ImageID
@@ -41,12 +42,7 @@ class EarlierRuns(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     addresses: tuple[tuple[str, str], ...] = ()
     checkpoints: tuple[Checkpoint, ...] = ()
     was_interrupted: bool = False
-    clean_exits: int = 0
-    failed_exits: int = 0
-    steady_since: int | None = None
-    """None in logs of version 0.3. The last run then counts as steady if it was interrupted."""
-    first_healthy_at: int = 0
-    follows_failure: bool = False
+    track_record: TrackRecord = TrackRecord()
 
 
 class ContainerCreated(Event, frozen=True, kw_only=True):

@@ -17,6 +17,7 @@ from engine.aggregates.values.container.health import Health, HealthStatus
 from engine.aggregates.values.container.links import Link
 from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.container.selinux import SecurityLabels
+from engine.aggregates.values.container.track_record import TrackRecord
 from engine.aggregates.values.encrypted import Decrypt, EncryptedValue
 from engine.aggregates.values.ids import ChainID, ContainerID, ImageID, VolumeName, short
 from engine.aggregates.values.network.egress import Attempt, merged, with_egress
@@ -86,12 +87,6 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
         run: Counts the starts, including failed ones.
         settled_runs: Counts the starts that have an outcome.
         exits: Counts the ends of the process, so that a waiting client can tell which exit it waits for.
-        clean_exits: Counts those at which the program has ended by itself with code 0.
-        failed_exits: Counts those at which it has ended by itself with another code.
-        steady_since: Since when it has run without a crash and without being unhealthy; 0 after either. A restart after
-            a clean exit does not change it, and a stop does not reset it.
-        first_healthy_at: When its health check first passed after `steady_since`. Until then it keeps an earlier time.
-        follows_failure: Before `steady_since` it had crashed, was unhealthy, or had ended by itself.
         restart_count: Counts the restarts by the policy since the last start by a user, without retries.
     """
 
@@ -125,11 +120,7 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     failure_code: int = 0
     """The `exit_code` of that run's ContainerStartFailed."""
     exits: int = 0
-    clean_exits: int = 0
-    failed_exits: int = 0
-    steady_since: int = 0
-    first_healthy_at: int = 0
-    follows_failure: bool = False
+    track_record: TrackRecord = TrackRecord()
     unended: bool = False
     """A process was started and its end is not reported yet. The pid may be unknown: a restarted engine can find the
     exit of a process whose start it did not see."""
@@ -446,11 +437,7 @@ def _with_earlier_runs(state: ContainerState, earlier: e.EarlierRuns) -> Contain
         last_addresses=earlier.addresses,
         checkpoints=earlier.checkpoints,
         was_interrupted=was_interrupted,
-        clean_exits=earlier.clean_exits,
-        failed_exits=earlier.failed_exits,
-        steady_since=earlier.started_at * was_interrupted if earlier.steady_since is None else earlier.steady_since,
-        first_healthy_at=earlier.first_healthy_at,
-        follows_failure=earlier.follows_failure,
+        track_record=earlier.track_record,
     )
 
 
@@ -461,7 +448,7 @@ def _start_failed(state: ContainerState, event: e.ContainerStartFailed) -> Conta
         settled_runs=event.run,
         failed_run=event.run,
         failure_code=event.exit_code,
-        steady_since=0,
+        track_record=state.track_record.troubled(f"could not be started: {event.error}", event.at),
         error=event.error,
         exit_code=state.exit_code if event.before_runtime and state.exit_code else event.exit_code,
     )
@@ -479,15 +466,18 @@ def _stop_requested(state: ContainerState, event: e.ContainerStopRequested) -> C
     return replace(
         state,
         stop=intent,
+        track_record=state.track_record if state.alive else state.track_record.relieved(event.at),
         manually_stopped=state.manually_stopped if event.shutdown else not event.restart,
         unhealthy_restarts=event.unhealthy_restart or state.unhealthy_restarts,
     )
 
 
 def _kill_requested(state: ContainerState, event: e.ContainerKillRequested) -> ContainerState:
+    ends_restarts = event.by_user and not state.alive
     is_stopped_by_engine = state.stop is not None and (state.stop.shutdown or state.stop.unhealthy)
     return replace(
         state,
+        track_record=state.track_record.relieved(event.at) if ends_restarts else state.track_record,
         kill_signal=event.signal if event.ends else state.kill_signal,
         manually_stopped=state.manually_stopped or event.by_user or (event.ends and not is_stopped_by_engine),
     )
@@ -507,14 +497,16 @@ def _restart_scheduled(state: ContainerState, event: e.ContainerRestartScheduled
 
 def _health_reported(state: ContainerState, event: e.ContainerHealthReported) -> ContainerState:
     log = (*state.health.log, event.last)[-HEALTH_LOG_LENGTH:]
-    steady_since = 0 if event.status is HealthStatus.UNHEALTHY else state.steady_since or event.at
-    is_first_pass = event.status is HealthStatus.HEALTHY and state.first_healthy_at < steady_since
+    record = state.track_record
+    if event.status is not HealthStatus.UNHEALTHY:
+        record = record.relieved(event.at)
+    elif state.health.status is not HealthStatus.UNHEALTHY:
+        record = record.troubled("has become unhealthy", event.at)
     return replace(
         state,
         health=Health(status=event.status, failing_streak=event.failing_streak, log=log),
         health_since=state.health_since if event.status is state.health.status else event.at,
-        steady_since=steady_since,
-        first_healthy_at=event.at if is_first_pass else state.first_healthy_at,
+        track_record=record,
         recovered_at=event.at if state.health.failing_streak and not event.failing_streak else state.recovered_at,
     )
 
@@ -537,14 +529,16 @@ def _start_requested(state: ContainerState, event: e.ContainerStartRequested, *,
     )
     if by_policy:
         return state
-    return replace(state, restart_count=0, restart_delay_ms=0, unhealthy_restarts=0, by_policy=event.at_boot)
+    record = replace(state.track_record.relieved(event.at), completed_at=0)
+    return replace(
+        state, track_record=record, restart_count=0, restart_delay_ms=0, unhealthy_restarts=0, by_policy=event.at_boot
+    )
 
 
 def _started(state: ContainerState, event: e.ContainerStarted) -> ContainerState:
     joined = {endpoint.network_id for endpoint in event.endpoints}
     probed = state.config.healthcheck is not None and (state.config.healthcheck.test or ("NONE",))[0] != "NONE"
-    continues = state.restart_count and state.steady_since and not state.was_interrupted
-    has_failed = event.run > 1 and not (state.steady_since and state.was_interrupted)
+    record = state.track_record.relieved(event.at)
     return replace(
         state,
         settled_runs=event.run,
@@ -562,8 +556,7 @@ def _started(state: ContainerState, event: e.ContainerStarted) -> ContainerState
         connect_errors=tuple(pair for pair in state.connect_errors if pair[0] not in joined),
         health=Health(status=HealthStatus.STARTING if probed else HealthStatus.NONE),
         health_since=event.at,
-        steady_since=state.steady_since if continues else event.at,
-        follows_failure=state.follows_failure if continues else has_failed,
+        track_record=replace(record, first_started_at=record.first_started_at or event.at),
     )
 
 
@@ -574,9 +567,7 @@ def _exited(state: ContainerState, event: e.ContainerExited) -> ContainerState:
         pid=0,
         unended=False,
         exits=state.exits + 1,
-        clean_exits=state.clean_exits + (not event.exit_code and not was_interrupted),
-        failed_exits=state.failed_exits + (event.exit_code != 0 and not was_interrupted),
-        steady_since=state.steady_since if was_interrupted or not event.exit_code else 0,
+        track_record=_record_after_exit(state, event, was_interrupted=was_interrupted),
         exit_code=event.exit_code,
         oom_killed=state.oom_killed or event.oom_killed,
         finished_at=event.at,
@@ -590,6 +581,19 @@ def _exited(state: ContainerState, event: e.ContainerExited) -> ContainerState:
         disconnecting=(),
         frozen_by_commit=False,
     )
+
+
+def _record_after_exit(state: ContainerState, event: e.ContainerExited, *, was_interrupted: bool) -> TrackRecord:
+    record = replace(state.track_record, first_finished_at=state.track_record.first_finished_at or event.at)
+    if event.lost or state.shut_down:
+        return replace(record.relieved(event.at), first_started_at=0)
+    if state.stop is not None and state.stop.unhealthy and not state.manually_stopped:
+        return record
+    if was_interrupted:
+        return record.relieved(event.at)
+    if event.exit_code:
+        return record.troubled(f"has exited with code {event.exit_code}", event.at)
+    return replace(record.relieved(event.at), completed_at=event.at)
 
 
 def _updated(state: ContainerState, event: e.ContainerUpdated) -> ContainerState:

@@ -59,7 +59,16 @@ def unknown_label_warnings(labels: Mapping[str, str], also_known: tuple[str, ...
 
 
 def marked_paths(labels: Mapping[str, str]) -> list[str]:
-    """Return the entries of a container's label `ishmael.snapshot`: paths in the container, or `ALL`."""
+    """Return what a container's label `ishmael.snapshot` marks: paths in the container, or `ALL`."""
+    return [entry for entry in _snapshot_entries(labels) if not entry.startswith("-")]
+
+
+def excluded_paths(labels: Mapping[str, str]) -> list[str]:
+    """Return the paths that a container's label `ishmael.snapshot` excludes, as `-PATH`."""
+    return [entry.removeprefix("-") for entry in _snapshot_entries(labels) if entry.startswith("-")]
+
+
+def _snapshot_entries(labels: Mapping[str, str]) -> list[str]:
     entries = (entry.strip() for entry in labels.get(SNAPSHOT_LABEL, "").split(","))
     return list(dict.fromkeys(posixpath.normpath(entry) for entry in entries if entry not in ("", SKIP)))
 

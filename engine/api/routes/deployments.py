@@ -1,24 +1,33 @@
-"""`/deployments/...`, for `docker rollback`. These are extensions (docs/reference/api-extensions.md)."""
+"""`/deployments/...`, for `docker rollback` and `docker upgrade` (docs/reference/api-extensions.md)."""
 
 from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator
 
+import msgspec
 from quart import Blueprint, Response
 
 from engine.aggregates.deployment import Deployment
 from engine.aggregates.snapshot import SnapshotState
+from engine.api.http.json_bodies import decode_body
 from engine.api.http.request import request
-from engine.api.http.responses import json_response
+from engine.api.http.responses import empty, json_response
 from engine.api.params import Query, cause_of, credentials_by_registry
 from engine.api.serializers.times import rfc3339_nano
 from engine.lib.errors import Reason, Rejected
+from engine.operations.deployments.upgrades import UpgradeOperations
 from engine.operations.rollback.requests import DeploymentRow, RollbackOperations, RollbackOptions
 from engine.operations.swarm.access import SwarmAccess
+from engine.planning.rollback.upgrades import WantedService
 
 
-def blueprint(rollbacks: RollbackOperations, swarm: SwarmAccess) -> Blueprint:
+class _CheckBody(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    services: dict[str, WantedService] = {}
+    retry: bool = False
+
+
+def blueprint(rollbacks: RollbackOperations, upgrades: UpgradeOperations, swarm: SwarmAccess) -> Blueprint:
     routes = Blueprint("deployments", __name__)
 
     @contextlib.contextmanager
@@ -69,9 +78,29 @@ def blueprint(rollbacks: RollbackOperations, swarm: SwarmAccess) -> Blueprint:
 
     @routes.post("/deployments/<name>/check")
     async def check(name: str) -> Response:
-        pairs = (each.partition("=") for each in Query.of(request).all("service"))
-        hashes = {service: config_hash for service, _, config_hash in pairs}
-        return json_response({"Skip": await rollbacks.check_update(name, hashes, cause_of(request))})
+        body = await decode_body(request, _CheckBody)
+        advice = await upgrades.check(name, body.services, cause_of(request), retry=body.retry)
+        return json_response(
+            {
+                "Deployment": advice.deployment,
+                "Changed": advice.changed,
+                "Leave": advice.leave,
+                "Refusal": advice.refusal,
+                "EngineStartedAt": rfc3339_nano(upgrades.engine_started_at),
+            }
+        )
+
+    @routes.get("/deployments/<name>/progress")
+    async def progress(name: str) -> Response:
+        query = Query.of(request)
+        stage, message = await upgrades.progress(name, query.integer("since") or 0, query.text("seen"))
+        started_at = rfc3339_nano(upgrades.engine_started_at)
+        return json_response({"Stage": stage.value, "Message": message, "EngineStartedAt": started_at})
+
+    @routes.post("/deployments/<name>/report")
+    async def report(name: str) -> Response:
+        await upgrades.report(name, Query.of(request).text("failure"), cause_of(request))
+        return empty()
 
     @routes.delete("/deployments/<name>")
     async def forget(name: str) -> Response:

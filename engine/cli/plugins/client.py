@@ -28,6 +28,10 @@ class CommandError(Exception):
     """The command has failed. The message is for the user."""
 
 
+class ConnectionLostError(CommandError):
+    """The engine cannot be reached, or has gone during the request."""
+
+
 class Client:
     """A client of one engine. Its methods raise CommandError.
 
@@ -38,12 +42,20 @@ class Client:
 
     def __init__(self, cli: str, global_options: Sequence[str] = ()) -> None:
         self._global_options = global_options
-        self._dialer = (cli, *global_options, "system", "dial-stdio")
+        self.docker = (cli, *global_options)
+        """The beginning of a command line for the same engine."""
+        self._dialer = (*self.docker, "system", "dial-stdio")
 
     def json(self, method: str, path: str, query: Query | None = None, body: Iterable[bytes] | None = None) -> Any:
         """Return the JSON document of a response, or None if it has no body."""
         with self.request(method, path, query, body) as response:
             return json.loads(response.read() or "null")
+
+    def post_json(self, path: str, document: object) -> Any:
+        """Like `json`, for a request whose body is a JSON document."""
+        body = [json.dumps(document).encode()]
+        with self.request("POST", path, body=body, headers={"Content-Type": "application/json"}) as response:
+            return json.loads(response.read())
 
     def post_with_credentials(self, path: str, query: Query) -> Any:
         """Like `json`, for a request that may pull images. A dry run tells which registries need credentials."""
@@ -112,7 +124,7 @@ class Client:
             complaint = ""
             with suppress(subprocess.TimeoutExpired):
                 complaint = dialer.communicate(timeout=DIALER_EXIT_S)[1].strip()
-            raise CommandError(complaint or "The connection to the engine was lost.") from error
+            raise ConnectionLostError(complaint or "The connection to the engine was lost.") from error
         finally:
             connection.close()
             dialer.kill()

@@ -19,8 +19,8 @@ from engine.lib.times import parse_time
 
 def _run(client: Client, arguments: Namespace) -> None:
     is_rollback = arguments.to or arguments.with_data or arguments.dry_run or arguments.detach
-    if bool(is_rollback or arguments.accept_folders) + arguments.list + arguments.forget + arguments.check_update > 1:
-        raise CommandError("--list, --check-update and --forget cannot be combined with other options.")
+    if bool(is_rollback or arguments.accept_folders) + arguments.list + arguments.forget > 1:
+        raise CommandError("--list and --forget cannot be combined with other options.")
     if not arguments.name:
         if not arguments.list:
             raise CommandError("Specify a project or a container. `docker rollback --list` shows them.")
@@ -29,10 +29,6 @@ def _run(client: Client, arguments: Namespace) -> None:
     path = f"/deployments/{quote(arguments.name, safe='')}"
     if arguments.list:
         _list(client, path)
-    elif arguments.check_update:
-        services = ["=".join(line.split()) for line in sys.stdin]
-        if reason := client.json("POST", f"{path}/check", {"service": services})["Skip"]:
-            raise CommandError(f"Skip the update of {arguments.name}: {reason}.")
     elif arguments.forget:
         answer = client.json("DELETE", path)
         count = answer["Forgotten"]
@@ -131,7 +127,6 @@ PLUGIN = Command(
         Argument("--accept-folders", "go on although a marked folder of the target is gone or was exchanged"),
         Argument("--dry-run", "only print what would change"),
         Argument("--list", "list the deployments with their verdicts and changes; without NAME, list the names"),
-        Argument("--check-update", "read `docker compose config --hash '*'`, and fail if `up` would repeat a failure"),
         Argument("--forget", "erase the earlier deployments, with their secrets and snapshots"),
     ),
     examples="rollback shop\nrollback --list shop\nrollback --to 2 --with-data shop",

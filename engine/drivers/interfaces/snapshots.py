@@ -57,6 +57,10 @@ class SnapshotReader(Protocol):
         """Return the bytes that a full copy of each source takes. Those that reflinks copy for free are left out."""
         ...
 
+    async def is_file(self, path: str) -> bool:
+        """Return whether a path of the host leads to something other than a directory."""
+        ...
+
     async def real_path(self, path: str) -> str:
         """Return a path of the host with its symbolic links resolved."""
         ...

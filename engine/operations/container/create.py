@@ -248,7 +248,8 @@ class CreateOperations:
             async with _key_erased_on_failure(store.vault, container_id):
                 request = await with_swarm_networks(store.views, self._swarm.attachments, stack, container_id, request)
             created = await self._creator.create(container_id, name, request, options, cause)
-        return replace(created, warnings=(*created.warnings, *await self._network_warnings(container_id)))
+        about_data = await self._deployments.data_warnings(store.container(container_id))
+        return replace(created, warnings=(*created.warnings, *about_data, *await self._network_warnings(container_id)))
 
     async def _network_warnings(self, container_id: ContainerID) -> list[str]:
         """Warn of user-defined networks that are cut off. The API has no warnings in its answer to a start."""

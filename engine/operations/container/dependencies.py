@@ -22,11 +22,12 @@ class DependencyWait:
 
     Args:
         timeout_s: The time that each dependency gets, however many containers need it. With 0, nothing is checked.
-        ignored: The ids of the containers that nobody waits for.
+        optional: The ids of the containers that are waited for, but whose failure does not count.
     """
 
-    def __init__(self, store: StateStore, timeout_s: int, ignored: Container[str] = ()) -> None:
-        self._ignored = ignored
+    def __init__(self, store: StateStore, timeout_s: int, optional: Container[str] = ()) -> None:
+        self._optional = optional
+        self._given_up: set[ContainerID] = set()
         self._store = store
         self._timeout_s = timeout_s
         self._graph = DependencyGraph(())
@@ -49,6 +50,9 @@ class DependencyWait:
                 (pending.container_id, pending.need), trio.current_time() + self._timeout_s
             )
             if trio.current_time() >= deadline:
+                if pending.container_id in self._optional:
+                    self._given_up.add(pending.container_id)
+                    continue
                 problem = "is not healthy" if pending.need is Need.HEALTHY else "has not completed"
                 return _unmet(pending, f"{problem} after {self._timeout_s} seconds (dependency-timeout)")
             with trio.move_on_at(deadline):
@@ -69,7 +73,7 @@ class DependencyWait:
         pending, failure = None, ""
         for dependency in graph.dependencies(state):
             is_unmet = dependency.readiness in (Readiness.PENDING, Readiness.STOPPED)
-            is_unmet = is_unmet and dependency.container_id not in self._ignored
+            is_unmet = is_unmet and dependency.container_id not in self._given_up
             if not is_unmet or dependency.need not in (Need.HEALTHY, Need.COMPLETED):
                 continue
             other = graph.states[dependency.container_id]
@@ -80,7 +84,7 @@ class DependencyWait:
             else:
                 pending = dependency
                 continue
-            if (other.config.labels or {}).get(SERVICE_LABEL) in services:
+            if (other.config.labels or {}).get(SERVICE_LABEL) in services and other.container_id not in self._optional:
                 failure = _unmet(dependency, problem)
         return pending, failure
 

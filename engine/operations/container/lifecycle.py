@@ -398,7 +398,7 @@ class ContainerOperations:
         """
         store = self._store
         container_id = state.container_id
-        await self._deployments.before_change(state.scope, cause)
+        await self._deployments.before_removal(state, cause)
         terms = await self._retention.terms_for(requester or cause, (ObjectKind.CONTAINER, container_id))
 
         async def request(settled: ContainerState) -> None:

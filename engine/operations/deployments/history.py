@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from engine.aggregates.catalog import DEPLOYMENT
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.decider import Cause, Command
+from engine.aggregates.decider import Cause
 from engine.aggregates.deployment import (
     ROLLBACK_ACTOR,
     BeginDeployment,
@@ -29,12 +29,12 @@ from engine.aggregates.deployment import (
     Verdict,
     check_idle,
 )
-from engine.aggregates.values.container.compose import is_one_off, project_of
+from engine.aggregates.values.container.compose import hooked_service, is_one_off, one_off_scope, project_of, service_of
 from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.values.labels import SKIP, SNAPSHOT_LABEL, OnFailedUpdate, on_failed_update
 from engine.aggregates.values.protection import ORCHESTRATOR_LABELS
 from engine.aggregates.values.swarm.cluster import TASK_LABEL
-from engine.aggregates.values.volume.folders import Folder, parse_data
+from engine.aggregates.values.volume.folders import Folder, overlap, parse_data
 from engine.aggregates.volume import VolumeState
 from engine.config.daemon import DEPENDENCY_TIMEOUT_S
 from engine.drivers.interfaces.snapshots import Progress
@@ -42,13 +42,26 @@ from engine.eventlog.store import StateStore
 from engine.lib.clock import SECOND_NS
 from engine.lib.concurrency.keyed_tasks import KeyedLocks
 from engine.lib.errors import DriverError, Reason, Rejected
+from engine.lib.timeline import Timeline
 from engine.operations.volume.snapshots import SnapshotOperations, SnapshotTerms
-from engine.planning.container.status import is_stopped
-from engine.planning.rollback.members import adopted, data_of, last_state, member_of, members_of, revised
-from engine.planning.rollback.standings import Comparison
+from engine.planning.container.status import has_completed, is_stopped
+from engine.planning.rollback.automatic import intervention
+from engine.planning.rollback.essential import Comparison
+from engine.planning.rollback.members import (
+    adopted,
+    data_of,
+    last_state,
+    member_of,
+    members_of,
+    revised,
+    with_hook_outcome,
+    with_new_hook,
+)
+from engine.planning.rollback.observations import Now, observe
 from engine.planning.rollback.targets import best, drops, next_lineage, predecessors
-from engine.planning.rollback.verdicts import Periods, assess, is_remainder, known_activities, with_verdicts
-from engine.planning.snapshot import marked_sources, writes_to
+from engine.planning.rollback.unmarked import UnmarkedMount, unmarked_mounts, wants_data
+from engine.planning.rollback.verdicts import is_remainder, judge, next_change_at, outages
+from engine.planning.snapshot import marked_sources, sources_of
 from engine.planning.undo.removals import CLIENT_PAUSE_NS_MAX, is_same_command
 from engine.reactors.settings import LiveSettings
 
@@ -69,7 +82,9 @@ class DeploymentHistory:
         """A lock for each scope. Held from reading a history until its change is in the log."""
         self._retry_at: dict[str, int] = {}
         """When to retry, by scope. A failed snapshot pauses containers, and those events must not cause the next."""
-        self._began_at = store.clock.now_ns()
+        self.timeline = Timeline(store.clock)
+        """The time of all verdicts and waits. `DeploymentWatch` notes the recorded times in it."""
+        self._earlier_runs = {(state.container_id, state.run) for state in store.views.containers}
         self._identified: dict[str, set[tuple[ContainerID, int]]] = {}
         """By scope, the containers and the times of the starts whose marked folders are recorded."""
         self._beginning: set[str] = set()
@@ -81,17 +96,21 @@ class DeploymentHistory:
     def dependency_timeout_s(self) -> int:
         return self._settings.config.dependency_timeout_s
 
-    @property
-    def periods(self) -> Periods:
+    def now(self) -> Now:
+        """Return the present moment, with the periods that are configured now."""
         config = self._settings.config
-        observation_s = config.deployment_observation_s
-        return Periods(observation_s, observation_s, config.dependency_timeout_s or DEPENDENCY_TIMEOUT_S)
+        return Now(
+            at=self.timeline.now(),
+            moment_of=self.timeline.moment_of,
+            observation_ns=config.deployment_observation_s * SECOND_NS,
+            timeout_ns=(config.dependency_timeout_s or DEPENDENCY_TIMEOUT_S) * SECOND_NS,
+            boot_id=self.boot_id,
+            engine_started_at=self.timeline.origin,
+        )
 
     @property
     def comparison(self) -> Comparison:
-        store = self._store
-        decrypt, observation_ns = store.vault.decrypt_if_possible, self.periods.running_s * SECOND_NS
-        return Comparison(store.views, decrypt, store.clock.now_ns(), observation_ns)
+        return Comparison(self._store.views, self._store.vault.decrypt_if_possible)
 
     def is_beginning(self, scope: str) -> bool:
         """Return whether a start waits for the snapshot before an update."""
@@ -116,6 +135,26 @@ class DeploymentHistory:
             await self.observe(scope, cause)
             check_idle(self.state(scope))
 
+    async def before_removal(self, state: ContainerState, cause: Cause) -> None:
+        """Like `before_change`. The outcome of a hook is recorded while its container still tells it."""
+        if hooked_service(state.config.labels):
+            await self.observe(one_off_scope(state.config.labels), cause)
+        await self.before_change(state.scope, cause)
+
+    async def unmarked(self, containers: Sequence[ContainerState]) -> list[UnmarkedMount]:
+        """Return the volumes and folders that `rollback-with-data` would not restore for these containers."""
+        mounts = list(unmarked_mounts(containers, self._store.views))
+        return [mount for mount in mounts if not await self._snapshots.is_file(mount.data)]
+
+    async def data_warnings(self, created: ContainerState) -> list[str]:
+        """Warn of the unmarked data of a new container, and if it has the label also of that of the dependencies."""
+        service = service_of(created.config.labels)
+        if not self.is_tracked(created):
+            return []
+        others = (state for state in self._containers(created.scope) if service_of(state.config.labels) != service)
+        mounts = await self.unmarked([created, *others])
+        return [f"{mount.advice}." for mount in mounts if wants_data(created) or mount.service == service]
+
     def prune_commands(self, state: ContainerState) -> tuple[ReportMembers, ...]:
         """Return the commands for the transaction in which a prune removes a container."""
         if self._store.views.deployments.get(state.scope) is None:
@@ -125,45 +164,68 @@ class DeploymentHistory:
         return (ReportMembers(scope=state.scope, members=tuple(marked)),)
 
     async def before_start(self, state: ContainerState, cause: Cause) -> None:
-        """Begin a deployment if the current one does not have this container, after a snapshot of the data."""
-        scope, views = state.scope, self._store.views
-        if cause.actor == ROLLBACK_ACTOR or state.status is Status.REMOVING or not self.is_tracked(state):
+        """Take the snapshots of the updates whose data this container can reach, and begin their deployments."""
+        if cause.actor == ROLLBACK_ACTOR or state.status is Status.REMOVING:
             return
-        async with self.locks.hold(scope):
-            check_idle(self.state(scope))
-            await self._adopt(scope)
-            history = self.state(scope)
-            known = history.current.members if history.deployments else ()
-            if not self._ends(known, state):
-                return
-            await self._judge(scope)
-            members = members_of(self._containers(scope), known, views)
-            if history.deployments and not history.blocked and self._continues(history, members, cause):
-                by_id, earlier = {m.container_id: m for m in self.state(scope).current.members}, predecessors(history)
-                compare = partial(
-                    self.comparison.with_standing, previous=next(iter(earlier), None), target=best(earlier)
-                )
-                members = tuple(by_id.get(m.container_id) or compare(m) for m in members)
-                await self._store.log.execute(ReportMembers(scope=scope, members=members), cause=cause)
-            elif members:
-                await self._begin(scope, members, cause, with_data=not _skips_snapshot(state))
+        own = one_off_scope(state.config.labels) or state.scope
+        service = hooked_service(state.config.labels)
+        if self.is_tracked(state) or (service and any(map(self.is_tracked, self._containers(own)))):
+            async with self.locks.hold(own):
+                check_idle(self.state(own))
+                await self._adopt(own)
+                await self._begin_update(own, state, cause)
+                if service:
+                    await self._record_hook(own, state, cause)
+        for scope in self._updates_reached_by(state):
+            async with self.locks.hold(scope):
+                if self.state(scope).rollback is None:
+                    await self._begin_update(scope, state, cause)
 
-    def _ends(self, members: Sequence[Member], starting: ContainerState) -> bool:
-        """Return whether a start ends the deployment with these members.
+    def _updates_reached_by(self, state: ContainerState) -> list[str]:
+        """Return the scopes with new containers whose marked data a container mounts, or whose `compose run` it is."""
+        views, scopes = self._store.views, []
+        own, sources = one_off_scope(state.config.labels), sources_of(state, views)
+        for history in views.deployments if own or sources else ():
+            known = history.current.container_ids
+            if new := [each for each in views.containers.of_scope(history.scope) if each.container_id not in known]:
+                marked = [data for each in new for data in marked_sources(each, views)]
+                marked += map(parse_data, history.current.marked)
+                is_reached = history.scope == own or any(overlap(data, other) for data in sources for other in marked)
+                if is_reached and any(map(self.is_tracked, new)):
+                    scopes.append(history.scope)
+        return scopes
 
-        An engine that cannot pause must take the snapshot before the update starts an unchanged database again.
-        """
-        known = {member.container_id for member in members}
-        if starting.container_id not in known:
-            return True
-        if self._settings.config.can_pause or not is_stopped(starting):
-            return False
-        containers = self._containers(starting.scope)
-        marked = {data for state in containers for data in marked_sources(state, self._store.views)}
-        is_written = any(
-            state.alive and writes_to(state, data, self._store.views) for state in containers for data in marked
-        )
-        return not is_written and any(state.container_id not in known for state in containers)
+    async def _begin_update(self, scope: str, starting: ContainerState, cause: Cause) -> None:
+        """Make the containers that were created since the current deployment began members, if there are any."""
+        history, containers = self.state(scope), self._containers(scope)
+        known = history.current.container_ids if history.deployments else set()
+        new = [state for state in containers if state.container_id not in known]
+        service = hooked_service(starting.config.labels) or None
+        own = [s for s in new if s.container_id == starting.container_id or service_of(s.config.labels) == service]
+        old_roles = {state.roles[0] for state in containers if state.container_id in known}
+        # As long as Compose has not removed what it replaces, the old version may still write its last data.
+        if not own and all(state.roles[0] in old_roles for state in new):
+            return
+        await self._judge(scope)
+        history = self.state(scope)
+        current = history.current.members if history.deployments else ()
+        members = members_of(self._containers(scope), current, self._store.views)
+        if history.deployments and not history.blocked and self._continues(history, members, cause):
+            by_id, earlier = {member.container_id: member for member in current}, predecessors(history)
+            compare = partial(self.comparison.compared, previous=next(iter(earlier), None), target=best(earlier))
+            members = tuple(by_id.get(member.container_id) or compare(member) for member in members)
+            await self._store.log.execute(ReportMembers(scope=scope, members=members), cause=cause)
+        elif members:
+            await self._begin(scope, members, cause, with_data=not all(map(_skips_snapshot, own or new)))
+
+    async def _record_hook(self, scope: str, hook: ContainerState, cause: Cause) -> None:
+        store, service = self._store, hooked_service(hook.config.labels)
+        for current in self.state(scope).deployments[-1:]:
+            members = tuple(
+                with_new_hook(member, hook, store.views, store.clock.now_ns()) if member.service == service else member
+                for member in current.members
+            )
+            await store.log.execute(ReportMembers(scope=scope, members=members), cause=cause)
 
     def _continues(self, history: HistoryState, members: Sequence[Member], cause: Cause) -> bool:
         """Return whether the command that began the current deployment is replacing its services one by one."""
@@ -171,7 +233,8 @@ class DeploymentHistory:
         older = {container_id for previous in predecessors(history)[:1] for container_id in previous.container_ids}
         keeps_its_own = current.container_ids - older <= {member.container_id for member in members}
         has_all_data = not older or all(current.marked.issuperset(member.marked) for member in members)
-        pause_ns = self._store.clock.now_ns() - max(current.began_at, *(m.created_at for m in current.members))
+        stamps = (current.began_at, *(member.created_at for member in current.members))
+        pause_ns = self.timeline.now() - max(map(self.timeline.moment_of, stamps))
         is_same = is_same_command(current.by, cause, pause_ns)
         return is_same and keeps_its_own and has_all_data and current.verdict is not Verdict.GOOD
 
@@ -187,11 +250,12 @@ class DeploymentHistory:
             )
             older = list(islice((state for state in removed if state and state.has_been_started), 1))
         if older:
-            first = adopted(older, views, self.periods.running_s * SECOND_NS)
+            first = replace(adopted(older, views, self.now().observation_ns), boot_id=self.boot_id)
             await self._store.log.execute(BeginDeployment(scope=scope, deployment=first), cause=OBSERVER)
 
     async def _begin(self, scope: str, members: tuple[Member, ...], cause: Cause, *, with_data: bool) -> None:
         """End the current deployment and begin the next, in the transaction that completes the snapshots."""
+        await self._judge(scope, is_ending=True)
         store, history = self._store, self.state(scope)
         new = self._next_deployment(history, members, cause)
         marked = data_of(history.current, new.marked, store.views) if history.deployments and with_data else []
@@ -218,17 +282,22 @@ class DeploymentHistory:
             members=members,
             began_at=self._store.clock.now_ns(),
             by=Cause(actor=cause.actor, correlation=cause.correlation),
+            boot_id=self.boot_id,
         )
         if history.deployments:  # A new member that has exited before was restored by an undo.
             added = [member for member in members if member.container_id not in history.current.container_ids]
-            new = replace(new, is_update=bool(added) and not any(each.exits for each in added), boot_id=self.boot_id)
+            new = replace(new, is_update=not any(each.exits for each in added) if added else self._goes_on(history))
         for earlier in history.deployments:
             is_undo = new.container_ids == earlier.container_ids and new.container_ids - history.current.container_ids
             if is_undo:
                 new = replace(new, lineage=earlier.lineage, verdict=earlier.inherited_verdict, is_update=False)
         previous = history.current if history.deployments else None
         target = best(predecessors(replace(history, deployments=(*history.deployments, new))))
-        return replace(new, members=tuple(self.comparison.with_standing(each, previous, target) for each in members))
+        return replace(new, members=tuple(self.comparison.compared(each, previous, target) for each in members))
+
+    def _goes_on(self, history: HistoryState) -> bool:
+        """Return whether an update may still be rolled back, because no essential container has been taken from it."""
+        return history.awaits_response and not intervention(observe(history.current, self._store.views, self.now()))
 
     @asynccontextmanager
     async def _before_update(self, scope: str, new: Deployment, cause: Cause) -> AsyncIterator[None]:
@@ -238,7 +307,11 @@ class DeploymentHistory:
         except (Rejected, DriverError) as error:
             failure = f"cannot take a snapshot before the update: {error.message}"
             if new.is_update:
-                failed = replace(new, began_at=self._store.clock.now_ns(), verdict=Verdict.FAILED, failure=failure)
+                known = self.state(scope).current.container_ids
+                members = tuple(m if m.container_id in known else replace(m, failure=failure) for m in new.members)
+                failed = replace(
+                    new, members=members, began_at=self._store.clock.now_ns(), verdict=Verdict.FAILED, failure=failure
+                )
                 await self._store.log.execute(BeginDeployment(scope=scope, deployment=failed), cause=cause)
             remedy = f"to start without one, give the container the label {SNAPSHOT_LABEL}={SKIP}"
             raise Rejected(Reason.SYSTEM, f"{failure}; {remedy}") from error
@@ -260,13 +333,13 @@ class DeploymentHistory:
             request: A request that is about to change it. If it belongs to another command, the last one has ended.
 
         Returns:
-            When to observe again unless something happens before, in ns; None for never.
+            The moment of `timeline` at which to observe again unless something happens before; None for never.
         """
         store = self._store
         async with self.locks.hold(scope):
             if self.state(scope).rollback is not None:
                 return None
-            self._retry_at = {key: at for key, at in self._retry_at.items() if at > store.clock.now_ns()}
+            self._retry_at = {key: at for key, at in self._retry_at.items() if at > self.timeline.now()}
             try:
                 if not store.unfinished_import.reserved:  # Otherwise some of its containers may still be to come.
                     await self._adopt(scope)
@@ -278,34 +351,38 @@ class DeploymentHistory:
                 await store.log.execute(*commands, cause=OBSERVER)
             except (Rejected, DriverError) as error:
                 logger.warning("cannot record the deployment of %s: %s", scope, error.message)
-                return self._retry_at.setdefault(scope, store.clock.now_ns() + RETRY_NS)
+                return self._retry_at.setdefault(scope, self.timeline.now() + RETRY_NS)
         return min(filter(None, times), default=None)
 
-    async def _judge(self, scope: str) -> int | None:
-        """Update the members and the verdict of the current deployment. Return when the verdict is due."""
+    async def _judge(self, scope: str, *, is_ending: bool = False) -> int | None:
+        """Update the members and the verdict of the current deployment. Return when they may change by time alone."""
         store, history = self._store, self.state(scope)
         if not history.deployments:
             return None
-        current, containers = history.current, self._containers(scope)
-        is_intact = current.consists_of(state.container_id for state in containers)
-        members = (
-            revised(current.members, containers, known_activities(history, store.views))
-            if is_intact
-            else current.members
+        members = await self._with_folders(scope, history.current.members)
+        containers = self._containers(scope)
+        is_intact = history.current.consists_of(state.container_id for state in containers)
+        # An update renames and disconnects the old containers, which their deployment must not take over.
+        members = revised(members, containers if is_intact else list(filter(has_completed, containers)))
+        members = tuple(with_hook_outcome(member, store.views, store.clock.now_ns()) for member in members)
+        current, now = replace(history.current, members=members), self.now()
+
+        essential = observe(current, store.views, now)
+        verdict, failures = judge(current, essential, now, is_ending=is_ending)
+        has_all_members = current.consists_of(current.container_ids & {state.container_id for state in containers})
+        if verdict is Verdict.GOOD and (is_remainder(history) or not has_all_members):
+            verdict = Verdict.UNTRIED
+        down = outages(current, essential, now)
+        members = tuple(
+            replace(each, failure=failures.get(each.container_id, ""), outage=down.get(each.container_id, ""))
+            for each in members
         )
-        members, now_ns = await self._with_folders(scope, members), store.clock.now_ns()
-        result = assess(members, store.views, self.periods, current.began_at, now_ns)
-        if Verdict.GOOD not in (current.verdict, result.verdict):
-            members = with_verdicts(replace(current, members=members), store.views, self.periods, now_ns)
-        commands: list[Command] = [ReportMembers(scope=scope, members=members)] * (members != current.members)
-        is_open = current.verdict is not Verdict.GOOD and not (result.verdict is Verdict.GOOD and is_remainder(history))
-        if is_open:
-            commands.append(
-                JudgeDeployment(scope=scope, verdict=result.verdict, failure=result.problem, role=result.role)
-            )
-        if commands:  # Together, or a failed member of an untried deployment would be reported as not rolled back.
-            await store.log.execute(*commands, cause=OBSERVER)
-        return result.due_at if is_open else None
+        failure, role = next(((each.failure, each.role) for each in members if each.failure), ("", ""))
+        if members != history.current.members or current.verdict not in (verdict, Verdict.GOOD):
+            # Together, or a failed deployment without a failed member would be reported as not rolled back.
+            judgement = JudgeDeployment(scope=scope, verdict=verdict, failure=failure, role=role)
+            await store.log.execute(ReportMembers(scope=scope, members=members), judgement, cause=OBSERVER)
+        return next_change_at(current, essential, now)
 
     async def _with_folders(self, scope: str, members: tuple[Member, ...]) -> tuple[Member, ...]:
         """Record the folders of the members that have started. Before that is too early: a start may create them."""
@@ -314,7 +391,8 @@ class DeploymentHistory:
             state = self._store.container(member.container_id)
             folders = [data for data in map(parse_data, member.marked) if isinstance(data, Folder)]
             # A folder may have been exchanged since a start that an earlier engine has recorded.
-            if folders and (state.started_at >= self._began_at or (state.alive and not member.folders)):
+            is_new_run = state.run > state.failed_run and (state.container_id, state.run) not in self._earlier_runs
+            if folders and not state.starting and (is_new_run or (state.alive and not member.folders)):
                 starts.add(start := (state.container_id, state.started_at))
                 found = () if start in known else await self._snapshots.existing(folders)
                 identities = {each.name: each.identity for each in found if isinstance(each, Folder)}
@@ -369,8 +447,9 @@ class DeploymentHistory:
         is_removing = len(containers) < len(views.containers.of_scope(scope))
         if last is None or is_removing or any(state.stop for state in containers):
             return None
-        quiet_since = max([last.at, *(state.finished_at for state in containers if state.manually_stopped)])
-        pause_ns = self._store.clock.now_ns() - quiet_since
+        stamps = (last.at, *(state.finished_at for state in containers if state.manually_stopped))
+        quiet_since = max(map(self.timeline.moment_of, stamps))
+        pause_ns = self.timeline.now() - quiet_since
         if is_same_command(last.by, request, pause_ns) if request else pause_ns < CLIENT_PAUSE_NS_MAX:
             return quiet_since + CLIENT_PAUSE_NS_MAX
         staying = tuple(known[state.container_id] for state in containers)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 
 import trio
@@ -20,6 +20,7 @@ from engine.lib.concurrency.keyed_tasks import KeyedTasks, log_failure
 from engine.lib.errors import Rejected
 from engine.operations.deployments.history import OBSERVER, DeploymentHistory
 from engine.operations.volume.snapshots import SnapshotOperations
+from engine.planning.rollback.observations import stamps_of, stamps_of_container, stamps_of_history
 from engine.planning.rollback.targets import drops, expiry_of
 
 OBSERVE_DELAY_S = 0.1
@@ -48,6 +49,7 @@ class DeploymentWatch:
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Observe all projects, then follow the log from `after`."""
+        self._history.timeline.trust(self._stamps())
         async with trio.open_nursery() as nursery:
             tasks = KeyedTasks(nursery)
             for state in filter(self._history.is_tracked, self._store.views.containers):
@@ -58,17 +60,26 @@ class DeploymentWatch:
             await follow_log(self._store, "deployments", after, *topics, handle=partial(self._handle, tasks))
 
     def _handle(self, tasks: KeyedTasks, recorded: Recorded) -> None:
-        deployments = self._store.views.deployments
+        views, timeline = self._store.views, self._history.timeline
         if recorded.kind == DEPLOYMENT.name:
+            if history := views.deployments.get(recorded.key):
+                timeline.note(stamps_of_history(history))
             self._tidy_due.set()
             self._wake(tasks, recorded.key)
-        elif deployments and recorded.kind == KEPT.name:
+        elif views.deployments and recorded.kind == KEPT.name:
+            if record := views.kept.get(recorded.key):
+                timeline.note([record.at])
             self._tidy_due.set()
-        elif deployments:
+        elif views.deployments:
             state = self._store.container(recorded.key)
-            if deployments.get(scope := one_off_scope(state.config.labels) or state.scope):
+            if views.deployments.get(scope := one_off_scope(state.config.labels) or state.scope):
+                timeline.note(stamps_of_container(state))
                 self._tidy_due.set()
                 self._wake(tasks, scope)
+
+    def _stamps(self) -> Iterator[int]:
+        for history in self._store.views.deployments:
+            yield from stamps_of(history, self._store.views)
 
     def _wake(self, tasks: KeyedTasks, scope: str) -> None:
         self._changed.setdefault(scope, trio.Event()).set()
@@ -78,7 +89,9 @@ class DeploymentWatch:
         """Observe a project after each change, until time alone can change nothing."""
         due_at: int | None = 0  # At once, also if this task is repeated after an error.
         while due_at is not None or self._changed[scope].is_set():
-            await self._wait(self._changed[scope], due_at)
+            if due_at is not None:
+                with trio.move_on_after(max(0, due_at - self._history.timeline.now()) / SECOND_NS):
+                    await self._changed[scope].wait()
             await trio.sleep(OBSERVE_DELAY_S)
             self._changed[scope] = trio.Event()
             times = (await self._history.observe(scope), await self._respond(scope))
@@ -108,6 +121,7 @@ class DeploymentWatch:
     async def _tidy(self, tasks: KeyedTasks, now_ns: int) -> None:
         """Have the deployments of vanished projects dropped, and remove the automatic snapshots that none needs."""
         views = self._store.views
+        self._history.timeline.retain(self._stamps())
         for history in views.deployments:
             if drops(history, views, self._config, now_ns):
                 self._wake(tasks, history.scope)

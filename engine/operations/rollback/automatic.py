@@ -8,12 +8,12 @@ import trio
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Cause
-from engine.aggregates.deployment import AUTOMATIC_ACTOR, RespondToUpdate
+from engine.aggregates.deployment import AUTOMATIC_ACTOR, RespondToUpdate, Response
 from engine.eventlog.store import StateStore
 from engine.lib.errors import Rejected
 from engine.operations.deployments.history import DeploymentHistory
 from engine.operations.rollback.requests import RollbackOperations, RollbackOptions
-from engine.planning.rollback.automatic import awaited_jobs, response_due_at, response_to, target_of
+from engine.planning.rollback.automatic import WayBack, decide_rollback, quiet_at, trigger_of
 
 
 class AutomaticRollback:
@@ -34,28 +34,37 @@ class AutomaticRollback:
         """No rollback is requested then, because it would be carried out after the boot."""
 
     async def respond(self, scope: str) -> int | None:
-        """Request a rollback, or record why there is none. If it is too early, return when to ask again, in ns.
+        """Request a rollback, or record why there is none. If it is too early, return the moment to ask again.
 
         Raises:
             DriverError: Nothing was recorded, so the call can be repeated.
         """
-        if self._history.state(scope).awaits_response:
-            await self._booted.wait()
-        store, history, now_ns = self._store, self._history.state(scope).attempted, self._store.clock.now_ns()
-        due_at = None if self.is_shutting_down else response_due_at(history, store.views)
-        if due_at is None or now_ns < due_at:
+        if not self._history.state(scope).awaits_response:
+            return None
+        await self._booted.wait()
+        store, history, now = self._store, self._history.state(scope).attempted, self._history.now()
+        due_at = quiet_at(history, store.views, now) if history.awaits_response else None
+        if due_at is None or now.at < due_at:
             return due_at
-        command = RespondToUpdate(scope=scope, response=response_to(history, store.views, now_ns))
+        trigger = trigger_of(history, store.views)
+        failure = trigger.failure if trigger else history.current.failure
+        response = Response(number=history.current.number, at=store.clock.now_ns(), failure=failure)
         cause = Cause(actor=AUTOMATIC_ACTOR, correlation=f"{scope}/{history.current.number}")
         try:
-            found = target_of(history, self._history.comparison, self._history.boot_id, self._history.periods.timeout_s)
-            if found and not awaited_jobs(history, store.views):
-                target, with_data = found
-                plan = await self._rollbacks.plan(history, target, "", RollbackOptions(with_data=with_data), cause)
-                if not awaited_jobs(history, store.views):  # One may have started during the rehearsal.
-                    await self._rollbacks.request(plan, cause, {}, command)
+            if way := self._decide(scope):
+                plan = await self._rollbacks.plan(
+                    history, way.target, "", RollbackOptions(with_data=way.with_data), cause
+                )
+                command = RespondToUpdate(scope=scope, response=response)
+                # During the rehearsal, the trouble may have ended, or a job may have started.
+                await self._rollbacks.request(plan, cause, {}, command, is_wanted=lambda: self._decide(scope) == way)
         except Rejected as error:
-            refusal = replace(command, response=replace(command.response, refusal=error.message))
+            refusal = RespondToUpdate(scope=scope, response=replace(response, refusal=error.message))
             with suppress(Rejected):  # The deployment has ended or recovered meanwhile.
                 await store.log.execute(refusal, cause=cause)
         return None
+
+    def _decide(self, scope: str) -> WayBack | None:
+        if self.is_shutting_down:
+            return None
+        return decide_rollback(self._history.state(scope).attempted, self._store.views, self._history.now())

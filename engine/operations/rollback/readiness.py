@@ -15,7 +15,7 @@ import trio
 from engine.aggregates.catalog import CONTAINER, DEPLOYMENT, KEPT, SNAPSHOT
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause
-from engine.aggregates.deployment import AUTOMATIC_ACTOR, HistoryState, Standing
+from engine.aggregates.deployment import AUTOMATIC_ACTOR, HistoryState
 from engine.aggregates.values.condition import Condition, Severity
 from engine.aggregates.values.labels import OnFailedUpdate
 from engine.aggregates.values.volume.folders import Data, Volume, overlap, parse_data
@@ -28,13 +28,14 @@ from engine.operations.disk.watch import DiskWatch
 from engine.operations.rollback.requests import RollbackOperations, RollbackOptions
 from engine.operations.volume.snapshots import SnapshotOperations
 from engine.planning.container.status import is_stopped
-from engine.planning.rollback.automatic import awaited_jobs, way_back
+from engine.planning.rollback.automatic import running_jobs, way_back
 from engine.planning.rollback.members import data_of
 from engine.planning.rollback.targets import best, predecessors
 from engine.planning.snapshot import sources_of
 
 DELAY_S = 1.0
 """Collects the events of one command."""
+_MOUNTS_MAX = 20
 _CAUSE = Cause(actor=AUTOMATIC_ACTOR, correlation="rehearsal")
 
 
@@ -44,12 +45,14 @@ class _Answer(NamedTuple):
     Attributes:
         inputs: The facts on which `refusal` depends.
         occasion: The deployment and the snapshots at which `needed_bytes` was measured.
+        unmarked: The advice for each mount that would not go back.
     """
 
     inputs: object = None
     refusal: str = ""
     occasion: object = None
     needed_bytes: int = 0
+    unmarked: tuple[str, ...] = ()
 
 
 class RollbackReadiness:
@@ -81,8 +84,11 @@ class RollbackReadiness:
                     f"its copies need up to {human_size(answer.needed_bytes)}, and {human_size(disk.free)} is free"
                 )
                 remedy = "Free space in the data root, or mark less data."
-            if problem:
-                cause = f"a failed update of {name} could not be rolled back: {problem}"
+            causes = [f"a failed update of {name} could not be rolled back: {problem}"] if problem else []
+            if answer.unmarked:
+                causes.append(f"{name} has unmarked data: {'; '.join(answer.unmarked[:_MOUNTS_MAX])}")
+                remedy = remedy if problem else "Change the labels, and deploy the project again."
+            if cause := ". ".join(causes):
                 yield Condition(kind="no_rollback", subject=name, severity=Severity.WARNING, cause=cause, remedy=remedy)
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -124,6 +130,8 @@ class RollbackReadiness:
         inputs = (history, runs, snapshots, list(views.kept.of_scope(history.scope)))
         if inputs == answer.inputs:
             return answer
+        mounts = await self._history.unmarked(views.containers.of_scope(history.scope))
+        answer = answer._replace(unmarked=tuple(mount.advice for mount in mounts))
         try:
             await self._rehearse_update(history, with_data=with_data)
             await self._rollbacks.check_return(history, _CAUSE, with_data=with_data)
@@ -139,8 +147,12 @@ class RollbackReadiness:
 
     async def _rehearse_update(self, history: HistoryState, *, with_data: bool) -> None:
         """Rehearse the rollback of the current deployment, as long as the engine may still decide on one."""
-        views, now_ns = self._store.views, self._store.clock.now_ns()
-        is_changed = any(member.standing is Standing.CHANGED for member in history.current.members)
-        if history.awaits_response and is_changed and best(predecessors(history)) and not awaited_jobs(history, views):
-            target, with_data = way_back(history, views, now_ns, self._history.periods.timeout_s, with_data=with_data)
+        views = self._store.views
+        if (
+            history.awaits_response
+            and history.current.changed
+            and best(predecessors(history))
+            and not running_jobs(history, views)
+        ):
+            target, with_data = way_back(history, views, self._history.now(), with_data=with_data)
             await self._rollbacks.plan(history, target, "", RollbackOptions(with_data=with_data), _CAUSE)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -21,7 +21,6 @@ from engine.aggregates.deployment import (
     Deployment,
     DropDeployment,
     HistoryState,
-    ReportUpdateChecked,
     RequestRollback,
     Rollback,
 )
@@ -42,9 +41,10 @@ from engine.operations.undo.requests import UndoOperations
 from engine.operations.volume.snapshots import SnapshotOperations
 from engine.planning.container.status import is_stopped
 from engine.planning.rollback import changes, steps, targets
-from engine.planning.rollback.automatic import reason_to_skip
 from engine.planning.rollback.choice import candidates_of, choose_target, rollback_to
 from engine.planning.rollback.members import data_of, last_state
+from engine.planning.rollback.observations import trouble_of
+from engine.planning.rollback.upgrades import taken_back
 from engine.planning.snapshot import data_in, volume_for
 from engine.planning.undo.restore import Rehearsal, commands_for
 from engine.planning.undo.successors import Successors, check_kept, removal_of
@@ -226,14 +226,13 @@ class RollbackOperations:
         store, present = self._store, self._store.views.containers.of_scope(history.scope)
         with prefixed(f"cannot roll back to deployment {target.number}: "):
             rollback = rollback_to(target, present, role, store.views, with_data=options.with_data)
-            unwatched = self._history.comparison.unwatched(
-                history, rollback, is_automatic=cause.actor == AUTOMATIC_ACTOR
-            )
+            unwatched = self._history.comparison.unwatched(rollback, is_automatic=cause.actor == AUTOMATIC_ACTOR)
             rollback = replace(
                 rollback,
                 keep_as=self._snapshots.new_name("rollback-", history.current.marked.union(rollback.restored_volumes)),
                 detach=options.detach,
-                unwatched=tuple(unwatched),
+                unwatched=unwatched,
+                taken_back=taken_back(history.current.members, rollback.wanted, store.views),
                 by=Cause(actor=cause.actor, correlation=cause.correlation),
             )
             if not options.accept_folders:
@@ -241,16 +240,34 @@ class RollbackOperations:
                 await self._history.check_folders((m for m in target.members if role in ("", m.role)), remedy)
             outcome, images = await self._rehearse_when_settled(history, rollback, target)
             await self._snapshots.rehearse(map(store.views.snapshots.find, rollback.restore))
-        warnings = (*filter(None, unwatched.values()), *outcome.warnings)
+        now = self._history.now()
+        roles = {member.role for member in rollback.wanted if member.container_id in unwatched}
+        troubles = (trouble_of(state, now) for state in present if state.roles[0] in roles)
+        warnings = (
+            *(f"{each} before the rollback, and is not awaited" for each in troubles if each),
+            *outcome.warnings,
+        )
         outcome = replace(outcome, warnings=warnings, revision=_revision(history, present))
         return Plan(history.scope, replace(rollback, warnings=warnings), outcome, images)
 
-    async def request(self, plan: Plan, cause: Cause, credentials: Mapping[str, Credentials], *also: Command) -> None:
-        """Record a rollback in one transaction with `also`, unless the project has changed since it was planned."""
+    async def request(
+        self,
+        plan: Plan,
+        cause: Cause,
+        credentials: Mapping[str, Credentials],
+        *also: Command,
+        is_wanted: Callable[[], bool] = lambda: True,
+    ) -> None:
+        """Record a rollback in one transaction with `also`, unless the project has changed since it was planned.
+
+        `is_wanted` is asked at the last moment. If it says no, nothing is recorded.
+        """
         store, scope = self._store, plan.scope
         with prefixed(f"cannot roll back to deployment {plan.rollback.to}: "):
             await self._undo.restore_records(plan.images, cause, credentials)
             async with self._history.locks.hold(scope):
+                if not is_wanted():
+                    return
                 history = self._history.state(scope)
                 if _revision(history, store.views.containers.of_scope(scope)) != plan.outcome.revision:
                     raise Rejected(Reason.CONFLICT, f"the containers of {history.name} have changed: try again")
@@ -270,14 +287,6 @@ class RollbackOperations:
         running = [state for state in present if not is_stopped(state)]
         await self._check_others(current.container_ids.union(one_offs), list(map(data_in, data)) * with_data, running)
         await self._host.check_binds_and_devices(running)
-
-    async def check_update(self, name: str, hashes: Mapping[str, str], cause: Cause) -> str:
-        """Return why an updater should skip a Compose project, or "", and record that. See `reason_to_skip`."""
-        if (history := self._store.views.deployments.get(f"project/{name}")) is None:
-            return ""
-        skipped = reason_to_skip(history, hashes, self._store.views)
-        await self._store.log.execute(ReportUpdateChecked(scope=history.scope, skipped=skipped), cause=cause)
-        return skipped
 
     def _find(self, name: str) -> tuple[HistoryState, str]:
         """Return the history of a project or else of a container, and for one container of a project its role."""
@@ -355,7 +364,9 @@ class RollbackOperations:
         running = [state for member, state in pairs if steps.must_run(member, state, rollback.unwatched)]
         watched = [state for state in running if state.container_id not in rollback.unwatched]
         describe = partial(changes.actions, rollback, removals, views=views, decrypt=store.vault.decrypt_if_possible)
-        if not describe(watched) and not restored:
+        now = self._history.now()
+        untroubled = [state for state in running if not trouble_of(state, now)]
+        if not describe([*watched, *untroubled]) and not restored:
             raise Rejected(Reason.CONFLICT, "its containers are running already")
         own = {each.container_id for each in (*rollback.wanted, *rollback.former)}
         paused = await self._check_others(own, [each.data for each in restored], watched, running)

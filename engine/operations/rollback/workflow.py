@@ -31,7 +31,6 @@ from engine.aggregates.deployment import (
     ReportDataRolledBack,
     ReportRolledBack,
     Rollback,
-    Standing,
     Verdict,
 )
 from engine.aggregates.network.network import NetworkStatus
@@ -40,7 +39,6 @@ from engine.drivers.interfaces.snapshots import Progress
 from engine.eventlog.store import StateStore, follow_states
 from engine.lib.clock import SECOND_NS
 from engine.lib.concurrency.keyed_tasks import KeyedTasks, retry_until_done
-from engine.lib.concurrency.waiting import until_first
 from engine.lib.errors import DriverError, ErrorKind, Reason, Rejected, StuckError
 from engine.operations.container.dependencies import DependencyWait
 from engine.operations.container.lifecycle import ContainerOperations
@@ -51,15 +49,17 @@ from engine.operations.volume.snapshots import SnapshotOperations, SnapshotTerms
 from engine.planning.container.start_order import DependencyGraph
 from engine.planning.container.status import is_stopped
 from engine.planning.rollback import steps
+from engine.planning.rollback.changes import unrestored_mounts
+from engine.planning.rollback.essential import Services
 from engine.planning.rollback.members import data_of, member_of
-from engine.planning.rollback.verdicts import assess
+from engine.planning.rollback.observations import trouble_of
+from engine.planning.rollback.verdicts import STAY_UP_S, judge_restored
 from engine.planning.snapshot import mounts_only_above
 from engine.reactors.container.start_stop import wait_until_settled
 from engine.reactors.volume.freezing import users_of
 
 logger = logging.getLogger("ishmael.rollback")
-STAY_UP_S = 5
-"""How long a service without a health check must run for a rollback to succeed."""
+CHECK_INTERVAL_S = 0.25
 REPLACED_DATA_NS = 7 * 86_400 * SECOND_NS
 RETRY_DELAYS_S = (0.5, 2.0)
 _SETTLED_SNAPSHOT = (SnapshotStatus.ABSENT, SnapshotStatus.READY)
@@ -160,38 +160,33 @@ class RollbackWorkflow:
             await take_down()
         await self._save_data(history.current, rollback)
         await _with_retries(partial(self._restore, rollback.wanted, cause))
-        members, since = self._as_they_are(rollback.wanted), store.clock.now_ns()
-        failing = {m.container_id for m in members if m.activity is Activity.SERVICE} & set(rollback.unwatched)
-        dependencies = DependencyWait(store, self._history.dependency_timeout_s, failing)
+        members = self._as_they_are(rollback.wanted)
+        dependencies = DependencyWait(store, self._history.dependency_timeout_s, rollback.unwatched)
         for state in self._to_start(members, rollback.unwatched):
             error_text = await dependencies.wait(state) or await self._start(state, cause)
             if error_text and state.container_id not in rollback.unwatched:
-                raise Rejected(Reason.SYSTEM, f"cannot start {state.name}: {error_text}")
-        if not rollback.detach:
-            watched = (member for member in members if member.container_id not in rollback.unwatched)
-            if problem := await self._check_health([replace(m, standing=Standing.CHANGED) for m in watched], since):
-                hint = "" if history.is_responding else " (use --detach to skip this check)"
-                raise Rejected(Reason.SYSTEM, problem + hint)
-        members = members if rollback.detach else self._as_they_are(members)  # Crashes on the way up do not count.
-        return tuple(
-            replace(m, standing=Standing.IGNORED) if m.container_id in rollback.unwatched else m for m in members
-        )
+                raise self._failure(f"cannot start {state.name}: {error_text}", rollback)
+        if not rollback.detach and (problem := await self._check_health(members, rollback.unwatched)):
+            hint = "" if history.is_responding else " (use --detach to skip this check)"
+            raise self._failure(problem + hint, rollback)
+        return members
+
+    def _failure(self, problem: str, rollback: Rollback) -> Rejected:
+        """Return the error for a target that does not run. A mount that has kept its newer data is a likely cause."""
+        states = [self._store.container(member.container_id) for member in rollback.wanted]
+        mounts = unrestored_mounts(states, rollback.restored_data, self._store.views)
+        return Rejected(Reason.SYSTEM, "; ".join((problem, *mounts)))
 
     def _as_they_are(self, members: Sequence[Member]) -> tuple[Member, ...]:
         store = self._store
         fresh = ((member_of(store.container(m.container_id), store.views, m.activity), m) for m in members)
-        return tuple(
-            replace(new, standing=old.standing, may_exit=old.may_exit, folders=old.folders) for new, old in fresh
-        )
+        return tuple(replace(new, is_changed=old.is_changed, folders=old.folders) for new, old in fresh)
 
     def _warnings(self, history: HistoryState, rollback: Rollback) -> Iterator[str]:
         """Yield the warnings of a rollback that has succeeded."""
-        views, comparison = self._store.views, self._history.comparison._replace(observation_ns=0)
+        views, now = self._store.views, self._history.now()
         yield from rollback.warnings
-        for member in rollback.wanted:
-            is_unwatched = member.container_id in rollback.unwatched and member.activity is Activity.SERVICE
-            if is_unwatched and not comparison.works(member):
-                yield f"{member.name} is failing"
+        yield from filter(None, (trouble_of(self._store.container(key), now) for key in rollback.unwatched))
         for snapshot in views.snapshots.all_ready():
             if snapshot.name.startswith(rollback.keep_as + RESUMED) and snapshot.volume in rollback.restored_volumes:
                 yield f"what the host wrote while the engine was down is in the snapshot {snapshot.reference}"
@@ -287,18 +282,24 @@ class RollbackWorkflow:
             return "" if error.reason is Reason.NOT_MODIFIED else error.message
         return ""
 
-    async def _check_health(self, members: Sequence[Member], since: int) -> str:
-        """Wait until the members run well or one has failed, and return the problem or ""."""
+    async def _check_health(self, members: Sequence[Member], unwatched: Collection[str]) -> str:
+        """Wait until the watched members run well or one has failed, and return the problem or ""."""
         store = self._store
-        periods = self._history.periods._replace(healthy_s=0, running_s=STAY_UP_S, allows_crashes=True)
+        awaited = Services.of(members, store.views).awaited
+        watched = [m for m in members if m.container_id not in unwatched and m.activity is not Activity.STOPPED]
+        timeout_s = self._history.now().timeout_ns // SECOND_NS
+        deadline = trio.current_time() + timeout_s + STAY_UP_S
         while True:
-            now_ns = store.clock.now_ns()
-            result = assess(members, store.views, periods, since, now_ns)
-            if result.problem or result.due_at is None:
-                return result.problem
-            states = filter(None, (store.views.containers.get(member.container_id) for member in members))
-            with trio.move_on_after((result.due_at - now_ns) / SECOND_NS + 0.001):
-                await until_first(*(partial(store.until_container_changes, state) for state in states))
+            now = self._history.now()
+            problems = dict(
+                judge_restored(member, store.container(member.container_id), now, is_awaited=member.service in awaited)
+                for member in watched
+            )
+            if Verdict.FAILED in problems or Verdict.UNTRIED not in problems:
+                return problems.get(Verdict.FAILED, "")
+            if trio.current_time() >= deadline:
+                return f"{problems[Verdict.UNTRIED]} after {timeout_s} seconds (dependency-timeout)"
+            await trio.sleep(CHECK_INTERVAL_S)
 
     def _next_deployment(
         self, history: HistoryState, rollback: Rollback, members: tuple[Member, ...]
@@ -313,6 +314,7 @@ class RollbackWorkflow:
             lineage=(target if is_whole else history.current).lineage,
             members=members,
             began_at=self._store.clock.now_ns(),
+            boot_id=self._history.boot_id,
             verdict=target.inherited_verdict if is_whole else Verdict.UNTRIED,
             left_out=target.left_out if has_all_data else (target.number, *target.left_out[-1:]),
         )

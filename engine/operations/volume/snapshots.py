@@ -132,6 +132,13 @@ class SnapshotOperations:
                 logger.warning("%s gets no snapshot: %s", source.name, error.message)
         return found
 
+    async def is_file(self, data: Data) -> bool:
+        """Return whether a bind is known to be a single file or a socket, and not a folder."""
+        try:
+            return isinstance(data, Folder) and await self._files.is_file(data.name)
+        except DriverError:  # A missing one becomes a folder at the start.
+            return False
+
     async def copy_sizes(self, sources: Iterable[VolumeState | Folder]) -> Mapping[Data, int]:
         """Return the bytes of the data root that a full copy of each would take."""
         return await self._files.copy_sizes(list(map(data_in, await self.existing(sources))))

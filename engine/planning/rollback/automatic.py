@@ -1,96 +1,135 @@
 """Decides whether the engine rolls an update back by itself, for the label `ishmael.on-failed-update`. Pure.
 
-The decision depends only on recorded facts, so an engine that has crashed comes to the same one.
+The decision depends only on recorded facts, so an engine that has crashed comes to the same one. A `history` here is
+the attempted one, whose current deployment may be a blocked update.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
-from contextlib import suppress
+from collections.abc import Sequence
+from typing import NamedTuple
 
 from engine.aggregates.container import shared_namespaces
 from engine.aggregates.container.restart import wants_restart
-from engine.aggregates.container.state import ContainerState
-from engine.aggregates.deployment import Activity, Deployment, HistoryState, Member, Response, Standing, Verdict
-from engine.aggregates.values.container.compose import one_off_scope
-from engine.aggregates.values.container.dependencies import Need
+from engine.aggregates.deployment import Activity, Deployment, HistoryState, Verdict
+from engine.aggregates.values.container.compose import one_off_scope, service_of
 from engine.aggregates.values.labels import OnFailedUpdate
 from engine.aggregates.values.volume.folders import parse_data
 from engine.lib.clock import SECOND_NS
 from engine.lib.errors import Reason, Rejected
 from engine.planning.container.status import is_stopped
-from engine.planning.rollback.members import last_state, needs_of, version_of
-from engine.planning.rollback.standings import RETRIES_NS, Comparison, uninvolved
+from engine.planning.rollback.essential import Services
+from engine.planning.rollback.observations import Now, Observation, observe
 from engine.planning.rollback.targets import best, predecessors
-from engine.planning.rollback.verdicts import counts, is_remainder
+from engine.planning.rollback.verdicts import judge
 from engine.planning.snapshot import blocks_restore, writes_to
 from engine.projections.views import Views
 
 QUIET_NS = 10 * SECOND_NS
 """How long clients must have left a project alone, so that the command that updates it has ended."""
-Target = tuple[Deployment, bool]
-"""The deployment that an automatic rollback returns to, and whether its data is restored too."""
+TARGET_AGE_NS_MAX = 3600 * SECOND_NS
 
 
-def response_due_at(history: HistoryState, views: Views) -> int | None:
-    """Return the earliest time at which the engine may decide to roll back the current deployment, in ns.
+class Trigger(NamedTuple):
+    """A failure that asks for a rollback, and whether a label asks for the data too."""
 
-    None means that no decision is due until another event happens.
+    failure: str
+    with_data: bool
+
+
+class WayBack(NamedTuple):
+    """The deployment that an automatic rollback returns to, and whether its data is restored."""
+
+    target: Deployment
+    with_data: bool
+
+
+def decide_rollback(history: HistoryState, views: Views, now: Now) -> WayBack | None:
+    """Return where the current update goes back to now; None if it stays for the present.
+
+    Raises:
+        Rejected: The update is never to be rolled back automatically, even if it has not failed yet.
     """
-    return quiet_at(history, views) if history.awaits_response else None
-
-
-def quiet_at(history: HistoryState, views: Views) -> int | None:
-    """Return when clients will have left a project alone for `QUIET_NS`, in ns; None while they stop a container."""
-    containers = _involved(history, views)
-    stopped = [state for state in containers if state.manually_stopped]
-    if any(state.stop for state in stopped):
+    due_at = quiet_at(history, views, now) if history.awaits_response else None
+    if due_at is None or now.at < due_at:
         return None
-    changes = (
-        history.current.began_at,
-        *(max(state.created_at, state.client_start_at) for state in containers),
-        *(state.finished_at for state in stopped),
-        *(record.at for record in views.kept.of_scope(history.scope).values()),
-    )
-    return max(changes) + QUIET_NS
+    current = history.current
+    essential = observe(current, views, now)
+    if reason := intervention(essential):
+        raise Rejected(Reason.CONFLICT, f"{reason} since the update")
+    recorded = {member.container_id for member in current.members if member.failure}
+    if not current.is_blocked and not recorded <= judge(current, essential, now).failures.keys():
+        return None  # Some trouble has ended since the verdict was recorded.
+    trigger = trigger_of(history, views)
+    if trigger is None or running_jobs(history, views):
+        return None
+    return way_back(history, views, now, with_data=trigger.with_data)
 
 
-def _involved(history: HistoryState, views: Views) -> list[ContainerState]:
-    """Return the containers of a project without its bystanders."""
-    containers = views.containers.of_scope(history.scope)
-    unchanged = {member.container_id for member in history.current.members if member.standing is not Standing.CHANGED}
-    bystanders = unchanged and unchanged & uninvolved(containers, history.current.marked, views)
-    return [state for state in containers if state.container_id not in bystanders]
+def intervention(essential: Sequence[Observation]) -> str:
+    """Return which essential container a client has stopped or removed during this deployment, or ""."""
+    for each in essential:
+        if each.is_removed and not each.member.is_pruned:
+            return f"a client has removed {each.member.name}"
+        if each.state.manually_stopped and is_stopped(each.state) and each.member.activity is not Activity.STOPPED:
+            return f"a client has stopped {each.member.name}"
+    return ""
 
 
-def triggers(history: HistoryState, views: Views) -> Iterator[tuple[Member, OnFailedUpdate]]:
-    """Yield each member whose failure asks for a rollback, with the label that says so."""
+def quiet_at(history: HistoryState, views: Views, now: Now) -> int | None:
+    """Return when clients will have left the essential containers alone for `QUIET_NS`; None while they stop one.
+
+    Containers that have not run yet count too, with those that they replace, because they may be the next update.
+    """
+    current, containers = history.current, views.containers.of_scope(history.scope)
+    essential = Services.of(current.members, views).essential(current.changed)
+    roles = {member.role for member in current.members if member.service in essential}
+    roles.update(state.roles[0] for state in containers if not state.run)
+    stamps = [current.began_at]
+    for state in (state for state in containers if state.roles[0] in roles):
+        if state.manually_stopped and state.stop:
+            return None
+        stamps += (state.created_at, state.client_start_at)
+        if state.manually_stopped:
+            stamps += (state.finished_at, state.track_record.relieved_at)
+    for member in (member for member in current.members if member.role in roles):
+        if record := views.kept.of_container(member.container_id):
+            stamps.append(record.at)
+        if member.hook:
+            stamps += (member.hook.started_at, member.hook.ended_at)
+    return max(map(now.moment_of, stamps)) + QUIET_NS
+
+
+def trigger_of(history: HistoryState, views: Views) -> Trigger | None:
+    """Return the recorded failure that asks for a rollback, if there is one."""
     current, target = history.current, best(predecessors(history))
-    if current.verdict is not Verdict.FAILED or is_remainder(history):
-        return
-    is_blocked = not current.failed_role  # The snapshot has failed, and no container.
-    for member in current.members:
-        if member.on_failure is OnFailedUpdate.NONE or (target and member.service not in target.services):
-            continue
-        if is_blocked and not (target and member.container_id in target.container_ids):
-            yield member, member.on_failure
-        jobs = (other for other, need in needs_of(member, current, views) if need is Need.COMPLETED)
-        for each in (member, *jobs):
-            if each.standing is Standing.CHANGED and each.verdict is Verdict.FAILED:
-                yield each, member.on_failure
+    failed = {member.service: member.failure for member in current.members if member.failure}
+    if not failed:
+        return None
+    services, changed = Services.of(current.members, views), current.changed
+    old = (target or current).services
+    triggers = []
+    for service, label in {each.service: each.on_failure for each in current.members if each.is_labelled}.items():
+        group = services._replace(labelled=[service]).essential(changed)
+        if service in old and group & changed:
+            with_data = label is OnFailedUpdate.ROLLBACK_WITH_DATA
+            triggers += [Trigger(failure, with_data) for name, failure in failed.items() if name in group]
+    return max(triggers, key=lambda trigger: trigger.with_data, default=None)
 
 
-def awaited_jobs(history: HistoryState, views: Views) -> list[str]:
+def running_jobs(history: HistoryState, views: Views) -> list[str]:
     """Return the names of the running jobs that a rollback might stop, or that can write to marked data.
 
-    A container of `compose run` is a job too, and so is a replaced one that was a job in the target.
+    Jobs are hooks, containers of `compose run`, and services that are awaited or had completed in the target.
     """
     current, target = history.current, best(predecessors(history)) or history.current
-    marked, names = list(map(parse_data, current.marked | target.marked)), []
+    marked = list(map(parse_data, current.marked | target.marked))
     is_restored = current.on_failure is OnFailedUpdate.ROLLBACK_WITH_DATA
-    jobs = {m.role for each in (current, target) for m in each.members if m.activity is Activity.JOB}
+    jobs = {member.service for member in target.members if member.activity is Activity.JOB}
+    jobs.update(Services.of(current.members, views).awaited)
+    names = []
     for state in views.containers:
-        is_job = state.scope == history.scope and state.roles[0] in jobs
+        is_job = service_of(state.config.labels) in jobs
         is_job = is_job and not wants_restart(state.host.restart_policy, 0, 0, manually_stopped=False)
         if (state.alive or state.starting) and (is_job or one_off_scope(state.config.labels) == history.scope):
             is_replaced = state.container_id not in target.container_ids or shared_namespaces.dependencies(state)
@@ -100,69 +139,18 @@ def awaited_jobs(history: HistoryState, views: Views) -> list[str]:
     return names
 
 
-def target_of(history: HistoryState, comparison: Comparison, boot_id: str, timeout_s: int) -> Target | None:
-    """Return the deployment to go back to once a response is due; None while nothing asks for a rollback.
-
-    Args:
-        history: The project's deployments.
-        comparison: The existing objects, and the current time.
-        boot_id: The host's current boot id.
-        timeout_s: How long a container may take to come up or to complete.
-
-    Raises:
-        Rejected: The update is never to be rolled back automatically, even if it has not failed yet.
-    """
-    current, views = history.current, comparison.views
-    expected = {member.container_id for member in current.members if counts(member)}
-    if current.boot_id != boot_id:
-        raise Rejected(Reason.CONFLICT, "the host has booted since the update")
-    if not current.consists_of(state.container_id for state in views.containers.of_scope(history.scope)):
-        raise Rejected(Reason.CONFLICT, "a client has created or removed containers since the update")
-    for state in _involved(history, views):
-        if state.container_id in expected and state.manually_stopped and is_stopped(state):
-            raise Rejected(Reason.CONFLICT, f"a client has stopped {state.name} since the update")
-    failed = list(triggers(history, views))
-    for member, _ in failed:
-        for other, _ in needs_of(member, current, views) if member.failure else ():
-            if other.standing is Standing.WORKING and not comparison.works(other):
-                raise Rejected(Reason.CONFLICT, f"{member.name} needs {other.name}, which is unchanged and fails too")
-    with_data = any(label is OnFailedUpdate.ROLLBACK_WITH_DATA for _, label in failed)
-    return way_back(history, views, comparison.now_ns, timeout_s, with_data=with_data) if failed else None
-
-
-def way_back(history: HistoryState, views: Views, now_ns: int, timeout_s: int, *, with_data: bool) -> Target:
+def way_back(history: HistoryState, views: Views, now: Now, *, with_data: bool) -> WayBack:
     """Return where the current update goes back to if it fails. Raises Rejected."""
     current, containers = history.current, views.containers.of_scope(history.scope)
     if (target := best(predecessors(history))) is None:
         raise Rejected(Reason.NOT_FOUND, "all earlier deployments have failed too")
-    unstarted = {state.container_id for state in containers if not state.has_been_started}
-    if target.lineage[-1] == current.lineage[-2] and current.container_ids - target.container_ids <= unstarted:
-        return target, False  # Nothing but the target has run on the data.
+    if target.ended_at and now.at - now.moment_of(target.ended_at) >= TARGET_AGE_NS_MAX:
+        raise Rejected(Reason.CONFLICT, f"deployment {target.number} ended more than an hour ago")
+    untouched = {state.container_id for state in containers if not state.has_been_started}
+    untouched -= {member.container_id for member in current.members if member.hook and member.hook.has_run}
+    if target.lineage[-1] == current.lineage[-2] and current.container_ids - target.container_ids <= untouched:
+        return WayBack(target, with_data=False)  # Nothing but the target has run on the data.
     later = (each for each in history.deployments if each.number > target.number)
-    are_attempts = all(each.is_update and each.verdict is not Verdict.GOOD for each in later)
-    is_recent = now_ns - target.ended_at <= RETRIES_NS + timeout_s * SECOND_NS
-    if with_data and not (are_attempts and is_recent):
+    if with_data and any(each.is_return or each.verdict is Verdict.GOOD for each in later):
         raise Rejected(Reason.CONFLICT, f"the data of deployment {target.number} is older than this update")
-    return target, with_data
-
-
-def response_to(history: HistoryState, views: Views, now_ns: int) -> Response:
-    """Return the record of a decision to roll the current deployment back."""
-    failures = (member.failure for member, _ in triggers(history, views) if member.failure)
-    return Response(number=history.current.number, at=now_ns, failure=next(failures, history.current.failure))
-
-
-def reason_to_skip(history: HistoryState, hashes: Mapping[str, str], views: Views) -> str:
-    """Return why `compose up` would repeat a failed update, or "". `hashes` has Compose's `config_hash` by service."""
-    states = filter(None, (last_state(member.container_id, views) for member in history.current.members))
-    deployed = set(filter(None, map(version_of, states)))
-    for version, failure in reversed(history.failed_versions):
-        if (
-            version.service in hashes
-            and version.config_hash in ("", hashes[version.service])
-            and version not in deployed
-        ):
-            with suppress(Rejected):  # The image is gone, so `up` pulls or builds one.
-                if views.images.find(version.image).image_id == version.image_id:
-                    return f"{version.service} would get the version that has failed before: {failure}"
-    return ""
+    return WayBack(target, with_data)

@@ -18,7 +18,7 @@ from engine.aggregates.values.volume.folders import Data, is_within
 from engine.lib.errors import Rejected
 from engine.lib.printable import abridged
 from engine.planning.container.status import is_stopped
-from engine.planning.rollback.members import last_state
+from engine.planning.rollback.members import last_state, version_of
 from engine.planning.rollback.steps import Removals, changed_networks
 from engine.planning.snapshot import has_own_files, no_snapshots_of, source_of
 from engine.projections.views import Views
@@ -55,7 +55,14 @@ def _differences(old: ContainerState, new: ContainerState, decrypt: Decrypt) -> 
         names = [f"{name[:_NAME_LENGTH_MAX]}..." if len(name) > _NAME_LENGTH_MAX else name for name in variables]
         found.append(f"environment ({abridged(names, _VARIABLES_MAX)})")
     found += [name for (name, first), (_, second) in zip(_aspects(old), _aspects(new), strict=True) if first != second]
-    return ", ".join(found) or ("configuration" if _other_settings(old) != _other_settings(new) else "")
+    if not found and (_other_settings(old) != _other_settings(new) or _hashes_differ(old, new)):
+        return "configuration"
+    return ", ".join(found)
+
+
+def _hashes_differ(old: ContainerState, new: ContainerState) -> bool:
+    """Return whether settings differ that only Compose knows, such as hooks. Its hash also covers the image's name."""
+    return old.config.image == new.config.image and version_of(old) != version_of(new)
 
 
 def _other_settings(state: ContainerState) -> object:
@@ -109,7 +116,7 @@ def warnings(rollback: Rollback, removals: Removals, wanted: Sequence[ContainerS
     """Yield a warning for each change that a rollback to the `wanted` containers does not revert."""
     former = list(filter(None, (views.containers.get(member.container_id) for member in rollback.former)))
     yield from _switched_mounts(former, wanted)
-    yield from _unrestored_mounts([*wanted, *former], rollback.restored_data, views)
+    yield from unrestored_mounts([*wanted, *former], rollback.restored_data, views)
     for name in sorted(changed_networks(rollback.wanted, views) - {each.settings.name for each in removals.networks}):
         yield f"network {name} keeps its newer settings, because it is external or other containers use it"
     for member, state in zip(rollback.wanted, wanted, strict=True):
@@ -140,7 +147,7 @@ def _switched_mounts(old: Sequence[ContainerState], new: Sequence[ContainerState
             )
 
 
-def _unrestored_mounts(containers: Iterable[ContainerState], restored: Collection[Data], views: Views) -> Iterator[str]:
+def unrestored_mounts(containers: Iterable[ContainerState], restored: Collection[Data], views: Views) -> Iterator[str]:
     """Yield a sentence for each writable mount whose data a rollback does not restore."""
     for state in containers:
         for point in state.mounts:

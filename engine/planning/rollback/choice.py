@@ -47,8 +47,7 @@ def choose_target(
     if with_data and left_out is not None and history.current not in candidates:
         return left_out, []
     if role:
-        created_at = max(state.created_at for state in present if role in state.roles)
-        candidates = [c for c in candidates if any(m.role == role and m.created_at < created_at for m in c.members)]
+        candidates = _with_older_container(history, candidates, present, role)
     if (target := best(candidates)) is None:
         problem = "has no earlier deployment that did not fail" if candidates else "is at its oldest deployment"
         remedy = f"`docker rollback --list {history.name}` shows the deployments that `--to` accepts"
@@ -56,6 +55,15 @@ def choose_target(
         raise Rejected(Reason.NOT_FOUND, f"{role or history.name} {problem}; {remedy}")
     skipped = candidates[: candidates.index(target)]
     return target, skipped if present else [history.current, *skipped]
+
+
+def _with_older_container(
+    history: HistoryState, candidates: Sequence[Deployment], present: Sequence[ContainerState], role: str
+) -> list[Deployment]:
+    """Return the candidates whose container in a role was first deployed before the present one."""
+    first = {member.container_id: each.number for each in reversed(history.deployments) for member in each.members}
+    newest = max(first.get(state.container_id, history.next_number) for state in present if role in state.roles)
+    return [each for each in candidates if any(m.role == role and first[m.container_id] < newest for m in each.members)]
 
 
 def rollback_to(
@@ -71,7 +79,7 @@ def rollback_to(
         raise Rejected(Reason.CONFLICT, "that deployment does not include this container")
     renamed = filter(None, (views.containers.get(member.container_id) for member in chosen))
     states = list({state.container_id: state for state in (*present, *renamed)}.values())
-    former = revised((member_of(state, views, Activity.STOPPED) for state in states), states, {})
+    former = revised((member_of(state, views, Activity.STOPPED) for state in states), states)
     staying = (member for member in former if role and member.role != role)
     last = last_state(chosen[0].container_id, views)
     mounted = [data.name for data in sources_of(last, views)] if last else []

@@ -10,10 +10,11 @@ from engine.planning.container.start_order import DependencyGraph
 from engine.planning.container.status import is_stopped
 from engine.planning.rollback.automatic import QUIET_NS, quiet_at
 from engine.planning.rollback.members import last_state
+from engine.planning.rollback.observations import Now, observe
 from engine.projections.views import Views
 
 
-def left_down(history: HistoryState, views: Views, now_ns: int) -> list[ContainerState]:
+def left_down(history: HistoryState, views: Views, now: Now) -> list[ContainerState]:
     """Return the replacements that are not started although their client has gone.
 
     The engine cannot see a client that only polls. It has gone if it has done nothing for twice `QUIET_NS`, so that an
@@ -21,13 +22,18 @@ def left_down(history: HistoryState, views: Views, now_ns: int) -> list[Containe
     """
     containers = views.containers.of_scope(history.scope)
     unstarted = [state for state in containers if not state.has_been_started and is_stopped(state)]
-    if not unstarted or history.rollback or now_ns - QUIET_NS < (quiet_at(history.attempted, views) or now_ns):
+    if not unstarted or history.rollback or now.at - QUIET_NS < (quiet_at(history.attempted, views, now) or now.at):
+        return []
+    hooks = (views.containers.get(member.hook.container_id) for member in history.current.members if member.hook)
+    if not all(map(is_stopped, filter(None, hooks))) or any(
+        each.busy_since for each in observe(history.current, views, now)
+    ):
         return []
     graph = DependencyGraph(containers)
-    return [s for s in unstarted if _has_replaced(s, history, views) and not _may_be_awaited(s, graph, now_ns)]
+    return [s for s in unstarted if has_replaced(s, history, views, now) and not _may_be_awaited(s, graph, now)]
 
 
-def _has_replaced(state: ContainerState, history: HistoryState, views: Views) -> bool:
+def has_replaced(state: ContainerState, history: HistoryState, views: Views, now: Now) -> bool:
     """Return whether the last container that has run in this role was a service, and was stopped for a successor."""
     members = (m for each in reversed(history.deployments) for m in each.members if m.role == state.roles[0])
     pairs = ((member, last_state(member.container_id, views)) for member in members)
@@ -35,16 +41,17 @@ def _has_replaced(state: ContainerState, history: HistoryState, views: Views) ->
     if member is None or old is None or member.activity is not Activity.SERVICE or not is_stopped(old):
         return False
     removed = (last_state(record.removed.key, views) for record in views.kept.of_scope(history.scope).values())
-    successors = (s for s in (state, *removed) if s and s.roles[0] == member.role and s.created_at > old.created_at)
-    return old.manually_stopped and any(each.created_at <= old.finished_at + QUIET_NS for each in successors)
+    others = (s for s in (state, *removed) if s and s.roles[0] == member.role and not s.has_been_started)
+    first, last = now.moment_of(old.created_at), now.moment_of(old.finished_at) + QUIET_NS
+    return old.manually_stopped and any(first <= now.moment_of(each.created_at) <= last for each in others)
 
 
-def _may_be_awaited(state: ContainerState, graph: DependencyGraph, now_ns: int) -> bool:
+def _may_be_awaited(state: ContainerState, graph: DependencyGraph, now: Now) -> bool:
     """Return whether Compose may still wait for a dependency. It gives up on one that crashes or is unhealthy."""
     for dependency in graph.dependencies(state):
         other = graph.states.get(dependency.container_id)
         if other is not None and not other.restart_count and other.health.status is not HealthStatus.UNHEALTHY:
-            is_recent = now_ns - max(other.finished_at, other.health_since) < 2 * QUIET_NS
+            is_recent = now.at - max(map(now.moment_of, (other.finished_at, other.health_since))) < 2 * QUIET_NS
             if is_recent or dependency.readiness is Readiness.PENDING:
                 return True
     return False

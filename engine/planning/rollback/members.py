@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 
 from msgspec.structs import replace
 
 from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.container.shared_namespaces import namespace_owners
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.deployment import Activity, Deployment, Member, Verdict, Version
+from engine.aggregates.deployment import Activity, Deployment, Hook, Member, Verdict, Version
 from engine.aggregates.values.container.compose import CONFIG_HASH_LABEL, SERVICE_LABEL, depends_on, project_of
 from engine.aggregates.values.container.dependencies import Need
 from engine.aggregates.values.ids import VolumeName
@@ -50,7 +50,6 @@ def member_of(state: ContainerState, views: Views, activity: Activity = Activity
         created_at=state.created_at,
         activity=activity,
         exits=state.exits,
-        failed_exits=state.failed_exits,
         images=(state.image_id, *(point.image_id for point in state.mounts if point.image_id)),
         networks=tuple(_resolved(attachment, views) for attachment in state.networks),
         volumes={volume.name: volume.created_at for volume in volumes},
@@ -69,16 +68,17 @@ def members_of(containers: Sequence[ContainerState], known: Iterable[Member], vi
 
     An older container that was stopped, or was never started and waits for nothing, is not expected to run.
     """
-    older, jobs = {member.container_id for member in known}, _jobs(containers)
+    older = {member.container_id for member in known}
     members = []
     for state in containers:
-        is_idle = state.was_interrupted if state.has_been_started else not depends_on(state.config.labels)
+        was_stopped = state.was_interrupted or state.manually_stopped
+        is_idle = was_stopped if state.has_been_started else not depends_on(state.config.labels)
         if state.container_id in older and is_stopped(state) and is_idle:
             activity = Activity.STOPPED
         else:
-            activity = Activity.JOB if state.container_id in jobs else Activity.SERVICE
+            activity = Activity.SERVICE
         members.append(member_of(state, views, activity))
-    return tuple(members)
+    return revised(members, containers)
 
 
 def adopted(containers: Sequence[ContainerState], views: Views, observation_ns: int) -> Deployment:
@@ -96,8 +96,6 @@ def adopted(containers: Sequence[ContainerState], views: Views, observation_ns: 
             replace(
                 member,
                 exits=0,
-                failed_exits=0,
-                may_exit=True,
                 volumes={name: min(at, began_at) for name, at in member.volumes.items()},
             )
             for member in members_of(containers, (), views)
@@ -107,61 +105,51 @@ def adopted(containers: Sequence[ContainerState], views: Views, observation_ns: 
     )
 
 
-def revised(
-    members: Iterable[Member], containers: Sequence[ContainerState], known: Mapping[str, Activity]
-) -> tuple[Member, ...]:
-    """Return the members, updated with the current states of their containers.
+def revised(members: Iterable[Member], containers: Sequence[ContainerState]) -> tuple[Member, ...]:
+    """Return the members, updated with the current states of these containers.
 
-    A stopped container stays as it was recorded, because an update stops containers too.
-
-    Args:
-        members: The members as they are recorded.
-        containers: The containers of their scope.
-        known: The activity of each role for which it is already known. Any other container counts as a job if it has
-            exited by itself with code 0.
+    A stopped container stays as it was recorded, because an update stops containers too. One with the label is a
+    service even if it has exited with 0, unless another awaits that.
     """
-    services = {role for role, activity in known.items() if activity is Activity.SERVICE}
-    states, jobs = {state.container_id: state for state in containers}, _jobs(containers, services)
+    states = {state.container_id: state for state in containers}
+    conditions = (pair for state in containers for pair in depends_on(state.config.labels).items())
+    awaited = {service for service, need in conditions if need is Need.COMPLETED}
 
     def revise(member: Member, state: ContainerState) -> Member:
         if state.alive:
             member = replace(member, name=state.name, networks=state.networks)
-        has_run = member.activity is Activity.STOPPED and state.exits > member.exits
-        if has_run or (not is_stopped(state) and known.get(member.role) is not Activity.JOB):
-            member = replace(member, activity=Activity.SERVICE)
-        if state.container_id in jobs and (member.activity is Activity.SERVICE or has_completed(state)):
+        may_complete = not member.is_labelled or (state.config.labels or {}).get(SERVICE_LABEL) in awaited
+        if may_complete and has_completed(state):
             member = replace(member, activity=Activity.JOB)
+        elif not is_stopped(state) or (member.activity is Activity.STOPPED and state.exits > member.exits):
+            member = replace(member, activity=Activity.SERVICE)
         return replace(member, is_pruned=False)
 
     return tuple(revise(each, states[each.container_id]) if each.container_id in states else each for each in members)
 
 
-def needs_of(member: Member, deployment: Deployment, views: Views) -> Iterator[tuple[Member, Need]]:
-    """Yield the members in the `depends_on` of a member, and in theirs."""
-    project, dependents, seen = member.service.partition("/")[0], [member], {member.service}
-    while dependents:
-        state = last_state(dependents.pop().container_id, views)
-        needs = {f"{project}/{name}": need for name, need in depends_on(state.config.labels if state else None).items()}
-        others = [other for other in deployment.members if other.service in needs]
-        yield from ((other, needs[other.service]) for other in others)
-        dependents += {other.service: other for other in others if other.service not in seen}.values()
-        seen.update(needs)
+def with_new_hook(member: Member, hook: ContainerState, views: Views, now_ns: int) -> Member:
+    """Return a member whose hook is about to start."""
+    state = views.containers.get(member.container_id)
+    if state is None or not is_stopped(state):
+        return member
+    has_run = member.hook is not None and member.hook.has_run
+    return replace(member, hook=Hook(container_id=hook.container_id, run=state.run, started_at=now_ns, has_run=has_run))
 
 
-def _jobs(containers: Sequence[ContainerState], services: Collection[str] = ()) -> set[str]:
-    """Return the ids of the containers that are jobs.
-
-    A container is a job if another one waits for its completion, or if it has completed and its role is not in
-    `services`.
-    """
-    conditions = (pair for state in containers for pair in depends_on(state.config.labels).items())
-    awaited = {service for service, need in conditions if need is Need.COMPLETED}
-    return {
-        state.container_id
-        for state in containers
-        if (state.config.labels or {}).get(SERVICE_LABEL) in awaited
-        or (has_completed(state) and state.roles[0] not in services)
-    }
+def with_hook_outcome(member: Member, views: Views, now_ns: int) -> Member:
+    """Return a member with what its hook has done so far."""
+    hook = member.hook
+    if hook is None or hook.ended_at:
+        return member
+    if (state := views.containers.get(hook.container_id)) is None:
+        return replace(member, hook=replace(hook, ended_at=now_ns))
+    hook = replace(hook, has_run=hook.has_run or state.has_been_started)
+    if state.run and is_stopped(state):
+        has_failed = state.track_record.trouble and not state.track_record.relieved_at
+        trouble = f"the pre_start hook of {member.name} {state.track_record.trouble}" if has_failed else ""
+        hook = replace(hook, ended_at=now_ns, trouble=trouble)
+    return replace(member, hook=hook)
 
 
 def data_of(ending: Deployment, also_marked: Iterable[VolumeName], views: Views) -> list[VolumeState | Folder]:

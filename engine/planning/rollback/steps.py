@@ -54,7 +54,7 @@ def to_restart(rollback: Rollback, views: Views) -> set[str]:
         if state.container_id not in spared
         if rollback.restore
         or state.status is Status.PAUSED
-        or (state.status is Status.RESTARTING and not state.steady_since)
+        or (state.status is Status.RESTARTING and not state.track_record.completed_at)
         or state.health.status is HealthStatus.UNHEALTHY
     }
 

@@ -1,119 +1,105 @@
-"""Judges whether the containers of a deployment run well. Pure."""
+"""Judges whether the containers of a deployment run well, by the rules in docs/guides/updates.md. Pure."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from msgspec.structs import replace
-
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.deployment import Activity, Deployment, HistoryState, Member, Standing, Verdict
+from engine.aggregates.deployment import Activity, Deployment, HistoryState, Member, Verdict
 from engine.aggregates.values.container.health import HealthStatus
+from engine.aggregates.values.ids import ContainerID
 from engine.lib.clock import SECOND_NS
 from engine.planning.container.status import has_completed, is_stopped
-from engine.planning.rollback.members import last_state, needs_of, version_of
+from engine.planning.rollback.observations import Now, Observation, trouble_ends_at, trouble_of, up_since
 from engine.planning.rollback.targets import best, predecessors
-from engine.projections.views import Views
 
-CRASHES_MAX = 3
-_BAD_COMMAND_CODES = (126, 127)
-"""Any other failure of a start, such as a taken port, may be the host's."""
+STAY_UP_S = 5
+"""How long a service without a health check must run for a rollback to succeed."""
 
 
-class Periods(NamedTuple):
-    """The times by which containers are judged, in seconds.
-
-    Attributes:
-        healthy_s: How long a service with a health check must have been healthy.
-        running_s: How long any other service must have been running.
-        timeout_s: How long a container may take to come up or to complete.
-        allows_crashes: Within that time, a container may crash any number of times.
-    """
-
-    healthy_s: int
-    running_s: int
-    timeout_s: int
-    allows_crashes: bool = False
-
-
-class Assessment(NamedTuple):
-    """A verdict at one moment.
-
-    Attributes:
-        problem: What has failed, or which container was stopped; "" if waiting may be enough.
-        due_at: When the verdict can change without an event, in ns; None for never.
-        role: The role of the container that has the problem.
-    """
+class Judgement(NamedTuple):
+    """A verdict at one moment, with the trouble of each container that makes it FAILED."""
 
     verdict: Verdict
-    problem: str = ""
-    due_at: int | None = None
-    role: str = ""
+    failures: Mapping[ContainerID, str] = {}
 
 
-def counts(member: Member) -> bool:
-    """Return whether the verdict of a deployment depends on this member."""
-    return member.activity is not Activity.STOPPED and member.standing is not Standing.IGNORED
+def judge(deployment: Deployment, essential: Sequence[Observation], now: Now, *, is_ending: bool = False) -> Judgement:
+    """Return the verdict on a deployment.
 
-
-def with_verdicts(deployment: Deployment, views: Views, periods: Periods, now: int) -> tuple[Member, ...]:
-    """Return the members with their own verdicts. One that depends on a failed member is not blamed."""
-    members = tuple(_with_verdict(each, views, periods, deployment.began_at, now) for each in deployment.members)
-    judged = replace(deployment, members=members)
-    return tuple(
-        replace(each, blamed=None)
-        if each.blamed and any(other.failure for other, _ in needs_of(each, judged, views))
-        else each
-        for each in members
-    )
-
-
-def _with_verdict(member: Member, views: Views, periods: Periods, since: int, now: int) -> Member:
-    state = views.containers.get(member.container_id)
-    if not counts(member) or state is None or not state.run:
-        return member
-    found = _assess(member, state, periods, since, now)
-    if found.verdict is Verdict.UNTRIED:
-        return member
-    verdict = Verdict.GOOD if member.verdict is Verdict.GOOD else found.verdict
-    has_run = state.failed_run != state.run or state.failure_code in _BAD_COMMAND_CODES
-    is_blamed = verdict is Verdict.FAILED and member.standing is Standing.CHANGED and has_run
-    blamed = version_of(state) if is_blamed else None
-    if found.problem == member.failure:  # A dependency that has recovered since may still have been the cause.
-        blamed = member.blamed
-    return replace(member, verdict=verdict, failure=found.problem, blamed=blamed)
-
-
-def assess(members: Iterable[Member], views: Views, periods: Periods, since: int, now: int) -> Assessment:
-    """Judge members by what they have done between two times, in ns."""
-    parts = [
-        _assess(member, last_state(member.container_id, views), periods, since, now)._replace(role=member.role)
-        for member in filter(counts, members)
-    ]
-    due_at = min((part.due_at for part in parts if part.due_at is not None), default=None)
-    for verdict in (Verdict.FAILED, Verdict.UNTRIED):
-        if matching := [part for part in parts if part.verdict is verdict]:
-            return max(matching, key=lambda part: bool(part.problem))._replace(due_at=due_at)
-    return Assessment(Verdict.GOOD)
-
-
-def known_activities(history: HistoryState, views: Views) -> dict[str, Activity]:
-    """Return the activity (service or job) that each role had in a good deployment.
-
-    A known service that exits with code 0 is then not mistaken for a job, nor an unchanged job that runs for a service.
+    Args:
+        deployment: The current deployment.
+        essential: Its essential containers.
+        now: The present moment.
+        is_ending: A client is replacing the deployment, so this verdict is its last.
     """
-    current = history.current
-    if current.verdict is Verdict.GOOD:
-        return {member.role: member.activity for member in current.members}
-    earlier = (
-        m for previous in predecessors(history)[:1] if previous.verdict is Verdict.GOOD for m in previous.members
-    )
-    states = ((m.role, last_state(m.container_id, views)) for m in earlier if m.activity is Activity.SERVICE)
-    known = {role: Activity.SERVICE for role, state in states if state is not None and not has_completed(state)}
-    target = best(predecessors(history))
-    originals = ((m.role, target and target.member_like(m)) for m in current.members if m.standing is Standing.IGNORED)
-    return known | {role: each.activity for role, each in originals if each and each.activity is Activity.JOB}
+    if deployment.verdict is Verdict.GOOD:
+        return Judgement(Verdict.GOOD)
+    recent = {each.member.container_id: each.trouble or each.recent_trouble for each in essential}
+    if is_ending and any(recent.values()):
+        return Judgement(Verdict.FAILED, {key: trouble for key, trouble in recent.items() if trouble})
+    if any(each.busy_since for each in essential):
+        return Judgement(Verdict.UNTRIED)
+
+    is_late = now.at >= deadline_of(deployment, essential, now)
+    failed = [each for each in essential if each.trouble and (is_late or is_stopped(each.state))]
+    if failed:
+        return Judgement(Verdict.FAILED, {each.member.container_id: each.trouble for each in failed})
+
+    is_observed = now.at >= now.moment_of(deployment.began_at) + now.observation_ns
+    have_worked = all(each.good_at is not None and now.at >= each.good_at for each in essential)
+    return Judgement(Verdict.GOOD if is_observed and have_worked else Verdict.UNTRIED)
+
+
+def deadline_of(deployment: Deployment, essential: Sequence[Observation], now: Now) -> int:
+    """Return the moment from which trouble counts."""
+    booted_at = 0 if deployment.boot_id == now.boot_id else now.engine_started_at
+    return max(now.moment_of(deployment.began_at), booted_at, *(each.grace_from for each in essential)) + now.timeout_ns
+
+
+def outages(deployment: Deployment, essential: Sequence[Observation], now: Now) -> dict[ContainerID, str]:
+    """Return the `Member.outage` of each labelled container that no client has stopped or removed."""
+    deadline = deadline_of(deployment, essential, now)
+    is_busy = any(each.busy_since for each in essential)
+    found = {}
+    for each in essential:
+        if each.member.is_labelled and not each.is_removed and not each.state.manually_stopped:
+            since = up_since(each.state, now)
+            has_recovered = since is not None and now.at >= since + now.timeout_ns
+            if not has_recovered and not (each.is_awaited and each.state.track_record.completed_at):
+                found[each.member.container_id] = each.member.outage or (
+                    "" if is_busy else outage_of(each, deadline, now)
+                )
+    return found
+
+
+def outage_of(observed: Observation, deadline: int, now: Now) -> str:
+    """Return why a labelled container is an error now, or "". Its recorded outage does not count."""
+    state, record = observed.state, observed.state.track_record
+    if not observed.is_awaited and (has_completed(state) or now.moment_of(record.completed_at) >= deadline):
+        return f"{state.name} has exited with code 0, but its label is for services that stay up"
+    if now.at < deadline:
+        return ""
+    if not observed.trouble:
+        return f"{state.name} is down, and nothing will start it" if is_stopped(state) else ""
+    began_at = now.moment_of(record.troubled_at)
+    has_lasted = now.at >= began_at + now.observation_ns
+    is_repeated = now.moment_of(record.troubled_before_at) >= max(deadline, began_at - now.timeout_ns)
+    return observed.trouble if has_lasted or is_repeated else ""
+
+
+def next_change_at(deployment: Deployment, essential: Sequence[Observation], now: Now) -> int | None:
+    """Return the next moment at which time alone may change the verdict or an outage; None for never."""
+    moments = [now.moment_of(deployment.began_at) + now.observation_ns, deadline_of(deployment, essential, now)]
+    for each in essential:
+        moments += (
+            each.good_at or 0,
+            trouble_ends_at(each.state, now),
+            now.moment_of(each.state.track_record.troubled_at) + now.observation_ns,
+            now.moment_of(each.state.health_since) + now.timeout_ns,
+        )
+    return min((moment for moment in moments if moment > now.at), default=None)
 
 
 def is_remainder(history: HistoryState) -> bool:
@@ -133,60 +119,18 @@ def is_remainder(history: HistoryState) -> bool:
     return False
 
 
-def _assess(member: Member, state: ContainerState | None, periods: Periods, since: int, now: int) -> Assessment:
-    if state is None:
-        return Assessment(Verdict.UNTRIED, f"{member.name} was removed")
-    is_job, is_unchanged = member.activity is Activity.JOB, member.standing is Standing.WORKING
-    allows_crashes = periods.allows_crashes or is_unchanged
-    up_since = None if is_job else _up_since(member, state)
-    # Restarts must not prolong the time of a container that may crash or exit.
-    started_at = (member.may_exit and state.steady_since) or state.started_at
-    due_at = max(since, state.client_start_at if allows_crashes else started_at) + periods.timeout_s * SECOND_NS
-    is_late = now >= due_at and (up_since is None or (allows_crashes and up_since > due_at))
-    if up_since is not None:
-        period_s = periods.running_s if state.health.status is HealthStatus.NONE else periods.healthy_s
-        due_at = max(since, up_since) + period_s * SECOND_NS
-    if (up_since is not None and now >= due_at) or (is_job and has_completed(state)):
-        return Assessment(Verdict.GOOD)
-    failure, crashes = _failure(member, state, since), _crashes(member, state)
-    was_stopped = state.was_interrupted or state.manually_stopped  # A client can also stop it between two runs.
-    if not failure and is_stopped(state) and (was_stopped or (has_completed(state) and not is_unchanged)):
-        return Assessment(Verdict.UNTRIED, f"{member.name} {'was stopped' if was_stopped else 'has exited'}")
-    if crashes >= CRASHES_MAX and (is_late or failure or not allows_crashes):
-        failure = f"has crashed {CRASHES_MAX} times"
-    if is_late and not failure:
-        problem = "has not completed" if is_job else "is not up"
-        failure = (
-            f"{problem if state.run else 'was not started'} after {periods.timeout_s} seconds (dependency-timeout)"
-        )
-    if failure and (is_late or not is_unchanged):
-        return Assessment(Verdict.FAILED, f"{member.name} {failure}", None if up_since is None else due_at)
-    return Assessment(Verdict.UNTRIED, due_at=due_at)
-
-
-def _up_since(member: Member, state: ContainerState) -> int | None:
-    """Return when the observation of a service has begun, in ns; None if it is not up.
-
-    A helper may always exit before its first probe. So only a health check that has passed before must pass again.
-    """
-    if member.may_exit and 0 < state.steady_since <= state.finished_at and not is_stopped(state):
-        if state.health.status is HealthStatus.NONE or not (member.was_healthy or state.first_healthy_at):
-            return state.steady_since
-        return state.first_healthy_at if state.first_healthy_at >= state.steady_since else None
-    is_up = state.alive and state.health.status in (HealthStatus.NONE, HealthStatus.HEALTHY)
-    return state.health_since if is_up else None
-
-
-def _crashes(member: Member, state: ContainerState) -> int:
-    count = state.failed_exits - member.failed_exits if member.may_exit else state.exits - member.exits
-    return min(state.restart_count, count)
-
-
-def _failure(member: Member, state: ContainerState, since: int) -> str:
-    if state.health.status is HealthStatus.UNHEALTHY and state.health_since >= since:
-        return "has become unhealthy"
-    if is_stopped(state) and 0 < state.failed_run == state.run and state.start_requested_at >= since:
-        return f"could not be started: {state.error}"
-    if is_stopped(state) and state.exits > member.exits and state.exit_code and not state.was_interrupted:
-        return f"has exited with code {state.exit_code}"
-    return ""
+def judge_restored(member: Member, state: ContainerState, now: Now, *, is_awaited: bool) -> tuple[Verdict, str]:
+    """Return whether a container that a rollback waits for works, or may still come to work; and if not, why."""
+    is_job = is_awaited or member.activity is Activity.JOB
+    is_periodic = not member.is_labelled and not is_stopped(state) and state.track_record.completed_at
+    if is_periodic or (is_job and has_completed(state)):
+        return Verdict.GOOD, ""
+    if is_stopped(state) or state.health.status is HealthStatus.UNHEALTHY:
+        end = "has exited" if has_completed(state) else "was stopped"
+        return Verdict.FAILED, trouble_of(state, now) or f"{member.name} {end}"
+    if is_job:
+        return Verdict.UNTRIED, f"{member.name} has not completed"
+    since = up_since(state, now)
+    if since and (state.health.status is HealthStatus.HEALTHY or now.at >= since + STAY_UP_S * SECOND_NS):
+        return Verdict.GOOD, ""
+    return Verdict.UNTRIED, f"{member.name} is not up"

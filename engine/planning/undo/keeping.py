@@ -93,11 +93,7 @@ def _creation(state: ContainerState, removed_at: int) -> ContainerCreated:
         addresses=state.addresses if state.alive else state.last_addresses,
         checkpoints=state.checkpoints,
         was_interrupted=state.was_interrupted or not is_stopped(state),
-        clean_exits=state.clean_exits,
-        failed_exits=state.failed_exits,
-        steady_since=state.steady_since,
-        first_healthy_at=state.first_healthy_at,
-        follows_failure=state.follows_failure,
+        track_record=state.track_record.relieved(removed_at) if state.alive else state.track_record,
     )
     return ContainerCreated(
         at=state.created_at,

@@ -22,8 +22,6 @@ from tests.support.servers.registry import TestRegistry, running_registry, tool
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 GOOD = "[ -e /config/pages ] || echo Welcome > /config/pages; exec sleep 1000"
 BAD = "echo damaged > /config/pages; exit 1"
-SYSTEMCTL = "systemctl() { cat invocation 2> /dev/null; }; export -f systemctl"
-"""Stands for systemd, which gives each run of the engine an id."""
 
 
 def as_script(unit: str) -> str:
@@ -31,7 +29,7 @@ def as_script(unit: str) -> str:
     prefixes = {"WorkingDirectory": "cd ", "EnvironmentFile": "set -a; . ", "ExecStart": ""}
     text = (ROOT / "deploy" / unit).read_text().replace("%i", "wiki").replace("\\\n", " ").replace("$$", "$")
     settings = re.findall(r"^(\w+)=(.*)", text, re.MULTILINE)
-    return f"({SYSTEMCTL}; " + "; ".join(prefixes[key] + value for key, value in settings if key in prefixes) + ")"
+    return "(" + "; ".join(prefixes[key] + value for key, value in settings if key in prefixes) + ")"
 
 
 def update(guide: Guide, engine: Engine, registry: TestRegistry, folder: Path) -> None:
@@ -47,21 +45,9 @@ def update(guide: Guide, engine: Engine, registry: TestRegistry, folder: Path) -
     container_id = engine.json("/containers/wiki-wiki-1/json")["Id"]
     script = as_script("ishmael-update@.service").replace("/srv/wiki", str(folder))
     done = subprocess.run(["bash", "-ec", script], env=engine.environment, capture_output=True, text=True, check=False)
-    assert done.returncode == 1 and "Skip the update of wiki: wiki would get the version" in done.stderr, done.stderr
+    assert done.returncode == 1 and "It was not updated: wiki would get the version" in done.stderr, done.stderr
     assert engine.json("/containers/wiki-wiki-1/json")["Id"] == container_id
-    engine.wait_for(lambda: "update of wiki is skipped" in engine.out("why", "wiki"))
-
-
-@pytest.mark.parametrize(
-    ("first_up", "ups", "code"),
-    [("true", 1, 0), ("return 1", 1, 1), ("return 137", 2, 0), ("echo 2 > invocation; return 1", 2, 0)],
-    ids=["good", "failed", "client killed", "engine restarted"],
-)
-def test_the_unit_repeats_only_an_up_that_was_interrupted(tmp_path: Path, first_up: str, ups: int, code: int) -> None:
-    docker = f'docker() {{ [ "$2" = up ] || return 0; echo >> ups; [ $(wc -l < ups) != 1 ] || {{ {first_up}; }}; }}'
-    script = as_script("ishmael-update@.service").replace("/srv/wiki", str(tmp_path))
-    done = subprocess.run(["bash", "-ec", f"{docker}; export -f docker; {script}"], check=False)
-    assert (len((tmp_path / "ups").read_text()), done.returncode) == (ups, code)
+    engine.wait_for(lambda: "`docker upgrade` of wiki has failed" in engine.out("why", "wiki"))
 
 
 def test_a_bad_update_is_rolled_back_and_the_data_moves_to_another_host(
@@ -71,12 +57,11 @@ def test_a_bad_update_is_rolled_back_and_the_data_moves_to_another_host(
     cache = {"RESTIC_CACHE_DIR": str(tmp_path / "cache")}
     messages, flag = tmp_path / "messages.jsonl", config_flag(tmp_path / "etc")
     hook = {"name": "pager", "url": f"file://{messages}", "filters": {"event": ["condition_raised"]}}
-    (tmp_path / "etc/daemon.json").write_text(json.dumps({"webhooks": [hook]}))
+    (tmp_path / "etc/daemon.json").write_text(json.dumps({"webhooks": [hook], "dependency-timeout": 10}))
     with running_engine(flag) as engine, standing_in(engine.name), running_registry(tmp_path / "registry") as registry:
         install_cli_plugins(engine)
         install_plugin(engine)
         replace = {
-            "systemctl start ishmael-update@wiki.service": as_script("ishmael-update@.service"),
             "systemctl start ishmael-backup@wiki.service": as_script("ishmael-backup@.service"),
             "sftp:backup@example.com:wiki": tmp_path / "repository",
             "registry.example.com": registry.address,
@@ -86,7 +71,7 @@ def test_a_bad_update_is_rolled_back_and_the_data_moves_to_another_host(
         with Guide("guides/updates.md", tmp_path, replace) as guide:
             update(guide, engine, registry, tmp_path / "wiki")
             guide.run(engine, "Back up every night", **cache)
-            engine.wait_for(lambda: messages.exists() and "3 times. It was rolled back" in messages.read_text())
+            engine.wait_for(lambda: messages.exists() and "code 1. It was rolled back" in messages.read_text())
             shutil.move(tmp_path / "wiki/config", tmp_path / "lost")
             with running_engine() as other:
                 install_cli_plugins(other)

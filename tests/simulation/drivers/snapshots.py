@@ -63,6 +63,9 @@ class SimulatedSnapshotFiles(Part):
         sizes = self.machine.file_bytes
         return await self.perform("measure data", lambda: {data: sizes.get(data.name, 0) for data in sources})
 
+    async def is_file(self, path: str) -> bool:
+        return False
+
     async def real_path(self, path: str) -> str:
         return path
 

@@ -53,13 +53,16 @@ def test_a_failed_update_is_rolled_back_and_reported_until_a_later_one_succeeds(
     async def story(shop: Shop) -> None:
         await shop.up(replace(BAD, on_failure=label))
         (cause,) = await reports(shop)
-        assert cause.startswith("the update of shop has failed: shop-migrate-1 has exited with code 1. It was rolled")
+        assert cause.startswith(
+            f"shop runs deployment 1 again, and {'shop_data' if data == ORDERS else 'no data'} went"
+        )
+        assert "has failed: shop-migrate-1 has exited with code 1. It was rolled back" in cause
         assert running(shop) == (1, data)
         assert DAMAGED in await snapshot_sizes(shop)
         assert project_changes(shop.world, "shop")[-1] == "rolled back, with warnings"
         await shop.up(ComposeFile(3, on_failure=label))
         assert await reports(shop) == [cause]
-        await trio.sleep(AMPLE_S)
+        await shop.skip_time(300)
         assert await reports(shop) == []
 
     tell(story)
@@ -103,7 +106,7 @@ def test_a_retry_after_a_failed_snapshot_takes_it_and_gets_its_own_response(tell
     async def story(shop: Shop) -> None:
         await up_without_a_snapshot(shop, BAD)
         await shop.world.ask("DELETE", "/containers/shop-migrate-1", status=204)
-        assert await refusal(shop) == "a client has created or removed containers since the update"
+        assert await refusal(shop) == "a client has removed shop-migrate-1 since the update"
         await shop.up(BAD)
         assert "has exited with code 1. It was rolled back" in (await reports(shop))[0]
         assert running(shop) == (1, ORDERS)
@@ -133,7 +136,7 @@ def test_an_update_that_is_created_but_not_started_is_left_alone(tell: Any) -> N
 def test_the_label_of_the_failed_deployment_decides_about_the_rollback(tell: Any) -> None:
     async def story(shop: Shop) -> None:
         await shop.up(replace(BAD, fault=""))
-        await trio.sleep(60)
+        await shop.skip_time(300)
         await shop.up(ComposeFile(3, "crash"))
         assert await reports(shop) == []
         assert await shop.verdicts() == {1: "good", 2: "good", 3: "failed"}
@@ -155,22 +158,14 @@ def test_a_manual_start_postpones_the_rollback_but_a_restart_by_the_policy_does_
     tell(story)
 
 
-@pytest.mark.parametrize(
-    ("method", "path", "reason"),
-    [
-        ("POST", "/containers/shop-db-1/stop", "a client has stopped shop-db-1 since the update"),
-        ("POST", "/containers/create?name=shop-new-1", "a client has created or removed containers since the update"),
-    ],
-)
-def test_a_later_change_by_a_client_cancels_the_rollback(tell: Any, method: str, path: str, reason: str) -> None:
+def test_a_stop_of_an_essential_container_cancels_the_rollback(tell: Any) -> None:
     async def story(shop: Shop) -> None:
-        await shop.up(CRASHING)
-        labels = shop.world.state("shop-db-1").config.labels | {"com.docker.compose.service": "new"}
-        await shop.world.ask(method, path, {"Image": IMAGE, "Labels": labels} if "create" in path else None)
-        assert await refusal(shop) == reason
-        await shop.world.ask("DELETE", "/containers/shop-new-1")
-        await shop.world.ask("POST", "/containers/shop-db-1/start")
-        assert await refusal(shop) == reason
+        await shop.up(replace(BAD, fault=""))
+        await shop.world.ask("POST", "/containers/shop-app-1/stop", status=204)
+        assert await reports(shop) == []
+        shop.overrides["shop-app-1", False] = Behaviour(after_s=0.01, code=1)
+        await shop.world.ask("POST", "/containers/shop-app-1/start", status=204)
+        assert await refusal(shop) == "a client has stopped shop-app-1 since the update"
 
     tell(story)
 
@@ -187,12 +182,12 @@ def test_removing_a_container_cancels_the_rollback(tell: Any, name: str) -> None
 
 
 @pytest.mark.slow
-def test_a_pending_rollback_runs_after_a_crash_but_not_after_a_reboot(tell: Any) -> None:
+def test_a_pending_rollback_runs_after_a_reboot_and_after_a_crash(tell: Any) -> None:
     async def story(shop: Shop) -> None:
         await shop.up(BAD)
         shop.world.lives.die()
         shop.world.machine.reboot()
-        assert await refusal(shop) == "the host has booted since the update"
+        assert "It was rolled back" in (await reports(shop))[0]
         await shop.up(replace(BAD, version=3))
         shop.world.lives.die()
         await trio.sleep(AMPLE_S)
@@ -247,7 +242,7 @@ def test_data_is_restored_only_to_the_state_before_this_update_and_its_retries(
             await trio.sleep(AMPLE_S)
             assert running(shop) == (1, ORDERS)
         else:
-            assert await refusal(shop) == "the data of deployment 1 is older than this update"
+            assert await refusal(shop) == "deployment 1 ended more than an hour ago"
 
     tell(story)
 
@@ -304,7 +299,7 @@ def test_a_crashing_container_outside_compose_is_rolled_back(tell: Any, undo: bo
             await trio.sleep(12)
         assert shop.world.state("web").container_id == ids[0]
 
-    tell(story, undo=UndoConfig(enabled=undo))
+    tell(story, undo=UndoConfig(enabled=undo), dependency_timeout_s=10)
 
 
 def test_the_time_for_an_unhealthy_update_is_not_prolonged_by_its_restarts(tell: Any) -> None:
@@ -322,7 +317,7 @@ def test_the_time_for_an_unhealthy_update_is_not_prolonged_by_its_restarts(tell:
         await trio.sleep(2)
         assert shop.world.state("web").container_id == ids[0]
 
-    tell(story)
+    tell(story, dependency_timeout_s=10)
 
 
 def test_the_rollback_waits_for_a_restart_in_progress(tell: Any) -> None:
@@ -339,7 +334,7 @@ def test_the_rollback_waits_for_a_restart_in_progress(tell: Any) -> None:
         await trio.sleep(AMPLE_S)
         assert running(shop) == (1, ORDERS)
 
-    tell(story)
+    tell(story, dependency_timeout_s=10)
 
 
 def test_a_wrong_value_is_refused_and_a_label_without_effect_is_named(tell: Any) -> None:

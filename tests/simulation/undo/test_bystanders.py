@@ -23,7 +23,7 @@ pytestmark = pytest.mark.slow
 GOOD = replace(BAD, fault="")
 SIDECAR, BACKUP = "shop-sidecar-1", "shop-backup-1"
 FAILING = Behaviour(after_s=0.01, code=1)
-NO_TRIGGER = f"that needs an early failure of a changed service that is not new and has {LABEL}"
+NO_TRIGGER = "the labelled service is new, or neither it nor a dependency is changed"
 
 
 async def add(shop: Shop, service: str, behaviour: Behaviour = Behaviour(), **options: Any) -> None:  # noqa: B008
@@ -38,34 +38,21 @@ async def verdict(shop: Shop) -> str:
     return list((await shop.verdicts()).values())[-1]
 
 
-def test_a_sidecar_that_is_unhealthy_for_a_moment_only_delays_the_verdict(tell: Any) -> None:
+@pytest.mark.parametrize(("method", "path"), [("POST", "/stop"), ("DELETE", "?force=1")])
+def test_stopping_or_removing_a_sidecar_does_not_prevent_the_rollback(tell: Any, method: str, path: str) -> None:
     async def story(shop: Shop) -> None:
-        await add(shop, "sidecar", has_check=True)
+        await add(shop, "sidecar")
         await shop.up(GOOD)
+        await shop.world.ask(method, f"/containers/{SIDECAR}{path}", status=204)
         await trio.sleep(20)
-        shop.overrides[SIDECAR, True] = FAILING
-        await trio.sleep(7)
+        shop.overrides["shop-app-1", False] = FAILING
+        shop.end("shop-app-1", 1)
+        with trio.fail_after(60):
+            await shop.world.lives.engine.store.pump.until(DEPLOYMENT, "project/shop", lambda now: now.is_responding)
         shop.overrides.clear()
-        assert (await reports(shop), await verdict(shop)) == ([], "untried")
-        await trio.sleep(40)
-        assert (running(shop), await verdict(shop)) == ((2, ORDERS), "good")
+        assert "It was rolled back" in (await reports(shop))[0]
 
     tell(story)
-
-
-def test_a_sidecar_that_an_update_breaks_for_good_is_an_error_also_after_a_retry(tell: Any) -> None:
-    async def story(shop: Shop) -> None:
-        await add(shop, "sidecar", has_check=True)
-        await shop.up(GOOD)
-        shop.overrides[SIDECAR, True] = FAILING
-        for _ in range(2):
-            await trio.sleep(70)
-            assert await refusal(shop) == NO_TRIGGER
-            (condition,) = await shop.conditions("rollback")
-            assert (condition["Severity"], SIDECAR in condition["Cause"]) == ("error", True)
-            await shop.up(GOOD, recreate=True)
-
-    tell(story, dependency_timeout_s=80)
 
 
 @pytest.mark.parametrize("recreate", [False, True])
@@ -75,46 +62,23 @@ def test_a_sidecar_that_was_already_failing_is_named_and_prevents_nothing(tell: 
         shop.overrides[SIDECAR, True] = FAILING
         await trio.sleep(10)
         await shop.up(GOOD, recreate=recreate)
-        await trio.sleep(60)
+        await shop.skip_time(300)
         await shop.up(replace(BAD, version=3), recreate=recreate)
-        assert f"{SIDECAR} is unchanged and was failing before the rollback" in (await reports(shop))[0]
+        assert f"{SIDECAR} has become unhealthy" in (await reports(shop))[0]
         assert running(shop) == (2, ORDERS)
 
     tell(story)
 
 
-def test_a_failed_sidecar_did_not_work_before_just_because_the_update_has_started_it_first(tell: Any) -> None:
-    async def story(shop: Shop) -> None:
-        await add(shop, "sidecar")
-        shop.overrides[SIDECAR, False] = Behaviour(after_s=2, code=1)
-        shop.end(SIDECAR, 1)
-        await shop.up(GOOD)
-        await trio.sleep(60)
-        assert await verdict(shop) == "good"
-
-    tell(story)
-
-
-def test_a_service_that_fails_after_its_first_minute_is_only_reported_while_a_sidecar_is_down(tell: Any) -> None:
-    async def story(shop: Shop) -> None:
-        await add(shop, "sidecar")
-        await shop.up(GOOD)
-        shop.end(SIDECAR, 1)
-        await trio.sleep(60)
-        shop.overrides["shop-app-1", False] = FAILING
-        shop.end("shop-app-1", 1)
-        assert await refusal(shop) == NO_TRIGGER
-
-    tell(story)
-
-
-def test_a_backup_job_that_fails_causes_no_rollback_and_is_not_run_again(tell: Any) -> None:
+def test_a_failing_backup_job_causes_no_rollback_and_a_completed_one_is_not_run_again(tell: Any) -> None:
     async def story(shop: Shop) -> None:
         await add(shop, "backup", Behaviour(after_s=1), binds=(f"{VOLUME}:/data",))
         shop.overrides[BACKUP, False] = FAILING
         await shop.up(GOOD, recreate=True)
-        await trio.sleep(60)
+        await shop.skip_time(300)
         assert await verdict(shop) == "good"
+        shop.overrides.clear()
+        await shop.up(GOOD)
         await shop.up(replace(BAD, version=3))
         runs = shop.world.state(BACKUP).run
         assert "It was rolled back" in (await reports(shop))[0]
@@ -128,11 +92,11 @@ def test_the_label_counts_only_for_its_own_service(tell: Any) -> None:
         await add(shop, "sidecar")
         shop.others[SIDECAR] = body_of("sidecar", FAILING, version=2)
         await shop.up(GOOD)
-        assert await refusal(shop) == NO_TRIGGER
-        for _ in range(3):
+        assert await reports(shop) == []
+        for _ in range(4):
             shop.end("shop-app-1", 1)
             await trio.sleep(1)
-        assert "shop-app-1 has crashed 3 times. It was rolled back" in (await reports(shop))[0]
+        assert "shop-app-1 has exited with code 1. It was rolled back" in (await reports(shop))[0]
 
     tell(story)
 
@@ -189,42 +153,6 @@ def test_a_return_to_the_old_settings_is_not_good_while_the_old_version_crashes(
     tell(story, dependency_timeout_s=80)
 
 
-def test_an_update_is_not_blamed_while_an_unchanged_dependency_is_down(tell: Any) -> None:
-    async def story(shop: Shop) -> None:
-        await shop.up(CRASHING)
-        shop.end("shop-db-1", 1)
-        assert await refusal(shop) == "shop-app-1 needs shop-db-1, which is unchanged and fails too"
-
-    tell(story)
-
-
-@pytest.mark.parametrize(("first", "expected"), [(Behaviour(after_s=5), "good"), (Behaviour(), "failed")])
-def test_exits_with_code_0_are_crashes_only_if_they_are_new(tell: Any, first: Behaviour, expected: str) -> None:
-    async def story(shop: Shop) -> None:
-        await add(shop, "helper", first, restart="always")
-        shop.others["shop-helper-1"] = body_of("helper", Behaviour(after_s=5), restart="always", version=2)
-        await shop.up(ComposeFile())
-        await trio.sleep(60)
-        assert await verdict(shop) == expected
-
-    tell(story)
-
-
-@pytest.mark.parametrize(("first_run_s", "expected"), [(20, "failed"), (1, "good")])
-def test_a_service_that_exits_with_code_0_must_pass_a_health_check_that_passed_before(
-    tell: Any, first_run_s: int, expected: str
-) -> None:
-    async def story(shop: Shop) -> None:
-        options: dict[str, Any] = {"restart": "always", "has_check": True}
-        await add(shop, "helper", Behaviour(after_s=first_run_s), **options)
-        shop.others["shop-helper-1"] = body_of("helper", Behaviour(after_s=1), version=2, **options)
-        await shop.up(ComposeFile())
-        await trio.sleep(310)
-        assert await verdict(shop) == expected
-
-    tell(story)
-
-
 @pytest.mark.parametrize(
     ("bind", "waits"), [(f"{VOLUME}:/data", True), (f"{VOLUME}:/data:ro", True), ("other:/data", False)]
 )
@@ -275,12 +203,14 @@ def test_a_restored_service_may_crash_until_the_timeout(tell: Any, down_s: int, 
 
 def test_a_new_replica_of_an_unchanged_service_causes_no_rollback(tell: Any) -> None:
     async def story(shop: Shop) -> None:
-        await add(shop, "web", labels={LABEL: "rollback"})
-        shop.others["shop-web-2"] = body_of("web", labels={LABEL: "rollback", COMPOSE + "container-number": "2"})
+        await add(shop, "web", labels={LABEL: "rollback"}, has_check=True)
+        shop.others["shop-web-2"] = body_of(
+            "web", labels={LABEL: "rollback", COMPOSE + "container-number": "2"}, has_check=True
+        )
         shop.overrides["shop-web-2", False] = FAILING
         await shop.up(ComposeFile())
         await trio.sleep(60)
-        assert (await verdict(shop), events(shop, RollbackRequested)) == ("untried", [])
+        assert (await verdict(shop), events(shop, RollbackRequested)) == ("failed", [])
 
     tell(story)
 
@@ -288,10 +218,10 @@ def test_a_new_replica_of_an_unchanged_service_causes_no_rollback(tell: Any) -> 
 def test_another_name_for_the_same_image_is_no_change(tell: Any) -> None:
     async def story(shop: Shop) -> None:
         await shop.up(GOOD)
-        await trio.sleep(60)
+        await shop.skip_time(300)
         await shop.world.ask("POST", f"/images/{IMAGE}/tag?repo=pinned", status=201)
         shop.app_image, shop.overrides = "pinned", {("shop-app-1", False): FAILING}
         await shop.up(GOOD, recreate=True)
-        assert await reports(shop) == []
+        assert await refusal(shop) == NO_TRIGGER
 
     tell(story)

@@ -123,11 +123,11 @@ def test_rollbacks_without_data_do_not_delete_the_data_that_the_first_left_out(t
     tell(story, deployments_kept=0)
 
 
-@pytest.mark.parametrize(("after_s", "version"), [(1, 1), (100, 2)])
-def test_a_service_that_exits_without_an_error_is_not_a_job(tell: Any, after_s: int, version: int) -> None:
+@pytest.mark.parametrize(("after_s", "version"), [(1, 1), (310, 2)])
+def test_a_labelled_service_that_exits_without_an_error_is_not_a_job(tell: Any, after_s: int, version: int) -> None:
     async def story(shop: Shop) -> None:
         machine = shop.world.machine
-        await shop.up(ComposeFile(2))
+        await shop.up(ComposeFile(2, on_failure="rollback"))
         await trio.sleep(after_s)
         machine.end(machine.find(shop.world.state("shop-app-1").container_id), 0)
         await trio.sleep(70)
@@ -163,7 +163,7 @@ def test_replaced_data_stays_for_seven_days_whatever_the_limit(tell: Any) -> Non
     tell(story, deployments_kept=0)
 
 
-@pytest.mark.parametrize(("code", "error"), [(1, "has crashed 3 times"), (0, "has exited")])
+@pytest.mark.parametrize(("code", "error"), [(1, "has exited with code 1"), (0, "has exited")])
 def test_a_rollback_whose_target_crashes_is_reverted_with_its_data(tell: Any, code: int, error: str) -> None:
     async def story(shop: Shop) -> None:
         machine, old_id = shop.world.machine, shop.world.state("shop-app-1").container_id

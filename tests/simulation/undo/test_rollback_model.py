@@ -203,10 +203,6 @@ class SimulatedHistories(Histories):
     def up(self, *, recreate: bool = False, start: bool = True) -> None:
         before = self.model.deployments[-1:]
         super().up(recreate=recreate, start=start)
-        new = [each for each in self.model.deployments[-1:] if each not in before]
-        if self.model.is_sidecar_broken and any(each.counts_sidecar for each in new):
-            # It may have exited before the deployment began. It then fails by `dependency-timeout`.
-            self.host.skip_time(TIMEOUT_S)
         labels = {row["Labels"].get("ishmael.on-failed-update") for row in self.host.containers()} - {None}
         if labels and self.model.deployments[-1:] != before:
             self.host.leave_alone(self.crash_in_response)
@@ -254,7 +250,6 @@ class SimulatedHistories(Histories):
         self.begin_update("", label, until="shop-app-1")
         if is_long:
             self.host.skip_time(TIMEOUT_S)
-            self.model.deployments[-1].verdict = "failed"
         self.engine_agrees_with_the_model()
         assert "interrupted" in self.host.errors()
         self.up()
@@ -266,11 +261,11 @@ class SimulatedHistories(Histories):
     def migrate_slowly(self, label: str, code: int) -> None:
         self.begin_update("slow migration", label)
         self.host.skip_time(TIMEOUT_S)
-        self.model.deployments[-1].verdict = "failed"
         self.engine_agrees_with_the_model()
-        assert self.host.errors() == ({"rollback"} if label else set())
+        assert self.host.errors() == ({"slow_job"} if label else set())
         self.host.end("shop-migrate-1", code)
         if code:
+            self.model.deployments[-1].verdict = "failed"
             self.host.leave_alone(None)
             if label:
                 self.model.respond(label, self.removed_volume)
@@ -289,9 +284,8 @@ class SimulatedHistories(Histories):
         self.host.leave_alone(None)
         if is_long:
             self.host.skip_time(TIMEOUT_S)
-            self.model.outlast_sidecar()
         self.engine_agrees_with_the_model()
-        assert self.host.errors() == ({"rollback"} if label and is_long else set())
+        assert self.host.errors() == set()
         self.host.request("POST", "/containers/shop-sidecar-1/start")
         self.recover()
 
@@ -300,7 +294,8 @@ class SimulatedHistories(Histories):
     def run_a_backup_job_and_remove_it(self, code: int) -> None:
         self.host.run_backup(code)
         self.model.containers = self.ids()
-        self.model.deploy(fails=bool(code))
+        has_label = any("ishmael.on-failed-update" in row["Labels"] for row in self.host.containers())
+        self.model.deploy(fails=bool(code) and not has_label)
         self.write()
         self.host.leave_alone(None)
         self.engine_agrees_with_the_model()

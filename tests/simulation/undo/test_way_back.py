@@ -13,7 +13,7 @@ from engine.aggregates.container.lifecycle import Status
 from tests.simulation.drivers.storage import FREE_BYTES, REGISTRY
 from tests.simulation.lives import IMAGE, EngineGoneError
 from tests.simulation.machine import Behaviour
-from tests.simulation.undo.shop import COMPOSE, FOLDER, VOLUME, Shop, body_of
+from tests.simulation.undo.shop import FOLDER, VOLUME, Shop, body_of
 from tests.simulation.undo.test_automatic_rollback import BAD, CRASHING, refusal, reports, up_without_a_snapshot
 from tests.simulation.undo.test_rollback import DAY_S, ORDERS, roll_back, running, snapshot_sizes, tell
 from tests.support.rollback.machine import DAMAGED, ComposeFile
@@ -135,7 +135,7 @@ def test_a_label_without_marked_data_is_a_condition(tell: Any) -> None:
     async def story(shop: Shop) -> None:
         await shop.up(GOOD)
         assert "no data to restore" in (await causes(shop, "no_rollback"))[0]
-        assert "mark it with the label ishmael.snapshot" in (await causes(shop, "no_rollback", 60))[0]
+        assert "mark it with the label ishmael.snapshot" in (await causes(shop, "no_rollback", 300))[0]
 
     tell(story, is_marked=False)
 
@@ -262,12 +262,44 @@ def test_an_update_is_not_interrupted_while_it_waits_or_if_the_service_was_down(
     tell(story)
 
 
-# -- the nightly check -------------------------------------------------------------------------------------------------
+# -- docker upgrade ----------------------------------------------------------------------------------------------------
 
 
-async def reason_to_skip(shop: Shop, version: int) -> str:
-    query = f"service=db=0&service=migrate={version}&service=app={version}"
-    return (await shop.world.ask("POST", f"/deployments/shop/check?{query}", status=200)).json["Skip"]
+async def advice(shop: Shop, version: int, *, retry: bool = False, **others: str) -> Any:
+    hashes = {"db": "0", "migrate": str(version), "app": str(version), **others}
+    services = {name: {"Hash": digest, "DependsOn": ["migrate", "db"]} for name, digest in hashes.items()}
+    body = {"Services": services, "Retry": retry}
+    return (await shop.world.ask("POST", "/deployments/shop/check", body, status=200)).json
+
+
+async def reason_to_skip(shop: Shop, version: int, **others: Any) -> str:
+    return (await advice(shop, version, **others))["Refusal"]
+
+
+def test_an_update_is_refused_if_a_trial_snapshot_fails(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        shop.world.refuse("copy volumes")
+        assert await reason_to_skip(shop, 1) == "", "nothing is copied if nothing is new"
+        assert "the snapshot cannot be taken" in await reason_to_skip(shop, 2)
+        assert (await reason_to_skip(shop, 2), await snapshot_sizes(shop), running(shop)) == ("", [], (1, ORDERS))
+
+    tell(story)
+
+
+def test_a_project_is_left_alone_after_a_stop_but_not_after_a_crash_or_an_interruption(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.world.ask("POST", "/containers/shop-app-1/stop", status=204)
+        assert (await advice(shop, 2))["Leave"] == "shop-app-1 was stopped"
+        await shop.world.ask("POST", "/containers/shop-db-1/stop", status=204)
+        assert (await advice(shop, 2))["Leave"] == "shop is down"
+        await shop.up(ComposeFile())
+        await shop.up(ComposeFile(2), recreate=True, start=False)
+        assert (await advice(shop, 2))["Leave"] == ""
+        await shop.up(ComposeFile(3, "crash"))
+        await shop.world.ask("POST", "/containers/shop-db-1/stop", status=204)
+        assert (await advice(shop, 4))["Leave"] == ""
+
+    tell(story)
 
 
 def test_an_update_is_skipped_as_long_as_it_would_bring_back_what_has_failed(tell: Any) -> None:
@@ -276,10 +308,9 @@ def test_an_update_is_skipped_as_long_as_it_would_bring_back_what_has_failed(tel
         await ask("POST", f"/images/create?fromImage={shop.app_image}", status=200)
         await shop.up(CRASHING)
         await reports(shop)
-        assert "app would get the version that has failed before" in await reason_to_skip(shop, 2)
+        assert "app, migrate would get the version that was rolled back" in await reason_to_skip(shop, 2)
         await shop.skip_time(30 * DAY_S)
-        assert await causes(shop, "skipped")
-        assert (await reason_to_skip(shop, 3), await causes(shop, "skipped")) == ("", [])
+        assert await reason_to_skip(shop, 3) == await reason_to_skip(shop, 2, retry=True) == ""
         assert await reason_to_skip(shop, 2)
         await ask("POST", f"/images/{IMAGE}/tag?repo={REGISTRY}/bad&tag=1", status=201)
         assert await reason_to_skip(shop, 2) == ""
@@ -287,24 +318,24 @@ def test_an_update_is_skipped_as_long_as_it_would_bring_back_what_has_failed(tel
     tell(story)
 
 
-def test_a_failed_update_that_a_person_has_rolled_back_is_skipped(tell: Any) -> None:
+def test_a_good_update_that_a_person_has_rolled_back_is_skipped(tell: Any) -> None:
     async def story(shop: Shop) -> None:
-        await shop.up(replace(CRASHING, on_failure=""))
-        await trio.sleep(30)
+        await shop.up(ComposeFile(2))
+        await trio.sleep(60)
         await roll_back(shop)
-        assert "shop-app-1 has crashed 3 times" in await reason_to_skip(shop, 2)
+        assert await reason_to_skip(shop, 2)
 
     tell(story)
 
 
-def test_a_service_is_not_skipped_for_the_failure_of_its_dependency(tell: Any) -> None:
+def test_another_version_of_a_dependency_is_another_update_but_that_of_a_sidecar_is_not(tell: Any) -> None:
     async def story(shop: Shop) -> None:
-        labels = {COMPOSE + "depends_on": "app:service_started:false"}
-        shop.others["shop-client-1"] = body_of("client", Behaviour(after_s=3, code=1), labels=labels, version=2)
-        await shop.up(CRASHING)
+        await shop.up(GOOD)
+        await shop.up(replace(CRASHING, version=3))
         assert "It was rolled back" in (await reports(shop))[0]
-        answer = await shop.world.ask("POST", "/deployments/shop/check?service=client=2&service=app=3", status=200)
-        assert answer.json["Skip"] == ""
+        await shop.up(GOOD)
+        assert await reason_to_skip(shop, 3, sidecar="1")
+        assert await reason_to_skip(shop, 3, db="1") == ""
 
     tell(story)
 
@@ -319,14 +350,14 @@ def test_only_the_image_counts_for_a_service_that_shares_the_network_of_another(
         await trio.sleep(70)
 
     async def story(shop: Shop) -> None:
-        ask, check = shop.world.ask, "/deployments/shop/check?service=client=other"
+        ask = shop.world.ask
         await ask("POST", f"/images/create?fromImage={REGISTRY}/bad:1", status=200)
         await deploy(shop, IMAGE, Behaviour(), 1)
         await deploy(shop, f"{REGISTRY}/bad:1", Behaviour(after_s=0.01, code=1), 2)
         await roll_back(shop)
-        assert "shop-client-1 has exited with code 1" in (await ask("POST", check, status=200)).json["Skip"]
+        assert await reason_to_skip(shop, 1, client="other")
         await ask("POST", f"/images/{IMAGE}/tag?repo=client", status=201)
-        assert (await ask("POST", check, status=200)).json["Skip"] == ""
+        assert await reason_to_skip(shop, 1, client="other") == ""
 
     tell(story)
 
@@ -337,7 +368,7 @@ def test_an_update_that_a_person_has_deployed_after_all_is_not_skipped(tell: Any
         await reports(shop)
         assert await reason_to_skip(shop, 2)
         await shop.up(GOOD)
-        assert (await causes(shop, "skipped"), await reason_to_skip(shop, 2)) == ([], "")
+        assert await reason_to_skip(shop, 2) == ""
 
     tell(story)
 

@@ -137,8 +137,10 @@ class Histories(RuleBasedStateMachine):
         current = model.deployments[-1].containers if model.deployments else frozenset()
         self.host.up(self.file, recreate=recreate, start=start)
         model.containers, model.volume, self.last_down = self.ids(), model.volume or Volume(), None
+        model.sidecars |= self.ids(service="sidecar")
+        model.labelled |= {row["Id"] for row in self.host.containers() if "ishmael.on-failed-update" in row["Labels"]}
         started = self.ids(other_than="created")
-        if started - current or model.containers < current - self.pruned:
+        if (start and model.containers - current) or model.containers < current - self.pruned:
             model.deploy(fails=self.file.fails)
         if self.file.damages and self.ids(service="migrate", other_than="created") - self.started:
             model.volume.data = DAMAGED
@@ -245,7 +247,8 @@ class Histories(RuleBasedStateMachine):
         self.check_rollback(target, str(target.number), with_data=with_data)
 
     def check_rollback(self, target: Deployment | None, to: str, *, with_data: bool) -> None:
-        succeeds = self.model.roll_back(target, with_data=with_data, removed_volume=self.removed_volume)
+        can_run = not self.model.brings_back_a_broken_sidecar(target)
+        succeeds = can_run and self.model.roll_back(target, with_data=with_data, removed_volume=self.removed_volume)
         before = self.not_running()
         status, answer = self.host.request("POST", f"/deployments/shop/rollback?to={to}&with-data={with_data:d}")
         assert not status or (status == 200) == succeeds, answer  # Without a status, the engine has crashed.

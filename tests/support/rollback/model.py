@@ -18,7 +18,6 @@ class Deployment:
     data: int | None = None
     has_ended_long_ago: bool = False
     is_update: bool = False  # A client has made it, and it has a new container.
-    counts_sidecar: bool = False  # The verdict depends on the sidecar, because it is changed or worked before.
 
 
 @dataclass(eq=False)
@@ -35,17 +34,18 @@ class Project:
     blocked_number: int = 0  # Of the last update whose snapshot has failed, until a deployment begins.
     is_sidecar_broken: bool = False  # It has broken in a good deployment, and exits with 1 after each start.
     is_folder_exchanged: bool = False
+    sidecars: set[str] = field(default_factory=set)
+    labelled: set[str] = field(default_factory=set)
 
     def deploy(self, *, fails: bool) -> None:
         """A command has changed the set of containers. It has not touched the data yet."""
         places = self.deployments[-1].places if self.deployments else []
         is_update = any(self.containers - each.containers for each in self.deployments[-1:])
         is_all_new = self._best(places) is None
-        fails = fails or (is_all_new and self.is_sidecar_broken)
+        fails = fails or (is_all_new and self.is_sidecar_broken and not self.containers & self.labelled)
         self._end()
         self._begin("failed" if fails else "untried", [*places, self._next_number()], [])
         self.deployments[-1].is_update = is_update
-        self.deployments[-1].counts_sidecar = is_all_new or not self.is_sidecar_broken
 
     def block(self, label: str) -> bool:
         """The snapshot before an update fails, and clients leave it alone. Return whether it is rolled back."""
@@ -59,11 +59,6 @@ class Project:
         for current in self.deployments[-1:]:
             current.verdict = "good" if current.verdict == "untried" else current.verdict
             self._drop_surplus()
-
-    def outlast_sidecar(self) -> None:
-        """The sidecar is down for longer than `dependency-timeout`. That never causes a rollback."""
-        if self.deployments[-1].counts_sidecar and self.deployments[-1].verdict == "untried":
-            self.deployments[-1].verdict = "failed"
 
     def recover(self) -> None:
         """What had failed runs well for the observation period."""
@@ -85,8 +80,8 @@ class Project:
         if target is None:
             return False
         later = (each for each in self.deployments if each.number > target.number)
-        are_attempts = all(each.verdict != "good" and each.is_update for each in later)
-        if with_data and (target.has_ended_long_ago or not are_attempts):
+        are_attempts = all(each.verdict != "good" and each.places[-1] == each.number for each in later)
+        if target.has_ended_long_ago or (with_data and not are_attempts):
             return False
         return self.roll_back(target, with_data=with_data, removed_volume=removed_volume)
 
@@ -98,6 +93,10 @@ class Project:
             return self._best(current.places)
         left_out = [each for each in current.left_out if each in self.deployments]
         return left_out[0] if with_data and left_out else self._best(current.places[:-1])
+
+    def brings_back_a_broken_sidecar(self, target: Deployment | None) -> bool:
+        """A rollback by hand waits for every container that it brings back, and then fails."""
+        return bool(target and self.is_sidecar_broken and (target.containers - self.containers) & self.sidecars)
 
     def roll_back(self, target: Deployment | None, *, with_data: bool, removed_volume: Volume | None) -> bool:
         """Return whether the command succeeds. Otherwise nothing changes."""

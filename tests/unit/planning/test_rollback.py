@@ -12,28 +12,24 @@ from msgspec.structs import replace
 from engine.aggregates.catalog import DEPLOYMENT
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.deployment import Activity, Deployment, HistoryState, HistoryStatus, Member, Standing, Verdict
+from engine.aggregates.deployment import Deployment, HistoryState, HistoryStatus, Member, Verdict
 from engine.aggregates.image.image import ImageAdded
 from engine.aggregates.kept import KeptState, KeptStatus, ObjectKind, RemovedImage, RemovedObject
 from engine.aggregates.network.network import NetworkSettings, NetworkState, NetworkStatus
 from engine.aggregates.values.container.compose import PROJECT_LABEL
 from engine.aggregates.values.container.config import HostConfig
-from engine.aggregates.values.container.health import Health, HealthStatus
 from engine.aggregates.values.network.endpoints import NetworkAttachment
 from engine.config.daemon import DaemonConfig
 from engine.eventlog.codec import EventCodec
-from engine.lib.clock import SECOND_NS
 from engine.lib.errors import Rejected
 from engine.planning.rollback import steps, targets
 from engine.planning.rollback.choice import choose_target
 from engine.planning.rollback.members import member_of
-from engine.planning.rollback.verdicts import Periods, assess
 from engine.projections.views import Views
 from tests.unit.planning.test_disk import views
 
 __all__ = ["views"]
 APP = Member(container_id="app", name="app", role="app", images=("image",))
-EXITED = {"status": Status.EXITED, "exits": 1}
 
 
 def add(views: Views, name: str, **fields: Any) -> Member:
@@ -48,37 +44,6 @@ def history_of(verdicts: str) -> HistoryState:
         for n, verdict in enumerate(verdicts.split(), 1)
     )
     return HistoryState(scope="container/app", status=HistoryStatus.DEPLOYED, deployments=tuple(deployments))
-
-
-@pytest.mark.parametrize(
-    ("activity", "fields", "after_s", "verdict"),
-    [
-        ("service", {}, 59, "untried"),
-        ("service", {}, 60, "good"),
-        ("service", {"health_since": 30 * SECOND_NS}, 60, "untried"),
-        ("service", {"exits": 2, "restart_count": 2}, 1, "untried"),
-        ("service", {"exits": 3, "restart_count": 3}, 1, "failed"),
-        ("service", {"exits": 3, "restart_count": 3}, 60, "good"),
-        ("service", {**EXITED, "exit_code": 1}, 1, "failed"),
-        ("service", {**EXITED, "exit_code": 143, "was_interrupted": True}, 999, "untried"),
-        ("service", {"status": Status.CREATED, "started_at": 0, "failed_run": 1}, 1, "failed"),
-        ("service", {"status": Status.CREATED, "started_at": 0, "run": 0}, 299, "untried"),
-        ("service", {"status": Status.CREATED, "started_at": 0, "run": 0}, 300, "failed"),
-        ("service", {"health": Health(status=HealthStatus.UNHEALTHY)}, 1, "failed"),
-        ("service", {"health": Health(status=HealthStatus.STARTING)}, 299, "untried"),
-        ("service", {"health": Health(status=HealthStatus.STARTING)}, 301, "failed"),
-        ("job", {}, 299, "untried"),
-        ("job", EXITED, 60, "good"),
-        ("job", {**EXITED, "was_interrupted": True}, 60, "untried"),
-        ("stopped", {**EXITED, "exit_code": 1}, 60, "good"),
-    ],
-)
-def test_deployments_get_the_right_verdicts(
-    views: Views, activity: str, fields: dict[str, Any], after_s: int, verdict: str
-) -> None:
-    add(views, "app", **fields)
-    member = replace(APP, activity=Activity(activity))
-    assert assess([member], views, Periods(60, 60, 300), 0, after_s * SECOND_NS).verdict.value == verdict
 
 
 @pytest.mark.parametrize(
@@ -133,8 +98,9 @@ def test_a_container_restarts_with_the_owner_of_its_namespace(views: Views) -> N
     assert ({state.name for state in removals.stop}, removals.containers) == ({"app", "sidecar"}, ())
 
 
-def test_the_deployments_of_version_0_3_are_understood() -> None:
+def test_the_deployments_of_versions_0_3_and_0_4_are_understood() -> None:
     member = {"container_id": "a", "name": "web", "role": "web", "on_failure": "rollback"}
+    member |= {"standing": "working", "may_exit": True, "failed_exits": 1, "verdict": "good", "blamed": None}
     update = {"number": 2, "lineage": [1, 2], "members": [member], "began_at": 2, "is_update": True}
     stored = [
         ("began", {"deployment": {"number": 1, "lineage": [1], "members": [member], "began_at": 1}}),
@@ -143,12 +109,13 @@ def test_the_deployments_of_version_0_3_are_understood() -> None:
         ("responded", {"response": {"number": 2, "at": 3, "images": ["i"], "has_failed_before": True}}),
         ("rollback_requested", {"rollback": {"to": 1, "wanted": [member]}}),
         ("rolled_back", {}),
+        ("update_checked", {"skipped": "it has failed before"}),
     ]
     codec, state = EventCodec(DEPLOYMENT.events), DEPLOYMENT.initial("container/web")
     for name, fields in stored:
         event = codec.decode(f"deployment.{name}@1", msgspec.msgpack.encode((0, "", "", "", fields)))[2]
         state = DEPLOYMENT.evolve(state, event)
-    assert (state.status, state.current.members[0].standing) == (HistoryStatus.DEPLOYED, Standing.CHANGED)
+    assert (state.status, state.current.members[0].is_changed) == (HistoryStatus.DEPLOYED, True)
 
 
 def test_the_deployments_of_version_0_2_are_ignored() -> None:

@@ -13,14 +13,20 @@ SERVICE_LABEL = COMPOSE + "service"
 NUMBER_LABEL = COMPOSE + "container-number"
 CONFIG_HASH_LABEL = COMPOSE + "config-hash"
 DEPENDS_ON_LABEL = COMPOSE + "depends_on"
+HOOK_LABEL = COMPOSE + "hook"
 DEPENDS_ON_MAX = 256
 _NEEDS = {"service_healthy": Need.HEALTHY, "service_completed_successfully": Need.COMPLETED}
 _PROJECT_NAME = regexp.compile(r"[a-zA-Z0-9][\w.-]{0,254}")
 
 
 def is_one_off(labels: Mapping[str, str] | None) -> bool:
-    """Return whether `compose run` has created the container."""
-    return (labels or {}).get(COMPOSE + "oneoff") == "True"
+    """Return whether Compose has created the container for one command: that of `compose run`, or of a hook."""
+    return labels is not None and (labels.get(COMPOSE + "oneoff") == "True" or HOOK_LABEL in labels)
+
+
+def hooked_service(labels: Mapping[str, str] | None) -> str:
+    """Return `project/service` for the container of a `pre_start` hook, or "" for any other container."""
+    return f"{labels.get(PROJECT_LABEL)}/{labels.get(SERVICE_LABEL)}" if labels and HOOK_LABEL in labels else ""
 
 
 def project_of(labels: Mapping[str, str] | None) -> str:
@@ -39,7 +45,7 @@ def scope_of(name: str, labels: Mapping[str, str] | None) -> str:
 
 
 def one_off_scope(labels: Mapping[str, str] | None) -> str:
-    """Return `project/NAME` for a container of `compose run`, or "" for any other container."""
+    """Return `project/NAME` for a container of `compose run` or of a hook, or "" for any other container."""
     return f"project/{labels.get(PROJECT_LABEL)}" if labels and is_one_off(labels) else ""
 
 

@@ -1,90 +1,107 @@
-"""The conditions of failed restores, and of updates that have failed, were interrupted or are skipped."""
+"""The conditions of failed restores, and of updates that have failed, are slow or were interrupted."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
+from datetime import UTC, datetime
 
 from engine.aggregates.deployment import HistoryState, Verdict
 from engine.aggregates.values.condition import Condition, Severity
+from engine.aggregates.values.labels import OnFailedUpdate
 from engine.daemon.monitoring.conditions.checks import listed
 from engine.eventlog.store import StateStore
 from engine.lib.clock import SECOND_NS
-from engine.planning.rollback.automatic import awaited_jobs, response_due_at, triggers
+from engine.operations.deployments.history import DeploymentHistory
+from engine.planning.rollback import reports
+from engine.planning.rollback.automatic import quiet_at, running_jobs, trigger_of
 from engine.planning.rollback.interruptions import left_down
+from engine.planning.rollback.observations import Now, observe
 from engine.planning.snapshot import failure_of_restore
+from engine.projections.views import Views
 
 SHOWN_NS = 86_400 * SECOND_NS
 """How long an update that was rolled back is reported, unless a later one is good."""
-_NOTES_MAX = 10
 
 
-def failed_updates(store: StateStore) -> Iterator[Condition]:
+def updates(store: StateStore, deployments: DeploymentHistory) -> Iterator[Condition]:
     """Report what has become of each project's last updates."""
-    for history in store.views.deployments:
-        if store.views.containers.of_scope(history.scope) and not history.is_responding:
-            yield from _last_response(history, store)
-            yield from _without_response(history.attempted, store)
-        if history.skipped:
-            cause = f"the update of {history.name} is skipped: {history.skipped}"
-            remedy = (
-                "Wait for another image. To deploy other settings, or this version anyway, run `docker compose up`."
-            )
-            yield Condition(kind="skipped", subject=history.name, severity=Severity.WARNING, cause=cause, remedy=remedy)
+    views, now = store.views, deployments.now()
+    for history in views.deployments:
+        if history.upgrade_failure:
+            cause = f"`docker upgrade` of {history.name} has failed: {history.upgrade_failure.removesuffix('.')}"
+            remedy = "See its output. The next `docker upgrade` that succeeds ends this condition."
+            yield Condition(kind="upgrade", subject=history.name, severity=Severity.WARNING, cause=cause, remedy=remedy)
+        # A response is reported once its outcome is known, because a webhook gets only the first cause.
+        if not views.containers.of_scope(history.scope) or history.is_responding:
+            continue
+        yield from _rolled_back(history, now)
+        if not deployments.is_beginning(history.scope):
+            yield from _interrupted(history, views, now)
+        if history.attempted.current.on_failure is not OnFailedUpdate.NONE:
+            yield from _not_rolled_back(history, views, now)
+            yield from _slow_jobs(history, views, now)
+            yield from _outages(history, views)
 
 
-def _last_response(history: HistoryState, store: StateStore) -> Iterator[Condition]:
-    """Report a response once its outcome is known, because a webhook gets only the first cause."""
+def _rolled_back(history: HistoryState, now: Now) -> Iterator[Condition]:
     for response in history.responses[-1:]:
-        current = history.attempted.current
-        if response.refusal:
-            present = (state.container_id for state in store.views.containers.of_scope(history.scope))
-            is_undone = history.blocked and history.current.consists_of(present)
-            if current.number == response.number and current.verdict is Verdict.FAILED and not is_undone:
-                failure = response.failure or current.failure
-                yield _not_rolled_back(history, f"{failure}. It was not rolled back: {response.refusal}")
-            return
         later = (each for each in history.deployments if each.number > response.number and each.is_update)
-        if store.clock.now_ns() - response.at < SHOWN_NS and not any(each.verdict is Verdict.GOOD for each in later):
-            notes = "".join(f". {note}" for note in response.notes[:_NOTES_MAX])
+        is_over = now.at - now.moment_of(response.at) >= SHOWN_NS or any(each.verdict is Verdict.GOOD for each in later)
+        if not response.refusal and not is_over:
+            more = " for more warnings" if len(response.notes) > reports.NAMES_MAX else ""
             yield Condition(
                 kind="rollback",
                 subject=f"{history.name}/{response.number}",
                 severity=Severity.WARNING,
-                cause=f"the update of {history.name} has failed: {response.failure}. It was rolled back{notes}",
-                remedy=f"See `docker why {history.name}`{' for more warnings' * (len(response.notes) > _NOTES_MAX)}.",
+                cause=". ".join((reports.rolled_back(history, response), *response.notes[: reports.NAMES_MAX])),
+                remedy=f"See `docker why {history.name}`{more}.",
             )
 
 
-def _without_response(history: HistoryState, store: StateStore) -> Iterator[Condition]:
-    """Report a failure on which the engine does not act now. It still may, so no response is recorded."""
-    failures = [member.failure for member in history.current.members if member.failure]
-    due_at = response_due_at(history, store.views) if failures else None
-    if due_at is None or store.clock.now_ns() < due_at:
+def _not_rolled_back(history: HistoryState, views: Views, now: Now) -> Iterator[Condition]:
+    attempted = history.attempted
+    current = attempted.current
+    if current.verdict is not Verdict.FAILED or not current.is_update:
         return
-    if not any(triggers(history, store.views)):
-        reason = "that needs an early failure of a changed service that is not new and has ishmael.on-failed-update"
-        yield _not_rolled_back(history, f"{failures[0]}. It was not rolled back: {reason}")
-    elif jobs := awaited_jobs(history, store.views):
-        yield _not_rolled_back(history, f"{failures[0]}. The rollback waits for the end of {listed(jobs)}")
+    if history.awaits_response and now.at <= (quiet_at(attempted, views, now) or now.at):
+        return  # A client is still at work.
+    cause = reports.not_rolled_back(history, views)
+    if not cause and history.awaits_response and (jobs := running_jobs(attempted, views)):
+        state = f"{reports.what_runs(history, views)}, and no data went back"
+        cause = f"{state}. The update has failed: {current.failure}. The rollback waits for the end of {listed(jobs)}"
+    if cause:
+        remedy = f"Repair it, or deploy a version that works. {reports.way_back_advice(history, views)}"
+        yield Condition(kind="rollback", subject=f"{history.name}/{current.number}", cause=cause, remedy=remedy)
 
 
-def _not_rolled_back(history: HistoryState, cause: str) -> Condition:
-    return Condition(
-        kind="rollback",
-        subject=f"{history.name}/{history.attempted.current.number}",
-        cause=f"the update of {history.name} has failed: {cause}",
-        remedy=f"Repair it, deploy a version that works, or see `docker rollback --list {history.name}`.",
-    )
+def _slow_jobs(history: HistoryState, views: Views, now: Now) -> Iterator[Condition]:
+    busy = (each for each in observe(history.current, views, now) if each.busy_since)
+    slow = (each for each in busy if now.at >= each.busy_since + now.timeout_ns)
+    if names := [each.member.name if each.state.alive else f"the hook of {each.member.name}" for each in slow]:
+        wait = f"It has waited for {listed(names)} for more than {now.timeout_ns // SECOND_NS} seconds"
+        remedy = "The engine decides nothing until that ends. See its output with `docker logs`."
+        cause = f"{reports.what_runs(history, views)}. {wait}"
+        yield Condition(kind="slow_job", subject=history.name, cause=cause, remedy=remedy)
 
 
-def interrupted_updates(store: StateStore, is_busy: Callable[[str], bool]) -> Iterator[Condition]:
-    """Report replaced services that nobody starts. `is_busy` tells whether a start waits for a scope's snapshot."""
-    for history in store.views.deployments:
-        if (states := left_down(history, store.views, store.clock.now_ns())) and not is_busy(history.scope):
-            names = listed([state.name for state in states])
-            cause = f"an update of {history.name} has replaced {names}, and has ended without a start"
-            remedy = f"Repeat the update, or go back with `docker rollback {history.name}`."
-            yield Condition(kind="interrupted", subject=history.name, cause=cause, remedy=remedy)
+def _outages(history: HistoryState, views: Views) -> Iterator[Condition]:
+    current = history.current
+    is_handled = history.awaits_response and current.verdict is Verdict.FAILED and trigger_of(history, views)
+    if not is_handled and (problems := [member.outage for member in current.members if member.outage]):
+        began = datetime.fromtimestamp(current.began_at // SECOND_NS, UTC)
+        update = f"The last update was deployment {current.number}, at {began:%Y-%m-%d %H:%M} UTC"
+        cause = f"{reports.what_runs(history, views)}: {listed(problems)}. {update}"
+        yield Condition(
+            kind="outage", subject=history.name, cause=cause, remedy=reports.way_back_advice(history, views)
+        )
+
+
+def _interrupted(history: HistoryState, views: Views, now: Now) -> Iterator[Condition]:
+    if states := left_down(history, views, now):
+        names = listed([state.name for state in states])
+        cause = f"{reports.what_runs(history, views)}. An update has replaced {names}, and has ended without a start"
+        remedy = f"Repeat the update, or go back with `docker rollback {history.name}`."
+        yield Condition(kind="interrupted", subject=history.name, cause=cause, remedy=remedy)
 
 
 def failed_restores(store: StateStore) -> Iterator[Condition]:

@@ -14,6 +14,7 @@ import errno
 import fcntl
 import functools
 import os
+import stat
 import tempfile
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from typing import Any
@@ -106,6 +107,11 @@ class LinuxSnapshotFiles:
                 }
         sizes = await tree_sizes(self._workers, paths, allocated=True)
         return {data: sizes[data.name] for data in sources if data.name in sizes}
+
+    async def is_file(self, path: str) -> bool:
+        with as_driver_error("cannot examine a bind"):
+            status = await user_paths.access(path, functools.partial(os.stat, path))
+        return not stat.S_ISDIR(status.st_mode)
 
     async def real_path(self, path: str) -> str:
         return await user_paths.access(path, functools.partial(os.path.realpath, path))

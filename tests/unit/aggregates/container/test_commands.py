@@ -445,7 +445,7 @@ def test_only_sigkill_is_repeated_until_the_process_is_gone() -> None:
 def test_a_lost_exit_is_reported_as_lost() -> None:
     lost = c.ReportExited(container_id=ID, run=1, at=NOW, exit_code=255, oom_killed=False, lost=True)
     assert history(*LIVES[S.RUNNING], lost)[-1] == e.ContainerExited(run=1, at=NOW, exit_code=255, lost=True)
-    assert live(*LIVES[S.RUNNING], lost).failed_exits == 0
+    assert live(*LIVES[S.RUNNING], lost).track_record.trouble == ""
 
 
 def test_the_exit_time_is_never_before_the_start_time() -> None:

@@ -20,6 +20,7 @@ from engine.aggregates.kept import (
 )
 from engine.aggregates.network.network import NetworkCreateRequested
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig
+from engine.aggregates.values.container.track_record import TrackRecord
 from engine.aggregates.values.network.endpoints import NetworkAttachment
 from engine.aggregates.values.protection import KEEP_LABEL, ORCHESTRATOR_LABELS
 from engine.aggregates.values.swarm.cluster import TASK_LABEL
@@ -134,7 +135,7 @@ def test_a_kept_container_has_its_settings_and_runs(
     settings |= {"networks": attached("net"), "host": HostConfig(privileged=True), "config": ContainerConfig(image="a")}
     runs = distinct(
         "run", "started_at", "finished_at", "exit_code", "oom_killed", "error", "restart_count", "checkpoints"
-    ) | {"exits": 1, "steady_since": 2, "first_healthy_at": 3}
+    ) | {"exits": 1, "track_record": TrackRecord(first_started_at=2)}
     state = container(created_at=3, last_addresses="last", needs_copy_up=True, **settings | runs | fields)
     (command,) = keeping.container(TERMS, state, views.networks, was_stopped=was_stopped)
     earlier = EarlierRuns(**runs | {"addresses": "last"} | changed)

@@ -14,6 +14,7 @@ from engine.aggregates.values.container.compose import COMPOSE, PROJECT_LABEL
 from engine.aggregates.values.container.config import ContainerConfig, EndpointConfig, HostConfig
 from engine.aggregates.values.container.health import Health, HealthStatus
 from engine.aggregates.values.container.mounts import MountPoint
+from engine.aggregates.values.container.track_record import TrackRecord
 from engine.aggregates.values.network.endpoints import NetworkAttachment
 from engine.aggregates.values.protection import KEEP_LABEL
 from engine.lib.errors import Reason
@@ -53,7 +54,7 @@ def decrypt(value: Any) -> bytes:
         ({}, ("data@1",), True),
         ({"status": Status.PAUSED}, (), True),
         ({"status": Status.RESTARTING}, (), True),
-        ({"status": Status.RESTARTING, "steady_since": 1}, (), False),
+        ({"status": Status.RESTARTING, "track_record": TrackRecord(completed_at=1)}, (), False),
         ({"health": Health(status=HealthStatus.UNHEALTHY)}, (), True),
     ],
 )
@@ -154,7 +155,7 @@ def test_services_and_unfinished_jobs_must_run(activity: str, fields: dict[str, 
         ({"mounts": (mount("data"),)}, "mounts"),
         ({"mounts": (mount("a" * 64),)}, "configuration"),
         ({"labels": {"a": "b"}}, "labels"),
-        ({"labels": service("web")}, "another container"),
+        ({"labels": service("web")}, "configuration"),
         ({"host": HostConfig(memory=1)}, "configuration"),
     ],
 )

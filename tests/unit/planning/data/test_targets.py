@@ -8,19 +8,19 @@ import pytest
 from msgspec.structs import replace
 
 from engine.aggregates.container.state import ContainerState, StopIntent
-from engine.aggregates.deployment import Activity, Deployment, Response, Rollback, Standing, Verdict
+from engine.aggregates.deployment import Activity, Deployment, Hook, Rollback
 from engine.aggregates.snapshot import SnapshotState, SnapshotStatus
+from engine.aggregates.values.container.track_record import TrackRecord
 from engine.aggregates.values.labels import OnFailedUpdate
 from engine.config.daemon import DaemonConfig
 from engine.config.undo import UndoConfig
 from engine.lib.clock import SECOND_NS
 from engine.lib.errors import Reason
 from engine.planning.rollback import automatic, choice, targets
-from engine.planning.rollback.standings import Comparison
+from engine.planning.rollback.observations import Now
 from engine.projections.views import Views
 from tests.unit.planning.data.objects import (
     EXITED,
-    NEW,
     STOPPED,
     attached,
     check,
@@ -75,7 +75,7 @@ def test_the_lineage_orders_deployments(
         (LEFT_OUT, "new", "", True, [3]),
         (LEFT_OUT, "app", "", False, (Reason.NOT_FOUND, "app is at its oldest deployment; `docker rollback --list")),
         ([GOOD], "", "", False, (Reason.NOT_FOUND, "`docker undo app` restores it")),
-        ([deployment(1), deployment(2, members=(member(created_at=5),)), deployment(3)], "app", "app", False, [1]),
+        ([deployment(1, members=(member("old", role="app"),)), deployment(2), deployment(3)], "app", "app", False, [1]),
         ([GOOD, deployment(2, "good", "db")], "db", "db", False, (Reason.NOT_FOUND, "db is at its oldest")),
     ],
 )
@@ -215,7 +215,6 @@ def test_undo_keeps_what_deployments_need(
 @pytest.mark.parametrize(
     ("current", "states", "changed_at"),
     [
-        (FAILED, [container()], None),
         (replace(FAILED, members=WITH_DATA), [container(finished_at=9)], 2),
         (replace(FAILED, members=WITH_DATA), [container(created_at=7)], 7),
         (replace(FAILED, members=WITH_DATA), [container(client_start_at=8)], 8),
@@ -231,67 +230,48 @@ def test_undo_keeps_what_deployments_need(
 def test_a_response_waits_until_clients_are_quiet(
     views: Views, current: Deployment, states: list[Any], changed_at: int | None
 ) -> None:
-    assert automatic.response_due_at(history(GOOD, current), put(views, *states)) == (
+    assert automatic.quiet_at(history(GOOD, current), put(views, *states), Now(0, int, 0, 0)) == (
         changed_at and changed_at + 10 * SECOND_NS
     )
 
 
-RETRY = deployment(3, "failed", is_update=True, members=WITH_DATA)
-LATE = 3660 * SECOND_NS + 1
-TOO_OLD = (Reason.CONFLICT, "the data of deployment 1 is older")
+def failed(number: int, members: Any = WITH_DATA, **fields: Any) -> Deployment:
+    members = tuple(replace(each, failure="exit", **fields) for each in members)
+    return deployment(number, "failed", is_update=True, members=members, failed_role="app")
+
+
+FIRST = deployment(1, members=(member("old", role="app"),), ended_at=1)
+CRASHED = container(**EXITED, track_record=TrackRecord(trouble="exit"))
+UNSTARTABLE = replace(CRASHED, started_at=0)
+HOUR = 3600 * SECOND_NS
 
 
 @pytest.mark.parametrize(
     ("deployments", "state", "now", "expected"),
     [
-        ([GOOD, replace(FAILED, members=WITH_DATA)], container(), LATE - 1, (1, True)),
-        ([GOOD, replace(FAILED, members=WITH_DATA)], container(), LATE, TOO_OLD),
-        ([replace(GOOD, ended_at=1), replace(FAILED, members=WITH_DATA)], container(), LATE, (1, True)),
-        ([GOOD, replace(FAILED, members=WITH_DATA)], container(**NEW), LATE, (1, False)),
-        ([GOOD, replace(FAILED, members=WITHOUT_DATA)], container(**EXITED), LATE, (1, False)),
-        ([GOOD, FAILED, RETRY], container(**NEW), 0, (1, True)),
-        ([GOOD, replace(FAILED, is_update=False), RETRY], container(), 0, TOO_OLD),
-        ([GOOD, deployment(2), replace(RETRY, members=(*WITH_DATA,))], container(), 0, (2, False)),
-        ([GOOD, deployment(2, "untried")], container(manually_stopped=True), 0, None),
-        ([GOOD, replace(FAILED, boot_id="earlier")], container(), 0, (Reason.CONFLICT, "has booted")),
-        ([GOOD, FAILED], container(container_id="new"), 0, (Reason.CONFLICT, "created or removed")),
-        ([GOOD, FAILED], container(manually_stopped=True, **STOPPED), 0, (Reason.CONFLICT, "has stopped app")),
-        (
-            [GOOD, replace(FAILED, members=(member(activity=Activity.STOPPED),))],
-            container(manually_stopped=True, **STOPPED),
-            0,
-            None,
-        ),
-        ([GOOD, FAILED], container(), 0, None),
-        ([GOOD, replace(FAILED, members=(replace(*WITH_DATA, standing=Standing.WORKING),))], container(), 0, None),
-        ([deployment(1, "good", "db"), replace(FAILED, members=WITH_DATA)], container(), 0, None),
-        (
-            [deployment(1, "failed"), replace(FAILED, members=WITH_DATA)],
-            container(),
-            0,
-            (Reason.NOT_FOUND, "failed too"),
-        ),
+        ([FIRST, failed(2)], CRASHED, HOUR, (1, True)),
+        ([FIRST, failed(2)], CRASHED, SECOND_NS, None),
+        ([FIRST, failed(2)], container(), HOUR, None),
+        ([FIRST, failed(2)], CRASHED, HOUR + 1, (Reason.CONFLICT, "more than an hour ago")),
+        ([FIRST, failed(2)], UNSTARTABLE, HOUR, (1, False)),
+        ([FIRST, failed(2, hook=Hook(has_run=True))], UNSTARTABLE, HOUR, (1, True)),
+        ([FIRST, failed(2, WITHOUT_DATA)], CRASHED, HOUR, (1, False)),
+        ([FIRST, failed(2), failed(3)], UNSTARTABLE, HOUR, (1, True)),
+        ([FIRST, deployment(3, "untried", lineage=(1, 2)), failed(4)], CRASHED, HOUR, (Reason.CONFLICT, "is older")),
+        ([FIRST, failed(2)], container(container_id="new"), HOUR, (Reason.CONFLICT, "has removed app")),
+        ([FIRST, failed(2)], container(manually_stopped=True, **STOPPED), HOUR, (Reason.CONFLICT, "has stopped app")),
+        ([FIRST, failed(2, activity=Activity.STOPPED)], container(manually_stopped=True, **STOPPED), HOUR, None),
+        ([FIRST, failed(2, [member()])], CRASHED, HOUR, None),
+        ([FIRST, failed(2, is_changed=False)], CRASHED, HOUR, None),
+        ([deployment(1, "good", "db"), failed(2)], CRASHED, HOUR, None),
+        ([failed(1), failed(2)], CRASHED, HOUR, (Reason.NOT_FOUND, "failed too")),
     ],
 )
-def test_an_automatic_rollback_restores_only_recent_data(
+def test_an_automatic_rollback_needs_present_trouble_and_a_recent_target(
     views: Views, deployments: list[Deployment], state: ContainerState, now: int, expected: Any
 ) -> None:
-    def target() -> Any:
-        first, *earlier, current = deployments
-        earlier = [
-            replace(first, members=(member("old", role="app"),)) if first.members == GOOD.members else first,
-            *earlier,
-        ]
-        if current.verdict is Verdict.FAILED:
-            failed = (replace(each, verdict=Verdict.FAILED, failure="exit") for each in current.members)
-            current = replace(current, members=tuple(failed), failed_role="app")
-        found = automatic.target_of(history(*earlier, current), Comparison(put(views, state), bytes, now, 0), "", 60)
-        return found and (found[0].number, found[1])
+    def decided() -> Any:
+        way = automatic.decide_rollback(history(*deployments), put(views, state), Now(now, int, 0, 0))
+        return way and (way.target.number, way.with_data)
 
-    check(target, expected)
-
-
-def test_a_response_has_the_failure_of_the_service_with_the_label(views: Views) -> None:
-    failed = replace(*WITH_DATA, verdict=Verdict.FAILED, failure="exit")
-    state = history(deployment(1), deployment(2, "failed", members=(failed,), failed_role="app"))
-    assert automatic.response_to(state, put(views, container()), 7) == Response(number=2, at=7, failure="exit")
+    check(decided, expected)

@@ -1,0 +1,65 @@
+"""Says what has become of an update. Each report begins with what runs now, and which data went back. Pure."""
+
+from __future__ import annotations
+
+from engine.aggregates.deployment import HistoryState, Response, Verdict
+from engine.aggregates.values.labels import ON_FAILED_UPDATE_LABEL, OnFailedUpdate
+from engine.lib.printable import abridged
+from engine.planning.rollback.automatic import trigger_of
+from engine.planning.rollback.choice import candidates_of
+from engine.planning.rollback.targets import best
+from engine.projections.views import Views
+
+NAMES_MAX = 10
+
+
+def rolled_back(history: HistoryState, response: Response) -> str:
+    """Describe an automatic rollback that has succeeded, without its notes."""
+    sentences = [
+        response.outcome,
+        f"The update of {history.name} has failed: {response.failure}",
+        "It was rolled back",
+    ]
+    return ". ".join(filter(None, sentences))
+
+
+def not_rolled_back(history: HistoryState, views: Views) -> str:
+    """Describe the failure of the current or blocked update; "" if there is none, or if a rollback is to follow."""
+    attempted = history.attempted
+    current = attempted.current
+    response = next((each for each in history.responses if each.number == current.number), None)
+    present = (state.container_id for state in views.containers.of_scope(history.scope))
+    is_undone = history.blocked and history.current.consists_of(present)
+    if current.verdict is not Verdict.FAILED or history.rollback or is_undone:
+        return ""
+    if response is not None:
+        reason = response.refusal
+    elif current.on_failure is OnFailedUpdate.NONE:
+        reason = f"no service has the label {ON_FAILED_UPDATE_LABEL}"
+    elif not current.is_update:
+        reason = "it is the first deployment, or has added no container"
+    elif trigger_of(attempted, views) is None:
+        reason = "the labelled service is new, or neither it nor a dependency is changed"
+    else:
+        return ""
+    # The error of a rollback that has failed says where the data is.
+    data = "" if response and history.error and history.is_data_restored else ", and no data went back"
+    return (
+        f"{what_runs(history, views)}{data}. The update has failed: {current.failure}. It was not rolled back: {reason}"
+    )
+
+
+def what_runs(history: HistoryState, views: Views) -> str:
+    """Return a sentence with the current deployment and its running containers."""
+    names = sorted(state.name for state in views.containers.of_scope(history.scope) if state.alive)
+    running = abridged(names, NAMES_MAX) or "nothing"
+    return f"{history.name} is at deployment {history.current.number} with {running} running"
+
+
+def way_back_advice(history: HistoryState, views: Views) -> str:
+    """Return a sentence with the command that takes the last update back."""
+    target = best(candidates_of(history, views.containers.of_scope(history.scope)))
+    if target is None:
+        return "There is no earlier deployment to go back to."
+    data = ", and with `--with-data` also to its data" if target.snapshots else ""
+    return f"`docker rollback {history.name}` goes back to deployment {target.number}{data}."

@@ -1,0 +1,71 @@
+"""Finds the data that `rollback-with-data` would leave as a failed update has written it. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+
+from engine.aggregates.container.state import ContainerState
+from engine.aggregates.values.labels import SNAPSHOT_LABEL, OnFailedUpdate, excluded_paths, on_failed_update
+from engine.aggregates.values.volume.folders import Data, is_within
+from engine.planning.rollback.essential import Services
+from engine.planning.rollback.members import member_of
+from engine.planning.snapshot import has_own_files, marked_sources, source_of
+from engine.projections.views import Views
+
+
+class UnmarkedMount(NamedTuple):
+    """A writable mount that is neither marked nor excluded.
+
+    Attributes:
+        service: Its service, such as `shop/db`.
+        path: Its path in the container.
+        can_be_marked: It is not a volume on a device or of a plugin.
+    """
+
+    service: str
+    path: str
+    data: Data
+    can_be_marked: bool
+
+    @property
+    def advice(self) -> str:
+        """A sentence with the label to add, without a full stop."""
+        problem = f"{self.path} of {self.service.rpartition('/')[2]} would not be rolled back"
+        if not self.can_be_marked:
+            return (
+                f"{problem}, and cannot have snapshots: to accept that, add -{self.path} to its label {SNAPSHOT_LABEL}"
+            )
+        return f"{problem}: add {self.path} to its label {SNAPSHOT_LABEL}, or -{self.path} to exclude it"
+
+
+def wants_data(state: ContainerState) -> bool:
+    """Return whether a container has the label `ishmael.on-failed-update: rollback-with-data`."""
+    return on_failed_update(state.config.labels or {}) is OnFailedUpdate.ROLLBACK_WITH_DATA
+
+
+def unmarked_mounts(containers: Sequence[ContainerState], views: Views) -> Iterator[UnmarkedMount]:
+    """Yield the mounts of the services with `rollback-with-data` and of their dependencies, once for each source."""
+    if not any(map(wants_data, containers)):
+        return
+    members = [member_of(state, views) for state in containers]
+    labelled = (member.service for member in members if member.on_failure is OnFailedUpdate.ROLLBACK_WITH_DATA)
+    services = Services.of(members, views).with_dependencies(labelled)
+    marked = [data for state in containers for data in marked_sources(state, views) if _can_be_marked(data, views)]
+    settled = {
+        source_of(point, views)
+        for state in containers
+        for point in state.mounts
+        if point.destination in excluded_paths(state.config.labels or {})
+    }
+    for member, state in zip(members, containers, strict=True):
+        for point in state.mounts if member.service in services else ():
+            data = source_of(point, views)
+            if point.rw and data and data not in settled and not any(is_within(data, other) for other in marked):
+                settled.add(data)
+                yield UnmarkedMount(member.service, point.destination, data, _can_be_marked(data, views))
+
+
+def _can_be_marked(data: Data, views: Views) -> bool:
+    volume = views.volumes.get(data.name)
+    return volume is None or has_own_files(volume)

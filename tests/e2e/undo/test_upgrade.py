@@ -1,0 +1,354 @@
+"""`docker upgrade` and the rules of docs/guides/updates.md, with the current Compose.
+
+The projects have the shapes of well-known applications, with shell scripts as programs. The database is a web server
+that appends each query to a file, so the other containers write to the marked data without mounting it.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+
+from engine.lib.clock import SECOND_NS
+from tests.deadlines import PATIENCE
+from tests.sampling import SEED, only_in_trial, sample_size
+from tests.support.audit import events_of
+from tests.support.clients import compose
+from tests.support.clients.cli_plugins import install_cli_plugins
+from tests.support.engine import COMMAND_S, Engine
+from tests.support.images import busybox_layer, image_of
+from tests.support.rollback import updates
+from tests.support.servers.registry import tool
+from tests.support.servers.stepping_engine import OFFSET_VARIABLE, mapped_offset
+
+pytestmark = [pytest.mark.root, pytest.mark.slow]
+Services = dict[str, dict[str, Any]]
+LABEL = {"ishmael.on-failed-update": "rollback-with-data"}
+SERVE = "touch /dev/ready; exec sleep 1000"
+DATABASE = "httpd -h /www; " + SERVE
+QUERY = '#!/bin/sh\necho "$QUERY_STRING" >> /data/rows\nprintf "Content-Type: text/plain\\r\\n\\r\\n"\n'
+MIGRATE = "wget -qO- db/cgi-bin/query?migrated"
+GATE = "until [ -e /www/open ]; do sleep 0.1; done"
+SHORT_S = round(8 * PATIENCE)
+"""A `dependency-timeout` that a test can wait for. A rollback gets no more than that to start a container."""
+DAY_NS = 86_400 * SECOND_NS
+
+
+def shell(script: str) -> list[str]:
+    return ["sh", "-c", script]
+
+
+def service(script: str = SERVE, **settings: Any) -> dict[str, Any]:
+    return {
+        "image": "busybox",
+        "pull_policy": "never",
+        "command": shell(script),
+        "stop_signal": "SIGKILL",
+        "restart": "unless-stopped",
+        "healthcheck": {"test": "test -e /dev/ready", "interval": "500ms", "retries": 600},
+        "volumes": ["./www:/www:ro"],
+        **settings,
+    }
+
+
+def database() -> dict[str, Any]:
+    return service(DATABASE, volumes=["./db:/data", "./www:/www:ro"], labels={"ishmael.snapshot": "/data"})
+
+
+def immich() -> Services:
+    """The server does not wait until its dependencies are healthy, and its library is too large for snapshots."""
+    labels, volumes = LABEL | {"ishmael.snapshot": "-/library"}, ["./library:/library", "./www:/www:ro"]
+    app = service(labels=labels, volumes=volumes, depends_on=["db", "redis"])
+    return {"app": app, "db": database(), "redis": service(), "learning": service(volumes=["/cache"])}
+
+
+def paperless() -> Services:
+    """The server has a marked volume of its own."""
+    labels, volumes = LABEL | {"ishmael.snapshot": "all"}, ["media:/media", "./www:/www:ro"]
+    return {
+        "app": service(labels=labels, volumes=volumes, depends_on=["db", "redis"]),
+        "db": database(),
+        "redis": service(),
+    }
+
+
+def nextcloud() -> Services:
+    """The application waits for its database, and shares its volume with a cron service."""
+    labels, volumes = LABEL | {"ishmael.snapshot": "/html"}, ["media:/html", "./www:/www:ro"]
+    app = service(labels=labels, volumes=volumes, depends_on={"db": {"condition": "service_healthy"}})
+    return {"app": app, "db": database(), "cron": service(volumes=volumes)}
+
+
+class Site:
+    """A deployed project. A test edits `services`, and then upgrades."""
+
+    def __init__(self, engine: Engine, folder: Path, services: Services) -> None:
+        self.engine, self.folder, self.services = engine, folder, services
+        self.app = services["app"]
+        self.compose = compose.Project(engine, folder)
+        self.clock_offset = mapped_offset(os.environ[OFFSET_VARIABLE])
+        (folder / "www/cgi-bin").mkdir(parents=True)
+        (folder / "www/cgi-bin/query").write_text(QUERY)
+        (folder / "www/cgi-bin/query").chmod(0o755)
+        (folder / "db").mkdir()
+        (folder / "db/rows").write_text("order\n")
+        self.write()
+        done = self.compose.run("up", "-d")
+        assert done.returncode == 0, done.stderr
+        self.warnings = done.stdout + done.stderr
+        engine.wait_for(lambda: self.verdicts() == ["good"], COMMAND_S)
+        self.first_id = self.inspect()["Id"]
+
+    def write(self) -> None:
+        self.compose.write(compose=json.dumps({"name": "shop", "services": self.services, "volumes": {"media": {}}}))
+
+    @contextmanager
+    def upgrading(self, code: int | None, *options: str) -> Iterator[subprocess.Popen[bytes]]:
+        """Run `docker upgrade` during the block, and then expect an exit code."""
+        self.write()
+        with (self.folder / "output").open("wb") as output:
+            process = subprocess.Popen(
+                [tool("docker"), "upgrade", *options], cwd=self.folder, env=self.engine.environment,
+                stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True,
+            )  # fmt: skip
+        try:
+            yield process
+            assert code in (process.wait(2 * COMMAND_S), None), self.output
+            assert "Traceback" not in self.engine.log.read_text()
+        finally:
+            print(self.output)
+            if process.poll() is None:
+                os.killpg(process.pid, signal.SIGKILL)
+                process.wait()
+
+    def upgrade(self, code: int, *options: str) -> str:
+        with self.upgrading(code, *options):
+            pass
+        return self.output
+
+    @property
+    def output(self) -> str:
+        return (self.folder / "output").read_text()
+
+    @property
+    def rows(self) -> set[str]:
+        return set((self.folder / "db/rows").read_text().split())
+
+    def open_gate(self) -> None:
+        (self.folder / "www/open").touch()
+
+    def inspect(self) -> Any:
+        """Return the application's container, or an error while it is being replaced."""
+        return json.loads(self.engine.request("GET", "/containers/shop-app-1/json")[1])
+
+    def verdicts(self) -> list[str]:
+        return [row["Verdict"] for row in self.engine.json("/deployments/shop")]
+
+    def condition(self, kind: str) -> str:
+        conditions = json.loads(self.engine.request("GET", "/health")[1])["Conditions"]
+        return "".join(f"{each['Cause']}. {each['Remedy']}" for each in conditions if each["Kind"] == kind)
+
+    def check_first_version(self) -> None:
+        assert (self.inspect()["Id"], self.inspect()["State"]["Running"], self.rows) == (self.first_id, True, {"order"})
+
+
+Deploy = Callable[..., Site]
+
+
+@pytest.fixture
+def deploy(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Deploy]:
+    (tmp_path / "clock").write_bytes(bytes(8))
+    monkeypatch.setenv(OFFSET_VARIABLE, str(tmp_path / "clock"))
+
+    def deploy(services: Services, timeout_s: int = 300, observation_s: int = 1) -> Site:
+        flags = (f"--dependency-timeout={timeout_s}", f"--deployment-observation={observation_s}")
+        engine = stack.enter_context(closing(Engine(*flags)))
+        engine.module = "tests.support.servers.stepping_engine"
+        compose.install_current_plugin(engine)
+        install_cli_plugins(engine)
+        engine.start()
+        engine.load_busybox()
+        return Site(engine, tmp_path, services)
+
+    with ExitStack() as stack:
+        yield deploy
+
+
+def test_a_migration_in_a_hook_is_rolled_back_whether_it_succeeds_or_fails(deploy: Deploy) -> None:
+    site = deploy(nextcloud())
+    site.app["pre_start"] = [{"command": shell(MIGRATE)}]
+    site.upgrade(0)
+    assert "migrated" in site.rows
+    site.engine.cli("rollback", "--with-data", "shop")
+    site.check_first_version()
+
+    site.app["pre_start"] = [{"command": shell(f"{MIGRATE}; exit 3")}]
+    report = site.upgrade(1)
+    assert f"\nshop runs deployment 3 again, and {site.folder}/db, shop_media went back" in report
+    assert "the pre_start hook of shop-app-1 has exited with code 3" in report
+    site.check_first_version()
+    assert "app would get the version that was rolled back" in site.upgrade(1)
+
+
+@pytest.mark.parametrize("shape", [immich, paperless])
+def test_an_application_may_crash_until_its_database_answers_even_if_the_clock_jumps(
+    deploy: Deploy, shape: Any
+) -> None:
+    site = deploy(shape())
+    assert "would not be rolled back" not in site.warnings
+    site.services["db"]["command"] = shell(f"{GATE}; {DATABASE}")
+    site.app["command"] = shell(f"{MIGRATE} || exit 1; {SERVE}")
+    with site.upgrading(0):
+        site.engine.wait_for(lambda: site.inspect().get("RestartCount", 0) >= 2, COMMAND_S)
+        site.clock_offset.value = DAY_NS // 2
+        site.engine.wait_for(lambda: site.inspect()["RestartCount"] >= 5, COMMAND_S)
+        assert site.verdicts() == ["good", "untried"]
+        site.open_gate()
+    assert (site.verdicts(), site.rows) == (["good", "good"], {"order", "migrated"})
+
+
+def test_a_job_and_a_start_period_may_outlast_the_timeout(deploy: Deploy) -> None:
+    site = deploy(nextcloud(), timeout_s=2)
+    site.services["migrate"] = service(f"{MIGRATE}; {GATE}", restart="no")
+    site.app["depends_on"]["migrate"] = {"condition": "service_completed_successfully"}
+    site.app["command"] = shell(f"sleep 4; {SERVE}")
+    site.app["healthcheck"] |= {"start_period": "30m", "start_interval": "500ms", "retries": 1}
+    with site.upgrading(0):
+        site.engine.wait_for(lambda: "shop-migrate-1" in site.condition("slow_job"), COMMAND_S)
+        assert site.verdicts() == ["good", "untried"]
+        site.open_gate()
+    assert (site.verdicts(), site.rows) == (["good", "good"], {"order", "migrated"})
+    assert site.condition("slow_job") == site.condition("outage") == ""
+
+
+@pytest.mark.parametrize("restart", ["no", "unless-stopped"])
+def test_an_exit_with_0_is_an_error_and_no_rollback(deploy: Deploy, restart: str) -> None:
+    site = deploy(paperless(), timeout_s=2)
+    site.app |= {"command": "true", "restart": restart}
+    assert "has exited with code 0" in site.upgrade(1)
+    assert "`docker rollback shop` goes back to deployment 1" in site.engine.wait_for(lambda: site.condition("outage"))
+    assert (site.engine.request("GET", "/health")[0], site.verdicts()) == (503, ["good", "untried"])
+
+
+def test_a_slow_crash_without_a_check_is_rolled_back_even_if_the_clock_is_put_back(deploy: Deploy) -> None:
+    site = deploy(nextcloud(), timeout_s=SHORT_S)
+    site.app |= {"command": shell(f"{MIGRATE}; sleep 2; exit 1"), "healthcheck": {"disable": True}}
+    with site.upgrading(1):
+        for days, stage in enumerate(("Waiting for the verdict", "is being rolled back"), 1):
+            site.engine.wait_for(lambda text=stage: text in site.output or "went back" in site.output, COMMAND_S)
+            site.clock_offset.value = -days * DAY_NS
+    assert "has no health check" in site.output
+    site.check_first_version()
+
+
+def test_unmarked_data_is_named_before_the_update_and_when_it_fails_the_rollback(deploy: Deploy) -> None:
+    services = paperless()
+    del services["db"]["labels"]
+    services["redis"] = service(f"[ -e /dump/newer ] && exit 1; {SERVE}", volumes=["/dump"], restart="no")
+    services["app"]["volumes"].append("./compose.yaml:/single-file")
+    site = deploy(services)
+    for text in (site.warnings, site.engine.wait_for(lambda: site.condition("no_rollback"))):
+        assert "/data of db would not be rolled back: add /data to its label ishmael.snapshot" in text
+        assert "/dump of redis" in text and "/single-file" not in text and "/media" not in text
+    services["redis"]["command"] = shell(f"touch /dump/newer; {SERVE}")
+    site.upgrade(0)
+    done = site.engine.cli("rollback", "--with-data", "shop", check=False)
+    assert done.returncode == 1 and "/dump of shop-redis-1 is not restored" in done.stderr
+
+
+def test_an_image_that_was_rolled_back_by_hand_needs_a_flag(deploy: Deploy, tmp_path: Path) -> None:
+    services = immich()
+    (tmp_path / "app.env").write_text("PASSWORD='a$b'")
+    services["app"]["env_file"] = "app.env"
+    site = deploy(services)
+    assert "No new version" in site.upgrade(0)
+    site.engine.request(
+        "POST", "/images/load?quiet=1", image_of(busybox_layer(), Env=["A=2"]).docker_archive("busybox:latest")
+    )
+    site.upgrade(0)
+    site.engine.cli("rollback", "shop")
+    assert "--retry" in site.upgrade(1) and "--retry" in site.condition("upgrade")
+    site.check_first_version()
+    site.upgrade(0, "--retry")
+    assert site.inspect()["Id"] != site.first_id and not site.condition("upgrade")
+
+
+def test_a_failure_of_compose_is_a_condition_and_a_stopped_project_is_left_alone(deploy: Deploy) -> None:
+    site = deploy(immich())
+    for command, settings in (("config", {"typo": 1}), ("pull", {"image": "127.0.0.1:1/app", "pull_policy": "always"})):
+        site.services["app"] = site.app | settings
+        site.upgrade(1)
+        assert f"`docker compose {command}` has failed" in site.condition("upgrade")
+    site.check_first_version()
+    site.services["app"] = site.app | {"environment": ["VERSION=2"]}
+    for command, reason in ((("stop", "app"), "shop-app-1 was stopped"), (("down",), "shop is down")):
+        site.compose(*command)
+        assert f"Nothing was done, because {reason}" in site.upgrade(0, "-f", "compose.yaml")
+    assert site.verdicts() == ["good"] and site.condition("upgrade")
+
+
+@pytest.mark.parametrize("victim", ["engine", "compose"])
+def test_an_interrupted_up_is_repeated(deploy: Deploy, victim: str) -> None:
+    site = deploy(nextcloud())
+    site.app["pre_start"] = [{"command": shell(f"{MIGRATE}; {GATE}")}]
+    with site.upgrading(0) as process:
+        site.engine.wait_for(lambda: "migrated" in site.rows, COMMAND_S)
+        if victim == "engine":
+            site.engine.kill()
+            site.engine.start()
+        else:
+            os.kill(int(subprocess.check_output(["pgrep", "-s", str(process.pid), "docker-compose"])), signal.SIGKILL)
+        site.open_gate()
+    assert "is repeated" in site.output and site.verdicts() == ["good", "good"]
+
+
+def script_of(program: updates.Program, write: str = MIGRATE, when_ready: str = "true") -> str:
+    lines = [f"{write} || exit 1" if program.needs_db else write]
+    if program.ready_s is not None:
+        lines.append(f"(sleep {program.ready_s}; {when_ready}; touch /dev/ready) &")
+    return "\n".join((*lines, f"sleep {1000 if program.exits_s is None else program.exits_s}", f"exit {program.code}"))
+
+
+@only_in_trial("applications")
+@pytest.mark.parametrize("number", range(sample_size(15)))
+def test_the_properties_hold_for_a_random_update(deploy: Deploy, number: int) -> None:
+    chance = Random(f"{SEED}/{number}")
+    update, services = updates.random_update(chance), chance.choice((immich, paperless, nextcloud))()
+    print(update)
+    services["app"] |= {"restart": update.restart, "depends_on": {"db": {"condition": update.condition}}}
+    services["app"]["healthcheck"]["disable"] = not update.has_check
+    site = deploy(services, updates.TIMEOUT_S, updates.OBSERVATION_S)
+    for name, program, commands in (
+        ("app", update.app, ()),
+        ("db", update.db, ("echo new >> /data/rows", "httpd -h /www")),
+    ):
+        if program:
+            services[name]["command"] = shell(script_of(program, *commands))
+            services[name]["healthcheck"] |= {"start_period": f"{(program.ready_s or 0) + 6}s", "retries": 2}
+    if update.hook:
+        site.app["pre_start"] = [{"command": shell(script_of(update.hook))}]
+    if update.migrate:
+        services["migrate"] = service(script_of(update.migrate), restart="no")
+        site.app["depends_on"]["migrate"] = {"condition": "service_completed_successfully"}
+
+    with site.upgrading(0 if update.is_sound else None) as process:
+        site.engine.wait_for(lambda: len(site.verdicts()) > 1, COMMAND_S)
+        step = (events_of(site.engine)[-1].position, chance.choice((-1, 1)) * DAY_NS // 3)
+        site.clock_offset.value = step[1]
+    assert process.returncode or site.verdicts() == ["good", "good"]
+    log = events_of(site.engine)
+    updates.check_trouble_at_rollbacks(log, update.essential, step)
+    if not updates.was_rolled_back(log):
+        if process.returncode and site.inspect()["State"]["Status"] != "running":
+            site.engine.wait_for(lambda: site.engine.request("GET", "/health")[0] == 503, COMMAND_S)
+        site.engine.cli("rollback", "--with-data", "shop")
+    site.check_first_version()
