@@ -56,6 +56,7 @@ nav:
           - guides/registries.md
           - guides/logs.md
           - guides/disk.md
+          - guides/other-disks.md
           - guides/monitor.md
           - guides/plugins.md
           - guides/upgrade.md

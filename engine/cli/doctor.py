@@ -13,6 +13,9 @@ import os
 import socket
 import sys
 from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from urllib.parse import urlencode
 
 import msgspec
 
@@ -21,7 +24,7 @@ from engine.aggregates.values.drift import Outcome
 from engine.cli.reexec import reexec_if_rootless
 from engine.config import options
 from engine.config.daemon import DEFAULT_HOST, ConfigError, DaemonConfig
-from engine.lib.errors import DriverError
+from engine.lib.errors import DriverError, Rejected
 from engine.lib.printable import printable, printable_json
 
 SOCKET_NEXT_TO_DOCKER = "/run/ishmael.sock"
@@ -37,7 +40,7 @@ def run(arguments: argparse.Namespace) -> int:
     try:
         config = options.load(arguments)
         outcomes, conditions = _examine(config, arguments)
-    except (ConfigError, DriverError, OSError, http.client.HTTPException, msgspec.DecodeError) as error:
+    except (ConfigError, DriverError, Rejected, OSError, http.client.HTTPException, msgspec.DecodeError) as error:
         print(printable(str(error)), file=sys.stderr)
         return UNKNOWN
     print(report(outcomes, conditions, arguments))
@@ -54,6 +57,10 @@ class _Condition(msgspec.Struct, frozen=True, rename="pascal"):
     cause: str
     since: str
     remedy: str
+
+    @property
+    def is_difference(self) -> bool:
+        return self.kind in ("mount", "network") and bool(self.subject)
 
     @property
     def line(self) -> str:
@@ -78,9 +85,11 @@ Findings = tuple[tuple[Outcome, ...], tuple[_Condition, ...]]
 
 def _examine(config: DaemonConfig, arguments: argparse.Namespace) -> Findings:
     """Examine the engine with this configuration, whether it runs or not."""
+    repair = arguments.repair is not None
+    confirmed = arguments.repair or ()
     is_named_by_socket = ("host" in arguments or os.environ.get("DOCKER_HOST")) and "data-root" not in arguments
     if is_named_by_socket or (not config.userns_remap and _is_engine_running(config)):
-        return _query_engine(unix_socket(config, arguments), repair=arguments.repair)
+        return _query_engine(unix_socket(config, arguments), repair=repair, confirmed=confirmed)
     reexec_if_rootless(config)
     # Imported late: asking a running engine needs neither, and a rootless command would import them twice.
     import trio
@@ -88,8 +97,8 @@ def _examine(config: DaemonConfig, arguments: argparse.Namespace) -> Findings:
     from engine.daemon import bootstrap
 
     if config.userns_remap and _is_engine_running(bootstrap.remapped(config)[0]):
-        return _query_engine(unix_socket(config, arguments), repair=arguments.repair)
-    return trio.run(bootstrap.examine, config, arguments.repair), (_NOT_RUNNING,)
+        return _query_engine(unix_socket(config, arguments), repair=repair, confirmed=confirmed)
+    return trio.run(bootstrap.examine, config, repair, confirmed), (_NOT_RUNNING,)
 
 
 def report(outcomes: Sequence[Outcome], conditions: Sequence[_Condition], arguments: argparse.Namespace) -> str:
@@ -107,7 +116,7 @@ def _differences(outcomes: Sequence[Outcome], arguments: argparse.Namespace) -> 
     if not outcomes:
         return "the host matches the log"
     unrepaired = sum(outcome.error != "" for outcome in outcomes)
-    advice = f"{len(outcomes) - unrepaired} repaired" if arguments.repair else "--repair tries to repair them"
+    advice = "--repair tries to repair them" if arguments.repair is None else f"{len(outcomes) - unrepaired} repaired"
     summary = f"{len(outcomes)} difference{'s' if len(outcomes) > 1 else ''}; {advice}"
     return "\n".join([*(printable(outcome.sentence) for outcome in outcomes), summary])
 
@@ -115,8 +124,12 @@ def _differences(outcomes: Sequence[Outcome], arguments: argparse.Namespace) -> 
 def _is_engine_running(config: DaemonConfig) -> bool:
     """Whether an engine holds the data root. Raises ConfigError if no engine has ever used it."""
     data_root = config.data_root
+    with suppress(OSError):  # After a mount or an unmount on the data root, only the exec root still shows the engine.
+        served_root = Path(config.exec_root, "engine.id").read_text(errors="replace").partition("\n")[2]
+        if served_root == data_root and _is_locked(f"{config.exec_root}/engine.lock"):
+            return True
     try:
-        fd = os.open(f"{data_root}/lock", os.O_RDWR | os.O_CLOEXEC)
+        return _is_locked(f"{data_root}/lock")
     except FileNotFoundError as error:
         if os.geteuid() == 0:
             from engine.daemon import bootstrap
@@ -125,6 +138,10 @@ def _is_engine_running(config: DaemonConfig) -> bool:
         raise ConfigError(f"{data_root} is not the data root of an engine: specify it with --data-root") from error
     except PermissionError as error:
         raise ConfigError(f"{data_root} is readable only by root: use sudo") from error
+
+
+def _is_locked(path: str) -> bool:
+    fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
     try:
         fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -154,11 +171,12 @@ def unix_socket(config: DaemonConfig, arguments: argparse.Namespace) -> str:
     return socket_path
 
 
-def _query_engine(socket_path: str, *, repair: bool) -> Findings:
+def _query_engine(socket_path: str, *, repair: bool, confirmed: Sequence[str] = ()) -> Findings:
     conditions = _conditions(socket_path)
-    if any(condition.kind == "supervisor" for condition in conditions):
-        return (), conditions  # The comparison would wait for it.
-    method, path = ("POST", "/drift/repair") if repair else ("GET", "/drift")
+    if any(condition.kind in ("root", "supervisor") for condition in conditions):
+        return (), conditions  # The comparison would look at the wrong disk, or wait for the supervisor.
+    query = urlencode({"confirm": confirmed}, doseq=True)
+    method, path = ("POST", f"/drift/repair?{query}") if repair else ("GET", "/drift")
     outcomes = msgspec.json.decode(_request(socket_path, method, path), type=tuple[Outcome, ...])
     if not any(condition.kind == "damage" for condition in conditions):  # Otherwise the engine is read-only.
         try:
@@ -169,9 +187,9 @@ def _query_engine(socket_path: str, *, repair: bool) -> Findings:
 
 
 def _conditions(socket_path: str) -> tuple[_Condition, ...]:
-    """Return the engine's conditions, except those of the network, which are among the differences."""
+    """Return the engine's conditions, except those of the network and of missing disks, which are differences."""
     health = msgspec.json.decode(_request(socket_path, "GET", "/health", accepted=(200, 503)), type=_Health)
-    return tuple(condition for condition in health.conditions if condition.kind != "network")
+    return tuple(condition for condition in health.conditions if not condition.is_difference)
 
 
 def _request(socket_path: str, method: str, path: str, accepted: tuple[int, ...] = (200,)) -> bytes:

@@ -1,8 +1,8 @@
 """`ishmaeld restore`: puts a copy from `replay backup` in the place of the log.
 
-A start takes whatever its log does not know for a leftover and deletes it. After a restore, that would be every
-container that is newer than the backup. So their files are set aside first, with the former log. The copy is complete
-in the data root before anything is moved, and an interrupted restore can be repeated.
+The former log is set aside. The files of containers that are newer than the backup stay where they are, and `ishmaeld
+doctor` lists them. The copy is complete in the data root before anything is moved, and an interrupted restore can be
+repeated.
 """
 
 from __future__ import annotations
@@ -18,15 +18,17 @@ import trio
 from engine.aggregates.catalog import ALL_DECIDERS, DAEMON
 from engine.aggregates.decider import Cause
 from engine.aggregates.system.daemon import ReportDaemonStopped
+from engine.aggregates.values.ids import HEX_ID
 from engine.config.daemon import ConfigError
 from engine.eventlog.salvage import salvage
 from engine.eventlog.write.application import Application
 from engine.lib.clock import SystemClock
+from engine.lib.files import sync_path
 from engine.lib.removal import temporary_folder
 from engine.projections.containers import Containers
 from engine.projections.images import Images
 
-_LOG = ("events.db*", "archive", "views.db*", "views-events.db*")
+_LOG = ("events.db*", "archive/*.segment", "archive/*.states", "views.db*", "views-events.db*")
 
 
 def restore(backup: Path, root: Path, *, force: bool) -> Iterator[str]:
@@ -56,13 +58,13 @@ def restore(backup: Path, root: Path, *, force: bool) -> Iterator[str]:
             path
             for kind in ("containers", "rootfs")
             for path in root.glob(f"{kind}/*")
-            if not containers.get(path.name)
+            if HEX_ID.fullmatch(path.name) and not containers.get(path.name)
         ]
         ids = ", ".join(sorted({path.name[:12] for path in newer}))
         if newer and not force:
             raise ConfigError(
                 f"the backup does not contain the containers {ids}. The next start would kill and forget them, and "
-                "delete newer images. With --force, the containers' files are set aside"
+                "delete newer images. With --force, the containers' files stay in the data root"
             )
         trio.run(_record_stop, staged)
         set_aside = Path(tempfile.mkdtemp(prefix="before-restore-", dir=root))
@@ -73,16 +75,17 @@ def restore(backup: Path, root: Path, *, force: bool) -> Iterator[str]:
         replaced = [path for pattern in _LOG for path in root.glob(pattern)]
         if (staged / "keys.db").exists():
             replaced += keys
-        for path in (*newer, *replaced):
+        for path in replaced:
             (set_aside / path.parent.relative_to(root)).mkdir(exist_ok=True)
-            path.rename(set_aside / path.relative_to(root))
-        for path in (
-            *staged.glob("archive"),
-            *staged.glob("keys.db"),
-            *sorted(staged.glob("events.db*"), reverse=True),
-        ):
+            shutil.move(path, set_aside / path.relative_to(root))  # The archive may have a disk of its own.
+        for path in list(staged.glob("archive/*")):
+            (root / "archive").mkdir(0o700, exist_ok=True)
+            sync_path(shutil.move(path, root / "archive" / path.name))
+        for path in (*staged.glob("keys.db"), *sorted(staged.glob("events.db*"), reverse=True)):
             path.rename(root / path.name)
-    yield f"Restored. The former log{f' and the files of {ids} are' if newer else ' is'} in {set_aside}."
+    yield f"Restored. The former log is in {set_aside}."
+    if newer:
+        yield f"The files of {ids} stay in the folders containers and rootfs. `ishmaeld doctor` lists them."
     if (backup / "cluster").is_dir():
         yield "The backup also has a swarm, which is not restored yet. `ishmaeld restore-swarm` does that."
     yield "The next start deletes images and networks that are newer than the backup. It keeps newer volumes."

@@ -38,12 +38,18 @@ def _add_doctor(add_parser: AddParser) -> None:
     command = _add_with_engine_options(
         add_parser,
         "doctor",
-        "[--repair] [--json] [ENGINE OPTION]...",
+        "[--repair [NAME]...] [--json] [ENGINE OPTION]...",
         "List what is wrong with the engine, and every difference between its log and the host.",
         listed=("config-file", "host", "data-root", "exec-root", "rootless"),
         epilog="Select a running engine with DOCKER_HOST or -H, and a stopped one with the options it runs with.",
     )
-    command.add_argument("--repair", action="store_true", help="change the host to match the log")
+    command.add_argument(
+        "--repair",
+        nargs="*",
+        metavar="NAME",
+        help="change the host to match the log; data that the log does not know is deleted, and a missing disk is "
+        "given up, only if it is named",
+    )
     command.add_argument("--json", action="store_true", help="print a JSON array instead of text")
 
 

@@ -77,6 +77,7 @@ from engine.drivers.linux.runtime.users import LinuxIdentities
 from engine.drivers.linux.signatures.verifier import SandboxedVerifier
 from engine.drivers.linux.storage import quota
 from engine.drivers.linux.storage.container.folders import LinuxContainerFolders
+from engine.drivers.linux.storage.disks import LinuxDisks
 from engine.drivers.linux.storage.driver_choice import storage_driver
 from engine.drivers.linux.storage.git import LinuxRepositories
 from engine.drivers.linux.storage.plugin_files import LinuxPluginFiles
@@ -264,8 +265,10 @@ def _load_tls(config: DaemonConfig) -> TlsTerminator | None:
     return tls
 
 
-async def examine(config: DaemonConfig, repair: bool) -> tuple[Outcome, ...]:
+async def examine(config: DaemonConfig, repair: bool, confirmed: Sequence[str] = ()) -> tuple[Outcome, ...]:
     """Compare the log of a stopped engine with the machine, and optionally repair the differences.
+
+    See `Drift.repair` for `confirmed`.
 
     Raises:
         ConfigError: The data root cannot be opened.
@@ -273,7 +276,7 @@ async def examine(config: DaemonConfig, repair: bool) -> tuple[Outcome, ...]:
     config, id_map = _prepare(config)
     with explained(), _lock_roots(config, id_map):
         async with _open_engine(config, id_map, read_only=not repair) as engine:
-            return await (engine.recover() if repair else engine.examine())
+            return await (engine.recover(confirmed) if repair else engine.examine())
 
 
 async def check_supervisor(config: DaemonConfig) -> None:
@@ -391,7 +394,8 @@ def _drivers(
 ) -> Drivers:
     """Create all concrete drivers. They change nothing before `running`, and read-only drivers never do."""
     registry = RegistryClient(_registry_policy(config))
-    storage = LinuxStorage(config.data_root, id_map=id_map, driver=config.storage_driver, confirm_pid=runtime.confirm)
+    disks = LinuxDisks(config.data_root)
+    storage = _storage(config, id_map, runtime, disks)
     networking = _networking(config, id_map, runtime, read_only=read_only)
     plugins = HostPlugins(config.plugin_dirs)
     engine_id = roots.engine_id(config.data_root, SystemEntropy())
@@ -418,13 +422,14 @@ def _drivers(
             storage.layout, storage.workers, id_map, [config.exec_root], config.folder_snapshot_bytes_max
         ),
         kept_files=storage.kept_files,
+        disks=disks,
         host_paths=LinuxHostPaths(id_map.root if id_map is not None else None),
         networks=networking.networks,
         sandboxes=networking.sandboxes,
         resolver=networking.resolver,
         egress=networking.egress,
         logs=FileLogs(files, clock=SystemClock(), limiter=trio.CapacityLimiter(4)),
-        inspectors=(networking.inspector, LinuxMountInspector(config.data_root, config.exec_root, volumes)),
+        inspectors=(networking.inspector, LinuxMountInspector(storage.layout, volumes)),
         watching_inspector=networking.inspector,
         process_table=ProcessTable(),
         explainer=ReplayExplainer(config.data_root),
@@ -455,6 +460,16 @@ async def _running_drivers(
             await storage.layers.repair()
             run_forever(nursery, "storage sweeper", storage.sweep)
         yield
+
+
+def _storage(config: DaemonConfig, id_map: IdMap | None, runtime: LinuxRuntime, disks: LinuxDisks) -> LinuxStorage:
+    return LinuxStorage(
+        config.data_root,
+        id_map=id_map,
+        driver=config.storage_driver,
+        confirm_pid=runtime.confirm,
+        check_root=disks.check_root,
+    )
 
 
 def _swarm_drivers(

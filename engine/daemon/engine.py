@@ -152,6 +152,7 @@ class Engine:
             await self._reactors.swarm.stop()
             await self._reactors.plugins.stop_if_unneeded()
             await self._reactors.containers.health.record_streaks()
+            await self._reactors.placements.observe_all()
             await recorder.end()
 
     async def until_booted(self) -> None:
@@ -201,6 +202,7 @@ class Engine:
         )
         await self._configure_nri()
         self.app = create_app(self._backends)
+        self.app.check_root = self._drivers.disks.check_root
         if self._loaders.tracer is not None:
             self._tracing = start_tracing(
                 self.store, nursery, os.environ, self._loaders.tracer, self._reactors.builds.span_readers
@@ -265,6 +267,7 @@ class Engine:
         drivers, config, views = self._drivers, self.config, store.views
         in_memory = (
             partial(checks.damage, store, config.data_root, lambda: self.damage),
+            self._reactors.placements.root_conditions,
             partial(checks.network, self._reactors.drift.unrepaired),
             self._reactors.disk_alarm.conditions,
             partial(checks.migration, store),
@@ -279,6 +282,7 @@ class Engine:
         )
         probes: dict[str, Probe] = {
             "data_root": partial(checks.data_root, drivers.host, config.data_root),
+            "disks": self._reactors.placements.probe,
             "exec_root": partial(checks.exec_root, drivers.host, config.exec_root),
             "descriptors": partial(checks.descriptors, drivers.host),
             "supervisor": partial(checks.supervisor, drivers.runtime, config.exec_root),
@@ -303,11 +307,19 @@ class Engine:
             await self._reactors.plugins.recover()
             return await self._reactors.drift.inspect()
 
-    async def recover(self) -> tuple[Outcome, ...]:
-        """Repair the differences as a start would, and return them with their outcomes. Nothing is served."""
+    async def recover(self, confirmed: Collection[str] = ()) -> tuple[Outcome, ...]:
+        """Repair the differences as a start would, and return them with their outcomes. Nothing is served.
+
+        Args:
+            confirmed: See `Drift.repair`.
+        """
         async with self._opened():
             await self._reactors.plugins.recover()
-            return await self._reactors.reconcile.run()
+            outcomes = await self._reactors.reconcile.run()
+            if not confirmed:
+                return outcomes
+            repaired = [outcome for outcome in outcomes if outcome.error == ""]
+            return (*repaired, *await self._reactors.drift.repair(confirmed))
 
     @asynccontextmanager
     async def _opened(self) -> AsyncIterator[trio.Nursery]:
@@ -356,7 +368,7 @@ class Engine:
             kept_events=config.history_events, low_days=config.history_low_days, bytes_max=config.history_bytes_max
         )
         log = Path(config.data_root) / "events.db"
-        await Archiver(self._application, log, policy, self._clock).run()
+        await Archiver(self._application, log, policy, self._clock, check_folder=self._drivers.disks.check_root).run()
 
     def _describe_node(self) -> NodeDescription:
         """Return the description of this engine for its cluster."""

@@ -54,9 +54,16 @@ from engine.reactors.network.local_networks import LocalNetworks
 from engine.reactors.network.planning import NetworkPlanning
 from engine.reactors.network.plugin_networks import PluginNetworks
 from engine.reactors.network.reactor import NetworkReactor
+from engine.reactors.placements import Placements
 from engine.reactors.plugin.reactor import PluginReactor
 from engine.reactors.recovery.drift import Drift
-from engine.reactors.recovery.inspectors import KeptInspector, LeaseInspector, ProcessInspector, StorageInspector
+from engine.reactors.recovery.inspectors import (
+    KeptInspector,
+    LeaseInspector,
+    ProcessInspector,
+    SnapshotInspector,
+    StorageInspector,
+)
 from engine.reactors.recovery.reconcile import Reconcile
 from engine.reactors.retention import RetentionPolicy
 from engine.reactors.settings import LiveSettings
@@ -112,6 +119,7 @@ class Reactors:
         self._settings = settings
         self._drivers = drivers
         self.retention = RetentionPolicy(store, settings.config, drivers.kept_files)
+        self.placements = Placements(store, drivers.disks, settings.config.data_root)
         self._create_resources()
         self._create_operations(nursery, adjuster)
         self._create_swarm_and_builder(describe_node, loaders)
@@ -144,7 +152,7 @@ class Reactors:
         """Create the parts for what containers use: images, volumes, networks and plugins."""
         store, drivers, config, host = self._store, self._drivers, self._settings.config, self._settings.host
         self.images = ImageReactor(store, image_drivers(drivers), config, host.platform)
-        mounts = VolumeMounts(store, drivers.volumes, drivers.snapshots)
+        mounts = VolumeMounts(store, drivers.volumes, drivers.snapshots, self.placements)
         plugin_volumes = PluginVolumes(store, drivers.plugins)
         self.volumes = VolumeReactor(store, drivers.volumes, drivers.kept_files, mounts, plugin_volumes)
         self._snapshots = SnapshotReactor(store, drivers.snapshots, mounts, Freezer(store, can_pause=config.can_pause))
@@ -178,7 +186,7 @@ class Reactors:
             store, settings, parts.removal_delay, self.deployments, self.retention, self.sizes, self.dry_runs
         )
         self.host_checks = HostChecks(store, parts.storage, parts.devices, drivers.process_table)
-        files = FileChecks(store, drivers.blobs, drivers.layers, drivers.volumes, drivers.kept_files)
+        files = FileChecks(store, drivers.blobs, drivers.layers, drivers.volumes, drivers.kept_files, self.placements)
         self.undo_operations = UndoOperations(
             store, settings, self.images, self.network_planning, self._kept_files.files_lock, files, self.host_checks
         )
@@ -207,13 +215,21 @@ class Reactors:
         store, drivers, network = self._store, self._drivers, self.parts.network
         # In the order of repairs: processes end before what they hold is repaired.
         inspectors: tuple[Inspector, ...] = (
+            self.placements,
             LeaseInspector(store),
             ProcessInspector(drivers.runtime),
             *drivers.inspectors,
             StorageInspector(
-                drivers.layers, drivers.rootfs, drivers.folders, drivers.volumes, self.images.collect_unused
+                store,
+                self.placements,
+                drivers.layers,
+                drivers.rootfs,
+                drivers.folders,
+                drivers.volumes,
+                self.images.collect_unused,
             ),
-            KeptInspector(store, drivers.kept_files, drivers.layers),
+            KeptInspector(store, drivers.kept_files, drivers.layers, self.placements),
+            SnapshotInspector(store, drivers.snapshots, self.placements),
         )
         self.drift = Drift(
             store,
@@ -279,6 +295,7 @@ class Reactors:
             Rejected: A default network cannot be created.
             DriverError: Recovery has failed.
         """
+        await self.placements.observe_all()
         await self.plugins.recover()
         await self.reconcile.run()
         await self.images.recover()

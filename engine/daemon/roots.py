@@ -26,6 +26,8 @@ REMAPPED_ROOT_MODE = 0o710
 """With userns-remap, the data root has the group of the containers' root, which must be able to reach the volumes."""
 FOLDER_MODES = {
     "archive": 0o700,
+    "builds": 0o710,
+    "cache-mounts": 0o710,
     "containers": 0o710,
     "content": 0o710,
     "kept": 0o710,
@@ -106,6 +108,7 @@ def check_data_root(path: str, configured: Sequence[str] = ()) -> None:
     if "events.db" in names:
         return
     foreign = [name for name in names if name != "lost+found" and not _belongs_to_engine(path, name, configured)]
+    foreign = [name for name in foreign if not _is_empty_disk(path, name)]
     if os.path.isfile(f"{path}/cluster/events.db"):  # The backup of a manager, on a new machine.
         foreign = [name for name in foreign if name != "cluster"]
     if "lock" in names:  # An engine that ended before it created its log, or whose log was lost.
@@ -189,6 +192,11 @@ def _lock(root: str, name: str) -> int:
         time.sleep(0.01)
     os.close(fd)
     raise ConfigError(f"another engine is running on {root}")
+
+
+def _is_empty_disk(root: str, name: str) -> bool:
+    """Return whether an entry is one of the engine's folders without content, as on a disk that was prepared for it."""
+    return name in FOLDER_MODES and set(_list_folder(f"{root}/{name}")) <= {"lost+found"}
 
 
 def _belongs_to_engine(root: str, name: str, configured: Sequence[str]) -> bool:

@@ -119,6 +119,10 @@ class StuckError(DriverError):
     """A step has failed for a minute. The engine goes on trying it, but nobody should wait for that."""
 
 
+class MissingDiskError(DriverError):
+    """A folder of the data root is not on the disk on which the engine knows it."""
+
+
 class LogDamaged(DriverError):  # noqa: N818 - it says what the log is
     """The log does not hold what was written to it, so nothing may be appended."""
 

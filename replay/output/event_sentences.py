@@ -315,6 +315,8 @@ def _own_sentence(event: Event) -> str:
             return f"`ishmaeld {event.unfinished}` is in progress, and has reserved {len(event.reserved)} more names"
         case disk.OutputDiscardRequested():
             return f"is deleting rotated output of {', '.join(map(short, event.containers))}"
+        case disk.PlacementChanged():
+            return f"expects {event.path} in the data root to be {event.placement or 'neither a mount nor a link'}"
         case disk.SpaceFreed():
             shortage = f"{human_size(event.free_bytes)} were free, and keep-free is {human_size(event.keep_free_bytes)}"
             return f"freed {human_size(event.freed_bytes)} of {FREED[event.step]}: {shortage}"

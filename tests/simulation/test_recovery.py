@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from engine.aggregates.container.lifecycle import Status
+from engine.aggregates.values.ids import scratch_id
 from tests.simulation.lives import EngineGoneError
 from tests.simulation.machine import Behaviour
 from tests.simulation.test_regressions import World, play
@@ -105,7 +106,7 @@ def test_a_container_keeps_running_although_its_network_cannot_be_adopted(
 @pytest.mark.slow
 @pytest.mark.parametrize("frozen", [False, True])
 def test_resources_that_belong_to_no_container_are_removed(tmp_path: Path, frozen: bool) -> None:
-    """As after the restore of an older log."""
+    """As after the restore of an older log. Files are removed only when they are named."""
 
     async def story(world: World) -> None:
         container_id = await run_web(world)
@@ -117,6 +118,8 @@ def test_resources_that_belong_to_no_container_are_removed(tmp_path: Path, froze
         machine.folders[STRANGER] = {}
         machine.cgroups.add("6" * 64)
         await restart(world)
+        assert machine.rootfs == machine.folders.keys() == {container_id, STRANGER}
+        await world.ask("POST", f"/drift/repair?confirm={STRANGER}", status=200)
         await world.wait_until_settled()
         assert [process.group for process in machine.processes.values()] == [container_id]
         assert machine.rootfs == machine.folders.keys() == machine.cgroups == {container_id}
@@ -133,7 +136,7 @@ def test_lost_data_is_reported_and_unknown_data_is_kept(tmp_path: Path, caplog: 
         await restart(world)
         assert world.machine.volumes.keys() == {"lost", "unknown"}
         assert world.state("web").status is Status.RUNNING
-        for warning in ("its data is lost", "it may contain user data", "it cannot be restored"):
+        for warning in ("its data is lost", "may contain user data", "it cannot be restored"):
             assert caplog.text.count(warning) == 1
 
     play(tmp_path, story)
@@ -145,10 +148,10 @@ def test_a_repair_is_tried_three_times_and_does_not_prevent_the_start(
 ) -> None:
     async def story(world: World) -> None:
         await world.ask("GET", "/_ping", status=200)
-        world.machine.rootfs.add(STRANGER)
+        world.machine.rootfs.add(scratch_id(STRANGER))
         world.refuse("discard rootfs", times=failures)
         await restart(world)
-        assert (STRANGER in world.machine.rootfs) is is_left
+        assert (scratch_id(STRANGER) in world.machine.rootfs) is is_left
         assert caplog.text.count("it cannot be repaired: simulated fault") == is_left
         await restart(world)
         assert world.machine.rootfs == set()

@@ -37,6 +37,7 @@ from replay.log.reader import LogReader
 from replay.log.state import StateAt, state_at
 from tests.deadlines import PATIENCE
 from tests.support.engine import Engine
+from tests.support.layouts import entries
 from tests.support.processes import content, everybody
 
 POOL_MAX = 6
@@ -206,6 +207,8 @@ def _mounts(engine: Engine, world: StateAt) -> Iterator[str]:
     nothing else may be mounted."""
     used = {point.name for state in _alive(world).values() for point in state.mounts if point.type == "volume"}
     allowed = {f"{engine.data_root}/volumes/{name}/_data" for name in used}
+    if engine.layout is not None:
+        allowed |= engine.layout.mounts
     if _names(engine.exec_root / "tasks"):
         allowed.add(f"{engine.exec_root}/tasks")
     pids = {os.getpid(), *engine.supervisors()}
@@ -288,6 +291,10 @@ def _names(path: Path) -> set[str]:
         return set()
 
 
+def _stored(data_root: Path, folder: str) -> set[str]:
+    return {path.name for path in entries(data_root, folder)}
+
+
 def hexadecimal(digests: Iterable[str]) -> set[str]:
     return {digest.partition(":")[2] for digest in digests}
 
@@ -305,10 +312,10 @@ def _disk(engine: Engine, world: StateAt) -> Iterator[str]:
     root = engine.data_root
     existing = {state.container_id for state in containers_of(world)}
     kept_containers, kept_volumes = kept_files(world)
-    yield from _strange("read-write layer", _names(root / "rootfs") - existing - kept_containers)
-    yield from _strange("container folder", _names(root / "containers") - existing - kept_containers)
-    yield from _strange("kept volume", _names(root / "kept") - kept_volumes)
-    yield from (f"kept volume {name} is missing" for name in sorted(kept_volumes - _names(root / "kept")))
+    yield from _strange("read-write layer", _stored(root, "rootfs") - existing - kept_containers)
+    yield from _strange("container folder", _stored(root, "containers") - existing - kept_containers)
+    yield from _strange("kept volume", _stored(root, "kept") - kept_volumes)
+    yield from (f"kept volume {name} is missing" for name in sorted(kept_volumes - _stored(root, "kept")))
     layers = {chain for state in containers_of(world) for chain in state.layers}
     blobs: set[str] = set()
     for image in world.living("image"):
@@ -319,7 +326,7 @@ def _disk(engine: Engine, world: StateAt) -> Iterator[str]:
             layers.update(record.held_image.chain)
             blobs.update(record.held_image.blobs)
     leased = {digest for state in world.living("transfer") for digest in (*state.blobs, *state.layers)}
-    have, expected, spared = _names(root / "layers") - {"init"}, hexadecimal(layers), hexadecimal(leased)
+    have, expected, spared = _stored(root, "layers") - {"init"}, hexadecimal(layers), hexadecimal(leased)
     yield from _strange("layer", have - expected - spared)
     yield from (f"layer {name} is missing" for name in sorted(expected - have))
     have, expected = _names(root / "content" / "sha256"), hexadecimal(blobs)
@@ -327,16 +334,16 @@ def _disk(engine: Engine, world: StateAt) -> Iterator[str]:
     yield from (f"blob {name} is missing" for name in sorted(expected - have))
     yield from _strange("part of a blob", _names(root / "content" / "partial") - spared)
     received = {path.parent.name for path in root.glob("builds/*/received")}
-    parts = {name for name in _names(root / "builds") if len(name) == 64}
+    parts = {name for name in _stored(root, "builds") if len(name) == 64}
     yield from _strange("part of a build", parts - results_of_steps(events_of(engine)) - received)
     memory = f"ishmael-{hashlib.sha256(os.path.abspath(root).encode()).hexdigest()[:16]}-*"
     yield from _strange("secret of a build", map(str, Path("/dev/shm").glob(memory)))
-    yield from _strange("volume", _names(root / "volumes") - {state.name for state in world.living("volume")})
-    have, expected = _names(root / "snapshots"), {state.spec.snapshot_id for state in world.living("snapshot")}
+    yield from _strange("volume", _stored(root, "volumes") - {state.name for state in world.living("volume")})
+    have, expected = _stored(root, "snapshots"), {state.spec.snapshot_id for state in world.living("snapshot")}
     yield from _strange("snapshot", have - expected)
     yield from (f"snapshot {name} is missing" for name in sorted(expected - have))
-    yield from _strange("temporary", _names(root / "tmp"))
-    yield from _strange("piece of trash", _names(root / "trash"))
+    yield from _strange("temporary", _stored(root, "tmp"))
+    yield from _strange("piece of trash", _stored(root, "trash"))
     yield from _strange("journalled exit", _names(root / "supervisor" / "exits"))
 
 

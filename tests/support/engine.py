@@ -30,6 +30,7 @@ import pytest
 from engine.config.daemon import DEFAULT_CONFIG_FILE
 from engine.daemon import stalls
 from tests.deadlines import PATIENCE
+from tests.support import layouts
 from tests.support.images import busybox_image, link_layer
 from tests.support.leaks import container_ids, leaks
 from tests.support.processes import everybody, parents
@@ -261,6 +262,8 @@ class Engine(Daemon):
         self.flags = flags
         self.containers: set[str] = set()
         self.failures: list[str] = []
+        self.layout: layouts.Layout | None = None
+        """The disks in its data root, which `close` checks and removes."""
         self.made.append(self)
         if not self._is_guest:
             add_namespace(self.name)
@@ -277,6 +280,9 @@ class Engine(Daemon):
 
     def launch(self) -> subprocess.Popen[bytes] | ForkedProcess:
         """Start a new process of the engine."""
+        if layouts.SEED and self.layout is None and self.data_root.name == "data" and not self.data_root.exists():
+            self.layout = layouts.Layout(self.data_root)
+            self.layout.randomize(layouts.SEED + os.environ.get("PYTEST_CURRENT_TEST", "").partition("::")[0])
         prefix = ["nsenter", f"--net=/run/netns/{self.name}"]
         for place, cover in self.covers.items():
             covered = f'mount --bind "$0" {place} && mount --make-rshared / && exec "$@"'
@@ -334,6 +340,9 @@ class Engine(Daemon):
             self.containers = container_ids(self.data_root / "events.db")
             if not self._is_guest:
                 _run("ip", "netns", "delete", self.name, check=False)
+            if self.layout is not None:
+                self.failures += self.layout.damage()
+                self.layout.close()
             shutil.rmtree(self.root, ignore_errors=True)
 
     def leaks(self) -> list[str]:

@@ -35,6 +35,7 @@ from engine.drivers.interfaces.registry import Credentials, RemoteManifest, Sear
 from engine.drivers.linux.host.devices import LinuxHostDevices
 from engine.drivers.linux.sandbox.launcher import Launcher
 from engine.drivers.linux.storage.container.folders import LinuxContainerFolders
+from engine.drivers.linux.storage.disks import LinuxDisks
 from engine.drivers.linux.storage.store import LinuxStorage
 from engine.drivers.plugins.catalog import HostPlugins
 from engine.drivers.plugins.networks import RemoteNetworks
@@ -62,6 +63,7 @@ from engine.reactors.image.reactor import ImageReactor
 from engine.reactors.network.default_networks import ensure_default_networks
 from engine.reactors.network.planning import NetworkPlanning
 from engine.reactors.network.reactor import NetworkReactor
+from engine.reactors.placements import Placements
 from engine.reactors.retention import RetentionPolicy
 from engine.reactors.settings import LiveSettings
 from engine.reactors.volume.mounts import VolumeMounts
@@ -432,7 +434,12 @@ async def running_engine(
         async with trio.open_nursery() as nursery:
             settings = LiveSettings(config, mock.Mock(platform=HOST, rules=RuleFacts(cpus=frozenset({0}))))
             mounts, plugins = (
-                VolumeMounts(store, drivers.volumes, drivers.snapshots),
+                VolumeMounts(
+                    store,
+                    drivers.volumes,
+                    drivers.snapshots,
+                    Placements(store, LinuxDisks(str(data_root)), str(data_root)),
+                ),
                 PluginVolumes(store, drivers.plugins),
             )
             volume_reactor = VolumeReactor(store, drivers.volumes, mock.sentinel.kept_files, mounts, plugins)

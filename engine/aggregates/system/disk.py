@@ -1,16 +1,19 @@
-"""What the engine has deleted to keep space free on its disk. One stream, `disk:host`.
+"""The engine's disks: which folders lie on other ones, and what it has deleted to keep space free.
 
-Removed images, build results and files kept for undo also have events in their own streams.
+One stream, `disk:host`. Removed images, build results and files kept for undo also have events in their own streams.
 """
 
 from __future__ import annotations
 
 import enum
-from typing import ClassVar
+from collections.abc import Mapping
+from typing import ClassVar, assert_never
 
 import msgspec
+from msgspec.structs import replace
 
 from engine.aggregates.decider import Command, Decider, Event
+from engine.aggregates.values.data_root import Placement
 from engine.aggregates.values.ids import ContainerID
 
 HOST = "host"
@@ -58,6 +61,26 @@ class ReportFreed(DiskCommand, frozen=True, kw_only=True):
     keep_free_bytes: int
 
 
+class RecordPlacement(DiskCommand, frozen=True, kw_only=True):
+    """See `PlacementChanged`. Does nothing if the log already says so."""
+
+    path: str
+    placement: Placement | None
+
+
+class PlacementChanged(Event, frozen=True, kw_only=True):
+    """A folder of the data root has become a mount or a link, or is no longer expected to be one.
+
+    Attributes:
+        path: The folder, relative to the data root.
+        placement: None if its volume was removed, or if a person has accepted that its disk is gone.
+    """
+
+    NAME: ClassVar[str] = "disk.placement_changed"
+    path: str
+    placement: Placement | None
+
+
 class OutputDiscardRequested(Event, frozen=True, kw_only=True):
     """The oldest rotated log files of these containers are about to be deleted."""
 
@@ -84,19 +107,32 @@ class SpaceFreed(Event, frozen=True, kw_only=True):
 
 
 class DiskState(msgspec.Struct, frozen=True, kw_only=True):
-    """The bytes that all steps have freed."""
+    """The bytes that all steps have freed, and the mounts and links by their paths in the data root."""
 
     host: str
     freed_bytes: int = 0
+    placements: Mapping[str, Placement] = {}
 
 
-def evolve(state: DiskState, event: OutputDiscardRequested | SpaceFreed) -> DiskState:
-    if isinstance(event, SpaceFreed):
-        return DiskState(host=state.host, freed_bytes=state.freed_bytes + event.freed_bytes)
-    return state
+def evolve(state: DiskState, event: OutputDiscardRequested | SpaceFreed | PlacementChanged) -> DiskState:
+    match event:
+        case SpaceFreed():
+            return replace(state, freed_bytes=state.freed_bytes + event.freed_bytes)
+        case PlacementChanged():
+            placements = {path: each for path, each in state.placements.items() if path != event.path}
+            if event.placement is not None:
+                placements[event.path] = event.placement
+            return replace(state, placements=placements)
+        case OutputDiscardRequested():
+            return state
+        case _:
+            assert_never(event)
 
 
-def decide(_state: DiskState, command: DiscardOutput | ReportFreed) -> tuple[Event, ...]:
+def decide(state: DiskState, command: DiscardOutput | ReportFreed | RecordPlacement) -> tuple[Event, ...]:
+    if isinstance(command, RecordPlacement):
+        is_known = state.placements.get(command.path) == command.placement
+        return () if is_known else (PlacementChanged(path=command.path, placement=command.placement),)
     if isinstance(command, DiscardOutput):
         return (OutputDiscardRequested(containers=command.containers),)
     return (SpaceFreed(**msgspec.structs.asdict(command)),)
@@ -108,6 +144,6 @@ DECIDER: Decider[DiskState] = Decider(
     decide=decide,
     evolve=evolve,
     terminal=lambda _state: False,
-    commands=(DiscardOutput, ReportFreed),
-    events=(OutputDiscardRequested, SpaceFreed),
+    commands=(DiscardOutput, ReportFreed, RecordPlacement),
+    events=(OutputDiscardRequested, SpaceFreed, PlacementChanged),
 )

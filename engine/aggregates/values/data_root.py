@@ -3,6 +3,9 @@
 from __future__ import annotations
 
 import enum
+from pathlib import PurePosixPath
+
+import msgspec
 
 
 class DataFolder(enum.StrEnum):
@@ -18,3 +21,24 @@ class DataFolder(enum.StrEnum):
     ROOTFS = "rootfs"
     SNAPSHOTS = "snapshots"
     VOLUMES = "volumes"
+
+
+class Placement(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """How a path of the data root leads to another place: it is a mount point or a symbolic link.
+
+    It names no device, because device numbers change with a boot.
+
+    Attributes:
+        link_disk: For a link, the mount point of the file system that holds its target. "" for a mount.
+    """
+
+    link_disk: str = ""
+
+    def __str__(self) -> str:
+        return f"a link to the file system at {self.link_disk}" if self.link_disk else "a mount"
+
+    def is_lost(self, present: Placement | None) -> bool:
+        """Return whether the path now leads to what its disk used to cover. None stands for neither mount nor link."""
+        if present is None:
+            return True
+        return PurePosixPath(present.link_disk) in PurePosixPath(self.link_disk).parents

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import enum
+import shlex
 
 import msgspec
 
@@ -27,9 +28,10 @@ class Difference(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     Attributes:
         kind: `bridge`, `veth`, `published port` and so on.
         subject: The object's name on the machine.
-        owner: The id of its owner in the log; "" for a stray.
+        owner: The id of its owner in the log; "" if it has none.
         details: A description for people.
         remedy: What the user must do if the engine cannot repair it.
+        needs_consent: The repair gives up data, so it is made only if a person names the subject.
     """
 
     kind: str
@@ -38,10 +40,17 @@ class Difference(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     owner: str = ""
     details: str = msgspec.field(default="", name="words")
     remedy: str = ""
+    needs_consent: bool = False
 
     @property
     def key(self) -> str:
         return f"{self.kind} {self.subject}"
+
+    @property
+    def consent_advice(self) -> str:
+        """How a person has a difference repaired that needs consent."""
+        effect = "deletes it for good" if self.deviation is Deviation.STRAY else "goes on without it"
+        return f"`ishmaeld doctor --repair {shlex.quote(self.subject)}` {effect}"
 
     @property
     def sentence(self) -> str:
@@ -59,6 +68,8 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def sentence(self) -> str:
+        if self.error is None and self.difference.needs_consent:
+            return f"{self.difference.sentence}; {self.difference.consent_advice}"
         if self.error is None:
             return self.difference.sentence
         return f"{self.difference.sentence}; " + (f"not repaired: {self.error}" if self.error else "repaired")

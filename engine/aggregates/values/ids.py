@@ -27,9 +27,19 @@ RESTRICTED_NAME = regexp.compile(r"[a-zA-Z0-9][a-zA-Z0-9_.-]+")
 
 ANONYMOUS_VOLUME = regexp.compile(r"[0-9a-f]{64}")
 """The name of an anonymous volume. Compose passes it to the next container like any other name."""
+HEX_ID = regexp.compile(r"[0-9a-f]{64}")
 SHA256_DIGEST = regexp.compile(r"sha256:[0-9a-f]{64}")
 
 SHORT_ID_LENGTH = 12
+SCRATCH_PREFIX = "scratch"
+
+
+def scratch_id(process_id: str) -> ContainerID:
+    """Return the name of the files of a process that is no container, such as a build step.
+
+    The log has no container for them, so the name tells recovery that they hold nobody's data.
+    """
+    return ContainerID(SCRATCH_PREFIX + process_id[len(SCRATCH_PREFIX) :])
 
 
 def short(identifier: str) -> str:

@@ -89,6 +89,8 @@ class EngineApp(QuartTrio):
     """Answers requests with the parameter `at` (engine/api/past.py)."""
     refusal = ""
     """Why changes are refused; "" if they are allowed."""
+    check_root: Callable[[], None] | None = None
+    """Called before each change; see `Disks.check_root`."""
     oldest = API_VERSION_MIN
     """The oldest supported API version."""
     middleware: tuple[Middleware, ...] = ()
@@ -153,6 +155,7 @@ class EngineApp(QuartTrio):
 
         Raises:
             Rejected: The version is unsupported, a web page may have sent it, or it would change a read-only engine.
+            MissingDiskError: It would change a data root that is no longer the engine's.
         """
         request = current_request()
         state = cast(dict[str, Any], request.state)
@@ -164,8 +167,11 @@ class EngineApp(QuartTrio):
         if request.method == "OPTIONS":
             return empty(200)  # for any path
         versions.check_action(request.action, f"{request.method} {request.path}", request.api_version)
-        if self.refusal and request.method not in ("GET", "HEAD"):
-            raise Rejected(Reason.UNAVAILABLE, self.refusal)
+        if request.method not in ("GET", "HEAD"):
+            if self.refusal:
+                raise Rejected(Reason.UNAVAILABLE, self.refusal)
+            if self.check_root is not None:
+                self.check_root()
         if self.past is not None and request.query_string and "at" in request.args:
             return await self.past(request)
         return None

@@ -19,7 +19,7 @@ from engine.aggregates.decider import Cause
 from engine.aggregates.values.container import etc_files
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig
 from engine.aggregates.values.container.signals import SIGKILL
-from engine.aggregates.values.ids import ContainerID
+from engine.aggregates.values.ids import ContainerID, scratch_id
 from engine.aggregates.values.network.drivers import HOST
 from engine.aggregates.values.network.egress import egress_policy, increases
 from engine.aggregates.values.network.endpoints import Endpoint
@@ -167,7 +167,7 @@ class StepProcesses:
             del self._waiting[process.step_id]
             self._exits.pop(process.step_id, None)
             with trio.CancelScope(shield=True):
-                discard = partial(self._drivers.folders.discard, ContainerID(process.step_id))
+                discard = partial(self._drivers.folders.discard, scratch_id(process.step_id))
                 await self.tasks.run_or_retry(f"folder {process.step_id}", discard)
 
     async def run_alone(self, process: StepProcess, on_output: OnOutput, cause: Cause) -> Exit:
@@ -219,7 +219,7 @@ class StepProcesses:
         return {owner.pid: owner.container_id}
 
     async def _spec(self, process: StepProcess, endpoints: tuple[Endpoint, ...], netns_path: str) -> dict[str, Any]:
-        folder = await self._drivers.folders.write(ContainerID(process.step_id), self._etc_files(process, endpoints))
+        folder = await self._drivers.folders.write(scratch_id(process.step_id), self._etc_files(process, endpoints))
         cgroupns = self._config.default_cgroupns_mode or ("private" if self._host_profile.traits.cgroup_v2 else "host")
         process_input = ProcessInput(
             owner_id=process.step_id,

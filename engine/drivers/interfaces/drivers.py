@@ -30,6 +30,7 @@ from engine.drivers.interfaces.snapshots import SnapshotFiles
 from engine.drivers.interfaces.storage import (
     BlobStore,
     ContainerFolders,
+    Disks,
     Files,
     ImageArchives,
     LayerStore,
@@ -69,6 +70,7 @@ class Drivers(msgspec.Struct, frozen=True, kw_only=True):
     volumes: Volumes
     snapshots: SnapshotFiles
     kept_files: KeptFiles
+    disks: Disks
     host_paths: HostPaths
     networks: Networks
     sandboxes: Sandboxes

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple, Protocol
 
+from engine.aggregates.values.data_root import DataFolder
 from engine.aggregates.values.ids import ContainerID, KeptID, VolumeName
 from engine.drivers.interfaces.storage import DiskSpace
 
@@ -31,8 +32,12 @@ class KeptReader(Protocol):
         """Return the disk space of each container (layer and output) and kept volume; 0 if it is unreadable."""
         ...
 
-    async def disk(self) -> DiskSpace:
-        """Return the space of the data root. As in `df`, blocks that are reserved for root do not count."""
+    async def check_restorable(self, kept_id: KeptID) -> None:
+        """Raise DriverError if a kept folder cannot be moved back, because the volumes are on another disk now."""
+        ...
+
+    async def disk(self, folder: DataFolder | None = None) -> DiskSpace:
+        """Return the space of the data root or one of its folders. As in `df`, root's reserve does not count."""
         ...
 
 

@@ -61,6 +61,10 @@ class SnapshotReader(Protocol):
         """Return whether a path of the host leads to something other than a directory."""
         ...
 
+    async def snapshot_ids(self) -> Sequence[str]:
+        """Return the ids of all snapshots that have files."""
+        ...
+
     async def real_path(self, path: str) -> str:
         """Return a path of the host with its symbolic links resolved."""
         ...

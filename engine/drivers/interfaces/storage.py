@@ -12,6 +12,7 @@ from typing import Protocol
 import msgspec
 
 from engine.aggregates.values.container.id_map import IdMap
+from engine.aggregates.values.data_root import Placement
 from engine.aggregates.values.ids import ChainID, ContainerID, DiffID, Digest
 from engine.aggregates.values.image.descriptor import GZIP, Codec
 from engine.aggregates.values.image.descriptor import Descriptor as Descriptor
@@ -57,11 +58,36 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DiskSpace(msgspec.Struct, frozen=True, kw_only=True):
-    """The size and the free space of a file system, in bytes."""
+    """The size and the free space of a file system, in bytes.
+
+    Attributes:
+        file_system: Tells it from other file systems until the next boot; "" for that of the data root.
+    """
 
     total: int
     free: int
     is_out_of_inodes: bool = False
+    file_system: str = ""
+
+
+class Disks(Protocol):
+    """Looks at the mounts and links in the data root. Paths are relative to it."""
+
+    def check_root(self) -> None:
+        """Check that the data root's path still leads to the folder with the open log.
+
+        Raises:
+            MissingDiskError: It does not, or at some time did not.
+        """
+        ...
+
+    async def placements(self, paths: Sequence[str]) -> Mapping[str, Placement]:
+        """Return those of the paths that are mount points, or links whose target exists. Raises DriverError."""
+        ...
+
+    async def mounts_in(self, path: str) -> Sequence[str]:
+        """Return the mount points at and below a path. If that is a link, there are none. Raises DriverError."""
+        ...
 
 
 class StorageInventory(msgspec.Struct, frozen=True, kw_only=True):

@@ -91,6 +91,7 @@ class Archiver:
         path: The log's events.db.
         work: Runs the worker; None runs it in a subprocess.
         deciders: The aggregates whose states are saved with segments.
+        check_folder: Raises DriverError if `path` no longer leads to the open log, but perhaps to another one.
     """
 
     def __init__(
@@ -101,12 +102,14 @@ class Archiver:
         clock: Clock,
         work: Worker | None = None,
         deciders: Sequence[Decider[Any]] = ALL_DECIDERS,
+        check_folder: Callable[[], None] = lambda: None,
     ) -> None:
         self._log = log
         self._path = path
         self._policy = policy
         self._clock = clock
-        self._work = work or run_worker
+        self._worker = work or run_worker
+        self._check_folder = check_folder
         self._deciders = deciders
         self._steady_time = SteadyTime(clock)
         self._snapshots_checked = False
@@ -142,6 +145,10 @@ class Archiver:
         await self._thin_old()
         await self._thin_to_size()
         self._log.archive.drop_cache()
+
+    async def _work(self, arguments: list[str]) -> WorkerResult:
+        self._check_folder()
+        return await self._worker(arguments)
 
     async def _refresh_snapshots(self) -> None:
         """Once after a start, rewrite the state snapshots if an upgrade has invalidated them.
@@ -208,6 +215,7 @@ class Archiver:
         with contextlib.suppress(FileNotFoundError):
             for path in archive.folder.iterdir():
                 if path.name not in needed_names and path.name.split(".", 1)[-1] in _ARCHIVE_SUFFIXES:
+                    self._check_folder()
                     path.unlink(missing_ok=True)
 
 

@@ -25,6 +25,7 @@ from engine.planning.undo.restore import (
 from engine.reactors.container.devices import ContainerDevices
 from engine.reactors.container.files.storage import ContainerStorage
 from engine.reactors.image.content.holds import Hold
+from engine.reactors.placements import Placements, folders_of_kept
 
 PORTS_CHECKED_MAX = 64
 """The greatest number of ports that are looked up. The rest of a larger range is not checked."""
@@ -34,13 +35,20 @@ class FileChecks:
     """Compares the records of removed objects with the disk. Methods raise Rejected and DriverError."""
 
     def __init__(
-        self, store: StateStore, blobs: BlobReader, layers: LayerReader, volumes: VolumeReader, kept_files: KeptReader
+        self,
+        store: StateStore,
+        blobs: BlobReader,
+        layers: LayerReader,
+        volumes: VolumeReader,
+        kept_files: KeptReader,
+        placements: Placements,
     ) -> None:
         self._store = store
         self._blobs = blobs
         self._layers = layers
         self._volumes = volumes
         self._kept_files = kept_files
+        self._placements = placements
 
     async def images_to_pull(self, records: Sequence[KeptState], hold: Hold) -> list[KeptState]:
         """Hold the content of images and containers, and return one record for each image that lacks some."""
@@ -63,6 +71,7 @@ class FileChecks:
     async def check(self, records: Sequence[KeptState], pulls: Sequence[KeptState]) -> None:
         """Check that files and keys are still there, and that no unknown folder has the name of a volume."""
         store = self._store
+        await self._placements.require(folders_of_kept(records))
         stored = await self._layers.inventory()
         layers = {*stored.layers, *(chain_id for record in pulls for chain_id in _layers_of(record))}
         kept_volumes = set(await self._kept_files.volumes())
@@ -76,6 +85,8 @@ class FileChecks:
                 removed.volume is not None and record.kept_id not in kept_volumes
             ):
                 raise Rejected(Reason.CONFLICT, f"the files of {removed} are gone")
+            if removed.volume is not None:
+                await self._kept_files.check_restorable(record.kept_id)
             if removed.volume is not None and removed.key in stray_volumes:
                 raise Rejected(Reason.CONFLICT, f"the folder of {removed} exists, although that volume does not")
             if created is not None and not layers.issuperset(_layers_of(record)):

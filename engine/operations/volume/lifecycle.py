@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from functools import partial
 
 import trio
 
 from engine.aggregates.catalog import VOLUME
 from engine.aggregates.decider import Cause
 from engine.aggregates.kept import DiscardKept, ObjectKind
+from engine.aggregates.values.data_root import DataFolder
 from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.values.volume.drivers import LOCAL, PLUGIN
 from engine.aggregates.volume import CreateVolume, RemoveVolume, VolumeState, VolumeStatus
 from engine.eventlog.store import StateStore
+from engine.lib.concurrency.keyed_tasks import log_failure
 from engine.lib.errors import DriverError, Reason, Rejected
 from engine.operations.disk_usage import Sizes
 from engine.operations.dry_runs import DryRuns
@@ -147,6 +150,7 @@ class VolumeOperations:
             anonymous=ANONYMOUS_LABEL in labels,
             mount_options=driver_options if is_clone else mount_options(driver, options, facts.volume_drivers),
         )
+        await self._reactor.mounts.placements.require([DataFolder.VOLUMES])
         if is_clone:
             return await self._clone(options[FROM_OPTION], command, cause)
         await self._plugins.create(command)
@@ -175,6 +179,8 @@ class VolumeOperations:
 
         With `force`, a missing volume is no error, and one whose plugin fails is forgotten.
         """
+        if (state := self._store.views.volumes.get(name)) is not None and not state.references:
+            await self._reactor.mounts.check_removable(state)
         try:
             await self._remove(self.find(name), cause)
         except Rejected as error:
@@ -229,6 +235,8 @@ class VolumeOperations:
                     continue
                 users = filter(None, map(self._store.views.containers.get, state.references))  # in a dry run
                 if not passes_protection(filters, state.name, is_protected=is_protected_without(state, users)):
+                    continue
+                if not await log_failure(partial(self._reactor.mounts.check_removable, state), f"{state.name} stays"):
                     continue
                 size = await self._sizes.volume(VolumeName(state.name))
                 try:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 
 import trio
 from msgspec.structs import replace
@@ -16,6 +17,7 @@ from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.volume import RemoveVolume, VolumeStatus
 from engine.drivers.interfaces.volume import VolumeReader
 from engine.eventlog.store import StateStore
+from engine.lib.concurrency.keyed_tasks import log_failure
 from engine.lib.errors import DriverError, Rejected
 from engine.planning import transactions
 from engine.planning.undo import keeping
@@ -69,6 +71,8 @@ class RemoveHandler:
         older = {volume.name for volume in unshared if volume.created_at != state.created_at}
         fits = not older or await self._fit_into_undo([volume.name for volume in unshared])
         for volume in unshared:
+            if not await log_failure(partial(self._storage.mounts.check_removable, volume), f"{volume.name} stays"):
+                continue
             terms = await self._terms(state, volume.name, existed_before=volume.name in older)
             kept = keeping.volume(terms, self._store.log.newest(VOLUME, volume.name))
             kept_id = keeping.folder_of(kept)

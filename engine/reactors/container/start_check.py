@@ -10,7 +10,7 @@ import trio
 
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig
 from engine.aggregates.values.drift import Deviation, Difference, Outcome
-from engine.aggregates.values.ids import ContainerID
+from engine.aggregates.values.ids import ContainerID, scratch_id
 from engine.drivers.interfaces.runtime import Launch, LogSpec, Runtime, Stdio
 from engine.drivers.interfaces.storage import RootFilesystems
 from engine.eventlog.store import StateStore
@@ -34,7 +34,7 @@ async def check_start(
     container_id = ContainerID(store.entropy.hex_id())
     with trio.CancelScope(shield=True):
         try:
-            rootfs = await layers.prepare(container_id, (), volatile=True)
+            rootfs = await layers.prepare(scratch_id(container_id), (), volatile=True)
             host = HostConfig(
                 ipc_mode="private", userns_mode="host", init=False, shm_size=settings.config.default_shm_size_bytes
             )
@@ -60,5 +60,5 @@ async def check_start(
         finally:
             with contextlib.suppress(DriverError):  # The engine's next start removes what is left.
                 await runtime.forget(container_id, 1)
-                await layers.discard_rootfs(container_id)
+                await layers.discard_rootfs(scratch_id(container_id))
     return ()

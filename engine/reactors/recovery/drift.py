@@ -8,7 +8,7 @@ details of a difference are known to the inspector of that part of the machine (
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 
 import msgspec
 import trio
@@ -32,7 +32,7 @@ from engine.drivers.interfaces.drift import (
 )
 from engine.eventlog.store import StateStore
 from engine.lib.concurrency.bulkhead import Bulkhead
-from engine.lib.errors import DriverError
+from engine.lib.errors import DriverError, Reason, Rejected
 from engine.reactors.container.networking.legacy_links import LegacyLinks
 from engine.reactors.image.content.leases import needed
 from engine.reactors.kept_files import is_being_removed
@@ -139,13 +139,23 @@ class Drift:
         findings, _ = await self._find_persistent()
         return tuple(Outcome(difference=finding.difference) for finding in findings)
 
-    async def repair(self) -> tuple[Outcome, ...]:
-        """Find and repair the differences."""
+    async def repair(self, confirmed: Collection[str] = ()) -> tuple[Outcome, ...]:
+        """Find and repair the differences.
+
+        Args:
+            confirmed: The subjects of differences that need consent, as a person has named them.
+
+        Raises:
+            Rejected: One of them is no such subject. Nothing was repaired.
+        """
         async with self._repair_lock:
             findings, ledger = await self._find_persistent()
+            subjects = {finding.difference.subject for finding in findings if finding.difference.needs_consent}
+            if unknown := ", ".join(sorted(set(confirmed) - subjects)):
+                raise Rejected(Reason.INVALID, f"neither unknown data nor a missing disk has the name {unknown}")
             self._unrepaired.clear()
             await self._record_differences([finding.difference for finding in findings])
-            return tuple([await self._repair_one(finding, ledger) for finding in findings])
+            return tuple([await self._repair_one(finding, ledger, confirmed) for finding in findings])
 
     async def before_recovery(self) -> tuple[Difference, ...]:
         """Return the differences that a start repairs anyway, because it creates these objects without a check.
@@ -179,22 +189,29 @@ class Drift:
         report = ReportDrift(at=self._store.clock.now_ns(), differences=tuple(differences), partial=partial)
         await self._store.report(NAME, "drift", report)
 
-    async def _repair_one(self, finding: _Finding, ledger: Ledger, attempts: int = REPAIRS_MAX) -> Outcome:
+    async def _repair_one(self, finding: _Finding, ledger: Ledger, confirmed: Collection[str] = ()) -> Outcome:
         difference = finding.difference
-        try:
-            await finding.inspector.repair(difference, ledger)
-        except (DriverError, OSError) as error:
-            if attempts > 1:
-                return await self._repair_one(finding, ledger, attempts - 1)
-            message = error.message if isinstance(error, DriverError) else str(error)
-            if difference not in self._unrepaired:
-                logger.warning("%s; it cannot be repaired: %s", difference.sentence, message)
-                report = ReportUnmended(at=self._store.clock.now_ns(), difference=difference, error=message)
-                await self._store.report(NAME, "drift", report)
-            if finding.inspector is self._watching_inspector:
-                self._unrepaired[difference] = message
-            return Outcome(difference=difference, error=message)
-        return await self._record_repair(difference)
+        if difference.needs_consent and difference.subject not in confirmed:
+            return await self._record_unrepaired(finding, difference.consent_advice)
+        for _ in range(REPAIRS_MAX):
+            try:
+                await finding.inspector.repair(difference, ledger)
+            except (DriverError, OSError) as error:
+                message = error.message if isinstance(error, DriverError) else str(error)
+            else:
+                return await self._record_repair(difference)
+        return await self._record_unrepaired(finding, message)
+
+    async def _record_unrepaired(self, finding: _Finding, message: str) -> Outcome:
+        difference = finding.difference
+        if difference not in self._unrepaired:
+            verdict = "it is left alone" if difference.needs_consent else "it cannot be repaired"
+            logger.warning("%s; %s: %s", difference.sentence, verdict, message)
+            report = ReportUnmended(at=self._store.clock.now_ns(), difference=difference, error=message)
+            await self._store.report(NAME, "drift", report)
+        if finding.inspector is self._watching_inspector:
+            self._unrepaired[difference] = message
+        return Outcome(difference=difference, error=message)
 
     async def _record_repair(self, difference: Difference) -> Outcome:
         logger.warning("%s; repaired", difference.sentence)

@@ -5,21 +5,28 @@ They implement engine/drivers/interfaces/drift.py. Those for networks and mounts
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 
+import trio
+
+from engine.aggregates import catalog
 from engine.aggregates.kept import DiscardKept
 from engine.aggregates.network.network import ReleaseEndpoint
 from engine.aggregates.network.ports import ReleasePorts
 from engine.aggregates.values.container.signals import SIGKILL
+from engine.aggregates.values.data_root import DataFolder
 from engine.aggregates.values.drift import Deviation, Difference
-from engine.aggregates.values.ids import ContainerID, KeptID, NetworkID, VolumeName
+from engine.aggregates.values.ids import SCRATCH_PREFIX, ContainerID, KeptID, NetworkID, VolumeName, scratch_id
+from engine.aggregates.volume import VolumeStatus
 from engine.drivers.interfaces.drift import ExpectedContainer, Ledger
-from engine.drivers.interfaces.kept import KeptReader
+from engine.drivers.interfaces.kept import KeptFiles
 from engine.drivers.interfaces.runtime import Inventory, Runtime
+from engine.drivers.interfaces.snapshots import SnapshotFiles
 from engine.drivers.interfaces.storage import ContainerFolders, LayerReader, RootFilesystems
 from engine.drivers.interfaces.volume import Volumes
 from engine.eventlog.store import StateStore
 from engine.lib.errors import DriverError, ErrorKind
+from engine.reactors.placements import Placements, paths_of_volume
 
 NAME = "drift"
 ADDRESS_LEASE = "address lease"
@@ -31,6 +38,7 @@ RW_LAYER = "read-write layer"
 FOLDER = "container folder"
 VOLUME = "volume"
 KEPT_FILES = "kept folder"
+SNAPSHOT = "snapshot"
 
 
 def _lives(ledger: Ledger, container_id: str) -> bool:
@@ -40,6 +48,20 @@ def _lives(ledger: Ledger, container_id: str) -> bool:
 
 def _stray(kind: str, subject: str, owner: str = "", detail: str = "") -> Difference:
     return Difference(kind=kind, deviation=Deviation.STRAY, subject=subject, owner=owner, details=detail)
+
+
+def _unknown(kind: str, subject: str) -> Difference:
+    details = "it is not in the log, and may contain user data"
+    return Difference(kind=kind, deviation=Deviation.STRAY, subject=subject, details=details, needs_consent=True)
+
+
+async def _is_reachable(placements: Placements, paths: Iterable[str]) -> bool:
+    """Return whether the paths are on their disks. Otherwise it means nothing that their files cannot be found."""
+    try:
+        await placements.require(paths)
+    except DriverError:
+        return False
+    return True
 
 
 def _missing(kind: str, subject: str, owner: str = "", detail: str = "") -> Difference:
@@ -124,16 +146,22 @@ def _lost(ledger: Ledger, inventory: Inventory) -> list[Difference]:
 class KeptInspector:
     """Finds kept folders without a record, and records of removed objects whose files are gone."""
 
-    def __init__(self, store: StateStore, files: KeptReader, layers: LayerReader) -> None:
+    def __init__(self, store: StateStore, files: KeptFiles, layers: LayerReader, placements: Placements) -> None:
         self._store = store
+        self._placements = placements
         self._files = files
         self._layers = layers
 
     async def inspect(self, ledger: Ledger) -> Sequence[Difference]:
+        if not await _is_reachable(self._placements, (DataFolder.KEPT, DataFolder.ROOTFS, DataFolder.VOLUMES)):
+            return []
         volumes = set(await self._files.volumes())
         layers = set((await self._layers.inventory()).containers)
         return [
-            *(_stray(KEPT_FILES, kept_id) for kept_id in sorted(volumes - {folder.kept_id for folder in ledger.kept})),
+            *(
+                _unknown(KEPT_FILES, kept_id)
+                for kept_id in sorted(volumes - {folder.kept_id for folder in ledger.kept})
+            ),
             *(
                 _missing(KEPT_FILES, folder.kept_id, detail=f"{folder.description} cannot be restored")
                 for folder in ledger.kept
@@ -143,9 +171,29 @@ class KeptInspector:
 
     async def repair(self, difference: Difference, ledger: Ledger) -> None:
         if difference.deviation is Deviation.STRAY:
-            raise DriverError("mend", "it may contain user data: remove it by hand from the folder `kept`")
+            await self._placements.check_no_mounts(f"kept/{difference.subject}")
+            await self._files.discard_volume(KeptID(difference.subject))
+            return
         discard = DiscardKept(kept_id=KeptID(difference.subject), reason="its files were deleted")
         await self._store.report(NAME, "drift", discard)
+
+
+class SnapshotInspector:
+    """Finds the folders of snapshots that the log does not know."""
+
+    def __init__(self, store: StateStore, files: SnapshotFiles, placements: Placements) -> None:
+        self._store = store
+        self._files = files
+        self._placements = placements
+
+    async def inspect(self, ledger: Ledger) -> Sequence[Difference]:
+        stored = await self._files.snapshot_ids()
+        known = {state.spec.snapshot_id for state in self._store.views.snapshots}
+        return [_unknown(SNAPSHOT, snapshot_id) for snapshot_id in stored if snapshot_id not in known]
+
+    async def repair(self, difference: Difference, ledger: Ledger) -> None:
+        await self._placements.check_no_mounts(f"snapshots/{difference.subject}")
+        await self._files.discard(difference.subject)
 
 
 class StorageInspector:
@@ -157,12 +205,16 @@ class StorageInspector:
 
     def __init__(
         self,
+        store: StateStore,
+        placements: Placements,
         layers: LayerReader,
         rootfs: RootFilesystems,
         folders: ContainerFolders,
         volumes: Volumes,
         collect: Callable[[], Awaitable[int]],
     ) -> None:
+        self._store = store
+        self._placements = placements
         self._layers = layers
         self._rootfs = rootfs
         self._folders = folders
@@ -174,27 +226,44 @@ class StorageInspector:
         folders = set(await self._folders.list_folders())
         volumes = set(await self._volumes.list())
         unknown = sorted(volumes - ledger.volumes.keys() - ledger.moving)
-        missing = sorted(ledger.volumes.keys() - volumes)
+        absent = sorted(ledger.volumes.keys() - volumes)
+        missing = [name for name in absent if await _is_reachable(self._placements, paths_of_volume(name))]
         containers = ledger.containers
-        known = containers.keys() | {folder.container_id for folder in ledger.kept}
+        known = containers.keys() | {folder.container_id for folder in ledger.kept} | set(map(scratch_id, containers))
         started = [owner for owner, holder in containers.items() if holder.has_been_started and holder.alive]
+        has_rootfs = await _is_reachable(self._placements, [DataFolder.ROOTFS])
+        has_layers = await _is_reachable(self._placements, [DataFolder.LAYERS])
         used_layers = ledger.layers | ledger.leased_layers
         lost = "the files that it had written are lost"
         return [
-            *(_stray(RW_LAYER, owner) for owner in stored.containers if owner not in known),
-            *(_missing(RW_LAYER, owner, owner, lost) for owner in started if owner not in stored.containers),
-            *(_stray(FOLDER, owner) for owner in sorted(folders) if owner not in known),
+            *[await self._ownerless(RW_LAYER, owner) for owner in stored.containers if owner not in known],
+            *(
+                _missing(RW_LAYER, owner, owner, lost)
+                for owner in started
+                if has_rootfs and owner not in stored.containers
+            ),
+            *[await self._ownerless(FOLDER, owner) for owner in sorted(folders) if owner not in known],
             *(_stray(LAYER, chain_id) for chain_id in stored.layers if chain_id not in used_layers),
-            *(_missing(LAYER, chain_id) for chain_id in sorted(ledger.layers - set(stored.layers))),
-            *(_stray(VOLUME, name, detail="it is not in the log") for name in unknown),
+            *(_missing(LAYER, chain_id) for chain_id in sorted(ledger.layers - set(stored.layers)) if has_layers),
+            *(_unknown(VOLUME, name) for name in unknown),
             *(_missing(VOLUME, name, name, "its data is lost") for name in missing),
         ]
+
+    async def _ownerless(self, kind: str, name: str) -> Difference:
+        """Tell the engine's leftovers from unknown data: they are scratch, or the log has had their container."""
+        if name.startswith(SCRATCH_PREFIX):
+            return _stray(kind, name)
+        stream = catalog.CONTAINER.stream(name)
+        was_removed = await trio.to_thread.run_sync(lambda: any(self._store.log.history(stream)))
+        return _stray(kind, name) if was_removed else _unknown(kind, name)
 
     async def repair(self, difference: Difference, ledger: Ledger) -> None:
         match difference.kind, difference.deviation:
             case "read-write layer", Deviation.STRAY:
+                await self._placements.check_no_mounts(f"rootfs/{difference.subject}")
                 await self._rootfs.discard_rootfs(ContainerID(difference.subject))
             case "container folder", Deviation.STRAY:
+                await self._placements.check_no_mounts(f"containers/{difference.subject}")
                 await self._folders.discard(ContainerID(difference.subject))
             case "layer", Deviation.STRAY:
                 await self._collect()
@@ -202,7 +271,9 @@ class StorageInspector:
                 name = VolumeName(difference.subject)
                 await self._volumes.create(name, ledger.volumes[name])
             case "volume", _:
-                raise DriverError("mend", "it may contain user data: remove it by hand, or create the volume again")
+                if self._store.log.newest(catalog.VOLUME, difference.subject).status is not VolumeStatus.ABSENT:
+                    raise DriverError("mend", "a volume of this name was created meanwhile")
+                await self._volumes.remove(VolumeName(difference.subject))
             case "layer", _:
                 raise DriverError("mend", "pull or load its image again")
             case _:

@@ -26,7 +26,8 @@ from engine.drivers.interfaces.volume import Volumes
 from engine.eventlog.store import StateStore
 from engine.lib.errors import DriverError
 from engine.planning import transactions
-from engine.planning.snapshot import sources_of
+from engine.planning.snapshot import has_own_files, sources_of
+from engine.reactors.placements import Placements, paths_of_volume
 from engine.reactors.volume.freezing import wait_for_snapshots
 
 logger = logging.getLogger("ishmael.volumes")
@@ -45,7 +46,8 @@ async def wait_for_restored_volumes(store: StateStore, state: ContainerState) ->
 class VolumeMounts:
     """Tracks the users of volumes, and unmounts volumes that have none."""
 
-    def __init__(self, store: StateStore, volumes: Volumes, files: SnapshotReader) -> None:
+    def __init__(self, store: StateStore, volumes: Volumes, files: SnapshotReader, placements: Placements) -> None:
+        self.placements = placements
         self._store = store
         self._files = files
         self._volumes = volumes
@@ -53,8 +55,16 @@ class VolumeMounts:
 
     async def create_directory(self, volume: VolumeState) -> None:
         """Create the directory of a volume, unless it exists or the volume was removed. Raises DriverError."""
+        await self.placements.require(paths_of_volume(volume.name))
         is_gone = partial(self._store.views.volumes.is_gone, volume.name)
         await self._volumes.create(volume.name, volume.local_options, unless=is_gone)
+
+    async def check_removable(self, volume: VolumeState) -> None:
+        """Raise DriverError if the volume's disk is missing, or if somebody has mounted a file system in it."""
+        paths = paths_of_volume(volume.name)
+        _, folder, data = paths
+        await self.placements.require(paths)
+        await self.placements.check_no_mounts(folder, own_mount="" if has_own_files(volume) else data)
 
     async def mount(self, name: VolumeName) -> None:
         """Make a volume ready for a user that `in_use` already counts. Raises DriverError."""
@@ -99,13 +109,20 @@ class VolumeMounts:
             logger.warning("volume %s stays mounted: unmounting it timed out", volume.name)
 
     async def wait_for_data(self, state: ContainerState) -> None:
-        """Wait until no snapshot, restore or undo holds a container's volumes and folders. Raises DriverError."""
+        """Wait until no snapshot, restore or undo holds a container's volumes and folders.
+
+        Raises:
+            DriverError: A restore has failed, or the disk of a volume is missing.
+        """
         sources = sources_of(state, self._store.views)
         # A restore that holds its folder later finds this container.
         if self._store.views.snapshots.holding([Folder("/")]):
             sources += [Folder(await self._files.real_path(each.name)) for each in sources if isinstance(each, Folder)]
         await wait_for_snapshots(self._store, sources)
         await wait_for_restored_volumes(self._store, state)
+        if names := transactions.volume_names(state.mounts):
+            await self.placements.observe(filter(None, map(self._store.views.volumes.get, names)))
+            await self.placements.require(path for name in names for path in paths_of_volume(name))
 
     @asynccontextmanager
     async def mounted(self, state: ContainerState) -> AsyncIterator[None]:

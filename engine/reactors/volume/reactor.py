@@ -6,6 +6,7 @@ reactor mainly removes volumes and unmounts unused ones.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 
 import trio
@@ -14,6 +15,7 @@ from engine.aggregates.catalog import VOLUME
 from engine.aggregates.container.events import ContainerExited, ContainerStartFailed
 from engine.aggregates.decider import Cause, Command, Recorded
 from engine.aggregates.kept import DiscardKept
+from engine.aggregates.values.data_root import DataFolder
 from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.values.volume.drivers import PLUGIN
 from engine.aggregates.values.volume.folders import Volume
@@ -30,7 +32,8 @@ from engine.drivers.interfaces.volume import Volumes
 from engine.eventlog.store import StateStore, follow_log, follow_states
 from engine.lib.concurrency.bulkhead import run_forever
 from engine.lib.concurrency.keyed_tasks import KeyedTasks
-from engine.lib.errors import DriverError, ErrorKind
+from engine.lib.errors import DriverError, ErrorKind, MissingDiskError
+from engine.reactors.placements import paths_of_volume
 from engine.reactors.volume.freezing import wait_for_snapshots
 from engine.reactors.volume.mounts import VolumeMounts
 from engine.reactors.volume.plugin_volumes import PluginVolumes
@@ -47,6 +50,7 @@ class VolumeReactor:
         self._store = store
         self._volumes = volumes
         self._kept_files = kept_files
+        self._placements = mounts.placements
         self.mounts = mounts
         self.plugins = plugins
 
@@ -81,9 +85,7 @@ class VolumeReactor:
 
         match state.status:
             case VolumeStatus.READY if not state.references:
-                tasks.start(
-                    ("make", state.name, state.created_at), partial(self.mounts.create_directory, state), is_unchanged
-                )
+                tasks.start(("make", state.name, state.created_at), partial(self._make, state), is_unchanged)
             case VolumeStatus.REMOVING:
                 tasks.start(
                     ("remove", state.name, state.created_at, state.kept_id),
@@ -93,10 +95,15 @@ class VolumeReactor:
             case VolumeStatus.RESTORING:
                 tasks.start(("restore", state.kept_id), partial(self._restore, state, correlation), is_unchanged)
 
+    async def _make(self, state: VolumeState) -> None:
+        with suppress(MissingDiskError):  # The directory is on that disk, or is created at its first use.
+            await self.mounts.create_directory(state)
+
     async def forget(self, name: VolumeName, cause: Cause) -> None:
         """Remove a volume from the log and delete its directory, without asking its plugin. Raises DriverError."""
         remove = RemoveVolume(name=name, at=self._store.clock.now_ns())
-        await self._store.log.execute(remove, ReportVolumeRemoved(name=name), cause=cause)
+        placements = self._placements.forget_volume(name)
+        await self._store.log.execute(remove, ReportVolumeRemoved(name=name), *placements, cause=cause)
         await self._volumes.remove(name)
 
     async def _remove(self, tasks: KeyedTasks, state: VolumeState, correlation: str) -> None:
@@ -104,7 +111,10 @@ class VolumeReactor:
         await tasks.settled(("make", state.name, state.created_at))
         name = VolumeName(state.name)
         await wait_for_snapshots(self._store, [Volume(name)], with_stuck=False)
+        # After a crash, only that disk can tell how far the removal has come.
+        await self._placements.require([DataFolder.VOLUMES])
         try:
+            await self._require_disks(state)
             await self._volumes.unmount(name, state.local_options)
             if PLUGIN in state.local_options:
                 await self.plugins.remove(state)
@@ -113,7 +123,14 @@ class VolumeReactor:
         except DriverError as error:
             await self._fail_removal(state, error, correlation)
             return
-        await self._store.report(NAME, correlation, ReportVolumeRemoved(name=name), *discards)
+        placements = self._placements.forget_volume(name)
+        await self._store.report(NAME, correlation, ReportVolumeRemoved(name=name), *discards, *placements)
+
+    async def _require_disks(self, state: VolumeState) -> None:
+        """Raise DriverError if the volume's disk is missing, unless an earlier try has taken its folder away."""
+        paths = paths_of_volume(state.name)
+        if await self._placements.missing(paths) and state.name in await self._volumes.list():
+            await self._placements.require(paths)
 
     async def _keep(self, state: VolumeState) -> tuple[DiscardKept, ...]:
         """Move the folder aside for an undo. A full disk does not fail the removal: its record is discarded then."""
@@ -134,5 +151,6 @@ class VolumeReactor:
         await self._store.report(NAME, correlation, *commands)
 
     async def _restore(self, state: VolumeState, correlation: str) -> None:
+        await self._placements.require([DataFolder.KEPT, DataFolder.VOLUMES])
         await self._kept_files.restore_volume(state.kept_id, state.name)
         await self._store.report(NAME, correlation, ReportVolumeRestored(name=state.name))

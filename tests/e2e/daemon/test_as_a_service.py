@@ -296,7 +296,8 @@ def test_a_restore_keeps_the_files_of_newer_containers(engine: Activated, tmp_pa
     engine.cli("rmi", "gone")
     assert engine.out("ps", "-a", "--format", "{{.Names}}") == "early"
     assert "KEY=1" in engine.out("start", "-a", "early")
-    assert list(engine.data_root.glob("before-restore-*/rootfs/*/upper/precious"))
+    (precious,) = engine.data_root.glob("rootfs/*/upper/precious")
+    assert {outcome["error"] for outcome in engine.post(f"/drift/repair?confirm={precious.parts[-3]}")} == {""}
     assert "crashed" not in engine.replay("why").stdout
 
 

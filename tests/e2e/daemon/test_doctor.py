@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from engine.aggregates.values.ids import scratch_id
 from tests.support.audit import events_of
 from tests.support.engine import Engine, run_ishmaeld, running_engine
 from tests.support.network.neighbour_host import fetch_locally
@@ -216,22 +217,17 @@ def add_stray_bridge(engine: Engine) -> None:
 
 
 @pytest.mark.slow
-def test_stray_mounts_and_directories(engine: Engine) -> None:
-    """A mount inside a volume is unmounted; a directory that may contain a user's data is reported and kept."""
-    engine.cli("volume", "create", "data")
-    place = engine.data_root / "volumes" / "data" / "_data"
-    subprocess.run(["mount", "-t", "tmpfs", "stray", place], check=True)
-    leftover = engine.data_root / "rootfs" / ("a" * 64)
-    leftover.mkdir(parents=True)
-    assert found(engine) == {("mount", "stray"), ("read-write layer", "stray")}
+def test_leftovers_of_the_engine_are_deleted_without_being_named(engine: Engine) -> None:
+    """They belong to a container that was removed, or to a process that was none."""
+    removed = engine.out("create", "busybox")
+    engine.cli("rm", removed)
+    engine.forget()
+    leftovers = [engine.data_root / "rootfs" / removed, engine.data_root / "containers" / scratch_id("a" * 64)]
+    for leftover in leftovers:
+        leftover.mkdir(parents=True)
+    assert found(engine) == {("read-write layer", "stray"), ("container folder", "stray")}
     mend(engine)
-    assert not leftover.exists()
-    stranger = engine.data_root / "volumes" / "stranger" / "_data"
-    stranger.mkdir(parents=True)
-    status, outcomes = doctor(engine, "--repair")
-    assert (status, outcomes[0]["difference"]["subject"], stranger.exists()) == (1, "stranger", True)
-    stranger.rmdir()
-    stranger.parent.rmdir()
+    assert not any(leftover.exists() for leftover in leftovers)
 
 
 @pytest.mark.slow

@@ -374,7 +374,8 @@ def test_only_the_propagated_mount_of_a_plugin_reaches_the_host(tmp_path: Path) 
         assert places == [str(propagated), f"{propagated}/one", f"{engine.data_root}/volumes/one/_data"]
         assert engine.json("/drift") == []
 
-        (leaked,) = plugins.glob("*/rootfs/proc")
-        subprocess.run(["mount", "-t", "proc", "proc", leaked], check=True)
-        (outcome,) = engine.post("/drift/repair")
-        assert (outcome["difference"]["subject"], outcome["error"]) == (str(leaked), "")
+        (foreign,) = plugins.glob("*/rootfs/proc")
+        subprocess.run(["mount", "-t", "proc", "proc", foreign], check=True)
+        stack.callback(subprocess.run, ["umount", foreign], check=True)
+        assert engine.post("/drift/repair") == []
+        assert str(foreign) in mount_points()

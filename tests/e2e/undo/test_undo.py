@@ -19,6 +19,7 @@ from tests.support.clients.compose import install_plugin
 from tests.support.engine import Engine
 from tests.support.guides import Guide
 from tests.support.images import image_of, layer_of
+from tests.support.layouts import entries
 from tests.support.network.neighbour_host import standing_in
 
 pytestmark = pytest.mark.root
@@ -85,7 +86,7 @@ def test_a_removed_container_is_restored_unchanged(engine: Engine) -> None:
     before = engine.json("/containers/web/json")
     remove(engine, "1.1", "/containers/web?force=1&v=1", "/networks/front", "/volumes/data")
     assert engine.request("GET", f"/containers/{web}/json")[0] == 404
-    assert not list((engine.data_root / "volumes").iterdir())
+    assert not entries(engine.data_root, "volumes")
     engine.restart()
     assert engine.json("/drift") == []
     assert "`docker undo data` restores what root" in " ".join(engine.replay("why", "data").stdout.split())
@@ -216,7 +217,7 @@ def test_forgetting_erases_files_and_keys(engine: Engine) -> None:
     engine.post("/undo/forget")
     assert not has_key()
     assert [
-        path for name in ("rootfs", "containers", "kept", "trash") for path in engine.data_root.glob(f"{name}/*")
+        path for name in ("rootfs", "containers", "kept", "trash") for path in entries(engine.data_root, name)
     ] == []
     assert refusal(engine) == "there is nothing to restore that root has removed"
 
@@ -231,7 +232,7 @@ def test_undo_explains_why_an_object_was_not_kept(engine: Engine) -> None:
     assert refusal(engine) == (
         "container job cannot be restored: containers with --rm are not kept; `docker undo --list` shows what is kept"
     )
-    shutil.rmtree(next((engine.data_root / "kept").iterdir()))
+    shutil.rmtree(entries(engine.data_root, "kept")[0])
     assert refusal(engine, "?name=data") == "the files of volume data are gone"
     assert len(engine.post("/drift/repair")) == 1
     assert engine.json("/undo")[-1]["Objects"][0]["NotKept"] == "its files were deleted"

@@ -90,9 +90,27 @@ def test_volumes_of_containers_that_exited_while_the_engine_was_down_are_unmount
     gone(engine)
 
 
+def mount_as_the_engine(engine: Engine, *arguments: str | Path) -> None:
+    """Leave what an engine leaves whose unmount has failed."""
+    subprocess.run(["mount", *arguments, place(engine)], check=True)
+    Path(place(engine)).with_name("unmounted").unlink()
+
+
+def test_a_mount_of_the_administrator_on_a_volume_with_a_device_stays(engine: Engine) -> None:
+    engine.cli(*SCRATCH)
+    subprocess.run(["mount", "-t", "tmpfs", "foreign", place(engine)], check=True)
+    try:
+        engine.cli("run", "--rm", "-v", "scratch:/s", "busybox", "touch", "/s/file")
+        assert engine.post("/drift/repair") == []
+        assert "has active mounts" in engine.cli("volume", "rm", "scratch", check=False).stderr
+        assert Path(place(engine), "file").exists()
+    finally:
+        subprocess.run(["umount", place(engine)], check=True)
+
+
 def test_an_unused_mount_is_reported_as_stray(engine: Engine) -> None:
     engine.cli(*SCRATCH)
-    subprocess.run(["mount", "-t", "tmpfs", "stray", place(engine)], check=True)
+    mount_as_the_engine(engine, "-t", "tmpfs", "stray")
     (outcome,) = engine.json("/drift")
     assert (outcome["difference"]["kind"], outcome["difference"]["deviation"]) == ("mount", "stray")
     engine.request("POST", "/drift/repair")
@@ -122,7 +140,7 @@ def test_unmounting_a_recursive_bind_leaves_the_mounts_below_its_source(
     try:
         engine.cli("volume", "create", "-o", "type=none", "-o", "o=rbind", "-o", f"device={tmp_path}", "scratch")
         if is_stray:
-            subprocess.run(["mount", "--rbind", tmp_path, place(engine)], check=True)
+            mount_as_the_engine(engine, "--rbind", tmp_path)
             assert [outcome["error"] for outcome in engine.post("/drift/repair")] == [""]
         else:
             engine.cli("run", "-d", "--name", "user", "-v", "scratch:/s", *FOREVER)

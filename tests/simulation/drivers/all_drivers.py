@@ -28,6 +28,7 @@ from tests.simulation.drivers.runtime import SimulatedRuntime
 from tests.simulation.drivers.snapshots import SimulatedSnapshotFiles
 from tests.simulation.drivers.storage import (
     SimulatedBlobs,
+    SimulatedDisks,
     SimulatedFolders,
     SimulatedHostPaths,
     SimulatedKeptFiles,
@@ -82,6 +83,7 @@ def simulated_drivers(machine: Machine, gate: Gate, faults: Faults) -> Drivers:
         folders=SimulatedFolders(*common),
         volumes=SimulatedVolumes(*common),
         snapshots=SimulatedSnapshotFiles(*common),
+        disks=SimulatedDisks(),
         kept_files=SimulatedKeptFiles(*common),
         host_paths=SimulatedHostPaths(*common),
         networks=SimulatedNetworks(*common),

@@ -66,6 +66,9 @@ class SimulatedSnapshotFiles(Part):
     async def is_file(self, path: str) -> bool:
         return False
 
+    async def snapshot_ids(self) -> Sequence[str]:
+        return sorted(self.machine.snapshots)
+
     async def real_path(self, path: str) -> str:
         return path
 

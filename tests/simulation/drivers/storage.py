@@ -10,6 +10,7 @@ from typing import Any
 
 import trio
 
+from engine.aggregates.values.data_root import DataFolder, Placement
 from engine.aggregates.values.ids import ChainID, ContainerID, Digest, KeptID, VolumeName
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.drivers.interfaces.kept import KeptUsage
@@ -243,10 +244,26 @@ class SimulatedKeptFiles(Part):
     async def empty_trash(self) -> None:
         await self.perform("empty trash", lambda: None)
 
-    async def disk(self) -> DiskSpace:
+    async def check_restorable(self, kept_id: KeptID) -> None:
+        """The simulated machine has one disk."""
+
+    async def disk(self, folder: DataFolder | None = None) -> DiskSpace:
         return DiskSpace(
             total=1 << 40, free=0 if self.faults.disk.full else max(0, FREE_BYTES - self.machine.used_bytes)
         )
+
+
+class SimulatedDisks:
+    """The simulated machine has one disk, without mounts or links."""
+
+    def check_root(self) -> None:
+        pass
+
+    async def placements(self, paths: Sequence[str]) -> Mapping[str, Placement]:
+        return {}
+
+    async def mounts_in(self, path: str) -> Sequence[str]:
+        return ()
 
 
 class SimulatedProcessTable(Part):

@@ -5,13 +5,15 @@ This is not in Docker's API; `ishmaeld doctor` uses it (docs/internals/design/re
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from typing import Protocol
 
 from quart import Blueprint, Response
 
 from engine.aggregates.values.drift import Outcome
+from engine.api.http.request import current_request
 from engine.api.http.responses import json_response
+from engine.api.params import Query
 
 
 class DriftInspector(Protocol):
@@ -19,7 +21,7 @@ class DriftInspector(Protocol):
 
     async def inspect(self) -> tuple[Outcome, ...]: ...
 
-    async def repair(self) -> tuple[Outcome, ...]: ...
+    async def repair(self, confirmed: Collection[str]) -> tuple[Outcome, ...]: ...
 
 
 StartCheck = Callable[[], Awaitable[tuple[Outcome, ...]]]
@@ -35,7 +37,7 @@ def blueprint(drift: DriftInspector, check_start: StartCheck) -> Blueprint:
 
     @routes.post("/drift/repair")
     async def repair() -> Response:
-        return json_response(await drift.repair())
+        return json_response(await drift.repair(Query.of(current_request()).all("confirm")))
 
     @routes.post("/drift/check")
     async def check() -> Response:

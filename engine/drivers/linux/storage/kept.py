@@ -1,4 +1,4 @@
-"""Implements `KeptFiles`: the folders of removed volumes in `<data-root>/kept`."""
+"""Implements `KeptFiles`: the folders of removed volumes in `kept`, on the file system of `volumes` (paths.py)."""
 
 from __future__ import annotations
 
@@ -8,13 +8,14 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 import trio
 
+from engine.aggregates.values.data_root import DataFolder
 from engine.aggregates.values.ids import RESTRICTED_NAME, ContainerID, KeptID, VolumeName
 from engine.drivers.interfaces.kept import KeptUsage
 from engine.drivers.interfaces.storage import DiskSpace
-from engine.drivers.linux.host import user_paths
+from engine.drivers.linux.storage.disks import check_no_mounts, file_system_of
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.measuring import tree_sizes
-from engine.drivers.linux.storage.paths import DIRECTORY_MODE, DataRootLayout
+from engine.drivers.linux.storage.paths import DIRECTORY_MODE, DataRootLayout, can_rename, stored_ids
 from engine.drivers.linux.storage.workers import Workers
 from engine.lib.concurrency.disk_thread import on_disk
 from engine.lib.errors import DriverError, ErrorKind
@@ -35,48 +36,60 @@ class LinuxKeptFiles:
         self._workers = workers
         self._limiter = limiter
         self._empty_trash = empty_trash
-        self._kept = f"{layout.data_root}/kept"
-        self._volumes = f"{layout.data_root}/volumes"
+        self._places = layout.volume_copies(DataFolder.KEPT)
+        self._volumes = layout.volumes
 
     async def keep_volume(self, name: VolumeName, kept_id: KeptID) -> None:
         with as_driver_error("remove volume"):
-            await on_disk(self._keep, name, _child(self._kept, kept_id))
+            await on_disk(self._keep, name, kept_id)
             await self._sync()
 
-    def _keep(self, name: VolumeName, kept_folder: str) -> None:
+    def _keep(self, name: VolumeName, kept_id: KeptID) -> None:
         folder = _child(self._volumes, name)
-        if f"{os.path.realpath(self._volumes)}/{name}/_data" in user_paths.mount_points():
-            raise DriverError("remove volume", "volume has active mounts", kind=ErrorKind.CONFLICT)
-        os.makedirs(self._kept, DIRECTORY_MODE, exist_ok=True)
-        if os.path.lexists(folder) and not os.path.lexists(kept_folder):
-            os.rename(folder, kept_folder)
+        check_no_mounts(folder)
+        place = self._layout.reachable(DataFolder.KEPT, self._volumes)
+        os.makedirs(place, DIRECTORY_MODE, exist_ok=True)
+        if os.path.lexists(folder) and not os.path.lexists(self._folder(kept_id)):
+            os.rename(folder, _child(place, kept_id))
+
+    def _folder(self, kept_id: KeptID) -> str:
+        assert kept_id.isalnum(), "the engine generates these ids"
+        return self._layout.volume_copy(DataFolder.KEPT, kept_id)
+
+    async def check_restorable(self, kept_id: KeptID) -> None:
+        folder = self._folder(kept_id)
+        with as_driver_error("restore volume"):
+            if not can_rename(os.path.dirname(folder), self._volumes):
+                place = self._layout.reachable(DataFolder.KEPT, self._volumes)
+                problem = f"{folder} is no longer on the file system of the volumes"
+                message = f"{problem}: move it into the folder {place}, and try again"
+                raise DriverError("restore volume", message, kind=ErrorKind.CONFLICT)
 
     async def restore_volume(self, kept_id: KeptID, name: VolumeName) -> None:
         with as_driver_error("restore volume"):
-            await on_disk(_restore, _child(self._kept, kept_id), _child(self._volumes, name))
+            await on_disk(_restore, self._folder(kept_id), _child(self._volumes, name))
             await self._sync()
 
     async def _sync(self) -> None:
         """Make a rename durable. If the log were ahead of it after a power cut, the folder would count as stray."""
-        for parent in (self._kept, self._volumes):
+        for parent in (*self._places, self._volumes):
             with contextlib.suppress(FileNotFoundError):
                 await trio.to_thread.run_sync(sync_path, parent, limiter=self._limiter)
 
     async def discard_volume(self, kept_id: KeptID) -> None:
         with as_driver_error("discard volume"):
-            await on_disk(self._layout.discard, _child(self._kept, kept_id))
+            await on_disk(self._layout.discard, self._folder(kept_id))
 
     async def volumes(self) -> tuple[KeptID, ...]:
-        with as_driver_error("list kept volumes"), contextlib.suppress(FileNotFoundError):
-            return tuple(map(KeptID, sorted(os.listdir(self._kept))))
-        return ()
+        with as_driver_error("list kept volumes"):
+            return tuple(map(KeptID, stored_ids(self._places)))
 
     async def usages(self, containers: Sequence[ContainerID], volumes: Sequence[KeptID]) -> Mapping[str, KeptUsage]:
-        trees: dict[tuple[str, str], str] = {(kept_id, "data"): _child(self._kept, kept_id) for kept_id in volumes}
+        trees: dict[tuple[str, str], str] = {(kept_id, "data"): self._folder(kept_id) for kept_id in volumes}
         for container_id in containers:
             trees[container_id, "data"] = f"{self._layout.container(container_id)}/upper"
             trees[container_id, "output"] = f"{self._layout.data_root}/containers/{container_id}"
-        existing = {part: path for part, path in trees.items() if os.path.isdir(path)}
+        existing = {part: path for part, path in trees.items() if os.path.isdir(path) and not os.path.islink(path)}
         sizes = await tree_sizes(self._workers, existing, allocated=True)
 
         def usage(owner: str) -> KeptUsage:
@@ -88,10 +101,13 @@ class LinuxKeptFiles:
     async def empty_trash(self) -> None:
         await self._empty_trash()
 
-    async def disk(self) -> DiskSpace:
+    async def disk(self, folder: DataFolder | None = None) -> DiskSpace:
+        root = self._layout.data_root
         with as_driver_error("statfs"):
-            usage = os.statvfs(self._layout.data_root)
+            file_system = file_system_of(f"{root}/{folder}", root) if folder else ""
+            usage = os.statvfs(f"{root}/{folder}" if file_system else root)
         return DiskSpace(
+            file_system=file_system,
             total=(usage.f_blocks - usage.f_bfree + usage.f_bavail) * usage.f_frsize,
             free=usage.f_bavail * usage.f_frsize,
             is_out_of_inodes=usage.f_files > 0 and usage.f_ffree == 0,

@@ -13,12 +13,14 @@ import contextlib
 import errno
 import os
 import secrets
+from collections.abc import Callable, Iterable
 
 import msgspec
 
 from engine.aggregates.values.data_root import DataFolder
-from engine.aggregates.values.ids import SHA256_DIGEST, ChainID, ContainerID, Digest
+from engine.aggregates.values.ids import HEX_ID, SHA256_DIGEST, ChainID, ContainerID, Digest
 from engine.drivers.linux import libc
+from engine.drivers.linux.storage.errors import as_driver_error
 from engine.lib.errors import DriverError, ErrorKind
 
 DIRECTORY_MODE = 0o710
@@ -26,10 +28,16 @@ DIRECTORY_MODE = 0o710
 
 
 class DataRootLayout(msgspec.Struct, frozen=True):
-    """The paths under one data root. `run` identifies this process, so that it never deletes its own temporaries."""
+    """The paths under one data root.
+
+    Attributes:
+        run: Identifies this process, so that it never deletes its own temporaries.
+        check_root: See `Disks.check_root`. Whatever changes files without a request calls it first.
+    """
 
     data_root: str
     run: str = ""
+    check_root: Callable[[], None] = lambda: None
 
     @property
     def content(self) -> str:
@@ -105,6 +113,20 @@ class DataRootLayout(msgspec.Struct, frozen=True):
         private = (f"{self.data_root}/{folder}/.{name}" for folder in (*DataFolder, "tmp"))
         return [f"{self.data_root}/{name}", *private]
 
+    def volume_copies(self, name: str) -> tuple[str, str]:
+        """Return the two places of the folder `kept` or `snapshots`."""
+        return f"{self.data_root}/{name}", f"{self.volumes}/.{name}"
+
+    def volume_copy(self, name: str, entry: str) -> str:
+        """Return the path of an entry of `kept` or `snapshots`. One that does not exist has it in the first place."""
+        shared, private = (f"{folder}/{entry}" for folder in self.volume_copies(name))
+        with as_driver_error("find files"):
+            try:
+                os.lstat(private)
+            except FileNotFoundError:
+                return shared
+        return private
+
     def new_temporary(self, prefix: str, *, into: str = "") -> str:
         """Return a path for a new file or directory, and create its parent.
 
@@ -112,11 +134,13 @@ class DataRootLayout(msgspec.Struct, frozen=True):
             prefix: The start of its name.
             into: The directory into which it will be renamed, if any.
         """
+        self.check_root()
         parent = self.reachable("tmp", into) if into else self.temporary
         return f"{create_top_directory(parent)}/{prefix}-{self.run}-{secrets.token_hex(8)}"
 
     def discard(self, path: str) -> None:
         """Rename into the trash of the path's file system. Does nothing if the path does not exist."""
+        self.check_root()
         try:
             _move_to_trash(path, self.trash)
         except OSError as error:
@@ -126,6 +150,7 @@ class DataRootLayout(msgspec.Struct, frozen=True):
 
     def filled_trashes(self) -> list[str]:
         """Return the trash folders that have entries. One on a failed disk does not keep the others full."""
+        self.check_root()
         filled = []
         for trash in self.all_named("trash"):
             with contextlib.suppress(OSError):
@@ -198,6 +223,12 @@ def create_top_directory(path: str) -> str:
         os.makedirs(path, DIRECTORY_MODE, exist_ok=True)
         libc.mark_top_directory(path)
     return path
+
+
+def stored_ids(folders: Iterable[str]) -> list[str]:
+    """Return the entries of folders that are named by an id. Others, such as `lost+found`, are not the engine's."""
+    names = (os.path.basename(path) for folder in folders for path in _children(folder))
+    return sorted(filter(HEX_ID.fullmatch, names))
 
 
 def _children(path: str) -> list[str]:

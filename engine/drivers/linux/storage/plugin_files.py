@@ -28,7 +28,7 @@ from engine.drivers.linux import libc
 from engine.drivers.linux.host.user_paths import mount_points
 from engine.drivers.linux.sandbox.trees import Bind
 from engine.drivers.linux.storage.errors import as_driver_error
-from engine.drivers.linux.storage.paths import DataRootLayout, hex_of
+from engine.drivers.linux.storage.paths import DataRootLayout, hex_of, stored_ids
 from engine.drivers.linux.storage.workers import DIFF_ARCHIVE, EMPTY_DIRECTORY, UNPACK_LAYER, Workers, new_output_file
 from engine.drivers.plugins.sockets import pinned
 from engine.lib.concurrency.disk_thread import on_disk
@@ -173,7 +173,7 @@ class LinuxPluginFiles:
 
     async def keep_only(self, ids: Collection[str]) -> None:
         with as_driver_error("remove plugin"):
-            for name in os.listdir(self._root) if self._root.exists() else ():
+            for name in stored_ids([str(self._root)]):
                 if name not in ids:
                     await self.release(self.folders(name, name))  # or the files of mounted volumes would be deleted
                     await on_disk(self._layout.discard, f"{self._root}/{name}")

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 import secrets
+from collections.abc import Callable
 from functools import partial
 
 import trio
@@ -26,7 +27,7 @@ from engine.drivers.linux.storage.image.layers import LinuxLayerStore
 from engine.drivers.linux.storage.kept import LinuxKeptFiles
 from engine.drivers.linux.storage.paths import DataRootLayout
 from engine.drivers.linux.storage.workers import EMPTY_DIRECTORY, EMPTY_TRASH, Workers
-from engine.lib.errors import DriverError
+from engine.lib.errors import DriverError, MissingDiskError
 
 _logger = logging.getLogger(__name__)
 
@@ -46,6 +47,7 @@ class LinuxStorage:
         id_map: The mapping of the containers' user namespaces, if any.
         driver: The result of `driver_choice.storage_driver`.
         confirm_pid: See `LinuxFiles`.
+        check_root: See `DataRootLayout`.
     """
 
     def __init__(
@@ -56,8 +58,9 @@ class LinuxStorage:
         id_map: IdMap | None = None,
         driver: str = OVERLAY,
         confirm_pid: ConfirmPid | None = None,
+        check_root: Callable[[], None] = lambda: None,
     ) -> None:
-        self.layout = DataRootLayout(data_root, secrets.token_hex(4))
+        self.layout = DataRootLayout(data_root, secrets.token_hex(4), check_root)
         self.workers = Workers(parallel_unpacks, self.layout)
         limiter = trio.CapacityLimiter(8)
         self.blobs = LinuxBlobStore(self.layout, limiter)
@@ -83,6 +86,8 @@ class LinuxStorage:
                 if not self.workers.is_busy or trio.current_time() - swept_at >= SWEEP_PATIENCE_S:
                     try:
                         await self.sweep_once()
+                    except MissingDiskError:
+                        pass  # It is a condition, which lasts until the engine is restarted.
                     except DriverError as error:
                         # A full disk, for example. The next round tries again, and the engine must not end.
                         _logger.warning("cannot empty the trash or sync layers: %s", error.message)
@@ -94,6 +99,7 @@ class LinuxStorage:
 
     async def sweep_once(self) -> int:
         """Do one round. Returns the number of deleted trees and files."""
+        self.layout.check_root()
         try:
             return await self._empty_trash()  # first, because the other steps need room on the disk
         finally:

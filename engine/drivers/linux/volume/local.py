@@ -13,6 +13,7 @@ import socket
 import stat
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from pathlib import Path
 
 import msgspec
 import trio
@@ -24,6 +25,7 @@ from engine.drivers.linux import libc
 from engine.drivers.linux.host import user_paths
 from engine.drivers.linux.sandbox.trees import Bind, Mounted, Overlay, encode_id_map
 from engine.drivers.linux.storage import quota
+from engine.drivers.linux.storage.disks import check_no_mounts
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.measuring import tree_sizes
 from engine.drivers.linux.storage.paths import DataRootLayout
@@ -48,6 +50,11 @@ MOUNT_TIMEOUT_S = 200.0
 _ROOT_MODE = 0o701
 _DATA_MODE = 0o755
 _FILLING = "filling"
+_UNMOUNTED = "unmounted"
+"""A marker next to the data of a volume with a device. While it exists, a mount there is not the engine's.
+
+It has this sense because versions up to 0.4 wrote no marker, and their mounts outlive an upgrade.
+"""
 _BATCH_MAX = 200
 """The volumes that one worker fills."""
 
@@ -59,7 +66,7 @@ class LocalVolumes:
         self._layout = layout
         self._id_map = id_map
         self._workers = workers
-        self._root = f"{layout.data_root}/volumes"
+        self._root = layout.volumes
         self._locks: dict[VolumeName, trio.Lock] = {}
 
     async def create(
@@ -71,6 +78,9 @@ class LocalVolumes:
         with as_driver_error("create volume"):
             owner = (0, 0) if self._id_map is None else self._id_map.root
             await on_disk(make_directories, self._layout.data_root, self._folder(name), owner, size_of(options))
+            if mount_request(options) is not None and not self._lock(name).locked():
+                async with self._lock(name):
+                    await on_disk(_mark_if_unmounted, self._data(name))
         return self._data(name)
 
     async def remove(self, name: VolumeName) -> None:
@@ -79,8 +89,7 @@ class LocalVolumes:
         self._locks.pop(name, None)
 
     def _discard(self, name: VolumeName) -> None:
-        if is_mount_point(self._data(name)):
-            raise DriverError("remove volume", "volume has active mounts", kind=ErrorKind.CONFLICT)
+        check_no_mounts(self._folder(name))
         self._layout.discard(self._folder(name))
 
     async def mount(self, name: VolumeName, options: Mapping[str, str]) -> str:
@@ -88,7 +97,7 @@ class LocalVolumes:
         request = mount_request(options)
         if request is not None:
             async with self._lock(name):
-                await user_paths.run_apart(data, partial(mount_once, request, data), MOUNT_TIMEOUT_S)
+                await user_paths.run_apart(data, partial(_mount_device, request, data), MOUNT_TIMEOUT_S)
         return data
 
     async def unmount(
@@ -101,7 +110,11 @@ class LocalVolumes:
             if unless():
                 return
             with as_driver_error("unmount volume"):
-                await user_paths.run_apart(data, partial(_unmount, data), MOUNT_TIMEOUT_S)
+                await user_paths.run_apart(data, partial(_unmount_device, data), MOUNT_TIMEOUT_S)
+
+    def has_mounted(self, name: VolumeName, options: Mapping[str, str]) -> bool:
+        """Whether a mount on the volume's data, if there is one, is the engine's. Blocking. Raises OSError."""
+        return mount_request(options) is not None and _may_be_own_mount(self._data(name))
 
     async def usages(self, names: Sequence[VolumeName], *, allocated: bool = False) -> Mapping[VolumeName, int]:
         """As in moby, what is mounted on a volume is not measured: it is not on this disk, and may not answer."""
@@ -115,7 +128,9 @@ class LocalVolumes:
             names = sorted(os.listdir(self._root))
         except FileNotFoundError:
             return ()
-        return tuple(VolumeName(name) for name in names if _has_data(f"{self._root}/{name}"))
+        return tuple(
+            VolumeName(name) for name in names if RESTRICTED_NAME.fullmatch(name) and _has_data(f"{self._root}/{name}")
+        )
 
     def may_fill(
         self, name: VolumeName, options: Mapping[str, str], lowers: tuple[str, ...], path: str, *, subpath: str = ""
@@ -323,6 +338,37 @@ def with_addresses(request: MountRequest) -> MountRequest:
     return msgspec.structs.replace(request, data=",".join(options))
 
 
-def _unmount(target: str) -> None:
+def _may_be_own_mount(data: str) -> bool:
+    """Whether the engine has begun to mount a volume's device, and has not unmounted it since. Raises OSError."""
+    try:
+        return _UNMOUNTED not in os.listdir(os.path.dirname(data))
+    except FileNotFoundError:
+        return False
+
+
+def _mark_if_unmounted(data: str) -> None:
+    if _may_be_own_mount(data) and not is_mount_point(data):
+        with contextlib.suppress(OSError):  # A full disk must not keep a volume from being released or removed.
+            Path(data).with_name(_UNMOUNTED).touch()
+
+
+def _mount_device(request: MountRequest, data: str) -> None:
+    if is_mount_point(data):
+        return
+    with as_driver_error("mount volume"):
+        Path(data).with_name(_UNMOUNTED).unlink(missing_ok=True)
+    mount_once(request, data)
+    with as_driver_error("mount volume"):  # If the caller has given up waiting, `create` may have written it again.
+        Path(data).with_name(_UNMOUNTED).unlink(missing_ok=True)
+
+
+def _unmount_device(data: str) -> None:
+    if _may_be_own_mount(data):
+        unmount_all(data)
+        _mark_if_unmounted(data)
+
+
+def unmount_all(target: str) -> None:
+    """Detach the mounts on a path. Blocking. Raises OSError."""
     while is_mount_point(target):
         user_paths.detach_tree(target)

@@ -25,7 +25,7 @@ from engine.drivers.linux.host import user_paths
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.paths import DataRootLayout
 from engine.drivers.linux.storage.workers import Workers
-from engine.drivers.linux.volume.local import MOUNT_TIMEOUT_S, LocalVolumes, is_mount_point, mount_once
+from engine.drivers.linux.volume.local import MOUNT_TIMEOUT_S, LocalVolumes, is_mount_point, mount_once, unmount_all
 from engine.drivers.linux.volume.options import mount_request
 from engine.lib.concurrency.disk_thread import on_disk
 from engine.lib.errors import DriverError, ErrorKind
@@ -85,7 +85,10 @@ class PluggedVolumes(LocalVolumes):
         async with self._plugin_locks.setdefault(name, trio.Lock()):
             if unless() or not self._marker(name).exists():
                 return None
-            await super().unmount(name, _bind(self._data(name)))
+            data = self._data(name)
+            async with self._lock(name):
+                with as_driver_error("unmount volume"):
+                    await user_paths.run_apart(data, partial(unmount_all, data), MOUNT_TIMEOUT_S)
             try:
                 await self._plugins.call(options[PLUGIN], "VolumeDriver.Unmount", self._request(name), Answer)
             except DriverError as error:
@@ -93,6 +96,9 @@ class PluggedVolumes(LocalVolumes):
                     await on_disk(self._marker(name).unlink)  # the plugin has refused, and would do so again
                 raise
             return await on_disk(self._marker(name).unlink)
+
+    def has_mounted(self, name: VolumeName, options: Mapping[str, str]) -> bool:
+        return self._marker(name).exists() if PLUGIN in options else super().has_mounted(name, options)
 
     def _marker(self, name: VolumeName) -> Path:
         return Path(self._folder(name), "plugin-mount")

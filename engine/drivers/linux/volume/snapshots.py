@@ -22,6 +22,7 @@ from typing import Any
 import trio
 
 from engine.aggregates.values.container.id_map import IdMap
+from engine.aggregates.values.data_root import DataFolder
 from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.values.volume.folders import Data, Folder
 from engine.config.daemon import FOLDER_SNAPSHOT_BYTES_MAX
@@ -32,7 +33,7 @@ from engine.drivers.linux.sandbox.launcher import PIPE, Call, checked
 from engine.drivers.linux.sandbox.trees import Bind, Mounted, encode_id_map
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.measuring import tree_sizes
-from engine.drivers.linux.storage.paths import DataRootLayout
+from engine.drivers.linux.storage.paths import DataRootLayout, stored_ids
 from engine.drivers.linux.storage.tasks.fields import FolderFields, RevertFields, SharingFields
 from engine.drivers.linux.storage.workers import (
     ARCHIVE_VOLUME,
@@ -112,6 +113,10 @@ class LinuxSnapshotFiles:
         with as_driver_error("cannot examine a bind"):
             status = await user_paths.access(path, functools.partial(os.stat, path))
         return not stat.S_ISDIR(status.st_mode)
+
+    async def snapshot_ids(self) -> Sequence[str]:
+        with as_driver_error("list snapshots"):
+            return await trio.to_thread.run_sync(stored_ids, self._layout.volume_copies(DataFolder.SNAPSHOTS))
 
     async def real_path(self, path: str) -> str:
         return await user_paths.access(path, functools.partial(os.path.realpath, path))

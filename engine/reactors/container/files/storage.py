@@ -20,6 +20,7 @@ from engine.eventlog.store import StateStore
 from engine.lib.concurrency.waiting import Notifier
 from engine.planning.volume import mount_options
 from engine.reactors.container.output.log_spec import log_paths
+from engine.reactors.placements import CONTAINER_FOLDERS
 from engine.reactors.volume.mounts import VolumeMounts, wait_for_restored_volumes
 
 
@@ -69,6 +70,7 @@ class ContainerStorage:
 
     async def prepare_rootfs(self, state: ContainerState) -> RootFilesystem:
         """Return a container's root file system. Its read-write layer is created at the first call."""
+        await self.mounts.placements.require(CONTAINER_FOLDERS)
         return await self._rootfs.prepare(
             state.container_id, state.layers, volatile=state.host.auto_remove, limit_bytes=state.host.limit_bytes
         )

@@ -44,6 +44,7 @@ class LinuxContainerFolders:
         return self.path(container_id)
 
     def _write(self, folder: str, files: Mapping[str, str]) -> None:
+        self._layout.check_root()
         os.makedirs(folder, DIRECTORY_MODE, exist_ok=True)
         for name, content in files.items():
             with closing_fd(_open_truncated(f"{folder}/{name}")) as fd:
@@ -76,7 +77,7 @@ class LinuxContainerFolders:
             names = await trio.to_thread.run_sync(os.listdir, self._root)
         except FileNotFoundError:
             return ()
-        return tuple(ContainerID(name) for name in names)
+        return tuple(ContainerID(name) for name in names if len(name) == 64)
 
     async def output_files(self, log_paths: Mapping[ContainerID, str]) -> Mapping[ContainerID, OutputFiles]:
         def list_all() -> Mapping[ContainerID, OutputFiles]:

@@ -187,6 +187,7 @@ class _Writer:
     """
 
     def __init__(self, layout: DataRootLayout, resumed: Digest | None) -> None:
+        layout.check_root()
         os.makedirs(layout.content, DIRECTORY_MODE, exist_ok=True)
         self._hash = hashlib.sha256()
         self.size = 0

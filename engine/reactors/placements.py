@@ -1,0 +1,188 @@
+"""Knows which folders of the data root are mounts or links, and keeps the engine away from one whose disk is missing.
+
+An empty mount point looks like any empty folder, so only the log can tell that a disk belongs there. A new mount or
+link is recorded as soon as it is seen. The record ends with its volume, or when a person accepts the change.
+Paths are relative to the data root.
+"""
+
+from __future__ import annotations
+
+import shlex
+from collections.abc import Iterable, Mapping, Sequence
+from functools import partial
+
+from engine.aggregates.catalog import DISK, VOLUME
+from engine.aggregates.kept import KeptState
+from engine.aggregates.system.disk import HOST, RecordPlacement
+from engine.aggregates.values.condition import Condition
+from engine.aggregates.values.data_root import DataFolder, Placement
+from engine.aggregates.values.drift import Deviation, Difference
+from engine.aggregates.volume import VolumeState, VolumeStatus
+from engine.drivers.interfaces.drift import Ledger
+from engine.drivers.interfaces.storage import Disks
+from engine.eventlog.store import StateStore
+from engine.lib.concurrency.keyed_tasks import log_failure
+from engine.lib.errors import DriverError, ErrorKind, MissingDiskError
+from engine.planning.snapshot import has_own_files
+
+NAME = "placements"
+CONTAINER_FOLDERS = (DataFolder.CONTAINERS, DataFolder.LAYERS, DataFolder.ROOTFS)
+"""The folders without which no container may start."""
+
+
+def paths_of_volume(name: str) -> tuple[str, str, str]:
+    """Return the paths that lead to a volume's files: `volumes`, the volume's folder, and its data directory."""
+    return DataFolder.VOLUMES, f"volumes/{name}", f"volumes/{name}/_data"
+
+
+def folders_of_kept(records: Sequence[KeptState]) -> list[str]:
+    """Return the folders with the files of removed containers and volumes."""
+    folders: list[str] = []
+    if any(record.removed.container is not None for record in records):
+        folders += CONTAINER_FOLDERS
+    if any(record.removed.volume is not None for record in records):
+        folders += (DataFolder.KEPT, DataFolder.VOLUMES)
+    return folders
+
+
+class Placements:
+    """Compares the mounts and links in the data root with the log. It is also the `Inspector` of missing disks."""
+
+    def __init__(self, store: StateStore, disks: Disks, data_root: str) -> None:
+        self._store = store
+        self._disks = disks
+        self._data_root = data_root
+
+    @property
+    def _recorded(self) -> Mapping[str, Placement]:
+        return self._store.log.newest(DISK, HOST).placements
+
+    async def observe(self, volumes: Iterable[VolumeState]) -> None:
+        """Record new mounts and links among the data root's folders and those of some volumes. Raises DriverError."""
+        owners: dict[str, VolumeState | None] = dict.fromkeys(map(str, DataFolder))
+        for volume in volumes:
+            _, folder, data = paths_of_volume(volume.name)
+            owners[folder] = volume
+            if has_own_files(volume):  # Otherwise the engine itself mounts there.
+                owners[data] = volume
+        present = await self._disks.placements(list(owners))
+        self._disks.check_root()
+        changes = [
+            RecordPlacement(path=path, placement=placement)
+            for path, placement in present.items()
+            if self._is_new(path, placement) and not self._was_removed(owners[path])
+        ]
+        if changes:
+            await log_failure(partial(self._store.report, NAME, NAME, *changes), "cannot record a mount or link")
+
+    async def observe_all(self) -> None:
+        """Like `observe` for all volumes, but an error is only logged."""
+        await log_failure(partial(self.observe, self._store.views.volumes), "cannot look for mounts and links")
+
+    def _is_new(self, path: str, present: Placement) -> bool:
+        recorded = self._recorded.get(path)
+        return recorded is None or (recorded != present and not recorded.is_lost(present))
+
+    def _was_removed(self, volume: VolumeState | None) -> bool:
+        if volume is None:
+            return False
+        newest = self._store.log.newest(VOLUME, volume.name)
+        return newest.status is not VolumeStatus.READY or newest.created_at != volume.created_at
+
+    def forget_volume(self, name: str) -> list[RecordPlacement]:
+        """Return the commands for the transaction that reports a volume's removal."""
+        _, *own_paths = paths_of_volume(name)
+        return [RecordPlacement(path=path, placement=None) for path in own_paths if path in self._recorded]
+
+    async def missing(self, paths: Iterable[str]) -> dict[str, Placement]:
+        """Return those of the paths whose disks are missing, with what the log expects. Raises DriverError."""
+        self._disks.check_root()
+        recorded = self._recorded
+        expected = {path: recorded[path] for path in paths if path in recorded}
+        present = await self._disks.placements(list(expected)) if expected else {}
+        return {path: placement for path, placement in expected.items() if placement.is_lost(present.get(path))}
+
+    async def require(self, paths: Iterable[str]) -> None:
+        """Check that the paths, and the data root itself, are on their disks.
+
+        Raises:
+            MissingDiskError: One is not. The error is retriable, because disks can be late.
+            DriverError: One cannot be examined.
+        """
+        for path, placement in (await self.missing(paths)).items():
+            message = self._condition(path, placement).sentence
+            raise MissingDiskError("use a disk", message, kind=ErrorKind.CONFLICT, retriable=True)
+
+    async def check_no_mounts(self, path: str, own_mount: str = "") -> None:
+        """Raise DriverError if something is mounted in a tree, other than at and below `own_mount`."""
+        for mount_point in await self._disks.mounts_in(path):
+            if not f"{mount_point}/".startswith(f"{own_mount}/"):
+                message = f"a file system is mounted at {self._data_root}/{mount_point}: unmount it first"
+                raise DriverError("remove", message, kind=ErrorKind.CONFLICT)
+
+    def root_conditions(self) -> list[Condition]:
+        """Return the condition of a data root whose path leads elsewhere now, if that is so."""
+        try:
+            self._disks.check_root()
+        except MissingDiskError as error:
+            remedy = "Mount the right disk there, and restart the engine with `systemctl restart ishmael`."
+            return [
+                Condition(
+                    kind="root", subject=self._data_root, cause=error.message, remedy=remedy, stops_containers=True
+                )
+            ]
+        return []
+
+    async def probe(self) -> list[Condition]:
+        """Record new mounts and links, and return a condition for each missing disk."""
+        try:
+            await self.observe(self._store.views.volumes)
+            missing = await self._all_missing()
+        except MissingDiskError:
+            return []  # See `root_conditions`.
+        except DriverError as error:
+            return [Condition(kind="mount", cause=error.message, remedy="Check its disk.")]
+        return [self._condition(path, placement) for path, placement in missing.items()]
+
+    async def _all_missing(self) -> dict[str, Placement]:
+        """Leave out the volumes that are being removed, because their links go before their records."""
+        missing = await self.missing(self._recorded)
+        for volume in self._store.views.volumes if missing else ():
+            if volume.status is not VolumeStatus.READY:
+                for path in paths_of_volume(volume.name)[1:]:
+                    missing.pop(path, None)
+        return {path: placement for path, placement in missing.items() if path in self._recorded}
+
+    def _condition(self, path: str, placement: Placement) -> Condition:
+        subject = f"{self._data_root}/{path}"
+        return Condition(
+            kind="mount",
+            subject=subject,
+            cause=f"the disk of {subject} is missing: it was {placement}, and is not now",
+            remedy=f"Mount the disk, or go on without it: `ishmaeld doctor --repair {shlex.quote(subject)}`.",
+            stops_containers=path in CONTAINER_FOLDERS,
+        )
+
+    async def inspect(self, ledger: Ledger) -> Sequence[Difference]:
+        """See `Inspector`."""
+        try:
+            missing = await self._all_missing()
+        except MissingDiskError:
+            raise
+        except DriverError:
+            return []  # One failed disk must not keep the engine from starting. `probe` reports it.
+        return [
+            Difference(
+                kind="disk",
+                deviation=Deviation.MISSING,
+                subject=f"{self._data_root}/{path}",
+                details=f"it was {placement}, and is not now",
+                needs_consent=True,
+            )
+            for path, placement in missing.items()
+        ]
+
+    async def repair(self, difference: Difference, ledger: Ledger) -> None:
+        """Accept that a disk is gone."""
+        path = difference.subject.removeprefix(f"{self._data_root}/")
+        await self._store.report(NAME, "drift", RecordPlacement(path=path, placement=None))

@@ -1,0 +1,220 @@
+"""Disks in the data root, which may come late or leave, and data that the log does not know."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.support.engine import Engine, run_ishmaeld
+from tests.support.guides import Guide
+from tests.support.layouts import Layout
+
+PRUNES = ("containers/prune", 'images/prune?filters={"dangling":["false"]}', 'volumes/prune?filters={"all":["true"]}')
+
+
+def started(engine: Engine) -> Engine:
+    engine.start()
+    engine.load_busybox()
+    return engine
+
+
+def refusal(engine: Engine, *arguments: str) -> str:
+    done = engine.cli(*arguments, check=False)
+    assert done.returncode, done
+    return done.stderr
+
+
+def in_volume(engine: Engine, script: str, volume: str = "db") -> str:
+    return engine.out("run", "--rm", "--network=none", "-v", f"{volume}:/v", "-w", "/v", "busybox", "sh", "-c", script)
+
+
+def conditions(engine: Engine) -> list[str]:
+    return [row["Kind"] for row in json.loads(engine.request("GET", "/health")[1])["Conditions"]]
+
+
+def doctor(engine: Engine, *options: str) -> subprocess.CompletedProcess[str]:
+    return run_ishmaeld("doctor", *engine.arguments, *options, prefix=("nsenter", f"--net=/run/netns/{engine.name}"))
+
+
+def prune_and_repair(engine: Engine) -> None:
+    for path in (*PRUNES, "build/prune?all=1", "undo/forget?all=1", "drift/repair"):
+        engine.request("POST", f"/{path}")
+
+
+def files_of(folder: Path) -> dict[Path, int]:
+    return {path: path.lstat().st_mtime_ns for path in folder.rglob("*")}
+
+
+@pytest.mark.slow
+def test_the_guide(unstarted: Engine, layout: Layout, tmp_path: Path) -> None:
+    layout.mounts.add(f"{unstarted.data_root}/volumes/db/_data")
+    with Guide("guides/other-disks.md", tmp_path, {"/mnt/fast": layout.new_folder()}) as guide:
+        guide.run(started(unstarted))
+
+
+@pytest.mark.parametrize("place", ["db", "db/_data", "db/_data/wal"])
+def test_a_disk_on_a_volume_survives_restarts_removals_and_prunes(
+    unstarted: Engine, layout: Layout, place: str
+) -> None:
+    engine = unstarted
+    engine.start()
+    engine.cli("volume", "create", "db")
+    engine.cli("volume", "create", "unused")
+    mount_point = engine.data_root / "volumes" / place
+    layout.place(mount_point, "bind")
+    (mount_point / "file").write_text("precious")
+    engine.restart()
+    assert f"a file system is mounted at {mount_point}" in refusal(engine, "volume", "rm", "-f", "db")
+    prune_and_repair(engine)
+    assert engine.out("volume", "ls", "-q") == "db"
+    assert (mount_point / "file").read_text() == "precious"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("place", ["volumes", "volumes/db/_data", "rootfs", "target of a link"])
+def test_a_container_waits_for_a_late_disk(unstarted: Engine, layout: Layout, place: str) -> None:
+    engine = started(unstarted)
+    disk = layout.new_folder()
+    mount_point = engine.data_root / place
+    if place == "target of a link":
+        mount_point = layout.new_folder()
+        (engine.data_root / "volumes").mkdir(exist_ok=True)
+        (engine.data_root / "volumes/db").symlink_to(mount_point)
+    layout.mount(disk, mount_point)
+    engine.restart()
+    options = ("--name=db", "--restart=always", "--stop-signal=KILL", "-v", "db:/v")
+    engine.cli("run", "-d", *options, "busybox", "sleep", "1000")
+    engine.cli("exec", "db", "touch", "/in-layer", "/v/in-volume")
+    engine.cli("stop", "db")
+    engine.stop()
+    layout.unmount(mount_point)
+    engine.start()
+    engine.wait_for(lambda: "is missing" in engine.json("/containers/db/json")["State"]["Error"])
+    engine.wait_for(lambda: "mount" in conditions(engine))
+    assert [outcome["difference"]["kind"] for outcome in engine.post("/drift/repair")] == ["disk"]
+    assert not list(mount_point.iterdir())
+    layout.mount(disk, mount_point)
+    engine.wait_for(lambda: engine.json("/containers/db/json")["State"]["Status"] == "running", 90)
+    engine.cli("exec", "db", "ls", "/in-layer", "/v/in-volume")
+    engine.wait_for(lambda: not conditions(engine))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("folder", ["volumes", "rootfs", "containers", "layers", "content", "snapshots"])
+def test_a_disk_that_leaves_and_returns_has_lost_nothing(unstarted: Engine, layout: Layout, folder: str) -> None:
+    disk = layout.new_folder()
+    layout.mount(disk, unstarted.data_root / folder)
+    engine = started(unstarted)
+    for name in ("db", "removed"):
+        script = "ls /mark /v/mark; touch /mark /v/mark"
+        engine.cli("run", f"--name={name}", "--network=none", "-v", f"{name}:/v", "busybox", "sh", "-c", script)
+    engine.cli("snapshot", "create", "db", "--name", "one")
+    engine.cli("rm", "removed")
+    engine.cli("volume", "rm", "removed")
+    layout.unmount(engine.data_root / folder)
+    for path in (*PRUNES[1:], "drift/repair"):
+        engine.request("POST", f"/{path}")
+    engine.restart()
+    layout.mount(disk, engine.data_root / folder)
+    assert engine.post("/drift/repair") == []
+    engine.cli("undo")
+    engine.cli("undo")
+    for name in ("db", "removed"):
+        assert engine.out("start", "-a", name).split() == ["/mark", "/v/mark"]
+
+
+def test_a_volume_whose_disk_is_missing_is_not_pruned_until_that_is_accepted(unstarted: Engine, layout: Layout) -> None:
+    volumes = unstarted.data_root / "volumes"
+    layout.place(volumes, "bind")
+    engine = unstarted
+    engine.start()
+    engine.cli("volume", "create", "db")
+    layout.unmount(volumes)
+    prune_and_repair(engine)
+    for command in ("volume rm db", "volume create new", "snapshot create db"):
+        assert f"the disk of {volumes} is missing" in refusal(engine, *command.split())
+    assert engine.out("volume", "ls", "-q") == "db"
+    assert doctor(engine, "--repair", str(volumes)).returncode == 0
+    engine.cli("volume", "rm", "db")
+
+
+@pytest.mark.parametrize("change", ["arrives", "leaves"])
+def test_nothing_is_changed_after_the_disk_of_the_data_root_has(unstarted: Engine, layout: Layout, change: str) -> None:
+    root = unstarted.data_root
+    disk = layout.new_folder()
+    layout.mount(disk, root)
+    engine = started(unstarted)
+    engine.cli("run", "--name=db", "busybox", "sh", "-c", "ls /mark; touch /mark")
+    if change == "arrives":
+        engine.stop()
+        engine.end_supervisor()
+        layout.unmount(root)
+        engine.start()
+        layout.mount(disk, root)
+    else:
+        layout.unmount(root)
+    before = files_of(root)
+    assert "until it is restarted" in refusal(engine, "pull", "127.0.0.1:1/missing")
+    prune_and_repair(engine)
+    assert "until it is restarted" in doctor(engine, "--repair").stdout
+    assert conditions(engine) == ["root"]
+    assert engine.stop() == 0
+    assert files_of(root) == before
+    if change == "leaves":
+        layout.mount(disk, root)
+    engine.start()
+    assert engine.out("start", "-a", "db") == "/mark"
+
+
+@pytest.mark.parametrize("is_running", [True, pytest.param(False, marks=pytest.mark.slow)])
+def test_unknown_data_is_deleted_only_when_it_is_named(unstarted: Engine, is_running: bool) -> None:
+    engine = unstarted
+    engine.start()
+    folders = ("containers", "kept", "rootfs", "snapshots", "volumes")
+    unknown = [engine.data_root / folder / (str(number) * 64) for number, folder in enumerate(folders)]
+    for path in unknown:
+        (path / "_data").mkdir(parents=True)
+    engine.restart()
+    prune_and_repair(engine)
+    if not is_running:
+        engine.stop()
+    assert doctor(engine, "--repair").stdout.count("deletes it for good") == len(unknown)
+    assert doctor(engine, "--repair", unknown[0].name, "mistyped").returncode == 2
+    assert all(path.exists() for path in unknown)
+    doctor(engine, "--repair", *(path.name for path in unknown[1:]))
+    assert [path for path in unknown if path.exists()] == unknown[:1]
+
+
+def test_a_removed_link_leaves_its_target_and_frees_the_name(unstarted: Engine, layout: Layout) -> None:
+    engine = started(unstarted)
+    engine.cli("volume", "create", "db")
+    link = engine.data_root / "volumes/db"
+    shutil.rmtree(link)
+    layout.place(link, "link")
+    target = link.resolve()
+    in_volume(engine, "touch file")
+    engine.cli("volume", "rm", "db")
+    engine.cli("undo")
+    assert in_volume(engine, "ls") == "file"
+    engine.cli("volume", "rm", "db")
+    engine.forget()
+    assert in_volume(engine, "ls") == ""
+    assert (target / "_data/file").exists()
+
+
+def test_a_mount_in_a_removed_container_is_reported_and_not_emptied(unstarted: Engine, layout: Layout) -> None:
+    engine = started(unstarted)
+    container = engine.out("create", "busybox")
+    disk = layout.new_folder()
+    (disk / "file").touch()
+    layout.mount(disk, engine.data_root / "containers" / container / "mounted")
+    engine.cli("rm", container)
+    engine.forget()
+    (outcome,) = engine.post("/drift/repair")
+    layout.unmount(Path(outcome["difference"]["subject"]))
+    assert "unmount it by hand" in outcome["error"]
+    assert (disk / "file").exists()
