@@ -8,7 +8,7 @@ or until it is swapped back. Snapshots that belong together change in one transa
 A folder cannot be swapped in one step. Its present files are copied to the snapshot while it is held, and the swap then
 overwrites it from the source. After a crash the folder is saved once more, and the swap is repeated. After a failure
 somebody may repair it by hand, so it is not overwritten again. It stays held until a user gives the restore up or asks
-for another one.
+for another one. The same goes for a volume that is a mount or a link, which a swap would carry away.
 """
 
 from __future__ import annotations
@@ -57,6 +57,7 @@ class SnapshotSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         limit: The volume's option `size`, or "".
         keep_for_ns: How long the engine keeps it, unless a deployment has it. None for a user's snapshot.
         identity: See `Folder`.
+        in_place: It is the restore of a volume that is overwritten like a folder, because it is a mount or a link.
     """
 
     snapshot_id: str
@@ -66,6 +67,7 @@ class SnapshotSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     keep_for_ns: int | None = None
     identity: str = ""
     project: ProjectData | None = None
+    in_place: bool = False
 
 
 class SnapshotCommand(Command, frozen=True, kw_only=True):
@@ -83,6 +85,11 @@ class CreateSnapshot(SnapshotCommand, frozen=True, kw_only=True):
     @property
     def data(self) -> Data:
         return parse_data(volume_of(self.reference), self.spec.identity)
+
+    @property
+    def is_in_place(self) -> bool:
+        """Whether, as a restore, it overwrites its data instead of being swapped with it."""
+        return self.spec.in_place or not isinstance(self.data, Volume)
 
 
 class HoldSource(SnapshotCommand, frozen=True, kw_only=True):
@@ -322,13 +329,18 @@ class SnapshotState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
         return parse_data(self.volume, self.spec.identity)
 
     @property
+    def is_in_place(self) -> bool:
+        """Whether, as a restore, it overwrites its data instead of being swapped with it."""
+        return self.spec.in_place or not isinstance(self.data, Volume)
+
+    @property
     def name(self) -> str:
         return self.reference.rpartition("@")[2]
 
     @property
     def held(self) -> Data | None:
         """The volume or folder on which no container may start now. A clone holds the volume that it copies."""
-        if self.status is S.HOLDING and isinstance(self.data, Volume):
+        if self.status is S.HOLDING and not self.is_in_place:
             return parse_data(self.spec.source)
         return self.data if self.is_stuck or self.status in (S.HOLDING, S.SWAPPING) else None
 

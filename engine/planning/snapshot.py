@@ -74,10 +74,10 @@ def failure_of_restore(state: SnapshotState) -> tuple[str, str]:
     again = f"Use `docker snapshot restore` with {state.spec.source} to try again"
     if not state.keep:
         return cause, f"{again}. To keep the {state.data.kind} as it is, remove the snapshot {state.reference}"
-    if isinstance(state.data, Folder):
+    if state.is_in_place:
         return cause, (
             f"{again}, or with {state.reference} for the former data. "
-            "To keep the folder as it is, remove one of the two"
+            f"To keep the {state.data.kind} as it is, remove one of the two"
         )
     return cause, (  # A swap can fail before or after the exchange.
         f"{again}. The former data is either in the volume or in {state.reference}. "

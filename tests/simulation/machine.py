@@ -180,6 +180,8 @@ class Machine:
         """The snapshots whose files were exchanged with those of a volume."""
         self.volumes: dict[str, bool] = {}
         """Name -> whether it is mounted."""
+        self.mounted_volumes: set[str] = set()
+        """The volumes on which an administrator has mounted a disk."""
         self.kept_volumes: set[str] = set()
         """The ids under which folders of removed volumes are kept."""
         self.file_bytes: dict[str, int] = {}

@@ -61,6 +61,14 @@ class SnapshotReader(Protocol):
         """Return whether a path of the host leads to something other than a directory."""
         ...
 
+    async def can_swap(self, volume: VolumeName) -> bool:
+        """Return False for a volume that is a mount, a link or a subvolume. `restore_folder` restores such a one.
+
+        Raises:
+            DriverError: CONFLICT if something is mounted inside its data, so that it cannot be restored at all.
+        """
+        ...
+
     async def snapshot_ids(self) -> Sequence[str]:
         """Return the ids of all snapshots that have files."""
         ...
@@ -115,11 +123,11 @@ class SnapshotFiles(SnapshotReader, Protocol):
         """Exchange the files of a new snapshot and of a volume in one step, or with `back` reverse that. Idempotent."""
         ...
 
-    async def rehearse_restore(self, snapshot_id: str, folder: Folder) -> None:
+    async def rehearse_restore(self, snapshot_id: str, folder: VolumeName | Folder) -> None:
         """Raise DriverError if the folder's file system refuses the files, owners or modes that a restore needs."""
         ...
 
-    async def restore_folder(self, snapshot_id: str, folder: Folder) -> None:
+    async def restore_folder(self, snapshot_id: str, folder: VolumeName | Folder) -> None:
         """Make a folder equal to a snapshot, in place, unless it has another identity. Repeat it after a failure."""
         ...
 

@@ -1,4 +1,4 @@
-"""The steps in which the restore of volumes differs from that of folders. `SnapshotOperations.restore` runs them."""
+"""The steps in which a restore by a swap differs from one in place. `SnapshotOperations.restore` runs them."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ class Restore(Protocol):
 
 
 @dataclass
-class VolumeRestore:
+class SwapRestore:
     """Copies the snapshots. Each copy is then swapped with its volume's files, which saves those."""
 
     reactor: SnapshotReactor
@@ -55,8 +55,8 @@ class VolumeRestore:
 
 
 @dataclass
-class FolderRestore:
-    """Saves the files of the held folders. Each folder is then overwritten from its snapshot."""
+class InPlaceRestore:
+    """Saves the files of the held folders and volumes. Each is then overwritten from its snapshot."""
 
     reactor: SnapshotReactor
     requests: Sequence[CreateSnapshot]
@@ -66,7 +66,7 @@ class FolderRestore:
 
     async def save(self, progress: Progress) -> Sizes:
         try:
-            sizes = await self.reactor.save_folders(self.requests, progress)
+            sizes = await self.reactor.save_present(self.requests, progress)
         except DriverError as error:
             remedy = "`docker snapshot restore --discard-present` restores without saving it"
             message = f"cannot save the present data: {error.message}; {remedy}"

@@ -15,6 +15,7 @@ from itertools import combinations, dropwhile
 from typing import NamedTuple, TypeVar
 
 import trio
+from msgspec.structs import replace
 
 from engine.aggregates.catalog import SNAPSHOT, VOLUME
 from engine.aggregates.container.lifecycle import Status
@@ -45,7 +46,7 @@ from engine.drivers.interfaces.volume import VolumeReader
 from engine.eventlog.store import StateStore
 from engine.lib.errors import DriverError, ErrorKind, Reason, Rejected
 from engine.lib.printable import printable
-from engine.operations.volume.restores import FolderRestore, Restore, Sizes, VolumeRestore
+from engine.operations.volume.restores import InPlaceRestore, Restore, Sizes, SwapRestore
 from engine.planning.container.status import is_stopped
 from engine.planning.snapshot import (
     check_own_files,
@@ -180,6 +181,7 @@ class SnapshotOperations:
             check_own_files(self._store.views.volumes.find(data.name))
         else:
             await self._check_same(data)
+        await self._reactor.require_disks([data])
         present = data if isinstance(data, Folder) else data.name
         async with aclosing(self._files.changes(snapshot.spec.snapshot_id, present)) as lines:
             async for chunk in lines:
@@ -238,10 +240,11 @@ class SnapshotOperations:
         store, data = self._store, [snapshot.data for snapshot in snapshots]
         existing = await self._check_restorable(snapshots, must_be_unused=stop_users is None and not may_pause)
         keep_as = keep_as or self.new_name("before-restore-", [each.name for each in data])
-        requests = [self._request(f"{s.volume}@{keep_as}", s, existing.get(s.volume, s), terms) for s in snapshots]
-        volumes = VolumeRestore(self._reactor, self._volumes, _of(Volume, requests), _of(Volume, snapshots), existing)
-        folders = FolderRestore(self._reactor, _of(Folder, requests))
-        parts: Sequence[Restore] = (volumes, folders)
+        requests = [await self._restore_request(each, keep_as, existing.get(each.volume), terms) for each in snapshots]
+        swapped = [each for each, request in zip(snapshots, requests, strict=True) if not request.is_in_place]
+        swaps = SwapRestore(self._reactor, self._volumes, _swapped(requests), swapped, existing)
+        in_place = InPlaceRestore(self._reactor, _in_place(requests))
+        parts: Sequence[Restore] = (swaps, in_place)
         sizes: dict[VolumeName, int] = {}
 
         async with self._begun(requests, cause):
@@ -252,7 +255,7 @@ class SnapshotOperations:
                 await stop_users()
             # 2. Hold the folders. A container that has started before the hold would write while its folder is saved.
             above = await self.check_folders(data, may_pause=True) if may_pause else []
-            async with self._reactor.freezer.holding(folders.requests, above, cause):
+            async with self._reactor.freezer.holding(in_place.requests, above, cause):
                 paused = {each.container_id for each in await self.check_folders(data, may_pause=may_pause)}
                 self._check_unused(data, paused)
                 # 3. Save the present data. If a snapshot or a volume was removed meanwhile, files may be missing.
@@ -262,13 +265,28 @@ class SnapshotOperations:
                 # 4. Commit. Volumes are not held before that, so a container may have started on one during step 3.
                 # Nothing is awaited between this check and the decision, which lets no other start.
                 self._check_unused(data, paused)
-                first = (*volumes.commands(store.clock.now_ns()), *terms.commands())
+                first = (*swaps.commands(store.clock.now_ns()), *terms.commands())
                 await self._swap(requests, sizes, cause, *first, keep=not terms.discards_present)
             # 5. The reactor swaps the volumes and overwrites the folders, also after a crash.
-            if stop_users is None and not folders.requests:  # A rollback takes its restore back itself.
+            if stop_users is None and not in_place.requests:  # A rollback takes its restore back itself.
                 await self._undo_failed_swaps([request.reference for request in requests], cause)
             await self._wait_for_swaps(request.reference for request in requests)
         return {volume_of(r.reference): r.reference for r in requests if store.views.snapshots.ready(r.reference)}
+
+    async def _restore_request(
+        self, snapshot: SnapshotState, keep_as: str, volume: VolumeState | None, terms: SnapshotTerms
+    ) -> CreateSnapshot:
+        """Return the command that begins a restore. `volume` is None for a folder, and for a volume that is gone."""
+        request = self._request(f"{snapshot.volume}@{keep_as}", snapshot, volume or snapshot, terms)
+        if volume is not None and await self._reactor.is_in_place(snapshot.data):
+            return replace(request, spec=replace(request.spec, in_place=True))
+        return request
+
+    async def _check_no_folder(self, name: VolumeName) -> None:
+        """Raise Rejected if the swap that fills a new volume would delete data that the log does not know."""
+        if self._store.views.volumes.get(name) is None and name in await self._volumes.list():
+            remedy = f"create the volume to use its files, or delete them with `ishmaeld doctor --repair {name}`"
+            raise Rejected(Reason.CONFLICT, f"the folder of volume {name} exists, but the volume does not: {remedy}")
 
     async def _undo_failed_swaps(self, references: Sequence[str], cause: Cause) -> None:
         """Wait for swaps. If one has failed, give all volumes their former data again, and raise DriverError."""
@@ -303,6 +321,8 @@ class SnapshotOperations:
         """Raise Rejected if a file system would refuse a part of the restore of these snapshots."""
         for snapshot in snapshots:
             try:
+                if isinstance(snapshot.data, Volume):
+                    await self._check_no_folder(snapshot.volume)
                 await self._reactor.rehearse_restore(snapshot)
             except DriverError as error:
                 raise Rejected(Reason.SYSTEM, f"cannot restore {snapshot.reference}: {error.message}") from error
@@ -312,9 +332,9 @@ class SnapshotOperations:
         store = self._store
         await self._wait_while(references, (SnapshotStatus.SWAPPING,))
         former = list(map(store.views.snapshots.find, references))
-        if folders := _of(Folder, former):
-            await self._overwrite_back(folders, cause)
-        snapshots = _of(Volume, former)
+        if overwritten := _in_place(former):
+            await self._overwrite_back(overwritten, cause)
+        snapshots = _swapped(former)
         sizes = await self._volumes.usages([snapshot.volume for snapshot in snapshots])
         self._check_unused(snapshot.data for snapshot in snapshots if not snapshot.is_swapped_back)
         commands = [
@@ -349,6 +369,7 @@ class SnapshotOperations:
         if isinstance(source, VolumeState):
             check_own_files(source)
             self._reactor.freezer.check([Volume(source.name)])
+        await self._check_no_folder(volume.name)
         limit = (volume.mount_options or {}).get("size", "")
         spec = SnapshotSpec(snapshot_id=self._store.entropy.hex_id(), source=source_name, limit=limit)
         reference = f"{volume.name}@{self.new_name('clone-', [volume.name])}"
@@ -511,8 +532,12 @@ class SnapshotOperations:
             await self._store.pump.outcome(SNAPSHOT, reference, lambda state: state.status not in statuses)
 
 
-def _of(kind: type[Data], snapshots: Iterable[_Snapshot]) -> list[_Snapshot]:
-    return [each for each in snapshots if isinstance(each.data, kind)]
+def _in_place(restores: Iterable[_Snapshot]) -> list[_Snapshot]:
+    return [each for each in restores if each.is_in_place]
+
+
+def _swapped(restores: Iterable[_Snapshot]) -> list[_Snapshot]:
+    return [each for each in restores if not each.is_in_place]
 
 
 def _in_use(data: Data, container: str) -> Rejected:

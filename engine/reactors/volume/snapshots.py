@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import nullcontext
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from contextlib import asynccontextmanager, nullcontext
 from functools import partial
 
 import trio
@@ -22,6 +22,8 @@ from engine.aggregates.snapshot import (
     SnapshotState,
     SnapshotStatus,
 )
+from engine.aggregates.values.data_root import DataFolder
+from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.values.volume.folders import Data, Folder, Volume
 from engine.aggregates.volume import VolumeState
 from engine.drivers.interfaces.snapshots import Progress, SnapshotFiles, TreeCopy
@@ -30,6 +32,7 @@ from engine.lib.concurrency.keyed_tasks import KeyedTasks
 from engine.lib.errors import DriverError
 from engine.lib.gocompat.units import binary_bytes
 from engine.planning.snapshot import unused_name
+from engine.reactors.placements import paths_of_volume
 from engine.reactors.volume.freezing import Freezer, release_sources, wait_for_snapshots
 from engine.reactors.volume.mounts import VolumeMounts
 
@@ -77,21 +80,40 @@ class SnapshotReactor:
                 previous = "" if is_for_swap else self._previous(Volume(source.name))
                 copies.append(copy._replace(source=source.name, from_snapshot_id=previous))
             elif isinstance(source, Folder):
-                copies.append(self._of_folder(spec.snapshot_id, source))
+                copies.append(self._copy_of(spec.snapshot_id, source))
             else:
                 copies.append(copy._replace(from_snapshot_id=source.spec.snapshot_id))
         freeze = None if isinstance(sources[0], SnapshotState) else partial(self.freezer.frozen, requests, cause)
-        return await self._files.copy(copies, progress, freeze)
+        touched = [request.data for request in requests]
+        touched += [Volume(source.name) for source in sources if isinstance(source, VolumeState)]
+        async with self._on_disks(touched):
+            return await self._files.copy(copies, progress, freeze)
 
-    async def save_folders(self, restores: Sequence[CreateSnapshot], progress: Progress) -> Sequence[int]:
-        """Copy the present files of held folders for their restores, and return the sizes."""
-        copies = [
-            self._of_folder(each.spec.snapshot_id, each.data) for each in restores if isinstance(each.data, Folder)
-        ]
-        return await self._files.copy(copies, progress, nullcontext) if copies else ()
+    async def save_present(self, restores: Sequence[CreateSnapshot], progress: Progress) -> Sequence[int]:
+        """Copy the present files of held data for its restores in place, and return the sizes."""
+        copies = [self._copy_of(each.spec.snapshot_id, each.data) for each in restores]
+        async with self._on_disks([each.data for each in restores]):
+            return await self._files.copy(copies, progress, nullcontext) if copies else ()
 
-    def _of_folder(self, snapshot_id: str, folder: Folder) -> TreeCopy:
-        return TreeCopy(snapshot_id, folder, self._previous(folder))
+    async def is_in_place(self, data: Data) -> bool:
+        """Return whether a restore must overwrite the data, because it cannot be swapped. Raises DriverError."""
+        await self.require_disks([data])
+        return isinstance(data, Folder) or not await self._files.can_swap(data.name)
+
+    async def require_disks(self, data: Iterable[Data]) -> None:
+        """Raise MissingDiskError if the disk of the snapshots, or that of one of the volumes, is missing."""
+        paths = (path for each in data if isinstance(each, Volume) for path in paths_of_volume(each.name))
+        await self._mounts.placements.require([DataFolder.SNAPSHOTS, *paths])
+
+    @asynccontextmanager
+    async def _on_disks(self, data: Sequence[Data]) -> AsyncIterator[None]:
+        """Require the disks after the block too, because a worker that begins late may find an empty mount point."""
+        await self.require_disks(data)
+        yield
+        await self.require_disks(data)
+
+    def _copy_of(self, snapshot_id: str, data: Data) -> TreeCopy:
+        return TreeCopy(snapshot_id, _tree_of(data), self._previous(data))
 
     def _previous(self, data: Data) -> str:
         """Return the id of the snapshot with which a new one shares unchanged files, or ""."""
@@ -105,7 +127,8 @@ class SnapshotReactor:
         """Complete requested snapshots with their directories of a tar archive. Return the files that lost rights."""
         ids = {name: request.spec.snapshot_id if request else "" for name, request in requests.items()}
         folders = [name for name, request in requests.items() if request and isinstance(request.data, Folder)]
-        sizes, demoted = await self._files.unpack(ids, archive, folders)
+        async with self._on_disks([]):
+            sizes, demoted = await self._files.unpack(ids, archive, folders)
         reports = (
             ReportSnapshotCreated(reference=request.reference, size_bytes=sizes[name])
             for name, request in requests.items()
@@ -116,8 +139,8 @@ class SnapshotReactor:
 
     async def rehearse_restore(self, snapshot: SnapshotState) -> None:
         """Raise DriverError if a restore in place would stop halfway. A swap cannot."""
-        if isinstance(snapshot.data, Folder):
-            await self._files.rehearse_restore(snapshot.spec.snapshot_id, snapshot.data)
+        if await self.is_in_place(snapshot.data):
+            await self._files.rehearse_restore(snapshot.spec.snapshot_id, _tree_of(snapshot.data))
 
     async def make_folder(self, path: str) -> Folder:
         return await self._files.make_folder(path)
@@ -135,6 +158,8 @@ class SnapshotReactor:
     async def _perform(self, state: SnapshotState, cause: Cause) -> None:
         execute = partial(self._store.log.execute, cause=cause)
         reference, snapshot_id = state.reference, state.spec.snapshot_id
+        if state.status is SnapshotStatus.SWAPPING:  # After a power cut, the restore waits for a late disk.
+            await self.require_disks([state.data])
         match state.status:
             case SnapshotStatus.COPYING | SnapshotStatus.HOLDING if snapshot_id in self._of_earlier_engine:
                 await self._files.discard(snapshot_id)  # First, because the log may need the space.
@@ -144,8 +169,8 @@ class SnapshotReactor:
                     if other.paused:
                         await self._store.pump.outcome(SNAPSHOT, other.reference, _is_not_swapping)
                 await release_sources(self._store, [reference], cause)
-            case SnapshotStatus.SWAPPING if isinstance(state.data, Folder):
-                await self._restore_folder(state, state.data, cause)
+            case SnapshotStatus.SWAPPING if state.is_in_place:
+                await self._restore_in_place(state, cause)
             case SnapshotStatus.SWAPPING:
                 await self._store.report_with_retry(NAME, cause.correlation, await self._swap(state))
             case SnapshotStatus.REMOVING:
@@ -167,13 +192,15 @@ class SnapshotReactor:
             else:
                 return ReportSnapshotSwapped(reference=state.reference)
 
-    async def _restore_folder(self, state: SnapshotState, folder: Folder, cause: Cause) -> None:
+    async def _restore_in_place(self, state: SnapshotState, cause: Cause) -> None:
         log = self._store.log
         is_resumed = state.spec.snapshot_id in self._of_earlier_engine
-        error_text = await self._save_again(state, folder, cause) if is_resumed and state.keep else ""
+        error_text = await self._save_again(state, cause) if is_resumed and state.keep else ""
         if not error_text:
             try:
-                await self._files.restore_folder(log.state(SNAPSHOT, state.spec.source).spec.snapshot_id, folder)
+                source = log.state(SNAPSHOT, state.spec.source)
+                async with self._on_disks([state.data]):
+                    await self._files.restore_folder(source.spec.snapshot_id, _tree_of(state.data))
             except DriverError as error:
                 error_text = error.message
         if error_text:
@@ -183,14 +210,14 @@ class SnapshotReactor:
         else:
             await log.execute(ReportSnapshotSwapped(reference=state.reference), cause=cause)
 
-    async def _save_again(self, restore: SnapshotState, folder: Folder, cause: Cause) -> str:
-        """Take a snapshot of a half-restored folder, which the host may have changed since. Return the error or ""."""
+    async def _save_again(self, restore: SnapshotState, cause: Cause) -> str:
+        """Take a snapshot of half-restored data, which the host may have changed since. Return the error or ""."""
         store = self._store
         taken = {state.reference for state in store.views.snapshots}
         reference = unused_name(restore.reference + RESUMED, taken.__contains__)
-        spec = replace(restore.spec, snapshot_id=store.entropy.hex_id(), source=folder.name)
+        spec = replace(restore.spec, snapshot_id=store.entropy.hex_id(), source=restore.volume)
         request = CreateSnapshot(reference=reference, at=store.clock.now_ns(), spec=spec)
-        copy = TreeCopy(spec.snapshot_id, folder, restore.spec.snapshot_id)
+        copy = TreeCopy(spec.snapshot_id, _tree_of(restore.data), restore.spec.snapshot_id)
         await store.log.execute(request, cause=cause)
         try:
             (size_bytes,) = await self._files.copy([copy], Progress(), nullcontext)
@@ -203,6 +230,10 @@ class SnapshotReactor:
         return ""
 
 
+def _tree_of(data: Data) -> VolumeName | Folder:
+    return data if isinstance(data, Folder) else data.name
+
+
 def _step_of(state: SnapshotState) -> tuple[str, SnapshotStatus, bool, bool]:
     return state.spec.snapshot_id, state.status, state.is_swapped_back, state.awaits_release
 
@@ -213,7 +244,7 @@ def _is_not_swapping(state: SnapshotState) -> bool:
 
 def _may_share(state: SnapshotState) -> bool:
     """Return whether a snapshot is a copy of its own volume or folder, and so is never swapped with a volume."""
-    return isinstance(state.data, Folder) or state.spec.source == state.volume
+    return state.is_in_place or state.spec.source == state.volume
 
 
 def _reads(reader: SnapshotState, state: SnapshotState) -> bool:

@@ -9,9 +9,10 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.audit import settled_without_leaks
 from tests.support.engine import Engine, run_ishmaeld
 from tests.support.guides import Guide
-from tests.support.layouts import Layout
+from tests.support.layouts import FOLDERS, Layout, entries
 
 PRUNES = ("containers/prune", 'images/prune?filters={"dangling":["false"]}', 'volumes/prune?filters={"all":["true"]}')
 
@@ -123,6 +124,7 @@ def test_a_disk_that_leaves_and_returns_has_lost_nothing(unstarted: Engine, layo
     assert engine.post("/drift/repair") == []
     engine.cli("undo")
     engine.cli("undo")
+    engine.cli("snapshot", "restore", "db@one")
     for name in ("db", "removed"):
         assert engine.out("start", "-a", name).split() == ["/mark", "/v/mark"]
 
@@ -218,3 +220,68 @@ def test_a_mount_in_a_removed_container_is_reported_and_not_emptied(unstarted: E
     layout.unmount(Path(outcome["difference"]["subject"]))
     assert "unmount it by hand" in outcome["error"]
     assert (disk / "file").exists()
+
+
+@pytest.mark.parametrize(
+    ("place", "kind"), [("db/_data", "bind"), ("db/_data", "link"), ("db", "bind"), ("db", "link")]
+)
+def test_a_mount_or_link_is_restored_in_place(unstarted: Engine, layout: Layout, place: str, kind: str) -> None:
+    engine = unstarted
+    engine.start()
+    data = Path(engine.post("/volumes/create", {"Name": "db"})["Mountpoint"])
+    path = engine.data_root / "volumes" / place
+    shutil.rmtree(path)
+    layout.place(path, kind)
+    data.mkdir(exist_ok=True)
+    inode = data.stat().st_ino
+    (data / "file").write_text("old")
+    engine.cli("snapshot", "create", "db", "--name", "one")
+    (data / "file").write_text("new")
+    engine.cli("snapshot", "restore", "db@one")
+    assert (data / "file").read_text() == "old"
+    (saved,) = (row["Name"] for row in engine.json("/snapshots") if row["Name"] != "one")
+    engine.cli("snapshot", "restore", f"db@{saved}")
+    for row in engine.json("/snapshots"):
+        engine.request("DELETE", f"/snapshots/db@{row['Name']}")
+    assert entries(engine.data_root, "snapshots") == []
+    assert (data.stat().st_ino, (data / "file").read_text()) == (inode, "new")
+
+
+def test_a_restore_takes_neither_an_inner_mount_nor_an_unknown_folder(unstarted: Engine, layout: Layout) -> None:
+    engine = unstarted
+    engine.start()
+    data = Path(engine.post("/volumes/create", {"Name": "db"})["Mountpoint"])
+    engine.cli("snapshot", "create", "db", "--name", "one")
+    layout.place(data / "wal", "bind")
+    assert f"mounted at {data}/wal" in refusal(engine, "snapshot", "restore", "db@one")
+    layout.unmount(data / "wal")
+    engine.cli("volume", "rm", "db")
+    (data / "unknown").mkdir(parents=True)
+    for command in ("snapshot restore db@one", "volume create -o from=db@one db"):
+        assert "the folder of volume db exists" in refusal(engine, *command.split())
+    assert (data / "unknown").exists()
+
+
+@pytest.mark.parametrize("kind", ["bind", pytest.param("link to a disk", marks=pytest.mark.slow)])
+def test_every_folder_can_be_elsewhere(unstarted: Engine, layout: Layout, kind: str, tmp_path: Path) -> None:
+    """A sample of what ISHMAEL_LAYOUT does for all tests."""
+    layout.arrange(dict.fromkeys(FOLDERS, kind))
+    engine = started(unstarted)
+    (tmp_path / "Dockerfile").write_text("FROM busybox\nRUN --mount=type=cache,target=/cache touch /built\n")
+    engine.cli("build", "--network=none", "-t", "built", str(tmp_path))
+    engine.post("/build/prune?all=1")
+    engine.cli("run", "--name=db", "--network=none", "-v", "db:/v", "built", "cp", "/built", "/v")
+    engine.cli("commit", "db", "committed")
+    engine.cli("snapshot", "create", "db", "--name", "one")
+    in_volume(engine, "rm built")
+    engine.cli("snapshot", "restore", "db@one")
+    engine.cli("volume", "create", "-o", "from=db", "clone")
+    engine.cli("volume", "rm", "clone")
+    engine.restart()
+    engine.cli("undo")
+    assert in_volume(engine, "ls", "clone") == "built"
+    prune_and_repair(engine)
+    assert engine.out("volume", "ls", "-q") == ""
+    assert engine.json("/drift") == []
+    settled_without_leaks(engine)
+    assert layout.damage() == []

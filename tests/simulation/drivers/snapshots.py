@@ -66,25 +66,30 @@ class SimulatedSnapshotFiles(Part):
     async def is_file(self, path: str) -> bool:
         return False
 
+    async def can_swap(self, volume: VolumeName) -> bool:
+        return volume not in self.machine.mounted_volumes
+
     async def snapshot_ids(self) -> Sequence[str]:
         return sorted(self.machine.snapshots)
 
     async def real_path(self, path: str) -> str:
         return path
 
-    async def rehearse_restore(self, snapshot_id: str, folder: Folder) -> None:
+    async def rehearse_restore(self, snapshot_id: str, folder: VolumeName | Folder) -> None:
         await self.perform("rehearse restore", lambda: self._require(snapshot_id))
 
-    async def restore_folder(self, snapshot_id: str, folder: Folder) -> None:
+    async def restore_folder(self, snapshot_id: str, folder: VolumeName | Folder) -> None:
+        name = folder.name if isinstance(folder, Folder) else folder
+
         def overwrite() -> None:
             self._require(snapshot_id)
-            if self.machine.folder_identities.get(folder.name, "1") != folder.identity:
+            if isinstance(folder, Folder) and self.machine.folder_identities.get(name, "1") != folder.identity:
                 raise DriverError("restore folder", "the folder was replaced by another one", kind=ErrorKind.INVALID)
             if self.machine.failing_restores:
                 self.machine.failing_restores -= 1
-                self.machine.file_bytes[folder.name] = HALF_RESTORED
+                self.machine.file_bytes[name] = HALF_RESTORED
                 raise DriverError("restore folder", "operation not permitted")
-            self.machine.file_bytes[folder.name] = self.machine.file_bytes.get(snapshot_id, 0)
+            self.machine.file_bytes[name] = self.machine.file_bytes.get(snapshot_id, 0)
 
         await self.perform("restore folder", overwrite)
 

@@ -1,7 +1,8 @@
 """Implements `SnapshotFiles`: `<data-root>/snapshots/<id>/_data`.
 
 A snapshot's folder has the layout of a volume's, so that the two can be exchanged. A link `origin` in it has the id for
-which it was made. It moves with the folder, and so tells whether the exchange has happened.
+which it was made. It moves with the folder, and so tells whether the exchange has happened. If `volumes` is on
+another file system, the copies for an exchange are made and stay there, in `volumes/.snapshots`.
 
 Snapshots that are never exchanged share unchanged files as hard links. Only they have a file `versions`, which lists
 the originals that their files equal.
@@ -31,9 +32,10 @@ from engine.drivers.linux import libc
 from engine.drivers.linux.host import user_paths
 from engine.drivers.linux.sandbox.launcher import PIPE, Call, checked
 from engine.drivers.linux.sandbox.trees import Bind, Mounted, encode_id_map
+from engine.drivers.linux.storage.disks import mounts_in
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.measuring import tree_sizes
-from engine.drivers.linux.storage.paths import DataRootLayout, stored_ids
+from engine.drivers.linux.storage.paths import DataRootLayout, can_rename, stored_ids
 from engine.drivers.linux.storage.tasks.fields import FolderFields, RevertFields, SharingFields
 from engine.drivers.linux.storage.workers import (
     ARCHIVE_VOLUME,
@@ -76,14 +78,14 @@ class LinuxSnapshotFiles:
         other_roots: Sequence[str] = (),
         folder_bytes_max: int = FOLDER_SNAPSHOT_BYTES_MAX,
     ) -> None:
-        self._roots = (layout.data_root, *other_roots)
+        self._roots = (layout.data_root, *other_roots, *(f"{layout.data_root}/{folder}" for folder in DataFolder))
         self._folder_bytes_max = folder_bytes_max
         self._layout = layout
         self._workers = workers
         self._id_map = id_map
         self._owner = (0, 0) if id_map is None else id_map.root
         self._snapshots = f"{layout.data_root}/snapshots"
-        self._volumes = f"{layout.data_root}/volumes"
+        self._volumes = layout.volumes
         self._syncing = trio.CapacityLimiter(2)
 
     async def find_folder(self, path: str) -> Folder:
@@ -97,15 +99,14 @@ class LinuxSnapshotFiles:
     async def copy_sizes(self, sources: Sequence[Data]) -> Mapping[Data, int]:
         paths = {data.name: self._tree(data if isinstance(data, Folder) else data.name).source for data in sources}
         with as_driver_error("measure data"):
+            self._layout.check_root()
             await on_disk(os.makedirs, self._snapshots, 0o700, exist_ok=True)
-            if await on_disk(lambda: self._has_reflinks):
+            if await on_disk(_has_reflinks, self._snapshots):
                 device = (await on_disk(os.stat, self._snapshots)).st_dev
-                folders = (data.name for data in sources if isinstance(data, Folder))
-                paths = {
-                    p: p
-                    for p in folders
-                    if (await user_paths.access(p, functools.partial(os.stat, p))).st_dev != device
-                }
+                for name, path in list(paths.items()):
+                    with contextlib.suppress(FileNotFoundError):  # A volume gets its directory at its first use.
+                        if (await user_paths.access(path, functools.partial(os.stat, path))).st_dev == device:
+                            del paths[name]
         sizes = await tree_sizes(self._workers, paths, allocated=True)
         return {data: sizes[data.name] for data in sources if data.name in sizes}
 
@@ -113,6 +114,11 @@ class LinuxSnapshotFiles:
         with as_driver_error("cannot examine a bind"):
             status = await user_paths.access(path, functools.partial(os.stat, path))
         return not stat.S_ISDIR(status.st_mode)
+
+    async def can_swap(self, volume: VolumeName) -> bool:
+        folder = f"{self._volumes}/{volume}"
+        with as_driver_error("examine volume"):
+            return await user_paths.access(f"{folder}/_data", functools.partial(_can_swap, folder))
 
     async def snapshot_ids(self) -> Sequence[str]:
         with as_driver_error("list snapshots"):
@@ -128,17 +134,21 @@ class LinuxSnapshotFiles:
         def on_found(found: dict[str, Any]) -> None:
             progress.total_bytes = checked(found.get("total_bytes"), int)
 
+        place = self._snapshots
+        if any(copy.is_for_swap for copy in copies):
+            with as_driver_error("create snapshot"):
+                place = await on_disk(self._layout.reachable, DataFolder.SNAPSHOTS, self._volumes)
         async with contextlib.AsyncExitStack() as stack:
             targets = [
-                await stack.enter_async_context(self._new(copy.snapshot_id, copy.limit_bytes)) for copy in copies
+                await stack.enter_async_context(self._new(place, copy.snapshot_id, copy.limit_bytes)) for copy in copies
             ]
             with as_driver_error("create snapshot"):
-                disk = os.statvfs(self._snapshots)
+                disk = os.statvfs(place)
                 call = COPY_VOLUMES(
                     trees=await on_disk(list, map(self._trees, copies, targets)),
                     is_live=freeze is not None,
                     room_bytes=max(0, disk.f_bavail * disk.f_frsize - RESERVE_BYTES),
-                    has_reflinks=await on_disk(lambda: self._has_reflinks),
+                    has_reflinks=await on_disk(_has_reflinks, place),
                 )
             async with self._workers.limiter, self._workers.start(call, stdin=PIPE) as worker:
                 if freeze is not None:
@@ -155,7 +165,7 @@ class LinuxSnapshotFiles:
         async with contextlib.AsyncExitStack() as stack:
             trees: dict[str, Mounted | None] = dict.fromkeys(snapshot_ids)
             for name in filter(snapshot_ids.get, snapshot_ids):
-                path = await stack.enter_async_context(self._new(snapshot_ids[name]))
+                path = await stack.enter_async_context(self._new(self._snapshots, snapshot_ids[name]))
                 trees[name] = Bind(path, writable=True, id_map=encode_id_map(self._id_map))
             call = UNPACK_VOLUME(trees=trees, folders=list(folders), reserve_bytes=RESERVE_BYTES)
             async with self._workers.start(call, stdin=PIPE) as worker:
@@ -172,12 +182,15 @@ class LinuxSnapshotFiles:
     def changes(self, snapshot_id: str, present: VolumeName | Folder) -> AsyncGenerator[bytes, None]:
         return self._output_of(COMPARE_SNAPSHOT(**self._comparison(snapshot_id, present)))
 
-    async def rehearse_restore(self, snapshot_id: str, folder: Folder) -> None:
+    async def rehearse_restore(self, snapshot_id: str, folder: VolumeName | Folder) -> None:
         async with self._workers.limiter:
             await self._workers.run(REHEARSE_RESTORE(**self._comparison(snapshot_id, folder, writable=True)))
 
-    async def restore_folder(self, snapshot_id: str, folder: Folder) -> None:
-        if await self.find_folder(folder.name) != folder:  # After a crash, much can have changed since the request.
+    async def restore_folder(self, snapshot_id: str, folder: VolumeName | Folder) -> None:
+        # After a crash, much can have changed since the request.
+        if not isinstance(folder, Folder):
+            await self.can_swap(folder)  # It refuses mounts inside the volume.
+        elif await self.find_folder(folder.name) != folder:
             raise DriverError("restore folder", "the folder was replaced by another one", kind=ErrorKind.INVALID)
         async with self._workers.limiter:
             await self._workers.run(RESTORE_FOLDER(**self._comparison(snapshot_id, folder, writable=True)))
@@ -185,31 +198,34 @@ class LinuxSnapshotFiles:
     async def swap(self, snapshot_id: str, volume: VolumeName, *, back: bool = False) -> None:
         with as_driver_error("restore volume"):
             await on_disk(self._swap, snapshot_id, f"{self._volumes}/{volume}", back=back)
-            await self._sync(self._volumes, self._snapshots)
+            await self._sync(self._volumes, os.path.dirname(self._folder(snapshot_id)))
 
     def _swap(self, snapshot_id: str, volume_folder: str, *, back: bool) -> None:
         is_swapped = _origin_of(volume_folder) == snapshot_id
         if is_swapped == back:
             if _VERSIONS in os.listdir(self._folder(snapshot_id)):  # A container would write to other snapshots.
                 raise DriverError("restore volume", "the copy may share files with a snapshot", kind=ErrorKind.INVALID)
+            if not _can_swap(volume_folder):
+                raise DriverError("restore volume", "the volume is a mount or a link now", kind=ErrorKind.CONFLICT)
             make_directories(self._layout.data_root, volume_folder, self._owner, 0)
             libc.exchange(self._folder(snapshot_id), volume_folder)
 
     async def discard(self, snapshot_id: str) -> None:
         with as_driver_error("remove snapshot"), contextlib.suppress(FileNotFoundError):
-            await on_disk(self._layout.discard, self._folder(snapshot_id))
-            await self._sync(self._snapshots)
+            folder = self._folder(snapshot_id)
+            await on_disk(self._layout.discard, folder)
+            await self._sync(os.path.dirname(folder))
 
     @contextlib.asynccontextmanager
-    async def _new(self, snapshot_id: str, limit_bytes: int = 0) -> AsyncIterator[str]:
-        """Create a snapshot's folder, and yield the directory for its files.
+    async def _new(self, place: str, snapshot_id: str, limit_bytes: int = 0) -> AsyncIterator[str]:
+        """Create a snapshot's folder in `place`, and yield the directory for its files.
 
         After a failure it is discarded at once, because the log may need the space to record that.
         """
-        folder = self._folder(snapshot_id)
+        folder = f"{place}/{snapshot_id}"
         try:
             with as_driver_error("create snapshot"):
-                await on_disk(os.makedirs, self._snapshots, 0o700, exist_ok=True)
+                await on_disk(os.makedirs, place, 0o700, exist_ok=True)
                 await on_disk(make_directories, self._layout.data_root, folder, self._owner, limit_bytes)
                 await on_disk(os.symlink, snapshot_id, f"{folder}/{_ORIGIN}")
             yield f"{folder}/_data"
@@ -258,7 +274,7 @@ class LinuxSnapshotFiles:
     def _tree(self, source: VolumeName | Folder, *, writable: bool = False) -> Bind:
         if isinstance(source, Folder):
             return Bind(source.name, writable=writable, follow_links=False, exact_source=True, recursive=False)
-        return Bind(f"{self._volumes}/{source}/_data", follow_links=False)
+        return Bind(f"{self._volumes}/{source}/_data", writable=writable, follow_links=False)
 
     def _files(self, snapshot_id: str, shared_parent: str = "") -> Bind:
         path = f"{self._folder(snapshot_id)}/_data"
@@ -269,25 +285,34 @@ class LinuxSnapshotFiles:
 
     def _folder(self, snapshot_id: str) -> str:
         assert snapshot_id.isalnum(), "the engine generates these ids"
-        return f"{self._snapshots}/{snapshot_id}"
-
-    @functools.cached_property
-    def _has_reflinks(self) -> bool:
-        with (
-            tempfile.TemporaryFile(dir=self._snapshots) as first,
-            tempfile.TemporaryFile(dir=self._snapshots) as second,
-        ):
-            try:
-                fcntl.ioctl(second, _FICLONE, first.fileno())
-            except OSError as error:
-                if error.errno == errno.ENOSPC:
-                    raise
-                return False
-        return True
+        return self._layout.volume_copy(DataFolder.SNAPSHOTS, snapshot_id)
 
     async def _sync(self, *directories: str) -> None:
         for directory in directories:
             await trio.to_thread.run_sync(sync_path, directory, limiter=self._syncing)
+
+
+def _can_swap(volume_folder: str) -> bool:
+    data = f"{volume_folder}/_data"
+    real_data = os.path.realpath(data)
+    for mount_point in mounts_in(real_data):
+        if mount_point != real_data:
+            message = f"another file system is mounted at {mount_point}: unmount it first"
+            raise DriverError("restore volume", message, kind=ErrorKind.CONFLICT)
+    if os.path.islink(volume_folder) or os.path.islink(data) or mounts_in(volume_folder):
+        return False
+    return can_rename(os.path.dirname(volume_folder), data)
+
+
+def _has_reflinks(directory: str) -> bool:
+    with tempfile.TemporaryFile(dir=directory) as first, tempfile.TemporaryFile(dir=directory) as second:
+        try:
+            fcntl.ioctl(second, _FICLONE, first.fileno())
+        except OSError as error:
+            if error.errno == errno.ENOSPC:
+                raise
+            return False
+    return True
 
 
 def _origin_of(folder: str) -> str:

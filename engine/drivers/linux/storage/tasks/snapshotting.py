@@ -100,7 +100,8 @@ def _free_bytes(directory: str) -> int:
 
 def restore_folder(fields: RevertFields[str]) -> None:
     """Make a folder equal to its snapshot, and sync it."""
-    _check_identity(fields["present"], fields["identity"])
+    if fields["identity"]:  # A volume has none.
+        _check_identity(fields["present"], fields["identity"])
     with ExitStack() as files:
         Reversion(fields["snapshot"], fields["present"], _read_versions(files, fields["versions"])).final_pass()
     libc.syncfs(fields["present"])
@@ -108,7 +109,8 @@ def restore_folder(fields: RevertFields[str]) -> None:
 
 def rehearse_restore(fields: RevertFields[str]) -> None:
     """Fail if the file system would refuse what `restore_folder` does."""
-    _check_identity(fields["present"], fields["identity"])
+    if fields["identity"]:  # A volume has none.
+        _check_identity(fields["present"], fields["identity"])
     rehearse(fields["snapshot"], fields["present"])
 
 
