@@ -167,7 +167,7 @@ class Reactors:
         self.plugins = PluginReactor(
             store, plugin_drivers(drivers), config, host, self.images.enforcer, self.parts.specs
         )
-        self._kept_files = KeptFileReactor(store, drivers.kept_files, self.parts.storage, self.images)
+        self._kept_files = KeptFileReactor(store, drivers.kept_files, self.parts.storage, self.images, self.placements)
 
     def _create_operations(self, nursery: trio.Nursery, adjuster: ContainerAdjuster) -> None:
         """Create the operations that the API shares with the workflows and the swarm."""
@@ -258,9 +258,7 @@ class Reactors:
         )
         self.disk_alarm = DiskAlarm(store, config, watch, self._reclaimer, self.sizes)
         self.volume_sizes = VolumeSizeWatch(store.views, self.retention, watch, drivers.volumes)
-        self._undo_workflow = UndoWorkflow(
-            store, settings, self._kept_files, drivers.kept_files, watch, self.deployments, booted
-        )
+        self._undo_workflow = UndoWorkflow(store, settings, self._kept_files, watch, self.deployments, booted)
         undo, snapshots = self.undo_operations, self.snapshot_operations
         self.rollbacks = RollbackOperations(
             store, self.deployments, undo, snapshots, self.images.enforcer, self.retention, self.host_checks

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any
 
 import trio
@@ -22,6 +23,7 @@ from engine.aggregates.kept import (
     ReportKeptSize,
 )
 from engine.aggregates.network.network import NetworkStatus
+from engine.aggregates.values.data_root import DataFolder
 from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.volume import VolumeStatus
 from engine.drivers.interfaces.kept import KeptFiles
@@ -36,6 +38,7 @@ from engine.planning.undo import limits
 from engine.reactors.container.files.storage import ContainerStorage
 from engine.reactors.image.reactor import ImageReactor
 from engine.reactors.key_erasure import keys_in_use
+from engine.reactors.placements import Placements, folders_of_kept
 
 logger = logging.getLogger("ishmael.reactors")
 NAME = "undo"
@@ -58,7 +61,15 @@ class KeptFileReactor:
         files_lock: Held while files are deleted, which on a full disk happens before that is in the log.
     """
 
-    def __init__(self, store: StateStore, files: KeptFiles, storage: ContainerStorage, images: ImageReactor) -> None:
+    def __init__(
+        self,
+        store: StateStore,
+        files: KeptFiles,
+        storage: ContainerStorage,
+        images: ImageReactor,
+        placements: Placements,
+    ) -> None:
+        self._placements = placements
         self._store = store
         self._files = files
         self._storage = storage
@@ -82,6 +93,19 @@ class KeptFileReactor:
         self._changed.notify()
         if isinstance(recorded.event, KeptDiscardRequested):
             self._discard_requested.notify()
+
+    async def disk(self, folder: DataFolder) -> DiskSpace:
+        """Return the space of a folder's file system. Raises DriverError, also if its disk is missing."""
+        await self._placements.require([folder])
+        return await self._files.poll_disk(folder)
+
+    async def disks(self) -> limits.Disks:
+        """Return the file systems of kept files. Those that are missing or fail are left out, and so lose nothing."""
+        disks = {}
+        for kind, folder in limits.FOLDERS.items():
+            with suppress(DriverError):
+                disks[kind] = await self.disk(folder)
+        return disks
 
     async def empty_trash(self) -> DiskSpace:
         """Delete what is in the trash, as far as that is possible, and return the disk's space afterwards."""
@@ -183,6 +207,7 @@ class KeptFileReactor:
             return
         containers = {ContainerID(r.removed.key): r.kept_id for r in records if r.removed.container is not None}
         volumes = [record.kept_id for record in records if record.removed.volume is not None]
+        await self._placements.require(folders_of_kept(records))  # They would count as empty.
         usages = await self._files.usages(list(containers), volumes)
         reports = [
             ReportKeptSize(kept_id=kept_id, size=usages[owner].size, is_empty=usages[owner].is_empty)

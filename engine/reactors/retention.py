@@ -8,11 +8,13 @@ from msgspec.structs import replace
 
 from engine.aggregates.decider import Cause
 from engine.aggregates.kept import ObjectKind
+from engine.aggregates.values.data_root import DataFolder
 from engine.aggregates.values.ids import KeptID
 from engine.config.daemon import DaemonConfig
 from engine.config.disk import limit_bytes
 from engine.config.undo import MIN_FREE
 from engine.drivers.interfaces.kept import KeptReader
+from engine.drivers.interfaces.storage import DiskSpace
 from engine.eventlog.store import StateStore
 from engine.lib.errors import DriverError
 from engine.planning.rollback.targets import ObjectKey, protected_objects
@@ -36,9 +38,13 @@ class RetentionPolicy:
         self.config = config.undo
         self.min_free = config.undo.min_free or config.disk.keep_free or MIN_FREE
 
+    async def disk_of_volumes(self) -> DiskSpace:
+        """Return the file system on which removed volumes are kept. Raises DriverError."""
+        return await self._files.poll_disk(DataFolder.VOLUMES)
+
     async def max_bytes(self) -> int:
-        """Return how much space all kept files may take. Raises DriverError."""
-        return limit_bytes(self.config.max_size, (await self._files.disk()).total)
+        """Return how much space the kept files on the disk of the volumes may take. Raises DriverError."""
+        return limit_bytes(self.config.max_size, (await self.disk_of_volumes()).total)
 
     async def terms_for(self, cause: Cause, removed: ObjectKey | None = None) -> keeping.Terms | None:
         """Return the terms for one object; None if undo is turned off, or if an orchestrator removes it.
@@ -49,7 +55,7 @@ class RetentionPolicy:
         if self.config.enabled and program_of(cause.actor) not in keeping.ORCHESTRATORS:
             no_room = no_room_for_images = ""
             with suppress(DriverError):  # The undo workflow applies the limits in any case.
-                disk = await self._files.disk()
+                disk = await self._files.disk(limits.FOLDERS.get(removed[0]) if removed else None)
                 no_room = limits.no_room(self.min_free, disk)
                 no_room_for_images = limits.no_room(self.config.min_free_for_images, disk)
             terms = replace(self.unconditional_terms(cause), no_room=no_room, no_room_for_images=no_room_for_images)

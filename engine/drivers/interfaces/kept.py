@@ -37,7 +37,14 @@ class KeptReader(Protocol):
         ...
 
     async def disk(self, folder: DataFolder | None = None) -> DiskSpace:
-        """Return the space of the data root or one of its folders. As in `df`, root's reserve does not count."""
+        """Return the space of the data root or one of its folders. As in `df`, root's reserve does not count.
+
+        It lets no other task run, because a removal calls it between its checks and its commit.
+        """
+        ...
+
+    async def poll_disk(self, folder: DataFolder) -> DiskSpace:
+        """Like `disk`, for regular readings: a share that does not answer holds up only the caller."""
         ...
 
 

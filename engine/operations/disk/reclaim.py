@@ -14,6 +14,7 @@ from engine.aggregates.decider import Cause, Command
 from engine.aggregates.image.image import ImageStatus, RemoveImage
 from engine.aggregates.kept import DiscardKept
 from engine.aggregates.system.disk import REACTOR, DiscardOutput, FreeingStep, ReportFreed
+from engine.aggregates.values.data_root import DataFolder
 from engine.aggregates.values.protection import is_protected
 from engine.config.disk import DiskConfig, limit_bytes
 from engine.drivers.interfaces.storage import DiskSpace
@@ -38,6 +39,12 @@ SETTLE_S_MAX = 35.0
 RETRY_S = 10.0
 REFILLED_STEPS = frozenset((FreeingStep.BUILD_CACHE, FreeingStep.ROTATED_OUTPUT))
 """These steps may find a little every time. So after one has freed less than was missing, the later ones get a turn."""
+STEP_FOLDERS = {
+    FreeingStep.BUILD_CACHE: (DataFolder.BUILDS,),
+    FreeingStep.ROTATED_OUTPUT: (DataFolder.CONTAINERS,),
+    FreeingStep.UNUSED_IMAGES: (DataFolder.CONTENT, DataFolder.LAYERS),
+}
+"""Where a step frees space. It is left out if that is on other disks."""
 
 
 class Freed(NamedTuple):
@@ -158,12 +165,18 @@ class SpaceReclaimer:
         """Take one step. Return None if it fails, because the later ones must still get their turn."""
         try:
             with trio.fail_after(STEP_S_MAX):
+                if step in STEP_FOLDERS and await self._is_elsewhere(STEP_FOLDERS[step]):
+                    return Freed()
                 return await self._steps[step](needed_bytes, cause)
         except (DriverError, Rejected) as error:
             logger.warning("cannot free space (%s): %s", step.value, error.message)
         except trio.TooSlowError:
             logger.warning("cannot free space (%s): it takes more than %g s", step.value, STEP_S_MAX)
         return None
+
+    async def _is_elsewhere(self, folders: Sequence[DataFolder]) -> bool:
+        """Return whether none of the folders is on the disk of the data root."""
+        return all([(await self._kept_files.disk(folder)).file_system for folder in folders])
 
     async def _record(self, command: Command, cause: Cause) -> None:
         """Append an event if the log has room. Space is freed either way."""
@@ -174,7 +187,8 @@ class SpaceReclaimer:
 
     async def _discard_kept(self, needed_bytes: int, _cause: Cause, *, only_replaceable: bool) -> Freed:
         views = self._store.views
-        records = evictable(views)
+        disks = await self._kept_files.disks()
+        records = limits.on_file_system(evictable(views), disks, "")
         sizes = limits.sizes_of(views.kept.listed(), views.images)
         candidates = [
             record for record in limits.eviction_order(records) if limits.is_replaceable(record) or not only_replaceable

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from functools import partial
 
 import trio
@@ -12,6 +13,7 @@ from engine.drivers.interfaces.storage import DiskSpace
 from engine.drivers.interfaces.volume import VolumeReader
 from engine.lib.concurrency.bulkhead import run_forever
 from engine.lib.concurrency.keyed_tasks import log_failure
+from engine.lib.errors import DriverError
 from engine.operations.disk.alarm import PAUSE_FACTOR, PAUSE_S_MIN
 from engine.operations.disk.watch import DiskWatch
 from engine.planning.undo.forecast import endangered_volumes, unkept_volume_warnings
@@ -36,13 +38,16 @@ class VolumeSizeWatch:
         self._min_free = retention.min_free
         self._volumes = volumes
         self._watch = watch
+        self._retention = retention
+        self._own_disk: DiskSpace | None = None
+        """The latest reading of the volumes' file system, if that is not the data root's."""
         self._sizes: Mapping[tuple[str, int], int] = {}
         """Bytes by a volume's name and time of creation, which an undo preserves."""
         self._margin_bytes = 0.0
 
     def warnings(self) -> Iterator[str]:
         """Yield the sentences for `docker info`, from memory."""
-        if self._config.enabled and (disk := self._watch.disk) is not None:
+        if self._config.enabled and (disk := self._own_disk or self._watch.disk) is not None:
             volumes = endangered_volumes(self._views)
             sizes = {state.name: self._sizes.get((state.name, state.created_at), 0) for state in volumes}
             yield from unkept_volume_warnings(volumes, sizes, self._config.max_size, self._min_free, disk)
@@ -57,14 +62,21 @@ class VolumeSizeWatch:
     async def _measure_forever(self) -> None:
         if len(self._views.volumes):
             await trio.sleep(START_DELAY_S)
-        disk = await self._watch.next_reading()
+        disk = await self._next_reading()
         while True:
             began = trio.current_time()
             await log_failure(partial(self._measure, disk), "cannot measure volumes")
             next_at = began + max(PAUSE_S_MIN, PAUSE_FACTOR * (trio.current_time() - began))
             while self._margin_bytes >= 0 or trio.current_time() < next_at:
-                previous, disk = disk, await self._watch.next_reading()
+                previous, disk = disk, await self._next_reading()
                 self._margin_bytes -= abs(disk.free - previous.free)
+
+    async def _next_reading(self) -> DiskSpace:
+        root_disk = await self._watch.next_reading()
+        with suppress(DriverError):  # The last reading stays.
+            disk = await self._retention.disk_of_volumes()
+            self._own_disk = disk if disk.file_system else None
+        return self._own_disk or root_disk
 
     async def _measure(self, disk: DiskSpace) -> None:
         limit = limit_bytes(self._config.max_size, disk.total)

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Cause, Command
+from engine.aggregates.kept import ObjectKind
 from engine.aggregates.values.ids import KeptID
 from engine.eventlog.store import StateStore
 from engine.lib.gocompat.units import human_size
@@ -47,6 +48,12 @@ class SuccessorRemover:
         store = self._store
         commands = list(removal_of(successors, store.views, await self._terms(cause)))
         check_kept(commands)
+        keys = [(ObjectKind.VOLUME, str(volume.name)) for volume in successors.volumes]
+        keys += [(ObjectKind.CONTAINER, state.container_id) for state in successors.containers]
+        for kind, key in keys:  # Their folders may be on other disks than the data root.
+            terms = await self._retention.terms_for(cause, (kind, key))
+            if terms is not None and terms.no_room:
+                raise not_kept(f"{kind.value} {key}", terms.no_room)
         sizes = await self._sizes.allocated([volume.name for volume in successors.volumes])
         max_size = self._retention.config.max_size
         size = sum(sizes.values())

@@ -22,8 +22,6 @@ from engine.aggregates.kept import (
 from engine.aggregates.network.network import NetworkStatus
 from engine.aggregates.values.ids import ContainerID
 from engine.aggregates.volume import VolumeStatus
-from engine.drivers.interfaces.kept import KeptReader
-from engine.drivers.interfaces.storage import DiskSpace
 from engine.eventlog.store import StateStore, follow_log
 from engine.lib.concurrency.bulkhead import run_forever
 from engine.lib.concurrency.keyed_tasks import KeyedTasks, log_failure
@@ -60,7 +58,6 @@ class UndoWorkflow:
         store: StateStore,
         settings: LiveSettings,
         files: KeptFileReactor,
-        kept_reader: KeptReader,
         watch: DiskWatch,
         deployments: DeploymentHistory,
         booted: trio.Event,
@@ -68,7 +65,6 @@ class UndoWorkflow:
         self._store = store
         self._settings = settings
         self._files = files
-        self._kept_reader = kept_reader
         self._watch = watch
         self._deployments = deployments
         self._booted = booted
@@ -167,33 +163,34 @@ class UndoWorkflow:
         while True:
             while not self._kept:
                 await self._changed.next.wait()
-            disk = await self._watch.next_reading()
-            shortage = limits.shortage_of(self._config, disk)
-            if trio.current_time() >= due_at or (any(shortage) and disk.free < due_below_bytes):
+            await self._watch.next_reading()
+            disks = await self._files.disks()
+            shortage = [reason for disk in disks.values() for reason in limits.shortage_of(self._config, disk)]
+            free_bytes = sum({disk.file_system: disk.free for disk in disks.values()}.values())
+            if trio.current_time() >= due_at or (any(shortage) and free_bytes < due_below_bytes):
                 expiry_ns = limits.next_expiry(self._kept, self._config, self._store.steady_clock.now_ns())
                 inputs = (self._store.log.position, expiry_ns, shortage)
                 if inputs != applied:
-                    is_done = await log_failure(partial(self._apply_limits, disk), "cannot apply the limits of undo")
+                    is_done = await log_failure(partial(self._apply_limits, disks), "cannot apply the limits of undo")
                     applied = inputs if is_done else None
                 due_at = trio.current_time() + CHECK_S
-                due_below_bytes = disk.free - SHRINK_BYTES
+                due_below_bytes = free_bytes - SHRINK_BYTES
 
-    async def _apply_limits(self, disk: DiskSpace) -> None:
+    async def _apply_limits(self, disks: limits.Disks) -> None:
         """Discard what is over a limit."""
         store = self._store
-        if self._over_space(disk):
-            disk = await self._files.empty_trash()  # That may free enough.
-            while discards := self._over_space(disk):
+        if self._over_space(disks):
+            await self._files.empty_trash()  # That may free enough.
+            while discards := self._over_space(await self._files.disks()):
                 await self._files.discard_files(discards)
                 await trio.sleep(SETTLE_S)
-                disk = await self._kept_reader.disk()
         await trio.lowlevel.checkpoint()  # Both halves look at every record.
         now_ns = store.steady_clock.now_ns()
         if expired := limits.over_time_or_number(expirable(store.views, now_ns), self._config, now_ns):
             await store.execute_in_batches(expired, CAUSE)
 
-    def _over_space(self, disk: DiskSpace) -> tuple[DiscardKept, ...]:
+    def _over_space(self, disks: limits.Disks) -> list[DiscardKept]:
         views = self._store.views
-        return limits.over_space(
-            evictable(views), limits.sizes_of(views.kept.listed(), views.images), self._config, disk
+        return limits.over_any_space(
+            evictable(views), limits.sizes_of(views.kept.listed(), views.images), self._config, disks
         )

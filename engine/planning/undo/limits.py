@@ -6,6 +6,7 @@ import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from engine.aggregates.kept import DiscardKept, KeptState, ObjectKind
+from engine.aggregates.values.data_root import DataFolder
 from engine.config.disk import limit_bytes
 from engine.config.undo import MIN_FREE, UndoConfig
 from engine.drivers.interfaces.storage import DiskSpace
@@ -15,6 +16,15 @@ from engine.projections.images import Images
 
 Sizes = Mapping[str, int]
 """The bytes that each record keeps on the disk, by its id. Records that are not measured yet are missing."""
+
+Disks = Mapping[ObjectKind, DiskSpace]
+"""The file system on which each kind of object has its files."""
+FOLDERS = {
+    ObjectKind.CONTAINER: DataFolder.ROOTFS,
+    ObjectKind.IMAGE: DataFolder.LAYERS,
+    ObjectKind.VOLUME: DataFolder.VOLUMES,
+}
+"""The folder for whose file system an object counts. A container's output and an image's blobs count with it."""
 
 HEADROOM = 1.2
 """When space is short, files are deleted until this multiple of the limit is free.
@@ -119,6 +129,20 @@ def sparing_containers(chosen: Sequence[KeptState], sizes: Sizes, needed_bytes: 
 def freeing(ordered: Sequence[KeptState], sizes: Sizes, needed_bytes: int) -> list[KeptState]:
     """Return the records to discard so that this many bytes are freed, as far as possible."""
     return sparing_containers(list(enough_of(ordered, sizes, needed_bytes)), sizes, needed_bytes)
+
+
+def on_file_system(records: Iterable[KeptState], disks: Disks, file_system: str) -> list[KeptState]:
+    """Return the records whose files are on a file system; see `DiskSpace`."""
+    kinds = {kind for kind, disk in disks.items() if disk.file_system == file_system}
+    return [record for record in records if record.removed.kind in kinds]
+
+
+def over_any_space(records: Sequence[KeptState], sizes: Sizes, config: UndoConfig, disks: Disks) -> list[DiscardKept]:
+    """Apply `over_space` to each file system separately."""
+    discards: list[DiscardKept] = []
+    for file_system, disk in {disk.file_system: disk for disk in disks.values()}.items():
+        discards += over_space(on_file_system(records, disks, file_system), sizes, config, disk)
+    return discards
 
 
 def over_space(

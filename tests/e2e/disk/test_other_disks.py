@@ -285,3 +285,21 @@ def test_every_folder_can_be_elsewhere(unstarted: Engine, layout: Layout, kind: 
     assert engine.json("/drift") == []
     settled_without_leaks(engine)
     assert layout.damage() == []
+
+
+@pytest.mark.slow
+def test_the_limits_of_undo_count_for_each_file_system(unstarted: Engine, layout: Layout) -> None:
+    layout.mount("small", unstarted.data_root / "volumes", "-ttmpfs", "-osize=20m")
+    engine = started(unstarted)
+
+    def kept() -> set[str]:
+        return {item["Name"] for removal in engine.json("/undo") for item in removal["Objects"] if not item["NotKept"]}
+
+    engine.cli("run", "--name=large", "--network=none", "busybox", "dd", "if=/dev/zero", "of=/file", "bs=1M", "count=9")
+    engine.cli("rm", "large")
+    for name in ("first", "second"):
+        in_volume(engine, "head -c 4000000 /dev/zero > file", name)
+        engine.cli("volume", "rm", name)
+    engine.wait_for(lambda: kept() == {"large", "second"}, 60)
+    (engine.data_root / "volumes/filler").write_bytes(bytes(15_000_000))
+    engine.wait_for(lambda: kept() == {"large"}, 60)

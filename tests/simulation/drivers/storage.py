@@ -247,6 +247,9 @@ class SimulatedKeptFiles(Part):
     async def check_restorable(self, kept_id: KeptID) -> None:
         """The simulated machine has one disk."""
 
+    async def poll_disk(self, folder: DataFolder) -> DiskSpace:
+        return await self.disk()
+
     async def disk(self, folder: DataFolder | None = None) -> DiskSpace:
         return DiskSpace(
             total=1 << 40, free=0 if self.faults.disk.full else max(0, FREE_BYTES - self.machine.used_bytes)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 
 import trio
 
@@ -12,6 +13,7 @@ from engine.aggregates.values.data_root import DataFolder
 from engine.aggregates.values.ids import RESTRICTED_NAME, ContainerID, KeptID, VolumeName
 from engine.drivers.interfaces.kept import KeptUsage
 from engine.drivers.interfaces.storage import DiskSpace
+from engine.drivers.linux.host import user_paths
 from engine.drivers.linux.storage.disks import check_no_mounts, file_system_of
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.measuring import tree_sizes
@@ -102,6 +104,13 @@ class LinuxKeptFiles:
         await self._empty_trash()
 
     async def disk(self, folder: DataFolder | None = None) -> DiskSpace:
+        return self._space(folder)
+
+    async def poll_disk(self, folder: DataFolder) -> DiskSpace:
+        subject = f"the space of {self._layout.data_root}/{folder}"
+        return await user_paths.run_apart(subject, partial(self._space, folder), user_paths.TIMEOUT_S)
+
+    def _space(self, folder: DataFolder | None) -> DiskSpace:
         root = self._layout.data_root
         with as_driver_error("statfs"):
             file_system = file_system_of(f"{root}/{folder}", root) if folder else ""
