@@ -220,3 +220,18 @@ def test_a_rollback_that_cannot_stop_one_container_starts_the_others_again(tell:
         runtime.signal = send_signal
 
     tell(story)
+
+
+def test_a_rollback_overwrites_a_volume_that_is_a_mount_and_takes_a_failure_back(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        shop.world.machine.mounted_volumes.add(shop.source)
+        await shop.up(ComposeFile(2, "damage"))
+        shop.world.machine.failing_restores = 1
+        answer = await roll_back(shop, "with-data=1", status=500)
+        assert answer["message"].endswith("the former containers and data are back")
+        assert running(shop) == (2, DAMAGED)
+        await roll_back(shop, "with-data=1&to=1")
+        assert running(shop) == (1, ORDERS)
+        assert not shop.world.machine.swapped
+
+    tell(story)
