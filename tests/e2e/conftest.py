@@ -8,6 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.support.engine import Engine, is_stall, running_engine
+from tests.support.models import cache_round_trip
 
 
 @pytest.fixture(scope="module")
@@ -26,6 +27,11 @@ def engine(module_engine: Engine) -> Iterator[Engine]:
     complaints = module_engine.log.read_text()[log_length:]
     assert "Traceback" not in complaints, complaints[-6000:]
     assert not any(map(is_stall, complaints.splitlines())), complaints[-6000:]
+
+
+@pytest.fixture(autouse=cache_round_trip.IS_ENABLED)
+def builds_also_test_the_cache(monkeypatch: pytest.MonkeyPatch) -> None:
+    cache_round_trip.watch_builds(monkeypatch)
 
 
 def clear(engine: Engine) -> None:

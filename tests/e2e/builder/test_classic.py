@@ -20,6 +20,7 @@ from docker.errors import BuildError
 
 from tests.deadlines import DEADLINE_S, PATIENCE
 from tests.support.engine import Engine
+from tests.support.models import cache_round_trip
 from tests.support.servers.registry import old_cli, tool
 
 pytestmark = pytest.mark.root
@@ -47,6 +48,8 @@ def build(engine: Engine, folder: Path, *arguments: str, check: bool = True) -> 
         env={**engine.environment, "DOCKER_BUILDKIT": "0"}, capture_output=True, text=True, timeout=60, check=False,
     )  # fmt: skip
     assert done.returncode == 0 or not check, done.stdout + done.stderr
+    if cache_round_trip.IS_ENABLED and done.returncode == 0:
+        cache_round_trip.check_build(engine, [*arguments, str(folder)])
     return done
 
 
