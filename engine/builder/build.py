@@ -167,7 +167,7 @@ class Build:
 
     def imported_mount(self, name: str) -> ImportedStep | None:
         """Return a cache mount from the first imported cache that has it."""
-        return next((entry for entry in self.imports.results.get(mount_key(name), ()) if entry.step.layers), None)
+        return next((entry for entry in self.imports.results.get(mount_key(name), ()) if 0 in entry.step.outputs), None)
 
     def withdraw(self, digest: Digest) -> None:
         """Forget the result of a vertex, and of all that depend on it, so that they are solved again."""

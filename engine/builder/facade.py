@@ -74,11 +74,11 @@ class Builder:
         sources = Sources(store, drivers, config.builder.egress, images, content, sessions, remote)
         slots = StepSlots(config.builder.steps_max, config.builder.builds_max)
         self._executor = StepExecutor(trees, processes, sessions, slots)
-        self._solver = solver = Solver(store, trees, sources, self._executor, processes, tasks.nursery)
+        packer = ImagePacker(store, trees, content, images.registrar)
+        self._solver = solver = Solver(store, trees, sources, self._executor, processes, packer, tasks.nursery)
         frontend = FrontendRunner(drivers.dockerfiles(), solver, sources, trees, store.clock)
         gateway = Gateway(store, trees, frontend, solver, processes, worker)
 
-        packer = ImagePacker(store, trees, content, images.registrar)
         caches = CacheTransfers(store, drivers.registry, content, sessions, packer, self._executor.caches, images)
 
         bridge_dependencies = BridgeDependencies(

@@ -21,4 +21,9 @@ def _step_done_1(event: dict[str, Any]) -> dict[str, Any]:
     return event | {"step": step | flags | {"made_at": 0}}
 
 
-UPCASTERS: Upcasters = {("build.step_done", 1): _step_done_1}
+def _step_done_2(event: dict[str, Any]) -> dict[str, Any]:
+    """In version 2, a result may lack the layers below it. Without its run and its times, no build uses it."""
+    return event | {"step": event["step"] | {"run": "", "made_at": 0, "not_before": 0}}
+
+
+UPCASTERS: Upcasters = {("build.step_done", 1): _step_done_1, ("build.step_done", 2): _step_done_2}

@@ -159,7 +159,7 @@ def _why(step: Step, build: _Build, earlier: Sequence[_Build]) -> str:
         return build.lost[step.key]
     same = _last(earlier, lambda candidate: candidate.key == step.key)
     if same is not None and step.made_at and not same[0].made_at:
-        return "the build cache of Ishmael 0.3.0 and earlier is not used"
+        return "the build cache of Ishmael 0.4.0 and earlier is not used"
     if same is not None:
         return "its result is out of date, or gone: its base image was removed, or it was in an imported cache"
     related = [other for other in earlier if set(other.names) & set(build.names)]

@@ -36,7 +36,7 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
         duration_ns: 0 if the result was found in the cache.
         run: Identifies the execution that made the result, on whichever engine. "" for a merge or a difference, whose
             result follows from its inputs.
-        made_at: When that execution ended, as a Unix time in ns. 0 in records of 0.3.0 and earlier, which are not used.
+        made_at: When that execution ended, as a Unix time in ns. 0 in records of 0.4.0 and earlier, which are not used.
         not_before: Results with this key that were made before this time are out of date. It is `made_at`, unless the
             step ran only because the files of another result were unavailable: then it is taken from that result.
         is_imported: The files came from an imported cache.
@@ -184,7 +184,7 @@ class BuildStepDone(Event, frozen=True, kw_only=True):
     """A step has its result. `found` is set if it came from the cache."""
 
     NAME: ClassVar[str] = "build.step_done"
-    SCHEMA: ClassVar[int] = 2
+    SCHEMA: ClassVar[int] = 3
     at: int
     step: Step
     found: bool = False

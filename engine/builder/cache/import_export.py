@@ -27,6 +27,7 @@ from engine.builder.content.stores import ClientStore, Content, RegistryStore, S
 from engine.builder.documents.cache_format import (
     CONFIG_TYPE,
     CacheConfig,
+    CachedOutput,
     CachedStep,
     RootFilesystem,
     bounded,
@@ -34,6 +35,7 @@ from engine.builder.documents.cache_format import (
     mount_key,
     outputs_in_result,
     parse_cache,
+    stack_digest,
 )
 from engine.builder.documents.manifests import layer_entry, rendered
 from engine.builder.documents.outputs import CacheOutput, Exporter
@@ -53,7 +55,7 @@ INLINE = "inline"
 BACKENDS = {"registry": "registry", "local": "client directory", "gha": "GitHub Actions Cache"}
 """The types of separate caches, with their names in the progress."""
 MANIFESTS_MAX = 32
-OLD_EXPORT = "WARNING: ignoring a cache that Ishmael 0.3.0 or earlier has exported, whose layers may not fit together\n"
+OLD_EXPORT = "WARNING: ignoring a cache that Ishmael 0.4.0 or earlier has exported, whose layers may not fit together\n"
 
 
 def check_cache_output(output: CacheOutput) -> None:
@@ -120,7 +122,7 @@ class CacheTransfers:
                 title = f"importing cache manifest from {name}"
                 with suppress(Rejected, DriverError):
                     async with build.vertex_progress(title, self._store.clock) as progress:
-                        if any([config.old_steps async for config in self._load(build, backend, progress)]):
+                        if any([config.has_old_format async for config in self._load(build, backend, progress)]):
                             has_old_cache = True
                             progress.write(2, OLD_EXPORT.encode())
         return has_old_cache
@@ -141,7 +143,7 @@ class CacheTransfers:
             await build.hold.add(image.blobs)
             config = parse_cache(await self._content.blobs.read(Digest(image.image_id)))
             _add_steps(build, self._steps_of(build, remote, config, [layer.blob for layer in image.layers]))
-            has_local_cache = has_local_cache or bool(config.steps or config.old_steps) or not build.session
+            has_local_cache = has_local_cache or bool(config.steps or config.has_old_format) or not build.session
             yield config
         if reference is not None and has_local_cache and (not build.session or "/" not in reference.familiar_name):
             return
@@ -257,7 +259,8 @@ class CacheTransfers:
             is_unchanged = mount is not None and not build.cache_mounts[name]
             if not is_unchanged and (layer := await self._packed_mount(build, name)):
                 local_layers[layer.diff_id] = layer
-                own_steps.append(CachedStep(key=mount_key(name), layers=((layer.diff_id,),)))
+                files = CachedOutput(layers=(layer.diff_id,), stack=stack_digest((layer.diff_id,)))
+                own_steps.append(CachedStep(key=mount_key(name), outputs={0: files}))
             elif mount is not None:
                 own_steps.append(mount.step)
         origins |= {diff_id: origin for origin in earlier for diff_id in origin.step.diff_ids}
@@ -311,7 +314,7 @@ def _add_steps(build: Build, steps: Iterable[ImportedStep]) -> None:
 
 def _limited_to(step: CachedStep, available: Container[DiffID]) -> CachedStep:
     """Return the step, without its files if one of its layers is missing. It still tells that older ones are stale."""
-    return step if all(diff_id in available for diff_id in step.diff_ids) else replace(step, layers=(), some_layers={})
+    return step if all(diff_id in available for diff_id in step.diff_ids) else replace(step, outputs={})
 
 
 async def _manifests(remote: Store) -> list[Manifest]:

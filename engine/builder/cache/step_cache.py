@@ -36,7 +36,7 @@ from engine.formats.llb.graph import Graph, Vertex
 from engine.formats.llb.keys import Ingredients, recipe, settings
 from engine.formats.llb.operations import Exec, File, MountType
 
-OLD_RECORDS = "WARNING: ignoring the build cache of Ishmael 0.3.0 or earlier, whose layers may not fit together\n"
+OLD_RECORDS = "WARNING: ignoring the build cache of Ishmael 0.4.0 or earlier, whose layers may not fit together\n"
 
 
 def has_runs(vertex: Vertex) -> bool:

@@ -17,13 +17,13 @@ from msgspec.structs import replace
 
 from engine.aggregates.values import bounded_json
 from engine.aggregates.values.ids import DiffID, Digest
-from engine.formats.llb.graph import Graph, Vertex
+from engine.formats.llb.graph import Graph, Vertex, digest_of
 from engine.formats.llb.operations import NONE, Exec, File, Input, Merge
 from engine.lib.errors import Reason, Rejected
 
-FIELD = "ishmael.cache.v2"
-OLD_FIELD = "ishmael.cache.v1"
-"""The field of 0.3.0 and earlier, whose steps do not say on which layers they were made."""
+FIELD = "ishmael.cache.v3"
+OLD_FIELDS = ("ishmael.cache.v1", "ishmael.cache.v2")
+"""The fields of 0.4.0 and earlier, whose steps may have been made on other layers than their keys say."""
 CONFIG_TYPE = "application/vnd.buildkit.cacheconfig.v0"
 """Registries that check the types of configurations know this one for caches."""
 _DiffID = Annotated[DiffID, msgspec.Meta(pattern=r"^sha256:[0-9a-f]{64}\Z")]
@@ -35,6 +35,23 @@ _VALUES_MAX = 1_000_000
 """A cache has some dozen values for each step of all stages and platforms."""
 
 
+class CachedOutput(msgspec.Struct, frozen=True, kw_only=True):
+    """The files of one output of a step.
+
+    Attributes:
+        layers: What the step wrote, lowest first.
+        stack: The `stack_digest` of the whole output: the layers on which it was made, followed by `layers`.
+    """
+
+    layers: _Layers
+    stack: Annotated[str, msgspec.Meta(max_length=71)]
+
+
+def stack_digest(layers: Iterable[str]) -> str:
+    """Return the digest of a list of layers: ChainIDs for those of images, and DiffIDs for those of steps."""
+    return digest_of(" ".join(layers).encode())
+
+
 class CachedStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A result of a step in an exported cache, which may have several for one key.
 
@@ -42,8 +59,7 @@ class CachedStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         run: See `Step.run`.
         made_at: See `Step.made_at`.
         not_before: See `Step.not_before`.
-        layers: For each output, what the step wrote on top of its input; empty if the cache lacks its files.
-        some_layers: Instead of `layers` if the cache has the files of only some outputs, by their numbers.
+        outputs: The outputs whose files the cache has, by their numbers.
         readings: Digests of the files that it read from other steps, so that its key is known without these files.
     """
 
@@ -51,13 +67,12 @@ class CachedStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     run: Annotated[str, msgspec.Meta(max_length=64)] = ""
     made_at: Annotated[int, msgspec.Meta(ge=1, le=_TIME_MAX)] = 1
     not_before: Annotated[int, msgspec.Meta(ge=0, le=_TIME_MAX)] = 0
-    layers: tuple[_Layers, ...] = ()
-    some_layers: Mapping[int, _Layers] = {}
+    outputs: Mapping[int, CachedOutput] = {}
     readings: Mapping[str, Annotated[str, msgspec.Meta(max_length=1 << 16)]] = {}
 
     @property
     def diff_ids(self) -> tuple[DiffID, ...]:
-        return tuple(diff_id for output in (*self.layers, *self.some_layers.values()) for diff_id in output)
+        return tuple(diff_id for output in self.outputs.values() for diff_id in output.layers)
 
 
 class RootFilesystem(msgspec.Struct, frozen=True):
@@ -67,11 +82,16 @@ class RootFilesystem(msgspec.Struct, frozen=True):
 
 
 class CacheConfig(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
-    """The fields of a configuration blob that describe a cache. `old_steps` is read only to tell the user."""
+    """The fields of a configuration blob that describe a cache. Older formats are read only to tell the user."""
 
     steps: tuple[CachedStep, ...] = msgspec.field(name=FIELD, default=())
-    old_steps: msgspec.Raw = msgspec.field(name=OLD_FIELD, default=msgspec.Raw())
+    steps_v1: msgspec.Raw = msgspec.field(name=OLD_FIELDS[0], default=msgspec.Raw())
+    steps_v2: msgspec.Raw = msgspec.field(name=OLD_FIELDS[1], default=msgspec.Raw())
     rootfs: RootFilesystem = RootFilesystem()
+
+    @property
+    def has_old_format(self) -> bool:
+        return bool(self.steps_v1 or self.steps_v2)
 
 
 def bounded(steps: Iterable[CachedStep]) -> Iterator[CachedStep]:
@@ -90,7 +110,7 @@ def distinct(steps: Iterable[CachedStep]) -> tuple[CachedStep, ...]:
         entries[step.key, step.run].append(step)
     return tuple(
         replace(
-            max(same, key=lambda step: (bool(step.layers), bool(step.some_layers))),
+            max(same, key=lambda step: len(step.outputs)),
             readings={name: digest for step in same for name, digest in step.readings.items()},
         )
         for _, same in sorted(entries.items())
@@ -118,7 +138,7 @@ def bases(vertex: Vertex) -> tuple[int, ...]:
     input_by_output: dict[int, int] = {}
     match vertex.operation:
         case Exec(mounts=mounts):
-            input_by_output = {mount.output: mount.input for mount in mounts}
+            input_by_output = {mount.output: mount.input for mount in mounts if mount.has_output}
         case File(actions=actions):
             origins = list(range(len(vertex.inputs)))
             for action in actions:

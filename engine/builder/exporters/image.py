@@ -15,6 +15,7 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
+from engine.aggregates.builder.build import Step
 from engine.aggregates.image.image import AddImage, ImageLayer
 from engine.aggregates.values.ids import ChainID, DiffID, Digest, ImageID
 from engine.aggregates.values.image.descriptor import DOCKER_CONFIG, Descriptor
@@ -24,7 +25,7 @@ from engine.aggregates.values.image.reference import Reference
 from engine.builder.build import Build
 from engine.builder.concurrency import together
 from engine.builder.content.stores import Content
-from engine.builder.documents.cache_format import FIELD, CachedStep, distinct
+from engine.builder.documents.cache_format import FIELD, CachedOutput, CachedStep, distinct, stack_digest
 from engine.builder.exporters.image_document import LayerInfo, with_layers
 from engine.drivers.interfaces.build_trees import BuildTrees, SnapshotID, Tree, is_layer
 from engine.drivers.interfaces.storage import ImportedLayer
@@ -191,7 +192,7 @@ class ImagePacker:
         ]
         steps = self.cached_steps(build, image.graph.vertices, written) if product.cache else ()
         if product.cache == "layers":
-            steps = tuple(replace(step, readings={}) for step in steps if step.layers)
+            steps = tuple(replace(step, readings={}) for step in steps if step.outputs)
         body = with_layers(image.config, layer_infos, image.epoch_s, image.base_config, {FIELD: steps} if steps else {})
         parsed = parse_image_config(body)
         config = await self._content.add(body, DOCKER_CONFIG, build.hold)
@@ -236,19 +237,9 @@ class ImagePacker:
             cached = CachedStep(
                 key=step.key, run=step.run, made_at=step.made_at, not_before=step.not_before, readings=solved.readings
             )
-            written = [[snapshot for snapshot in tree if snapshot in step.parts] for tree in step.outputs]
-            layers = {
-                output: tuple(packed[snapshot].diff_id for snapshot in snapshots)
-                for output, snapshots in enumerate(written)
-                if all(snapshot in packed for snapshot in snapshots)
-            }
-            if any(layers.values()) and len(layers) == len(written):
-                cached = replace(cached, layers=tuple(layers.values()))
-            elif any(layers.values()):
-                cached = replace(cached, some_layers=layers)
-            cached_steps.append(cached)
+            cached_steps.append(replace(cached, outputs=_cached_outputs(step, packed)))
             cached_steps += (
-                replace(cached, layers=imported.step.layers, some_layers=imported.step.some_layers)
+                replace(cached, outputs=imported.step.outputs)
                 for imported in solved.imported
                 if not step.outputs and available.issuperset(imported.step.diff_ids)
             )
@@ -268,3 +259,21 @@ class ImagePacker:
             raise DriverError("export", f"layer {snapshot} no longer exists", kind=ErrorKind.NOT_FOUND)
         await build.hold.add((layer.blob.digest,))
         return ImportedLayer(diff_id=layer.diff_id, blob=layer.blob)
+
+
+def layer_names(tree: Tree, packed: Mapping[SnapshotID, ImportedLayer]) -> list[str]:
+    """Return the names that a tree's layers have on every engine, for `stack_digest`."""
+    return [snapshot if is_layer(snapshot) else packed[snapshot].diff_id for snapshot in tree]
+
+
+def _cached_outputs(step: Step, packed: Mapping[SnapshotID, ImportedLayer]) -> dict[int, CachedOutput]:
+    """Describe the outputs of a step whose layers are all exported."""
+    outputs = {
+        number: CachedOutput(
+            layers=tuple(packed[snapshot].diff_id for snapshot in tree if snapshot in step.parts),
+            stack=stack_digest(layer_names(tree, packed)),
+        )
+        for number, tree in enumerate(step.outputs)
+        if all(is_layer(snapshot) or snapshot in packed for snapshot in tree)
+    }
+    return outputs if any(output.layers for output in outputs.values()) else {}

@@ -14,7 +14,7 @@ import msgspec
 
 from engine.aggregates.values import bounded_json
 from engine.aggregates.values.ids import DiffID
-from engine.builder.documents.cache_format import FIELD, OLD_FIELD
+from engine.builder.documents.cache_format import FIELD, OLD_FIELDS
 from engine.lib.clock import SECOND_NS
 from engine.lib.errors import Reason, Rejected
 from engine.lib.gocompat.rfc3339 import fixed_time_of
@@ -60,7 +60,7 @@ def with_layers(
     for name in ("os", "architecture"):
         if not document.get(name):
             raise Rejected(Reason.INVALID, f"invalid image config for export: missing {name}")
-    for name in (FIELD, OLD_FIELD):  # of the base image
+    for name in (FIELD, *OLD_FIELDS):  # of the base image
         document.pop(name, None)
     document |= fields or {}
     history = _history(document.get("history") or [], layers)

@@ -291,7 +291,7 @@ class StepExecutor:
         entry = _bind_entry(mount, "")
         entry["subpath"] = mount.selector.strip("/")
         if mount.readonly:
-            if mount.output != NONE:
+            if mount.has_output:
                 outputs[mount.output] = below
             # Without layers, the runtime would look for the source on the host. It binds a single one as it is, so an
             # image's whiteouts would be visible.
@@ -301,7 +301,7 @@ class StepExecutor:
             return {**entry, "lowers": list(self._trees.directories(below))}
         written = request.new_snapshot()
         rootfs = await self._trees.begin(written, below, bare=True)
-        if mount.output != NONE:
+        if mount.has_output:
             outputs[mount.output] = (*below, written)
         return {**entry, "lowers": list(rootfs.lowers), "upper": rootfs.upper, "work": rootfs.work}
 

@@ -30,9 +30,10 @@ from engine.builder.cache.mounts import caches_of, with_cache_names
 from engine.builder.cache.step_cache import StepCache, has_runs
 from engine.builder.concurrency import Future, together
 from engine.builder.decoding import read_graph
-from engine.builder.documents.cache_format import bases
+from engine.builder.documents.cache_format import CachedOutput, bases, stack_digest
 from engine.builder.documents.redaction import shortened, without_arguments
-from engine.builder.progress import OUTPUT_BYTES_MAX, VertexOutput, VertexState
+from engine.builder.exporters.image import ImagePacker, layer_names
+from engine.builder.progress import OUTPUT_BYTES_MAX, VertexOutput, VertexProgress, VertexState
 from engine.builder.results import Deferred, ImportedStep, Result, ResultWithdrawnError, SolvedStep
 from engine.builder.solver.entitlements import check_entitlements
 from engine.builder.solver.executor import (
@@ -168,6 +169,7 @@ class Solver:
         sources: Sources,
         executor: StepExecutor,
         processes: StepProcesses,
+        packer: ImagePacker,
         nursery: trio.Nursery,
     ) -> None:
         self._store = store
@@ -175,6 +177,7 @@ class Solver:
         self._sources = sources
         self._executor = executor
         self._processes = processes
+        self._packer = packer
         self._nursery = nursery
         self._running: dict[tuple[str, str, bool], _RunningStep] = {}
         self._cache = StepCache(store, trees)
@@ -365,7 +368,8 @@ class Solver:
         outputs = {
             output: Deferred(partial(self._fetch_output, pending, step, imported, output, deferred))
             for imported in solved.imported
-            for output in imported.step.some_layers.keys() & range(len(bases(pending.vertex)))
+            if imported.step.outputs.keys() < set(range(len(bases(pending.vertex))))
+            for output in imported.step.outputs
         }
         return replace(result, deferred=deferred, deferred_outputs=outputs), True
 
@@ -399,8 +403,8 @@ class Solver:
             imported = None if name in build.cleared_mounts else build.imported_mount(name)
             if imported is not None and not await self._trees.has_cache(name):
                 with suppress(DriverError):  # the step then starts with a new mount
-                    outputs = await self._sources.cached_layers(build, imported, f"the cache mount {name}")
-                    tree = tuple(layer.chain_id for layers in outputs for layer in layers)
+                    outputs = await self._sources.cached_layers(build, imported, (0,), f"the cache mount {name}")
+                    tree = tuple(layer.chain_id for layer in outputs[0])
                     await self._trees.cache_directory(name, tree, CACHE_PATH)
 
     async def _fetch(self, pending: _PendingStep, solved: SolvedStep) -> Result:
@@ -415,9 +419,10 @@ class Solver:
         pending.check_not_withdrawn()
         build.cache_hits.pop(pending.vertex.digest, None)  # the running step records it
         for imported in solved.imported:
-            if below and len(below) == len(imported.step.layers):
+            if below and imported.step.outputs.keys() == set(range(len(below))):
                 with suppress(DriverError):
-                    return _record_result(pending, solved, await self._restore(pending, solved.step, imported, below))
+                    restored = await self._restore(pending, solved.step, imported, range(len(below)))
+                    return _record_result(pending, solved, restored)
         pending.check_not_withdrawn()
         build.imports.withdrawals[solved.step.key] += 1
         build.withdraw(pending.vertex.digest)
@@ -441,23 +446,38 @@ class Solver:
         The result lacks the other outputs, so it enters the cache under a key of its own.
         """
         step = replace(step, key=identity(Key(step.key), output, step.run))
-        layers = (*[()] * output, imported.step.some_layers[output])
-        below = (*[NONE] * output, bases(pending.vertex)[output])
         with suppress(DriverError):
-            alone = replace(imported, step=replace(imported.step, layers=layers))
             cached = await self._cache.local_copy(pending.build, step)
-            return Result(outputs=(cached or await self._restore(pending, step, alone, below)).outputs)
+            return Result(outputs=(cached or await self._restore(pending, step, imported, (output,))).outputs)
         return await whole.get()
 
-    async def _restore(self, pending: _PendingStep, step: Step, imported: ImportedStep, below: Sequence[int]) -> Step:
-        """Put the layers of each output of an imported step on the input that `below` names. Raises DriverError."""
+    async def _restore(self, pending: _PendingStep, step: Step, imported: ImportedStep, outputs: Sequence[int]) -> Step:
+        """Put the layers of some outputs of an imported step on its inputs. The other outputs stay empty.
+
+        Raises:
+            DriverError: The layers are unavailable, or were made on other layers than those of the inputs.
+        """
         build = pending.build
+        below = [base if output in outputs else NONE for output, base in enumerate(bases(pending.vertex))]
         inputs = tuple(await together(pending.tree, below))
-        layers = await self._sources.cached_layers(build, imported, pending.state.name)
-        request = StepRequest(
-            build=build, inputs=inputs, new_snapshot=self._store.entropy.hex_id, restore=Restore(layers)
-        )
+        for output in outputs:
+            await self._check_fit(pending, inputs[output], imported.step.outputs[output])
+        layers = await self._sources.cached_layers(build, imported, outputs, pending.state.name)
+        restore = Restore(tuple(layers.get(output, ()) for output in range(len(inputs))))
+        request = StepRequest(build=build, inputs=inputs, new_snapshot=self._store.entropy.hex_id, restore=restore)
         return await self._await_running_step(build, pending.vertex, replace(step, is_imported=True), request)
+
+    async def _check_fit(self, pending: _PendingStep, below: Tree, cached: CachedOutput) -> None:
+        """Warn and raise DriverError unless cached layers on this tree are the result that their step gave.
+
+        Equal keys should imply that. With this check, a mistake in a key costs time, and cannot give a wrong image.
+        """
+        packed = await self._packer.pack(pending.build, below)
+        if stack_digest((*layer_names(below, packed), *cached.layers)) != cached.stack:
+            message = "ignoring a cached result of this step, because it was made on other layers"
+            progress = VertexProgress(pending.build.progress, pending.vertex.digest, self._store.clock)
+            progress.write(2, f"WARNING: {message}\n".encode())
+            raise DriverError("build", message)
 
     # -- running steps -------------------------------------------------------------------------------------------------
 

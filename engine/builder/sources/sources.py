@@ -6,6 +6,7 @@ layers, so those of a registry are fetched only when their files are needed.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import partial
 
 from msgspec.structs import replace
@@ -219,16 +220,16 @@ class Sources:
         raise Rejected(Reason.INVALID, f"{name} has too many nested indexes")
 
     async def cached_layers(
-        self, build: Build, imported: ImportedStep, name: str
-    ) -> tuple[tuple[ImageLayer, ...], ...]:
-        """Return the layers of an imported step, verified and unpacked, for each output. Raises DriverError."""
+        self, build: Build, imported: ImportedStep, outputs: Iterable[int], name: str
+    ) -> dict[int, tuple[ImageLayer, ...]]:
+        """Return the verified layers of some outputs of an imported step. Raises DriverError."""
 
         async def fetch(diff_id: DiffID) -> ImageLayer:
             await imported.fetch(imported.blobs[diff_id])
             return await self._content.unpack(imported.blobs[diff_id], diff_id, None, build.hold)
 
         async with build.vertex_progress(f"loading cached layers of {name}", self._store.clock):
-            return tuple([tuple(await together(fetch, output)) for output in imported.step.layers])
+            return {output: tuple(await together(fetch, imported.step.outputs[output].layers)) for output in outputs}
 
     async def resolve(self, query: ImageQuery, build: Build, progress: VertexProgress) -> ResolvedImage:
         """Return an image's configuration for a frontend. Raises Rejected or DriverError."""

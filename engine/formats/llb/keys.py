@@ -183,7 +183,7 @@ def _read_by_mounts(mounts: Sequence[Mount]) -> Mapping[int, tuple[Selection, ..
     for mount in mounts:
         if mount.input == NONE:
             continue
-        is_only_read = mount.output == NONE and mount.type == MountType.BIND and mount.dest != "/"
+        is_only_read = not mount.has_output and mount.type == MountType.BIND and mount.dest != "/"
         if is_only_read and mount.content_cache != _CONTENT_CACHE_OFF:
             paths.setdefault(mount.input, set()).add(mount.selector or "/")
         else:

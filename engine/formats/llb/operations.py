@@ -113,6 +113,11 @@ class Mount(msgspec.Struct, frozen=True):
     result_id: str = ""
     content_cache: int = 0
 
+    @property
+    def has_output(self) -> bool:
+        """Whether its files are a result of the step. Clients leave `output` at 0 for a secret or an ssh agent."""
+        return self.type == MountType.BIND and self.output != NONE
+
 
 class ProxyEnv(msgspec.Struct, frozen=True):
     """Set in the environment of the process, in upper and lower case, and not part of its key."""

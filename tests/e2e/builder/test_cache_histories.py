@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from engine.builder.documents.cache_format import FIELD, OLD_FIELD
+from engine.builder.documents.cache_format import FIELD, OLD_FIELDS
 from tests.e2e.builder.test_outputs import blob, top
 from tests.sampling import SEED, sample_size
 from tests.support.clients.buildx import install_buildx
@@ -171,7 +171,9 @@ def test_a_cache_entry_dated_in_the_future_does_not_override_the_local_result(
 def test_a_damaged_layer_invalidates_the_layers_above_it(history: History, one_stage: Project, tmp_path: Path) -> None:
     def lose_first_layer(config: dict[str, Any]) -> None:
         first = min(config[FIELD], key=lambda step: step["made_at"])
-        layer = top(tmp_path / "cache")["layers"][config["rootfs"]["diff_ids"].index(first["layers"][0][0])]
+        layer = top(tmp_path / "cache")["layers"][
+            config["rootfs"]["diff_ids"].index(first["outputs"]["0"]["layers"][0])
+        ]
         (tmp_path / "cache/blobs" / layer["digest"].replace(":", "/")).write_bytes(bytes(layer["size"]))
 
     history.build(Build(0, one_stage, export="local"))
@@ -179,9 +181,34 @@ def test_a_damaged_layer_invalidates_the_layers_above_it(history: History, one_s
     assert "ERROR" in history.build(Build(1, one_stage, imports=("local",))).output
 
 
-def test_an_export_of_an_earlier_version_is_ignored(history: History, one_stage: Project, tmp_path: Path) -> None:
+@pytest.mark.parametrize("kind", ["secret", "ssh"])
+def test_a_cached_step_with_a_secret_or_an_agent_keeps_the_layers_below_it(history: History, kind: str) -> None:
+    project = Project(kind, (), (Instruction("system", "run"), Instruction("make", "run", mount=kind)))
+    exported = history.build(Build(0, project, export="registry"))
+    assert history.build(Build(1, project, imports=("registry",))).facts == exported.facts
+
+
+def test_a_result_that_was_made_on_other_layers_is_not_restored(
+    history: History, one_stage: Project, tmp_path: Path
+) -> None:
+    def swap_results(config: dict[str, Any]) -> None:
+        first, _, last = sorted(config[FIELD], key=lambda step: step["made_at"])
+        last["outputs"] = first["outputs"]
+
     exported = history.build(Build(0, one_stage, export="local"))
-    edit_cache(tmp_path / "cache", lambda config: config.update({OLD_FIELD: config.pop(FIELD)}))
+    edit_cache(tmp_path / "cache", swap_results)
+    outcome = history.build(Build(1, one_stage, imports=("local",)))
+    assert "WARNING: ignoring a cached result of this step" in outcome.output
+    assert outcome.facts["system"] == exported.facts["system"]
+    assert outcome.facts["make"] != exported.facts["make"]
+
+
+@pytest.mark.parametrize("field", OLD_FIELDS)
+def test_an_export_of_an_earlier_version_is_ignored(
+    field: str, history: History, one_stage: Project, tmp_path: Path
+) -> None:
+    exported = history.build(Build(0, one_stage, export="local"))
+    edit_cache(tmp_path / "cache", lambda config: config.update({field: config.pop(FIELD)}))
     outcome = history.build(Build(1, one_stage, imports=("local",)))
     assert outcome.facts["system"] != exported.facts["system"]
     assert outcome.output.count("WARNING: ignoring a cache") == 1

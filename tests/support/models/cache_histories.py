@@ -64,9 +64,14 @@ class Instruction:
     kind: str
     source: str = ""
     version: int = 0
+    mount: str = ""
+    """The type of a further mount of a RUN."""
 
     def text(self, project: str, *, fails: bool) -> str:
         command = f"sh /record {self.name} {self.version} {project}{' && false' * fails}"
+        if self.mount:
+            source = f",from={BASE}" if self.mount == "bind" else ""
+            command = f"--mount=type={self.mount},target=/extra{source} {command}"
         return {
             "run": f"RUN {command}",
             "mount": f"RUN --mount=from=first,source=/facts,target=/mounted {command}",

@@ -37,7 +37,7 @@ def build(build_id: str) -> Any:
 def solver(nursery: trio.Nursery) -> Any:
     nothing: Any = None
     executor = StepExecutor(nothing, nothing, nothing, StepSlots(0, 0))
-    return Solver(CONTEXT, nothing, nothing, executor, nothing, nursery)
+    return Solver(CONTEXT, nothing, nothing, executor, nothing, nothing, nursery)
 
 
 async def test_a_build_that_is_repeated_right_after_its_cancellation_works(autojump_clock: MockClock) -> None:

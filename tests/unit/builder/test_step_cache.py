@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from engine.aggregates.builder.build import BuildStepDone, Step
 from engine.builder.build import Build, Settings
 from engine.builder.cache.step_cache import StepCache
-from engine.builder.documents.cache_format import RESULTS_MAX, CachedStep, bounded, distinct
+from engine.builder.documents.cache_format import RESULTS_MAX, CachedOutput, CachedStep, bounded, distinct
 from engine.builder.results import ImportedStep, SolvedStep
 from engine.formats.llb.graph import vertex
 from engine.formats.llb.operations import Exec, Process
@@ -110,7 +110,7 @@ async def test_a_record_of_an_earlier_version_is_kept_and_not_used() -> None:
 
 
 def test_an_export_keeps_each_result_once_with_its_files() -> None:
-    with_files = replace(result(10), layers=(("sha256:1",),), readings={"a": "1"})
+    with_files = replace(result(10), outputs={0: CachedOutput(layers=("sha256:1",), stack="")}, readings={"a": "1"})
     steps = distinct([replace(result(10), readings={"b": "2"}), result(20), with_files])
     assert steps == (replace(with_files, readings={"a": "1", "b": "2"}), result(20))
 

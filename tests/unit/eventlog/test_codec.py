@@ -92,6 +92,12 @@ def test_a_build_step_of_version_1_keeps_its_origin_and_has_no_time() -> None:
     assert (event.step.ignores_cache, event.step.is_imported, event.step.made_at) == (True, True, 0)
 
 
+def test_a_build_step_of_version_2_has_no_run_and_no_time() -> None:
+    *_, event = READER.decode("build.step_done@2", (SAMPLES / "build.step_done@2.msgpack").read_bytes())
+    assert isinstance(event, BuildStepDone)
+    assert (event.step.parts, event.step.run, event.step.made_at) == (("part",), "", 0)
+
+
 def test_a_version_from_the_future_or_without_an_upcaster_is_refused() -> None:
     codec = EventCodec([Renamed], {})
     for topic in ("sample.renamed@4", "sample.renamed@1", "sample.unknown@1", "no topic at all", "sample.renamed@x"):
