@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Iterable, Mapping
 from contextlib import asynccontextmanager
 
 import msgspec
@@ -76,12 +76,14 @@ class Imports(msgspec.Struct, frozen=True):
         caches: The caches that were read.
         results: All results in them, by key.
         readings: The digests of the files that their steps have read.
-        withdrawals: For each key, how often a result was chosen and then had no files.
+        refreshed_at: The time of the latest refresh that they know, by `Step.refresh_key`.
+        withdrawals: By `Step.result_id`, how often a result was chosen and then had no files.
     """
 
     caches: set[str] = set()
     results: dict[str, list[ImportedStep]] = {}
     readings: dict[str, str] = {}
+    refreshed_at: dict[str, int] = {}
     withdrawals: Counter[str] = msgspec.field(default_factory=Counter)
 
 
@@ -118,6 +120,8 @@ class Build:
         self.snapshots: set[str] = set()
         """Snapshots of the results that this build uses. They are not discarded before it ends."""
         self.imports = Imports()
+        self.preferred_runs: dict[Digest, str] = {}
+        """What the lookahead has chosen for the vertices that it has seen; "" if it has found no result."""
         self.has_met_old_record = False
         self.cache_mounts: dict[str, bool] = {}
         """The names of its steps' cache mounts, and whether such a step was executed."""
@@ -171,14 +175,23 @@ class Build:
 
     def withdraw(self, digest: Digest) -> None:
         """Forget the result of a vertex, and of all that depend on it, so that they are solved again."""
-        waiting = [digest]
+        self.preferred_runs.clear()
+        for vertex in self.with_dependents([digest]):
+            del self.vertices[vertex]
+            self.solved.pop(vertex, None)
+            self.cache_hits.pop(vertex, None)
+            self.executed.discard(vertex)
+
+    def with_dependents(self, digests: Iterable[Digest]) -> set[Digest]:
+        """Return these vertices of the build, and all that depend on them."""
+        found: set[Digest] = set()
+        waiting = list(digests)
         while waiting:
             vertex = waiting.pop()
-            if self.vertices.pop(vertex, None) is not None:
-                self.solved.pop(vertex, None)
-                self.cache_hits.pop(vertex, None)
-                self.executed.discard(vertex)
+            if vertex in self.vertices and vertex not in found:
+                found.add(vertex)
                 waiting += self.dependents[vertex]
+        return found
 
     def finished(self, at: int) -> ReportBuildFinished:
         """Return the report of its success at a time, in ns."""

@@ -29,6 +29,7 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
         outputs: A tree for each output.
         key: The cache key; "" if the contents themselves enter the keys of other steps, as for a build context.
         run: See `Step.run`.
+        plain_key: For a step, its key without the runs of its inputs.
         deferred: Provides the files of a step from an imported cache, or of an image that is still in its registry.
         deferred_outputs: Provide single outputs instead of `deferred`, because the cache has only their files.
         is_volatile: Its files differ each time, so the key also stands for any subset of them.
@@ -37,6 +38,7 @@ class Result(msgspec.Struct, frozen=True, kw_only=True):
     outputs: tuple[Tree, ...]
     key: Key = Key("")
     run: str = ""
+    plain_key: Key = Key("")
     deferred: Deferred | None = None
     deferred_outputs: Mapping[int, Deferred] = {}
     is_volatile: bool = False
@@ -76,12 +78,18 @@ class SolvedStep(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         step: The step, which has no outputs while it is deferred.
         readings: See `CachedStep`.
+        plain_key: See `Result`.
         imported: If it is deferred, its result's entries in the imported caches.
     """
 
     step: Step
     readings: Mapping[str, str]
+    plain_key: Key = Key("")
     imported: tuple[ImportedStep, ...] = ()
+
+    @property
+    def result(self) -> Result:
+        return Result(outputs=self.step.outputs, key=Key(self.step.key), run=self.step.run, plain_key=self.plain_key)
 
 
 class ImportedStep(msgspec.Struct, frozen=True, kw_only=True):

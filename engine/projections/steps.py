@@ -1,11 +1,11 @@
 """Results of build steps by key, so that a new build can reuse them.
 
-A result is dropped when its parts are discarded.
+A key has one result for each of its runs. A result is dropped when its parts are discarded.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 import msgspec
 from msgspec.structs import replace
@@ -31,107 +31,170 @@ class KeptStep(msgspec.Struct, frozen=True, kw_only=True):
     uses: int = 0
 
 
-_Dumped = tuple[list[KeptStep], dict[str, set[str]], dict[str, frozenset[str]]]
+REFRESHES_MAX = 10_000
+"""The times of so many refreshed steps are remembered. The results that they outdate are discarded long before."""
+_Dumped = tuple[list[KeptStep], dict[str, dict[str, bool]], dict[str, frozenset[str]], list[tuple[str, int]]]
 
 
 class Steps:
-    """A projection (base.Projection) of step key -> KeptStep."""
+    """A projection (base.Projection) of the results of steps, which it names by `Step.result_id`."""
 
     name = "steps"
     kinds = frozenset(("build", "build_cache", "image"))
     event_types = (BuildStepDone, BuildFinished, BuildFailed, BuildCancelled, ResultsDiscarded, ImageRemoved)
 
     def __init__(self) -> None:
-        self._by_key: dict[str, KeptStep] = {}
+        self._results: dict[str, KeptStep] = {}
+        """Oldest first, so each comes after those on which it lies."""
+        self._by_key: dict[str, list[str]] = {}
         self._by_part: dict[str, str] = {}
-        self._of_build: dict[str, set[str]] = {}
-        """Keys of the steps of builds in progress."""
+        self._of_build: dict[str, dict[str, bool]] = {}
+        """The results of each build in progress, and whether it has made them because of `--no-cache`."""
         self._of_image: dict[str, frozenset[str]] = {}
+        self._refreshed_at: dict[str, int] = {}
+        """By `Step.refresh_key`, least recently used first."""
 
     def apply(self, recorded: Recorded) -> None:
-        event = recorded.event
-        if isinstance(event, BuildStepDone):
-            self._of_build.setdefault(recorded.key, set()).add(event.step.key)
-            self._apply_step(event)
-        elif isinstance(event, ResultsDiscarded):
-            for part in event.parts:
-                self._by_key.pop(self._by_part.pop(part, ""), None)
-            discarded = set(event.parts)
-            for step in [cached.step for cached in self._by_key.values() if not cached.step.parts]:  # merges
-                if not all(map(discarded.isdisjoint, step.outputs)):
-                    del self._by_key[step.key]
-        elif isinstance(event, BuildFinished | BuildFailed | BuildCancelled):
-            keys = frozenset(self._of_build.pop(recorded.key, ()))
-            if isinstance(event, BuildFinished):
-                self._of_image |= dict.fromkeys(event.images, keys)
-        elif isinstance(event, ImageRemoved):
-            self._of_image.pop(recorded.key, None)
+        match event := recorded.event:
+            case BuildStepDone():
+                self._of_build.setdefault(recorded.key, {})[event.step.result_id] = event.step.ignores_cache
+                self._apply_step(event)
+            case ResultsDiscarded():
+                self._discard(set(event.parts))
+            case BuildFinished():
+                results = self._of_build.pop(recorded.key, {})
+                self._confirm(results, event.at)
+                self._of_image |= dict.fromkeys(event.images, frozenset(results))
+            case BuildFailed() | BuildCancelled():
+                self._of_build.pop(recorded.key, None)
+            case ImageRemoved():
+                self._of_image.pop(recorded.key, None)
 
     def _apply_step(self, event: BuildStepDone) -> None:
         """Keep a new result, or count the use of one.
 
-        A key keeps the latest `not_before` that a build has seen. So a result goes out of date even if the newer one
-        was imported without its files, and a slow import cannot bring an old result back.
+        An imported refresh is noted even if its files were never fetched, so that the older local result stays out of
+        date in builds that import nothing.
         """
-        before = self._by_key.get(event.step.key)
+        step = event.step
         if not event.found:
-            kept = KeptStep(step=event.step, created_at=event.at, used_at=event.at)
-        elif before is None:
-            return
-        elif before.step.run == event.step.run:
-            kept = replace(before, used_at=event.at, uses=before.uses + 1)
-        else:
-            kept = before
-        limits = (event.step.not_before, before.step.not_before if before is not None else 0)
-        not_before = max((limit for limit in limits if limit <= event.at), default=0)
-        self._put(replace(kept, step=replace(kept.step, not_before=not_before)))
+            self._put(KeptStep(step=step, created_at=event.at, used_at=event.at))
+        elif (before := self._results.get(step.result_id)) is not None:
+            self._results[step.result_id] = replace(before, used_at=event.at, uses=before.uses + 1)
+        if step.not_before:
+            self._note_refresh(step.refresh_key, step.not_before, event.at)
 
-    def _put(self, cached: KeptStep) -> None:
-        """Store a result. The snapshots of an older one with the same key then have no key, and can be discarded."""
-        before = self._by_key.get(cached.step.key)
-        for part in before.step.parts if before is not None else ():
+    def _confirm(self, results: Mapping[str, bool], now: int) -> None:
+        """Note that a build with these results has succeeded."""
+        for result_id, is_refresh in results.items():
+            if (kept := self._results.get(result_id)) is not None:
+                self._results[result_id] = replace(kept, step=replace(kept.step, is_provisional=False))
+                if is_refresh and kept.step.refresh_key:
+                    self._note_refresh(kept.step.refresh_key, kept.step.made_at, now)
+
+    def _note_refresh(self, refresh_key: str, at: int, now: int) -> None:
+        times = (at, self._refreshed_at.pop(refresh_key, 0))
+        self._refreshed_at[refresh_key] = max((time for time in times if time <= now), default=0)
+        if len(self._refreshed_at) > REFRESHES_MAX:
+            del self._refreshed_at[next(iter(self._refreshed_at))]
+
+    def _put(self, kept: KeptStep) -> None:
+        """Store a result. The snapshots of an earlier copy of it then belong to no result, and can be discarded."""
+        result_id = kept.step.result_id
+        if (before := self._results.get(result_id)) is not None:
+            self._remove(before.step)
+        self._results[result_id] = kept
+        self._by_key.setdefault(kept.step.key, []).append(result_id)
+        self._by_part |= dict.fromkeys(kept.step.parts, result_id)
+
+    def _discard(self, parts: set[str]) -> None:
+        for step in [kept.step for kept in self._results.values()]:
+            own = step.parts or _snapshots_of(step)  # a merge has no parts
+            if not parts.isdisjoint(own):
+                self._remove(step)
+
+    def _remove(self, step: Step) -> None:
+        del self._results[step.result_id]
+        self._by_key[step.key].remove(step.result_id)
+        if not self._by_key[step.key]:
+            del self._by_key[step.key]
+        for part in step.parts:
             self._by_part.pop(part, None)
-        self._by_key[cached.step.key] = cached
-        for part in cached.step.parts:
-            self._by_part[part] = cached.step.key
 
-    def get(self, key: str) -> KeptStep | None:
-        return self._by_key.get(key)
+    def of_key(self, key: str) -> list[Step]:
+        """Return the results with a key, in the order in which the engine got them."""
+        return [self._results[result_id].step for result_id in self._by_key.get(key, ())]
 
     def of_part(self, part: str) -> KeptStep | None:
         """Return the step that wrote a part, or None if its result was dropped."""
-        return self._by_key.get(self._by_part.get(part, ""))
+        return self._results.get(self._by_part.get(part, ""))
+
+    def refreshed_at(self, refresh_key: str) -> int:
+        """Return the time of the latest refresh of a step, as a Unix time in ns; 0 if none is known."""
+        return self._refreshed_at.get(refresh_key, 0)
 
     def outdated(self, is_source: Callable[[str], bool]) -> tuple[str, ...]:
-        """Return the parts of results that lie on a part which is neither a result nor a source any more."""
-        return tuple(
-            part
-            for cached in self._by_key.values()
-            if not all(self.of_part(below) or is_source(below) for tree in cached.step.outputs for below in tree)
-            for part in cached.step.parts
-        )
+        """Return the parts of the results that are of no further use.
+
+        Those are the results that are superseded, those that lie on a part which is neither a result nor a source any
+        more, and the earlier runs of a file operation on which nothing lies.
+        """
+        in_progress = {result_id for results in self._of_build.values() for result_id in results}
+        steps = [kept.step for kept in self._results.values()]
+        superseded = (step for step in steps if step.result_id not in in_progress and self._is_superseded(step))
+        remaining = self._by_part.keys() - {part for step in superseded for part in step.parts}
+        outdated: list[str] = []
+        needed: set[str] = set()
+        for step in reversed(steps):
+            snapshots = _snapshots_of(step)
+            is_complete = all(snapshot in remaining or is_source(snapshot) for snapshot in snapshots)
+            is_needed = step.result_id in in_progress or not needed.isdisjoint(step.parts) or not self._is_spare(step)
+            if not (is_complete and is_needed):
+                outdated += step.parts
+            elif step.parts:
+                needed.update(snapshots)
+        return tuple(outdated)
+
+    def _is_superseded(self, step: Step) -> bool:
+        """Whether a refresh has outdated a result, or it is from a failed refresh and its key had a result before."""
+        if step.ignores_cache and step.is_provisional:
+            first = next((other for other in self.of_key(step.key) if other.made_at), step)
+            if first.run != step.run:
+                return True
+        return step.made_at < self.refreshed_at(step.refresh_key)
+
+    def _is_spare(self, step: Step) -> bool:
+        """Whether a successful build has used a later run of a file operation, which has the same files."""
+        latest = self._results[self._by_key[step.key][-1]].step
+        return not step.refresh_key and latest.run != step.run and not latest.is_provisional
 
     def of_image(self, image_id: str) -> frozenset[str]:
-        """Return the keys of the steps of the last build that made an image."""
+        """Return the results that the last build of an image has used."""
         return self._of_image.get(image_id, frozenset())
 
-    def is_in_an_image(self, key: str) -> bool:
-        """Whether a step belongs to an image that is here."""
-        return any(key in keys for keys in self._of_image.values())
+    def is_in_an_image(self, result_id: str) -> bool:
+        """Whether a result belongs to an image that is here."""
+        return any(result_id in results for results in self._of_image.values())
 
     def all(self) -> tuple[KeptStep, ...]:
         """Return all results, oldest first."""
-        return tuple(self._by_key.values())
+        return tuple(self._results.values())
 
     def dump(self) -> object:
-        return (list(self._by_key.values()), dict(self._of_build), dict(self._of_image))
+        of_build = {build_id: dict(results) for build_id, results in self._of_build.items()}
+        return (list(self._results.values()), of_build, dict(self._of_image), list(self._refreshed_at.items()))
 
     def restore(self, dumped: bytes) -> None:
         self.reset()
-        cached_steps, self._of_build, self._of_image = msgspec.msgpack.decode(dumped, type=_Dumped)
-        for cached in cached_steps:
-            self._put(cached)
+        results, self._of_build, self._of_image, refreshes = msgspec.msgpack.decode(dumped, type=_Dumped)
+        self._refreshed_at = dict(refreshes)
+        for kept in results:
+            self._put(kept)
 
     def reset(self) -> None:
-        for index in (self._by_key, self._by_part, self._of_build, self._of_image):
+        for index in (self._results, self._by_key, self._by_part, self._of_build, self._of_image, self._refreshed_at):
             index.clear()
+
+
+def _snapshots_of(step: Step) -> set[str]:
+    return {snapshot for tree in (step.parts, *step.outputs) for snapshot in tree}

@@ -348,11 +348,11 @@ def _disk(engine: Engine, world: StateAt) -> Iterator[str]:
 
 
 def results_of_steps(events: Iterable[Recorded]) -> set[str]:
-    """Parts that the newest results of build steps consist of."""
+    """Parts of the results of build steps that the log has not discarded. A key has one for each of its runs."""
     steps: dict[str, Step] = {}
     for recorded in events:
         if isinstance(recorded.event, BuildStepDone) and not recorded.event.found:
-            steps[recorded.event.step.key] = recorded.event.step
+            steps[recorded.event.step.result_id] = recorded.event.step
         elif isinstance(recorded.event, ResultsDiscarded):
             removed = set(recorded.event.parts)
             steps = {key: step for key, step in steps.items() if removed.isdisjoint(step.parts)}

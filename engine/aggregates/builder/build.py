@@ -37,8 +37,10 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
         run: Identifies the execution that made the result, on whichever engine. "" for a merge or a difference, whose
             result follows from its inputs.
         made_at: When that execution ended, as a Unix time in ns. 0 in records of 0.4.0 and earlier, which are not used.
-        not_before: Results with this key that were made before this time are out of date. It is `made_at`, unless the
-            step ran only because the files of another result were unavailable: then it is taken from that result.
+        refresh_key: For a process, its key without the runs of its inputs; otherwise "". A *refresh*, which is a
+            successful build with `--no-cache`, outdates the earlier results with the same refresh key.
+        not_before: The time of the latest refresh of which the build knew, or 0.
+        is_provisional: No successful build has used the result so far.
         is_imported: The files came from an imported cache.
         ignores_cache: The step ran because of `--no-cache`.
         settings: See `settings` in engine/formats/llb/keys.py.
@@ -54,10 +56,17 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
     duration_ns: int = 0
     run: str = ""
     made_at: int = 0
+    refresh_key: str = ""
     not_before: int = 0
+    is_provisional: bool = False
     is_imported: bool = False
     ignores_cache: bool = False
     settings: Mapping[str, str] = {}
+
+    @property
+    def result_id(self) -> str:
+        """Identifies the result among those of all steps."""
+        return f"{self.key} {self.run}"
 
 
 class ChangedFiles(msgspec.Struct, frozen=True, kw_only=True):

@@ -142,19 +142,29 @@ class CacheTransfers:
         for image in self._images_named(backend.attributes["ref"]) if reference is not None else ():
             await build.hold.add(image.blobs)
             config = parse_cache(await self._content.blobs.read(Digest(image.image_id)))
-            _add_steps(build, self._steps_of(build, remote, config, [layer.blob for layer in image.layers]))
+            self._add_steps(build, self._steps_of(build, remote, config, [layer.blob for layer in image.layers]))
             has_local_cache = has_local_cache or bool(config.steps or config.has_old_format) or not build.session
             yield config
         if reference is not None and has_local_cache and (not build.session or "/" not in reference.familiar_name):
             return
         try:
             async for config, steps in self._read(build, remote):
-                _add_steps(build, steps)
+                self._add_steps(build, steps)
                 yield config
         except (Rejected, DriverError) as error:
             if not has_local_cache:
                 raise
             progress.write(2, f"using only the local image: {error.message}\n".encode())
+
+    def _add_steps(self, build: Build, steps: Iterable[ImportedStep]) -> None:
+        imports = build.imports
+        now = self._store.clock.now_ns()
+        for imported in steps:
+            step = imported.step
+            imports.results.setdefault(step.key, []).append(imported)
+            imports.readings.update(step.readings)
+            if step.refresh_key and imports.refreshed_at.get(step.refresh_key, 0) < step.not_before <= now:
+                imports.refreshed_at[step.refresh_key] = step.not_before
 
     def _images_named(self, name: str) -> Sequence[ImageState]:
         """Return the local images of all platforms that a name stands for."""
@@ -179,7 +189,7 @@ class CacheTransfers:
     # -- exporting -----------------------------------------------------------------------------------------------------
 
     async def save(
-        self, build: Build, output: CacheOutput, results: Sequence[Tree], *, keeps_earlier: bool = False
+        self, build: Build, output: CacheOutput, results: Sequence[Tree], *, has_failed: bool = False
     ) -> Mapping[str, str]:
         """Write a separate cache, and return the fields for the client's response.
 
@@ -187,7 +197,7 @@ class CacheTransfers:
             build: The build that has solved the steps.
             output: Where to write, and how.
             results: The trees whose layers `mode=min` exports.
-            keeps_earlier: Add to the steps that the cache has, instead of replacing them.
+            has_failed: Only add results for the keys that the cache lacks, instead of replacing all.
 
         Raises:
             Rejected: The attributes are invalid.
@@ -199,8 +209,7 @@ class CacheTransfers:
             ) as progress:
                 remote = await self._open_remote(build, output.backend)
                 with progress.action("sending cache export"):
-                    earlier = await self._earlier_steps(build, remote) if keeps_earlier else []
-                    body = await self._send(build, remote, output, results, earlier, progress)
+                    body = await self._send(build, remote, output, results, progress, has_failed=has_failed)
                 manifest = descriptor_of(body, OCI_MANIFEST)
                 with progress.action(f"writing cache image manifest {manifest.digest}"):
                     await remote.publish(manifest, body)
@@ -223,7 +232,7 @@ class CacheTransfers:
             for tree in solved.step.outputs[edge.index : edge.index + 1]
         ]
         if output.backend.type != "local":
-            await self.save(build, replace(output, is_optional=True), trees, keeps_earlier=True)
+            await self.save(build, replace(output, is_optional=True), trees, has_failed=True)
 
     async def _earlier_steps(self, build: Build, remote: Store) -> list[ImportedStep]:
         """Return the steps in a store; none if it has no cache, or a damaged one."""
@@ -242,10 +251,12 @@ class CacheTransfers:
         remote: Store,
         output: CacheOutput,
         results: Sequence[Tree],
-        earlier: Sequence[ImportedStep],
         progress: VertexProgress,
+        *,
+        has_failed: bool,
     ) -> bytes:
         """Write the blobs. Return their manifest, without the layers of other builds whose blobs are unavailable."""
+        earlier = await self._earlier_steps(build, remote) if has_failed else []
         all_trees = (tree for solved in build.solved.values() for tree in solved.step.outputs)
         trees = list(all_trees if output.is_max_mode else results)
         packed = await self._packer.pack(build, (snapshot for tree in trees for snapshot in tree))
@@ -253,16 +264,14 @@ class CacheTransfers:
         imported = (entry for entries in build.imports.results.values() for entry in entries)
         origins = {diff_id: origin for origin in imported for diff_id in origin.step.diff_ids}
         imported_layers = origins.keys() if output.is_max_mode else ()
-        own_steps = list(self._packer.cached_steps(build, build.solved, packed, imported_layers))
-        for name in sorted(build.cache_mounts) if output.has_mounts else ():
-            mount = build.imported_mount(name)
-            is_unchanged = mount is not None and not build.cache_mounts[name]
-            if not is_unchanged and (layer := await self._packed_mount(build, name)):
-                local_layers[layer.diff_id] = layer
-                files = CachedOutput(layers=(layer.diff_id,), stack=stack_digest((layer.diff_id,)))
-                own_steps.append(CachedStep(key=mount_key(name), outputs={0: files}))
-            elif mount is not None:
-                own_steps.append(mount.step)
+        own_steps = [
+            *self._packer.cached_steps(build, _vertices_without_rival(build, earlier), packed, imported_layers)
+        ]
+        mounts = set(build.cache_mounts if output.has_mounts else ())
+        if has_failed:
+            own_steps = [replace(step, is_provisional=True, refresh_key="", not_before=0) for step in own_steps]
+            mounts -= build.cleared_mounts
+        own_steps += await self._mount_steps(build, mounts, local_layers)
         origins |= {diff_id: origin for origin in earlier for diff_id in origin.step.diff_ids}
         steps = distinct([*own_steps, *(origin.step for origin in earlier)])
 
@@ -295,6 +304,22 @@ class CacheTransfers:
         await self._content.send(remote, config)
         return rendered(OCI_MANIFEST, {"config": descriptor(config), "layers": layers})
 
+    async def _mount_steps(
+        self, build: Build, names: set[str], layers: dict[DiffID, ImportedLayer]
+    ) -> list[CachedStep]:
+        """Return the entries for cache mounts, and add the layers of those that have changed to `layers`."""
+        steps = []
+        for name in sorted(names):
+            mount = build.imported_mount(name)
+            is_unchanged = mount is not None and not build.cache_mounts[name]
+            if not is_unchanged and (layer := await self._packed_mount(build, name)):
+                layers[layer.diff_id] = layer
+                files = CachedOutput(layers=(layer.diff_id,), stack=stack_digest((layer.diff_id,)))
+                steps.append(CachedStep(key=mount_key(name), outputs={0: files}))
+            elif mount is not None:
+                steps.append(mount.step)
+        return steps
+
     async def _packed_mount(self, build: Build, name: str) -> ImportedLayer | None:
         """Return a cache mount as a layer. None if it is missing, in use, or changed by another build meanwhile."""
         snapshot = build.temporary_snapshot(self._store.entropy.hex_id())
@@ -306,14 +331,20 @@ class CacheTransfers:
         return None
 
 
-def _add_steps(build: Build, steps: Iterable[ImportedStep]) -> None:
-    for imported in steps:
-        build.imports.results.setdefault(imported.step.key, []).append(imported)
-        build.imports.readings.update(imported.step.readings)
+def _vertices_without_rival(build: Build, earlier: Sequence[ImportedStep]) -> list[Digest]:
+    """Return the solved vertices, except those of which a cache has another run, and those that depend on them."""
+    keys = {entry.step.key for entry in earlier}
+    runs = {(entry.step.key, entry.step.run) for entry in earlier}
+    left_out = build.with_dependents(
+        digest
+        for digest, solved in build.solved.items()
+        if solved.step.key in keys and (solved.step.key, solved.step.run) not in runs
+    )
+    return [digest for digest in build.solved if digest not in left_out]
 
 
 def _limited_to(step: CachedStep, available: Container[DiffID]) -> CachedStep:
-    """Return the step, without its files if one of its layers is missing. It still tells that older ones are stale."""
+    """Return the step, without its files if one of its layers is missing. It still gives the keys of later steps."""
     return step if all(diff_id in available for diff_id in step.diff_ids) else replace(step, outputs={})
 
 

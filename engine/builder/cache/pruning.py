@@ -67,7 +67,9 @@ class BuildCache:
         entries = [entry for entry in steps.all() if entry.step.parts]
         contexts = self._source_cache.used_at.keys()
         await self._measure({snapshot for entry in entries for snapshot in entry.step.parts} | contexts)
-        records = [self._step_record(entry, in_use, shared=steps.is_in_an_image(entry.step.key)) for entry in entries]
+        records = [
+            self._step_record(entry, in_use, shared=steps.is_in_an_image(entry.step.result_id)) for entry in entries
+        ]
         shared = (entry.step for entry, record in zip(entries, records, strict=True) if record.shared)
         records += self._images.records({snapshot for step in shared for tree in step.outputs for snapshot in tree})
         records += [
@@ -159,7 +161,7 @@ class BuildCache:
             lambda snapshot: is_layer(snapshot) or snapshot in self._source_cache.used_at
         )
         if outdated:
-            why = "a step that it depends on was run again"
+            why = "another run of this step, or of one that it depends on, has taken its place"
             discard = DiscardResults(at=self._store.clock.now_ns(), why=why, parts=outdated)
             await self._store.log.execute(discard, cause=CLEANING)
         steps = [entry.step for entry in self._store.views.steps.all() if entry.step.parts]  # a merge keeps nothing

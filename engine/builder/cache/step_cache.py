@@ -1,24 +1,28 @@
 """Chooses the result of a step, such as a COPY or a RUN, from the engine's cache and the imported ones.
 
-This is the only place that chooses; imports and exports just carry results. There are two rules:
+This is the only place that chooses; imports and exports just carry results. There are three rules:
 
 1. A result is valid only on the layers on which it was made. Each execution of a step gets a random id, its *run*,
    which stays with its layers through exports and imports. A key is a digest of the operation
    (engine/formats/llb/keys.py) and of what the step reads from each input (input_digests.py): the run of an input that
    it reads whole, or else the selected files. So the results with a step's key are those that are valid on what was
    chosen below.
-2. Of those the newest wins, local or imported, even if later steps must then run.
+2. A *refresh*, which is a successful build with `--no-cache`, outdates the earlier results of its processes, on
+   whichever runs they were made. The results of a failed one count only for keys that have no other.
+3. Of the remaining results, the one that leaves the least to run wins (lookahead.py), and then the newest. Results that
+   no successful build has used come last.
 
-A cache with `mode=min` lists results without their files. If the files of the newest result turn out to be needed and
-unavailable, the solver asks again. The engine's own result is then good enough, unless it is older than `not_before`.
-Without that exception, two runners that share such a cache would run a stage again in turns, for ever.
+A cache with `mode=min` lists results without their files. If the files of the chosen result turn out to be needed and
+unavailable, the solver withdraws it and asks again.
 
 The engine's cache is the `steps` view of the event log, which maps keys to the snapshots that the steps wrote.
 """
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Sequence
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -26,15 +30,18 @@ from engine.aggregates.builder.build import Step
 from engine.aggregates.values.ids import Digest
 from engine.builder.build import Build
 from engine.builder.cache.input_digests import InputDigests
+from engine.builder.cache.lookahead import CachedResult, Lookahead
 from engine.builder.documents.cache_format import CachedStep
 from engine.builder.documents.redaction import shortened, without_arguments
 from engine.builder.progress import VertexProgress
-from engine.builder.results import Result, SolvedStep
+from engine.builder.results import Deferred, ImportedStep, Result, ResultWithdrawnError, SolvedStep
 from engine.drivers.interfaces.build_trees import BuildTrees, is_layer
 from engine.eventlog.store import StateStore
 from engine.formats.llb.graph import Graph, Vertex
-from engine.formats.llb.keys import Ingredients, recipe, settings
-from engine.formats.llb.operations import Exec, File, MountType
+from engine.formats.llb.keys import Ingredients, identity, recipe, settings
+from engine.formats.llb.operations import Diff, Exec, File, Merge, MountType, Source
+from engine.lib.concurrency.keyed_tasks import KeyedLocks
+from engine.lib.errors import DriverError, Rejected
 
 OLD_RECORDS = "WARNING: ignoring the build cache of Ishmael 0.4.0 or earlier, whose layers may not fit together\n"
 
@@ -44,17 +51,6 @@ def has_runs(vertex: Vertex) -> bool:
     return isinstance(vertex.operation, Exec | File)
 
 
-def rank(results: Sequence[Step | CachedStep], now: int) -> tuple[list[Step | CachedStep], int]:
-    """Return the results of one key that are not out of date, newest first, and the time before which they would be.
-
-    A result whose time is in the future counts only if there is no other. Times are Unix times in ns.
-    """
-    past = [result for result in results if result.made_at <= now]
-    not_before = max((result.not_before for result in past if result.not_before <= now), default=0)
-    current = (result for result in past or results if result.made_at >= not_before)
-    return sorted(current, key=lambda result: (result.made_at, result.run), reverse=True), not_before
-
-
 class StepCache:
     """Computes the cache keys of steps, and chooses their results."""
 
@@ -62,6 +58,7 @@ class StepCache:
         self._store = store
         self._trees = trees
         self._input_digests = InputDigests(trees)
+        self._lookaheads = KeyedLocks()
 
     async def describe(self, build: Build, graph: Graph, vertex: Vertex, inputs: Sequence[Result]) -> SolvedStep:
         """Return the step for a vertex, with its cache key and without outputs.
@@ -80,7 +77,15 @@ class StepCache:
             await self._input_digests.digest(build, reading, result, edge, file_digests)
             for reading, result, edge in zip(step_recipe.readings, inputs, vertex.inputs, strict=True)
         ]
-        if build.settings.network and isinstance(vertex.operation, Exec):
+        plain_digests = [
+            identity(result.plain_key, edge.index) if result.plain_key and not reading.selections else digest
+            for reading, result, edge, digest in zip(
+                step_recipe.readings, inputs, vertex.inputs, input_digests, strict=True
+            )
+        ]
+        plain_key = Ingredients(operation=step_recipe.operation, inputs=tuple(plain_digests)).key
+        is_process = isinstance(vertex.operation, Exec)
+        if build.settings.network and is_process:
             input_digests.append(f"network {build.settings.network}")
         metadata = graph.metadata.get(vertex.digest)
         step = Step(
@@ -92,48 +97,115 @@ class StepCache:
                 shortened(" ".join(selection.path for selection in reading.selections))
                 for reading in step_recipe.readings
             ),
+            refresh_key=plain_key if is_process else "",
             ignores_cache=metadata is not None and metadata.ignore_cache,
             settings=settings(vertex),
         )
-        return SolvedStep(step=step, readings=file_digests)
+        return SolvedStep(step=step, readings=file_digests, plain_key=plain_key)
 
-    async def choose(self, build: Build, vertex: Vertex, solved: SolvedStep) -> tuple[SolvedStep, bool]:
+    async def choose(self, build: Build, graph: Graph, vertex: Vertex, solved: SolvedStep) -> tuple[SolvedStep, bool]:
         """Choose the result for what `describe` has returned.
 
         Returns:
             The step, and whether a cache has its result. A local result has its outputs, and an imported one its
             entries in `imported`.
         """
-        step = solved.step
-        if step.ignores_cache:
+        if solved.step.ignores_cache:
             return solved, False
-        local = self._recorded(build, step.key)
-        if local is not None and not local.made_at:
-            local = None
-            if not build.has_met_old_record:
-                build.has_met_old_record = True
-                VertexProgress(build.progress, vertex.digest, self._store.clock).write(2, OLD_RECORDS.encode())
-        entries = [
-            entry for entry in build.imports.results.get(step.key, ()) if bool(entry.step.run) == has_runs(vertex)
+        runs = self._usable_runs(build, vertex, solved)
+        if len(runs) > 1:
+            preferred = await self._preferred_run(build, graph, vertex)
+            runs.sort(key=lambda run: run.step.run != preferred)
+        for run in runs:
+            if local := await self.local_copy(build, run.step):
+                return replace(solved, step=local), True
+            if run.imported:
+                return run, True
+        if not build.has_met_old_record and any(not old.made_at for old in self._recorded(build, solved.step.key)):
+            build.has_met_old_record = True
+            VertexProgress(build.progress, vertex.digest, self._store.clock).write(2, OLD_RECORDS.encode())
+        return replace(solved, step=replace(solved.step, not_before=self._refreshed_at(build, solved.step))), False
+
+    def _usable_runs(self, build: Build, vertex: Vertex, solved: SolvedStep) -> list[SolvedStep]:
+        """Return the step once for each run that it may get, without outputs, and the best first."""
+        step = replace(solved.step, not_before=self._refreshed_at(build, solved.step))
+        oldest = max(step.not_before, 1)  # records of earlier versions have no time
+        imported = [
+            entry
+            for entry in build.imports.results.get(step.key, ())
+            if entry.step.made_at >= oldest and bool(entry.step.run) == has_runs(vertex)
         ]
-        results: list[Step | CachedStep] = [entry.step for entry in entries]
-        ranked, not_before = rank([local, *results] if local is not None else results, self._store.clock.now_ns())
-        for run, result in {result.run: result for result in ranked}.items():
-            if local is not None and local.run == run and await self._hold(build, local):
-                return replace(solved, step=replace(local, name=step.name, not_before=not_before)), True
-            if step.key in build.imports.withdrawals:
-                continue
-            if imported := tuple(entry for entry in entries if entry.step.run == run):
-                step = replace(step, run=run, made_at=result.made_at, not_before=not_before)
-                return replace(solved, step=step, imported=imported), True
-        return replace(solved, step=replace(step, not_before=not_before)), False
+        local = [result for result in self._recorded(build, step.key) if result.made_at >= oldest]
+        without_failed_refreshes = [result for result in local if not (result.ignores_cache and result.is_provisional)]
+        if imported or without_failed_refreshes:
+            local = without_failed_refreshes
+        entries: defaultdict[str, list[ImportedStep]] = defaultdict(list)
+        for entry in imported:
+            if replace(step, run=entry.step.run).result_id not in build.imports.withdrawals:
+                entries[entry.step.run].append(entry)
+        results: list[Step | CachedStep] = [*local, *(entry.step for same in entries.values() for entry in same)]
+        now = self._store.clock.now_ns()
+        results = [result for result in results if result.made_at <= now] or results
+        runs: dict[str, SolvedStep] = {}
+        for result in sorted(results, key=lambda result: (result.is_provisional, -result.made_at, result.run)):
+            run = replace(step, run=result.run, made_at=result.made_at, is_provisional=result.is_provisional)
+            runs.setdefault(result.run, replace(solved, step=run, imported=tuple(entries[result.run])))
+        return list(runs.values())
+
+    def _refreshed_at(self, build: Build, step: Step) -> int:
+        """Return the time before which the results of a step are out of date. One in the future does not count."""
+        imported = build.imports.refreshed_at.get(step.refresh_key, 0)
+        local = self._store.views.steps.refreshed_at(step.refresh_key)
+        # With `cache_from`, the user has chosen the images, however old they are.
+        if build.settings.cache_from is not None or local > self._store.clock.now_ns():
+            return imported
+        return max(imported, local)
+
+    async def _preferred_run(self, build: Build, graph: Graph, vertex: Vertex) -> str:
+        async with self._lookaheads.hold(build.build_id):
+            if vertex.digest not in build.preferred_runs:
+                runs = await Lookahead(graph, partial(self._cached_results, build, graph)).preferred_runs()
+                build.preferred_runs |= dict.fromkeys(graph.vertices, "") | runs
+            return build.preferred_runs[vertex.digest]
+
+    async def _cached_results(
+        self, build: Build, graph: Graph, vertex: Vertex, inputs: Sequence[Result]
+    ) -> list[CachedResult]:
+        """Tell the lookahead what a vertex would get on these inputs. It waits for sources, but never for a step."""
+        if isinstance(vertex.operation, Source) and vertex.digest in build.vertices:
+            return [CachedResult(result=await build.vertices[vertex.digest].get())]
+        if not isinstance(vertex.operation, Exec | File | Merge | Diff):
+            return []
+        if chosen := build.solved.get(vertex.digest):
+            runs = [chosen]
+        else:
+            try:
+                solved = await self.describe(build, graph, vertex, inputs)
+            except (DriverError, Rejected, ResultWithdrawnError):
+                return []  # The step meets the error itself if it gets these inputs.
+            runs = [] if solved.step.ignores_cache else self._usable_runs(build, vertex, solved)
+        return [
+            CachedResult(
+                result=replace(run.result, deferred=Deferred(partial(self._local_files, build, run.step))),
+                made_at=run.step.made_at,
+                is_provisional=run.step.is_provisional,
+            )
+            for run in runs
+        ]
+
+    async def _local_files(self, build: Build, step: Step) -> Result:
+        """Return the files of a result without importing it. Raises ResultWithdrawnError if the engine lacks them."""
+        local = await self.local_copy(build, step)
+        if local is None:
+            raise ResultWithdrawnError
+        return Result(outputs=local.outputs)
 
     async def local_copy(self, build: Build, step: Step) -> Step | None:
-        """Return the engine's own copy of an imported result, if it has one by now."""
-        local = self._recorded(build, step.key)
-        if local is None or not local.made_at or local.run != step.run:
-            return None
-        return local if await self._hold(build, local) else None
+        """Return the engine's own copy of the result with the step's key and run, if it has one."""
+        for local in self._recorded(build, step.key):
+            if local.made_at and local.run == step.run and await self._hold(build, local):
+                return replace(local, name=step.name, not_before=step.not_before, ignores_cache=False)
+        return None
 
     async def _hold(self, build: Build, step: Step) -> bool:
         """Keep the files of a local result until the build ends, and return whether they still exist."""
@@ -144,22 +216,18 @@ class StepCache:
             await build.bases.deferred_layers[layer].get()
         return all([await self._trees.has(tree) for tree in step.outputs])
 
-    def _recorded(self, build: Build, key: str) -> Step | None:
-        """Return the step in the log. `--cache-from` of `POST /build` allows only the steps of the named images."""
+    def _recorded(self, build: Build, key: str) -> list[Step]:
+        """Return the results in the log. `--cache-from` of `POST /build` allows only those of the named images."""
         steps = self._store.views.steps
-        allowed_images = build.settings.cache_from
-        if allowed_images is not None and not any(key in steps.of_image(image_id) for image_id in allowed_images):
-            return None
-        entry = steps.get(key)
-        if entry is None:
-            return None
-        # The user has chosen those images, however old they are.
-        step = entry.step if allowed_images is None else replace(entry.step, not_before=0)
-        if step.parts:
-            return step
-        # A merge is valid only as long as the results that it joins.
+        results = steps.of_key(key)
+        if (images := build.settings.cache_from) is not None:
+            results = [step for step in results if any(step.result_id in steps.of_image(image) for image in images)]
+        return [step for step in results if step.parts or self._is_valid_merge(step)]
+
+    def _is_valid_merge(self, step: Step) -> bool:
+        """Whether the results that a merge joins still exist."""
         merged = (snapshot for tree in step.outputs for snapshot in tree)
-        return step if all(is_layer(snapshot) or steps.of_part(snapshot) for snapshot in merged) else None
+        return all(is_layer(snapshot) or self._store.views.steps.of_part(snapshot) for snapshot in merged)
 
 
 def _new_cache_folders(graph: Graph, vertex: Vertex) -> set[int]:

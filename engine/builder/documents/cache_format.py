@@ -29,7 +29,7 @@ CONFIG_TYPE = "application/vnd.buildkit.cacheconfig.v0"
 _DiffID = Annotated[DiffID, msgspec.Meta(pattern=r"^sha256:[0-9a-f]{64}\Z")]
 _Layers = Annotated[tuple[_DiffID, ...], msgspec.Meta(max_length=500)]
 RESULTS_MAX = 16
-"""The limit for one key in one cache. Each failed build may add a result."""
+"""The limit for one key in one cache."""
 _TIME_MAX = (1 << 63) - 1
 _VALUES_MAX = 1_000_000
 """A cache has some dozen values for each step of all stages and platforms."""
@@ -58,7 +58,9 @@ class CachedStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     Attributes:
         run: See `Step.run`.
         made_at: See `Step.made_at`.
+        refresh_key: See `Step.refresh_key`. Only if there is a `not_before`.
         not_before: See `Step.not_before`.
+        is_provisional: A failed build has added it.
         outputs: The outputs whose files the cache has, by their numbers.
         readings: Digests of the files that it read from other steps, so that its key is known without these files.
     """
@@ -66,7 +68,9 @@ class CachedStep(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     key: str
     run: Annotated[str, msgspec.Meta(max_length=64)] = ""
     made_at: Annotated[int, msgspec.Meta(ge=1, le=_TIME_MAX)] = 1
+    refresh_key: str = ""
     not_before: Annotated[int, msgspec.Meta(ge=0, le=_TIME_MAX)] = 0
+    is_provisional: bool = False
     outputs: Mapping[int, CachedOutput] = {}
     readings: Mapping[str, Annotated[str, msgspec.Meta(max_length=1 << 16)]] = {}
 
@@ -104,13 +108,16 @@ def bounded(steps: Iterable[CachedStep]) -> Iterator[CachedStep]:
 
 
 def distinct(steps: Iterable[CachedStep]) -> tuple[CachedStep, ...]:
-    """Return one entry for each result, sorted: the first that has files, with the readings of all."""
+    """Return one entry for each result, sorted: the first that has files, with what all of them know."""
     entries: defaultdict[tuple[str, str], list[CachedStep]] = defaultdict(list)
     for step in steps:
         entries[step.key, step.run].append(step)
     return tuple(
         replace(
             max(same, key=lambda step: len(step.outputs)),
+            is_provisional=all(step.is_provisional for step in same),
+            refresh_key=max(step.refresh_key for step in same),
+            not_before=max(step.not_before for step in same),
             readings={name: digest for step in same for name, digest in step.readings.items()},
         )
         for _, same in sorted(entries.items())

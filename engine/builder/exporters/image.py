@@ -222,7 +222,7 @@ class ImagePacker:
         packed: Mapping[SnapshotID, ImportedLayer],
         imported_layers: Collection[DiffID] = (),
     ) -> tuple[CachedStep, ...]:
-        """Describe a build's steps for another engine, sorted by key.
+        """Describe the steps of a successful build for another engine, sorted by key.
 
         Args:
             build: The build that has solved the steps.
@@ -234,9 +234,10 @@ class ImagePacker:
         cached_steps = []
         for solved in filter(None, map(build.solved.get, vertices)):
             step = solved.step
-            cached = CachedStep(
-                key=step.key, run=step.run, made_at=step.made_at, not_before=step.not_before, readings=solved.readings
-            )
+            cached = CachedStep(key=step.key, run=step.run, made_at=step.made_at, readings=solved.readings)
+            not_before = step.made_at if step.ignores_cache else step.not_before
+            if step.refresh_key and not_before:
+                cached = replace(cached, refresh_key=step.refresh_key, not_before=not_before)
             cached_steps.append(replace(cached, outputs=_cached_outputs(step, packed)))
             cached_steps += (
                 replace(cached, outputs=imported.step.outputs)

@@ -344,12 +344,12 @@ class Solver:
         elif isinstance(pending.vertex.operation, File):
             check_owners(pending.vertex.operation)
         described = await self._cache.describe(build, pending.graph, pending.vertex, pending.inputs)
-        solved, is_cached = await self._cache.choose(build, pending.vertex, described)
+        solved, is_cached = await self._cache.choose(build, pending.graph, pending.vertex, described)
         trees: Sequence[Tree] = ()
         if not is_cached:
             trees = await pending.trees()
             # Another build may have finished the step meanwhile. A second run would not share the steps after it.
-            solved, is_cached = await self._cache.choose(build, pending.vertex, described)
+            solved, is_cached = await self._cache.choose(build, pending.graph, pending.vertex, described)
         pending.check_not_withdrawn()
         step = solved.step
         build.keys[digest] = step.key
@@ -424,7 +424,7 @@ class Solver:
                     restored = await self._restore(pending, solved.step, imported, range(len(below)))
                     return _record_result(pending, solved, restored)
         pending.check_not_withdrawn()
-        build.imports.withdrawals[solved.step.key] += 1
+        build.imports.withdrawals[solved.step.result_id] += 1
         build.withdraw(pending.vertex.digest)
         raise ResultWithdrawnError
 
@@ -579,9 +579,9 @@ class Solver:
         ended = self._store.clock.now_ns()
         completed = replace(step, parts=tuple(snapshots.issued), outputs=outputs, duration_ns=ended - started_at)
         completed = replace(completed, made_at=step.made_at or ended)  # what was deferred keeps its time
-        if has_runs(vertex) and not step.is_imported:
-            run = self._store.entropy.hex_id()[:RUN_LENGTH]
-            completed = replace(completed, run=run, not_before=step.not_before or ended)
+        if not step.is_imported:
+            run = self._store.entropy.hex_id()[:RUN_LENGTH] if has_runs(vertex) else ""
+            completed = replace(completed, run=run, is_provisional=True)
         running.recorded_for = running.owner(build)
         report = ReportStepDone(build_id=running.recorded_for, at=ended, step=completed)
         try:
@@ -642,8 +642,8 @@ def _error_message(error: BaseException) -> str:
 def _record_result(pending: _PendingStep, solved: SolvedStep, step: Step) -> Result:
     """Return the result of a step, which the build keeps for the export of its cache."""
     pending.check_not_withdrawn()
-    pending.build.solved[pending.vertex.digest] = replace(solved, step=step)
-    return Result(outputs=step.outputs, key=Key(step.key), run=step.run)
+    solved = pending.build.solved[pending.vertex.digest] = replace(solved, step=step)
+    return solved.result
 
 
 class _SnapshotIds:

@@ -29,8 +29,6 @@ from tests.support.servers.registry import running_registry
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 WITHOUT_NETWORK = ("--bridge=none", "--iptables=false", "--ip6tables=false")
 BUILDS = 5
-FAULTY_SEEDS = (11, 145)
-"""In 0.3.0, the first gave an image from before a refresh, and the second one with two runs of a step."""
 NewHistory = Callable[[int | str], History]
 
 
@@ -64,7 +62,7 @@ def new_history(engines: list[Engine], servers: tuple[str, str], tmp_path: Path)
         assert "Traceback" not in engine.log.read_text(), engine.log_tails()
 
 
-@pytest.mark.parametrize("seed", sorted({*range(SEED, SEED + sample_size(2, long=40)), *FAULTY_SEEDS}))
+@pytest.mark.parametrize("seed", range(SEED, SEED + sample_size(4, long=40)))
 def test_every_image_of_a_random_history_verifies(new_history: NewHistory, seed: int) -> None:
     history = new_history(seed)
     try:
@@ -118,15 +116,57 @@ def test_an_imported_layer_is_not_put_on_another_run_of_the_step_below(history: 
     edited = with_version(one_stage, "app", 1)
     exported = history.build(Build(1, edited, export="registry"))
     local = history.build(Build(0, one_stage))
-    mixed = history.build(Build(0, edited, imports=("registry",)))
-    assert mixed.facts["system"] == local.facts["system"], "it is the newest, although later steps must then run"
-    assert mixed.facts["make"] != exported.facts["make"]
+    assert history.build(Build(0, edited, imports=("registry",))).facts == exported.facts
+    assert history.build(Build(0, one_stage, imports=("registry",))).facts == local.facts
 
 
-def test_a_failed_build_adds_its_layers_without_mixing_them(history: History, one_stage: Project) -> None:
-    history.build(Build(0, one_stage, export="registry"))
-    history.build(Build(1, one_stage, export="registry", fails=True))
-    history.build(Build(2, one_stage, imports=("registry",)))
+@pytest.mark.parametrize("option", ["", "--no-cache"])
+@pytest.mark.parametrize("failing_engine", [0, 1])
+def test_a_failed_build_displaces_no_result(
+    history: History, one_stage: Project, option: str, failing_engine: int
+) -> None:
+    good = history.build(Build(0, one_stage, export="registry"))
+    history.build(Build(failing_engine, one_stage, export="registry", option=option, fails=True))
+    for engine, imports in ((0, ()), (1, ("registry",)), (2, ("registry",))):
+        assert history.build(Build(engine, one_stage, imports)).facts == good.facts
+
+
+def with_workdir(project: Project) -> Project:
+    return replace(project, last=(Instruction("directory", "workdir"), *project.last))
+
+
+@pytest.mark.parametrize("option", ["", "--no-cache"])
+def test_a_common_workdir_does_not_divide_the_caches_of_two_projects(
+    history: History, one_stage: Project, option: str
+) -> None:
+    ours = with_workdir(one_stage)
+    theirs = replace(ours, name=f"other-{ours.name}")
+    history.prune(0, "all=1")
+    exported = history.build(Build(0, theirs, export="registry"))
+    local = history.build(Build(1, ours, option=option))
+    assert history.build(Build(1, theirs, imports=("registry",))).facts == exported.facts
+    assert history.build(Build(1, ours)).facts == local.facts
+
+
+def test_a_refresh_outdates_a_step_on_another_run_of_its_workdir(history: History, one_stage: Project) -> None:
+    project = with_workdir(one_stage)
+    history.build(Build(0, project))
+    refreshed = history.build(Build(1, with_version(project, "app", 1), export="registry", option="--no-cache"))
+    assert history.build(Build(0, project, imports=("registry",))).facts["system"] == refreshed.facts["system"]
+
+
+@pytest.mark.parametrize("mode", ["min", "max"])
+@pytest.mark.parametrize("edited", ["compile", "make"])
+def test_the_newer_cache_of_a_sibling_or_a_branch_takes_no_hits_away(
+    history: History, two_stages: Project, edited: str, mode: str
+) -> None:
+    project = replace(two_stages, last=(*two_stages.last, Instruction("make", "run")))
+    sibling = with_version(project, edited, 1)
+    caches = ("registry", "second-registry")
+    own = history.build(Build(0, project, export=caches[0], mode=mode))
+    other = history.build(Build(1, sibling, export=caches[1], mode=mode))
+    assert history.build(Build(2, project, caches)).facts == own.facts
+    assert history.build(Build(2, sibling, caches)).facts == other.facts
 
 
 @pytest.mark.parametrize("cache", ["registry", "inline"])

@@ -14,12 +14,14 @@ import subprocess
 import tarfile
 import time
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from random import Random
 
+from engine.formats.dockerfile.syntax.instructions import PARSERS
+from engine.formats.dockerfile.syntax.mounts import MOUNT_TYPES
 from tests.support.engine import COMMAND_S, Engine
 from tests.support.servers.actions_cache import TOKEN
 from tests.support.servers.registry import find_plugins, tool
@@ -36,6 +38,26 @@ printf '%s\\n' "$1 $2 $now $random" "$seen" > /facts/$1
 """
 """The script /record of the base image. Its arguments are the name and the version of a step."""
 BASE = "recorder"
+WRITING = ("from", "run", "copy", "add")
+SETTINGS = {
+    "arg": "ARG A=1",
+    "cmd": "CMD true",
+    "entrypoint": "ENTRYPOINT true",
+    "env": "ENV B=2",
+    "expose": "EXPOSE 80",
+    "healthcheck": "HEALTHCHECK CMD true",
+    "label": "LABEL c=3",
+    "maintainer": "MAINTAINER somebody",
+    "onbuild": "ONBUILD WORKDIR /triggered",
+    "shell": 'SHELL ["/bin/sh", "-ec"]',
+    "stopsignal": "STOPSIGNAL INT",
+    "user": "USER 0:7",
+    "volume": "VOLUME /volume",
+    "workdir": "WORKDIR /app",
+}
+"""An example of each instruction that writes no facts."""
+assert {*WRITING, *SETTINGS} == PARSERS.keys(), "each instruction of the frontend needs an example"
+COPIES = ("copy", "add", "link")
 
 
 class MixedImageError(AssertionError):
@@ -58,7 +80,7 @@ def add_base_image(engine: Engine, folder: Path, others: Sequence[Engine]) -> No
 
 @dataclass(frozen=True)
 class Instruction:
-    """`kind` is `run`, `mount`, `copy`, `link` or `from`. `source` is the RUN of the first stage that it reads."""
+    """`kind` is `run`, `mount`, `from`, or in COPIES or SETTINGS. `source` is the first stage's RUN that it reads."""
 
     name: str
     kind: str
@@ -76,6 +98,8 @@ class Instruction:
             "run": f"RUN {command}",
             "mount": f"RUN --mount=from=first,source=/facts,target=/mounted {command}",
             "copy": f"COPY {self.name} /copied/",
+            **SETTINGS,
+            "add": f"ADD {self.name} /copied/",
             "link": f"COPY --link {self.name} /copied/",
             "from": f"COPY --from=first /facts/{self.source} /facts/{self.name}",
         }[self.kind]
@@ -93,20 +117,40 @@ class Project:
     @classmethod
     def draw(cls, name: str, random: Random) -> Project:
         if random.random() < 0.3:
-            middle = Instruction("app", random.choice(("copy", "link", "run")))
+            middle = Instruction("app", random.choice((*COPIES, "run")))
             return cls(name, (), (Instruction("system", "run"), middle, Instruction("make", "run")))
         first = (Instruction("tools", "run"), Instruction("compile", "run"))
         readers = (
             Instruction("library", random.choice(("from", "mount")), "tools"),
-            Instruction("app", random.choice(("copy", "link", "run"))),
+            Instruction("app", random.choice((*COPIES, "run"))),
             Instruction("program", random.choice(("from", "mount")), "compile"),
         )
         last_base = random.choice((BASE, BASE, "first"))
         return cls(name, first, (Instruction("system", "run"), *readers[random.randrange(2) :]), last_base)
 
+    def varied(self, random: Random) -> Project:
+        """Return it with further instructions and mounts, of any kind that the frontend has."""
+
+        def vary(stage: Sequence[Instruction]) -> Iterator[Instruction]:
+            if stage and random.random() < 0.4:
+                yield Instruction("directory", "workdir")
+            for step in stage:
+                yield replace(step, mount=random.choice(("", *MOUNT_TYPES)))
+                if random.random() < 0.5:
+                    yield Instruction("setting", random.choice(sorted(SETTINGS)))
+
+        return replace(self, first=tuple(vary(self.first)), last=tuple(vary(self.last)))
+
+    @property
+    def steps(self) -> list[Instruction]:
+        """The instructions that write facts."""
+        return [step for step in (*self.first, *self.last) if step.kind not in SETTINGS]
+
     def edited(self, random: Random) -> Project:
         """Return it with one instruction changed, or changed back."""
-        chosen = random.choice([step for step in (*self.first[1:], *self.last[1:]) if step.kind != "from"])
+        chosen = random.choice(
+            [step for step in self.steps if step.kind != "from" and step.name not in ("tools", "system")]
+        )
         new = replace(chosen, version=1 - chosen.version)
         first, last = (tuple(new if step is chosen else step for step in stage) for stage in (self.first, self.last))
         return replace(self, first=first, last=last)
@@ -120,7 +164,7 @@ class Project:
         folder.mkdir()
         (folder / "Dockerfile").write_text("\n".join(lines))
         for step in self.last:
-            if step.kind in ("copy", "link"):
+            if step.kind in COPIES:
                 (folder / step.name).write_text(f"{step.name} {step.version} {self.name}")
                 os.utime(folder / step.name, (time_s, time_s))
 
@@ -161,7 +205,7 @@ class History:
         self._registry = registry
         self._actions_url = actions_url
         self._folder = folder
-        self._project = Project.draw(f"project{seed}", self._random)
+        self._project = Project.draw(f"project{seed}", self._random).varied(self._random)
         self._caches = self._random.sample(CACHES, self._random.choice((1, 2, 2)))
         self._features = self._random.sample(FEATURES, 2)
         self._written: set[str] = set()
@@ -185,9 +229,18 @@ class History:
             if self._happens("overlaps"):
                 project = random.choice((self._project, self._project.edited(random)))
                 self.build(first, replace(self._draw_build(engine), export="", project=project))
+            elif first.fails:
+                self._fail_without_harm(first)
             else:
                 self.build(first)
             engine = random.choice([other for other in (0, 0, 0, 1, 1, 1, 2) if other != engine])
+
+    def _fail_without_harm(self, failing: Build) -> None:
+        """Run a failing build between two builds of the same commit, which must give the same image."""
+        witness = Build(self._random.randrange(len(self._engines)), failing.project, tuple(sorted(self._written)))
+        before = self.build(witness)
+        self.build(replace(failing, option=self._random.choice((failing.option, "--no-cache"))))
+        assert self.build(witness).facts == before.facts, "a failed build has changed the image"
 
     def _happens(self, feature: str) -> bool:
         return feature in self._features and self._random.random() < 0.35
@@ -302,7 +355,7 @@ def verify(files: dict[str, tuple[str, int]], project: Project, oldest_allowed: 
             values[f"/{path}"].add(str(time_s))
     if mixed := {name: found for name, found in values.items() if len(found) > 1}:
         raise MixedImageError(f"the image has several runs of a step: {mixed}")
-    for step in (*project.first, *project.last):
+    for step in project.steps:
         (value,) = values[step.source if step.kind == "from" else step.name]
         if step.kind != "from" and int(value.split()[0]) != step.version:
             raise MixedImageError(f"the image has another version of {step}: {value}")

@@ -9,22 +9,23 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from msgspec.structs import replace
 
-from engine.aggregates.builder.build import BuildStepDone, Step
+from engine.aggregates.builder.build import BuildFailed, BuildFinished, BuildStepDone, Step
 from engine.builder.build import Build, Settings
+from engine.builder.cache.import_export import CacheTransfers
 from engine.builder.cache.step_cache import StepCache
 from engine.builder.documents.cache_format import RESULTS_MAX, CachedOutput, CachedStep, bounded, distinct
 from engine.builder.results import ImportedStep, SolvedStep
-from engine.formats.llb.graph import vertex
+from engine.formats.llb.graph import Graph, vertex
 from engine.formats.llb.operations import Exec, Process
 from engine.projections.steps import Steps
 
 NOW = 100
-STEP = Step(key="key", name="RUN make", operation="make")
+STEP = Step(key="key", name="RUN make", operation="make", refresh_key="make")
 VERTEX = vertex(Exec(process=Process()))
 
 
-def result(made_at: int, not_before: int | None = None) -> CachedStep:
-    return CachedStep(key=STEP.key, run=f"run {made_at}", made_at=made_at, not_before=not_before or made_at)
+def result(made_at: int, not_before: int = 0) -> CachedStep:
+    return CachedStep(key=STEP.key, run=f"run {made_at}", made_at=made_at, refresh_key="make", not_before=not_before)
 
 
 class Runner:
@@ -34,21 +35,29 @@ class Runner:
         self.steps = Steps()
         store: Any = SimpleNamespace(views=SimpleNamespace(steps=self.steps), clock=SimpleNamespace(now_ns=lambda: NOW))
         self._cache = StepCache(store, AsyncMock())
+        self._transfers = CacheTransfers(store, *[Mock()] * 6)
         self.progress = Mock()
 
-    def keep(self, kept: CachedStep) -> None:
-        step = replace(STEP, run=kept.run, made_at=kept.made_at, not_before=kept.not_before, parts=(kept.run,))
-        self._record(BuildStepDone(at=NOW, step=step))
+    def keep(self, kept: CachedStep, *, fails: bool = False, **fields: Any) -> None:
+        """Record a build that has made this result."""
+        step = replace(STEP, run=kept.run, made_at=kept.made_at, parts=(kept.run,), is_provisional=True)
+        self._record(BuildStepDone(at=NOW, step=replace(step, **fields)))
+        self._record(BuildFailed(at=NOW, error="") if fails else BuildFinished(at=NOW))
 
-    def _record(self, event: BuildStepDone) -> None:
+    def _record(self, event: object) -> None:
         self.steps.apply(Mock(key="build", event=event))
+
+    def outdated(self) -> tuple[str, ...]:
+        return self.steps.outdated(lambda _: False)
 
     async def choose(self, *imported: CachedStep, has_files: bool = True) -> int | None:
         """Return the time of the result that a new build gets, or None if the step has to run."""
         build = Build("build", Mock(), Settings(), Mock(), self.progress)
-        build.imports.results[STEP.key] = [ImportedStep(step=step, blobs={}, fetch=AsyncMock()) for step in imported]
-        build.imports.withdrawals.update([] if has_files else [STEP.key])
-        solved, is_cached = await self._cache.choose(build, VERTEX, SolvedStep(step=STEP, readings={}))
+        self._transfers._add_steps(build, [ImportedStep(step=step, blobs={}, fetch=AsyncMock()) for step in imported])
+        if not has_files:
+            build.imports.withdrawals.update(replace(STEP, run=step.run).result_id for step in imported)
+        graph = Graph(vertices={VERTEX.digest: VERTEX})
+        solved, is_cached = await self._cache.choose(build, graph, VERTEX, SolvedStep(step=STEP, readings={}))
         if not is_cached:
             return None
         self._record(BuildStepDone(at=NOW, step=solved.step, found=True))
@@ -90,15 +99,41 @@ async def test_the_local_result_replaces_one_without_files_unless_that_is_a_refr
 async def test_the_local_result_stays_out_of_date_after_a_refresh_was_imported() -> None:
     runner = Runner()
     runner.keep(result(20))
-    assert await runner.choose(result(30)) == 30
+    assert await runner.choose(result(30, not_before=30)) == 30
     assert await runner.choose() is None
 
 
 async def test_an_import_that_ends_after_a_refresh_does_not_undo_it() -> None:
     runner = Runner()
-    runner.keep(result(30))
+    runner.keep(result(30), ignores_cache=True)
     runner.keep(result(20))
-    assert await runner.choose() is None
+    assert runner.outdated() == ("run 20",)
+    assert await runner.choose() == 30
+
+
+async def test_a_failed_refresh_does_not_replace_a_result() -> None:
+    runner = Runner()
+    runner.keep(result(20))
+    runner.keep(result(30), ignores_cache=True, fails=True)
+    assert runner.outdated() == ("run 30",)
+    assert await runner.choose() == 20
+
+
+@pytest.mark.parametrize("ignores_cache", [False, True])
+async def test_the_result_of_a_failed_build_is_used_only_if_there_is_no_other(ignores_cache: bool) -> None:
+    runner = Runner()
+    runner.keep(result(30), ignores_cache=ignores_cache, fails=True)
+    assert await runner.choose(result(20)) == 20
+    assert await runner.choose() == 30
+
+
+def test_an_earlier_run_of_a_file_operation_is_kept_only_while_a_result_lies_on_it() -> None:
+    runner = Runner()
+    runner.keep(result(10), refresh_key="")
+    runner.keep(result(11), key="above", outputs=(("run 10", "run 11"),))
+    for made_at in (20, 30):
+        runner.keep(result(made_at), refresh_key="", ignores_cache=True)
+    assert runner.outdated() == ("run 20",)
 
 
 async def test_a_record_of_an_earlier_version_is_kept_and_not_used() -> None:

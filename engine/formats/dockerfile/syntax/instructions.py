@@ -236,7 +236,7 @@ def read(parsed: ParsedFile, linter: Linter) -> Dockerfile:
 
 def parse_instruction(line: Line, linter: Linter) -> Instruction:
     """Interpret one line. Raises DockerfileSyntaxError with the line's ranges."""
-    parser = _PARSERS.get(line.keyword.lower(), _unknown)
+    parser = PARSERS.get(line.keyword.lower(), _unknown)
     try:
         return parser(line, linter.within(line.comments))
     except DockerfileSyntaxError as error:
@@ -244,7 +244,7 @@ def parse_instruction(line: Line, linter: Linter) -> Instruction:
 
 
 def _unknown(line: Line, linter: Linter) -> Instruction:
-    keywords = [name.upper() for name in _PARSERS]
+    keywords = [name.upper() for name in PARSERS]
     raise DockerfileSyntaxError(f"unknown instruction: {line.keyword}" + suggestion(line.keyword, keywords, False))
 
 
@@ -553,7 +553,7 @@ def _on_build(line: Line, linter: Linter) -> OnBuild:
     return OnBuild(line=line, trigger=_ONBUILD.sub("", line.original) + heredocs)
 
 
-_PARSERS: Mapping[str, Callable[[Line, Linter], Instruction]] = {
+PARSERS: Mapping[str, Callable[[Line, Linter], Instruction]] = {
     "add": _transfer,
     "arg": _arg,
     "cmd": _command,

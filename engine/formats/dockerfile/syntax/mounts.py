@@ -15,7 +15,7 @@ from engine.lib.gocompat.strconv import boolean
 from engine.lib.gocompat.text import csv_fields, quoted, suggestion
 from engine.lib.gocompat.units import binary_bytes
 
-_TYPES = ("bind", "cache", "tmpfs", "secret", "ssh")
+MOUNT_TYPES = ("bind", "cache", "tmpfs", "secret", "ssh")
 _SHARING = ("shared", "private", "locked")
 _KEYS = (
     "type from source target readonly id sharing required size mode uid gid src dst destination ro rw readwrite env"
@@ -94,7 +94,7 @@ class _Reader:
             raise DockerfileSyntaxError(f"unexpected key '{key}' in '{field}'" + suggestion(key, _KEYS))
         match name:
             case "type":
-                self.type = _one_of(value, _TYPES, "mount type")
+                self.type = _one_of(value, MOUNT_TYPES, "mount type")
             case "sharing":
                 self.values["sharing"] = _one_of(value, _SHARING, "sharing value")
             case "readonly" | "readwrite":
