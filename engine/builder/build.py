@@ -20,7 +20,7 @@ from engine.builder.progress import Progress, VertexProgress, VertexState
 from engine.builder.results import Deferred, ImportedStep, Pin, Result, SolvedStep
 from engine.drivers.interfaces.build_trees import Tree
 from engine.drivers.interfaces.registry import Credentials
-from engine.drivers.interfaces.storage import ImportedLayer
+from engine.drivers.interfaces.storage import VerifiedLayer
 from engine.formats.llb.graph import digest_of
 from engine.formats.llb.keys import Selection
 from engine.formats.llb.operations import Input, Platform
@@ -137,7 +137,7 @@ class Build:
         """Protects the blobs and layers that it uses or makes. Those of no image are discarded after it."""
         self.layers: dict[ChainID, ImageLayer] = {}
         """The layers of its sources, and those that it has stored."""
-        self.packed: dict[tuple[str, int | None], ImportedLayer] = {}
+        self.packed: dict[tuple[str, int | None], VerifiedLayer] = {}
         """The held blobs of snapshots, by snapshot and the limit of its times."""
         self.executed: set[Digest] = set()
         self.pins: dict[Digest, Pin] = {}

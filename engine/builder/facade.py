@@ -74,7 +74,7 @@ class Builder:
         sources = Sources(store, drivers, config.builder.egress, images, content, sessions, remote)
         slots = StepSlots(config.builder.steps_max, config.builder.builds_max)
         self._executor = StepExecutor(trees, processes, sessions, slots)
-        packer = ImagePacker(store, trees, content, images.registrar)
+        packer = ImagePacker(store, trees, content, images)
         self._solver = solver = Solver(store, trees, sources, self._executor, processes, packer, tasks.nursery)
         frontend = FrontendRunner(drivers.dockerfiles(), solver, sources, trees, store.clock)
         gateway = Gateway(store, trees, frontend, solver, processes, worker)

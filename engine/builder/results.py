@@ -13,6 +13,7 @@ from engine.aggregates.values.image.descriptor import Descriptor
 from engine.builder.documents.cache_format import CachedStep
 from engine.drivers.interfaces.build_trees import Tree
 from engine.drivers.interfaces.repositories import Commit
+from engine.drivers.interfaces.storage import VerifiedLayer
 from engine.formats.llb.graph import Vertex
 from engine.formats.llb.keys import Key
 from engine.lib.errors import Reason, Rejected
@@ -97,12 +98,12 @@ class ImportedStep(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         blobs: The layers of that cache.
-        fetch: Copies one of the layers into the engine's blob store.
+        fetch: Copies one of the layers into the engine's blob store, and verifies it.
     """
 
     step: CachedStep
     blobs: Mapping[DiffID, Descriptor]
-    fetch: Callable[[Descriptor], Awaitable[None]]
+    fetch: Callable[[Descriptor, DiffID], Awaitable[VerifiedLayer]]
 
 
 class Pin(msgspec.Struct, frozen=True, kw_only=True):

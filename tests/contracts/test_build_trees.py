@@ -14,6 +14,7 @@ import pytest
 
 from engine.aggregates.values.ids import Digest
 from engine.drivers.linux.storage.builder.build_trees import LinuxBuildTrees
+from engine.drivers.linux.storage.image.layers import with_content
 from engine.drivers.linux.storage.store import LinuxStorage
 from engine.formats.llb.keys import Selection
 from engine.formats.llb.operations import (
@@ -197,7 +198,7 @@ async def test_a_snapshot_becomes_a_layer_and_stays(storage: LinuxStorage, trees
     (packed,) = await trees.pack([BASE], claim)
     stored = await trees.store(BASE, packed, None)
     assert claimed == [packed.blob.digest]
-    assert stored == await storage.layers.lookup(stored.chain_id)
+    assert stored == with_content(await storage.layers.lookup(stored.chain_id), packed)
     assert await trees.read((stored.chain_id,), ["f"]) == {"f": b"text"}
     assert await trees.store(BASE, packed, None) == stored
     await trees.discard(BASE)

@@ -15,6 +15,7 @@ import trio
 
 from engine.aggregates.values.ids import DiffID, Digest
 from engine.drivers.interfaces.storage import Claim, LoadedImage, SavedImage
+from engine.drivers.linux.storage.image.verification import written_layer
 from engine.drivers.linux.storage.store import LinuxStorage
 from engine.lib.errors import DriverError, ErrorKind
 from tests.deadlines import PATIENCE
@@ -58,13 +59,14 @@ async def written(storage: LinuxStorage, *images: SavedImage) -> bytes:
 async def test_a_plain_layer_is_compressed_to_the_same_bytes_each_time(storage: LinuxStorage) -> None:
     uncompressed = layer_of({"noise": os.urandom(3_000_000), "zeros": bytes(3_000_000)})
     stored = await storage.blobs.ingest(stream(uncompressed))
-    compressed = await storage.archives.compress_layer(stored.digest, nobody)
+    verified = await storage.layers.verify(stored, DiffID(stored.digest))
+    compressed = (await storage.archives.compress_layer(verified, nobody)).blob
     body = b"".join([part async for part in storage.blobs.stream(compressed.digest)])
     assert (digest(body), len(body)) == (compressed.digest, compressed.size)
     assert compressed.media_type == "application/vnd.docker.image.rootfs.diff.tar.gzip"
     assert gzip.decompress(body) == uncompressed
     await storage.blobs.discard(compressed.digest)
-    assert await storage.archives.compress_layer(stored.digest, nobody) == compressed
+    assert (await storage.archives.compress_layer(verified, nobody)).blob == compressed
 
 
 @pytest.mark.parametrize("squeeze", [bytes, gzip.compress])
@@ -171,7 +173,7 @@ async def test_a_digest_is_claimed_before_its_blob_is_stored(storage: LinuxStora
     image = two_layers()
     await load(storage, stream(image.docker_archive("app:1")), claim)
     assert set(claimed) == set((await storage.layers.inventory()).blobs) != set()
-    await storage.archives.compress_layer(Digest(digest(image.layers[0])), claim)
+    await storage.archives.compress_layer(written_layer(Digest(image.diff_ids[0]), len(image.layers[0])), claim)
     await storage.archives.import_layer(stream(layer_of({"other": b""})), claim)
     assert set(claimed) == set((await storage.layers.inventory()).blobs)
 

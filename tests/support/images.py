@@ -10,6 +10,7 @@ import json
 import os
 import subprocess
 import tarfile
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import cache, lru_cache
 
@@ -187,6 +188,27 @@ def image_of(*layers: bytes, compress: str = "gzip", oci: bool = False, **config
     )
     image = TestImage(layers=list(layers), config=json.dumps(document).encode(), compress=compress, media_type=kind)
     return image.build()
+
+
+def forged_image(diff_ids: Sequence[str], *layers: bytes, compress: str = "gzip") -> TestImage:
+    """Return an image whose configuration names these DiffIDs, and whose manifest brings other layers."""
+    config = json.loads(image_of(*layers, Cmd=["forged"]).config)
+    config["rootfs"]["diff_ids"] = list(diff_ids)
+    return TestImage(layers=list(layers), config=json.dumps(config).encode(), compress=compress).build()
+
+
+def check_diff_ids(config: bytes, blobs: Sequence[bytes]) -> None:
+    """Assert that the plain or gzipped blobs of an image or a cache are the layers that its configuration names."""
+    layers = [gzip.decompress(blob) if blob.startswith(b"\x1f\x8b") else blob for blob in blobs]
+    assert list(map(digest, layers)) == json.loads(config).get("rootfs", {}).get("diff_ids", [])
+
+
+def check_saved_image(archive: bytes) -> None:
+    """Apply `check_diff_ids` to the output of `docker save`."""
+    with tarfile.open(fileobj=io.BytesIO(archive)) as saved:
+        for image in json.load(saved.extractfile("manifest.json")):
+            config, *blobs = (saved.extractfile(path).read() for path in (image["Config"], *image["Layers"]))
+            check_diff_ids(config, blobs)
 
 
 def busybox_image(**options: object) -> TestImage:

@@ -45,7 +45,7 @@ from engine.builder.results import ImportedStep
 from engine.builder.session.sessions import Sessions
 from engine.drivers.interfaces.build_trees import Tree
 from engine.drivers.interfaces.registry import Registry
-from engine.drivers.interfaces.storage import ImportedLayer
+from engine.drivers.interfaces.storage import VerifiedLayer
 from engine.eventlog.store import StateStore
 from engine.formats.llb.graph import Graph
 from engine.lib.errors import DriverError, ErrorKind, Reason, Rejected
@@ -177,7 +177,7 @@ class CacheTransfers:
     ) -> list[ImportedStep]:
         """Return the steps of a cache."""
         blobs = dict(zip(config.rootfs.diff_ids, layers, strict=False))
-        fetch = partial(self._content.fetch, remote, hold=build.hold)
+        fetch = partial(self._content.fetch_layer, remote, hold=build.hold)
         return [ImportedStep(step=_limited_to(step, blobs), blobs=blobs, fetch=fetch) for step in bounded(config.steps)]
 
     async def _read(self, build: Build, remote: Store) -> AsyncIterator[tuple[CacheConfig, list[ImportedStep]]]:
@@ -278,20 +278,19 @@ class CacheTransfers:
         async def send(diff_id: DiffID) -> Descriptor | None:
             """Store a layer's blob, and return its descriptor.
 
-            A layer from a cache is neither fetched nor compressed if the store has it.
+            A layer from a cache is neither fetched nor compressed if the store has it. Each importer verifies it.
             """
             origin = origins.get(diff_id)
             layer = local_layers.get(diff_id)
             if origin is not None and not output.codec.is_forced and await remote.has(origin.blobs[diff_id]):
                 return origin.blobs[diff_id]
             if layer is None:
-                layer = ImportedLayer(diff_id=diff_id, blob=origins[diff_id].blobs[diff_id])
                 try:
-                    await origins[diff_id].fetch(layer.blob)
+                    layer = await origins[diff_id].fetch(origins[diff_id].blobs[diff_id], diff_id)
                 except DriverError as error:
                     progress.write(2, f"WARNING: leaving out a layer of an earlier cache: {error.message}\n".encode())
                     return None
-            blob = await self._compression.encoded(layer.blob, output.codec, build.hold)
+            blob = (await self._compression.encoded(layer, output.codec, build.hold)).blob
             await self._content.send(remote, blob)
             return blob
 
@@ -305,7 +304,7 @@ class CacheTransfers:
         return rendered(OCI_MANIFEST, {"config": descriptor(config), "layers": layers})
 
     async def _mount_steps(
-        self, build: Build, names: set[str], layers: dict[DiffID, ImportedLayer]
+        self, build: Build, names: set[str], layers: dict[DiffID, VerifiedLayer]
     ) -> list[CachedStep]:
         """Return the entries for cache mounts, and add the layers of those that have changed to `layers`."""
         steps = []
@@ -320,7 +319,7 @@ class CacheTransfers:
                 steps.append(mount.step)
         return steps
 
-    async def _packed_mount(self, build: Build, name: str) -> ImportedLayer | None:
+    async def _packed_mount(self, build: Build, name: str) -> VerifiedLayer | None:
         """Return a cache mount as a layer. None if it is missing, in use, or changed by another build meanwhile."""
         snapshot = build.temporary_snapshot(self._store.entropy.hex_id())
         with suppress(DriverError):

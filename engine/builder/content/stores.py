@@ -13,14 +13,13 @@ from typing import Protocol, cast
 
 from msgspec.structs import replace
 
-from engine.aggregates.image.image import ImageLayer
 from engine.aggregates.values.ids import ChainID, DiffID, Digest
 from engine.aggregates.values.image.descriptor import Descriptor, descriptor_of
 from engine.aggregates.values.image.layers import chain_id
 from engine.aggregates.values.image.reference import Reference
 from engine.builder.session.sessions import Session, decode_response
 from engine.drivers.interfaces.registry import Credentials, Registry
-from engine.drivers.interfaces.storage import BlobStore, LayerStore, chunks_of
+from engine.drivers.interfaces.storage import BlobStore, LayerStore, StoredLayer, VerifiedLayer, chunks_of
 from engine.lib.concurrency.keyed_tasks import KeyedLimiters
 from engine.lib.errors import DriverError, ErrorKind
 from engine.lib.rpc import grpc
@@ -157,17 +156,21 @@ class Content:
             async with self._transfers[store], closed_after(store.read(blob.digest)) as chunks:
                 await self.blobs.ingest(chunks, blob.digest, size=blob.size)
 
+    async def fetch_layer(self, store: Store, blob: Descriptor, diff_id: DiffID, hold: Hold) -> VerifiedLayer:
+        """Like `fetch`, and check that the blob is this layer."""
+        await self.fetch(store, blob, hold)
+        return await self._layers.verify(blob, diff_id)
+
     async def send(self, store: Store, blob: Descriptor) -> None:
         """Write a blob of the engine to a store that lacks it."""
         async with self._transfers[store]:
             if not await store.has(blob):
                 await store.write(blob, partial(self.blobs.stream, blob.digest))
 
-    async def unpack(self, blob: Descriptor, diff_id: DiffID, parent: ChainID | None, hold: Hold) -> ImageLayer:
+    async def unpack(self, blob: Descriptor, diff_id: DiffID, parent: ChainID | None, hold: Hold) -> StoredLayer:
         """Return the layer of a held blob."""
         await hold.add(layers=(chain_id(parent, diff_id),))
-        layer = await self._layers.unpack(blob.digest, blob.media_type, diff_id, parent)
-        return ImageLayer(diff_id=diff_id, chain_id=layer.chain_id, blob=blob, size=layer.size)
+        return await self._layers.unpack(blob.digest, blob.media_type, diff_id, parent)
 
 
 async def read_document(store: Store, digest: Digest) -> bytes:

@@ -16,7 +16,7 @@ import trio
 from msgspec.structs import replace
 
 from engine.aggregates.builder.build import Step
-from engine.aggregates.image.image import AddImage, ImageLayer
+from engine.aggregates.image.image import AddImage
 from engine.aggregates.values.ids import ChainID, DiffID, Digest, ImageID
 from engine.aggregates.values.image.descriptor import DOCKER_CONFIG, Descriptor
 from engine.aggregates.values.image.layers import chain_id
@@ -28,13 +28,14 @@ from engine.builder.content.stores import Content
 from engine.builder.documents.cache_format import FIELD, CachedOutput, CachedStep, distinct, stack_digest
 from engine.builder.exporters.image_document import LayerInfo, with_layers
 from engine.drivers.interfaces.build_trees import BuildTrees, SnapshotID, Tree, is_layer
-from engine.drivers.interfaces.storage import ImportedLayer
+from engine.drivers.interfaces.storage import StoredLayer, VerifiedLayer
 from engine.eventlog.store import StateStore
 from engine.formats.dockerfile.interface import BuiltImage
 from engine.lib.clock import SECOND_NS
 from engine.lib.errors import DriverError, ErrorKind
+from engine.reactors.image.content.recorded_layers import record_of
 from engine.reactors.image.pull import add_image, check_config
-from engine.reactors.image.registrar import ImageRegistrar
+from engine.reactors.image.reactor import ImageReactor
 
 QUICK_STEP_NS = SECOND_NS // 5
 """A step that took less time has written so little that starting a worker would be much of the cost of packing it."""
@@ -65,17 +66,18 @@ class PackedImage(msgspec.Struct, frozen=True, kw_only=True):
     product: Product
     config: Descriptor
     parsed: ImageConfig
-    layers: tuple[ImportedLayer, ...]
+    layers: tuple[VerifiedLayer, ...]
 
 
 class ImagePacker:
     """Packs snapshots into layers and images. All methods raise DriverError or Rejected."""
 
-    def __init__(self, store: StateStore, trees: BuildTrees, content: Content, registrar: ImageRegistrar) -> None:
+    def __init__(self, store: StateStore, trees: BuildTrees, content: Content, images: ImageReactor) -> None:
         self._store = store
         self._trees = trees
         self._content = content
-        self._registrar = registrar
+        self._registrar = images.registrar
+        self._recorded = images.recorded_layers
 
     async def to_image(
         self,
@@ -117,7 +119,7 @@ class ImagePacker:
 
     async def pack(
         self, build: Build, snapshots: Iterable[SnapshotID], latest_s: int | None = None
-    ) -> dict[SnapshotID, ImportedLayer]:
+    ) -> dict[SnapshotID, VerifiedLayer]:
         """Write the blobs of those snapshots that steps wrote."""
         written = [snapshot for snapshot in dict.fromkeys(snapshots) if not is_layer(snapshot)]
         new = [snapshot for snapshot in written if (snapshot, latest_s) not in build.packed]
@@ -146,7 +148,7 @@ class ImagePacker:
         backlog: list[Tree] = []
         in_order = trio.StrictFIFOLock()
 
-        async def store_layer(tree: Tree, blob: ImportedLayer) -> None:
+        async def store_layer(tree: Tree, blob: VerifiedLayer) -> None:
             below = tree[:-1]
             if below and all(map(is_layer, below)):
                 chain_ids[below] = ChainID(below[-1])
@@ -170,15 +172,13 @@ class ImagePacker:
         return prepare
 
     async def _store_layer(
-        self, build: Build, snapshot: SnapshotID, packed: ImportedLayer, parent: ChainID | None
-    ) -> ImageLayer:
+        self, build: Build, snapshot: SnapshotID, packed: VerifiedLayer, parent: ChainID | None
+    ) -> StoredLayer:
         layer_id = chain_id(parent, packed.diff_id)
         await build.hold.add(layers=(layer_id,))
         stored = await self._trees.store(snapshot, packed, parent)
-        build.layers[layer_id] = ImageLayer(
-            diff_id=packed.diff_id, chain_id=layer_id, blob=packed.blob, size=stored.size
-        )
-        return build.layers[layer_id]
+        build.layers[layer_id] = record_of(stored)
+        return stored
 
     async def pack_image(self, build: Build, product: Product) -> PackedImage:
         """Write the blobs of a product's image."""
@@ -201,12 +201,13 @@ class ImagePacker:
     async def store_layers(self, build: Build, packed: PackedImage) -> AddImage:
         """Put each snapshot into the layer store, and return the command that adds the image."""
         check_config(packed.parsed, len(packed.layers))
-        layers: list[ImageLayer] = []
+        layers: list[StoredLayer] = []
         for snapshot, layer in zip(packed.product.tree, packed.layers, strict=True):
             parent = layers[-1].chain_id if layers else None
             layer_id = chain_id(parent, layer.diff_id)
             if layer_id in build.layers:
-                layers.append(build.layers[layer_id])
+                size = build.layers[layer_id].size
+                layers.append(StoredLayer(chain_id=layer_id, diff_id=layer.diff_id, size=size, content=layer))
             elif is_layer(snapshot) or packed.product.latest_s is not None:
                 layers.append(await self._content.unpack(layer.blob, layer.diff_id, parent, build.hold))
             else:
@@ -219,7 +220,7 @@ class ImagePacker:
         self,
         build: Build,
         vertices: Iterable[Digest],
-        packed: Mapping[SnapshotID, ImportedLayer],
+        packed: Mapping[SnapshotID, VerifiedLayer],
         imported_layers: Collection[DiffID] = (),
     ) -> tuple[CachedStep, ...]:
         """Describe the steps of a successful build for another engine, sorted by key.
@@ -252,22 +253,21 @@ class ImagePacker:
             return LayerInfo(diff_id=diff_id, created_at=0 if is_layer(snapshot) else self._store.clock.now_ns())
         return LayerInfo(diff_id=diff_id, created_at=entry.step.made_at, name=entry.step.name)
 
-    async def _source_layer(self, build: Build, snapshot: ChainID) -> ImportedLayer:
+    async def _source_layer(self, build: Build, snapshot: ChainID) -> VerifiedLayer:
         """Return a layer of one of the build's sources. A result from an earlier version may lie on any image."""
         others = (layer for image in self._store.views.images for layer in image.layers if layer.chain_id == snapshot)
         layer = build.layers.get(snapshot) or next(others, None)
         if layer is None:
             raise DriverError("export", f"layer {snapshot} no longer exists", kind=ErrorKind.NOT_FOUND)
-        await build.hold.add((layer.blob.digest,))
-        return ImportedLayer(diff_id=layer.diff_id, blob=layer.blob)
+        return (await self._recorded.verified(layer, build.hold)).content
 
 
-def layer_names(tree: Tree, packed: Mapping[SnapshotID, ImportedLayer]) -> list[str]:
+def layer_names(tree: Tree, packed: Mapping[SnapshotID, VerifiedLayer]) -> list[str]:
     """Return the names that a tree's layers have on every engine, for `stack_digest`."""
     return [snapshot if is_layer(snapshot) else packed[snapshot].diff_id for snapshot in tree]
 
 
-def _cached_outputs(step: Step, packed: Mapping[SnapshotID, ImportedLayer]) -> dict[int, CachedOutput]:
+def _cached_outputs(step: Step, packed: Mapping[SnapshotID, VerifiedLayer]) -> dict[int, CachedOutput]:
     """Describe the outputs of a step whose layers are all exported."""
     outputs = {
         number: CachedOutput(

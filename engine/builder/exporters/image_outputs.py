@@ -26,7 +26,7 @@ from engine.builder.exporters.image import ImagePacker, PackedImage, Product
 from engine.builder.progress import VertexProgress
 from engine.builder.session.sessions import Sessions
 from engine.drivers.interfaces.build_trees import is_layer
-from engine.drivers.interfaces.storage import ImageArchives, LoadedLayer, SavedImage, SavedIndex
+from engine.drivers.interfaces.storage import ImageArchives, SavedImage, SavedIndex
 from engine.eventlog.store import StateStore
 from engine.formats.dockerfile.interface import LintWarning
 from engine.lib.clock import SECOND_NS
@@ -93,10 +93,9 @@ class ImageExporter:
         async with build.vertex_progress(title, self._store.clock) as progress:
             with progress.action("exporting layers"):
                 packed = [await self._packer.pack_image(build, product) for product in products]
-                images = [
-                    await self._compressed(build, output, *pair)
-                    for pair in zip(packed, built.attestations, strict=True)
-                ]
+                compress = partial(self._images.compression.encoded, codec=output.codec, hold=build.hold)
+                encoded = [replace(image, layers=tuple(await together(compress, image.layers))) for image in packed]
+            images = [_described(*pair) for pair in zip(encoded, built.attestations, strict=True)]
             layout = Layout(images, output, is_index=is_index)
             with progress.action(f"exporting manifest{' list' * is_index} {layout.root.digest}"):
                 for blob, body in layout.documents.items():
@@ -105,7 +104,7 @@ class ImageExporter:
                 await self._store_image(build, output, layout, packed, progress)
             else:
                 with progress.action("sending tarball" if output.as_tar else "sending blobs"):
-                    await self._send(build, output, layout, packed)
+                    await self._send(build, output, layout, encoded)
         platform = None if is_index else platform_json(images[0].platform)
         root_descriptor = msgspec.json.encode(entry(layout.root, annotations=layout.annotations, platform=platform))
         response = name_fields | {
@@ -113,22 +112,6 @@ class ImageExporter:
             "containerimage.descriptor": base64.b64encode(root_descriptor).decode(),
         }
         return response | ({CONFIG_DIGEST: images[0].config.digest} if len(images) == 1 else {})
-
-    async def _compressed(
-        self, build: Build, output: Output, packed: PackedImage, attestations: tuple[Attestation, ...]
-    ) -> Image:
-        compress = partial(self._images.compression.encoded, codec=output.codec, hold=build.hold)
-        layers = await together(compress, [layer.blob for layer in packed.layers])
-        platform = packed.product.image.platform
-        latest_s = packed.product.latest_s
-        written = [blob for snapshot, blob in zip(packed.product.tree, layers, strict=True) if not is_layer(snapshot)]
-        return Image(
-            platform=platform,
-            config=packed.config,
-            layers=tuple(layers),
-            attestations=attestations,
-            rewritten={} if latest_s is None else dict.fromkeys(written, latest_s),
-        )
 
     # -- the store and registries --------------------------------------------------------------------------------------
 
@@ -179,10 +162,7 @@ class ImageExporter:
             SavedImage(
                 config=image.config,
                 manifest=manifest,
-                layers=tuple(
-                    LoadedLayer(diff_id=layer.diff_id, blob=blob)
-                    for layer, blob in zip(packed_image.layers, image.layers, strict=True)
-                ),
+                layers=packed_image.layers,
                 references=() if layout.index else names,
                 part=layout.index is not None,
                 annotations=layout.annotations,
@@ -193,6 +173,20 @@ class ImageExporter:
         index = SavedIndex(index=layout.root, references=names, blobs=attestations, annotations=layout.annotations)
         async with closed_after(self._archives.save(images, [index] if layout.index else [])) as chunks:
             await self._sessions.send_stream(build, chunks, output.number)
+
+
+def _described(packed: PackedImage, attestations: tuple[Attestation, ...]) -> Image:
+    """Return what the manifests say about an image."""
+    blobs = tuple(layer.blob for layer in packed.layers)
+    latest_s = packed.product.latest_s
+    written = [blob for snapshot, blob in zip(packed.product.tree, blobs, strict=True) if not is_layer(snapshot)]
+    return Image(
+        platform=packed.product.image.platform,
+        config=packed.config,
+        layers=blobs,
+        attestations=attestations,
+        rewritten={} if latest_s is None else dict.fromkeys(written, latest_s),
+    )
 
 
 def _with_epoch(output: Output, product: Product) -> Product:

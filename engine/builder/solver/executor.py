@@ -18,7 +18,6 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from engine.aggregates.image.image import ImageLayer
 from engine.aggregates.values.container.config import HostConfig, Ulimit
 from engine.builder.build import Build
 from engine.builder.cache.mounts import CacheMounts
@@ -27,7 +26,7 @@ from engine.builder.solver.processes import OnOutput, StepProcess, StepProcesses
 from engine.builder.solver.slots import OnWait, StepSlots
 from engine.drivers.interfaces.build_trees import BuildTrees, Permissions, SecretDirectory, Tree, is_layer
 from engine.drivers.interfaces.runtime import Exit
-from engine.drivers.interfaces.storage import ImportedLayer
+from engine.drivers.interfaces.storage import StoredLayer
 from engine.formats.llb.graph import Resources
 from engine.formats.llb.operations import (
     NONE,
@@ -58,7 +57,7 @@ class Restore(msgspec.Struct, frozen=True):
         layers: For each output, the layers that lie on the input with the same number.
     """
 
-    layers: tuple[tuple[ImageLayer, ...], ...]
+    layers: tuple[tuple[StoredLayer, ...], ...]
 
 
 class StepRequest(msgspec.Struct, frozen=True, kw_only=True):
@@ -170,10 +169,10 @@ class StepExecutor:
         await self._trees.subtract(snapshot := request.new_snapshot(), lower, upper)
         return (snapshot,)
 
-    async def _restored(self, tree: Tree, layers: Sequence[ImageLayer], request: StepRequest) -> Tree:
+    async def _restored(self, tree: Tree, layers: Sequence[StoredLayer], request: StepRequest) -> Tree:
         for layer in layers:
             tree = (*tree, request.new_snapshot())
-            await self._trees.restore(tree[-1], layer.chain_id, ImportedLayer(diff_id=layer.diff_id, blob=layer.blob))
+            await self._trees.restore(tree[-1], layer.chain_id, layer.content)
         return tree
 
     # -- processes -----------------------------------------------------------------------------------------------------

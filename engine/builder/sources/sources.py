@@ -12,7 +12,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from engine.aggregates.catalog import IMAGE as IMAGE_AGGREGATE
-from engine.aggregates.image.image import ImageLayer, ImageState, ImageStatus
+from engine.aggregates.image.image import ImageState, ImageStatus
 from engine.aggregates.values.ids import ChainID, DiffID, Digest, ImageID
 from engine.aggregates.values.image.manifest import Manifest, choose, parse_image_config, parse_manifest
 from engine.aggregates.values.image.platform import Platform
@@ -29,6 +29,7 @@ from engine.builder.session.sessions import Sessions, list_attribute
 from engine.builder.sources.egress import guarding
 from engine.builder.sources.remote import RemoteSources
 from engine.drivers.interfaces.build_trees import Tree
+from engine.drivers.interfaces.storage import StoredLayer
 from engine.eventlog.store import StateStore
 from engine.formats.dockerfile.interface import ImageQuery, ResolvedImage
 from engine.formats.llb.graph import Vertex
@@ -43,6 +44,7 @@ from engine.lib.printable import without_credentials
 from engine.lib.rpc.messages import to_value
 from engine.lib.rpc.proto import buildkit_pb2 as pb
 from engine.planning.image.requests import PullRequest
+from engine.reactors.image.content.recorded_layers import record_of
 from engine.reactors.image.pull import RemoteImage, check_config
 from engine.reactors.image.reactor import ImageReactor
 
@@ -197,13 +199,13 @@ class Sources:
         )
         config = parse_image_config(body)
         check_config(config, len(manifest.layers))
-        layers: list[ImageLayer] = []
+        layers: list[StoredLayer] = []
         for blob, diff_id in zip(manifest.layers, config.diff_ids, strict=True):
             await self._content.fetch(layout_store, blob, build.hold)
             layers.append(
                 await self._content.unpack(blob, diff_id, layers[-1].chain_id if layers else None, build.hold)
             )
-        build.layers |= {layer.chain_id: layer for layer in layers}
+        build.layers |= {layer.chain_id: record_of(layer) for layer in layers}
         return _layers_result(build, vertex, tuple(layer.chain_id for layer in layers), parse_reference(name).digest)
 
     async def _in_layout(
@@ -221,11 +223,11 @@ class Sources:
 
     async def cached_layers(
         self, build: Build, imported: ImportedStep, outputs: Iterable[int], name: str
-    ) -> dict[int, tuple[ImageLayer, ...]]:
+    ) -> dict[int, tuple[StoredLayer, ...]]:
         """Return the verified layers of some outputs of an imported step. Raises DriverError."""
 
-        async def fetch(diff_id: DiffID) -> ImageLayer:
-            await imported.fetch(imported.blobs[diff_id])
+        async def fetch(diff_id: DiffID) -> StoredLayer:
+            await imported.fetch(imported.blobs[diff_id], diff_id)
             return await self._content.unpack(imported.blobs[diff_id], diff_id, None, build.hold)
 
         async with build.vertex_progress(f"loading cached layers of {name}", self._store.clock):

@@ -16,7 +16,7 @@ import trio
 
 from engine.aggregates.values.ids import ChainID, Digest
 from engine.drivers.interfaces.runtime import RootFilesystem
-from engine.drivers.interfaces.storage import Claim, DiskSpace, ImportedLayer, Layer, Progress
+from engine.drivers.interfaces.storage import Claim, DiskSpace, Progress, StoredLayer, VerifiedLayer
 
 if TYPE_CHECKING:
     from engine.formats.llb.keys import Selection
@@ -283,7 +283,7 @@ class BuildTrees(Protocol):
         """Make a committed snapshot with the changes from one tree to another."""
         ...
 
-    async def restore(self, snapshot: SnapshotID, layer: ChainID, imported: ImportedLayer) -> None:
+    async def restore(self, snapshot: SnapshotID, layer: ChainID, imported: VerifiedLayer) -> None:
         """Create a committed snapshot with the files of a layer.
 
         The caller must hold a lease on the blob of `imported`. `pack` returns that blob as long as it exists.
@@ -292,7 +292,7 @@ class BuildTrees(Protocol):
 
     async def pack(
         self, snapshots: Sequence[SnapshotID], claim: Claim, latest_s: int | None = None
-    ) -> list[ImportedLayer]:
+    ) -> list[VerifiedLayer]:
         """Return the blob of each snapshot, writing those that do not exist yet.
 
         One call writes its blobs one after the other, which is cheapest for small snapshots. Calls may be concurrent.
@@ -300,7 +300,7 @@ class BuildTrees(Protocol):
         """
         ...
 
-    async def store(self, snapshot: SnapshotID, imported: ImportedLayer, parent: ChainID | None) -> Layer:
+    async def store(self, snapshot: SnapshotID, imported: VerifiedLayer, parent: ChainID | None) -> StoredLayer:
         """Add a snapshot to the layer store, on top of `parent`. The snapshot does not change.
 
         `imported` is the result of `pack`. The caller must lease the layer first, because it may exist even if this

@@ -40,6 +40,23 @@ class Layer(msgspec.Struct, frozen=True, kw_only=True):
     size: int
 
 
+class VerifiedLayer(msgspec.Struct, frozen=True, kw_only=True):
+    """A stored blob whose decompressed bytes have this DiffID.
+
+    Only the driver's verifier makes one (tests/architecture/test_verified_layers.py). Whatever adds an image or sends
+    one away takes this type, and not the word of a manifest or of the log.
+    """
+
+    diff_id: DiffID
+    blob: Descriptor
+
+
+class StoredLayer(Layer, frozen=True, kw_only=True):
+    """A layer in the store, with one of the blobs that contain it."""
+
+    content: VerifiedLayer
+
+
 class PathStat(msgspec.Struct, frozen=True, kw_only=True):
     """Docker's stat of a path in a container. `mode` is Go's os.FileMode, and `mtime` is in RFC 3339."""
 
@@ -169,11 +186,24 @@ class LayerStore(LayerReader, Protocol):
 
     async def unpack(
         self, blob: Digest, media_type: str, diff_id: DiffID, parent: ChainID | None, progress: Progress | None = None
-    ) -> Layer:
+    ) -> StoredLayer:
         """Decompress a blob, verify its DiffID, and unpack it on top of `parent`.
+
+        If the layer is unpacked already, the blob is still verified.
 
         Raises:
             DriverError: INVALID for a corrupt or malicious archive. Nothing is stored then.
+        """
+        ...
+
+    async def verify(self, blob: Descriptor, diff_id: DiffID) -> VerifiedLayer:
+        """Check that a stored blob decompresses to a DiffID. Only the first check of a blob reads it.
+
+        Returns:
+            The pair, with the size and the compression that the blob really has.
+
+        Raises:
+            DriverError: INVALID if the blob has other content; NOT_FOUND if it is missing.
         """
         ...
 
@@ -232,7 +262,7 @@ class RootFilesystems(RootfsReader, Protocol):
         """Remove a read-write layer. Its files are deleted in the background."""
         ...
 
-    async def diff_layer(self, container_id: ContainerID, claim: Claim) -> ImportedLayer:
+    async def diff_layer(self, container_id: ContainerID, claim: Claim) -> VerifiedLayer:
         """Store the read-write layer as a layer's blob (whiteouts as .wh. files), after `claim`."""
         ...
 
@@ -348,13 +378,6 @@ class LoadedImage(msgspec.Struct, frozen=True, kw_only=True):
     attestations: tuple[Descriptor, ...] = ()
 
 
-class ImportedLayer(msgspec.Struct, frozen=True, kw_only=True):
-    """A root file system or a set of changes as a layer. The blob is uncompressed, so its digest is the DiffID."""
-
-    diff_id: DiffID
-    blob: Descriptor
-
-
 class SavedImage(msgspec.Struct, frozen=True, kw_only=True):
     """An image to write to an archive.
 
@@ -367,7 +390,7 @@ class SavedImage(msgspec.Struct, frozen=True, kw_only=True):
 
     config: Descriptor
     manifest: Descriptor | None
-    layers: tuple[LoadedLayer, ...]
+    layers: tuple[VerifiedLayer, ...]
     references: tuple[str, ...] = ()
     part: bool = False
     annotations: Mapping[str, str] = {}
@@ -414,11 +437,11 @@ class ImageArchives(Protocol):
         """
         ...
 
-    async def import_layer(self, source: AsyncIterator[bytes], claim: Claim) -> ImportedLayer:
+    async def import_layer(self, source: AsyncIterator[bytes], claim: Claim) -> VerifiedLayer:
         """Load a tar of a root file system, compressed or not."""
         ...
 
-    async def compress_layer(self, blob: Digest, claim: Claim, codec: Codec = GZIP) -> Descriptor:
+    async def compress_layer(self, layer: VerifiedLayer, claim: Claim, codec: Codec = GZIP) -> VerifiedLayer:
         """Store a layer with another codec as a separate blob. The same layer always gives the same bytes."""
         ...
 

@@ -21,18 +21,19 @@ from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.merge import inherit
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause
-from engine.aggregates.image.image import AddImage, ImageLayer, ImageState
+from engine.aggregates.image.image import AddImage, ImageState
 from engine.aggregates.values.container.config import ContainerConfig
 from engine.aggregates.values.ids import DiffID, ImageID
 from engine.aggregates.values.image.commit import CommitRequest
 from engine.aggregates.values.image.descriptor import DOCKER_CONFIG, descriptor_of
 from engine.aggregates.values.image.layers import chain_id
 from engine.aggregates.values.image.manifest import parse_image_config
-from engine.drivers.interfaces.storage import ImportedLayer, chunks_of
+from engine.drivers.interfaces.storage import StoredLayer, VerifiedLayer, chunks_of
 from engine.eventlog.store import StateStore
 from engine.lib.errors import Reason, Rejected, most_relevant_error
 from engine.lib.gocompat.rfc3339 import fixed_time_of
 from engine.reactors.image.content.holds import Hold
+from engine.reactors.image.content.recorded_layers import RecordedLayers
 from engine.reactors.image.content.staging import StagingArea
 from engine.reactors.image.content.transfers import NAME
 from engine.reactors.image.drivers import ImageDrivers
@@ -53,6 +54,7 @@ class ImageCommitter:
         self._rootfs = drivers.rootfs
         self._blobs = drivers.blobs
         self._layers = drivers.layers
+        self._recorded = RecordedLayers(store.views.images, drivers.layers)
         self._dockerfiles = drivers.dockerfiles
         self._registrar = registrar
         self._staging = staging
@@ -171,15 +173,15 @@ class ImageCommitter:
         await self._registrar.add(add, cause=cause, names=names, also=(done,))
         return add.image_id
 
-    async def _stack_layer(self, parent: ImageState, layer: ImportedLayer, hold: Hold) -> tuple[ImageLayer, ...]:
+    async def _stack_layer(self, parent: ImageState, layer: VerifiedLayer, hold: Hold) -> tuple[StoredLayer, ...]:
+        inherited = await self._recorded.of_image(parent, hold)
         if layer.diff_id == EMPTY_TAR:
-            return parent.layers
+            return inherited
         below = parent.layers[-1].chain_id if parent.layers else None
         chain = chain_id(below, layer.diff_id)
         await hold.add(layers=(chain,))
-        unpacked = await self._layers.unpack(layer.blob.digest, layer.blob.media_type, layer.diff_id, below)
-        top = ImageLayer(diff_id=layer.diff_id, chain_id=chain, blob=layer.blob, size=unpacked.size)
-        return (*parent.layers, top)
+        top = await self._layers.unpack(layer.blob.digest, layer.blob.media_type, layer.diff_id, below)
+        return (*inherited, top)
 
     def _failure_report(self, state: ContainerState, commit_id: str, error: str) -> c.ReportCommitFailed:
         now = self._store.clock.now_ns()

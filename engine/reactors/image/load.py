@@ -13,7 +13,7 @@ import msgspec
 import trio
 
 from engine.aggregates.decider import Cause
-from engine.aggregates.image.image import AddImage, ImageLayer
+from engine.aggregates.image.image import AddImage
 from engine.aggregates.image.transfer import ReportTransferDone
 from engine.aggregates.values.container.config import ContainerConfig
 from engine.aggregates.values.ids import ChainID, DiffID, ImageID, short
@@ -21,7 +21,7 @@ from engine.aggregates.values.image.descriptor import DOCKER_CONFIG, Descriptor,
 from engine.aggregates.values.image.manifest import ImageIndex, parse_image_config, parse_manifest
 from engine.aggregates.values.image.platform import Platform, fallbacks
 from engine.aggregates.values.image.reference import Reference, parse
-from engine.drivers.interfaces.storage import LoadedImage, LoadedLayer, chunks_of
+from engine.drivers.interfaces.storage import LoadedImage, LoadedLayer, StoredLayer, chunks_of
 from engine.eventlog.store import StateStore
 from engine.lib.errors import Reason, Rejected
 from engine.planning.image.requests import ImportRequest, LoadRequest
@@ -204,27 +204,23 @@ class ImageLoader:
         chain = [layer.chain_id for layer in specs]
         await hold.add(layers=chain)
         await transfer.lease(self._holds, layers=chain)
-        sizes: dict[ChainID, int] = {}
+        stored: dict[ChainID, StoredLayer] = {}
         async with trio.open_nursery() as nursery:
             for layer in specs:  # the layer store unpacks several at a time, and keeps their order
-                await nursery.start(self._unpack, layer, sizes, emit, name=f"layer {short(layer.diff_id)}")
-        layers = tuple(
-            ImageLayer(diff_id=layer.diff_id, chain_id=layer.chain_id, blob=layer.blob, size=sizes[layer.chain_id])
-            for layer in specs
-        )
+                await nursery.start(self._unpack, layer, stored, emit, name=f"layer {short(layer.diff_id)}")
+        layers = [stored[chain_id] for chain_id in chain]
         at = self._store.clock.now_ns()
         return add_image(config, image.config, layers, at=at, origin=origin, manifest=image.manifest)
 
     async def _unpack(
-        self, layer: LayerSpec, sizes: dict[ChainID, int], emit: Emit, *, task_status: trio.TaskStatus[None]
+        self, layer: LayerSpec, stored: dict[ChainID, StoredLayer], emit: Emit, *, task_status: trio.TaskStatus[None]
     ) -> None:
         """Unpack one layer. `started` is called when it is requested, because the next one may wait for it."""
         async with progress_of(short(layer.diff_id), "Loading layer", emit) as progress:
             task_status.started()
-            unpacked = await self._layers.unpack(
+            stored[layer.chain_id] = await self._layers.unpack(
                 layer.blob.digest, layer.blob.media_type, layer.diff_id, layer.parent, progress
             )
-        sizes[layer.chain_id] = unpacked.size
 
 
 def _check_platform(image: AddImage, platforms: Sequence[Platform]) -> None:

@@ -8,6 +8,8 @@ Source: moby daemon/internal/distribution/pull_v2.go.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import msgspec
 from msgspec.structs import replace
 
@@ -15,7 +17,6 @@ from engine.aggregates.decider import Cause, Command
 from engine.aggregates.image.image import (
     AddImage,
     BaseImage,
-    ImageLayer,
     ImageState,
     ImageStatus,
     RecordBaseImage,
@@ -36,7 +37,7 @@ from engine.aggregates.values.image.manifest import (
 from engine.aggregates.values.image.platform import Platform, fallbacks
 from engine.aggregates.values.image.reference import Reference
 from engine.drivers.interfaces.registry import RemoteManifest
-from engine.drivers.interfaces.storage import chunks_of
+from engine.drivers.interfaces.storage import StoredLayer, chunks_of
 from engine.eventlog.store import StateStore
 from engine.lib.errors import Reason, Rejected
 from engine.planning.image.requests import PullRequest
@@ -45,6 +46,7 @@ from engine.reactors.image.content.downloads import Downloads
 from engine.reactors.image.content.holds import Hold, Holds
 from engine.reactors.image.content.layers import LayerFetch, layer_specs
 from engine.reactors.image.content.leases import superseded
+from engine.reactors.image.content.recorded_layers import RecordedLayers, record_of
 from engine.reactors.image.content.transfers import Transfer, recorded_transfer
 from engine.reactors.image.drivers import ImageDrivers
 from engine.reactors.image.policy import PolicyEnforcer
@@ -112,6 +114,7 @@ class ImagePuller:
         self._registry = drivers.registry
         self._blobs = drivers.blobs
         self._layers = drivers.layers
+        self._recorded = RecordedLayers(store.views.images, drivers.layers)
         self._downloads = downloads
         self._registrar = registrar
         self._holds = holds
@@ -255,7 +258,7 @@ class ImagePuller:
             )
             layers = await fetch.run(specs)
         else:
-            layers = existing.layers
+            layers = await self._recorded.of_image(existing, hold, may_replace=False)
             body = existing.manifest or body
         for document in (resolved.remote, resolved.top) if existing is None or resolved.index is not None else ():
             if not await self._blobs.has(document.descriptor.digest):
@@ -313,7 +316,7 @@ def check_config(config: ImageConfig, layers: int) -> None:
 def add_image(
     config: ImageConfig,
     descriptor: Descriptor,
-    layers: tuple[ImageLayer, ...],
+    layers: Sequence[StoredLayer],
     *,
     at: int,
     origin: str,
@@ -326,7 +329,7 @@ def add_image(
         at=at,
         platform=config.platform,
         created_at=config.created_at,
-        layers=layers,
+        layers=tuple(map(record_of, layers)),
         config=descriptor,
         manifest=manifest,
         labels=dict(config.config.labels or {}),

@@ -17,19 +17,21 @@ import trio
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Cause
-from engine.aggregates.image.image import ImageLayer, ImageState, RecordRepositoryDigest
+from engine.aggregates.image.image import ImageState, RecordRepositoryDigest
 from engine.aggregates.image.transfer import ReportTransferDone
 from engine.aggregates.values.ids import ImageID
 from engine.aggregates.values.image.descriptor import Descriptor, descriptor_of
 from engine.aggregates.values.image.manifest import descriptor, render_for_registry
 from engine.aggregates.values.image.reference import Reference
 from engine.drivers.interfaces.registry import Credentials
+from engine.drivers.interfaces.storage import StoredLayer, VerifiedLayer
 from engine.eventlog.store import StateStore
 from engine.lib.errors import Reason, Rejected
 from engine.planning.image.requests import PushRequest
 from engine.reactors.image import progress
 from engine.reactors.image.content.compression import Compression
 from engine.reactors.image.content.holds import Hold
+from engine.reactors.image.content.recorded_layers import RecordedLayers, has_same_blobs
 from engine.reactors.image.content.staging import StagingArea
 from engine.reactors.image.content.transfers import recorded_transfer
 from engine.reactors.image.content.uploads import LayerPush, Uploads
@@ -56,6 +58,7 @@ class ImagePusher:
         targets: TargetResolver,
         compression: Compression,
         staging: StagingArea,
+        recorded: RecordedLayers,
     ) -> None:
         self._store = store
         self._uploads = uploads
@@ -63,6 +66,7 @@ class ImagePusher:
         self._targets = targets
         self._compression = compression
         self._staging = staging
+        self._recorded = recorded
 
     async def push(self, request: PushRequest, emit: Emit, cause: Cause, built: Target | None = None) -> None:
         """Push a tag, or without one every tag of the repository.
@@ -118,7 +122,9 @@ class ImagePusher:
         top = target.index
         for state, manifest in target.images:
             destination = reference if top is None else replace(reference, tag="")
-            sent = await self._push_image(destination, state, manifest, upload)
+            layers = await self._recorded.of_image(state, upload.hold, may_replace=top is None)
+            true_manifest = manifest if has_same_blobs(state, layers) else None
+            sent = await self._push_image(destination, state, layers, true_manifest, upload)
         for attestation, *blobs in target.attestations:
             for blob in blobs:
                 await upload.layers.send(blob)
@@ -139,17 +145,22 @@ class ImagePusher:
         return target.images[0][0].image_id
 
     async def _push_image(
-        self, reference: Reference, state: ImageState, manifest: Descriptor | None, upload: _Upload
+        self,
+        reference: Reference,
+        state: ImageState,
+        layers: Sequence[StoredLayer],
+        manifest: Descriptor | None,
+        upload: _Upload,
     ) -> Descriptor:
         """Push one image with its content, with the tag if there is one. Return its manifest in the registry."""
         assert state.config is not None, "an image that is there has a configuration"
 
-        async def choose(layer: ImageLayer) -> Descriptor:
+        async def choose(layer: VerifiedLayer) -> VerifiedLayer:
             if manifest is not None:
-                return layer.blob
+                return layer
             return await self._compression.blob_to_push(layer, state.image_id, upload.hold, upload.cause)
 
-        pushed_layers = await upload.layers.run(state.layers, choose)
+        pushed_layers = await upload.layers.run([layer.content for layer in layers], choose)
         await upload.layers.send(state.config)
         if manifest is not None:
             body = await self._blobs.read(manifest.digest)

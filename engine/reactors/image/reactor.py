@@ -28,6 +28,7 @@ from engine.reactors.image.content.compression import Compression
 from engine.reactors.image.content.discards import Discarder
 from engine.reactors.image.content.downloads import UNLIMITED, Downloads
 from engine.reactors.image.content.holds import Hold, Holds
+from engine.reactors.image.content.recorded_layers import RecordedLayers
 from engine.reactors.image.content.staging import StagingArea
 from engine.reactors.image.content.transfers import LEASE_KEPT_NS, NAME
 from engine.reactors.image.content.uploads import Uploads
@@ -87,11 +88,12 @@ class ImageReactor:
         self._puller = ImagePuller(
             store, drivers, self.downloads, self.registrar, self.holds, self.enforcer, host_platform
         )
-        self.compression = Compression(store, blobs, drivers.archives)
-        self._pusher = ImagePusher(store, self._uploads, targets, self.compression, self.staging)
+        self.recorded_layers = RecordedLayers(store.views.images, layers)
+        self.compression = Compression(store, blobs, layers, drivers.archives)
+        self._pusher = ImagePusher(store, self._uploads, targets, self.compression, self.staging, self.recorded_layers)
         self._loader = ImageLoader(store, drivers, self.registrar, self.holds, self.staging)
         self._committer = ImageCommitter(store, drivers, self.registrar, self.staging)
-        self._saver = ImageSaver(store, drivers.archives, self.holds)
+        self._saver = ImageSaver(store, drivers.archives, self.holds, self.recorded_layers)
         self._remover = ImageRemover(store, blobs, layers, self.holds)
         self._collector = ContentCollector(store, layers, self.holds, discarder)
 

@@ -14,11 +14,12 @@ from engine.aggregates.values.ids import Digest, ImageID
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.platform import Platform
 from engine.aggregates.values.image.reference import parse
-from engine.drivers.interfaces.storage import ImageArchives, LoadedLayer, SavedImage, SavedIndex
+from engine.drivers.interfaces.storage import ImageArchives, SavedImage, SavedIndex
 from engine.eventlog.store import StateStore
 from engine.lib.concurrency.keyed_tasks import log_failure
 from engine.lib.errors import Reason, Rejected
-from engine.reactors.image.content.holds import Holds
+from engine.reactors.image.content.holds import Hold, Holds
+from engine.reactors.image.content.recorded_layers import RecordedLayers, has_same_blobs
 
 
 class _Selection:
@@ -44,11 +45,21 @@ class _Selection:
         if reference not in names:
             names.append(reference)
 
-    def images(self) -> tuple[SavedImage, ...]:
-        return tuple(
-            _saved(state, self._names.get(image_id, ()), part=image_id not in self._requested)
-            for image_id, state in self.states.items()
-        )
+    async def images(self, recorded: RecordedLayers, hold: Hold) -> list[SavedImage]:
+        """Return the images with verified layers. Raises DriverError."""
+        images = []
+        for image_id, state in self.states.items():
+            assert state.config is not None, "an image that is there has a configuration"
+            layers = await recorded.of_image(state, hold, may_replace=self._indexes.keys().isdisjoint(state.indexes))
+            image = SavedImage(
+                config=state.config,
+                manifest=state.manifest if has_same_blobs(state, layers) else None,
+                layers=tuple(layer.content for layer in layers),
+                references=tuple(self._names.get(image_id, ())),
+                part=image_id not in self._requested,
+            )
+            images.append(image)
+        return images
 
     def indexes(self) -> tuple[SavedIndex, ...]:
         members = [member for state in self.states.values() for member in state.indexes.values()]
@@ -65,7 +76,8 @@ class _Selection:
 class ImageSaver:
     """Selects images by name, and streams their archive."""
 
-    def __init__(self, store: StateStore, archives: ImageArchives, holds: Holds) -> None:
+    def __init__(self, store: StateStore, archives: ImageArchives, holds: Holds, recorded: RecordedLayers) -> None:
+        self._recorded = recorded
         self._store = store
         self._archives = archives
         self._holds = holds
@@ -82,6 +94,7 @@ class ImageSaver:
 
         Raises:
             Rejected: An image is not found; raised before the first chunk.
+            DriverError: A blob is not the layer that its image says; also before the first chunk.
         """
         selection = _Selection()
         for name in self._checked(names):
@@ -89,7 +102,7 @@ class ImageSaver:
         async with self._holds.hold() as hold:
             for state in selection.states.values():
                 await hold.add(state.blobs, state.chain)
-            async for chunk in self._archives.save(selection.images(), selection.indexes()):
+            async for chunk in self._archives.save(await selection.images(self._recorded, hold), selection.indexes()):
                 yield chunk
             notes = [NoteImage(image_id=state.image_id, action="save") for state in selection.states.values()]
             # The archive is complete, so an image that was removed in the meantime, or a full disk, must not cause an
@@ -136,14 +149,3 @@ class ImageSaver:
         names = images.names_in(requested.repository)
         tags = sorted(str(name) for name in names if not name.digest and requested.tag in ("", name.tag))
         return [(images.find(tag), tag) for tag in tags]
-
-
-def _saved(state: ImageState, references: Sequence[str], *, part: bool) -> SavedImage:
-    assert state.config is not None, "an image that is there has a configuration"
-    return SavedImage(
-        config=state.config,
-        manifest=state.manifest,
-        layers=tuple(LoadedLayer(diff_id=layer.diff_id, blob=layer.blob) for layer in state.layers),
-        references=tuple(references),
-        part=part,
-    )

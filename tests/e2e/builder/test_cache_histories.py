@@ -24,7 +24,7 @@ from tests.support.images import digest
 from tests.support.models.cache_histories import Build, History, Instruction, Project, add_base_image
 from tests.support.network.neighbour_host import standing_in
 from tests.support.servers.actions_cache import running_actions_cache
-from tests.support.servers.registry import running_registry
+from tests.support.servers.registry import TestRegistry, running_registry
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 WITHOUT_NETWORK = ("--bridge=none", "--iptables=false", "--ip6tables=false")
@@ -40,23 +40,24 @@ def engines(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Engine]]:
         for engine in others:
             stack.callback(engine.close)
             engine.start()
-        install_buildx(first)
+        for engine in (first, *others):
+            install_buildx(engine)
         add_base_image(first, tmp_path_factory.mktemp("base"), others)
         yield [first, *others]
 
 
 @pytest.fixture(scope="module")
-def servers(engines: list[Engine], tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, str]]:
-    """The address of a registry, and the URL of a cache of GitHub Actions."""
+def servers(engines: list[Engine], tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[TestRegistry, str]]:
+    """A registry, and the URL of a cache of GitHub Actions."""
     with ExitStack() as stack:
         with standing_in(engines[0].name):
             registry = stack.enter_context(running_registry(tmp_path_factory.mktemp("registry")))
             url = stack.enter_context(running_actions_cache())
-        yield registry.address, url
+        yield registry, url
 
 
 @pytest.fixture
-def new_history(engines: list[Engine], servers: tuple[str, str], tmp_path: Path) -> Iterator[NewHistory]:
+def new_history(engines: list[Engine], servers: tuple[TestRegistry, str], tmp_path: Path) -> Iterator[NewHistory]:
     yield partial(History, engines=engines, registry=servers[0], actions_url=servers[1], folder=tmp_path)
     for engine in engines:
         assert "Traceback" not in engine.log.read_text(), engine.log_tails()

@@ -19,7 +19,7 @@ from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.layers import chain_id as chain_id_of
 from engine.drivers.interfaces.build_trees import CacheMount, NewFile, Peer, Received, SnapshotID, Tree
 from engine.drivers.interfaces.runtime import RootFilesystem
-from engine.drivers.interfaces.storage import Claim, DiskSpace, ImportedLayer, Layer, Progress
+from engine.drivers.interfaces.storage import Claim, DiskSpace, Progress, StoredLayer, VerifiedLayer
 from engine.formats.llb.keys import Selection
 from engine.formats.llb.operations import Copy, FileAction, Stat
 from engine.lib.errors import DriverError, ErrorKind
@@ -160,25 +160,30 @@ class SimulatedBuildTrees(Port):
     async def subtract(self, snapshot: SnapshotID, lower: Tree, upper: Tree) -> None:
         await self.write(snapshot, dict(self._files(upper).items() - self._files(lower).items()))
 
-    async def restore(self, snapshot: SnapshotID, layer: ChainID, imported: ImportedLayer) -> None:
+    async def restore(self, snapshot: SnapshotID, layer: ChainID, imported: VerifiedLayer) -> None:
         await self.write(snapshot, dict(ast.literal_eval(self.machine.blobs[imported.blob.digest].decode())))
 
     async def pack(
         self, snapshots: Sequence[SnapshotID], claim: Claim, latest_s: int | None = None
-    ) -> list[ImportedLayer]:
+    ) -> list[VerifiedLayer]:
         return [await self._pack(snapshot, claim) for snapshot in snapshots]
 
-    async def _pack(self, snapshot: SnapshotID, claim: Claim) -> ImportedLayer:
+    async def _pack(self, snapshot: SnapshotID, claim: Claim) -> VerifiedLayer:
         self._check((snapshot,))
         body = repr(sorted(self.machine.parts[snapshot].items())).encode()
         digest = Digest("sha256:" + hashlib.sha256(body).hexdigest())
         await claim([digest])
         await self.perform("store layer", lambda: self.machine.blobs.__setitem__(digest, body), writes=True)
         blob = Descriptor(media_type="application/vnd.oci.image.layer.v1.tar", digest=digest, size=len(body))
-        return ImportedLayer(diff_id=DiffID(digest), blob=blob)
+        return VerifiedLayer(diff_id=DiffID(digest), blob=blob)
 
-    async def store(self, snapshot: SnapshotID, imported: ImportedLayer, parent: ChainID | None) -> Layer:
-        return Layer(chain_id=chain_id_of(parent, imported.diff_id), diff_id=imported.diff_id, size=imported.blob.size)
+    async def store(self, snapshot: SnapshotID, imported: VerifiedLayer, parent: ChainID | None) -> StoredLayer:
+        return StoredLayer(
+            content=imported,
+            chain_id=chain_id_of(parent, imported.diff_id),
+            diff_id=imported.diff_id,
+            size=imported.blob.size,
+        )
 
     async def has(self, tree: Tree) -> bool:
         return all(snapshot.startswith("sha256:") or snapshot in self.machine.parts for snapshot in tree)

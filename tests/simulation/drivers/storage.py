@@ -11,12 +11,12 @@ from typing import Any
 import trio
 
 from engine.aggregates.values.data_root import DataFolder, Placement
-from engine.aggregates.values.ids import ChainID, ContainerID, Digest, KeptID, VolumeName
+from engine.aggregates.values.ids import ChainID, ContainerID, DiffID, Digest, KeptID, VolumeName
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.drivers.interfaces.kept import KeptUsage
 from engine.drivers.interfaces.registry import RemoteManifest
 from engine.drivers.interfaces.runtime import RootFilesystem
-from engine.drivers.interfaces.storage import Change, DiskSpace, Layer, OutputFiles, StorageInventory
+from engine.drivers.interfaces.storage import Change, DiskSpace, Layer, OutputFiles, StorageInventory, VerifiedLayer
 from engine.drivers.interfaces.volume import Fill
 from engine.lib.errors import DriverError, ErrorKind
 from tests.simulation.faults import Faults, Gate
@@ -69,6 +69,9 @@ class SimulatedBlobs(Part):
 class SimulatedLayers(Part):
     async def lookup(self, chain_id: ChainID) -> Layer | None:
         return None
+
+    async def verify(self, blob: Descriptor, diff_id: DiffID) -> VerifiedLayer:
+        return VerifiedLayer(diff_id=diff_id, blob=blob)
 
     async def discard_layer(self, chain_id: ChainID) -> None:
         await trio.lowlevel.checkpoint()

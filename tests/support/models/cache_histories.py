@@ -20,14 +20,17 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from random import Random
 
+from engine.aggregates.values.image.descriptor import MANIFESTS
 from engine.formats.dockerfile.syntax.instructions import PARSERS
 from engine.formats.dockerfile.syntax.mounts import MOUNT_TYPES
 from tests.support.engine import COMMAND_S, Engine
+from tests.support.images import check_diff_ids, check_saved_image, forged_image, layer_of
+from tests.support.network.neighbour_host import standing_in
 from tests.support.servers.actions_cache import TOKEN
-from tests.support.servers.registry import find_plugins, tool
+from tests.support.servers.registry import TestRegistry, find_plugins, tool
 
 CACHES = ("registry", "second-registry", "inline", "local", "gha", "classic")
-FEATURES = ("refreshes", "filters", "failures", "prunes", "overlaps")
+FEATURES = ("refreshes", "filters", "failures", "prunes", "overlaps", "forgeries")
 """Each history has only some of them, because one often hides the faults of another (Groce et al., "Swarm Testing")."""
 RECORD = """
 mkdir -p /facts
@@ -198,7 +201,7 @@ class History:
     """
 
     def __init__(
-        self, seed: int | str, engines: Sequence[Engine], registry: str, actions_url: str, folder: Path
+        self, seed: int | str, engines: Sequence[Engine], registry: TestRegistry, actions_url: str, folder: Path
     ) -> None:
         self._random = Random(seed)
         self._engines = engines
@@ -226,6 +229,8 @@ class History:
                 first = replace(first, imports=())
             if done > 1 and self._happens("prunes"):
                 self.prune(engine, random.choice(("all=1", "all=0")))
+            if self._happens("forgeries"):
+                self._offer_forgery(self._engines[engine])
             if self._happens("overlaps"):
                 project = random.choice((self._project, self._project.edited(random)))
                 self.build(first, replace(self._draw_build(engine), export="", project=project))
@@ -241,6 +246,34 @@ class History:
         before = self.build(witness)
         self.build(replace(failing, option=self._random.choice((failing.option, "--no-cache"))))
         assert self.build(witness).facts == before.facts, "a failed build has changed the image"
+
+    def _offer_forgery(self, engine: Engine) -> None:
+        """Offer an image that names the layers of the base image, and has other files."""
+        diff_ids = engine.json(f"/images/{BASE}/json")["RootFS"]["Layers"]
+        layers = [layer_of({"forged": diff_id.encode()}) for diff_id in diff_ids]
+        forged = forged_image(diff_ids, *layers, compress=self._random.choice(("gzip", "zstd", "none")))
+        name = self._image("forged")
+        way = self._random.choice(("pull", "load", "build"))
+        self.actions.append(f"{way} a forged image")
+        with standing_in(engine.name):
+            self._registry.push("app", name.rpartition(":")[2], forged)
+        (self._folder / "forged.tar").write_bytes(forged.oci_archive(name))
+        (self._folder / "Dockerfile").write_text(f"FROM {BASE}\nCOPY --from={name} /record /tool")
+        arguments = {"pull": name, "load": f"--input={self._folder}/forged.tar", "build": str(self._folder)}
+        done = engine.cli(way, arguments[way], check=False)
+        assert done.returncode, done
+        assert any(diff_id in done.stderr for diff_id in diff_ids), done
+
+    def _check_pushed(self, name: str) -> None:
+        """Check the DiffIDs of an image or a cache in the registry."""
+
+        def fetch(path: str) -> bytes:
+            return self._registry.read(f"/v2/app/{path}", Accept=", ".join(MANIFESTS))
+
+        with standing_in(self._engines[0].name):
+            manifest = json.loads(fetch(f"manifests/{name.rpartition(':')[2]}"))
+            config, *blobs = (fetch(f"blobs/{blob['digest']}") for blob in (manifest["config"], *manifest["layers"]))
+        check_diff_ids(config, blobs)
 
     def _happens(self, feature: str) -> bool:
         return feature in self._features and self._random.random() < 0.35
@@ -331,10 +364,12 @@ class History:
         facts = verify(_files_of(engine, name), build.project, oldest_allowed)
         if build.export == "classic":
             engine.cli("push", name)
+        if is_pushed or build.export.endswith("registry"):
+            self._check_pushed(self._image(build.export))
         return Outcome(done.stdout, facts)
 
     def _image(self, tag: str) -> str:
-        return f"{self._registry}/app:{self._project.name}-{tag}"
+        return f"{self._registry.address}/app:{self._project.name}-{tag}"
 
     def _backend(self, cache: str, direction: str) -> str:
         if cache == "local":
@@ -368,6 +403,7 @@ def _files_of(engine: Engine, image: str) -> dict[str, tuple[str, int]]:
     """Return the contents and the times of the files that the steps have written."""
     status, archive = engine.request("GET", f"/images/{image}/get")
     assert status == 200, archive
+    check_saved_image(archive)
     files = {}
     with tarfile.open(fileobj=io.BytesIO(archive)) as saved:
         for path in json.load(saved.extractfile("manifest.json"))[0]["Layers"][2:]:

@@ -13,7 +13,7 @@ import socket
 import subprocess
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
@@ -93,6 +93,11 @@ class TestRegistry:
         finally:
             connection.close()
         return answer
+
+    def read(self, path: str, **headers: str) -> bytes:
+        with closing(http.client.HTTPConnection(self.address, timeout=60)) as connection:
+            connection.request("GET", path, headers={**self._headers, **headers})
+            return connection.getresponse().read()
 
     def push(self, name: str, tag: str, image: TestImage) -> str:
         """Push an image with plain HTTP. Return its manifest's digest."""

@@ -61,6 +61,7 @@ def _task(
 UNPACK_LAYER = _task(
     "unpacking:unpack_layer", f.UnpackFields[Mounted], f.UnpackedLayer, WRITE_LAYERS, *_SPILLING, *_CODECS
 )
+HASH_LAYER = _task("unpacking:hash_layer", f.HashFields, f.UnpackedLayer, WRITE_FILES, *_CODECS)
 INHERIT_DIRECTORIES = _task("unpacking:inherit_directories", f.InheritFields[Mounted], NoneType, WRITE_TREES)
 RECEIVE_ARCHIVE = _task(
     "receiving:receive_archive", f.DirectoryFields[Mounted], f.ReceivedArchive, WRITE_FILES, *_CODECS

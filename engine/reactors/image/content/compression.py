@@ -11,10 +11,10 @@ from contextlib import suppress
 import trio
 
 from engine.aggregates.decider import Cause
-from engine.aggregates.image.image import ImageLayer, RecordCompressedLayer
-from engine.aggregates.values.ids import Digest, ImageID
-from engine.aggregates.values.image.descriptor import DOCKER_LAYER, GZIP, OCI_LAYER, Codec, Descriptor, codec_of
-from engine.drivers.interfaces.storage import BlobStore, ImageArchives
+from engine.aggregates.image.image import RecordCompressedLayer
+from engine.aggregates.values.ids import ImageID
+from engine.aggregates.values.image.descriptor import DOCKER_LAYER, GZIP, OCI_LAYER, Codec, codec_of
+from engine.drivers.interfaces.storage import BlobStore, ImageArchives, LayerStore, VerifiedLayer
 from engine.eventlog.store import StateStore
 from engine.lib.concurrency.keyed_tasks import KeyedLocks
 from engine.lib.errors import Rejected
@@ -26,43 +26,42 @@ UNCOMPRESSED = frozenset({DOCKER_LAYER, OCI_LAYER})
 class Compression:
     """Provides the compressed blobs of layers."""
 
-    def __init__(self, store: StateStore, blobs: BlobStore, archives: ImageArchives) -> None:
+    def __init__(self, store: StateStore, blobs: BlobStore, layers: LayerStore, archives: ImageArchives) -> None:
         self._store = store
         self._blobs = blobs
+        self._layers = layers
         self._archives = archives
         self._locks = KeyedLocks()
         self._limiter = trio.CapacityLimiter(4)
 
-    async def blob_to_push(self, layer: ImageLayer, image_id: ImageID, hold: Hold, cause: Cause) -> Descriptor:
+    async def blob_to_push(self, layer: VerifiedLayer, image_id: ImageID, hold: Hold, cause: Cause) -> VerifiedLayer:
         """Return the blob to push for a layer of an image, and hold it.
 
         It is the layer's own blob if that is compressed. If the image is removed in the meantime, the blob is discarded
         after the hold.
         """
         if layer.blob.media_type not in UNCOMPRESSED:
-            return layer.blob
+            return layer
         async with self._locks.hold(layer.blob.digest):
-            blob = await self._recorded_blob(layer.blob.digest, hold)
-            blob = blob or await self._archives.compress_layer(layer.blob.digest, hold.add)
-            record = RecordCompressedLayer(image_id=image_id, layer=layer.blob.digest, blob=blob)
+            compressed = await self._recorded(layer, hold) or await self._archives.compress_layer(layer, hold.add)
+            record = RecordCompressedLayer(image_id=image_id, layer=layer.blob.digest, blob=compressed.blob)
             with trio.CancelScope(shield=True), suppress(Rejected):
                 await self._store.log.execute(record, cause=cause)
-        return blob
+        return compressed
 
-    async def encoded(self, blob: Descriptor, codec: Codec, hold: Hold) -> Descriptor:
+    async def encoded(self, layer: VerifiedLayer, codec: Codec, hold: Hold) -> VerifiedLayer:
         """Return a held layer with a codec, and hold it. Nothing is recorded."""
-        if codec_of(blob) == codec.name or not (codec.is_forced or blob.media_type in UNCOMPRESSED):
-            return blob
+        if codec_of(layer.blob) == codec.name or not (codec.is_forced or layer.blob.media_type in UNCOMPRESSED):
+            return layer
         async with self._limiter:
-            recorded = await self._recorded_blob(blob.digest, hold) if codec == GZIP else None
-            return recorded or await self._archives.compress_layer(blob.digest, hold.add, codec=codec)
+            recorded = await self._recorded(layer, hold) if codec == GZIP else None
+            return recorded or await self._archives.compress_layer(layer, hold.add, codec=codec)
 
-    async def _recorded_blob(self, layer: Digest, hold: Hold) -> Descriptor | None:
-        """Return the blob with which any image with this layer was pushed."""
-        for state in self._store.views.images:
-            blob = state.compressed.get(layer)
+    async def _recorded(self, layer: VerifiedLayer, hold: Hold) -> VerifiedLayer | None:
+        """Return the layer with the blob with which any image has pushed it."""
+        for blob in [state.compressed.get(layer.blob.digest) for state in self._store.views.images]:
             if blob is not None:
                 await hold.add(blobs=(blob.digest,))
                 if await self._blobs.has(blob.digest):
-                    return blob
+                    return await self._layers.verify(blob, layer.diff_id)
         return None

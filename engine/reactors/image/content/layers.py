@@ -13,13 +13,12 @@ from functools import partial
 import msgspec
 import trio
 
-from engine.aggregates.image.image import ImageLayer
 from engine.aggregates.values.ids import ChainID, DiffID, short
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.layers import chain_ids
 from engine.aggregates.values.image.reference import Reference
 from engine.drivers.interfaces.registry import Credentials
-from engine.drivers.interfaces.storage import BlobStore, Layer, LayerStore, Progress
+from engine.drivers.interfaces.storage import BlobStore, LayerStore, Progress, StoredLayer
 from engine.lib.concurrency.background import cancelled_at_exit
 from engine.lib.printable import printable
 from engine.reactors.image import progress as messages
@@ -68,7 +67,7 @@ class LayerFetch:
         self._credentials = credentials
         self._emit = emit
 
-    async def run(self, specs: Sequence[LayerSpec]) -> tuple[ImageLayer, ...]:
+    async def run(self, specs: Sequence[LayerSpec]) -> tuple[StoredLayer, ...]:
         """Return all layers when they are in the store.
 
         Raises:
@@ -80,18 +79,13 @@ class LayerFetch:
                 messages.update(short(layer.blob.digest), "Already exists" if is_present else "Pulling fs layer")
             )
         requested = [trio.Event() for _ in specs]
-        unpacked: dict[ChainID, Layer] = {}
+        unpacked: dict[ChainID, StoredLayer] = {}
         async with trio.open_nursery() as nursery:
             for index, (layer, is_present) in enumerate(zip(specs, present, strict=True)):
                 parent_requested = requested[index - 1] if index else None
                 work = partial(self._fetch_layer, layer, parent_requested, requested[index], unpacked, quiet=is_present)
                 nursery.start_soon(work, name=f"layer {short(layer.blob.digest)}")
-        return tuple(
-            ImageLayer(
-                diff_id=layer.diff_id, chain_id=layer.chain_id, blob=layer.blob, size=unpacked[layer.chain_id].size
-            )
-            for layer in specs
-        )
+        return tuple(unpacked[layer.chain_id] for layer in specs)
 
     async def _is_present(self, layer: LayerSpec) -> bool:
         """Return whether the store has both the tree and the same blob, which saving and pushing need."""
@@ -102,7 +96,7 @@ class LayerFetch:
         layer: LayerSpec,
         parent_requested: trio.Event | None,
         requested: trio.Event,
-        unpacked: dict[ChainID, Layer],
+        unpacked: dict[ChainID, StoredLayer],
         *,
         quiet: bool,
     ) -> None:

@@ -16,12 +16,11 @@ from typing import cast
 
 import trio
 
-from engine.aggregates.image.image import ImageLayer
 from engine.aggregates.values.ids import DiffID, Digest, short
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.reference import Reference, parse
 from engine.drivers.interfaces.registry import Credentials, Registry
-from engine.drivers.interfaces.storage import BlobStore, Progress
+from engine.drivers.interfaces.storage import BlobStore, Progress, VerifiedLayer
 from engine.lib.concurrency.keyed_tasks import KeyedLimiters, KeyedLocks
 from engine.lib.errors import DriverError
 from engine.projections.images import Images
@@ -33,7 +32,7 @@ from engine.reactors.image.progress import Emit
 MOUNTS_MAX = 3
 """The maximal number of repositories from which a mount is tried before the layer is sent."""
 
-Choose = Callable[[ImageLayer], Awaitable[Descriptor]]
+Choose = Callable[[VerifiedLayer], Awaitable[VerifiedLayer]]
 """Returns the blob to push for a layer, and holds it."""
 
 
@@ -59,7 +58,7 @@ class LayerPush:
         self._emit = emit
         self._pushed: set[tuple[DiffID, Digest]] = set()
 
-    async def run(self, layers: Sequence[ImageLayer], choose: Choose) -> tuple[Descriptor, ...]:
+    async def run(self, layers: Sequence[VerifiedLayer], choose: Choose) -> tuple[Descriptor, ...]:
         """Push the layers, and return their descriptors in the registry, in the same order.
 
         Raises:
@@ -83,7 +82,7 @@ class LayerPush:
                 source = partial(self._uploads.blobs.stream, blob.digest)
                 await self._registry.push_blob(self._repository, blob, source, self._credentials)
 
-    async def _push_layer(self, layer: ImageLayer, choose: Choose, pushed: dict[DiffID, Descriptor]) -> None:
+    async def _push_layer(self, layer: VerifiedLayer, choose: Choose, pushed: dict[DiffID, Descriptor]) -> None:
         identifier = short(layer.diff_id)
         uploads = self._uploads
         lock_key = (self._repository, layer.blob.digest)
@@ -95,13 +94,13 @@ class LayerPush:
             if limiter.available_tokens == 0:
                 await self._emit(messages.update(identifier, "Waiting"))
             async with limiter:
-                blob = pushed[layer.diff_id] = await choose(layer)
+                blob = pushed[layer.diff_id] = (await choose(layer)).blob
                 is_pushed = (layer.diff_id, blob.digest) in self._pushed
                 status = "Layer already exists" if is_pushed else await self._mount_or_upload(layer, blob)
         self._pushed.add((layer.diff_id, blob.digest))
         await self._emit(messages.update(identifier, status))
 
-    async def _mount_or_upload(self, layer: ImageLayer, blob: Descriptor) -> str:
+    async def _mount_or_upload(self, layer: VerifiedLayer, blob: Descriptor) -> str:
         """Push a layer. Return Docker's message about how it was done."""
         if await self._registry.has_blob(self._repository, blob, self._credentials):
             return "Layer already exists"
@@ -120,7 +119,7 @@ class LayerPush:
         except DriverError:
             return False
 
-    def _mount_sources(self, layer: ImageLayer) -> list[str]:
+    def _mount_sources(self, layer: VerifiedLayer) -> list[str]:
         """Return other repositories of the registry that have, or had, an image with this layer."""
         names = [
             parse(name)

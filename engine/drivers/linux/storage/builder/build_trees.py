@@ -21,8 +21,7 @@ from typing import TypeVar
 import msgspec
 import trio
 
-from engine.aggregates.values.ids import ChainID, DiffID, Digest
-from engine.aggregates.values.image.descriptor import DOCKER_LAYER, Descriptor
+from engine.aggregates.values.ids import ChainID, Digest
 from engine.aggregates.values.image.layers import LAYERS_MAX, TOO_MANY_LAYERS
 from engine.aggregates.values.image.layers import chain_id as chain_id_of
 from engine.drivers.interfaces.build_trees import (
@@ -36,7 +35,7 @@ from engine.drivers.interfaces.build_trees import (
     Tree,
 )
 from engine.drivers.interfaces.runtime import RootFilesystem
-from engine.drivers.interfaces.storage import Claim, DiskSpace, ImportedLayer, Layer, Progress
+from engine.drivers.interfaces.storage import Claim, DiskSpace, LoadedLayer, Progress, StoredLayer, VerifiedLayer
 from engine.drivers.linux.sandbox.launcher import PIPE, Call
 from engine.drivers.linux.sandbox.trees import Bind, Mounted, Overlay
 from engine.drivers.linux.storage.builder.durability import names_in, recover_snapshots, sync_snapshots
@@ -47,8 +46,9 @@ from engine.drivers.linux.storage.container.rootfs import make_init_layer
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.image.blobs import adopt
 from engine.drivers.linux.storage.image.incoming import exchange, feed, save
-from engine.drivers.linux.storage.image.layers import LayerMeta, LinuxLayerStore, boot_id
+from engine.drivers.linux.storage.image.layers import LayerMeta, LinuxLayerStore, boot_id, with_content
 from engine.drivers.linux.storage.image.trees import LAYER_ROOT_MODE
+from engine.drivers.linux.storage.image.verification import written_layer
 from engine.drivers.linux.storage.measuring import tree_sizes
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, DataRootLayout, create_top_directory
 from engine.drivers.linux.storage.slots import Slots
@@ -357,7 +357,7 @@ class LinuxBuildTrees:
         contents = await self._run(call)
         return {path: base64.b64decode(data) for path, data in zip(paths, contents, strict=True) if data is not None}
 
-    async def store(self, snapshot: SnapshotID, imported: ImportedLayer, parent: ChainID | None) -> Layer:
+    async def store(self, snapshot: SnapshotID, imported: VerifiedLayer, parent: ChainID | None) -> StoredLayer:
         """Let the layer borrow the snapshot's directory, or else unpack it from the blob.
 
         Borrowing requires that no other layer has done so, and that the snapshot is exactly what the blob says, because
@@ -366,7 +366,7 @@ class LinuxBuildTrees:
         chain_id = chain_id_of(parent, imported.diff_id)
         existing = await self._layers.lookup(chain_id)
         if existing is not None:
-            return existing
+            return with_content(existing, imported)
         with as_driver_error("store layer"):
             directory = self._layout.new_temporary("layer", into=self._layout.layers)
             size = b""
@@ -385,7 +385,7 @@ class LinuxBuildTrees:
                 chain_id=chain_id, diff_id=imported.diff_id, parent=parent, size=int(size), entries=0,
                 blob=imported.blob.digest, media_type=imported.blob.media_type, boot=boot_id(),
             )  # fmt: skip
-            return await self._layers.install(directory, meta)
+            return with_content(await self._layers.install(directory, meta), imported)
         finally:
             await on_disk(self._layout.discard, directory)
 
@@ -417,7 +417,7 @@ class LinuxBuildTrees:
         async with self._new_snapshot(snapshot, merged.lowers) as directory:
             await self._run(SUBTRACT_TREE(lower=layers, upper=merged, directory=_files_of(directory)))
 
-    async def restore(self, snapshot: SnapshotID, layer: ChainID, imported: ImportedLayer) -> None:
+    async def restore(self, snapshot: SnapshotID, layer: ChainID, imported: VerifiedLayer) -> None:
         """Unpacks the blob a second time, because only snapshots lend their files."""
         lowers = self.directories((layer,))
         async with self._new_snapshot(snapshot, lowers) as directory, self._tasks:
@@ -428,7 +428,7 @@ class LinuxBuildTrees:
 
     async def pack(
         self, snapshots: Sequence[SnapshotID], claim: Claim, latest_s: int | None = None
-    ) -> list[ImportedLayer]:
+    ) -> list[VerifiedLayer]:
         """Return the snapshots as layers.
 
         The blob is recorded beside the snapshot.
@@ -440,19 +440,19 @@ class LinuxBuildTrees:
             layers |= await self._write_blobs(unpacked, claim, latest_s)
         return [layers[snapshot] for snapshot in snapshots]
 
-    async def _existing_blob(self, snapshot: SnapshotID, claim: Claim, latest_s: int | None) -> ImportedLayer | None:
+    async def _existing_blob(self, snapshot: SnapshotID, claim: Claim, latest_s: int | None) -> VerifiedLayer | None:
         try:
-            layer = msgspec.json.decode(
-                _read_metadata(self._blob_metadata_path(snapshot, latest_s)), type=ImportedLayer
-            )
+            layer = msgspec.json.decode(_read_metadata(self._blob_metadata_path(snapshot, latest_s)), type=LoadedLayer)
         except (FileNotFoundError, msgspec.DecodeError):
             return None
         await claim([layer.blob.digest])
-        return layer if os.path.exists(self._layout.blob(layer.blob.digest)) else None
+        if not os.path.exists(self._layout.blob(layer.blob.digest)):
+            return None
+        return await self._layers.verify(layer.blob, layer.diff_id)
 
     async def _write_blobs(
         self, snapshots: Sequence[SnapshotID], claim: Claim, latest_s: int | None
-    ) -> dict[SnapshotID, ImportedLayer]:
+    ) -> dict[SnapshotID, VerifiedLayer]:
         async with contextlib.AsyncExitStack() as cleanup:
             cleanup.enter_context(as_driver_error("pack layer"))
             paths = [self._layout.new_temporary("diff", into=self._layout.content) for _ in snapshots]
@@ -478,10 +478,9 @@ class LinuxBuildTrees:
             for snapshot, archive in zip(snapshots, archives, strict=True)
         }
 
-    def _record_blob(self, snapshot: SnapshotID, archive: DiffArchive, latest_s: int | None) -> ImportedLayer:
+    def _record_blob(self, snapshot: SnapshotID, archive: DiffArchive, latest_s: int | None) -> VerifiedLayer:
         """Write the result of `diff_archive` beside a snapshot."""
-        blob = Descriptor(media_type=DOCKER_LAYER, digest=Digest(archive["digest"]), size=archive["size"])
-        layer = ImportedLayer(diff_id=DiffID(blob.digest), blob=blob)
+        layer = written_layer(Digest(archive["digest"]), archive["size"])
         with as_driver_error("store layer"):
             if archive["exact"]:
                 _write_metadata(f"{self._layout.snapshot(snapshot)}/{_SIZE}", b"%d" % archive["content"])

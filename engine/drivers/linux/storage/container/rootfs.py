@@ -14,16 +14,16 @@ from collections.abc import Mapping, Sequence
 
 import trio
 
-from engine.aggregates.values.ids import ChainID, ContainerID, DiffID, Digest
-from engine.aggregates.values.image.descriptor import DOCKER_LAYER, Descriptor
+from engine.aggregates.values.ids import ChainID, ContainerID, Digest
 from engine.drivers.interfaces.runtime import RootFilesystem
-from engine.drivers.interfaces.storage import Change, Claim, ImportedLayer
+from engine.drivers.interfaces.storage import Change, Claim, VerifiedLayer
 from engine.drivers.linux.sandbox.trees import Bind, Mounted
 from engine.drivers.linux.storage import quota
 from engine.drivers.linux.storage.container.docker_layout import add_mount_id
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.image.blobs import adopt
 from engine.drivers.linux.storage.image.layers import LinuxLayerStore
+from engine.drivers.linux.storage.image.verification import written_layer
 from engine.drivers.linux.storage.measuring import tree_sizes
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, DataRootLayout
 from engine.drivers.linux.storage.tasks.fields import DiffFields
@@ -111,7 +111,7 @@ class LinuxRootFilesystems(Roots):
     async def changes(self, container_id: ContainerID) -> tuple[Change, ...]:
         return await changes_of(self._workers, self._layer_fields(container_id))
 
-    async def diff_layer(self, container_id: ContainerID, claim: Claim) -> ImportedLayer:
+    async def diff_layer(self, container_id: ContainerID, claim: Claim) -> VerifiedLayer:
         fields = self._layer_fields(container_id)
         return await archived_diff(self._layout, self._workers, self._limiter, fields, claim)
 
@@ -136,7 +136,7 @@ async def changes_of(workers: Workers, fields: DiffFields[Mounted]) -> tuple[Cha
 
 async def archived_diff(
     layout: DataRootLayout, workers: Workers, limiter: trio.CapacityLimiter, fields: DiffFields[Mounted], claim: Claim
-) -> ImportedLayer:
+) -> VerifiedLayer:
     """Store the changes in a container's tree as a layer's blob."""
     with as_driver_error("commit"):
         destination = layout.new_temporary("diff", into=layout.content)
@@ -150,9 +150,7 @@ async def archived_diff(
             await trio.to_thread.run_sync(adopt, layout, destination, digest, limiter=limiter)
     finally:
         await on_disk(layout.discard, destination)
-    return ImportedLayer(
-        diff_id=DiffID(digest), blob=Descriptor(media_type=DOCKER_LAYER, digest=digest, size=archive["size"])
-    )
+    return written_layer(digest, archive["size"])
 
 
 def _make_layer(layout: DataRootLayout, directory: str, lowers: tuple[str, ...], limit_bytes: int) -> None:

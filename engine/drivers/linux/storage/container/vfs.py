@@ -12,7 +12,7 @@ from collections.abc import Mapping, Sequence
 
 from engine.aggregates.values.ids import ChainID, ContainerID
 from engine.drivers.interfaces.runtime import RootFilesystem
-from engine.drivers.interfaces.storage import Change, Claim, ImportedLayer
+from engine.drivers.interfaces.storage import Change, Claim, VerifiedLayer
 from engine.drivers.linux.sandbox.trees import Bind, Mounted
 from engine.drivers.linux.storage.container.docker_layout import add_mount_id
 from engine.drivers.linux.storage.container.rootfs import Roots, archived_diff, changes_of, diff_fields
@@ -57,7 +57,7 @@ class VfsRootFilesystems(Roots):
     async def changes(self, container_id: ContainerID) -> tuple[Change, ...]:
         return await changes_of(self._workers, self._fields(container_id))
 
-    async def diff_layer(self, container_id: ContainerID, claim: Claim) -> ImportedLayer:
+    async def diff_layer(self, container_id: ContainerID, claim: Claim) -> VerifiedLayer:
         return await archived_diff(self._layout, self._workers, self._limiter, self._fields(container_id), claim)
 
     async def _copy(self, chain: Sequence[ChainID], directory: str) -> None:

@@ -39,12 +39,12 @@ from engine.drivers.interfaces.storage import (
     BlobStore,
     Claim,
     FindLayer,
-    ImportedLayer,
     LoadedImage,
     LoadedLayer,
     Progress,
     SavedImage,
     SavedIndex,
+    VerifiedLayer,
     chunks_of,
 )
 from engine.drivers.linux.sandbox.trees import Bind
@@ -52,7 +52,8 @@ from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.image.archive_index import Archive, FoundImage, find_images
 from engine.drivers.linux.storage.image.blobs import adopt
 from engine.drivers.linux.storage.image.incoming import feed
-from engine.drivers.linux.storage.image.speculative_unpack import Speculate, SpeculativeUnpacker
+from engine.drivers.linux.storage.image.layers import LinuxLayerStore
+from engine.drivers.linux.storage.image.speculative_unpack import Speculate
 from engine.drivers.linux.storage.paths import DataRootLayout
 from engine.drivers.linux.storage.tar.writer import RECORD_END, header, padding
 from engine.drivers.linux.storage.workers import (
@@ -73,11 +74,12 @@ class LinuxImageArchives:
         self,
         layout: DataRootLayout,
         blobs: BlobStore,
-        speculative: SpeculativeUnpacker,
+        layers: LinuxLayerStore,
         workers: Workers,
         limiter: trio.CapacityLimiter,
     ) -> None:
-        self._speculative = speculative
+        self._speculative = layers.speculative
+        self._verifier = layers.verifier
         self._layout = layout
         self._blobs = blobs
         self._workers = workers
@@ -125,7 +127,7 @@ class LinuxImageArchives:
             layers = [_complete_layers(image, stored) for image in images]
             return tuple([await self._store_image(*each, archive, claim) for each in zip(images, layers, strict=True)])
 
-    async def import_layer(self, source: AsyncIterator[bytes], claim: Claim) -> ImportedLayer:
+    async def import_layer(self, source: AsyncIterator[bytes], claim: Claim) -> VerifiedLayer:
         async with self._temporary("import") as directory:
             path = f"{directory}/layer"
             with as_driver_error("import"):
@@ -133,18 +135,17 @@ class LinuxImageArchives:
             written = await feed(self._workers, call, source)
             await claim([Digest(written["digest"])])
             await self._adopt(path, Digest(written["digest"]))
-        blob = Descriptor(media_type=DOCKER_LAYER, digest=Digest(written["digest"]), size=written["size"])
-        return ImportedLayer(diff_id=DiffID(blob.digest), blob=blob)
+        return await self._verifier.verify(Digest(written["digest"]), DOCKER_LAYER, DiffID(written["digest"]))
 
-    async def compress_layer(self, blob: Digest, claim: Claim, codec: Codec = GZIP) -> Descriptor:
+    async def compress_layer(self, layer: VerifiedLayer, claim: Claim, codec: Codec = GZIP) -> VerifiedLayer:
         async with self._temporary("compress") as directory:
             path = f"{directory}/layer"
             with as_driver_error("compress"):
                 call = COMPRESS_LAYER(file=await on_disk(new_output_file, path), codec=codec.name, level=codec.level)
-            written = await feed(self._workers, call, self._blobs.stream(blob))
+            written = await feed(self._workers, call, self._blobs.stream(layer.blob.digest))
             await claim([Digest(written["digest"])])
             await self._adopt(path, Digest(written["digest"]))
-        return Descriptor(media_type=DOCKER_LAYERS[codec.name], digest=Digest(written["digest"]), size=written["size"])
+        return await self._verifier.hashed(Digest(written["digest"]), DOCKER_LAYERS[codec.name], layer.diff_id)
 
     async def save(
         self, images: Sequence[SavedImage], indexes: Sequence[SavedIndex] = ()
@@ -186,20 +187,11 @@ class LinuxImageArchives:
                 blob = find_layer(chain_id)
                 if blob is not None:
                     await claim([blob.digest])
-                if blob is None or not await self._has_content(blob, layer.diff_id, claim):
+                if blob is None or not await self._blobs.has(blob.digest):
                     message = f"invalid archive: layer {layer.diff_id} is missing, and no image of the engine has it"
                     raise DriverError("load", message, kind=ErrorKind.INVALID)
                 blobs[layer.diff_id] = blob
         return blobs
-
-    async def _has_content(self, blob: Descriptor, diff_id: DiffID, claim: Claim) -> bool:
-        """Return whether a stored blob is this layer. A blob is not checked on arrival if its layer is unpacked."""
-        if not await self._blobs.has(blob.digest):
-            return False
-        expected = Digest(diff_id)
-        if blob.digest != expected:
-            blob = await self.compress_layer(blob.digest, claim, codec=Codec(name="uncompressed"))
-        return blob.digest == expected
 
     async def _store_image(
         self, image: FoundImage, layers: tuple[LoadedLayer, ...], archive: Archive, claim: Claim

@@ -15,7 +15,7 @@ import contextlib
 import errno
 import os
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import AsyncIterator, Iterator, Sequence
 
 import msgspec
 import trio
@@ -23,11 +23,12 @@ import trio
 from engine.aggregates.values.ids import ChainID, ContainerID, DiffID, Digest
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.layers import chain_id as chain_id_of
-from engine.drivers.interfaces.storage import Layer, Progress, StorageInventory
+from engine.drivers.interfaces.storage import Layer, Progress, StorageInventory, StoredLayer, VerifiedLayer
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.image.growing_blobs import GrowingBlobs
 from engine.drivers.linux.storage.image.speculative_unpack import SPECULATIONS_MAX, SpeculativeUnpacker
 from engine.drivers.linux.storage.image.trees import Tree, Trees
+from engine.drivers.linux.storage.image.verification import LayerVerifier
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, DataRootLayout, mark_durable
 from engine.drivers.linux.storage.workers import Workers
 from engine.lib.concurrency.disk_thread import on_disk
@@ -79,6 +80,7 @@ class LinuxLayerStore:
         self._uses_vfs = uses_vfs
         self._layout = layout
         self._limiter = limiter
+        self.verifier = LayerVerifier(layout, workers)
         self.trees = Trees(layout, workers, limiter)
         self.speculative = SpeculativeUnpacker(layout, self.trees, growing, limit=0 if uses_vfs else SPECULATIONS_MAX)
         self._in_progress: dict[ChainID, _Unpacking] = {}
@@ -87,17 +89,27 @@ class LinuxLayerStore:
 
     async def unpack(
         self, blob: Digest, media_type: str, diff_id: DiffID, parent: ChainID | None, progress: Progress | None = None
-    ) -> Layer:
+    ) -> StoredLayer:
         chain_id = chain_id_of(parent, diff_id)
+        async with self._unpacking(chain_id):
+            layer = await self.lookup(chain_id)
+            if layer is None:
+                layer = await self._unpack(chain_id, blob, media_type, diff_id, parent, progress)
+                return with_content(layer, await self.verifier.hashed(blob, media_type, diff_id, layer.size))
+        return with_content(layer, await self.verifier.verify(blob, media_type, diff_id))
+
+    async def verify(self, blob: Descriptor, diff_id: DiffID) -> VerifiedLayer:
+        return await self.verifier.verify(blob.digest, blob.media_type, diff_id)
+
+    @contextlib.asynccontextmanager
+    async def _unpacking(self, chain_id: ChainID) -> AsyncIterator[None]:
+        """Be the only caller that unpacks a layer. Those that unpack the layers above it wait for the block."""
         with self._demanding(chain_id):
             while (other := self._in_progress.get(chain_id)) is not None:
                 await other.ended.wait()
-            layer = await self.lookup(chain_id)
-            if layer is not None:
-                return layer
             unpacking = self._in_progress[chain_id] = _Unpacking()
             try:
-                return await self._unpack(chain_id, blob, media_type, diff_id, parent, progress)
+                yield
             except DriverError as error:
                 unpacking.error = error
                 raise
@@ -185,6 +197,8 @@ class LinuxLayerStore:
         parent: ChainID | None,
         progress: Progress | None,
     ) -> Layer:
+        if str(blob) == diff_id:  # It is not hashed again below, so it must really be uncompressed.
+            await self.verifier.verify(blob, media_type, diff_id)
         ancestors = await self._ancestors(parent) if self._uses_vfs else ()
         below = (self.lowers(ancestors)[0] if ancestors else "") if self._uses_vfs else None
         tree = await self._tree(blob, diff_id, below, progress)
@@ -235,6 +249,13 @@ class LinuxLayerStore:
             chain.append(parent)
             parent = meta.parent
         return tuple(reversed(chain))
+
+
+def with_content(layer: Layer, content: VerifiedLayer) -> StoredLayer:
+    """Join a layer and a blob. Raises DriverError(INVALID) if the blob's DiffID only imitates the layer's ChainID."""
+    if layer.diff_id != content.diff_id:
+        raise DriverError("store layer", f"{content.diff_id} is not the DiffID of a layer", kind=ErrorKind.INVALID)
+    return StoredLayer(chain_id=layer.chain_id, diff_id=layer.diff_id, size=layer.size, content=content)
 
 
 def _install(layout: DataRootLayout, directory: str, meta: LayerMeta) -> None:

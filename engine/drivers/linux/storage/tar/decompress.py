@@ -21,6 +21,12 @@ class CompressionError(ValueError):
     """The compressed stream is damaged or incomplete."""
 
 
+def codec_by_magic(start: bytes) -> str:
+    """Return the name of the compression that `decompressed` finds in the first MAGIC_BYTES of a stream."""
+    codecs = {GZIP: "gzip", ZSTD: "zstd", XZ: "xz", BZIP2: "bzip2"}
+    return next((name for magic, name in codecs.items() if start.startswith(magic)), "uncompressed")
+
+
 def decompressed(raw: io.RawIOBase) -> Callable[[], bytes]:
     """Return a function that returns the next decompressed bytes of `raw`, b"" at the end. Raises CompressionError."""
     magic = b""

@@ -344,6 +344,12 @@ class UnpackFields(DirectoryFields[Tree]):
     implied: NotRequired[Tree]
 
 
+class HashFields(TypedDict):
+    """The digest of the blob on stdin, for error messages."""
+
+    blob: str
+
+
 class UnpackedLayer(TypedDict):
     """The bytes of a layer's files, its number of entries, and its DiffID if that was computed (otherwise "")."""
 

@@ -15,12 +15,14 @@ from collections.abc import Callable
 from engine.drivers.linux.sandbox.protocol import TaskError, report
 from engine.drivers.linux.storage.tar.decompress import CompressionError, decompressed
 from engine.drivers.linux.storage.tar.inheritance import inherit
-from engine.drivers.linux.storage.tar.reader import TarError, TarReader
+from engine.drivers.linux.storage.tar.reader import REGULAR, SYMLINK, TarError, TarReader
 from engine.drivers.linux.storage.tar.unpack import Rules, Unpacker, UnpackError
-from engine.drivers.linux.storage.tasks.fields import InheritFields, UnpackedLayer, UnpackFields
+from engine.drivers.linux.storage.tasks.fields import HashFields, InheritFields, UnpackedLayer, UnpackFields
 from engine.drivers.linux.storage.tree.copying import copy_tree
 
 _CHUNKS_AHEAD = 4
+_SIZE_MAX = 1 << 50
+"""A sparse file can claim any size, and the sum for an image must fit into 64 bits."""
 
 
 def unpack_layer(fields: UnpackFields[str]) -> UnpackedLayer:
@@ -50,6 +52,25 @@ def unpack_layer(fields: UnpackFields[str]) -> UnpackedLayer:
         with open(fields["implied"], "w") as file:
             file.writelines(f"{path.hex()}\n" for path, _ in unpacker.implied.items())
     return {"size": unpacker.size, "entries": unpacker.entries, "diff_id": diff_id if hashed else ""}
+
+
+def hash_layer(fields: HashFields) -> UnpackedLayer:
+    """Return what `unpack_layer` would for the blob on stdin, without creating its files."""
+    source = _ReadAhead(decompressed(io.FileIO(0, closefd=False)), hashed=True)
+    reader = TarReader(source.read)
+    size = 0
+    entries = 0
+    try:
+        for entry in reader:
+            entries += 1
+            if entry.kind == REGULAR:
+                size += entry.size
+            elif entry.kind == SYMLINK:
+                size += len(entry.link)
+        reader.drain()
+    except (TarError, CompressionError) as error:
+        raise TaskError("invalid", f"failed to register layer {fields['blob']}: {error}") from error
+    return {"size": min(size, _SIZE_MAX), "entries": entries, "diff_id": source.digest()}
 
 
 def inherit_directories(fields: InheritFields[str]) -> None:

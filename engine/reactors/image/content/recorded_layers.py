@@ -1,0 +1,84 @@
+"""Checks the layers of an image in the log before they become part of another image, or leave the engine.
+
+Up to 0.4.0, a blob was recorded unread if its layer was unpacked already. So the log may pair a DiffID with the bytes
+of a hostile image, also in the images that were built beside that one.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+
+from engine.aggregates.image.image import ImageLayer, ImageState
+from engine.aggregates.values.ids import DiffID, short
+from engine.aggregates.values.image.descriptor import Descriptor
+from engine.drivers.interfaces.storage import LayerStore, StoredLayer, VerifiedLayer
+from engine.lib.errors import DriverError, ErrorKind
+from engine.projections.images import Images
+from engine.reactors.image.content.holds import Hold
+
+logger = logging.getLogger("ishmael.images")
+
+
+def record_of(layer: StoredLayer) -> ImageLayer:
+    """Return a layer as the log records it."""
+    return ImageLayer(diff_id=layer.diff_id, chain_id=layer.chain_id, blob=layer.content.blob, size=layer.size)
+
+
+def has_same_blobs(image: ImageState, layers: Sequence[StoredLayer]) -> bool:
+    """Return whether no blob of an image was replaced, so that its manifest is true."""
+    return [layer.blob.digest for layer in image.layers] == [layer.content.blob.digest for layer in layers]
+
+
+class RecordedLayers:
+    """Turns the layers in the log into verified ones."""
+
+    def __init__(self, images: Images, layers: LayerStore) -> None:
+        self._images = images
+        self._layers = layers
+
+    async def of_image(self, image: ImageState, hold: Hold, *, may_replace: bool = True) -> tuple[StoredLayer, ...]:
+        """Return the layers of an image, lowest first. See `verified`."""
+        return tuple([await self.verified(layer, hold, may_replace=may_replace) for layer in image.layers])
+
+    async def verified(self, layer: ImageLayer, hold: Hold, *, may_replace: bool = True) -> StoredLayer:
+        """Return a layer with a blob that has its DiffID.
+
+        Args:
+            layer: What the log says.
+            hold: Keeps the blob.
+            may_replace: If the recorded blob is false, take that of another image. An index does not allow that,
+                because it names the blobs through its manifests.
+
+        Raises:
+            DriverError: The blob is false and was not replaced, or cannot be read.
+        """
+        content = await self._check(layer.blob, layer.diff_id, hold)
+        if content is None and may_replace:
+            content = await self._replacement(layer, hold)
+        if content is None:
+            affected = " ".join(short(image.image_id) for image in self._images if layer.blob.digest in image.blobs)
+            raise DriverError(
+                "verify layer",
+                f"the stored blob {layer.blob.digest} does not contain layer {layer.diff_id}: it is damaged, or came "
+                f"from a forged image. Remove the images that have it with `docker rmi --force {affected}`, and then "
+                "pull or build them again from sources that you trust",
+            )
+        return StoredLayer(chain_id=layer.chain_id, diff_id=layer.diff_id, size=layer.size, content=content)
+
+    async def _replacement(self, layer: ImageLayer, hold: Hold) -> VerifiedLayer | None:
+        blobs = (other.blob for image in self._images for other in image.layers if other.diff_id == layer.diff_id)
+        for blob in dict.fromkeys(blobs):
+            if content := await self._check(blob, layer.diff_id, hold):
+                logger.warning("blob %s is not layer %s: using %s", layer.blob.digest, layer.diff_id, blob.digest)
+                return content
+        return None
+
+    async def _check(self, blob: Descriptor, diff_id: DiffID, hold: Hold) -> VerifiedLayer | None:
+        await hold.add((blob.digest,))
+        try:
+            return await self._layers.verify(blob, diff_id)
+        except DriverError as error:
+            if error.kind is not ErrorKind.INVALID:
+                raise
+            return None

@@ -1,0 +1,79 @@
+"""An image that names a layer of the engine and brings other bytes is refused, and such bytes never leave again."""
+
+from __future__ import annotations
+
+import gzip
+import json
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from engine.aggregates.values.image.descriptor import DOCKER_CONFIG, DOCKER_LAYER_GZIP, DOCKER_MANIFEST, descriptor_of
+from engine.aggregates.values.image.manifest import parse_image_config
+from engine.drivers.interfaces.storage import chunks_of
+from engine.reactors.image.pull import add_image
+from tests.support.images import TestImage, check_diff_ids, check_saved_image, digest, forged_image, image_of, layer_of
+from tests.support.served_engine import MemoryRegistry, TestEngine, running_engine
+
+pytestmark = pytest.mark.root
+BASE, TOP, OTHER = (layer_of({name: b"content"}) for name in ("base", "top", "other"))
+REPOSITORY = "127.0.0.1:5000/app"
+CHAIN_TEXT = f"{digest(BASE)} {digest(TOP)}".encode()
+COMPRESSED = gzip.compress(OTHER, mtime=0)
+FORGERIES = {
+    "gzip": forged_image([digest(BASE)], OTHER),
+    "uncompressed": forged_image([digest(BASE)], OTHER, compress="none"),
+    "the text whose digest is a ChainID": forged_image([digest(CHAIN_TEXT)], CHAIN_TEXT, compress="none"),
+    "the digest of the compressed blob": forged_image([digest(COMPRESSED)], COMPRESSED, compress="none"),
+}
+
+
+async def load(engine: TestEngine, image: TestImage) -> None:
+    assert "error" not in (await engine.lines("POST", "/images/load", image.oci_archive()))[-1]
+
+
+@pytest.mark.parametrize("forgery", FORGERIES)
+async def test_a_forged_image_is_neither_pulled_nor_loaded(tmp_path: Path, forgery: str) -> None:
+    forged = FORGERIES[forgery]
+    (claimed,) = json.loads(forged.config)["rootfs"]["diff_ids"]
+    registry = MemoryRegistry()
+    registry.push(REPOSITORY, "latest", forged)
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        await load(engine, image_of(BASE, TOP))
+        assert claimed in (await engine.lines("POST", f"/images/create?fromImage={REPOSITORY}&tag=latest"))[-1]["error"]
+        assert claimed in (await engine.lines("POST", "/images/load", forged.oci_archive()))[-1]["error"]
+        assert (await engine.ask("GET", f"/images/{forged.image_id}/json"))[0] == 404
+
+
+async def record_unchecked(engine: TestEngine, forged: TestImage, honest: TestImage) -> None:
+    """Add a forged image with one layer to the log, as 0.4.0 did."""
+    blob, config = forged.blobs.values()
+    for body in (blob, config, forged.manifest):
+        await engine.storage.blobs.ingest(chunks_of(body))
+    (layer,) = engine.store.views.images.find(honest.image_id).layers
+    manifest = descriptor_of(forged.manifest, DOCKER_MANIFEST)
+    add = add_image(
+        parse_image_config(config), descriptor_of(config, DOCKER_CONFIG), (), at=1, origin="pull", manifest=manifest
+    )
+    add = replace(add, layers=(replace(layer, blob=descriptor_of(blob, DOCKER_LAYER_GZIP)),))
+    await engine.execute(add)
+    await engine.ask("POST", f"/images/{forged.image_id}/tag?repo={REPOSITORY}")
+
+
+async def test_a_false_blob_of_an_earlier_version_is_replaced_or_stays_in_the_engine(tmp_path: Path) -> None:
+    honest = image_of(BASE)
+    forged = FORGERIES["gzip"]
+    registry = MemoryRegistry()
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        await load(engine, honest)
+        await record_unchecked(engine, forged, honest)
+        await engine.lines("POST", f"/images/{REPOSITORY}/push?tag=latest")
+        manifest = json.loads(registry.manifests[f"{REPOSITORY}:latest"][1])
+        check_diff_ids(forged.config, [registry.blobs[layer["digest"]] for layer in manifest["layers"]])
+        check_saved_image((await engine.ask("GET", f"/images/{REPOSITORY}/get"))[1])
+
+        await engine.ask("DELETE", f"/images/{honest.image_id}")
+        advice = f"docker rmi --force {forged.image_id[7:19]}"
+        assert advice in (await engine.lines("POST", f"/images/{REPOSITORY}/push?tag=latest"))[-1]["error"]
+        assert advice in (await engine.ask("GET", f"/images/{REPOSITORY}/get"))[1]["message"]
