@@ -41,7 +41,7 @@ async def test_a_snapshot_exists_until_it_is_discarded(trees: BuildTrees) -> Non
     await trees.commit(STEP)
     assert await trees.snapshots() == (BASE, STEP)
     assert await trees.has((BASE, STEP))
-    assert len(trees.directories((BASE, STEP))) == 2
+    assert len(await trees.directories((BASE, STEP))) == 2
     for _ in range(2):
         await trees.discard(BASE)
     assert await trees.snapshots() == (STEP,)

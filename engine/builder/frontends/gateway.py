@@ -83,7 +83,7 @@ class Gateway:
             hostname="",
             network=NO_NETWORK if flag(program.config.labels or {}, f"{_LABEL}network.none") else "",
             rootfs=await trees.begin(snapshot, tree),
-            mounts=(bind_mount(f"{trees.directories((files,))[0]}/graph", _OWN_GRAPH, readonly=True),),
+            mounts=(bind_mount(f"{(await trees.directories((files,)))[0]}/graph", _OWN_GRAPH, readonly=True),),
             host=HostConfig(ipc_mode="private", shm_size=SHM_BYTES),
             converse=lambda pipes: Connection(pipes, serve).run(),
         )

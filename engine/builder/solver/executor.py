@@ -26,7 +26,7 @@ from engine.builder.solver.processes import OnOutput, StepProcess, StepProcesses
 from engine.builder.solver.slots import OnWait, StepSlots
 from engine.drivers.interfaces.build_trees import BuildTrees, Permissions, SecretDirectory, Tree, is_layer
 from engine.drivers.interfaces.runtime import Exit
-from engine.drivers.interfaces.storage import StoredLayer
+from engine.drivers.interfaces.storage import VerifiedLayer
 from engine.formats.llb.graph import Resources
 from engine.formats.llb.operations import (
     NONE,
@@ -57,7 +57,7 @@ class Restore(msgspec.Struct, frozen=True):
         layers: For each output, the layers that lie on the input with the same number.
     """
 
-    layers: tuple[tuple[StoredLayer, ...], ...]
+    layers: tuple[tuple[VerifiedLayer, ...], ...]
 
 
 class StepRequest(msgspec.Struct, frozen=True, kw_only=True):
@@ -169,10 +169,10 @@ class StepExecutor:
         await self._trees.subtract(snapshot := request.new_snapshot(), lower, upper)
         return (snapshot,)
 
-    async def _restored(self, tree: Tree, layers: Sequence[StoredLayer], request: StepRequest) -> Tree:
+    async def _restored(self, tree: Tree, layers: Sequence[VerifiedLayer], request: StepRequest) -> Tree:
         for layer in layers:
             tree = (*tree, request.new_snapshot())
-            await self._trees.restore(tree[-1], layer.chain_id, layer.content)
+            await self._trees.restore(tree[-1], layer)
         return tree
 
     # -- processes -----------------------------------------------------------------------------------------------------
@@ -297,7 +297,7 @@ class StepExecutor:
             if len(below) < 2 and all(map(is_layer, below)):
                 below = (request.new_snapshot(), *below)
                 await self._trees.write(below[0], {})
-            return {**entry, "lowers": list(self._trees.directories(below))}
+            return {**entry, "lowers": list(await self._trees.directories(below))}
         written = request.new_snapshot()
         rootfs = await self._trees.begin(written, below, bare=True)
         if mount.has_output:

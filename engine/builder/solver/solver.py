@@ -404,7 +404,9 @@ class Solver:
             if imported is not None and not await self._trees.has_cache(name):
                 with suppress(DriverError):  # the step then starts with a new mount
                     outputs = await self._sources.cached_layers(build, imported, (0,), f"the cache mount {name}")
-                    tree = tuple(layer.chain_id for layer in outputs[0])
+                    tree = tuple(build.temporary_snapshot(self._store.entropy.hex_id()) for _ in outputs[0])
+                    for snapshot, layer in zip(tree, outputs[0], strict=True):
+                        await self._trees.restore(snapshot, layer)
                     await self._trees.cache_directory(name, tree, CACHE_PATH)
 
     async def _fetch(self, pending: _PendingStep, solved: SolvedStep) -> Result:

@@ -29,7 +29,7 @@ from engine.builder.session.sessions import Sessions, list_attribute
 from engine.builder.sources.egress import guarding
 from engine.builder.sources.remote import RemoteSources
 from engine.drivers.interfaces.build_trees import Tree
-from engine.drivers.interfaces.storage import StoredLayer
+from engine.drivers.interfaces.storage import StoredLayer, VerifiedLayer
 from engine.eventlog.store import StateStore
 from engine.formats.dockerfile.interface import ImageQuery, ResolvedImage
 from engine.formats.llb.graph import Vertex
@@ -223,12 +223,11 @@ class Sources:
 
     async def cached_layers(
         self, build: Build, imported: ImportedStep, outputs: Iterable[int], name: str
-    ) -> dict[int, tuple[StoredLayer, ...]]:
+    ) -> dict[int, tuple[VerifiedLayer, ...]]:
         """Return the verified layers of some outputs of an imported step. Raises DriverError."""
 
-        async def fetch(diff_id: DiffID) -> StoredLayer:
-            await imported.fetch(imported.blobs[diff_id], diff_id)
-            return await self._content.unpack(imported.blobs[diff_id], diff_id, None, build.hold)
+        async def fetch(diff_id: DiffID) -> VerifiedLayer:
+            return await imported.fetch(imported.blobs[diff_id], diff_id)
 
         async with build.vertex_progress(f"loading cached layers of {name}", self._store.clock):
             return {output: tuple(await together(fetch, imported.step.outputs[output].layers)) for output in outputs}
@@ -319,6 +318,8 @@ class Sources:
             credentials=await self._sessions.credentials(build, reference),
             is_preferred=True,
             is_base=not build.settings.is_classic,
+            # Without a cache a step will run on it, and unpacking during the download is faster.
+            stays_packed=bool(build.imports.results),
         )
         try:
             if build.settings.is_classic:

@@ -129,7 +129,7 @@ class BuildTrees(Protocol):
         """
         ...
 
-    def directories(self, tree: Tree) -> tuple[str, ...]:
+    async def directories(self, tree: Tree) -> tuple[str, ...]:
         """Return the directories of the snapshots, topmost first, to be mounted. Raises DriverError(NOT_FOUND)."""
         ...
 
@@ -283,10 +283,10 @@ class BuildTrees(Protocol):
         """Make a committed snapshot with the changes from one tree to another."""
         ...
 
-    async def restore(self, snapshot: SnapshotID, layer: ChainID, imported: VerifiedLayer) -> None:
-        """Create a committed snapshot with the files of a layer.
+    async def restore(self, snapshot: SnapshotID, layer: VerifiedLayer) -> None:
+        """Create a committed snapshot with the files of a layer, which are unpacked when they are first needed.
 
-        The caller must hold a lease on the blob of `imported`. `pack` returns that blob as long as it exists.
+        The caller must hold the blob during the call. `pack` returns that blob.
         """
         ...
 

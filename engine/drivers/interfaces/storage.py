@@ -33,7 +33,7 @@ async def chunks_of(body: bytes, offset: int = 0) -> AsyncIterator[bytes]:
 
 
 class Layer(msgspec.Struct, frozen=True, kw_only=True):
-    """An unpacked layer, with the total size of its files in bytes."""
+    """A layer in the store, with the total size of its files in bytes."""
 
     chain_id: ChainID
     diff_id: DiffID
@@ -174,7 +174,7 @@ class BlobStore(BlobReader, Protocol):
 
 
 class LayerReader(Protocol):
-    """Looks up unpacked layers."""
+    """Looks up layers."""
 
     async def lookup(self, chain_id: ChainID) -> Layer | None: ...
 
@@ -182,7 +182,7 @@ class LayerReader(Protocol):
 
 
 class LayerStore(LayerReader, Protocol):
-    """Unpacked layers by ChainID."""
+    """Layers by ChainID."""
 
     async def unpack(
         self, blob: Digest, media_type: str, diff_id: DiffID, parent: ChainID | None, progress: Progress | None = None
@@ -205,6 +205,10 @@ class LayerStore(LayerReader, Protocol):
         Raises:
             DriverError: INVALID if the blob has other content; NOT_FOUND if it is missing.
         """
+        ...
+
+    async def add_packed(self, content: VerifiedLayer, parent: ChainID | None) -> StoredLayer:
+        """Add a layer on top of `parent` without creating its files. They are unpacked when they are first needed."""
         ...
 
     def unpacking_ahead(self, blob: Descriptor, diff_id: DiffID) -> AbstractAsyncContextManager[None]:
@@ -256,6 +260,10 @@ class RootFilesystems(RootfsReader, Protocol):
 
         `limit_bytes` becomes the quota of a new layer, if the file system has quotas; 0 means no limit.
         """
+        ...
+
+    async def unpack_lowers(self, chain: Sequence[ChainID]) -> None:
+        """Create the directories that `lowers` names, if their layers are still packed. `prepare` does that too."""
         ...
 
     async def discard_rootfs(self, container_id: ContainerID) -> None:

@@ -59,7 +59,7 @@ class NewMounts:
         return volumes
 
     async def checked(self, command: CreateContainer, facts: RuleFacts, *, writable_submounts: bool) -> CreateContainer:
-        """Check that the sources of binds exist, and note whether a volume needs a copy-up."""
+        """Check that the sources of binds exist, unpack the images, and note whether a volume needs a copy-up."""
         ids.check_volumes(self._store, command, facts.volume_drivers)
         if writable_submounts:
             command = replace(command, mounts=tuple(map(_with_writable_submounts, command.mounts)))
@@ -67,6 +67,8 @@ class NewMounts:
             if point.type == "bind" and not point.create_source:
                 await self._storage.check_source(point)
         await self._check_marked_folders(command)
+        for chain in (command.layers, *(point.layers for point in command.mounts)):
+            await self._storage.unpack_image(chain)
         return replace(
             command, needs_copy_up=any(self._storage.may_copy_up(command, point, facts) for point in command.mounts)
         )

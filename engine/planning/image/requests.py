@@ -17,6 +17,7 @@ class PullRequest(msgspec.Struct, frozen=True, kw_only=True):
         all_tags: Pull all tags of the repository.
         is_preferred: An image without an index may also have another platform.
         is_base: A build needs the image, which gets no name.
+        stays_packed: Verify the layers, but unpack them only when their files are needed.
     """
 
     reference: Reference
@@ -25,6 +26,7 @@ class PullRequest(msgspec.Struct, frozen=True, kw_only=True):
     all_tags: bool = False
     is_preferred: bool = False
     is_base: bool = False
+    stays_packed: bool = False
 
 
 class PushRequest(msgspec.Struct, frozen=True, kw_only=True):

@@ -255,6 +255,7 @@ class ImagePuller:
                 reference=request.reference,
                 credentials=request.credentials,
                 emit=emit,
+                stays_packed=request.stays_packed,
             )
             layers = await fetch.run(specs)
         else:

@@ -34,7 +34,7 @@ class SimulatedBuildTrees(Port):
         await self.perform("begin step", lambda: self.machine.parts.setdefault(snapshot, {}), writes=True)
         return RootFilesystem(lowers=(), upper=f"/builds/{snapshot}/diff", work=f"/builds/{snapshot}/work")
 
-    def directories(self, tree: Tree) -> tuple[str, ...]:
+    async def directories(self, tree: Tree) -> tuple[str, ...]:
         self._check(tree)
         return tuple(f"/builds/{snapshot}/diff" for snapshot in reversed(tree))
 
@@ -160,8 +160,8 @@ class SimulatedBuildTrees(Port):
     async def subtract(self, snapshot: SnapshotID, lower: Tree, upper: Tree) -> None:
         await self.write(snapshot, dict(self._files(upper).items() - self._files(lower).items()))
 
-    async def restore(self, snapshot: SnapshotID, layer: ChainID, imported: VerifiedLayer) -> None:
-        await self.write(snapshot, dict(ast.literal_eval(self.machine.blobs[imported.blob.digest].decode())))
+    async def restore(self, snapshot: SnapshotID, layer: VerifiedLayer) -> None:
+        await self.write(snapshot, dict(ast.literal_eval(self.machine.blobs[layer.blob.digest].decode())))
 
     async def pack(
         self, snapshots: Sequence[SnapshotID], claim: Claim, latest_s: int | None = None

@@ -102,6 +102,9 @@ class SimulatedRootFilesystems(Part):
 
         await self.perform("discard rootfs", drop)
 
+    async def unpack_lowers(self, chain: Sequence[ChainID]) -> None:
+        """Images have no files here."""
+
     def lowers(self, chain: Sequence[ChainID]) -> tuple[str, ...]:
         return ()
 

@@ -12,7 +12,7 @@ from engine.aggregates.container.mount_rules import is_propagation_requested
 from engine.aggregates.container.rules import RuleFacts
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.container.mounts import MountPoint
-from engine.aggregates.values.ids import ContainerID, VolumeName
+from engine.aggregates.values.ids import ChainID, ContainerID, VolumeName
 from engine.drivers.interfaces.runtime import RootFilesystem
 from engine.drivers.interfaces.storage import ContainerFolders, OutputFiles, RootFilesystems
 from engine.drivers.interfaces.volume import Fill, HostPaths, Volumes
@@ -85,7 +85,13 @@ class ContainerStorage:
                 await self._paths.ensure(point.source, create=point.create_source)
                 if is_propagation_requested(point, state.host):
                     await self._paths.check_propagation(point.source, point.propagation)
+            elif point.layers:
+                await self.unpack_image(point.layers)
         return self.sources(state.mounts)
+
+    async def unpack_image(self, chain: Sequence[ChainID]) -> None:
+        """Create the files of an image that a build has left packed."""
+        await self._rootfs.unpack_lowers(chain)
 
     def sources(self, points: Iterable[MountPoint]) -> tuple[MountPoint, ...]:
         """Return mounts with the paths that their volumes and images have in the data root."""

@@ -59,7 +59,9 @@ class LayerFetch:
         reference: Reference,
         credentials: Credentials | None,
         emit: Emit,
+        stays_packed: bool,
     ) -> None:
+        self._stays_packed = stays_packed
         self._downloads = downloads
         self._blobs = blobs
         self._layers = layers
@@ -102,20 +104,27 @@ class LayerFetch:
     ) -> None:
         identifier = short(layer.blob.digest)
         async with AsyncExitStack() as stack:
-            if await self._layers.lookup(layer.chain_id) is None:
+            if not self._stays_packed and await self._layers.lookup(layer.chain_id) is None:
                 await stack.enter_async_context(self._layers.unpacking_ahead(layer.blob, layer.diff_id))
             if not quiet:
                 async with self._downloads.fetching(self._reference, layer.blob, self._credentials) as download:
                     await self._report_download(identifier, download)
             if parent_requested is not None:
                 await parent_requested.wait()
-            requested.set()
-            async with progress_of(identifier, "Extracting", self._emit) as progress:
-                unpacked[layer.chain_id] = await self._layers.unpack(
-                    layer.blob.digest, layer.blob.media_type, layer.diff_id, layer.parent, None if quiet else progress
-                )
+            unpacked[layer.chain_id] = await self._store(layer, requested, quiet=quiet)
         if not quiet:
             await self._emit(messages.update(identifier, "Pull complete"))
+
+    async def _store(self, layer: LayerSpec, requested: trio.Event, *, quiet: bool) -> StoredLayer:
+        if self._stays_packed:
+            stored = await self._layers.add_packed(await self._layers.verify(layer.blob, layer.diff_id), layer.parent)
+            requested.set()
+            return stored
+        requested.set()
+        async with progress_of(short(layer.blob.digest), "Extracting", self._emit) as progress:
+            return await self._layers.unpack(
+                layer.blob.digest, layer.blob.media_type, layer.diff_id, layer.parent, None if quiet else progress
+            )
 
     async def _report_download(self, identifier: str, download: Download) -> None:
         """Report the phases of a download until it has ended."""

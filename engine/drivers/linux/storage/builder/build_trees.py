@@ -11,7 +11,6 @@ import base64
 import contextlib
 import errno
 import hashlib
-import io
 import json
 import os
 import stat
@@ -33,13 +32,15 @@ from engine.drivers.interfaces.build_trees import (
     SecretDirectory,
     SnapshotID,
     Tree,
+    is_layer,
 )
 from engine.drivers.interfaces.runtime import RootFilesystem
 from engine.drivers.interfaces.storage import Claim, DiskSpace, LoadedLayer, Progress, StoredLayer, VerifiedLayer
 from engine.drivers.linux.sandbox.launcher import PIPE, Call
 from engine.drivers.linux.sandbox.trees import Bind, Mounted, Overlay
 from engine.drivers.linux.storage.builder.durability import names_in, recover_snapshots, sync_snapshots
-from engine.drivers.linux.storage.builder.lent_snapshots import discard_snapshot, lend
+from engine.drivers.linux.storage.builder.lent_snapshots import EXACT_SIZE, discard_snapshot, lend
+from engine.drivers.linux.storage.builder.packed_snapshots import PackedSnapshots
 from engine.drivers.linux.storage.builder.preloaded_files import PATHS_MAX, PreloadedFiles
 from engine.drivers.linux.storage.builder.secret_directory import open_secret_directory
 from engine.drivers.linux.storage.container.rootfs import make_init_layer
@@ -85,7 +86,7 @@ from engine.lib.rpc.messages import decode, to_value
 from engine.lib.rpc.proto import llb_pb2
 
 T = TypeVar("T")
-_LAYER, _RECEIVED, _NAME, _SIZE = "layer.json", "received", "name", "exact-size"
+_LAYER, _RECEIVED, _NAME = "layer.json", "received", "name"
 
 
 class LinuxBuildTrees:
@@ -107,12 +108,13 @@ class LinuxBuildTrees:
         self._uses_vfs = uses_vfs
         self._tasks = Slots(max(2, len(os.sched_getaffinity(0))))
         """Limits the workers: a graph may have thousands of vertices that are ready."""
+        self._packed = PackedSnapshots(layout, layers, limiter)
         self._preloaded = PreloadedFiles()
 
     async def begin(
         self, snapshot: SnapshotID, below: Tree, *, bare: bool = False, dockerenv: bool = False
     ) -> RootFilesystem:
-        lowers = self.directories(below)
+        lowers = await self.directories(below)
         with as_driver_error("begin step"):
             init_layer = await on_disk(make_init_layer, self._layout, dockerenv=dockerenv)
             directory = await on_disk(self._make, snapshot, lowers)
@@ -128,7 +130,7 @@ class LinuxBuildTrees:
     ) -> None:
         with as_driver_error("seal step"):
             directory = self._layout.snapshot(snapshot)
-            tree = self._overlay(below)
+            tree = await self._overlay(below)
             if paths := [path for path in stubs if _may_be_stub(path, f"{directory}/diff", tree.lowers)]:
                 call = REMOVE_STUBS(upper=_files_of(directory), below=tree, paths=paths, with_parents=with_parents)
                 await self._run(call)
@@ -207,7 +209,7 @@ class LinuxBuildTrees:
             staging = await on_disk(self._layout.new_temporary, "cache", into=self._layout.cache_mounts)
             try:
                 await on_disk(self._make_at, staging, ())
-                await self._apply(staging, (), [action], [self._overlay(tree)])
+                await self._apply(staging, (), [action], [await self._overlay(tree)])
                 await on_disk(self._place_cache, staging, name, directory)
             finally:
                 await on_disk(self._layout.discard, staging)
@@ -229,12 +231,12 @@ class LinuxBuildTrees:
     async def edit(
         self, snapshot: SnapshotID, below: Tree, actions: Sequence[operations.FileAction], sources: Sequence[Tree]
     ) -> None:
-        await self._edit(snapshot, below, actions, [self._overlay(source) for source in sources])
+        await self._edit(snapshot, below, actions, [await self._overlay(source) for source in sources])
 
     async def _edit(
         self, snapshot: SnapshotID, below: Tree, actions: Sequence[operations.FileAction], sources: list[Mounted]
     ) -> None:
-        lowers = self.directories(below)
+        lowers = await self.directories(below)
         async with self._new_snapshot(snapshot, lowers) as directory:
             await self._apply(directory, lowers, actions, sources)
 
@@ -306,10 +308,10 @@ class LinuxBuildTrees:
         )
 
     async def send(self, tree: Tree, peer: Peer) -> None:
-        await exchange(self._workers, SEND_FILES(tree=self._overlay(tree)), peer)
+        await exchange(self._workers, SEND_FILES(tree=await self._overlay(tree)), peer)
 
     async def archive(self, tree: Tree) -> AsyncGenerator[bytes, None]:
-        async with self._workers.start(ARCHIVE_TREE(tree=self._overlay(tree)), stdout=PIPE) as worker:
+        async with self._workers.start(ARCHIVE_TREE(tree=await self._overlay(tree)), stdout=PIPE) as worker:
             output = worker.stdout
             assert output is not None, "it was asked for"
             while chunk := await output.receive_some(1 << 20):
@@ -343,7 +345,7 @@ class LinuxBuildTrees:
             f"{next(self._paths(tree))[: -len('/diff')]}/{_RECEIVED}"
         )
         call = DIGEST_TREE(
-            tree=self._overlay(tree),
+            tree=await self._overlay(tree),
             use_cached_digests=has_cached_digests,
             selections=msgspec.to_builtins(selections),
         )
@@ -353,7 +355,7 @@ class LinuxBuildTrees:
         preloaded = self._preloaded.read(tree, paths, offset, length)
         if preloaded is not None:
             return preloaded
-        call = READ_TREE(tree=self._overlay(tree), paths=list(paths), offset=offset, length=length)
+        call = READ_TREE(tree=await self._overlay(tree), paths=list(paths), offset=offset, length=length)
         contents = await self._run(call)
         return {path: base64.b64decode(data) for path, data in zip(paths, contents, strict=True) if data is not None}
 
@@ -361,21 +363,23 @@ class LinuxBuildTrees:
         """Let the layer borrow the snapshot's directory, or else unpack it from the blob.
 
         Borrowing requires that no other layer has done so, and that the snapshot is exactly what the blob says, because
-        other images with the same digest get this layer too.
+        other images with the same digest get this layer too. If the snapshot or the parent is packed, so is the layer.
         """
         chain_id = chain_id_of(parent, imported.diff_id)
         existing = await self._layers.lookup(chain_id)
         if existing is not None:
             return with_content(existing, imported)
+        if self._packed.is_packed(snapshot) or await self._layers.packed(parent):
+            return await self._layers.add_packed(imported, parent)
         with as_driver_error("store layer"):
             directory = self._layout.new_temporary("layer", into=self._layout.layers)
             size = b""
             with contextlib.suppress(FileNotFoundError):  # `pack` notes it if the blob omits nothing
-                size = _read_metadata(f"{self._layout.snapshot(snapshot)}/{_SIZE}")
+                size = _read_metadata(f"{self._layout.snapshot(snapshot)}/{EXACT_SIZE}")
         try:
             with as_driver_error("store layer"):
                 below = self._layers.lowers((parent,) if parent else ())
-                is_exact = size.isdigit() and _root_of(self.directories((snapshot,))) == _root_of(below)
+                is_exact = size.isdigit() and _root_of(await self.directories((snapshot,))) == _root_of(below)
                 is_lent = is_exact and await on_disk(lend, self._layout, snapshot, chain_id, directory)
             if not is_lent:
                 return await self._layers.unpack(
@@ -390,41 +394,35 @@ class LinuxBuildTrees:
             await on_disk(self._layout.discard, directory)
 
     async def entries(self, tree: Tree, path: str, *, inside: bool, pattern: str = "") -> tuple[operations.Stat, ...]:
-        call = LIST_ENTRIES(tree=self._overlay(tree), path=path, inside=inside, pattern=pattern)
+        call = LIST_ENTRIES(tree=await self._overlay(tree), path=path, inside=inside, pattern=pattern)
         encoded = await self._run(call)
         entries = (to_value(decode(base64.b64decode(entry), llb_pb2.Stat), operations.Stat) for entry in encoded)
         return await trio.to_thread.run_sync(tuple, entries, limiter=self._limiter)
 
     async def attest(self, snapshot: SnapshotID, tree: Tree, statements: Sequence[tuple[bytes, bytes]]) -> None:
-        overlay, encoded = self._overlay(tree), msgspec.to_builtins(statements)
+        overlay, encoded = await self._overlay(tree), msgspec.to_builtins(statements)
         async with self._new_snapshot(snapshot, ()) as directory:
             await self._run(ATTEST_TREE(tree=overlay, statements=encoded, directory=_files_of(directory)))
 
     async def common_file(self, first: Tree, second: Tree) -> str:
-        return await self._run(COMMON_FILE(trees=(self._overlay(first), self._overlay(second))))
+        return await self._run(COMMON_FILE(trees=(await self._overlay(first), await self._overlay(second))))
 
     async def opaque_snapshots(self, snapshots: Sequence[SnapshotID]) -> frozenset[SnapshotID]:
-        layers: list[Mounted] = [Bind(self.directories((snapshot,))[0]) for snapshot in snapshots]
+        layers: list[Mounted] = [Bind((await self.directories((snapshot,)))[0]) for snapshot in snapshots]
         verdicts = await self._run(FIND_OPAQUE(layers=layers))
         return frozenset(snapshot for snapshot, is_opaque in zip(snapshots, verdicts, strict=True) if is_opaque)
 
     async def archive_time(self, snapshot: SnapshotID) -> int:
-        return await self._run(NEWEST_IN_ARCHIVE(directory=self._overlay((snapshot,))))
+        return await self._run(NEWEST_IN_ARCHIVE(directory=await self._overlay((snapshot,))))
 
     async def subtract(self, snapshot: SnapshotID, lower: Tree, upper: Tree) -> None:
-        merged = self._overlay(upper)
-        layers: list[Mounted] = [Bind(path) for path in self.directories(lower)]
+        merged = await self._overlay(upper)
+        layers: list[Mounted] = [Bind(path) for path in await self.directories(lower)]
         async with self._new_snapshot(snapshot, merged.lowers) as directory:
             await self._run(SUBTRACT_TREE(lower=layers, upper=merged, directory=_files_of(directory)))
 
-    async def restore(self, snapshot: SnapshotID, layer: ChainID, imported: VerifiedLayer) -> None:
-        """Unpacks the blob a second time, because only snapshots lend their files."""
-        lowers = self.directories((layer,))
-        async with self._new_snapshot(snapshot, lowers) as directory, self._tasks:
-            with as_driver_error("restore step"), io.FileIO(self._layout.blob(imported.blob.digest)) as blob:
-                await self._layers.trees.unpack(blob.fileno(), directory)
-                await self._layers.trees.inherit_directories(directory, lowers)
-                await on_disk(_write_metadata, f"{directory}/{_LAYER}", msgspec.json.encode(imported))
+    async def restore(self, snapshot: SnapshotID, layer: VerifiedLayer) -> None:
+        await self._packed.add(snapshot, layer)
 
     async def pack(
         self, snapshots: Sequence[SnapshotID], claim: Claim, latest_s: int | None = None
@@ -441,6 +439,8 @@ class LinuxBuildTrees:
         return [layers[snapshot] for snapshot in snapshots]
 
     async def _existing_blob(self, snapshot: SnapshotID, claim: Claim, latest_s: int | None) -> VerifiedLayer | None:
+        if latest_s is None and (imported := await self._packed.layer(snapshot, claim)):
+            return imported
         try:
             layer = msgspec.json.decode(_read_metadata(self._blob_metadata_path(snapshot, latest_s)), type=LoadedLayer)
         except (FileNotFoundError, msgspec.DecodeError):
@@ -459,7 +459,7 @@ class LinuxBuildTrees:
             requests: list[DiffArchiveFields[Mounted]] = []
             for snapshot, path in zip(snapshots, paths, strict=True):
                 cleanup.push_async_callback(on_disk, self._layout.discard, path)
-                upper = Bind(f"{self._layout.snapshot(snapshot)}/diff")
+                upper = Bind((await self.directories((snapshot,)))[0])
                 requests.append(
                     {
                         "upper": upper,
@@ -483,7 +483,7 @@ class LinuxBuildTrees:
         layer = written_layer(Digest(archive["digest"]), archive["size"])
         with as_driver_error("store layer"):
             if archive["exact"]:
-                _write_metadata(f"{self._layout.snapshot(snapshot)}/{_SIZE}", b"%d" % archive["content"])
+                _write_metadata(f"{self._layout.snapshot(snapshot)}/{EXACT_SIZE}", b"%d" % archive["content"])
             _write_metadata(self._blob_metadata_path(snapshot, latest_s), msgspec.json.encode(layer))
         return layer
 
@@ -492,7 +492,15 @@ class LinuxBuildTrees:
         return f"{self._layout.snapshot(snapshot)}/{_LAYER}{suffix}"
 
     async def has(self, tree: Tree) -> bool:
-        return all(os.path.isdir(path) for path in self._paths(tree))
+        for snapshot, path in zip(tree, self._paths(tree), strict=True):
+            if not os.path.isdir(path) and not await self._has_blob(snapshot):
+                return False
+        return True
+
+    async def _has_blob(self, snapshot: SnapshotID) -> bool:
+        return bool(
+            await self._layers.packed(ChainID(snapshot)) if is_layer(snapshot) else self._packed.origin(snapshot)
+        )
 
     async def discard(self, snapshot: SnapshotID) -> None:
         self._preloaded.remove(snapshot)
@@ -505,9 +513,12 @@ class LinuxBuildTrees:
         return tuple(sorted(name for name in names if len(name) == 64))
 
     async def usages(self, snapshots: Sequence[SnapshotID]) -> Mapping[SnapshotID, int]:
-        return await tree_sizes(
-            self._workers, {snapshot: f"{self._layout.snapshot(snapshot)}/diff" for snapshot in snapshots}
-        )
+        # An imported snapshot counts with the size of its files even while it is packed, as an image does.
+        imported = {snapshot: origin.size for snapshot in snapshots if (origin := self._packed.origin(snapshot))}
+        others = {
+            snapshot: f"{self._layout.snapshot(snapshot)}/diff" for snapshot in snapshots if snapshot not in imported
+        }
+        return {**imported, **await tree_sizes(self._workers, others)}
 
     async def recover(self) -> tuple[SnapshotID, ...]:
         with as_driver_error("recover builds"):
@@ -552,11 +563,12 @@ class LinuxBuildTrees:
             await on_disk(self._layout.discard, directory)
             raise
 
-    def directories(self, tree: Tree) -> tuple[str, ...]:
+    async def directories(self, tree: Tree) -> tuple[str, ...]:
         """Return the directories of a tree, topmost first. Raises DriverError for a missing one, or too many."""
         if self._uses_vfs:
             message = "building images needs the storage driver overlay2: not supported with vfs"
             raise DriverError("build", message, kind=ErrorKind.NOT_IMPLEMENTED)
+        await self._unpack(tree)
         directories: dict[tuple[int, int], str] = {}  # by inode: a snapshot and its layer count once, as the upper one
         for snapshot, path in reversed(list(zip(tree, self._paths(tree), strict=True))):
             try:
@@ -567,6 +579,18 @@ class LinuxBuildTrees:
         if len(directories) > LAYERS_MAX:
             raise DriverError("build", TOO_MANY_LAYERS, kind=ErrorKind.INVALID)
         return tuple(directories.values())
+
+    async def _unpack(self, tree: Tree) -> None:
+        """Create the files of the layers and snapshots that are still packed."""
+        paths = tuple(self._paths(tree))
+        for index, snapshot in enumerate(tree):
+            if os.path.isdir(paths[index]):
+                continue
+            if is_layer(snapshot):
+                await self._layers.ensure_files(ChainID(snapshot))
+            else:
+                async with self._tasks:
+                    await self._packed.unpack(snapshot, tuple(reversed(paths[:index])))
 
     def _paths(self, tree: Tree) -> Iterator[str]:
         for snapshot in tree:
@@ -579,8 +603,8 @@ class LinuxBuildTrees:
 
     # -- workers -------------------------------------------------------------------------------------------------------
 
-    def _overlay(self, tree: Tree) -> Overlay:
-        return Overlay(self.directories(tree))
+    async def _overlay(self, tree: Tree) -> Overlay:
+        return Overlay(await self.directories(tree))
 
     async def _run(self, call: Call[T]) -> T:
         async with self._tasks:

@@ -32,7 +32,7 @@ def recover_snapshots(layout: DataRootLayout) -> None:
         if file.read() == boot:
             return
     for name in names_in(layout.builds):
-        if len(name) == 64 and not os.path.exists(f"{layout.builds}/{name}/{_SYNCED}"):
+        if len(name) == 64 and _has_unsynced_files(f"{layout.builds}/{name}"):
             discard_snapshot(layout, name)
     with open(boot_file, "w") as file:
         file.write(boot)
@@ -43,6 +43,12 @@ def sync_snapshots(layout: DataRootLayout) -> None:
     unsynced = [
         directory
         for directory in directories
-        if not os.path.exists(f"{directory}/{_SYNCED}") and not os.path.exists(f"{directory}/work")
+        if _has_unsynced_files(directory) and not os.path.exists(f"{directory}/work")
     ]
     mark_durable(layout.builds, unsynced, _SYNCED)
+
+
+def _has_unsynced_files(directory: str) -> bool:
+    """Return False also for a packed snapshot, which has no files yet, and gets its mark after it has them."""
+    names = names_in(directory)
+    return "diff" in names and _SYNCED not in names

@@ -14,6 +14,8 @@ from engine.aggregates.values.ids import ChainID
 from engine.drivers.linux import libc
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, DataRootLayout, can_rename, hex_of
 
+EXACT_SIZE = "exact-size"
+"""A file beside the snapshot's `diff` with the size of its files. It exists if they are exactly what the blob says."""
 _BORROWER = "borrower"
 """A link beside the snapshot's `diff` to the layer, which need not exist."""
 

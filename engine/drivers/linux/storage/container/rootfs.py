@@ -56,6 +56,9 @@ class Roots:
     def lowers(self, chain: Sequence[ChainID]) -> tuple[str, ...]:
         return self._layers.lowers(chain)
 
+    async def unpack_lowers(self, chain: Sequence[ChainID]) -> None:
+        await self._layers.ensure_files(chain[-1] if chain else None)
+
     def _init_layer(self, chain: Sequence[ChainID]) -> str:
         """Return the folder of an image's init layer. It is in that of the topmost layer, and is deleted with it."""
         return f"{self._layout.layer(chain[-1]) if chain else self._layout.layers}/init"
@@ -76,6 +79,7 @@ class LinuxRootFilesystems(Roots):
         self, container_id: ContainerID, chain: Sequence[ChainID], *, volatile: bool, limit_bytes: int = 0
     ) -> RootFilesystem:
         directory = self._layout.container(container_id)
+        await self.unpack_lowers(chain)
         lowers = await on_disk(self._prepare, container_id, chain, limit_bytes)
         return RootFilesystem(lowers=lowers, upper=f"{directory}/upper", work=f"{directory}/work", volatile=volatile)
 

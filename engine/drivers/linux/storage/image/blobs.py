@@ -8,9 +8,11 @@ can be resumed are written to `partial/` without verification, and hashed again 
 from __future__ import annotations
 
 import contextlib
+import errno
 import fcntl
 import hashlib
 import os
+import shutil
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from typing import Any, TypeVar
 
@@ -178,6 +180,17 @@ def adopt(layout: DataRootLayout, path: str, digest: Digest) -> None:
     os.makedirs(layout.content, DIRECTORY_MODE, exist_ok=True)
     os.rename(path, target)
     sync_path(layout.content)
+
+
+def link_or_copy(source: str, target: str) -> None:
+    """Give a blob's file a second name, which outlives the first. On another file system, make a synced copy."""
+    try:
+        os.link(source, target)
+    except OSError as error:
+        if error.errno not in (errno.EXDEV, errno.EMLINK, errno.EPERM):
+            raise
+        shutil.copy2(source, target)
+        sync_path(target)
 
 
 class _Writer:

@@ -5,6 +5,9 @@ layer exists. So the layers of an image can be unpacked concurrently, and two pu
 Directories without an entry in the archive take their attributes from the layers below, as a copy-up of the overlay
 would do.
 
+A *packed* layer has its blob in the place of its files, until they are needed. The layers below one with files have
+files too.
+
 Durability: see docs/internals/design/storage.md. `sync` makes new layers durable. `possibly_damaged` returns those that
 a crash may have damaged, and `repair` unpacks them again.
 """
@@ -19,12 +22,15 @@ from collections.abc import AsyncIterator, Iterator, Sequence
 
 import msgspec
 import trio
+from msgspec.structs import replace
 
 from engine.aggregates.values.ids import ChainID, ContainerID, DiffID, Digest
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.layers import chain_id as chain_id_of
 from engine.drivers.interfaces.storage import Layer, Progress, StorageInventory, StoredLayer, VerifiedLayer
+from engine.drivers.linux import libc
 from engine.drivers.linux.storage.errors import as_driver_error
+from engine.drivers.linux.storage.image.blobs import link_or_copy
 from engine.drivers.linux.storage.image.growing_blobs import GrowingBlobs
 from engine.drivers.linux.storage.image.speculative_unpack import SPECULATIONS_MAX, SpeculativeUnpacker
 from engine.drivers.linux.storage.image.trees import Tree, Trees
@@ -32,10 +38,12 @@ from engine.drivers.linux.storage.image.verification import LayerVerifier
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, DataRootLayout, mark_durable
 from engine.drivers.linux.storage.workers import Workers
 from engine.lib.concurrency.disk_thread import on_disk
+from engine.lib.concurrency.keyed_tasks import KeyedLocks
 from engine.lib.errors import DriverError, ErrorKind
 from engine.lib.files import closing_fd
 
 _DURABLE = "durable"
+_PACKED_BLOB = "blob"
 
 
 class LayerMeta(msgspec.Struct, frozen=True, kw_only=True):
@@ -45,6 +53,7 @@ class LayerMeta(msgspec.Struct, frozen=True, kw_only=True):
         size: The total size of its files in bytes.
         blob: The blob from which it can be unpacked again.
         boot: The id of the boot in which it was written.
+        is_packed: It has no files yet.
     """
 
     chain_id: ChainID
@@ -55,6 +64,7 @@ class LayerMeta(msgspec.Struct, frozen=True, kw_only=True):
     blob: Digest
     media_type: str
     boot: str
+    is_packed: bool = False
 
 
 class _Unpacking:
@@ -83,6 +93,7 @@ class LinuxLayerStore:
         self.verifier = LayerVerifier(layout, workers)
         self.trees = Trees(layout, workers, limiter)
         self.speculative = SpeculativeUnpacker(layout, self.trees, growing, limit=0 if uses_vfs else SPECULATIONS_MAX)
+        self._installing = KeyedLocks()
         self._in_progress: dict[ChainID, _Unpacking] = {}
         self._demand: Counter[ChainID] = Counter()
         """The number of callers that need each layer, including those that wait for another caller's unpacking."""
@@ -94,9 +105,51 @@ class LinuxLayerStore:
         async with self._unpacking(chain_id):
             layer = await self.lookup(chain_id)
             if layer is None:
-                layer = await self._unpack(chain_id, blob, media_type, diff_id, parent, progress)
+                if str(blob) == diff_id:  # It is not hashed again, so it must really be uncompressed.
+                    await self.verifier.verify(blob, media_type, diff_id)
+                meta = LayerMeta(
+                    chain_id=chain_id, diff_id=diff_id, parent=parent, size=0, entries=0,
+                    blob=blob, media_type=media_type, boot=boot_id(),
+                )  # fmt: skip
+                layer = await self._unpack(meta, progress)
                 return with_content(layer, await self.verifier.hashed(blob, media_type, diff_id, layer.size))
         return with_content(layer, await self.verifier.verify(blob, media_type, diff_id))
+
+    async def add_packed(self, content: VerifiedLayer, parent: ChainID | None) -> StoredLayer:
+        chain_id = chain_id_of(parent, content.diff_id)
+        if (existing := await self.lookup(chain_id)) is not None:
+            return with_content(existing, content)
+        meta = LayerMeta(
+            chain_id=chain_id, diff_id=content.diff_id, parent=parent, size=await self.verifier.unpacked_size(content),
+            entries=0, blob=content.blob.digest, media_type=content.blob.media_type, boot=boot_id(), is_packed=True,
+        )  # fmt: skip
+        with as_driver_error("store layer"):
+            directory = self._layout.new_temporary("layer", into=self._layout.layers)
+            try:
+                await on_disk(os.mkdir, directory, DIRECTORY_MODE)
+                # Its own link, because another image may keep the layer with another blob.
+                await trio.to_thread.run_sync(
+                    link_or_copy, self._layout.blob(meta.blob), f"{directory}/{_PACKED_BLOB}", limiter=self._limiter
+                )
+                return with_content(await self.install(directory, meta), content)
+            finally:
+                await on_disk(self._layout.discard, directory)
+
+    async def ensure_files(self, chain_id: ChainID | None) -> None:
+        """Unpack a layer and those below it, if they are packed. Raises DriverError."""
+        packed: list[LayerMeta] = []
+        while meta := await self.packed(chain_id):
+            packed.append(meta)
+            chain_id = meta.parent
+        for meta in reversed(packed):
+            async with self._unpacking(meta.chain_id):
+                if await self.packed(meta.chain_id):
+                    await self._unpack(meta, None)
+
+    async def packed(self, chain_id: ChainID | None) -> LayerMeta | None:
+        """Return the metadata of a layer if it is packed."""
+        meta = await self.meta(chain_id) if chain_id else None
+        return meta if meta is not None and meta.is_packed else None
 
     async def verify(self, blob: Descriptor, diff_id: DiffID) -> VerifiedLayer:
         return await self.verifier.verify(blob.digest, blob.media_type, diff_id)
@@ -121,9 +174,13 @@ class LinuxLayerStore:
         return self.speculative.of_download(blob, diff_id)
 
     async def install(self, directory: str, meta: LayerMeta) -> Layer:
-        """Rename a directory with the layer's files in `diff` to its final path. Does nothing if the layer exists."""
-        with as_driver_error("store layer"):
-            await trio.to_thread.run_sync(_install, self._layout, directory, meta, limiter=self._limiter)
+        """Rename a directory with the layer's files in `diff` to its final path.
+
+        An existing layer stays, unless it is packed. The caller discards what is then at `directory`.
+        """
+        async with self._installing.hold(meta.chain_id):
+            with as_driver_error("store layer"):
+                await trio.to_thread.run_sync(_install, self._layout, directory, meta, limiter=self._limiter)
         return Layer(chain_id=meta.chain_id, diff_id=meta.diff_id, size=meta.size)
 
     async def lookup(self, chain_id: ChainID) -> Layer | None:
@@ -188,34 +245,26 @@ class LinuxLayerStore:
             if not self._demand[chain_id]:
                 del self._demand[chain_id]
 
-    async def _unpack(
-        self,
-        chain_id: ChainID,
-        blob: Digest,
-        media_type: str,
-        diff_id: DiffID,
-        parent: ChainID | None,
-        progress: Progress | None,
-    ) -> Layer:
-        if str(blob) == diff_id:  # It is not hashed again below, so it must really be uncompressed.
-            await self.verifier.verify(blob, media_type, diff_id)
-        ancestors = await self._ancestors(parent) if self._uses_vfs else ()
+    async def _unpack(self, meta: LayerMeta, progress: Progress | None) -> Layer:
+        """Create the files of a new or packed layer, and install it with their size."""
+        ancestors = await self._ancestors(meta.parent) if self._uses_vfs else ()
         below = (self.lowers(ancestors)[0] if ancestors else "") if self._uses_vfs else None
-        tree = await self._tree(blob, diff_id, below, progress)
+        tree = await self._tree(meta, below, progress)
         try:
-            ancestors = await self._ancestors(parent)
-            meta = LayerMeta(
-                chain_id=chain_id, diff_id=diff_id, parent=parent, size=tree.size, entries=tree.entries,
-                blob=blob, media_type=media_type, boot=boot_id(),
-            )  # fmt: skip
+            ancestors = await self._ancestors(meta.parent)
+            await self.ensure_files(meta.parent)
             await self.trees.inherit_directories(tree.directory, self.lowers(ancestors))
-            return await self.install(tree.directory, meta)
+            unpacked = replace(meta, size=tree.size, entries=tree.entries, boot=boot_id(), is_packed=False)
+            return await self.install(tree.directory, unpacked)
         finally:
             await on_disk(self._layout.discard, tree.directory)
 
-    async def _tree(self, blob: Digest, diff_id: DiffID, below: str | None, progress: Progress | None) -> Tree:
+    async def _tree(self, meta: LayerMeta, below: str | None, progress: Progress | None) -> Tree:
+        blob = meta.blob
+        diff_id = meta.diff_id
+        path = f"{self._layout.layer(meta.chain_id)}/{_PACKED_BLOB}" if meta.is_packed else self._layout.blob(blob)
         with as_driver_error("unpack"):
-            file = os.open(self._layout.blob(blob), os.O_RDONLY | os.O_CLOEXEC)
+            file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         with closing_fd(file):
             tree = await self.speculative.take(blob, diff_id, progress)
             if tree is not None:
@@ -223,7 +272,8 @@ class LinuxLayerStore:
                     size = os.fstat(file).st_size
                     progress(size, size)
                 return tree
-            is_verified = str(blob) == diff_id  # An uncompressed blob was verified when it was received.
+            # An uncompressed blob was verified when it was received.
+            is_verified = meta.is_packed or str(blob) == diff_id
             return await self.trees.make(file, expects=diff_id, hashed=not is_verified, below=below, progress=progress)
 
     async def _ancestors(self, parent: ChainID | None) -> tuple[ChainID, ...]:
@@ -269,6 +319,13 @@ def _install(layout: DataRootLayout, directory: str, meta: LayerMeta) -> None:
     except OSError as error:
         if error.errno not in (errno.EEXIST, errno.ENOTEMPTY):
             raise  # Otherwise the layer exists already. It is the same one, because layers are addressed by content.
+        if _is_packed(layout.layer(meta.chain_id)) and not meta.is_packed:
+            libc.exchange(directory, layout.layer(meta.chain_id))
+
+
+def _is_packed(layer: str) -> bool:
+    meta = _read_meta(layer)
+    return meta is not None and meta.is_packed
 
 
 def _read_meta(layer: str) -> LayerMeta | None:
@@ -298,7 +355,8 @@ def _names(path: str) -> list[str]:
 def _sync(layout: DataRootLayout) -> None:
     layers = (f"{layout.layers}/{name}" for name in _names(layout.layers))
     unsynced = [layer for layer in layers if not os.path.exists(f"{layer}/{_DURABLE}")]
-    mark_durable(layout.layers, unsynced, _DURABLE)
+    # A packed layer may get its files between the flush and the mark.
+    mark_durable(layout.layers, [layer for layer in unsynced if not _is_packed(layer)], _DURABLE)
 
 
 def _possibly_damaged(layout: DataRootLayout) -> tuple[ChainID, ...]:
@@ -310,6 +368,8 @@ def _possibly_damaged(layout: DataRootLayout) -> tuple[ChainID, ...]:
         if has_files and os.path.exists(f"{layer}/{_DURABLE}"):
             continue
         meta = _read_meta(layer)
+        if meta is not None and meta.is_packed and _PACKED_BLOB in os.listdir(layer):
+            continue  # Both of its files were synced when they were written.
         if meta is None or meta.boot != boot or not has_files:
             chain_id = ChainID(f"sha256:{name}")
             by_depth.append((_depth(layout, meta), chain_id))
