@@ -163,6 +163,17 @@ class Engine:
         self.api.follow("/images/load", busybox_archive())
         return disk
 
+    def start_empty(self) -> None:
+        """Start again with an empty data root."""
+        self.stop()
+        shutil.rmtree(self.host.folder / "data")
+        self.start()
+
+    def disk_mib(self) -> float:
+        """Return the space that the data root takes."""
+        done = subprocess.run(["du", "-sk", self.host.folder / "data"], capture_output=True, text=True, check=False)
+        return int(done.stdout.split()[0]) / 1024
+
     def kill(self) -> None:
         os.kill(self.api.server_pid(), signal.SIGKILL)
         self._process.wait(TIMEOUT_S)

@@ -146,6 +146,13 @@ class Host:
                     total_kib += sum(int(line.split()[1]) for line in lines if line.startswith("Pss:"))
         return total_kib / 1024
 
+    def cpu_ms(self) -> float:
+        """Return the CPU time that all processes of the host have used so far."""
+        if self._hierarchies[0].filesystem == "cgroup2":
+            return int((self._cgroups[0] / "cpu.stat").read_text().split()[1]) / 1e3
+        counters = (cgroup / "cpuacct.usage" for cgroup in self._cgroups)
+        return int(next(filter(Path.exists, counters)).read_text()) / 1e6
+
     def log_tail(self) -> str:
         return self.log.read_text(errors="replace")[-1500:]
 

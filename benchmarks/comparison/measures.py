@@ -184,6 +184,30 @@ def build(engine: Engine) -> Iterator[Samples]:
         yield {"build_ms": time_ms(engine.api.follow, "/build", context, t="built", nocache="1", rm="1", version="1")}
 
 
+def cached_build(engine: Engine) -> Iterator[Samples]:
+    """Build and push on an empty engine, with every step in the cache. The CPU time includes the registry's."""
+    if engine.name.startswith("podman"):  # It has no BuildKit.
+        yield from itertools.repeat({})
+    serve_large_image(engine)
+    registry = f"127.0.0.1:{REGISTRY_PORT}"
+    engine.docker("tag", IMAGE, f"{registry}/tools")
+    engine.docker("push", f"{registry}/tools")
+    context = engine.host.folder / "context"
+    context.mkdir()
+    steps = "".join(f"RUN mkdir /copy{number} && cp -r /layer* /copy{number}\n" for number in range(3))
+    (context / "Dockerfile").write_text(f"FROM {registry}/large:1\nCOPY --from={registry}/tools /bin /bin\n{steps}")
+    engine.docker("build", "--push", "--cache-to=type=inline", "-t", f"{registry}/app:cache", str(context))
+    while True:
+        engine.start_empty()
+        wait_until_idle(2)
+        cpu_ms = engine.host.cpu_ms()
+        disk_mib = engine.disk_mib()
+        # With the plain `--push` of the tests' buildx, dockerd would also unpack the image.
+        output = "--output=type=image,push=true,unpack=false"
+        engine.docker("build", output, f"--cache-from={registry}/app:cache", "-t", f"{registry}/app", str(context))
+        yield {"cached_build_cpu_ms": engine.host.cpu_ms() - cpu_ms, "cached_build_mib": engine.disk_mib() - disk_mib}
+
+
 def cli(engine: Engine) -> Iterator[Samples]:
     while True:
         yield {"cli_run_ms": time_ms(engine.docker, "run", "--rm", IMAGE, "true")}
@@ -243,6 +267,7 @@ MEASURES = {
     "reads": Measure(reads, 30, 8),
     "images": Measure(images, 3, 25, warms_up=False),
     "build": Measure(build, 5, 12),
+    "cached-build": Measure(cached_build, 3, 90, warms_up=False),
     "restart": Measure(restart, 3, 12, warms_up=False),
     "idle-writes": Measure(functools.partial(writes, metric="idle_mb_a_day", checked_containers=0), 1, 0),
     "health-writes": Measure(functools.partial(writes, metric="health_mb_a_day", checked_containers=30), 1, 0),

@@ -37,6 +37,8 @@ ROWS = [
     Row("images", "load_ms", "Load an image of 50 MB"),
     Row("images", "pull_ms", "Pull it from a local registry"),
     Row("build", "build_ms", "Build six steps, without cache or BuildKit"),
+    Row("cached-build", "cached_build_cpu_ms", "Build and push 200 MB from a cache, on an empty engine: CPU time"),
+    Row("cached-build", "cached_build_mib", "The same: disk space"),
     Row("restart", "engine_start_ms", "Start the engine with 100 containers"),
     Row("idle-writes", "idle_mb_a_day", "Written to disk in a day, idle", is_in_readme=True),
     Row("health-writes", "health_mb_a_day", "The same with 30 health checks", is_in_readme=True),
