@@ -27,6 +27,7 @@ from engine.drivers.linux.storage.image.layers import LinuxLayerStore
 from engine.drivers.linux.storage.kept import LinuxKeptFiles
 from engine.drivers.linux.storage.paths import DataRootLayout
 from engine.drivers.linux.storage.workers import EMPTY_DIRECTORY, EMPTY_TRASH, Workers
+from engine.lib.concurrency.disk_thread import on_disk
 from engine.lib.errors import DriverError, MissingDiskError
 
 _logger = logging.getLogger(__name__)
@@ -78,8 +79,8 @@ class LinuxStorage:
 
         It first deletes what an earlier run left unfinished. The caller must call `repair` before containers start.
         """
-        self.layout.prepare_scratch_folders()
-        self.layout.abandon_temporaries()
+        await on_disk(self.layout.prepare_scratch_folders)
+        await on_disk(self.layout.abandon_temporaries)
         try:
             swept_at = trio.current_time()
             while True:
