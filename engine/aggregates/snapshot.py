@@ -57,7 +57,8 @@ class SnapshotSpec(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
         limit: The volume's option `size`, or "".
         keep_for_ns: How long the engine keeps it, unless a deployment has it. None for a user's snapshot.
         identity: See `Folder`.
-        in_place: It is the restore of a volume that is overwritten like a folder, because it is a mount or a link.
+        in_place: It is the restore of a volume that is overwritten like a folder, because it is a mount or a link,
+            or because its present data is discarded.
     """
 
     snapshot_id: str

@@ -402,3 +402,15 @@ async def test_a_file_with_a_lease_is_restored(linux: SnapshotFiles, config: Pat
     with leased(config):
         await linux.restore_folder("one", folder)
     assert (config / "page").read_text() == "old"
+
+
+async def test_a_folder_is_restored_on_a_disk_that_its_container_has_filled(linux: SnapshotFiles, config: Path) -> None:
+    with mounted("tmpfs", "tmpfs", config):
+        await trio.run_process(["mount", "-o", "remount,size=1m", config])
+        (config / "a-page").write_text("old")
+        folder = await take(linux, config, "one")
+        (config / "a-page").unlink()
+        (config / "z-filler").write_bytes(bytes(1 << 20))
+        await linux.rehearse_restore("one", folder)
+        await linux.restore_folder("one", folder)
+        assert os.listdir(config) == ["a-page"]

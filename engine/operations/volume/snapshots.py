@@ -278,7 +278,8 @@ class SnapshotOperations:
     ) -> CreateSnapshot:
         """Return the command that begins a restore. `volume` is None for a folder, and for a volume that is gone."""
         request = self._request(f"{snapshot.volume}@{keep_as}", snapshot, volume or snapshot, terms)
-        if volume is not None and await self._reactor.is_in_place(snapshot.data):
+        # A swap needs room for a second copy, which the data to discard may have taken.
+        if volume is not None and (await self._reactor.is_in_place(snapshot.data) or terms.discards_present):
             return replace(request, spec=replace(request.spec, in_place=True))
         return request
 

@@ -115,3 +115,5 @@ def test_snapshots_share_files_and_a_restore_can_discard_the_present(engine: Eng
     assert engine.out("snapshot", "restore", "--discard-present", "pages@two") == "Restored pages@two."
     assert (page.read_text(), page.stat().st_nlink) == ("old\n", 1)
     assert len(engine.json("/snapshots?volume=pages")) == 3
+    engine.cli("snapshot", "restore", "pages@three")
+    assert page.stat().st_nlink == 1

@@ -172,13 +172,13 @@ def test_a_volume_that_cannot_be_swapped_back_is_closed_until_a_restore_succeeds
 def test_a_restore_can_discard_the_present(tell: Any, has_folder: bool) -> None:
     async def story(shop: Shop) -> None:
         await shop.up(ComposeFile(2, "damage"))
-        if has_folder:
-            shop.world.refuse("copy volumes", times=100)
-            assert "--discard-present" in (await roll_back(shop, "with-data=1", status=500))["message"]
-            assert running(shop) == (2, DAMAGED)
-            shop.world.machine.failing_restores = 1
-            assert "is incomplete" in await stop_and_restore(shop, "discard-present=1")
-            await shop.world.ask("POST", "/containers/shop-db-1/start", status=500)
+        shop.world.refuse("copy volumes", times=100)
+        answer = await roll_back(shop, "with-data=1", status=500)
+        assert ("--discard-present" in answer["message"]) == has_folder
+        assert running(shop) == (2, DAMAGED)
+        shop.world.machine.failing_restores = 1
+        assert "is incomplete" in await stop_and_restore(shop, "discard-present=1")
+        await shop.world.ask("POST", "/containers/shop-db-1/start", status=500)
         assert '"FormerData":null' in await stop_and_restore(shop, "discard-present=1")
         assert (shop.data, await snapshot_sizes(shop)) == (ORDERS, [ORDERS])
         await shop.world.ask("POST", "/containers/shop-db-1/start", status=204)
@@ -233,5 +233,17 @@ def test_a_rollback_overwrites_a_volume_that_is_a_mount_and_takes_a_failure_back
         await roll_back(shop, "with-data=1&to=1")
         assert running(shop) == (1, ORDERS)
         assert not shop.world.machine.swapped
+
+    tell(story)
+
+
+def test_the_data_of_a_protected_volume_is_not_discarded(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        ask = shop.world.ask
+        await ask("POST", "/volumes/create", {"Name": "safe", "Labels": {"ishmael.keep": "true"}}, status=201)
+        await ask("POST", "/snapshots/create?of=safe&name=one", status=200)
+        shop.world.machine.file_bytes["safe"] = REPAIRED
+        await ask("POST", "/snapshots/restore?snapshot=safe@one&discard-present=1", status=403)
+        assert shop.world.machine.file_bytes["safe"] == REPAIRED
 
     tell(story)

@@ -103,7 +103,9 @@ def restore_folder(fields: RevertFields[str]) -> None:
     if fields["identity"]:  # A volume has none.
         _check_identity(fields["present"], fields["identity"])
     with ExitStack() as files:
-        Reversion(fields["snapshot"], fields["present"], _read_versions(files, fields["versions"])).final_pass()
+        reversion = Reversion(fields["snapshot"], fields["present"], _read_versions(files, fields["versions"]))
+        reversion.make_room()
+        reversion.final_pass()
     libc.syncfs(fields["present"])
 
 

@@ -164,7 +164,7 @@ class Mirror:
     def _entry(self, walk: Walk, name: bytes) -> None:
         source, target = walk.directories
         if (status := status_of(source, name)) is None:
-            _remove(target, name)
+            remove_entry(target, name)
         elif stat.S_ISDIR(status.st_mode):
             _ensure_directory(target, name)
             self._disk_bytes += status.st_blocks * 512
@@ -223,7 +223,7 @@ class Mirror:
 
     def _copy(self, source: int, target: int, name: bytes, listed: os.stat_result) -> os.stat_result:
         """Replace an entry of the target. Return the status of the original, which may be newer than the listed one."""
-        _remove(target, name)
+        remove_entry(target, name)
         with closing_fd(self._open(source, name, listed)) as original:
             status = _same_kind(original, listed, name)
             if stat.S_ISREG(status.st_mode):
@@ -285,7 +285,7 @@ def _link(existing: bytes, existing_directory: int | None, directory: int, name:
     if (status := status_of(directory, name)) is not None:
         if os.path.samestat(status, os.lstat(existing, dir_fd=existing_directory)):
             return
-        _remove(directory, name)
+        remove_entry(directory, name)
     os.link(existing, name, src_dir_fd=existing_directory, dst_dir_fd=directory, follow_symlinks=False)
 
 
@@ -308,11 +308,12 @@ def status_of(directory: int, name: bytes) -> os.stat_result | None:
 def _ensure_directory(directory: int, name: bytes) -> None:
     status = status_of(directory, name)
     if status is None or not stat.S_ISDIR(status.st_mode):
-        _remove(directory, name)
+        remove_entry(directory, name)
         os.mkdir(name, 0o700, dir_fd=directory)
 
 
-def _remove(directory: int, name: bytes) -> None:
+def remove_entry(directory: int, name: bytes) -> None:
+    """Delete a file or a tree, if it exists."""
     try:
         os.unlink(name, dir_fd=directory)
     except FileNotFoundError:

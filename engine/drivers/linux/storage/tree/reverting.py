@@ -13,6 +13,7 @@ from engine.drivers.linux.storage.tree.mirroring import (
     Mirror,
     Versions,
     opened,
+    remove_entry,
     status_of,
     version_of,
 )
@@ -31,6 +32,18 @@ class Reversion(Mirror):
         self._unchanged = Versions(versions)
         self._kept = Table()
         """The present files with several names that have stayed, by inode. Each can stand for only one file."""
+
+    def make_room(self) -> None:
+        """Delete what was added or has grown. Otherwise a file that fills the disk would stop those before it."""
+        with opened(self._source) as snapshot, opened(self._target) as present, Walk(snapshot, present) as walk:
+            for name in filter(None, walk):
+                before, now = (status_of(directory, name) for directory in walk.directories)
+                if now is None:
+                    continue
+                if before is not None and stat.S_ISDIR(before.st_mode) and stat.S_ISDIR(now.st_mode):
+                    walk.enter()
+                elif before is None or stat.S_ISDIR(now.st_mode) or now.st_size > before.st_size:
+                    remove_entry(walk.directories[1], name)
 
     def changes(self) -> Iterator[tuple[str, bytes]]:
         """Yield `A`, `C` or `D` and the path of each entry that was added, changed or deleted since the snapshot."""
