@@ -225,6 +225,8 @@ class Histories(RuleBasedStateMachine):
         status, answer = self.host.request("POST", "/undo/restore?name=shop")
         assert (status, answer.get("Errors")) == (200, []), answer
         (self.model.containers, self.model.volume), self.last_down = self.last_down, None
+        if any(self.model.containers - each.containers for each in self.model.deployments[-1:]):
+            self.up()  # The start of the database has begun an update that was only created. This completes it.
 
     @precondition(
         lambda self: self.model.deployments and self.model.containers == self.model.deployments[-1].containers
