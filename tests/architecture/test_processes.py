@@ -28,6 +28,7 @@ EXCEPTIONS = {
     "engine.eventlog.archive.archiver": "compresses the engine's own log",
     "engine.cli.plugins.client": "a client, which connects through the user's docker CLI",
     "engine.cli.plugins.credentials": "a client, which asks the user's credential helper",
+    "engine.cli.plugins.upgrade": "a client, which runs the user's Compose",
     "engine.daemon.systemd": "asks systemctl whether the host is shutting down",
     "engine.cli.migration.dry_run": "runs a scratch engine in namespaces of its own",
     "engine.cli.migration.units": "switches the units of Docker and Ishmael with systemctl",

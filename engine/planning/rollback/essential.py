@@ -22,7 +22,7 @@ class Services(NamedTuple):
 
     Attributes:
         needs: The direct dependencies of each service.
-        labelled: Those with the label `ishmael.on-failed-update`.
+        labelled: The services with the label `ishmael.on-failed-update`.
         awaited: The jobs whose completion another service awaits.
     """
 

@@ -87,7 +87,7 @@ class Mirror:
         on_copied: Called with each number of bytes that were copied.
         previous: An earlier copy on the target's mount, with its versions. Unchanged files become hard links to it.
         check: Called after each entry and each 16 MiB with the bytes that the tree takes so far. It raises to stop.
-        leases: Those of all trees that are copied together.
+        leases: The leases of all trees that are copied together.
     """
 
     def __init__(
