@@ -204,7 +204,8 @@ class DeploymentHistory:
         own = [s for s in new if s.container_id == starting.container_id or service_of(s.config.labels) == service]
         old_roles = {state.roles[0] for state in containers if state.container_id in known}
         # As long as Compose has not removed what it replaces, the old version may still write its last data.
-        if not own and all(state.roles[0] in old_roles for state in new):
+        is_replacing = any(state.roles[0] in old_roles for state in new)
+        if not new or (is_replacing and not own):
             return
         await self._judge(scope)
         history = self.state(scope)

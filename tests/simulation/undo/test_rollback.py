@@ -350,3 +350,18 @@ def test_a_project_that_is_imported_from_docker_is_one_deployment(tell: Any) -> 
         assert [row["Verdict"] for row in (await ask("GET", "/deployments/wiki")).json] == ["good"]
 
     tell(story)
+
+
+def test_another_start_takes_no_snapshot_while_an_old_container_is_still_being_replaced(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        ask = shop.world.ask
+        for service in ("added", "app"):
+            await ask("POST", f"/containers/create?name=new-{service}", body_of(service, version=2), status=201)
+        await shop.world.create("backup", Binds=["shop_data:/data"])
+        await ask("POST", "/containers/backup/start", status=204)
+        shop.write(7)
+        await ask("DELETE", "/containers/shop-app-1?force=1", status=204)
+        await ask("POST", "/containers/backup/restart", status=204)
+        assert await snapshot_sizes(shop) == [7]
+
+    tell(story)
