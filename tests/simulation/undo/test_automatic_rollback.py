@@ -346,3 +346,14 @@ def test_a_wrong_value_is_refused_and_a_label_without_effect_is_named(tell: Any)
         assert "--rm cannot be rolled back" in answer.json["Warnings"][0]
 
     tell(story)
+
+
+def test_a_rollback_that_clients_keep_postponing_is_an_outage(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.up(CRASHING)
+        for _ in range(4):
+            await shop.world.ask("POST", "/containers/shop-app-1/start", status=204)
+            await trio.sleep(8)
+        assert await shop.conditions("outage") and not events(shop, RollbackRequested)
+
+    tell(story, dependency_timeout_s=10)

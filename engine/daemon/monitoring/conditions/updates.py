@@ -16,6 +16,7 @@ from engine.planning.rollback import reports
 from engine.planning.rollback.automatic import quiet_at, running_jobs, trigger_of
 from engine.planning.rollback.interruptions import left_down
 from engine.planning.rollback.observations import Now, observe
+from engine.planning.rollback.verdicts import deadline_of
 from engine.planning.snapshot import failure_of_restore
 from engine.projections.views import Views
 
@@ -40,7 +41,7 @@ def updates(store: StateStore, deployments: DeploymentHistory) -> Iterator[Condi
         if history.attempted.current.on_failure is not OnFailedUpdate.NONE:
             yield from _not_rolled_back(history, views, now)
             yield from _slow_jobs(history, views, now)
-            yield from _outages(history, views)
+            yield from _outages(history, views, now)
 
 
 def _rolled_back(history: HistoryState, now: Now) -> Iterator[Condition]:
@@ -84,10 +85,12 @@ def _slow_jobs(history: HistoryState, views: Views, now: Now) -> Iterator[Condit
         yield Condition(kind="slow_job", subject=history.name, cause=cause, remedy=remedy)
 
 
-def _outages(history: HistoryState, views: Views) -> Iterator[Condition]:
+def _outages(history: HistoryState, views: Views, now: Now) -> Iterator[Condition]:
     current = history.current
-    is_handled = history.awaits_response and current.verdict is Verdict.FAILED and trigger_of(history, views)
-    if not is_handled and (problems := [member.outage for member in current.members if member.outage]):
+    is_rollback_due = history.awaits_response and trigger_of(history, views)
+    if is_rollback_due and now.at < deadline_of(current, observe(current, views, now), now) + now.timeout_ns:
+        return  # Nobody needs to act, unless the rollback does not come.
+    if problems := [member.outage for member in current.members if member.outage]:
         began = datetime.fromtimestamp(current.began_at // SECOND_NS, UTC)
         update = f"The last update was deployment {current.number}, at {began:%Y-%m-%d %H:%M} UTC"
         cause = f"{reports.what_runs(history, views)}: {listed(problems)}. {update}"
