@@ -195,8 +195,10 @@ def _lock(root: str, name: str) -> int:
 
 
 def _is_empty_disk(root: str, name: str) -> bool:
-    """Return whether an entry is one of the engine's folders without content, as on a disk that was prepared for it."""
-    return name in FOLDER_MODES and set(_list_folder(f"{root}/{name}")) <= {"lost+found"}
+    """Return whether an entry is an empty disk, or a link, that was prepared for one of the engine's folders."""
+    path = f"{root}/{name}"
+    is_elsewhere = os.path.ismount(path) or os.path.islink(path)
+    return name in FOLDER_MODES and is_elsewhere and set(_list_folder(path)) <= {"lost+found"}
 
 
 def _belongs_to_engine(root: str, name: str, configured: Sequence[str]) -> bool:

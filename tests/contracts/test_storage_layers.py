@@ -431,7 +431,10 @@ async def test_a_data_root_keeps_its_original_storage_driver(tmp_path: Path) -> 
     with pytest.raises(ConfigError, match="has layers of vfs; use another data-root"):
         await storage_driver(str(tmp_path / "told"), "overlay2")
     (tmp_path / "old/layers").mkdir()
+    (tmp_path / "old/layers" / ("a" * 64)).mkdir()
     assert await storage_driver(str(tmp_path / "old"), "") == "overlay2"
+    (tmp_path / "prepared/layers/lost+found").mkdir(parents=True)
+    assert await storage_driver(str(tmp_path / "prepared"), "vfs") == "vfs"
 
 
 async def test_layers_are_copied_if_overlayfs_cannot_be_mounted(tmp_path: Path) -> None:

@@ -63,7 +63,7 @@ class Layout:
     def arrange(self, kinds: Mapping[str, str]) -> None:
         """Create the folders of a new data root, and plant foreign things in each."""
         self._data_root.mkdir(exist_ok=True)
-        (self._data_root / "events.db").touch(0o600)  # Without it, the engine refuses a folder with foreign files.
+        (self._data_root / "lock").touch(0o600)  # Without it, the engine refuses folders with foreign files.
         for folder, kind in kinds.items():
             path = self._data_root / folder
             self.place(path, kind)

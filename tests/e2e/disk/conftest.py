@@ -15,6 +15,7 @@ from tests.support.layouts import Layout
 def unstarted() -> Iterator[Engine]:
     engine = Engine()
     engine.data_root.mkdir()
+    (engine.data_root / "lock").touch()  # A bind of the same file system does not pass as an empty disk.
     engine.layout = Layout(engine.data_root)
     install_cli_plugins(engine)
     try:

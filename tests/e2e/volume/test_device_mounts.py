@@ -16,7 +16,7 @@ SCRATCH = ("volume", "create", "-o", "type=tmpfs", "-o", "device=tmpfs", "scratc
 
 
 def place(engine: Engine, name: str = "scratch") -> str:
-    return engine.json(f"/volumes/{name}")["Mountpoint"]
+    return str(Path(engine.json(f"/volumes/{name}")["Mountpoint"]).resolve())
 
 
 def is_mounted(engine: Engine, name: str = "scratch") -> bool:

@@ -54,8 +54,15 @@ def test_an_empty_data_root_and_an_engines_own_are_accepted(names: tuple[str, ..
         pass
 
 
+def test_a_new_data_root_may_have_an_empty_disk_for_its_volumes(tmp_path: Path) -> None:
+    root = made(tmp_path / "data")
+    (root / "volumes").symlink_to(made(tmp_path / "disk", "lost+found"))
+    with held(root, tmp_path / "exec"):
+        pass
+
+
 def test_an_exec_root_with_another_programs_folders_is_refused(tmp_path: Path) -> None:
-    """Docker's exec root has mounted network namespaces, which the engine would unmount as leftovers."""
+    """Docker's exec root has mounted network namespaces in it."""
     root = made(tmp_path / "docker", "containerd", "netns")
     with pytest.raises(ConfigError, match=rf"{root} is neither .*--exec-root"), held(tmp_path / "data", root):
         pass

@@ -14,7 +14,7 @@ from engine.config.daemon import ConfigError
 from engine.drivers.linux.sandbox.launcher import SandboxError
 from engine.drivers.linux.sandbox.trees import Bind, Overlay
 from engine.drivers.linux.storage.errors import as_driver_error
-from engine.drivers.linux.storage.paths import DataRootLayout
+from engine.drivers.linux.storage.paths import DataRootLayout, stored_ids
 from engine.drivers.linux.storage.workers import PROBE_OVERLAY, Workers
 from engine.lib.errors import DriverError
 
@@ -54,7 +54,7 @@ def _recorded_driver(data_root: str) -> str:
             recorded = ""
         if recorded in (OVERLAY, VFS):
             return recorded
-        assumed = OVERLAY if os.path.isdir(DataRootLayout(data_root).layers) else ""
+        assumed = OVERLAY if stored_ids([DataRootLayout(data_root).layers]) else ""
         if recorded:
             _logger.error(
                 "%s is damaged: assuming that the storage driver is %s",
