@@ -203,11 +203,12 @@ class KeptFileReactor:
 
     async def _measure(self) -> None:
         records = [record for record in self._unmeasured() if not is_being_removed(self._store, record)]
+        missing = await self._placements.missing(folders_of_kept(records))  # Files there would count as empty.
+        records = [record for record in records if missing.keys().isdisjoint(folders_of_kept([record]))]
         if not records:
             return
         containers = {ContainerID(r.removed.key): r.kept_id for r in records if r.removed.container is not None}
         volumes = [record.kept_id for record in records if record.removed.volume is not None]
-        await self._placements.require(folders_of_kept(records))  # They would count as empty.
         usages = await self._files.usages(list(containers), volumes)
         reports = [
             ReportKeptSize(kept_id=kept_id, size=usages[owner].size, is_empty=usages[owner].is_empty)
