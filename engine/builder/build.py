@@ -87,6 +87,20 @@ class Imports(msgspec.Struct, frozen=True):
     withdrawals: Counter[str] = msgspec.field(default_factory=Counter)
 
 
+class UsedCacheMounts(msgspec.Struct, frozen=True):
+    """The cache mounts of a build's steps, by name.
+
+    Attributes:
+        named: Those that any step has, even a cached one.
+        mounted: Those of the steps that were executed.
+        cleared: Those that `--no-cache` has emptied.
+    """
+
+    named: set[str] = set()
+    mounted: set[str] = set()
+    cleared: set[str] = set()
+
+
 class Build:
     """A running build: its identity in the log, its progress, and all that it uses."""
 
@@ -123,10 +137,7 @@ class Build:
         self.preferred_runs: dict[Digest, str] = {}
         """What the lookahead has chosen for the vertices that it has seen; "" if it has found no result."""
         self.has_met_old_record = False
-        self.cache_mounts: dict[str, bool] = {}
-        """The names of its steps' cache mounts, and whether such a step was executed."""
-        self.cleared_mounts: set[str] = set()
-        """Cache mounts that it has emptied."""
+        self.cache_mounts = UsedCacheMounts()
         self.contexts_used: list[str] = []
         """The snapshots that it has taken from the `SourceCache`."""
         self.session = ""

@@ -267,10 +267,10 @@ class CacheTransfers:
         own_steps = [
             *self._packer.cached_steps(build, _vertices_without_rival(build, earlier), packed, imported_layers)
         ]
-        mounts = set(build.cache_mounts if output.has_mounts else ())
+        mounts = set(build.cache_mounts.named if output.has_mounts else ())
         if has_failed:
             own_steps = [replace(step, is_provisional=True, refresh_key="", not_before=0) for step in own_steps]
-            mounts -= build.cleared_mounts
+            mounts -= build.cache_mounts.cleared
         own_steps += await self._mount_steps(build, mounts, local_layers)
         origins |= {diff_id: origin for origin in earlier for diff_id in origin.step.diff_ids}
         steps = distinct([*own_steps, *(origin.step for origin in earlier)])
@@ -310,7 +310,7 @@ class CacheTransfers:
         steps = []
         for name in sorted(names):
             mount = build.imported_mount(name)
-            is_unchanged = mount is not None and not build.cache_mounts[name]
+            is_unchanged = mount is not None and name not in build.cache_mounts.mounted
             if not is_unchanged and (layer := await self._packed_mount(build, name)):
                 layers[layer.diff_id] = layer
                 files = CachedOutput(layers=(layer.diff_id,), stack=stack_digest((layer.diff_id,)))

@@ -163,7 +163,7 @@ class Job:
     async def _save_unfinished(self, build: Build, graphs: Sequence[Graph]) -> None:
         """Export the caches, unless the build has done nothing since they were exported for another error."""
         async with self._saving:
-            if (done := len(build.solved) + len(build.cache_mounts)) > self._saved:
+            if (done := len(build.solved) + len(build.cache_mounts.named)) > self._saved:
                 self._saved = done
                 for cache_output in self._separate_caches:
                     await self._parts.caches.save_unfinished(build, cache_output, graphs)

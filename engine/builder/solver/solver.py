@@ -357,7 +357,7 @@ class Solver:
             operation = with_cache_names(pending.vertex.operation, step.inputs)
             pending = replace(pending, vertex=replace(pending.vertex, operation=operation))
             for cache in caches_of(operation):
-                build.cache_mounts.setdefault(cache.id, False)
+                build.cache_mounts.named.add(cache.id)
         if not is_cached:
             return await self._produce(pending, solved, trees), False
         build.cache_hits[digest] = step
@@ -396,11 +396,11 @@ class Solver:
         """Empty a step's cache mounts for `--no-cache`, once in a build, or create missing ones from an import."""
         for cache in caches_of(operation):
             name = cache.id
-            build.cache_mounts[name] = True
-            if is_uncached and name not in build.cleared_mounts:
-                build.cleared_mounts.add(name)
+            build.cache_mounts.mounted.add(name)
+            if is_uncached and name not in build.cache_mounts.cleared:
+                build.cache_mounts.cleared.add(name)
                 await self._executor.caches.clear(name)
-            imported = None if name in build.cleared_mounts else build.imported_mount(name)
+            imported = None if name in build.cache_mounts.cleared else build.imported_mount(name)
             if imported is not None and not await self._trees.has_cache(name):
                 with suppress(DriverError):  # the step then starts with a new mount
                     outputs = await self._sources.cached_layers(build, imported, (0,), f"the cache mount {name}")

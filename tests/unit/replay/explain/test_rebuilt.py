@@ -10,7 +10,7 @@ from engine.aggregates.builder.build import BuildStarted, BuildStepDone, Step
 from replay.explain.rebuilt import why_rebuilt
 
 
-@pytest.mark.parametrize(("first_made_at", "reason"), [(0, "0.3.0 and earlier is not used"), (1, "out of date")])
+@pytest.mark.parametrize(("first_made_at", "reason"), [(0, "0.4.0 and earlier is not used"), (1, "out of date")])
 def test_a_result_that_was_not_used_is_explained(first_made_at: int, reason: str) -> None:
     reader = Mock()
     reader.events.return_value = [

@@ -368,7 +368,7 @@ def _possibly_damaged(layout: DataRootLayout) -> tuple[ChainID, ...]:
         if has_files and os.path.exists(f"{layer}/{_DURABLE}"):
             continue
         meta = _read_meta(layer)
-        if meta is not None and meta.is_packed and _PACKED_BLOB in os.listdir(layer):
+        if meta is not None and meta.is_packed and os.path.exists(f"{layer}/{_PACKED_BLOB}"):
             continue  # Both of its files were synced when they were written.
         if meta is None or meta.boot != boot or not has_files:
             chain_id = ChainID(f"sha256:{name}")
