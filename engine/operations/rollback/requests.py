@@ -19,7 +19,6 @@ from engine.aggregates.decider import Cause, Command
 from engine.aggregates.deployment import (
     AUTOMATIC_ACTOR,
     Deployment,
-    DeploymentBegan,
     DropDeployment,
     HistoryState,
     RequestRollback,
@@ -199,7 +198,7 @@ class RollbackOperations:
             Rejected: SYSTEM if the rollback has begun and failed. Otherwise no container or volume has changed.
         """
         store = self._store
-        began_at = await self._beginning_before(self._find(name)[0].scope, options.to)
+        time_ns = await self._time_of(options.to)
         await self._history.before_change(self._find(name)[0].scope, cause)
         history, role = self._find(name)
         present = store.views.containers.of_scope(history.scope)
@@ -207,7 +206,7 @@ class RollbackOperations:
             problem = f"the containers of {history.name} have changed since the plan was shown"
             raise Rejected(Reason.CONFLICT, f"{problem}, so nothing was rolled back; try again to see the new plan")
         if options.to:
-            target, skipped = self._deployment_at(history, options.to, began_at), list[Deployment]()
+            target, skipped = self._deployment_at(history, options.to, time_ns), list[Deployment]()
         else:
             target, skipped = choose_target(history, present, role, with_data=options.with_data)
         plan = await self.plan(history, target, role, options, cause)
@@ -301,39 +300,28 @@ class RollbackOperations:
         hint = "`docker rollback --list` shows which have one, and `docker undo` restores removed objects"
         raise Rejected(Reason.NOT_FOUND, f"no project or container named {name} has an earlier deployment; {hint}")
 
-    def _deployment_at(self, history: HistoryState, moment: str, began_at: int | None) -> Deployment:
-        if began_at is not None:
-            found = next((each for each in history.deployments[:-1] if each.began_at == began_at), None)
-        elif regexp.fullmatch(r"[0-9]{1,8}", moment):  # Longer numbers are Unix times.
+    def _deployment_at(self, history: HistoryState, moment: str, time_ns: int | None) -> Deployment:
+        if time_ns is None:
             found = history.numbered(int(moment))
         else:
-            time_ns = timestamp_ns(moment, now_ns=self._store.clock.now_ns())
             found = next((each for each in history.deployments if each.began_at <= time_ns < each.ended_at), None)
         if found is None:
             hint = f"see `docker rollback --list {history.name}`"
             raise Rejected(Reason.NOT_FOUND, f"no earlier deployment of {history.name} matches {moment}; {hint}")
         return found
 
-    async def _beginning_before(self, scope: str, moment: str) -> int | None:
-        """Return the `began_at` of the deployment at a position such as `@412`, or 0; None if it is no position."""
-        if not regexp.fullmatch(r"@[0-9]{1,19}", moment):
+    async def _time_of(self, moment: str) -> int | None:
+        """Return a time in ns; None for "" and for a deployment's number. `@412` is the time of that event."""
+        if regexp.fullmatch(r"[0-9]{0,8}", moment):  # Longer numbers are Unix times.
             return None
-        log, position = self._store.log, int(moment[1:])
-        if not 0 < position <= log.position:
-            raise Rejected(Reason.INVALID, f"there is no event {moment}: the log ends at @{log.position}")
-
-        def read() -> int:
-            (event,) = log.read(position - 1, 1)
-            began_at = 0
-            for recorded in log.history(f"{DEPLOYMENT.name}:{scope}"):
-                if isinstance(recorded.event, DeploymentBegan):
-                    # The first deployment of a single container may be recorded only when that is replaced.
-                    is_backdated = not began_at and recorded.event.deployment.began_at <= event.time_ns
-                    if recorded.position <= position or is_backdated:
-                        began_at = recorded.event.deployment.began_at
-            return began_at
-
-        return await trio.to_thread.run_sync(read)
+        application = self._store.log
+        if not regexp.fullmatch(r"@[0-9]{1,19}", moment):
+            return timestamp_ns(moment, now_ns=self._store.clock.now_ns())
+        position = int(moment[1:])
+        if not 0 < position <= application.position:
+            raise Rejected(Reason.INVALID, f"there is no event {moment}: the log ends at @{application.position}")
+        (event,) = await trio.to_thread.run_sync(application.read, position - 1, 1)
+        return event.time_ns
 
     # -- the rehearsal -------------------------------------------------------------------------------------------------
 

@@ -14,7 +14,6 @@ from engine.config.disk import DiskConfig
 from engine.config.undo import UndoConfig
 from engine.lib.clock import SECOND_NS
 from tests.simulation.drivers.storage import FREE_BYTES
-from tests.simulation.faults import SimulatedClock
 from tests.simulation.machine import Behaviour
 from tests.simulation.test_regressions import World, play
 from tests.simulation.undo.shop import COMPOSE, Shop, body_of
@@ -364,17 +363,5 @@ def test_another_start_takes_no_snapshot_while_an_old_container_is_still_being_r
         await ask("DELETE", "/containers/shop-app-1?force=1", status=204)
         await ask("POST", "/containers/backup/restart", status=204)
         assert await snapshot_sizes(shop) == [7]
-
-    tell(story)
-
-
-def test_a_position_names_its_deployment_although_the_clock_was_put_back(tell: Any) -> None:
-    async def story(shop: Shop) -> None:
-        await shop.up(ComposeFile(2))
-        SimulatedClock.set_by_ns -= 40 * SECOND_NS
-        await shop.world.create("marker")
-        position = shop.world.lives.engine.store.log.position
-        await shop.up(ComposeFile(3))
-        assert (await roll_back(shop, f"to=@{position}"))["Deployment"] == 2
 
     tell(story)
