@@ -34,7 +34,7 @@ services:
   web:
     image: busybox
     init: true
-    restart: unless-stopped
+    restart: on-failure:3
     command:
       - sh
       - -c
@@ -67,7 +67,7 @@ class Host:
         self.engine: subprocess.Popen[bytes] | None = None
         plugins = [str(Path(sys.executable).parent), f"{TOOLS}/usr/libexec/docker/cli-plugins"]
         (root / "config.json").write_text(json.dumps({"cliPluginsExtraDirs": plugins}))
-        (root / "daemon.json").write_text(json.dumps({"dependency-timeout": 10, "deployment-observation": 5}))
+        (root / "daemon.json").write_text("{}")
         (root / "compose.yaml").write_text(COMPOSE_FILE)
         self._environment = {
             "PATH": f"{TOOLS}/cli/usr/bin:{os.environ['PATH']}",
@@ -185,7 +185,7 @@ def explain_a_failure(host: Host) -> None:
 def take_back_an_update(host: Host) -> None:
     heading("2. An update deletes the orders and crashes. The engine takes it back, with the data.")
     host.type("VERSION=2 docker compose up -d")
-    show("\nThe update gets time to recover: five minutes by default, and ten seconds in this demo.")
+    show("\nThe engine waits ten seconds, in case you want to repair it yourself.")
     host.wait_until("docker why shop | grep 'It was rolled back'")
     host.type("docker why shop")
     host.show_the_orders()

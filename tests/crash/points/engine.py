@@ -20,8 +20,8 @@ from engine.daemon import bootstrap
 from engine.drivers.interfaces.drivers import Drivers
 from engine.drivers.linux.runtime import connection
 from engine.eventlog.write.recorder import LogRecorder
-from engine.operations.rollback import readiness, workflow
-from engine.planning.rollback import automatic
+from engine.operations.rollback import readiness
+from engine.planning.rollback import automatic, verdicts
 from tests.crash.points.control import VARIABLE, Control
 
 EFFECTS = (
@@ -72,7 +72,7 @@ def with_points(control: Control) -> None:
     bootstrap._drivers = drivers
     LogRecorder.insert_events = insert_events  # type: ignore[method-assign]
     connection.UNUSED_S = readiness.DELAY_S = math.inf  # the points of an operation must not depend on the clock
-    automatic.QUIET_NS = workflow.STAY_UP_S = 0
+    automatic.QUIET_NS = verdicts.STAY_UP_S = 0
     connection.SCRIPT = str(Path(__file__).with_name("supervisor") / "__main__.py")
 
 
