@@ -418,9 +418,7 @@ def _drivers(
         files=storage.files,
         folders=folders,
         volumes=volumes,
-        snapshots=LinuxSnapshotFiles(
-            storage.layout, storage.workers, id_map, [config.exec_root], config.folder_snapshot_bytes_max
-        ),
+        snapshots=_snapshot_files(config, id_map, storage),
         kept_files=storage.kept_files,
         disks=disks,
         host_paths=LinuxHostPaths(id_map.root if id_map is not None else None),
@@ -469,6 +467,12 @@ def _storage(config: DaemonConfig, id_map: IdMap | None, runtime: LinuxRuntime, 
         driver=config.storage_driver,
         confirm_pid=runtime.confirm,
         check_root=disks.check_root,
+    )
+
+
+def _snapshot_files(config: DaemonConfig, id_map: IdMap | None, storage: LinuxStorage) -> LinuxSnapshotFiles:
+    return LinuxSnapshotFiles(
+        storage.layout, storage.workers, id_map, [config.exec_root], config.folder_snapshot_bytes_max
     )
 
 
