@@ -5,7 +5,7 @@ A key has one result for each of its runs. A result is dropped when its parts ar
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 
 import msgspec
 from msgspec.structs import replace
@@ -133,18 +133,18 @@ class Steps:
         """Return the time of the latest refresh of a step, as a Unix time in ns; 0 if none is known."""
         return self._refreshed_at.get(refresh_key, 0)
 
-    def outdated(self, is_source: Callable[[str], bool]) -> tuple[str, ...]:
+    def outdated(self, is_source: Callable[[str], bool], in_use: Iterable[str] = ()) -> tuple[str, ...]:
         """Return the parts of the results that are of no further use.
 
         Those are the results that are superseded, those that lie on a part which is neither a result nor a source any
-        more, and the earlier runs of a file operation on which nothing lies.
+        more, and the earlier runs of a file operation on which nothing lies, unless their parts are `in_use`.
         """
         in_progress = {result_id for results in self._of_build.values() for result_id in results}
         steps = [kept.step for kept in self._results.values()]
         superseded = (step for step in steps if step.result_id not in in_progress and self._is_superseded(step))
         remaining = self._by_part.keys() - {part for step in superseded for part in step.parts}
         outdated: list[str] = []
-        needed: set[str] = set()
+        needed = set(in_use)
         for step in reversed(steps):
             snapshots = _snapshots_of(step)
             is_complete = all(snapshot in remaining or is_source(snapshot) for snapshot in snapshots)

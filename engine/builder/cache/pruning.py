@@ -158,7 +158,7 @@ class BuildCache:
         """
         existing = await self._trees.snapshots()
         outdated = self._store.views.steps.outdated(
-            lambda snapshot: is_layer(snapshot) or snapshot in self._source_cache.used_at
+            lambda snapshot: is_layer(snapshot) or snapshot in self._source_cache.used_at, self._in_use()
         )
         if outdated:
             why = "another run of this step, or of one that it depends on, has taken its place"

@@ -121,7 +121,7 @@ class StepCache:
                 return replace(solved, step=local), True
             if run.imported:
                 return run, True
-        if not build.has_met_old_record and any(not old.made_at for old in self._recorded(build, solved.step.key)):
+        if not build.has_met_old_record and any(not old.made_at for old in self._recorded(solved.step.key)):
             build.has_met_old_record = True
             VertexProgress(build.progress, vertex.digest, self._store.clock).write(2, OLD_RECORDS.encode())
         return replace(solved, step=replace(solved.step, not_before=self._refreshed_at(build, solved.step))), False
@@ -135,7 +135,7 @@ class StepCache:
             for entry in build.imports.results.get(step.key, ())
             if entry.step.made_at >= oldest and bool(entry.step.run) == has_runs(vertex)
         ]
-        local = [result for result in self._recorded(build, step.key) if result.made_at >= oldest]
+        local = [result for result in self._allowed(build, step.key) if result.made_at >= oldest]
         without_failed_refreshes = [result for result in local if not (result.ignores_cache and result.is_provisional)]
         if imported or without_failed_refreshes:
             local = without_failed_refreshes
@@ -202,7 +202,7 @@ class StepCache:
 
     async def local_copy(self, build: Build, step: Step) -> Step | None:
         """Return the engine's own copy of the result with the step's key and run, if it has one."""
-        for local in self._recorded(build, step.key):
+        for local in self._recorded(step.key):
             if local.made_at and local.run == step.run and await self._hold(build, local):
                 return replace(local, name=step.name, not_before=step.not_before, ignores_cache=False)
         return None
@@ -216,13 +216,18 @@ class StepCache:
             await build.bases.deferred_layers[layer].get()
         return all([await self._trees.has(tree) for tree in step.outputs])
 
-    def _recorded(self, build: Build, key: str) -> list[Step]:
-        """Return the results in the log. `--cache-from` of `POST /build` allows only those of the named images."""
+    def _allowed(self, build: Build, key: str) -> list[Step]:
+        """Return the local results to choose from. `--cache-from` of `POST /build` allows only those of its images."""
         steps = self._store.views.steps
-        results = steps.of_key(key)
-        if (images := build.settings.cache_from) is not None:
-            results = [step for step in results if any(step.result_id in steps.of_image(image) for image in images)]
-        return [step for step in results if step.parts or self._is_valid_merge(step)]
+        images = build.settings.cache_from
+        return [
+            step
+            for step in self._recorded(key)
+            if images is None or any(step.result_id in steps.of_image(image) for image in images)
+        ]
+
+    def _recorded(self, key: str) -> list[Step]:
+        return [step for step in self._store.views.steps.of_key(key) if step.parts or self._is_valid_merge(step)]
 
     def _is_valid_merge(self, step: Step) -> bool:
         """Whether the results that a merge joins still exist."""

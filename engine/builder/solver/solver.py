@@ -465,6 +465,10 @@ class Solver:
         for output in outputs:
             await self._check_fit(pending, inputs[output], imported.step.outputs[output])
         layers = await self._sources.cached_layers(build, imported, outputs, pending.state.name)
+        # Another build may have imported it meanwhile. A second copy would replace that one, and all that lies on it.
+        if local := await self._cache.local_copy(build, step):
+            build.cache_hits[pending.vertex.digest] = local
+            return local
         restore = Restore(tuple(layers.get(output, ()) for output in range(len(inputs))))
         request = StepRequest(build=build, inputs=inputs, new_snapshot=self._store.entropy.hex_id, restore=restore)
         return await self._await_running_step(build, pending.vertex, replace(step, is_imported=True), request)

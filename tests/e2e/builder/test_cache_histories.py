@@ -132,6 +132,14 @@ def test_a_failed_build_displaces_no_result(
         assert history.build(Build(engine, one_stage, imports)).facts == good.facts
 
 
+def test_importing_a_result_again_keeps_what_was_built_on_it(history: History, one_stage: Project) -> None:
+    edited = with_version(one_stage, "make", 1)
+    history.build(Build(0, one_stage, export="inline"))
+    before = history.build(Build(1, edited, ("inline",)))
+    history.build(Build(1, one_stage, ("inline",), export="classic"))
+    assert history.build(Build(1, edited)).facts == before.facts
+
+
 def with_workdir(project: Project) -> Project:
     return replace(project, last=(Instruction("directory", "workdir"), *project.last))
 

@@ -134,6 +134,7 @@ def test_an_earlier_run_of_a_file_operation_is_kept_only_while_a_result_lies_on_
     for made_at in (20, 30):
         runner.keep(result(made_at), refresh_key="", ignores_cache=True)
     assert runner.outdated() == ("run 20",)
+    assert runner.steps.outdated(lambda _: False, in_use=["run 20"]) == ()
 
 
 async def test_a_record_of_an_earlier_version_is_kept_and_not_used() -> None:
