@@ -95,7 +95,14 @@ def blueprint(rollbacks: RollbackOperations, upgrades: UpgradeOperations, swarm:
         query = Query.of(request)
         stage, message = await upgrades.progress(name, query.integer("since") or 0, query.text("seen"))
         started_at = rfc3339_nano(upgrades.engine_started_at)
-        return json_response({"Stage": stage.value, "Message": message, "EngineStartedAt": started_at})
+        return json_response(
+            {
+                "Stage": stage.value,
+                "Message": message,
+                "Deployment": upgrades.last_attempt(name),
+                "EngineStartedAt": started_at,
+            }
+        )
 
     @routes.post("/deployments/<name>/report")
     async def report(name: str) -> Response:

@@ -1,10 +1,11 @@
 """`docker upgrade`: pulls and deploys a Compose project, and waits for the verdict (docs/guides/updates.md).
 
-The engine judges the update and rolls it back, as for any other client. This command only asks and reports.
+The engine judges the update and rolls it back, as for any other client.
 """
 
 from __future__ import annotations
 
+import fcntl
 import json
 import os
 import signal
@@ -13,10 +14,12 @@ import sys
 import time
 from argparse import Namespace
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any, NoReturn
 from urllib.parse import quote
 
 from engine.cli.plugins.client import Client, CommandError, ConnectionLostError, Query
+from engine.cli.plugins.output import print_warnings
 from engine.cli.plugins.plugin import Argument, Command, run_plugin
 from engine.lib.printable import printable
 
@@ -73,6 +76,7 @@ def _run(client: Client, arguments: Namespace) -> None:
     try:
         model = compose.model()
         name = model["name"]
+        _lock(_folder(arguments))
         reason_to_leave = _upgrade(client, compose, model, arguments)
     except CommandError as error:
         _record_failure(client, name, arguments, str(error).partition("\n")[0])
@@ -97,8 +101,15 @@ def _upgrade(client: Client, compose: _Compose, model: Mapping[str, Any], argume
         return str(advice["Leave"])
     _say(f"Updating {', '.join(advice['Changed'])}." if advice["Changed"] else "No new version was found.")
 
+    running = _running_services(client, name)
+    if others := sorted(set(running.values()).difference(model.get("services", ()))):
+        _say(f"Not in the Compose file or its active profiles, and so not updated: {', '.join(others)}.")
+
     options = ("--remove-orphans",) if arguments.remove_orphans else ()
     code = _up(client, compose, name, advice["EngineStartedAt"], options)
+    is_unstarted = code and _ask_patiently(client, "GET", _path(name, "progress"))["Deployment"] == advice["Deployment"]
+    if is_unstarted and running.keys() - _running_services(client, name).keys():
+        raise CommandError(f"{_bring_back(client, name, advice['Deployment'])} {_failure('up', code)}")
     result = _wait_for_verdict(client, name, advice["Deployment"])
     if result["Stage"] != "good":
         raise CommandError(result["Message"])
@@ -134,6 +145,7 @@ def _up(client: Client, compose: _Compose, name: str, engine_started_at: str, op
     for attempt in range(UP_ATTEMPTS):
         if attempt:
             _say("`docker compose up` was interrupted, and is repeated.")
+        _wait_for_hooks(client, name)
         if not (code := compose.run("up", "--detach", *options)):
             break
         before = engine_started_at
@@ -141,6 +153,54 @@ def _up(client: Client, compose: _Compose, name: str, engine_started_at: str, op
         if 0 < code <= _SIGNALLED and engine_started_at == before:
             break
     return code
+
+
+def _wait_for_hooks(client: Client, name: str) -> None:
+    """Wait for the hooks of an earlier `up`. Compose would kill them, perhaps halfway through a migration."""
+    if _running(client, name, "hook"):
+        _say("Waiting for the end of a hook that is still running.")
+        while _running(client, name, "hook"):
+            time.sleep(1)
+
+
+def _bring_back(client: Client, name: str, deployment: int) -> str:
+    """Take back an `up` that has stopped containers and started none, and return a sentence about the result.
+
+    The engine does not, because it cannot tell that from a person's `compose stop` or `compose create`.
+    """
+    _say(f"The update has started nothing. Bringing back deployment {deployment}.")
+    try:
+        result = client.post_with_credentials(_path(name, "rollback"), {"to": str(deployment)})
+    except CommandError as error:
+        return f"Containers of {name} are stopped, and could not be brought back. {error}."
+    print_warnings(result["Warnings"])
+    return f"{name} runs deployment {deployment} again, and no data went back."
+
+
+def _running_services(client: Client, name: str) -> dict[str, str]:
+    """Return the service of each running container, by its id."""
+    return {row["Id"]: row["Labels"].get(f"{_COMPOSE}service", "") for row in _running(client, name, "oneoff=False")}
+
+
+def _running(client: Client, name: str, label: str) -> Any:
+    filters = json.dumps({"label": [f"{_COMPOSE}project={name}", _COMPOSE + label]})
+    return _ask_patiently(client, "GET", "/containers/json", {"filters": filters})
+
+
+def _lock(folder: str) -> None:
+    """Wait for any other `docker upgrade` in this folder, and keep the next one out until this process ends."""
+    with suppress(OSError):  # The project may be remote, or on a share that cannot lock a folder.
+        descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            _say(f"Waiting for another `docker upgrade` in {folder}.")
+            fcntl.flock(descriptor, fcntl.LOCK_EX)
+
+
+def _folder(arguments: Namespace) -> str:
+    folders: list[str] = [*arguments.project_directory[-1:], *map(os.path.dirname, arguments.file), os.curdir]
+    return os.path.abspath(folders[0])
 
 
 def _wait_for_verdict(client: Client, name: str, since: int) -> Any:
@@ -173,8 +233,7 @@ def _record_failure(client: Client, name: str, arguments: Namespace, failure: st
 
 def _projects_in_folder(client: Client, arguments: Namespace) -> list[str]:
     """Return the projects that were deployed from this folder, for when Compose cannot read its file."""
-    folders = [*arguments.project_directory[-1:], *map(os.path.dirname, arguments.file), os.curdir]
-    filters = json.dumps({"label": [f"{_COMPOSE}project.working_dir={os.path.abspath(folders[0])}"]})
+    filters = json.dumps({"label": [f"{_COMPOSE}project.working_dir={_folder(arguments)}"]})
     rows = client.json("GET", "/containers/json", {"all": True, "filters": filters})
     return sorted({project for row in rows if (project := row["Labels"].get(f"{_COMPOSE}project"))})
 

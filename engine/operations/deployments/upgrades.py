@@ -120,6 +120,10 @@ class UpgradeOperations:
             await trio.sleep(POLL_S)
         raise Rejected(Reason.NOT_FOUND, f"the project {name} has no deployment")
 
+    def last_attempt(self, name: str) -> int:
+        """Return the number of a project's current deployment, or of a later update whose snapshot has failed."""
+        return self._history.state(f"project/{name}").next_number - 1
+
     async def report(self, name: str, failure: str, cause: Cause) -> None:
         """Record why an upgrade has failed, or with "" that it has succeeded."""
         command = ReportUpgrade(scope=f"project/{name}", failure=failure[:FAILURE_LENGTH_MAX])

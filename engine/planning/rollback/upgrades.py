@@ -164,7 +164,9 @@ def progress_of(history: HistoryState, since: int, views: Views, now: Now) -> Up
         report = f"{reports.what_runs(history, views)}, and no data went back. The update is not good: {obstacle}"
         return UpgradeProgress(Stage.FAILED, f"{report}. {reports.way_back_advice(history, views)}")
     if history.current.verdict is Verdict.GOOD:
-        later = "".join(f" Since then, {member.outage}." for member in history.current.members if member.outage)
+        states = ((member, views.containers.get(member.container_id)) for member in history.current.members)
+        problems = (member.outage or trouble_of(state, now) for member, state in states if state)
+        later = "".join(f" However, {problem}." for problem in problems if problem)
         return UpgradeProgress(Stage.GOOD, f"{name} runs deployment {history.current.number}, which is good.{later}")
     names = abridged(sorted(each.member.name for each in essential), reports.NAMES_MAX) or name
     return UpgradeProgress(Stage.WAITING, f"Waiting for the verdict on deployment {current.number} ({names}).")

@@ -6,6 +6,7 @@ that appends each query to a file, so the other containers write to the marked d
 
 from __future__ import annotations
 
+import fcntl
 import json
 import os
 import signal
@@ -299,7 +300,7 @@ def test_a_failure_of_compose_is_a_condition_and_a_stopped_project_is_left_alone
 @pytest.mark.parametrize("victim", ["engine", "compose"])
 def test_an_interrupted_up_is_repeated(deploy: Deploy, victim: str) -> None:
     site = deploy(nextcloud())
-    site.app["pre_start"] = [{"command": shell(f"{MIGRATE}; {GATE}")}]
+    site.app["pre_start"] = [{"command": shell(f"{MIGRATE}; {GATE}; {MIGRATE}-fully")}]
     with site.upgrading(0) as process:
         site.engine.wait_for(lambda: "migrated" in site.rows, COMMAND_S)
         if victim == "engine":
@@ -307,8 +308,39 @@ def test_an_interrupted_up_is_repeated(deploy: Deploy, victim: str) -> None:
             site.engine.start()
         else:
             os.kill(int(subprocess.check_output(["pgrep", "-s", str(process.pid), "docker-compose"])), signal.SIGKILL)
+        site.engine.wait_for(lambda: "Waiting for the end of a hook" in site.output, COMMAND_S)
         site.open_gate()
-    assert "is repeated" in site.output and site.verdicts() == ["good", "good"]
+    assert (site.folder / "db/rows").read_text().split() == ["order", *2 * ["migrated", "migrated-fully"]]
+    assert site.verdicts() == ["good", "good"]
+
+
+@pytest.mark.parametrize("fault", ["network", "container"])
+def test_an_up_that_stops_the_project_and_starts_nothing_is_taken_back(deploy: Deploy, fault: str) -> None:
+    site = deploy(nextcloud())
+    if fault == "network":
+        site.engine.cli("network", "create", "--subnet=10.77.0.0/24", "other")
+        site.compose.write(compose_override_yaml="networks: {default: {ipam: {config: [subnet: 10.77.0.0/24]}}}")
+    else:
+        site.app["environment"] = ["VERSION=2"]
+        missing = {"type": "bind", "source": "./missing", "target": "/x", "bind": {"create_host_path": False}}
+        site.services["proxy"] = service(depends_on=["app"], volumes=[missing])
+    assert "shop runs deployment 1 again, and no data went back" in site.upgrade(1)
+    site.check_first_version()
+    site.engine.cli("exec", "shop-app-1", *shell(MIGRATE))
+
+
+def test_an_upgrade_waits_for_another_and_names_what_has_no_vote(deploy: Deploy) -> None:
+    site = deploy(immich())
+    site.services["learning"]["profiles"] = ["extra"]
+    site.services["worker"] = service("exit 1", restart="no")
+    descriptor = os.open(site.folder, os.O_RDONLY)
+    fcntl.flock(descriptor, fcntl.LOCK_EX)
+    with site.upgrading(0):
+        site.engine.wait_for(lambda: "Waiting for another" in site.output, COMMAND_S)
+        os.close(descriptor)
+    assert "so not updated: learning" in site.output
+    site.engine.cli("wait", "shop-worker-1")
+    assert "However, shop-worker-1 has exited with code 1" in site.engine.json("/deployments/shop/progress")["Message"]
 
 
 def script_of(program: updates.Program, write: str = MIGRATE, when_ready: str = "true") -> str:
