@@ -73,7 +73,7 @@ def create_backends(
         console=ContainerConsole(store, consoles, drivers.meter, drivers.process_table),
         execs=ExecOperations(store, consoles, parts.network.legacy_links, parts.specs),
         files=ContainerFiles(store, trees, drivers.files, drivers.rootfs, sizes),
-        logs=ContainerLogs(store, drivers.logs, drivers.folders, containers.log_plugins, parts.removal_delay),
+        logs=_container_logs(store, drivers, reactors),
         stats=stats,
         recent_health=containers.health.recent,
         images=reactors.images,
@@ -96,6 +96,13 @@ def create_backends(
         check_start=partial(check_start, store, settings, parts.specs, drivers.rootfs, drivers.runtime),
         conditions=conditions,
         undo_warnings=reactors.volume_sizes.warnings,
+    )
+
+
+def _container_logs(store: StateStore, drivers: Drivers, reactors: Reactors) -> ContainerLogs:
+    plugins = reactors.containers.log_plugins
+    return ContainerLogs(
+        store, drivers.logs, drivers.folders, plugins, reactors.parts.removal_delay, reactors.placements
     )
 
 

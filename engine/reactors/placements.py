@@ -12,18 +12,21 @@ from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 
 from engine.aggregates.catalog import DISK, VOLUME
+from engine.aggregates.container.state import ContainerState
 from engine.aggregates.kept import KeptState
 from engine.aggregates.system.disk import HOST, RecordPlacement
 from engine.aggregates.values.condition import Condition
 from engine.aggregates.values.data_root import DataFolder, Placement
 from engine.aggregates.values.drift import Deviation, Difference
+from engine.aggregates.values.volume.folders import Folder, is_within
 from engine.aggregates.volume import VolumeState, VolumeStatus
 from engine.drivers.interfaces.drift import Ledger
 from engine.drivers.interfaces.storage import Disks
 from engine.eventlog.store import StateStore
 from engine.lib.concurrency.keyed_tasks import log_failure
 from engine.lib.errors import DriverError, ErrorKind, MissingDiskError
-from engine.planning.snapshot import has_own_files
+from engine.planning.snapshot import has_own_files, sources_of
+from engine.planning.transactions import volume_names
 
 NAME = "placements"
 CONTAINER_FOLDERS = (DataFolder.CONTAINERS, DataFolder.LAYERS, DataFolder.ROOTFS)
@@ -110,8 +113,16 @@ class Placements:
             DriverError: One cannot be examined.
         """
         for path, placement in (await self.missing(paths)).items():
-            message = self._condition(path, placement).sentence
+            condition = self._condition(path, placement)
+            message = f"{condition.cause}. {condition.remedy}"
             raise MissingDiskError("use a disk", message, kind=ErrorKind.CONFLICT, retriable=True)
+
+    async def require_data(self, state: ContainerState) -> None:
+        """Like `require`, for a container's volumes, and for what it binds from inside the data root."""
+        paths = [path for name in volume_names(state.mounts) for path in paths_of_volume(name)]
+        for source in sources_of(state, self._store.views) if self._recorded else ():
+            paths += (path for path in self._recorded if is_within(source, Folder(f"{self._data_root}/{path}")))
+        await self.require(paths)
 
     async def check_no_mounts(self, path: str, own_mount: str = "") -> None:
         """Raise DriverError if something is mounted in a tree, other than at and below `own_mount`."""

@@ -87,6 +87,7 @@ def blueprint(
     async def remove(reference: str) -> Response:
         reference = _full(reference)
         chosen = snapshots.matching(reference)
+        await operations.require_disks()
         await operations.remove(chosen, cause_of(request))
         await retention.note_removal(ObjectKind.SNAPSHOT, reference, cause_of(request))
         return json_response({"Snapshots": [state.reference for state in chosen]})

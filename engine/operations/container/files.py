@@ -79,7 +79,12 @@ class ContainerFiles:
         return await self._rootfs.changes(state.container_id)
 
     async def prepare_commit(self, state: ContainerState) -> None:
-        """Complete the layer of a container that was never started, so that its image has the working directory."""
+        """Complete the layer of a container that was never started, so that its image has the working directory.
+
+        Raises:
+            MissingDiskError: The layer's disk is missing, so the container would seem to have changed nothing.
+        """
+        await self._trees.require_disks()
         if state.status is Status.CREATED:
             await self._trees.prepare_layer(state)
 

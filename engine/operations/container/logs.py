@@ -8,6 +8,7 @@ from contextlib import aclosing
 from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
+from engine.aggregates.values.data_root import DataFolder
 from engine.aggregates.values.logging.files import LogFile
 from engine.drivers.interfaces.logs import LogEntry, LogQuery, Logs
 from engine.drivers.interfaces.storage import FolderReader
@@ -18,6 +19,7 @@ from engine.planning.container.status import is_stopped
 from engine.reactors.container.output.log_plugins import LogPlugins
 from engine.reactors.container.output.log_spec import readable_log
 from engine.reactors.container.removal_delay import RemovalDelay
+from engine.reactors.placements import Placements
 
 RenderEntries = Callable[[list[LogEntry]], bytes]
 
@@ -26,8 +28,15 @@ class ContainerLogs:
     """Reads the logs of containers, from their files or their log plugins."""
 
     def __init__(
-        self, store: StateStore, logs: Logs, folders: FolderReader, plugins: LogPlugins, removal_delay: RemovalDelay
+        self,
+        store: StateStore,
+        logs: Logs,
+        folders: FolderReader,
+        plugins: LogPlugins,
+        removal_delay: RemovalDelay,
+        placements: Placements,
     ) -> None:
+        self._placements = placements
         self._store = store
         self._logs = logs
         self._folders = folders
@@ -43,6 +52,7 @@ class ContainerLogs:
 
         Raises:
             Rejected: The container is being removed, or its log driver cannot be read.
+            MissingDiskError: The disk with the log files is missing.
         """
         if state.status is Status.REMOVING and not self._removal_delay.is_delayed(state):
             raise Rejected(Reason.CONFLICT, "can not get logs from container which is dead or marked for removal")
@@ -50,6 +60,7 @@ class ContainerLogs:
         if file is None:
             chunks = self._read_plugin(state, query, render)
         else:
+            await self._placements.require([DataFolder.CONTAINERS])
             chunks = self._read_file(state, file, query, render, charge)
         await anext(chunks)
         return chunks

@@ -25,7 +25,7 @@ from engine.planning.undo.restore import (
 from engine.reactors.container.devices import ContainerDevices
 from engine.reactors.container.files.storage import ContainerStorage
 from engine.reactors.image.content.holds import Hold
-from engine.reactors.placements import Placements, folders_of_kept
+from engine.reactors.placements import CONTAINER_FOLDERS, Placements, folders_of_kept
 
 PORTS_CHECKED_MAX = 64
 """The greatest number of ports that are looked up. The rest of a larger range is not checked."""
@@ -156,13 +156,15 @@ class HostChecks:
         return warnings
 
     async def check_binds_and_devices(self, starting: Sequence[ContainerState]) -> None:
-        """Check that devices and the sources of binds exist. The start creates the sources of `--volume`."""
+        """Check that disks, devices and the sources of binds exist. The start creates the sources of `--volume`."""
         for state in starting:
             try:
                 for point in state.mounts:
                     if point.type == "bind" and not point.create_source:
                         await self._storage.check_source(point)
                 await self._devices.check(state)
+                await self._storage.mounts.placements.require(CONTAINER_FOLDERS)
+                await self._storage.mounts.placements.require_data(state)
             except (DriverError, Rejected) as error:
                 raise Rejected(Reason.CONFLICT, f"container {state.name} could not run: {error.message}") from error
 

@@ -416,6 +416,10 @@ class SnapshotOperations:
         """Return an empty folder that can have snapshots. A missing one is created."""
         return await self._reactor.make_folder(path)
 
+    async def require_disks(self) -> None:
+        """Raise MissingDiskError if the disk of the snapshots is missing. Their removal would leave the files."""
+        await self._reactor.require_disks([])
+
     async def remove(self, snapshots: Sequence[SnapshotState], cause: Cause, *first: Command) -> None:
         """Remove snapshots in one transaction with the commands `first`, and wait until their names are free."""
         commands = [RemoveSnapshot(reference=snapshot.reference) for snapshot in snapshots]

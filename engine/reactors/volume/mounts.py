@@ -122,7 +122,7 @@ class VolumeMounts:
         await wait_for_restored_volumes(self._store, state)
         if names := transactions.volume_names(state.mounts):
             await self.placements.observe(filter(None, map(self._store.views.volumes.get, names)))
-            await self.placements.require(path for name in names for path in paths_of_volume(name))
+        await self.placements.require_data(state)
 
     @asynccontextmanager
     async def mounted(self, state: ContainerState) -> AsyncIterator[None]:

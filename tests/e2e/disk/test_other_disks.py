@@ -303,3 +303,28 @@ def test_the_limits_of_undo_count_for_each_file_system(unstarted: Engine, layout
     engine.wait_for(lambda: kept() == {"large", "second"}, 60)
     (engine.data_root / "volumes/filler").write_bytes(bytes(15_000_000))
     engine.wait_for(lambda: kept() == {"large"}, 60)
+
+
+def test_nothing_takes_an_empty_mount_point_for_the_data(unstarted: Engine, layout: Layout) -> None:
+    root = unstarted.data_root
+    commands = {
+        "volumes": ["rollback app", f"run --rm -v {root}/volumes/db/_data:/v busybox true"],
+        "rootfs": ["commit app"],
+        "containers": ["logs app"],
+        "snapshots": ["snapshot rm db@one"],
+    }
+    disks = {folder: layout.new_folder() for folder in commands}
+    for folder, disk in disks.items():
+        layout.mount(disk, root / folder)
+    engine = started(unstarted)
+    for seconds in ("1000", "2000"):
+        engine.request("DELETE", "/containers/app?force=1")
+        engine.cli("run", "-d", "--name=app", "--stop-signal=KILL", "-v", "db:/v", "busybox", "sleep", seconds)
+    engine.cli("snapshot", "create", "db", "--name", "one")
+    pid = engine.json("/containers/app/json")["State"]["Pid"]
+    for folder, disk in disks.items():
+        layout.unmount(root / folder)
+        for command in commands[folder]:
+            assert f"the disk of {root / folder} is missing" in refusal(engine, *command.split())
+        layout.mount(disk, root / folder)
+    assert engine.json("/containers/app/json")["State"]["Pid"] == pid

@@ -14,6 +14,7 @@ from engine.drivers.interfaces.storage import Files, FilesMount, FilesRoot, Fold
 from engine.eventlog.store import StateStore
 from engine.reactors.container.files.storage import ContainerStorage
 from engine.reactors.container.oci_process import ProcessSpecs
+from engine.reactors.placements import CONTAINER_FOLDERS
 
 _GENERATED_FILES = ("hostname", "hosts", "resolv.conf")
 
@@ -47,6 +48,10 @@ class ContainerTrees:
         await self._files.extract(
             root, path, archive, no_overwrite_dir_non_dir=no_overwrite_dir_non_dir, copy_uid_gid=copy_uid_gid
         )
+
+    async def require_disks(self) -> None:
+        """Raise MissingDiskError if a disk with the files of containers is missing."""
+        await self._storage.mounts.placements.require(CONTAINER_FOLDERS)
 
     async def prepare_layer(self, state: ContainerState) -> None:
         """Give a container that was never started its read-write layer, with the working directory in it."""
