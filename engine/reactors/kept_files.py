@@ -169,7 +169,9 @@ class KeptFileReactor:
             if done := [record for record in due if record.kept_id not in errors]:
                 owners = {record.removed.key_owner for record in done} - keys_in_use(store.views) - {""}
                 await store.vault.erase(*sorted(owners))
-                await store.execute_in_batches([ReportKeptDiscarded(kept_id=record.kept_id) for record in done], CAUSE)
+                links = [each for record in done for each in self._placements.moved(f"kept/{record.kept_id}", None)]
+                reports = [ReportKeptDiscarded(kept_id=record.kept_id) for record in done]
+                await store.execute_in_batches([*links, *reports], CAUSE)
         if errors:
             raise next(iter(errors.values()))
 

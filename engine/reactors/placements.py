@@ -1,8 +1,8 @@
 """Knows which folders of the data root are mounts or links, and keeps the engine away from one whose disk is missing.
 
 An empty mount point looks like any empty folder, so only the log can tell that a disk belongs there. A new mount or
-link is recorded as soon as it is seen. The record ends with its volume, or when a person accepts the change.
-Paths are relative to the data root.
+link is recorded as soon as it is seen. The record moves and ends with its volume's folder. It also ends when a person
+accepts the change. Paths are relative to the data root.
 """
 
 from __future__ import annotations
@@ -92,10 +92,25 @@ class Placements:
         newest = self._store.log.newest(VOLUME, volume.name)
         return newest.status is not VolumeStatus.READY or newest.created_at != volume.created_at
 
-    def forget_volume(self, name: str) -> list[RecordPlacement]:
-        """Return the commands for the transaction that reports a volume's removal."""
-        _, *own_paths = paths_of_volume(name)
-        return [RecordPlacement(path=path, placement=None) for path in own_paths if path in self._recorded]
+    def moved(self, folder: str, target: str | None) -> list[RecordPlacement]:
+        """Return the commands for the transaction which reports that a volume's folder has moved, or is deleted.
+
+        Args:
+            folder: `volumes/NAME`, or `kept/ID` for a removed volume.
+            target: Its new path; None if it is deleted.
+        """
+        commands = []
+        for suffix in ("", "/_data"):
+            if (placement := self._recorded.get(folder + suffix)) is not None:
+                commands.append(RecordPlacement(path=folder + suffix, placement=None))
+                if target is not None:
+                    commands.append(RecordPlacement(path=target + suffix, placement=placement))
+        return commands
+
+    def is_elsewhere(self, name: str) -> bool:
+        """Return whether the log knows a volume as a mount or a link."""
+        _, folder, data = paths_of_volume(name)
+        return folder in self._recorded or data in self._recorded
 
     async def missing(self, paths: Iterable[str]) -> dict[str, Placement]:
         """Return those of the paths whose disks are missing, with what the log expects. Raises DriverError."""
@@ -156,8 +171,8 @@ class Placements:
         return [self._condition(path, placement) for path, placement in missing.items()]
 
     async def _all_missing(self) -> dict[str, Placement]:
-        """Leave out the volumes that are being removed, because their links go before their records."""
-        missing = await self.missing(self._recorded)
+        """Leave out removed volumes. Also those that are being removed, because their links go before their records."""
+        missing = await self.missing(path for path in self._recorded if not path.startswith("kept/"))
         for volume in self._store.views.volumes if missing else ():
             if volume.status is not VolumeStatus.READY:
                 for path in paths_of_volume(volume.name)[1:]:

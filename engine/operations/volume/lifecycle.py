@@ -238,6 +238,8 @@ class VolumeOperations:
                     continue
                 if not await log_failure(partial(self._reactor.mounts.check_removable, state), f"{state.name} stays"):
                     continue
+                if self._reactor.mounts.placements.is_elsewhere(state.name) and PROTECTED not in filters:
+                    continue  # Removing a link would free nothing.
                 size = await self._sizes.volume(VolumeName(state.name))
                 try:
                     if not dry_run:

@@ -63,6 +63,7 @@ class VolumeMounts:
         """Raise DriverError if the volume's disk is missing, or if somebody has mounted a file system in it."""
         paths = paths_of_volume(volume.name)
         _, folder, data = paths
+        await self.placements.observe([volume])
         await self.placements.require(paths)
         await self.placements.check_no_mounts(folder, own_mount="" if has_own_files(volume) else data)
 

@@ -102,7 +102,7 @@ class VolumeReactor:
     async def forget(self, name: VolumeName, cause: Cause) -> None:
         """Remove a volume from the log and delete its directory, without asking its plugin. Raises DriverError."""
         remove = RemoveVolume(name=name, at=self._store.clock.now_ns())
-        placements = self._placements.forget_volume(name)
+        placements = self._placements.moved(f"volumes/{name}", None)
         await self._store.log.execute(remove, ReportVolumeRemoved(name=name), *placements, cause=cause)
         await self._volumes.remove(name)
 
@@ -123,7 +123,7 @@ class VolumeReactor:
         except DriverError as error:
             await self._fail_removal(state, error, correlation)
             return
-        placements = self._placements.forget_volume(name)
+        placements = self._placements.moved(f"volumes/{name}", f"kept/{state.kept_id}" if state.kept_id else None)
         await self._store.report(NAME, correlation, ReportVolumeRemoved(name=name), *discards, *placements)
 
     async def _require_disks(self, state: VolumeState) -> None:
@@ -153,4 +153,5 @@ class VolumeReactor:
     async def _restore(self, state: VolumeState, correlation: str) -> None:
         await self._placements.require([DataFolder.KEPT, DataFolder.VOLUMES])
         await self._kept_files.restore_volume(state.kept_id, state.name)
-        await self._store.report(NAME, correlation, ReportVolumeRestored(name=state.name))
+        placements = self._placements.moved(f"kept/{state.kept_id}", f"volumes/{state.name}")
+        await self._store.report(NAME, correlation, ReportVolumeRestored(name=state.name), *placements)

@@ -196,11 +196,18 @@ def test_a_removed_link_leaves_its_target_and_frees_the_name(unstarted: Engine, 
     engine.cli("volume", "create", "db")
     link = engine.data_root / "volumes/db"
     shutil.rmtree(link)
-    layout.place(link, "link")
-    target = link.resolve()
+    disk = layout.new_folder()
+    target = layout.new_folder()
+    layout.mount(disk, target)
+    link.symlink_to(target)
     in_volume(engine, "touch file")
+    assert not engine.post(f"/{PRUNES[-1]}")["VolumesDeleted"]
     engine.cli("volume", "rm", "db")
+    layout.unmount(target)
+    assert engine.json("/drift") == []
     engine.cli("undo")
+    assert "is missing" in refusal(engine, "snapshot", "create", "db")
+    layout.mount(disk, target)
     assert in_volume(engine, "ls") == "file"
     engine.cli("volume", "rm", "db")
     engine.forget()
