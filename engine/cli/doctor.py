@@ -72,6 +72,10 @@ class _Health(msgspec.Struct, frozen=True, rename="pascal"):
     conditions: tuple[_Condition, ...]
 
 
+class _Error(msgspec.Struct, frozen=True):
+    message: str
+
+
 _NOT_RUNNING = _Condition(
     kind="engine",
     subject="",
@@ -86,7 +90,7 @@ Findings = tuple[tuple[Outcome, ...], tuple[_Condition, ...]]
 def _examine(config: DaemonConfig, arguments: argparse.Namespace) -> Findings:
     """Examine the engine with this configuration, whether it runs or not."""
     repair = arguments.repair is not None
-    confirmed = arguments.repair or ()
+    confirmed = [name.rstrip("/") for name in arguments.repair or ()]
     is_named_by_socket = ("host" in arguments or os.environ.get("DOCKER_HOST")) and "data-root" not in arguments
     if is_named_by_socket or (not config.userns_remap and _is_engine_running(config)):
         return _query_engine(unix_socket(config, arguments), repair=repair, confirmed=confirmed)
@@ -209,6 +213,8 @@ def _request(socket_path: str, method: str, path: str, accepted: tuple[int, ...]
         )
     if response.status == http.client.FORBIDDEN:
         raise ConfigError(body.decode(errors="replace").strip())
+    if response.status == http.client.BAD_REQUEST:
+        raise ConfigError(msgspec.json.decode(body, type=_Error).message)
     if response.status not in accepted:
         raise DriverError(COMMAND, body.decode(errors="replace").strip())
     return body

@@ -140,7 +140,7 @@ def test_a_volume_whose_disk_is_missing_is_not_pruned_until_that_is_accepted(uns
     for command in ("volume rm db", "volume create new", "snapshot create db"):
         assert f"the disk of {volumes} is missing" in refusal(engine, *command.split())
     assert engine.out("volume", "ls", "-q") == "db"
-    assert doctor(engine, "--repair", str(volumes)).returncode == 0
+    assert doctor(engine, "--repair", f"{volumes}/").returncode == 0
     engine.cli("volume", "rm", "db")
 
 
@@ -185,7 +185,8 @@ def test_unknown_data_is_deleted_only_when_it_is_named(unstarted: Engine, is_run
     if not is_running:
         engine.stop()
     assert doctor(engine, "--repair").stdout.count("deletes it for good") == len(unknown)
-    assert doctor(engine, "--repair", unknown[0].name, "mistyped").returncode == 2
+    refused = doctor(engine, "--repair", unknown[0].name, "mistyped")
+    assert (refused.returncode, refused.stderr.split()[-1]) == (2, "mistyped")
     assert all(path.exists() for path in unknown)
     doctor(engine, "--repair", *(path.name for path in unknown[1:]))
     assert [path for path in unknown if path.exists()] == unknown[:1]

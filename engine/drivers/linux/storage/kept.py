@@ -64,7 +64,7 @@ class LinuxKeptFiles:
             if not can_rename(os.path.dirname(folder), self._volumes):
                 place = self._layout.reachable(DataFolder.KEPT, self._volumes)
                 problem = f"{folder} is no longer on the file system of the volumes"
-                message = f"{problem}: move it into the folder {place}, and try again"
+                message = f"{problem}: run `mkdir -p {place} && mv {folder} {place}/`, and try again"
                 raise DriverError("restore volume", message, kind=ErrorKind.CONFLICT)
 
     async def restore_volume(self, kept_id: KeptID, name: VolumeName) -> None:

@@ -70,7 +70,7 @@ def copy_volumes(fields: CopyVolumesFields[str]) -> list[int]:
             needed_bytes += unshared_bytes if takes_room else 0
         if needed_bytes > (room_bytes := fields["room_bytes"]):
             amounts = f"the copy needs {needed_bytes / 1e6:.0f} MB, and there is room for {room_bytes / 1e6:.0f} MB"
-            raise TaskError("disk full", f"no space left on device: {amounts}")
+            raise TaskError("disk full", f"no space left on device: {amounts} beyond the disk's reserve")
         report(found={"total_bytes": new_bytes})
         if fields["is_live"]:
             for number, mirror in enumerate(mirrors):
