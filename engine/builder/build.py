@@ -77,14 +77,14 @@ class Imports(msgspec.Struct, frozen=True):
         results: All results in them, by key.
         readings: The digests of the files that their steps have read.
         refreshed_at: The time of the latest refresh that they know, by `Step.refresh_key`.
-        withdrawals: By `Step.result_id`, how often a result was chosen and then had no files.
+        withdrawals: By key and run, how often a result was chosen and then had no files.
     """
 
     caches: set[str] = set()
     results: dict[str, list[ImportedStep]] = {}
     readings: dict[str, str] = {}
     refreshed_at: dict[str, int] = {}
-    withdrawals: Counter[str] = msgspec.field(default_factory=Counter)
+    withdrawals: Counter[tuple[str, str]] = msgspec.field(default_factory=Counter)
 
 
 class UsedCacheMounts(msgspec.Struct, frozen=True):

@@ -10,7 +10,14 @@ from collections.abc import Callable, Iterable, Mapping
 import msgspec
 from msgspec.structs import replace
 
-from engine.aggregates.builder.build import BuildCancelled, BuildFailed, BuildFinished, BuildStepDone, Step
+from engine.aggregates.builder.build import (
+    BuildCancelled,
+    BuildFailed,
+    BuildFinished,
+    BuildStepDone,
+    Step,
+    refresh_times,
+)
 from engine.aggregates.builder.cache import ResultsDiscarded
 from engine.aggregates.decider import Recorded
 from engine.aggregates.image.image import ImageRemoved
@@ -86,11 +93,14 @@ class Steps:
 
     def _confirm(self, results: Mapping[str, bool], now: int) -> None:
         """Note that a build with these results has succeeded."""
+        refreshed = []
         for result_id, is_refresh in results.items():
             if (kept := self._results.get(result_id)) is not None:
                 self._results[result_id] = replace(kept, step=replace(kept.step, is_provisional=False))
-                if is_refresh and kept.step.refresh_key:
-                    self._note_refresh(kept.step.refresh_key, kept.step.made_at, now)
+                if is_refresh:
+                    refreshed.append(kept.step)
+        for refresh_key, at in refresh_times(refreshed).items():
+            self._note_refresh(refresh_key, at, now)
 
     def _note_refresh(self, refresh_key: str, at: int, now: int) -> None:
         times = (at, self._refreshed_at.pop(refresh_key, 0))

@@ -8,7 +8,7 @@ in them. Small aggregate in one module.
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import ClassVar, assert_never
 
 import msgspec
@@ -67,6 +67,15 @@ class Step(msgspec.Struct, frozen=True, kw_only=True):
     def result_id(self) -> str:
         """Identifies the result among those of all steps."""
         return f"{self.key} {self.run}"
+
+
+def refresh_times(refreshed: Iterable[Step]) -> dict[str, int]:
+    """Return the time of a refresh by refresh key, given the steps that one build has run because of `--no-cache`.
+
+    If two stages have the same step, the earlier run counts, so that the build does not outdate its own result.
+    """
+    latest_first = sorted(refreshed, key=lambda step: step.made_at, reverse=True)
+    return {step.refresh_key: step.made_at for step in latest_first if step.refresh_key}
 
 
 class ChangedFiles(msgspec.Struct, frozen=True, kw_only=True):

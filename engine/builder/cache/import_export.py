@@ -331,8 +331,11 @@ class CacheTransfers:
 
 
 def _vertices_without_rival(build: Build, earlier: Sequence[ImportedStep]) -> list[Digest]:
-    """Return the solved vertices, except those of which a cache has another run, and those that depend on them."""
-    keys = {entry.step.key for entry in earlier}
+    """Return the solved vertices, except those of which a cache has another run, and those that depend on them.
+
+    A run whose files the build has tried to get in vain does not count.
+    """
+    keys = {entry.step.key for entry in earlier if (entry.step.key, entry.step.run) not in build.imports.withdrawals}
     runs = {(entry.step.key, entry.step.run) for entry in earlier}
     left_out = build.with_dependents(
         digest

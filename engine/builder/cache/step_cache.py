@@ -141,7 +141,7 @@ class StepCache:
             local = without_failed_refreshes
         entries: defaultdict[str, list[ImportedStep]] = defaultdict(list)
         for entry in imported:
-            if replace(step, run=entry.step.run).result_id not in build.imports.withdrawals:
+            if (step.key, entry.step.run) not in build.imports.withdrawals:
                 entries[entry.step.run].append(entry)
         results: list[Step | CachedStep] = [*local, *(entry.step for same in entries.values() for entry in same)]
         now = self._store.clock.now_ns()

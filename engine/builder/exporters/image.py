@@ -15,7 +15,7 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from engine.aggregates.builder.build import Step
+from engine.aggregates.builder.build import Step, refresh_times
 from engine.aggregates.image.image import AddImage
 from engine.aggregates.values.ids import ChainID, DiffID, Digest, ImageID
 from engine.aggregates.values.image.descriptor import DOCKER_CONFIG, Descriptor
@@ -232,12 +232,12 @@ class ImagePacker:
             imported_layers: The layers of imported caches that are exported with them.
         """
         available = {layer.diff_id for layer in packed.values()}.union(imported_layers)
+        refreshed_at = refresh_times(solved.step for solved in build.solved.values() if solved.step.ignores_cache)
         cached_steps = []
         for solved in filter(None, map(build.solved.get, vertices)):
             step = solved.step
             cached = CachedStep(key=step.key, run=step.run, made_at=step.made_at, readings=solved.readings)
-            not_before = step.made_at if step.ignores_cache else step.not_before
-            if step.refresh_key and not_before:
+            if not_before := refreshed_at.get(step.refresh_key, step.not_before):
                 cached = replace(cached, refresh_key=step.refresh_key, not_before=not_before)
             cached_steps.append(replace(cached, outputs=_cached_outputs(step, packed)))
             cached_steps += (

@@ -426,7 +426,7 @@ class Solver:
                     restored = await self._restore(pending, solved.step, imported, range(len(below)))
                     return _record_result(pending, solved, restored)
         pending.check_not_withdrawn()
-        build.imports.withdrawals[solved.step.result_id] += 1
+        build.imports.withdrawals[solved.step.key, solved.step.run] += 1
         build.withdraw(pending.vertex.digest)
         raise ResultWithdrawnError
 

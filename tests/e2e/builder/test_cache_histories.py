@@ -140,6 +140,16 @@ def test_importing_a_result_again_keeps_what_was_built_on_it(history: History, o
     assert history.build(Build(1, edited)).facts == before.facts
 
 
+def test_a_failed_build_adds_its_last_stage_to_an_existing_minimal_cache(history: History, two_stages: Project) -> None:
+    project = replace(two_stages, last=(*two_stages.last, Instruction("make", "run")))
+    edited = with_version(project, "compile", 1)
+    good = history.build(Build(0, project, export="registry"))
+    history.build(Build(1, edited, ("registry",), export="registry", fails=True))
+    resumed = history.build(Build(2, edited, ("registry",)))
+    assert resumed.facts["compile"] == history.build(Build(1, edited)).facts["compile"]
+    assert history.build(Build(2, project, ("registry",))).facts == good.facts
+
+
 def with_workdir(project: Project) -> Project:
     return replace(project, last=(Instruction("directory", "workdir"), *project.last))
 

@@ -55,7 +55,7 @@ class Runner:
         build = Build("build", Mock(), Settings(), Mock(), self.progress)
         self._transfers._add_steps(build, [ImportedStep(step=step, blobs={}, fetch=AsyncMock()) for step in imported])
         if not has_files:
-            build.imports.withdrawals.update(replace(STEP, run=step.run).result_id for step in imported)
+            build.imports.withdrawals.update((step.key, step.run) for step in imported)
         graph = Graph(vertices={VERTEX.digest: VERTEX})
         solved, is_cached = await self._cache.choose(build, graph, VERTEX, SolvedStep(step=STEP, readings={}))
         if not is_cached:
@@ -109,6 +109,14 @@ async def test_an_import_that_ends_after_a_refresh_does_not_undo_it() -> None:
     runner.keep(result(20))
     assert runner.outdated() == ("run 20",)
     assert await runner.choose() == 30
+
+
+def test_a_refresh_that_runs_a_step_in_two_stages_keeps_both_results() -> None:
+    runner = Runner()
+    first = replace(STEP, key="in another stage", run="first", made_at=20, parts=("first",), ignores_cache=True)
+    runner._record(BuildStepDone(at=NOW, step=first))
+    runner.keep(result(30), ignores_cache=True)
+    assert runner.outdated() == ()
 
 
 async def test_a_failed_refresh_does_not_replace_a_result() -> None:
