@@ -114,6 +114,7 @@ class ImagePuller:
         self._registry = drivers.registry
         self._blobs = drivers.blobs
         self._layers = drivers.layers
+        self._rootfs = drivers.rootfs
         self._recorded = RecordedLayers(store.views.images, drivers.layers)
         self._downloads = downloads
         self._registrar = registrar
@@ -261,6 +262,8 @@ class ImagePuller:
         else:
             layers = await self._recorded.of_image(existing, hold, may_replace=False)
             body = existing.manifest or body
+        if not request.stays_packed:  # A build may have left some of the layers packed.
+            await self._rootfs.unpack_lowers([layer.chain_id for layer in layers])
         for document in (resolved.remote, resolved.top) if existing is None or resolved.index is not None else ():
             if not await self._blobs.has(document.descriptor.digest):
                 await self._blobs.ingest(chunks_of(document.body), document.descriptor.digest)

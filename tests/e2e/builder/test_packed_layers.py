@@ -66,6 +66,14 @@ def test_a_packed_image_can_be_mounted(engine: Engine, marker: str) -> None:
     )
 
 
+@pytest.mark.usefixtures("marker")
+def test_a_pull_unpacks_the_base_image_that_a_build_has_left_packed(engine: Engine, tmp_path: Path) -> None:
+    base = (tmp_path / "Dockerfile").read_text().split()[1]
+    engine.cli("pull", base)
+    assert [path.name for path in unpacked_markers(engine)] == ["base"]
+    engine.cli("rmi", base)
+
+
 def test_a_new_step_unpacks_the_cached_ones_once(engine: Engine, marker: str, tmp_path: Path) -> None:
     layers = engine.json("/images/app/json")["RootFS"]["Layers"]
     remove_app(engine)

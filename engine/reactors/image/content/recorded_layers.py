@@ -57,7 +57,8 @@ class RecordedLayers:
         if content is None and may_replace:
             content = await self._replacement(layer, hold)
         if content is None:
-            affected = " ".join(short(image.image_id) for image in self._images if layer.blob.digest in image.blobs)
+            children_first = sorted(self._images, key=lambda image: image.added_at, reverse=True)
+            affected = " ".join(short(image.image_id) for image in children_first if layer.blob.digest in image.blobs)
             raise DriverError(
                 "verify layer",
                 f"the stored blob {layer.blob.digest} does not contain layer {layer.diff_id}: it is damaged, or came "

@@ -143,8 +143,14 @@ class LinuxLayerStore:
             chain_id = meta.parent
         for meta in reversed(packed):
             async with self._unpacking(meta.chain_id):
-                if await self.packed(meta.chain_id):
-                    await self._unpack(meta, None)
+                try:
+                    if await self.packed(meta.chain_id):
+                        await self._unpack(meta, None)
+                except DriverError as error:
+                    message = f"cannot unpack layer {meta.diff_id}: {error.message}"
+                    # For NOT_FOUND, a client would pull the image again.
+                    kind = ErrorKind.INVALID if error.kind is ErrorKind.NOT_FOUND else error.kind
+                    raise DriverError("unpack", message, kind=kind, retriable=error.retriable) from error
 
     async def packed(self, chain_id: ChainID | None) -> LayerMeta | None:
         """Return the metadata of a layer if it is packed."""
