@@ -104,7 +104,7 @@ def _observation(member: Member, views: Views, now: Now, *, is_awaited: bool) ->
 def _good_at(member: Member, state: ContainerState, now: Now, *, is_awaited: bool) -> int | None:
     record = state.track_record
     if record.completed_at and (is_awaited or not member.is_labelled):
-        return max(now.moment_of(state.client_start_at), now.moment_of(record.relieved_at)) + now.observation_ns
+        return max(now.moment_of(record.first_started_at), now.moment_of(record.relieved_at)) + now.observation_ns
     if is_awaited or (since := up_since(state, now)) is None:
         return None
     if member.is_labelled and state.health.status is HealthStatus.NONE:

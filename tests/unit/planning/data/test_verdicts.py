@@ -52,6 +52,7 @@ def situation(views: Views, declared: Any, fields: Any, now_s: int, **boot: Any)
     [
         ({}, UP, 60, "untried", "good"),
         ({}, COMPLETED, 60, "untried", "good"),
+        ({}, COMPLETED | {"client_start_at": at(50)}, 60, "untried", "good"),
         ({"is_changed": False}, LOOPING, 60, "untried", "good"),
         (LABELLED, UP, 300, "untried", "good"),
         (LABELLED, UP | HEALTHY, 60, "untried", "good"),
