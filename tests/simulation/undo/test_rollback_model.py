@@ -293,6 +293,8 @@ class SimulatedHistories(Histories):
     @rule(code=st.integers(0, 1))
     def run_a_backup_job_and_remove_it(self, code: int) -> None:
         self.host.run_backup(code)
+        if code:
+            self.model.failing_jobs |= self.ids(service="backup")
         self.model.containers = self.ids()
         has_label = any("ishmael.on-failed-update" in row["Labels"] for row in self.host.containers())
         self.model.deploy(fails=bool(code) and not has_label)

@@ -249,7 +249,7 @@ class Histories(RuleBasedStateMachine):
         self.check_rollback(target, str(target.number), with_data=with_data)
 
     def check_rollback(self, target: Deployment | None, to: str, *, with_data: bool) -> None:
-        can_run = not self.model.brings_back_a_broken_sidecar(target)
+        can_run = not self.model.brings_back_a_broken_container(target)
         succeeds = can_run and self.model.roll_back(target, with_data=with_data, removed_volume=self.removed_volume)
         before = self.not_running()
         status, answer = self.host.request("POST", f"/deployments/shop/rollback?to={to}&with-data={with_data:d}")

@@ -35,6 +35,7 @@ class Project:
     is_sidecar_broken: bool = False  # It has broken in a good deployment, and exits with 1 after each start.
     is_folder_exchanged: bool = False
     sidecars: set[str] = field(default_factory=set)
+    failing_jobs: set[str] = field(default_factory=set)
     labelled: set[str] = field(default_factory=set)
 
     def deploy(self, *, fails: bool) -> None:
@@ -94,9 +95,10 @@ class Project:
         left_out = [each for each in current.left_out if each in self.deployments]
         return left_out[0] if with_data and left_out else self._best(current.places[:-1])
 
-    def brings_back_a_broken_sidecar(self, target: Deployment | None) -> bool:
+    def brings_back_a_broken_container(self, target: Deployment | None) -> bool:
         """A rollback by hand waits for every container that it brings back, and then fails."""
-        return bool(target and self.is_sidecar_broken and (target.containers - self.containers) & self.sidecars)
+        broken = self.failing_jobs | (self.sidecars if self.is_sidecar_broken else set())
+        return bool(target and (target.containers - self.containers) & broken)
 
     def roll_back(self, target: Deployment | None, *, with_data: bool, removed_volume: Volume | None) -> bool:
         """Return whether the command succeeds. Otherwise nothing changes."""
