@@ -91,9 +91,9 @@ class UsedCacheMounts(msgspec.Struct, frozen=True):
     """The cache mounts of a build's steps, by name.
 
     Attributes:
-        named: Those that any step has, even a cached one.
-        mounted: Those of the steps that were executed.
-        cleared: Those that `--no-cache` has emptied.
+        named: The cache mounts that any step has, even a cached one.
+        mounted: The cache mounts of the steps that were executed.
+        cleared: The cache mounts that `--no-cache` has emptied.
     """
 
     named: set[str] = set()
