@@ -151,7 +151,7 @@ class Reactors:
     def _create_resources(self) -> None:
         """Create the parts for what containers use: images, volumes, networks and plugins."""
         store, drivers, config, host = self._store, self._drivers, self._settings.config, self._settings.host
-        self.images = ImageReactor(store, image_drivers(drivers), config, host.platform)
+        self.images = ImageReactor(store, image_drivers(drivers), config, host.platform, self.placements)
         mounts = VolumeMounts(store, drivers.volumes, drivers.snapshots, self.placements)
         plugin_volumes = PluginVolumes(store, drivers.plugins)
         self.volumes = VolumeReactor(store, drivers.volumes, drivers.kept_files, mounts, plugin_volumes)

@@ -423,7 +423,8 @@ async def running_engine(
             entropy=SystemEntropy(),
             engine_id="host",
         )
-        service = ImageReactor(store, image_drivers(drivers), config, HOST, retry_step_s=0.0)
+        placements = Placements(store, LinuxDisks(str(data_root)), str(data_root))
+        service = ImageReactor(store, image_drivers(drivers), config, HOST, placements, retry_step_s=0.0)
         planning = NetworkPlanning(
             store, drivers.networks, drivers.plugins, RemoteNetworks(drivers.plugins), config, "host"
         )
@@ -438,7 +439,7 @@ async def running_engine(
                     store,
                     drivers.volumes,
                     drivers.snapshots,
-                    Placements(store, LinuxDisks(str(data_root)), str(data_root)),
+                    placements,
                 ),
                 PluginVolumes(store, drivers.plugins),
             )

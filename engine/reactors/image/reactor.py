@@ -45,6 +45,7 @@ from engine.reactors.image.registry_queries import RegistryQueries
 from engine.reactors.image.removal import ContentCollector, ImageRemover
 from engine.reactors.image.save import ImageSaver
 from engine.reactors.image.url_imports import fetched
+from engine.reactors.placements import Placements
 
 
 class ImageReactor:
@@ -60,6 +61,7 @@ class ImageReactor:
         drivers: ImageDrivers,
         config: DaemonConfig,
         host_platform: Platform,
+        placements: Placements,
         retry_step_s: float = 5.0,
     ) -> None:
         blobs, layers = drivers.blobs, drivers.layers
@@ -71,7 +73,7 @@ class ImageReactor:
         self.holds = Holds()
         self.queries = RegistryQueries(drivers.registry)
         self.enforcer = PolicyEnforcer(store, drivers.registry, drivers.signatures, config.image_policy)
-        self.registrar = ImageRegistrar(store, host_platform)
+        self.registrar = ImageRegistrar(store, host_platform, placements)
         self.downloads = Downloads(
             drivers.registry,
             blobs,

@@ -22,6 +22,7 @@ from engine.aggregates.image.image import (
     RecordRepositoryDigest,
     UntagImage,
 )
+from engine.aggregates.values.data_root import DataFolder
 from engine.aggregates.values.ids import Digest, ImageID
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.platform import Platform, fallbacks
@@ -30,6 +31,7 @@ from engine.eventlog.store import StateStore
 from engine.lib.errors import Reason, Rejected
 from engine.planning import transactions
 from engine.planning.transactions import NO_DIGEST
+from engine.reactors.placements import Placements
 
 
 class SourceIndex(msgspec.Struct, frozen=True, kw_only=True):
@@ -52,8 +54,9 @@ class SourceIndex(msgspec.Struct, frozen=True, kw_only=True):
 class ImageRegistrar:
     """Adds images to the log, and moves names between them."""
 
-    def __init__(self, store: StateStore, host: Platform) -> None:
+    def __init__(self, store: StateStore, host: Platform, placements: Placements) -> None:
         self._store = store
+        self._placements = placements
         self._ranks = {platform: rank for rank, platform in enumerate(fallbacks(host))}
         self.names_lock = trio.Lock()
 
@@ -71,7 +74,11 @@ class ImageRegistrar:
         """Add an image with its names in one transaction, after the commands in `first` and before those in `also`.
 
         Waits for a removal of the same image to end.
+
+        Raises:
+            MissingDiskError: Its files were written to an empty mount point, where the disk would hide them.
         """
+        await self._placements.require((DataFolder.CONTENT, DataFolder.LAYERS))
         while True:
             await self._until_not_removing(image.image_id)
             try:

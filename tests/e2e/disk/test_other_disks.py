@@ -12,6 +12,7 @@ import pytest
 from tests.support.audit import settled_without_leaks
 from tests.support.engine import Engine, run_ishmaeld
 from tests.support.guides import Guide
+from tests.support.images import image_of, layer_of
 from tests.support.layouts import FOLDERS, Layout, entries
 
 PRUNES = ("containers/prune", 'images/prune?filters={"dangling":["false"]}', 'volumes/prune?filters={"all":["true"]}')
@@ -336,3 +337,15 @@ def test_nothing_takes_an_empty_mount_point_for_the_data(unstarted: Engine, layo
             assert f"the disk of {root / folder} is missing" in refusal(engine, *command.split())
         layout.mount(disk, root / folder)
     assert engine.json("/containers/app/json")["State"]["Pid"] == pid
+
+
+@pytest.mark.parametrize("folder", ["content", "layers"])
+def test_no_image_is_added_while_its_disk_is_missing(unstarted: Engine, layout: Layout, folder: str) -> None:
+    disk = layout.new_folder()
+    layout.mount(disk, unstarted.data_root / folder)
+    engine = started(unstarted)
+    archive = image_of(layer_of({"file": b"new"})).docker_archive("new:1")
+    layout.unmount(engine.data_root / folder)
+    assert b"is missing" in engine.request("POST", "/images/load", archive)[1]
+    layout.mount(disk, engine.data_root / folder)
+    assert engine.request("GET", "/images/new:1/json")[0] == 404
