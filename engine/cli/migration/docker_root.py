@@ -17,6 +17,7 @@ import tarfile
 import time
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -58,7 +59,7 @@ class DockerRoot:
 
     def check_store(self) -> None:
         """Raise ConfigError if this is not a supported data root."""
-        drivers = {file.parent.name for file in self.path.glob("image/*/repositories.json")}
+        drivers = {file.parent.name for file in _in_each_folder(self.path / "image", "repositories.json")}
         has_store = "overlay2" in drivers if drivers else self._containerd.exists()
         if not has_store or not (self.path / "volumes/metadata.db").is_file():
             raise ConfigError(
@@ -88,7 +89,7 @@ class DockerRoot:
 
     def parents(self) -> dict[str, str]:
         """Return the id of each image's parent, if it has one."""
-        files = self._images.glob("imagedb/metadata/sha256/*/parent")
+        files = _in_each_folder(self._images / "imagedb/metadata/sha256", "parent")
         return self._containerd.parents() | {f"sha256:{file.parent.name}": file.read_text() for file in files}
 
     def _classic_images(self) -> dict[str, list[str]]:
@@ -155,11 +156,12 @@ class DockerRoot:
 
     def volumes(self) -> list[Document]:
         """Return dockerd's records. Like dockerd, take the change time of a volume's folder for `CreatedAt` (ns)."""
-        records = {path.parent.name: {"Name": path.parent.name} for path in sorted(self.path.glob("volumes/*/_data"))}
+        folders = [path.parent for path in _in_each_folder(self.path / "volumes", "_data")]
+        records = {folder.name: {"Name": folder.name} for folder in folders}
         stored = bolt.bucket((self.path / "volumes/metadata.db").read_bytes(), b"volumes").values()
         records |= {record["Name"]: record for record in map(json.loads, stored)}
-        folders = {path.name: path.lstat().st_ctime_ns for path in self.path.glob("volumes/*")}
-        return [{**record, "CreatedAt": folders.get(name) or time.time_ns()} for name, record in records.items()]
+        times = {folder.name: folder.lstat().st_ctime_ns for folder in folders}
+        return [{**record, "CreatedAt": times.get(name) or time.time_ns()} for name, record in records.items()]
 
     def networks(self) -> list[Document]:
         """Return dockerd's records, first those of configuration networks, because others refer to them."""
@@ -171,7 +173,7 @@ class DockerRoot:
     def containers(self) -> list[Document]:
         """Return dockerd's records. One that is damaged, which dockerd skips too, has only an `Error` and its id."""
         records = []
-        for path in self.path.glob("containers/*/config.v2.json"):
+        for path in _in_each_folder(self.path / "containers", "config.v2.json"):
             try:
                 records.append({**_read_json(path), "HostConfig": _read_json(path.with_name("hostconfig.json"))})
             except UNREADABLE as error:
@@ -183,6 +185,24 @@ class DockerRoot:
         if container["Driver"] == "overlayfs":
             return self._containerd.upper_dir(container["ID"])
         return self._diff(self._images / "layerdb/mounts" / container["ID"] / "mount-id")
+
+
+def _in_each_folder(parent: Path, name: str) -> list[Path]:
+    """Return the existing paths `parent/*/name`, sorted.
+
+    `Path.glob` would take a folder that it may not list for an empty one. In Python 3.12 it also lists the folders
+    above `parent`, which the worker's sandbox forbids.
+    """
+    try:
+        folders = sorted(os.listdir(parent))
+    except FileNotFoundError:
+        return []
+    found = []
+    for path in (parent / folder / name for folder in folders):
+        with suppress(FileNotFoundError, NotADirectoryError):
+            path.lstat()
+            found.append(path)
+    return found
 
 
 def _config_and_manifest(config: bytes, tags: list[str], layers: list[str]) -> Iterator[bytes]:

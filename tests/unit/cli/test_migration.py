@@ -16,6 +16,7 @@ import trio
 
 from engine.aggregates.values.container import compose
 from engine.cli.migration import checks, containers, importer, migrate, records, settings, units
+from engine.cli.migration.docker_root import DockerRoot
 from engine.cli.migration.reading import fingerprint
 from engine.config.daemon import ConfigError, DaemonConfig
 from engine.lib.errors import DriverError
@@ -375,3 +376,9 @@ async def test_a_failed_copy_frees_its_disk_space(tmp_path: Path) -> None:
         await importer.copy_files(launcher, tmp_path, Path("source"), tmp_path / "staged")
     emptying = importer.EMPTY_DIRECTORY(directory=importer.Bind(str(tmp_path / "staged"), writable=True))
     launcher.run.assert_awaited_with(emptying)
+
+
+def test_a_folder_of_containers_that_cannot_be_listed_is_an_error(tmp_path: Path) -> None:
+    (tmp_path / "containers").symlink_to("containers")
+    with pytest.raises(OSError, match="symbolic links"):
+        DockerRoot(tmp_path).containers()
