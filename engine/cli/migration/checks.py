@@ -14,7 +14,7 @@ from engine.aggregates.values.ids import ANONYMOUS_VOLUME
 from engine.cli.migration import units
 from engine.cli.migration.containers import Containers, inspect_all, running, volume_mounts
 from engine.cli.migration.docker_root import Document
-from engine.cli.migration.importer import parse_response
+from engine.cli.migration.importer import inspect, parse_response
 from engine.config.daemon import ConfigError
 from engine.lib.gocompat.units import human_size
 
@@ -41,6 +41,17 @@ async def check_room_for_volumes(ishmael: httpx.AsyncClient, names: Collection[s
 def _check_free(needed_bytes: int, folder: Path) -> None:
     if needed_bytes > (free := shutil.disk_usage(folder).free):
         raise ConfigError(f"the copy needs {human_size(needed_bytes)}, and {folder} has {human_size(free)} free")
+
+
+async def check_no_plugin_volumes(ishmael: httpx.AsyncClient, labels: Iterable[str]) -> None:
+    """Raise ConfigError if one of Ishmael's objects that are in the way of the import is a volume of a plugin."""
+    for label in labels:
+        if label.startswith("volume ") and (driver := (await inspect(ishmael, label))["Driver"]) != "local":
+            raise ConfigError(
+                f"Ishmael has {label} through the plugin {driver}, and Docker has a volume of that name too. "
+                "Do not remove it from either engine: they may be the same volume, and the plugin would delete its "
+                "data. This command cannot migrate such a host"
+            )
 
 
 async def binds_into(client: httpx.AsyncClient, docker_root: Path) -> list[str]:

@@ -229,6 +229,7 @@ class _Migration:
             same_image = await inspect(ishmael, each.labels[-1]) if each.kind == "image" else {}
             found = [(label, await inspect(ishmael, label)) for label in each.labels]
             taken += [label for label, own in found if own and own != same_image]
+        await checks.check_no_plugin_volumes(ishmael, taken)
         file, outdated = self._data_root / FILE_AFTER_RETURN, []
         if taken and file.exists():
             ended = msgspec.json.decode(file.read_bytes(), type=Progress)

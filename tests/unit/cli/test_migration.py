@@ -382,3 +382,14 @@ def test_a_folder_of_containers_that_cannot_be_listed_is_an_error(tmp_path: Path
     (tmp_path / "containers").symlink_to("containers")
     with pytest.raises(OSError, match="symbolic links"):
         DockerRoot(tmp_path).containers()
+
+
+async def test_the_user_is_told_not_to_remove_a_volume_of_a_plugin() -> None:
+    def answer(request: httpx.Request) -> httpx.Response:
+        name = request.url.path.removeprefix("/volumes/")
+        return httpx.Response(200, json={"Name": name, "Driver": "san" if name == "lun1" else "local"})
+
+    async with httpx.AsyncClient(transport=httpx.MockTransport(answer), base_url="http://localhost") as client:
+        await checks.check_no_plugin_volumes(client, ["container lun1", "volume data"])
+        with pytest.raises(ConfigError, match=r"volume lun1 through the plugin san.*Do not remove it"):
+            await checks.check_no_plugin_volumes(client, ["volume data", "volume lun1"])
