@@ -199,8 +199,9 @@ def test_deployments_have_verdicts_changes_and_snapshots(engine: Engine, browser
         wait_for_text(engine, browser, "#deployments", r"Deployment 1 \w+ rollback target .* Data volume data, as of")
         assert browser.text("#projects [aria-current]") == "wiki"
         assert r"app: environment (<i>\u202e, VERSION)" in browser.text("#deployment-list li")
-        deploy(engine, "wiki", 3, "--health-cmd=false", "--health-interval=100ms", "--health-retries=1")
-        wait_for_text(engine, browser, "#deployments", "Deployment 3 Failed current .* app has become unhealthy")
+        deploy(engine, "wiki", 3, "--init")
+        engine.cli("exec", "app", "sh", "-c", "until killall sleep; do :; done", check=False)
+        wait_for_text(engine, browser, "#deployments", "Deployment 3 Failed current .* app has exited with code 143")
         assert browser.run("document.querySelectorAll('#deployments button').length") == 0
         assert browser.run("fetch('rollback?id=wiki&to=1', {method: 'POST'}).then((answer) => answer.status)") == 403
 

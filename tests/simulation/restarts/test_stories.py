@@ -418,7 +418,7 @@ def test_no_restart_while_a_dependency_is_unhealthy(tell: Any, recovers: bool) -
 
 @pytest.mark.slow
 @pytest.mark.parametrize("trouble", ["stopped", "unhealthy", "waits after a boot"])
-def test_a_rollback_starts_a_dependency_and_returns_if_that_is_not_healthy(tell: Any, trouble: str) -> None:
+def test_a_rollback_starts_a_dependency_and_names_an_unchanged_one_that_is_not_healthy(tell: Any, trouble: str) -> None:
     async def story(site: Site) -> None:
         await site.run("store")
         await site.run("db", f"store:{HEALTHY}")
@@ -435,14 +435,8 @@ def test_a_rollback_starts_a_dependency_and_returns_if_that_is_not_healthy(tell:
             site.failing.add("store")
             await site.reboot()
         await trio.sleep(5)
-        if site.failing:
-            failed = await site.world.ask("POST", "/deployments/site/rollback", status=500)
-            cause = "which is unhealthy" if trouble == "unhealthy" else "store has become unhealthy"
-            assert cause in failed.json["message"]
-            assert "the former containers are back" in failed.json["message"]
-            assert site.world.state("app").container_id == newer
-        site.failing.clear()
-        await site.world.ask("POST", "/deployments/site/rollback", status=200)
+        done = await site.world.ask("POST", "/deployments/site/rollback", status=200)
+        assert {warning.split()[0] for warning in done.json["Warnings"] if "unhealthy" in warning} == site.failing
         assert site.world.state("app").container_id != newer
         assert site.status("db", "app") == {Status.RUNNING}
 

@@ -25,7 +25,7 @@ def test_the_help_names_the_other_commands(capsys: pytest.CaptureFixture[str]) -
 
 def test_the_doctors_own_options_come_first(capsys: pytest.CaptureFixture[str]) -> None:
     output = help_of(capsys, "doctor")
-    assert output.index("--repair  ") < output.index("--config-file") < output.index("--data-root")
+    assert output.index("--repair [NAME ...]  ") < output.index("--config-file") < output.index("--data-root")
 
 
 def test_an_engine_that_does_not_answer_is_named_by_its_socket(
