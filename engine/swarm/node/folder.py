@@ -75,6 +75,9 @@ class SwarmFolder:
     async def remove(self) -> None:
         if self.path.exists():
             await trio.to_thread.run_sync(self.remove_log)  # first, so that no crash leaves it without its mark
+        await trio.to_thread.run_sync(self._remove_keys_and_folder)
+
+    def _remove_keys_and_folder(self) -> None:
         with suppress(OSError):  # The folder itself may be a mount or a link, and then stays.
-            await trio.Path(self.path, KEYS).unlink(missing_ok=True)
-            await trio.Path(self.path).rmdir()
+            (self.path / KEYS).unlink(missing_ok=True)
+            self.path.rmdir()
