@@ -32,7 +32,7 @@ from engine.eventlog.store import StateStore, follow_log
 from engine.lib.concurrency.backoff import Backoff
 from engine.lib.concurrency.bulkhead import run_forever
 from engine.lib.concurrency.keyed_tasks import log_failure
-from engine.lib.concurrency.waiting import Notifier
+from engine.lib.concurrency.waiting import Notifier, Yielding
 from engine.lib.errors import DriverError, ErrorKind
 from engine.planning.undo import limits
 from engine.reactors.container.files.storage import ContainerStorage
@@ -169,7 +169,11 @@ class KeptFileReactor:
             if done := [record for record in due if record.kept_id not in errors]:
                 owners = {record.removed.key_owner for record in done} - keys_in_use(store.views) - {""}
                 await store.vault.erase(*sorted(owners))
-                links = [each for record in done for each in self._placements.moved(f"kept/{record.kept_id}", None)]
+                links = [
+                    each
+                    async for record in Yielding(done)
+                    for each in self._placements.moved(f"kept/{record.kept_id}", None)
+                ]
                 reports = [ReportKeptDiscarded(kept_id=record.kept_id) for record in done]
                 await store.execute_in_batches([*links, *reports], CAUSE)
         if errors:
