@@ -197,11 +197,13 @@ def test_a_removed_link_leaves_its_target_and_frees_the_name(unstarted: Engine, 
     engine = started(unstarted)
     engine.cli("volume", "create", "db")
     link = engine.data_root / "volumes/db"
+    engine.stop()  # Its reactor may still be creating the folder.
     shutil.rmtree(link)
     disk = layout.new_folder()
     target = layout.new_folder()
     layout.mount(disk, target)
     link.symlink_to(target)
+    engine.start()
     in_volume(engine, "touch file")
     assert not engine.post(f"/{PRUNES[-1]}")["VolumesDeleted"]
     engine.cli("volume", "rm", "db")
@@ -239,9 +241,11 @@ def test_a_mount_or_link_is_restored_in_place(unstarted: Engine, layout: Layout,
     engine.start()
     data = Path(engine.post("/volumes/create", {"Name": "db"})["Mountpoint"])
     path = engine.data_root / "volumes" / place
+    engine.stop()  # Its reactor may still be creating the folder.
     shutil.rmtree(path)
     layout.place(path, kind)
     data.mkdir(exist_ok=True)
+    engine.start()
     inode = data.stat().st_ino
     (data / "file").write_text("old")
     engine.cli("snapshot", "create", "db", "--name", "one")
