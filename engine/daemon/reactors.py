@@ -157,7 +157,13 @@ class Reactors:
         self.volumes = VolumeReactor(store, drivers.volumes, drivers.kept_files, mounts, plugin_volumes)
         self._snapshots = SnapshotReactor(store, drivers.snapshots, mounts, Freezer(store, can_pause=config.can_pause))
         self.network_planning = NetworkPlanning(
-            store, drivers.networks, drivers.plugins, drivers.network_plugins, config, store.engine_id
+            store,
+            drivers.networks,
+            drivers.plugins,
+            drivers.network_plugins,
+            config,
+            store.engine_id,
+            host.name_servers,
         )
         self._local_networks = LocalNetworks(store, self.network_planning)
         plugin_networks = PluginNetworks(

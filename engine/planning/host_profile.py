@@ -46,3 +46,7 @@ class HostProfile(msgspec.Struct, frozen=True, kw_only=True):
         if not reaches_loopback and set(conf.nameservers) == {"127.0.0.53"}:
             return parse_resolv_conf(self.read_file(ALTERNATE_RESOLV_CONF), ALTERNATE_RESOLV_CONF)
         return conf
+
+    def name_servers(self) -> tuple[str, ...]:
+        """Read the addresses of the host's name servers; with systemd-resolved, those behind its stub."""
+        return self.resolv_conf(reaches_loopback=False).nameservers

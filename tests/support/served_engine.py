@@ -23,6 +23,7 @@ from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.platform import Platform
 from engine.aggregates.values.image.reference import Reference
 from engine.aggregates.values.network.drivers import DOCKERS, NetworkDriver
+from engine.aggregates.values.network.interfaces import HostRoute
 from engine.api.http.app import EngineApp
 from engine.api.routes import imports, networks, volumes
 from engine.api.routes.image import images, registry, transfers
@@ -52,6 +53,7 @@ from engine.operations.image.delete import ImageRemovals
 from engine.operations.network.lifecycle import NetworkOperations
 from engine.operations.swarm.access import SwarmAccess
 from engine.operations.volume.lifecycle import VolumeOperations
+from engine.planning.network.host_ranges import HostRanges
 from engine.projections.containers import Containers
 from engine.projections.events.feed import EventsFeed
 from engine.projections.execs import Execs
@@ -230,7 +232,7 @@ class RememberedNetworks:
         self.made: dict[str, NetworkSpec] = {}
         self.refuse = ""
 
-    async def host_subnets(self) -> tuple[str, ...]:
+    async def host_routes(self) -> tuple[HostRoute, ...]:
         return ()
 
     async def create(self, spec: NetworkSpec) -> None:
@@ -318,7 +320,7 @@ class TestEngine:
 
     async def ensure_default_networks(self, *host_routes: str) -> dict[str, NetworkID]:
         return await ensure_default_networks(
-            self.store, self.networks, self.config, host_id="host", host_routes=host_routes
+            self.store, self.networks, self.config, host_id="host", host=HostRanges(routed=(host_routes,))
         )
 
     async def until(self, fact: Callable[[], object]) -> None:
@@ -426,7 +428,13 @@ async def running_engine(
         placements = Placements(store, LinuxDisks(str(data_root)), str(data_root))
         service = ImageReactor(store, image_drivers(drivers), config, HOST, placements, retry_step_s=0.0)
         planning = NetworkPlanning(
-            store, drivers.networks, drivers.plugins, RemoteNetworks(drivers.plugins), config, "host"
+            store,
+            drivers.networks,
+            drivers.plugins,
+            RemoteNetworks(drivers.plugins),
+            config,
+            "host",
+            name_servers=tuple,
         )
         planning.routes_at_start = ("172.18.0.0/16",)
         engine = TestEngine(data_root, store, storage, service, config, drivers)

@@ -17,7 +17,7 @@ from engine.aggregates.values.ids import ContainerID, NetworkID
 from engine.aggregates.values.network.drivers import NetworkDriver
 from engine.aggregates.values.network.endpoint_options import DEFAULT_PREFIX
 from engine.aggregates.values.network.endpoints import Endpoint, PublishedPort
-from engine.aggregates.values.network.interfaces import HostInterface
+from engine.aggregates.values.network.interfaces import HostInterface, HostRoute
 from engine.lib.errors import DriverError
 
 
@@ -158,8 +158,8 @@ class NetworkReader(Protocol):
         """Return the addresses of an interface of the host, with prefix lengths; None if it does not exist."""
         ...
 
-    async def host_subnets(self) -> tuple[str, ...]:
-        """Return the destinations of the host's routes, except those of the engine's bridges."""
+    async def host_routes(self) -> tuple[HostRoute, ...]:
+        """Return the host's routes, except the default ones and those of the engine's bridges."""
         ...
 
     async def rival_interfaces(self, specs: Sequence[NetworkSpec]) -> Mapping[NetworkID, str]:

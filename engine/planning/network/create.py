@@ -28,6 +28,7 @@ from engine.config.daemon import DaemonConfig
 from engine.lib.errors import Reason, Rejected
 from engine.planning.network import config_networks
 from engine.planning.network import ipam as subnets
+from engine.planning.network.host_ranges import HostRanges
 from engine.planning.network.requests import CreateNetworkBody, IPAMBody
 from engine.projections.networks import Networks
 
@@ -45,7 +46,7 @@ class NetworkPlanner:
     Args:
         networks: All existing networks.
         daemon: The daemon's configuration, for the defaults.
-        host_routes: The destinations that new subnets must avoid.
+        host: What the host reaches, which new subnets avoid.
         host_id: Determines the host's own IPv6 pool.
         decrypt: Opens the options of configuration networks.
         kept: The removed networks that `docker undo` can restore, the last removed first.
@@ -56,14 +57,14 @@ class NetworkPlanner:
         networks: Networks,
         daemon: DaemonConfig,
         *,
-        host_routes: Sequence[str],
+        host: HostRanges,
         host_id: str,
         decrypt: Decrypt,
         kept: Sequence[NetworkSettings] = (),
     ) -> None:
         self._networks = networks
         self._daemon = daemon
-        self._host_routes = tuple(host_routes)
+        self._host = host
         self._host_id = host_id
         self._decrypt = decrypt
         self._kept = kept
@@ -131,7 +132,7 @@ class NetworkPlanner:
         avoided = (pool.subnet for settings in self._kept if settings.name != name for pool in settings.pools)
         return subnets.AddressSpace(
             networks=taken_subnets(self._networks),
-            host_routes=self._host_routes,
+            host=self._host,
             pools=tuple(AddressPool(base=pool.base, size=pool.size) for pool in self._daemon.default_address_pools),
             host_id=self._host_id,
             avoided=tuple(dict.fromkeys(avoided)),

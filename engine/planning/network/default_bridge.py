@@ -18,20 +18,22 @@ from engine.aggregates.values.network.subnet import (
     DEFAULT_NETWORK,
     AddressPool,
     Pool,
-    choose_subnet,
     make_pool,
     unique_local_pool,
 )
 from engine.config.daemon import ConfigError, DaemonConfig
+from engine.planning.network.host_ranges import HostRanges, free_subnet
 
 logger = logging.getLogger("ishmael.networks")
 _LINK_LOCAL = ipaddress.IPv6Network("fe80::/64")
+_NO_RANGES = HostRanges()
 Interface = ipaddress.IPv4Interface | ipaddress.IPv6Interface
 
 
 def settings(
     config: DaemonConfig,
     taken: Sequence[str],
+    host: HostRanges = _NO_RANGES,
     *,
     host_id: str = "",
     previous_pools: Sequence[Pool] = (),
@@ -42,6 +44,7 @@ def settings(
     Args:
         config: The engine's configuration.
         taken: The subnets of other networks.
+        host: What the host reaches.
         host_id: Determines the host's own IPv6 pool.
         previous_pools: The network's pools at the last start.
         bridge_addresses: The addresses that the bridge has in the kernel.
@@ -50,9 +53,9 @@ def settings(
         ConfigError: The options contradict each other.
         Rejected: No subnet is free.
     """
-    pools = [_pool(config, 4, taken, host_id, previous_pools, bridge_addresses)]
+    pools = [_pool(config, 4, taken, host, host_id, previous_pools, bridge_addresses)]
     if config.ipv6:
-        pools.append(_pool(config, 6, taken, host_id, previous_pools, bridge_addresses))
+        pools.append(_pool(config, 6, taken, host, host_id, previous_pools, bridge_addresses))
     return NetworkSettings(
         name=DEFAULT_NETWORK,
         driver="bridge",
@@ -73,6 +76,7 @@ def _pool(
     config: DaemonConfig,
     version: int,
     taken: Sequence[str],
+    host: HostRanges,
     host_id: str,
     previous_pools: Sequence[Pool],
     bridge_addresses: Sequence[str],
@@ -90,7 +94,7 @@ def _pool(
         ip_range = ""
     subnet = str(address.network) if address is not None else ip_range
     if not subnet:
-        subnet = choose_subnet(taken, _pools(config, version, host_id))
+        subnet = free_subnet(_pools(config, version, host_id), taken, host)
     gateway = str(address.ip) if address is not None else ""
     return make_pool(
         subnet, gateway=gateway, ip_range=ip_range, auxiliary=_default_gateway(config, version, subnet, gateway)

@@ -7,7 +7,6 @@ libnetwork/ipams/defaultipam.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
 from ipaddress import ip_address, ip_network
 
 import msgspec
@@ -22,7 +21,6 @@ from engine.aggregates.values.network.drivers import BRIDGE, NULL_IPAM, Availabl
 from engine.aggregates.values.network.subnet import (
     AddressPool,
     Pool,
-    choose_subnet,
     claim_subnet,
     ipam_errors,
     make_pool,
@@ -33,6 +31,7 @@ from engine.aggregates.values.network.subnet import (
 from engine.lib.errors import Reason, Rejected
 from engine.lib.gocompat import regexp
 from engine.lib.gocompat.strconv import FALSE, TRUE
+from engine.planning.network.host_ranges import HostRanges, free_subnet
 from engine.planning.network.requests import CreateNetworkBody, IPAMBody, IPAMConfigBody
 
 ENABLE_IPV4 = "com.docker.network.enable_ipv4"
@@ -48,14 +47,14 @@ class AddressSpace(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         networks: The subnets of all networks.
-        host_routes: The destinations of the host's routes.
+        host: What the host reaches.
         pools: The configured pools, for IPv4 and IPv6.
         host_id: Determines the host's own IPv6 pool.
         avoided: Subnets that are chosen only if no others are free, and then the last ones first.
     """
 
     networks: tuple[str, ...]
-    host_routes: tuple[str, ...]
+    host: HostRanges
     pools: tuple[AddressPool, ...]
     host_id: str
     avoided: tuple[str, ...] = ()
@@ -206,21 +205,13 @@ def _pool(config: IPAMConfigBody, *, six: bool, space: AddressSpace, others: Seq
         subnet = claim_subnet(config.subnet, taken)
     else:
         # `0.0.0.0/24` requests any subnet of that size.
-        subnet = _free_subnet((*taken, *space.host_routes), space.avoided, space.of(six=six), int(size or 0))
+        subnet = free_subnet(space.of(six=six), taken, space.host, size=int(size or 0), avoided=space.avoided)
     return make_pool(
         subnet,
         gateway=config.gateway,
         ip_range=config.ip_range,
         auxiliary=config.auxiliary,
     )
-
-
-def _free_subnet(taken: Sequence[str], avoided: Sequence[str], pools: Sequence[AddressPool], size: int) -> str:
-    while avoided:
-        with suppress(Rejected):
-            return choose_subnet((*taken, *avoided), pools, size=size)
-        avoided = avoided[: len(avoided) // 2]
-    return choose_subnet(taken, pools, size=size)
 
 
 def check_endpoint(network: NetworkState | None, config: EndpointConfig) -> None:

@@ -22,6 +22,7 @@ from engine.lib.concurrency.caches import cached
 from engine.lib.errors import Reason, Rejected
 from engine.lib.gocompat import regexp
 from engine.planning.network import config_networks, ipam
+from engine.planning.network.host_ranges import HostRanges
 from engine.planning.network.requests import CreateNetworkBody, IPAMBody
 from engine.planning.swarm.specs import check_dns_name, require
 from engine.projections.swarm.views import SwarmViews
@@ -120,9 +121,10 @@ def address_space(views: SwarmViews) -> ipam.AddressSpace:
     """Return what new subnets are chosen from, and must avoid: other networks, and the addresses of nodes."""
     swarm = views.swarm
     assert swarm is not None, "networks belong to a swarm"
+    addresses = filter(None, map(data_address, views.nodes))
     return ipam.AddressSpace(
         networks=tuple(pool.subnet for network in views.networks for pool in network.pools),
-        host_routes=tuple(filter(None, map(data_address, views.nodes))),
+        host=HostRanges(reserved={address: f"the node at {address}" for address in addresses}),
         pools=tuple(
             AddressPool(base=str(ipaddress.ip_network(base, strict=False)), size=swarm.subnet_size)
             for base in swarm.pools

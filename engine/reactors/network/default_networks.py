@@ -7,7 +7,6 @@ log. If the configuration of `bridge` has changed, it is redefined, unless conta
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
 
 from engine.aggregates.decider import Cause
 from engine.aggregates.network.network import (
@@ -26,6 +25,7 @@ from engine.config.daemon import ConfigError, DaemonConfig
 from engine.drivers.interfaces.network import NetworkReader
 from engine.eventlog.store import StateStore
 from engine.planning.network import default_bridge
+from engine.planning.network.host_ranges import HostRanges
 
 logger = logging.getLogger("ishmael.networks")
 NO_BRIDGE = "none"
@@ -33,7 +33,7 @@ _CAUSE = Cause(actor="reactor:defaults", correlation="start-up")
 
 
 async def ensure_default_networks(
-    store: StateStore, networks: NetworkReader, config: DaemonConfig, *, host_id: str, host_routes: Sequence[str]
+    store: StateStore, networks: NetworkReader, config: DaemonConfig, *, host_id: str, host: HostRanges
 ) -> dict[str, NetworkID]:
     """Append the default networks that are missing. Idempotent.
 
@@ -44,8 +44,7 @@ async def ensure_default_networks(
         networks: Has the addresses of an existing bridge.
         config: Has the settings of the default bridge.
         host_id: Determines the host's own IPv6 pool.
-        host_routes: Destinations that the host already reaches. They may include `docker0` of an earlier engine; then
-            the next pool is used.
+        host: What the host reaches. That may include `docker0` of an earlier engine; then the next pool is used.
 
     Returns:
         The ids of the networks by name.
@@ -64,7 +63,7 @@ async def ensure_default_networks(
             await _retire(store, existing)
         return ids
     others = [state for state in store.views.networks if state is not existing and not state.settings.config_only]
-    used_subnets = [*(pool.subnet for state in others for pool in state.settings.pools), *host_routes]
+    used_subnets = [pool.subnet for state in others for pool in state.settings.pools]
     # Another bridge gets other addresses: after `migrate-back`, docker0 and its subnet are Docker's again.
     bridge = config.bridge or config.default_bridge_name
     previous_pools = (
@@ -72,7 +71,7 @@ async def ensure_default_networks(
     )
     addresses = await _bridge_addresses(networks, config)
     settings = default_bridge.settings(
-        config, used_subnets, host_id=host_id, previous_pools=previous_pools, bridge_addresses=addresses
+        config, used_subnets, host, host_id=host_id, previous_pools=previous_pools, bridge_addresses=addresses
     )
     if existing is None:
         ids[DEFAULT_NETWORK] = await _create(store, settings)

@@ -40,9 +40,9 @@ class NetworkReactorGroup:
             ConfigError: A default network cannot be created; an engine without them must not start.
             Rejected: No address pool is free for the default bridge.
         """
-        routes = self._planning.routes_at_start = await self._networks.host_subnets()
+        self._planning.routes_at_start = tuple(route.destination for route in await self._networks.host_routes())
         defaults = await ensure_default_networks(
-            self._store, self._networks, self._config, host_id=self._engine_id, host_routes=routes
+            self._store, self._networks, self._config, host_id=self._engine_id, host=await self._planning.host_ranges()
         )
         async with trio.open_nursery() as nursery:
             await nursery.start(self._reactor.run, after)

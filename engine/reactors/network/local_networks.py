@@ -81,7 +81,7 @@ class LocalNetworks:
         )
 
     async def _plan_settings(self, body: CreateNetworkBody) -> NetworkSettings:
-        planner = await self._planning.planner(only_present_routes=True)
+        planner = await self._planning.planner()
         configured = planner.configured(body)
         available = await self._planning.available(configured.driver, configured.ipam_driver, configured.options)
         return planner.settings(body, available)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 
 import trio
 
@@ -13,6 +13,7 @@ from engine.drivers.interfaces.network_plugins import NetworkPluginReader
 from engine.drivers.interfaces.plugins import IPAM, NETWORK, PluginReader, exists
 from engine.eventlog.store import StateStore
 from engine.planning.network.create import NetworkPlanner
+from engine.planning.network.host_ranges import HostRanges
 
 
 class NetworkPlanning:
@@ -31,6 +32,7 @@ class NetworkPlanning:
         network_plugins: NetworkPluginReader,
         config: DaemonConfig,
         engine_id: str,
+        name_servers: Callable[[], Sequence[str]],
     ) -> None:
         self._store = store
         self._networks = networks
@@ -38,17 +40,21 @@ class NetworkPlanning:
         self._network_plugins = network_plugins
         self._config = config
         self._engine_id = engine_id
+        self._name_servers = name_servers
         self.routes_at_start: tuple[str, ...] = ()
         self.subnet_lock = trio.Lock()
 
-    async def planner(self, *, only_present_routes: bool = False) -> NetworkPlanner:
-        """Return a planner that avoids the host's present routes, and by default those at the engine's start."""
+    async def host_ranges(self) -> HostRanges:
+        """Return what the host reaches now, and what it reached when the engine started."""
+        return HostRanges.of(await self._networks.host_routes(), self._name_servers(), self.routes_at_start)
+
+    async def planner(self) -> NetworkPlanner:
+        """Return a planner that avoids the `host_ranges`."""
         store = self._store
-        earlier_routes = () if only_present_routes else self.routes_at_start
         return NetworkPlanner(
             store.views.networks,
             self._config,
-            host_routes=(*earlier_routes, *await self._networks.host_subnets()),
+            host=await self.host_ranges(),
             host_id=self._engine_id,
             decrypt=store.vault.decrypt,
             kept=store.views.kept.network_settings(),

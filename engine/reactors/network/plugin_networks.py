@@ -123,7 +123,7 @@ class PluginNetworks:
 
     async def _pools(self, ipam: IpamDriver, network: NetworkState) -> tuple[Pool, ...]:
         network_id = network.network_id
-        routes = await self._networks.host_subnets()
+        routes = [route.destination for route in await self._networks.host_routes() if route.is_reserved]
 
         def used_subnets() -> tuple[str, ...]:
             return taken_subnets(other for other in self._store.views.networks if other.network_id != network_id)

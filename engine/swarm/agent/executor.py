@@ -222,9 +222,11 @@ class Executor:
 
     async def _subnet_warning(self, task: TaskState) -> str:
         """Return a warning if one of the task's networks hides hosts from it that its node has a route to."""
-        routes = await self._networks.host_subnets() if task.addresses else ()
+        routes = await self._networks.host_routes() if task.addresses else ()
+        # A VPN's two routes with the prefix length 1 are a default route.
+        destinations = [route.destination for route in routes if not route.destination.endswith("/1")]
         for network in filter(None, map(self._store.views.networks.get, task.addresses)):
-            for pool, route in itertools.product(network.settings.pools, routes):
+            for pool, route in itertools.product(network.settings.pools, destinations):
                 if overlap(pool.subnet, route):
                     subnet = f"subnet {pool.subnet} of network {network.settings.name}"
                     return f"warning: {subnet} overlaps the node's route to {route}"

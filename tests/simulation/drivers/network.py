@@ -14,7 +14,7 @@ from engine.aggregates.values.ids import ContainerID, NetworkID
 from engine.aggregates.values.network.drivers import BRIDGED, DOCKERS
 from engine.aggregates.values.network.egress import Address, Attempt, EgressPolicy
 from engine.aggregates.values.network.endpoints import PublishedPort
-from engine.aggregates.values.network.interfaces import HostInterface
+from engine.aggregates.values.network.interfaces import HostInterface, HostRoute
 from engine.drivers.interfaces.drift import Ledger
 from engine.drivers.interfaces.network import NO_NAMES, Join, LinkAliases, NameRecord, NetworkInventory, NetworkSpec
 from engine.lib.errors import DriverError, ErrorKind
@@ -66,9 +66,9 @@ class SimulatedNetworks:
         await trio.lowlevel.checkpoint()
         return None
 
-    async def host_subnets(self) -> tuple[str, ...]:
+    async def host_routes(self) -> tuple[HostRoute, ...]:
         await trio.lowlevel.checkpoint()
-        return ("10.0.2.0/24",)
+        return (HostRoute(destination="10.0.2.0/24", interface="eth0"),)
 
     async def rival_interfaces(self, specs: Sequence[NetworkSpec]) -> Mapping[NetworkID, str]:
         return {}

@@ -1,4 +1,4 @@
-"""The host's network interfaces, with the facts that are needed to choose a node's address."""
+"""The host's network interfaces and routes, with the facts that are needed to choose addresses and subnets."""
 
 from __future__ import annotations
 
@@ -18,3 +18,20 @@ class HostInterface(msgspec.Struct, frozen=True, kw_only=True):
     kind: str = ""
     engine_made: bool = False
     addresses: tuple[str, ...] = ()
+
+
+class HostRoute(msgspec.Struct, frozen=True, kw_only=True):
+    """A route of the host. The destination is in CIDR notation."""
+
+    destination: str
+    interface: str
+    has_gateway: bool = False
+
+    @property
+    def is_reserved(self) -> bool:
+        """Whether no automatic subnet may overlap the destination, because the host is attached to it.
+
+        A route through a gateway says little about which of its addresses are in use: a VPN may route all of them.
+        Source: moby libnetwork/netutils (`InferReservedNetworks`), which also leaves out IPv6 and 0.0.0.0/N.
+        """
+        return not (self.has_gateway or ":" in self.destination or self.destination.startswith("0.0.0.0/"))

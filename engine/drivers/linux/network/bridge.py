@@ -30,7 +30,7 @@ from engine.aggregates.values.network.drivers import (
     OVERLAY_BRIDGE,
     NetworkDriver,
 )
-from engine.aggregates.values.network.interfaces import HostInterface
+from engine.aggregates.values.network.interfaces import HostInterface, HostRoute
 from engine.aggregates.values.swarm.cluster import ID_LENGTH
 from engine.drivers.interfaces.network import NetworkInventory, NetworkSpec
 from engine.drivers.linux.network import marks, namespaces
@@ -171,6 +171,8 @@ class LinuxNetworks:
 
     def __init__(self, kernel: Kernel) -> None:
         self._kernel = kernel
+        self._own_bridges: set[str] = set()
+        """The names of bridges that are known to have this engine's mark. Asking the kernel takes 0.3 ms for each."""
         others = (driver.record for driver in kernel.link_drivers.values())
         self.drivers: Mapping[str, NetworkDriver] = {
             record.name: record for record in (BRIDGE, HOST, NULL, OVERLAY, *others)
@@ -224,11 +226,10 @@ class LinuxNetworks:
         """Return the addresses of an interface of the host, with prefix lengths; None if there is no such interface."""
         return await self._kernel.links.call(lambda: self._addresses_of(bridge))
 
-    async def host_subnets(self) -> tuple[str, ...]:
+    async def host_routes(self) -> tuple[HostRoute, ...]:
         if self._kernel.uplink is not None:  # only the event loop's thread is in the host's namespace
-            with transport.open_socket(transport.ROUTE) as route:
-                return tuple(sorted(links.route_destinations(route)))
-        return await self._kernel.links.call(self._host_subnets)
+            return tuple(RouteTable.read(bytes_max=None).routes())
+        return await self._kernel.links.call(self._host_routes)
 
     async def rival_interfaces(self, specs: Sequence[NetworkSpec]) -> Mapping[NetworkID, str]:
         routes = await self._kernel.links.call(RouteTable.read)
@@ -273,6 +274,8 @@ class LinuxNetworks:
             self._configure(spec, bridge, mtu)
             self._kernel.firewall.add_network(rules)
             self._kernel.monitor.bridges[rules.bridge] = bridge.index
+            if marks.mark_of(bridge) is not None:
+                self._own_bridges.add(bridge.name)
         except (OSError, DriverError) as error:
             if is_new:
                 self.delete_link(rules.bridge)
@@ -367,6 +370,7 @@ class LinuxNetworks:
         except DriverError:
             rules = BridgeRules(bridge=bridge_name(spec), subnets=spec.subnets)
         self._kernel.monitor.bridges.pop(rules.bridge, None)
+        self._own_bridges.discard(rules.bridge)
         self._kernel.firewall.remove_network(rules)
         bridge = links.find(self._kernel.route, rules.bridge)
         if bridge is not None and marks.belongs_to(bridge, spec.network_id):
@@ -420,19 +424,18 @@ class LinuxNetworks:
         addresses.sort(key=lambda entry: len(entry[0]) if entry[0].startswith("fe80::") else 0)
         return tuple(f"{address}/{length}" for address, length in addresses)
 
-    def _host_subnets(self) -> tuple[str, ...]:
-        own_subnets: set[str] = set()
-        addresses = links.all_addresses(self._kernel.route)
-        for link in links.bridges(self._kernel.route):
-            mark = marks.mark_of(link)
-            if mark is None:
-                continue
-            # This engine takes over the default bridge of an engine that no longer exists.
-            inherited = link.name == _DEFAULT_NETWORK_BRIDGE and not self._is_used_by_other_engine(link, mark)
-            if inherited or self._own_mark(link) is not None:
-                for address, length in addresses.get(link.index, ()):
-                    own_subnets.add(str(ipaddress.ip_interface(f"{address}/{length}").network))
-        return tuple(sorted(set(links.route_destinations(self._kernel.route)) - own_subnets))
+    def _host_routes(self) -> tuple[HostRoute, ...]:
+        table = RouteTable.read(bytes_max=None)
+        found = filter(self._is_own_bridge, table.interfaces() - self._own_bridges)
+        return tuple(table.routes(ignored_links=self._own_bridges.union(found)))
+
+    def _is_own_bridge(self, name: str) -> bool:
+        link = links.find(self._kernel.route, name)
+        if link is None or link.kind != "bridge" or (mark := marks.mark_of(link)) is None:
+            return False
+        # This engine takes over the default bridge of an engine that no longer exists.
+        is_inherited = name == _DEFAULT_NETWORK_BRIDGE and not self._is_used_by_other_engine(link, mark)
+        return is_inherited or self._own_mark(link) is not None
 
 
 def _assert_bridge(link: Link) -> None:

@@ -149,7 +149,7 @@ class NetworkController:
             ipam = await self._ipams.caught_up(network.ipam_plugin)
             space = address_space(self._views)
             requests = IpamRequests(self._ledger, ipam, network.id, settings)
-            pools = await requests.pools(lambda: (*space.networks, *space.host_routes))
+            pools = await requests.pools(lambda: (*space.networks, *space.host.reserved))
             for pool in pools:  # No other network is created meanwhile: see `unique_names`.
                 claim_subnet(pool.subnet, address_space(self._views).networks)
         options: Options = {}

@@ -22,6 +22,7 @@ from engine.aggregates.values.network.endpoints import NetworkAttachment
 from engine.aggregates.values.network.subnet import Pool
 from engine.config.daemon import AddressPool
 from engine.lib.errors import Reason
+from engine.planning.network.host_ranges import HostRanges
 from engine.planning.network.ipam import AddressSpace
 from engine.planning.transactions import EphemeralRange
 from engine.planning.undo import keeping, restore, subnets, successors
@@ -275,7 +276,7 @@ def test_only_an_automatic_subnet_that_is_taken_is_moved(
     records: list[KeptState], pools: list[str], moved: int
 ) -> None:
     space = AddressSpace(
-        networks=("10.0.0.0/24",), host_routes=(), pools=(AddressPool(base="10.0.0.0/16", size=24),), host_id="1"
+        networks=("10.0.0.0/24",), host=HostRanges(), pools=(AddressPool(base="10.0.0.0/16", size=24),), host_id="1"
     )
     selection = subnets.with_free_subnets(restore.Selection(records=tuple(records), notes=("earlier",)), space)
     networks = filter(None, (record.removed.network for record in selection.records))
