@@ -22,8 +22,8 @@ from engine.drivers.linux.network import namespaces
 from engine.drivers.linux.network.bridge import bridge_name
 from engine.drivers.linux.network.driver import LinuxNetworking
 from engine.drivers.linux.network.kernel import NetworkingOptions
-from engine.drivers.linux.network.overlay.rules import IPV6, mesh_mac, mesh_rules
-from engine.drivers.linux.network.overlay.wireguard import wireguard_family
+from engine.drivers.linux.network.overlay.rules import GUARD_TABLE, IPV6, TUNNEL_PRIORITY, mesh_mac, mesh_rules
+from engine.drivers.linux.network.overlay.wireguard import WIRE_LINK, wire_address, wireguard_family
 from tests.deadlines import DEADLINE_S, PATIENCE
 from tests.support.network.netns import (
     HOST_ADDRESS,
@@ -41,6 +41,7 @@ from tests.support.network.netns import (
 pytestmark = [pytest.mark.root, pytest.mark.usefixtures("namespace")]
 NETWORK = NetworkSpec(network_id=NetworkID("z" * 25), name="net", driver="overlay", internal=True)
 ALL_PROTOCOLS = 3
+UDP_SEGMENT = 103
 
 
 class Side:
@@ -214,6 +215,7 @@ async def test_the_mesh_carries_ipv4_and_ipv6_over_tunnels_of_either_family(
             for entry, source in ((HOST_ADDRESS, client.address), (HOST_ADDRESS6, client.address6)):
                 assert (await world.ask_tcp(client.netns_fd, entry, 8080, within_s=30)).endswith(source)
                 assert (source.encode() in captured(tap)) != encrypted
+        assert await world.ask_tcp(-1, HOST_ADDRESS, 8080, within_s=30), "a process of the node is a client too"
         assert await near.overlays.call_roll(4096, two, DEADLINE_S) == {"8080/tcp"}
         assert await far.overlays.call_roll(4096, first, DEADLINE_S) == set()
         assert await near.overlays.apply(DataPath()) == await far.overlays.apply(DataPath()) == {}
@@ -228,6 +230,53 @@ def captured(tap: socket.socket) -> bytes:
 
 def udp() -> socket.socket:
     return socket.socket(type=socket.SOCK_DGRAM)
+
+
+def privileged_udp() -> socket.socket:
+    """Return a socket that may send to the VXLAN port of a node, like that of a probe."""
+    sender = udp()
+    sender.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, TUNNEL_PRIORITY)
+    return sender
+
+
+@pytest.mark.parametrize("way", ["IPv4", "IPv6", "segments", "encrypted"])
+async def test_a_process_of_a_node_cannot_send_frames_into_a_network(way: str) -> None:
+    encrypted = way == "encrypted"
+    if encrypted and not wireguard_family():
+        pytest.skip("this kernel has no WireGuard")
+    async with two_hosts() as (world, near, far):
+        if way == "IPv6":
+            near.peer = replace(near.peer, address=HOST_ADDRESS6)
+            far.peer = replace(far.peer, address=OUTSIDE_ADDRESS6)
+        assert await near.overlays.apply(near.path_to(far, encrypted)) == {}
+        assert await far.overlays.apply(far.path_to(near, encrypted)) == {}
+        target = (wire_address(2) if encrypted else far.peer.address, 4789)
+        frame = tunneled(4097, far.endpoint.mac_address, "10.0.1.1", "10.0.1.2")
+        family = socket.AF_INET6 if way == "IPv6" else socket.AF_INET
+        with await world.inside(far.fd, udp) as server, socket.socket(family, socket.SOCK_DGRAM) as attacker:
+            server.bind(("", 53))
+            if way == "segments":  # The sender's firewall sees only the first datagram, which has another VNI.
+                attacker.setsockopt(socket.IPPROTO_UDP, UDP_SEGMENT, len(frame))
+                frame = bytes(len(frame)) + frame
+            for destination in (target, ("::1" if way == "IPv6" else "127.0.0.1", 4789)):
+                with pytest.raises(PermissionError):
+                    attacker.sendto(frame, destination)
+            subprocess.run(["nft", f"flush chain inet {GUARD_TABLE} local_senders"], check=True)
+            attacker.sendto(frame, target)
+            assert select.select([server], [], [], DEADLINE_S)[0], "the attack works without the rules"
+
+
+async def test_a_process_of_a_node_cannot_send_frames_into_the_device_that_encrypts() -> None:
+    """A veth with the device's name stands for WireGuard, so that this runs on every kernel."""
+    async with two_hosts() as (world, near, far):
+        await world.networking.overlays().apply(near.path_to(far, True))
+        commands = f"link add {WIRE_LINK} up type veth\naddress add {wire_address(1)}/16 dev {WIRE_LINK}\n"
+        subprocess.run(["ip", "-batch", "-"], input=commands, text=True, check=True)
+        frame = tunneled(4097, far.endpoint.mac_address, "10.0.1.1", "10.0.1.2")
+        with udp() as attacker, pytest.raises(PermissionError):
+            attacker.sendto(frame, (wire_address(2), 4789))
+        with privileged_udp() as probe:
+            probe.sendto(frame, (wire_address(2), 4789))
 
 
 async def test_a_range_of_ports_in_the_mesh_is_one_rule() -> None:
@@ -311,7 +360,7 @@ async def test_a_node_without_a_key_sends_nothing_of_an_encrypted_network() -> N
     async with two_hosts() as (world, near, far):
         problems = await world.networking.overlays().apply(near.path_to(far, True))
         assert problems == {NETWORK.network_id: "cannot encrypt the network: the kernel of this node has no WireGuard"}
-        with udp() as client, pytest.raises(PermissionError):
+        with privileged_udp() as client, pytest.raises(PermissionError):
             client.sendto(tunneled(4097, far.endpoint.mac_address, "10.0.1.1", "10.0.1.2"), (OUTSIDE_ADDRESS, 4789))
 
 
@@ -431,7 +480,7 @@ async def test_a_node_without_a_key_does_not_forward_clients_into_an_encrypted_m
         assert "no WireGuard" in (await overlays.apply(replace(path, mesh=replace(mesh, is_encrypted=True))))["80/tcp"]
         with pytest.raises(ConnectionRefusedError):
             await world.ask_tcp(world.outside_fd, HOST_ADDRESS, 80, within_s=30)
-        with udp() as client, pytest.raises(PermissionError):
+        with privileged_udp() as client, pytest.raises(PermissionError):
             client.sendto(tunneled(4096, mesh_mac(2), "10.0.1.1", "240.0.0.2"), (OUTSIDE_ADDRESS, 4789))
         await overlays.apply(DataPath())
 

@@ -20,7 +20,7 @@ import trio
 from engine.aggregates.values.ids import NetworkID
 from engine.aggregates.values.swarm.data_path import ROLL_MAX, DataPath, DataPeer
 from engine.drivers.linux.network.kernel import Kernel
-from engine.drivers.linux.network.overlay.rules import PROBE_MAC, PROBE_MARK, family_of, mesh_mac
+from engine.drivers.linux.network.overlay.rules import PROBE_MAC, PROBE_MARK, TUNNEL_PRIORITY, family_of, mesh_mac
 from engine.drivers.linux.network.overlay.wireguard import wire_address
 from engine.lib.concurrency.bulkhead import run_forever
 
@@ -147,6 +147,7 @@ def _send_datagram(datagram: bytes, source: str, destination: tuple[str, int]) -
     family = family_of(destination[0]).number
     with contextlib.suppress(OSError), socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as sender:
         sender.setsockopt(*_MTU_DISCOVER[family], _PMTUDISC_PROBE)
+        sender.setsockopt(socket.SOL_SOCKET, socket.SO_PRIORITY, TUNNEL_PRIORITY)
         sender.bind((source, 0))
         sender.sendto(datagram, destination)
 

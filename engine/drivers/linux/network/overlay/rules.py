@@ -31,6 +31,9 @@ MESH_MARK = 0x07890000
 PROBE_MAC = bytes.fromhex("0180c200000e")
 """The destination of probes. Bridges hand such frames to their host, so no container can send or receive them."""
 PROBE_MARK = 0x078A0000
+TUNNEL_PRIORITY = 0x078B0000
+"""Lets a packet of one of the host's sockets go to a VXLAN port. Like a mark, it cannot be set without CAP_NET_ADMIN or
+CAP_NET_RAW. Unlike a mark, it does not affect the route."""
 ENTRY_NODE = 0xFFFF
 """Stands for that node in the route of replies, until the packet leaves."""
 
@@ -106,6 +109,26 @@ def _from_senders(tunnel: Tunnel) -> str:
     return f"{family_of(addresses[0]).name} saddr {_listed(addresses)} return; " if addresses else ""
 
 
+def _local_sender_rules(path: DataPath) -> str:
+    """Return chains that keep the host's processes from sending VXLAN packets as this node (CVE-2026-92542).
+
+    The VNI is not compared: with UDP_SEGMENT, one packet becomes several datagrams after these rules have seen it.
+    """
+    # This matches only sockets of the host's network namespace. A packet keeps its socket when it is encapsulated, so
+    # the first chain exempts what really goes through a VXLAN device, such as a local client of the routing mesh.
+    of_host = "meta skuid >= 0"
+    priority = f"{TUNNEL_PRIORITY >> 16:x}:0"
+    forged = f"udp dport {path.port} {of_host} meta priority != {priority}"
+    return f"""
+        chain encapsulated {{ type filter hook postrouting priority 0;
+            meta oifkind "vxlan" {of_host} meta priority set {priority}
+        }}
+        chain local_senders {{ type filter hook output priority -1;
+            {forged} {family_of(path.own.address).name} daddr @nodes drop
+            {forged} oifname {{ "lo", "{WIRE_LINK}" }} drop
+        }}"""
+
+
 def guard_rules(path: DataPath, *, behind_nat: bool) -> str:
     """Return the rules that keep overlay networks away from the host, and all but the nodes away from the tunnels.
 
@@ -153,6 +176,7 @@ def guard_rules(path: DataPath, *, behind_nat: bool) -> str:
             oifname "{MESH_LINK}" drop
         }}
         {_sender_rules(path)}
+        {_local_sender_rules(path) if path.peers else ""}
         {only_wire if encrypted else ""}""",
     )
 
