@@ -248,6 +248,15 @@ def test_docker_cp_does_not_give_a_sandbox_the_rights_of_the_host(engine: Engine
         os.chown("/sys/kernel", before.st_uid, before.st_gid)
 
 
+def test_docker_cp_hides_the_kernels_files_under_any_name(engine: Engine) -> None:
+    start(engine, "job")
+    for name in ("a\rb", "a\nb", "a - b", "a\fb", "a\\040b"):
+        inside(engine, "job", f"mkdir -p '/out/{name}'; mount --bind /proc/sys/user '/out/{name}'")
+    status, body = engine.request("GET", "/containers/job/archive?path=/out")
+    assert status == 200
+    assert b"max_user_namespaces" not in body
+
+
 def test_forged_frames_and_macvlan_interfaces_do_not_bypass_the_egress_list(engine: Engine, internet: Internet) -> None:
     """Forged frames, a macvlan on its own interface, and one on the host's."""
     engine.cli("network", "create", "--ipv6", "dual")

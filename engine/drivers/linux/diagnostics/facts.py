@@ -19,6 +19,7 @@ import trio
 from engine.aggregates.values.container.cpusets import numbers
 from engine.config import rootless
 from engine.drivers.interfaces.host import HostFacts
+from engine.drivers.linux import mountinfo
 from engine.drivers.linux.host import apparmor, listing, user_paths
 from engine.drivers.linux.host.cgroups import delegated_cgroup, discover, mapped_ids
 from engine.drivers.linux.runtime.features import native_features
@@ -147,21 +148,24 @@ class LinuxHost:
 
     async def mounts_deleted_file(self, pid: int, name: str) -> bool:
         try:
-            async with await trio.Path(self._root, f"proc/{pid}/mountinfo").open(errors="replace") as file:
-                return f"/{name}//deleted " in await file.read(_MOUNTINFO_MAX)
+            async with await trio.Path(self._root, f"proc/{pid}/mountinfo").open("rb") as file:
+                mounts = mountinfo.parse(await file.read(_MOUNTINFO_MAX))
         except OSError:  # It has ended.
             return False
+        return any(mount.root.endswith(f"/{name}//deleted") for mount in mounts)
 
     def file_system(self, path: str) -> str:
         real_path = os.path.realpath(path)
         best = ("", "<unknown>")
-        for line in self._read("proc/self/mountinfo").splitlines():
-            mount, _, source = line.partition(" - ")
-            point = mount.split(" ")[4].encode().decode("unicode_escape")
-            kind = source.split(" ")[0]
+        try:
+            mounts = list(mountinfo.read(str(self._root / "proc/self/mountinfo")))
+        except OSError:
+            mounts = []
+        for mount in mounts:
+            point = mount.mount_point
             # A later mount on the same path hides the earlier one.
             if len(point) >= len(best[0]) and (real_path == point or real_path.startswith(f"{point.rstrip('/')}/")):
-                best = point, kind
+                best = point, mount.file_system
         return FILE_SYSTEMS.get(best[1], best[1])
 
     def emulated(self) -> tuple[str, ...]:

@@ -11,6 +11,7 @@ import platform
 import msgspec
 
 from engine.config import rootless
+from engine.drivers.linux import mountinfo
 from engine.drivers.linux.host import listing
 from engine.drivers.linux.supervisor.kernel import UNPRIVILEGED
 
@@ -77,17 +78,14 @@ def discover() -> HostFacts:
     """Read the host. Raises OSError if /proc is not mounted."""
     unified = ""
     hierarchies = list[Hierarchy]()
-    with open("/proc/self/mountinfo") as table:
-        for line in table:
-            mount_fields, _, filesystem_fields = line.partition(" - ")
-            fstype, _, options = filesystem_fields.split()[:3]
-            point = mount_fields.split()[4]
-            if fstype not in ("cgroup", "cgroup2") or not os.access(point, os.W_OK):
-                continue
-            if fstype == "cgroup2" and not unified:
-                unified = point
-            elif fstype == "cgroup" and all(point != h.mountpoint for h in hierarchies):
-                hierarchies.append(_hierarchy(point, options))
+    for mount in mountinfo.read():
+        point = mount.mount_point
+        if mount.file_system not in ("cgroup", "cgroup2") or not os.access(point, os.W_OK):
+            continue
+        if mount.file_system == "cgroup2" and not unified:
+            unified = point
+        elif mount.file_system == "cgroup" and all(point != h.mountpoint for h in hierarchies):
+            hierarchies.append(_hierarchy(point, mount.options))
     if is_rootless := rootless.owner() is not None:
         unified = delegated_cgroup()
         hierarchies = []

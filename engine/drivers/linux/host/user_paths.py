@@ -20,7 +20,7 @@ from weakref import WeakValueDictionary
 import trio
 
 from engine.aggregates.values.volume.folders import Folder, overlap
-from engine.drivers.linux import libc
+from engine.drivers.linux import libc, mountinfo
 from engine.lib.errors import DriverError, ErrorKind
 
 T = TypeVar("T")
@@ -29,7 +29,7 @@ TIMEOUT_S = 30.0
 """Long enough for a disk to spin up, or for an automount."""
 _LINKS_MAX = 40
 _PATH_MAX = 4096
-_REMOTE_TYPES = (b"9p", b"afs", b"ceph", b"cifs", b"fuse ", b"fuse.", b"lustre", b"nfs ", b"nfs4", b"smb3", b"virtiofs")
+_REMOTE_TYPES = ("9p", "afs", "ceph", "cifs", "fuse", "lustre", "nfs", "nfs4", "smb3", "virtiofs")
 _THREADS = trio.lowlevel.RunVar[WeakValueDictionary[Hashable, trio.CapacityLimiter]]("threads for paths")
 
 
@@ -112,8 +112,7 @@ def mount_points() -> list[str]:
 
     A path with two mounts appears twice.
     """
-    with open("/proc/self/mountinfo", "rb") as table:
-        return [_unescaped(line.split(b" ", 5)[4]) for line in table]
+    return [mount.mount_point for mount in mountinfo.read()]
 
 
 def detach_tree(path: str) -> None:
@@ -178,14 +177,8 @@ async def _in_thread(key: Hashable, work: Callable[[], T]) -> T:
 
 
 def _remote_mounts() -> list[str]:
-    with open("/proc/self/mountinfo", "rb") as table:
-        remote = (line for line in table if line.partition(b" - ")[2].startswith(_REMOTE_TYPES))
-        return [_unescaped(line.split(b" ", 5)[4]) for line in remote]
-
-
-def _unescaped(field: bytes) -> str:
-    # The kernel writes spaces, tabs, newlines and backslashes in octal.
-    return os.fsdecode(field.decode("unicode_escape").encode("latin-1") if b"\\" in field else field)
+    # A type may have a subtype, as in `fuse.sshfs`.
+    return [mount.mount_point for mount in mountinfo.read() if mount.file_system.partition(".")[0] in _REMOTE_TYPES]
 
 
 def _no_answer(path: str) -> DriverError:

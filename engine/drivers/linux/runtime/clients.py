@@ -17,6 +17,7 @@ import select
 import socket
 
 from engine.drivers.interfaces.host import ConnectedSocket
+from engine.drivers.linux import mountinfo
 from engine.drivers.linux.host.cgroups import discover
 from engine.lib.errors import DriverError
 from engine.lib.files import closing_fd
@@ -131,8 +132,7 @@ def cgroup_roots() -> dict[str, str]:
         folders = {UNIFIED: facts.unified}
     else:
         folders = {controller: facts.mountpoint(controller) for controller in _V1_CONTROLLERS}
-    with open("/proc/self/mountinfo", "rb") as table:
-        mounts = [os.fsdecode(line).split(" ")[3:5] for line in table if b" - cgroup" in line]
+    mounts = [(mount.root, mount.mount_point) for mount in mountinfo.read() if mount.file_system.startswith("cgroup")]
     return {
         controller: root.rstrip("/") + folder.removeprefix(mountpoint)
         for root, mountpoint in mounts

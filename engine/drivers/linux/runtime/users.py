@@ -18,6 +18,7 @@ from weakref import WeakValueDictionary
 import trio
 
 from engine.drivers.interfaces.runtime import RootFilesystem
+from engine.drivers.linux import mountinfo
 from engine.drivers.linux.host.user_paths import container_deadline
 from engine.drivers.linux.sandbox.launcher import Call, Launcher, Task
 from engine.drivers.linux.sandbox.trees import OpenFile, Overlay
@@ -37,7 +38,7 @@ MIN_FILE_AGE_NS = 1_000_000_000
 """After this time, another change of a file would have a different time."""
 WORKERS_PER_CONTAINER = 2
 _MOUNT_TABLE_BYTES_MAX = 256 << 10
-_COVERING_MOUNTS = (b"/", b"/etc", b"/etc/passwd", b"/etc/group")
+_COVERING_MOUNTS = ("/", "/etc", "/etc/passwd", "/etc/group")
 _OPERATION = "resolve user"
 _FILES = ("passwd", "group")
 _DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
@@ -171,14 +172,15 @@ def _sees_own_layers(pid: int, rootfs: RootFilesystem) -> bool:
     """
     with open(f"/proc/{pid}/mountinfo", "rb") as file:
         table = file.read(_MOUNT_TABLE_BYTES_MAX)
-    mounts = (line.split(b" ") for line in table.splitlines() if len(table) < _MOUNT_TABLE_BYTES_MAX)
-    covering = [fields for fields in mounts if fields[4] in _COVERING_MOUNTS]
-    if len(covering) != 1 or covering[0][4] != b"/":
+    if len(table) == _MOUNT_TABLE_BYTES_MAX:
         return False
-    directory, options = covering[0][3], covering[0][-1]
+    covering = [mount for mount in mountinfo.parse(table) if mount.mount_point in _COVERING_MOUNTS]
+    if [mount.mount_point for mount in covering] != ["/"]:
+        return False
+    (mount,) = covering
     # Only the end of the path, because layers with shifted owners are mounted from another place.
-    upper = os.fsencode("/".join(rootfs.upper.split("/")[-2:]))
-    return directory == b"/" and upper + b"," in options if rootfs.lowers else directory.endswith(upper)
+    upper = "/".join(rootfs.upper.split("/")[-2:])
+    return mount.root == "/" and f"{upper}," in mount.options if rootfs.lowers else mount.root.endswith(upper)
 
 
 def _stamps_in_layers(layers: Sequence[str]) -> Stamps | None:

@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import PurePath
 
 from engine.aggregates.values.data_root import Placement
-from engine.drivers.linux import libc
+from engine.drivers.linux import libc, mountinfo
 from engine.drivers.linux.host import user_paths
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.lib.errors import DriverError, ErrorKind, MissingDiskError
@@ -85,8 +85,7 @@ def file_system_of(folder: str, data_root: str) -> str:
     except FileNotFoundError:
         return ""
     # Subvolumes of btrfs share their space. They have devices of their own in stat(2), but not in this table.
-    with open("/proc/self/mountinfo", errors="replace") as table:
-        devices = {int(fields[0]): fields[2] for fields in map(str.split, table)}
+    devices = {mount.mount_id: mount.device for mount in mountinfo.read()}
     device = devices.get(libc.mount_id_of(folder), folder)
     return "" if device == devices.get(libc.mount_id_of(data_root)) else device
 

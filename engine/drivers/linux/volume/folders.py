@@ -11,7 +11,7 @@ from contextlib import suppress
 from pathlib import PurePath
 
 from engine.aggregates.values.volume.folders import Folder, is_within, overlap
-from engine.drivers.linux import libc
+from engine.drivers.linux import libc, mountinfo
 from engine.drivers.linux.host.user_paths import mount_points
 from engine.drivers.linux.supervisor.kernel import open_without_links
 from engine.lib.errors import DriverError, ErrorKind
@@ -70,8 +70,7 @@ def _check_place(path: str, roots: Sequence[str]) -> None:
 def _file_system(path: str, device: int) -> str:
     """Return a disk's id or a share's source. The names of disks can change with a boot, and so can ids of shares."""
     number = f"{os.major(device)}:{os.minor(device)}"
-    with open("/proc/self/mountinfo", errors="replace") as table:
-        source = next((line.partition(" - ")[2].split(" ")[1] for line in table if line.split(" ")[2] == number), "")
+    source = next((mount.source for mount in mountinfo.read() if mount.device == number), "")
     return str((source.startswith("/dev/") and os.statvfs(path).f_fsid) or source)
 
 

@@ -9,6 +9,7 @@ from collections.abc import Collection
 from functools import partial
 from pathlib import Path
 
+from engine.drivers.linux import mountinfo
 from engine.drivers.linux.host import user_paths
 from engine.drivers.linux.volume.relabelling import relabel
 from engine.lib.errors import DriverError, ErrorKind
@@ -102,13 +103,12 @@ def _mount_of(path: str) -> tuple[str, list[str]]:
     try:
         with closing_fd(os.open(path, os.O_PATH | os.O_CLOEXEC)) as fd:
             mount_id = Path(f"/proc/self/fdinfo/{fd}").read_text().partition("mnt_id:")[2].split()[0]
-            table = Path("/proc/self/mountinfo").read_text(errors="replace")
+            mounts = list(mountinfo.read())
     except OSError as error:
         raise DriverError("bind", f"lstat {path}: {os.strerror(error.errno or 0).lower()}") from error
-    for line in table.split("\n"):
-        fields = line.partition(" - ")[0].split(" ")
-        if fields[0] == mount_id:
-            return fields[4].replace("\\040", " "), fields[6:]
+    for mount in mounts:
+        if mount.mount_id == int(mount_id):
+            return mount.mount_point, mount.tags
     raise DriverError("bind", f"Can't find mount point of {path}")
 
 

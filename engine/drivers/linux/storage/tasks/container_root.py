@@ -12,6 +12,7 @@ import contextlib
 import os
 from collections.abc import Sequence
 
+from engine.drivers.linux import mountinfo
 from engine.drivers.linux.libc import openat2
 from engine.drivers.linux.sandbox.protocol import TaskError
 from engine.drivers.linux.sandbox.root import cover, enter_empty_root
@@ -22,9 +23,8 @@ from engine.drivers.linux.supervisor.confinement.root import NO_DEVICES, NO_PROG
 from engine.lib.files import closing_fd
 
 _KERNEL_FILE_SYSTEMS = frozenset(
-    b"binfmt_misc bpf cgroup cgroup2 configfs debugfs devpts efivarfs mqueue proc securityfs sysfs tracefs".split()
+    "binfmt_misc bpf cgroup cgroup2 configfs debugfs devpts efivarfs mqueue proc securityfs sysfs tracefs".split()
 )
-_MOUNTINFO_ESCAPES = ((b"\\040", b" "), (b"\\011", b"\t"), (b"\\012", b"\n"), (b"\\134", b"\\"))
 _DIRECTORY = os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC
 
 
@@ -85,8 +85,7 @@ def _enter_running(process: int, own_process: int, attributes: int) -> None:
 
 
 def _has_mount_as_root(process: int) -> bool:
-    with open(os.open("mountinfo", os.O_RDONLY, dir_fd=process), "rb") as lines:
-        return any(line.split()[4] == b"/" for line in lines)
+    return any(mount.mount_point == "/" for mount in mountinfo.read("mountinfo", dir_fd=process))
 
 
 def _refuse_proc(root: int) -> None:
@@ -160,13 +159,10 @@ def _is_mounted(tree: str) -> bool:
 
 def _restrict_tree(own_process: int, attributes: int) -> None:
     _refuse_proc(os.open("/", _DIRECTORY))
-    with open(os.open("mountinfo", os.O_RDONLY, dir_fd=own_process), "rb") as lines:
-        paths = [line.split()[4] for line in lines if line.partition(b" - ")[2].split()[0] in _KERNEL_FILE_SYSTEMS]
-    for path in sorted(paths):
-        for escaped, character in _MOUNTINFO_ESCAPES:
-            path = path.replace(escaped, character)
+    mounts = mountinfo.read("mountinfo", dir_fd=own_process)
+    for path in sorted(mount.mount_point for mount in mounts if mount.file_system in _KERNEL_FILE_SYSTEMS):
         with contextlib.suppress(FileNotFoundError, NotADirectoryError):  # It is hidden already, or a single file.
-            cover(path)
+            cover(os.fsencode(path))
     kernel.set_mount_attributes(-1, b"/", attributes, recursive=True)
 
 
