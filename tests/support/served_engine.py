@@ -18,6 +18,7 @@ from quart import Blueprint
 from engine.aggregates.catalog import ALL_DECIDERS
 from engine.aggregates.container.rules import RuleFacts
 from engine.aggregates.decider import Cause, Command
+from engine.aggregates.network.network import NetworkStatus
 from engine.aggregates.values.ids import Digest, NetworkID, VolumeName
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.platform import Platform
@@ -467,6 +468,7 @@ async def running_engine(
                 volume_reactor.run,
             ):
                 await nursery.start(run, position)
+            await engine.until(lambda: all(each.status is not NetworkStatus.CREATING for each in views.networks))
             async with served(register) as engine.served:
                 yield engine
             nursery.cancel_scope.cancel()

@@ -314,6 +314,9 @@ def test_the_limits_of_undo_count_for_each_file_system(unstarted: Engine, layout
         in_volume(engine, "head -c 4000000 /dev/zero > file", name)
         engine.cli("volume", "rm", name)
     engine.wait_for(lambda: kept() == {"large", "second"}, 60)
+    engine.wait_for(
+        lambda: shutil.disk_usage(engine.data_root / "volumes").free > 16_000_000
+    )  # Files go after records.
     (engine.data_root / "volumes/filler").write_bytes(bytes(15_000_000))
     engine.wait_for(lambda: kept() == {"large"}, 60)
 
