@@ -18,10 +18,12 @@ from quart import Response
 from quart.wrappers.response import DataBody
 from werkzeug.datastructures import Headers
 
+from engine.api.http import versions
 from engine.api.http.json_bodies import is_json
 from engine.api.http.request import WHOLE_BODY_BYTES_MAX, EngineRequest
 from engine.drivers.interfaces.plugins import Answer, PluginReader
 from engine.lib.errors import DriverError, Reason, Rejected
+from engine.version import format_api_version
 
 REQUEST, RESPONSE = "AuthZPlugin.AuthZReq", "AuthZPlugin.AuthZRes"
 _CREDENTIALS = frozenset({"authorization", "x-registry-auth", "x-registry-config"})
@@ -73,8 +75,8 @@ async def describe_request(request: EngineRequest) -> PluginRequest:
     """Describe a request, without credentials. Raises Rejected for a body that a plugin could not judge."""
     peer = request.peer
     version = request.state["version"]
-    version = ".".join(part.lstrip("0") for part in version.split("."))
-    path = quote(f"/v{version}" * bool(version) + (request.path.rstrip("/") or "/"), safe="/:@")
+    prefix = f"/v{format_api_version(versions.parse(version))}" if version else ""
+    path = quote(prefix + (request.path.rstrip("/") or "/"), safe="/:@")
     query = urlencode(list(request.args.items(multi=True)))
     has_json = is_json(request.headers.get("Content-Type", "")) and request.action != "system.login"
     return PluginRequest(

@@ -43,6 +43,15 @@ def split(path: str) -> tuple[str, str]:
     return (match["version"], match["path"]) if match else ("", path)
 
 
+def parse(text: str) -> ApiVersion:
+    """Return the version that a prefix stands for. Raises Rejected(NOT_FOUND) if it is none."""
+    major, minor, *_ = f"{text}.".split(".")  # moby also accepts `1.44.0`, and reads `1` as 1.0.
+    version = parse_api_version(f"{major}.{minor or 0}")
+    if version is None:
+        raise Rejected(Reason.NOT_FOUND, "page not found")
+    return version
+
+
 def check(text: str, oldest: ApiVersion = API_VERSION_MIN) -> ApiVersion:
     """Return the version of a prefix, or the newest for "".
 
@@ -51,10 +60,7 @@ def check(text: str, oldest: ApiVersion = API_VERSION_MIN) -> ApiVersion:
     """
     if not text:
         return API_VERSION_MAX
-    major, minor, *_ = f"{text}.".split(".")  # moby also accepts `1.44.0`, and reads `1` as 1.0.
-    version = parse_api_version(f"{major}.{minor or 0}")
-    if version is None:
-        raise Rejected(Reason.NOT_FOUND, "page not found")
+    version = parse(text)
     if version < oldest:
         raise Rejected(
             Reason.INVALID,

@@ -251,6 +251,14 @@ def test_no_framing_or_spelling_gets_a_body_past_a_plugin(engine: Engine, chain:
     assert engine.json("/containers/json?all=1") == []
 
 
+def test_a_plugin_gets_the_api_version_in_one_spelling(engine: Engine, chain: tuple[Stub, Stub]) -> None:
+    for version in (b"1.44", b"1.44.0", b"1.44.", b"01.044", b"1.44.7.7"):
+        wire = socket.socket(socket.AF_UNIX)
+        wire.connect(str(engine.socket))
+        exchange(wire, b"GET /v%s/volumes HTTP/1.1\r\nHost: d\r\nConnection: close\r\n\r\n" % version)
+    assert [request["RequestUri"] for request in chain[0].asked("AuthZReq")[-5:]] == ["/v1.44/volumes"] * 5
+
+
 def test_plain_tcp_is_for_loopback_and_not_for_web_pages() -> None:
     """Cross-site requests and DNS rebinding."""
     engine = Engine("-H", "tcp://0.0.0.0")
