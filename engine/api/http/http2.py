@@ -15,7 +15,7 @@ from urllib.parse import unquote
 import trio
 
 from engine.api.http.errors import log_interruption
-from engine.api.http.protocols import HEADERS_MAX, Client, Server, memory_of
+from engine.api.http.protocols import HEADERS_MAX, Client, Server
 from engine.lib.concurrency.quotas import Slot
 from engine.lib.rpc.http2 import Connection, Stream, StreamClosedError
 
@@ -65,7 +65,8 @@ class Http2Requests:
 
     async def _serve(self, stream: Stream) -> None:
         with self._slot.new_charge() as charge:
-            if len(stream.headers) <= HEADERS_MAX and charge.resize(STREAM_BYTES + memory_of(stream.headers)):
+            # The application gets a copy of the headers.
+            if len(stream.headers) <= HEADERS_MAX and charge.resize(STREAM_BYTES + 2 * stream.header_bytes):
                 await self._respond(stream)
             else:
                 stream.reset(_ENHANCE_YOUR_CALM)

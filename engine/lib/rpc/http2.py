@@ -7,9 +7,10 @@ unread. Only this module imports the `h2` library. Does not know what is sent.
 
 from __future__ import annotations
 
+import sys
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Protocol
 
@@ -38,6 +39,8 @@ FRAME_BYTES_MAX = 256 << 10
 """The limit for received frames: files come in fewer frames than with the default of 16 KiB."""
 STREAMS_MAX = 1000
 HEADERS_BYTES_MAX = 1 << 20
+DECODED_HEADERS_BYTES_MAX = 8 << 20
+"""The limit for all open streams of a connection. One byte on the wire can repeat an earlier header of 4 KiB."""
 HEADER_BLOCK_BYTES_MAX = 128 << 10
 """The limit for compressed headers, with all their frames. They are decoded in one step, at a few megabytes a
 second."""
@@ -47,6 +50,7 @@ UNANSWERED_MAX = 100_000
 _STREAK, _STREAK_GAP_S, _SMALL_BYTES, _GATHERING_S = 100, 0.01, 16 << 10, 0.001
 """A peer that writes small frames without a pause is read less often, because each read wakes several tasks."""
 _PREFACE_BYTES, _FRAMES_AT_ONCE = 24, 50
+_INITIAL_WINDOW_SIZE = h2.settings.SettingCodes.INITIAL_WINDOW_SIZE
 
 Headers = Sequence[tuple[str, str]]
 
@@ -88,6 +92,8 @@ class Stream:
         self.id = stream_id
         self.headers: Headers = ()
         self.trailers: Headers = ()
+        self.header_bytes = 0
+        """The memory that `headers` and `trailers` occupy."""
         self._chunks: deque[bytes] = deque()
         self._consumed = 0
         self.unread = 0
@@ -135,7 +141,8 @@ class Stream:
         while True:
             sendable = self._connection.sendable_bytes(self.id)
             if view and sendable <= 0:
-                await self._wait()
+                with self._connection.queued_for_window(self):
+                    await self._wait()
                 continue
             chunk = bytes(view[:sendable])
             view = view[sendable:]
@@ -207,6 +214,9 @@ class Connection:
         self._unanswered = 0
         self._joiner = Joiner(_PREFACE_BYTES if serve else 0)
         self._header_block_bytes = 0
+        self._decoded_header_bytes = 0
+        self._window_queue: dict[int, Stream] = {}
+        """The streams that wait for the connection's window, in the order of their arrival."""
         self.closed = False
         self.received_bytes = 0
 
@@ -261,6 +271,21 @@ class Connection:
             return 0
         return min(window, self._frames.max_outbound_frame_size)
 
+    @contextmanager
+    def queued_for_window(self, stream: Stream) -> Iterator[None]:
+        """Queue a sender if the connection's window is used up. Each sender wakes the next while there is room."""
+        if self._frames.outbound_flow_control_window <= 0:
+            self._window_queue[stream.id] = stream
+        try:
+            yield
+        finally:
+            self._window_queue.pop(stream.id, None)
+            self._wake_next_sender()
+
+    def _wake_next_sender(self) -> None:
+        if self._window_queue and self._frames.outbound_flow_control_window > 0:
+            next(iter(self._window_queue.values())).wake()
+
     async def drained(self) -> None:
         """Wait until the writer has taken the queued frames, so that a slow peer slows its senders down."""
         while self._has_frames.is_set() and not self.closed:
@@ -294,6 +319,7 @@ class Connection:
         if stream is not None:
             self.count_read(stream)
             self.count_held(stream, 0)
+            self._decoded_header_bytes -= stream.header_bytes
             del self._streams[stream_id]
 
     # -- reading and writing -------------------------------------------------------------------------------------------
@@ -301,7 +327,7 @@ class Connection:
     def _begin(self) -> None:
         self._frames.initiate_connection()
         settings: dict[h2.settings.SettingCodes | int, int] = {
-            h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: STREAM_WINDOW_BYTES,
+            _INITIAL_WINDOW_SIZE: STREAM_WINDOW_BYTES,
             h2.settings.SettingCodes.MAX_CONCURRENT_STREAMS: STREAMS_MAX,
             h2.settings.SettingCodes.MAX_FRAME_SIZE: FRAME_BYTES_MAX,
             h2.settings.SettingCodes.MAX_HEADER_LIST_SIZE: HEADERS_BYTES_MAX,
@@ -337,11 +363,14 @@ class Connection:
             self.received_bytes += len(data)
             frames = self._joiner.frames(data, self._frames.max_inbound_frame_size, FRAME_BYTES_MAX)
             for number, frame in enumerate(frames, 1):
-                self._limit_header_block(frame)
+                has_headers = len(frame) >= 5 and frame[3] in _HEADER_FRAME_TYPES
+                if has_headers:
+                    self._limit_header_block(frame)
                 for event in self._frames.receive_data(frame):
                     self._handle(event, nursery)
                 self._unanswered += 1
-                if not number % _FRAMES_AT_ONCE:
+                # A stream's handler can refuse its headers before those of many others are decoded.
+                if has_headers or not number % _FRAMES_AT_ONCE:
                     await trio.lowlevel.checkpoint()
             self._has_frames.set()  # replies to PING and SETTINGS, and the connection's window
             since = trio.current_time()
@@ -355,8 +384,6 @@ class Connection:
 
         See RFC 9113, 4.3.
         """
-        if len(frame) < 5 or frame[3] not in _HEADER_FRAME_TYPES:
-            return
         self._header_block_bytes += len(frame)
         if self._header_block_bytes > HEADER_BLOCK_BYTES_MAX:
             raise ValueError(f"a header block has more than {HEADER_BLOCK_BYTES_MAX} bytes")
@@ -366,13 +393,16 @@ class Connection:
     def _handle(self, event: h2.events.Event, nursery: trio.Nursery) -> None:
         if isinstance(event, h2.events.RequestReceived):
             stream = self._streams[event.stream_id] = Stream(self, event.stream_id)
-            stream.headers = _texts(event.headers)
+            stream.headers = self._decode(stream, event.headers)
             nursery.start_soon(self._serve_one, stream, name=f"http2 stream {stream.id}")
             return
         if isinstance(event, h2.events.DataReceived) and event.flow_controlled_length:
             self._withheld += event.flow_controlled_length
             self._return_window()
-        if isinstance(event, h2.events.WindowUpdated | h2.events.RemoteSettingsChanged):
+        if isinstance(event, h2.events.WindowUpdated) and not event.stream_id:
+            self._wake_next_sender()
+            return
+        if isinstance(event, h2.events.RemoteSettingsChanged) and _INITIAL_WINDOW_SIZE in event.changed_settings:
             for waiting in list(self._streams.values()):
                 waiting.wake()
             return
@@ -384,9 +414,9 @@ class Connection:
                 target.append(event.data)
                 self._unread += len(event.data)
             case h2.events.ResponseReceived():
-                target.headers = _texts(event.headers)
-            case h2.events.TrailersReceived():
-                target.trailers = _texts(event.headers)
+                target.headers = self._decode(target, event.headers)
+            case h2.events.TrailersReceived() if self._serve is None:  # No handler reads those of a request.
+                target.trailers = self._decode(target, event.headers)
             case h2.events.StreamEnded():
                 target.ended = True
             case h2.events.StreamReset():
@@ -394,6 +424,16 @@ class Connection:
                 self.forget(target.id)
                 target.scope.cancel()
         target.wake()
+
+    def _decode(self, stream: Stream, headers: Iterable[tuple[str | bytes, str | bytes]]) -> Headers:
+        """Return headers as text, and count their memory. Raises ValueError if the connection holds too much."""
+        texts = tuple((_text(name), _text(value)) for name, value in headers)
+        size = sum(sys.getsizeof(part) for header in texts for part in (header, *header))
+        stream.header_bytes += size
+        self._decoded_header_bytes += size
+        if self._decoded_header_bytes > DECODED_HEADERS_BYTES_MAX:
+            raise ValueError(f"the headers of the open streams take more than {DECODED_HEADERS_BYTES_MAX} bytes")
+        return texts
 
     async def _serve_one(self, stream: Stream) -> None:
         assert self._serve is not None, "clients are sent no requests"
@@ -404,10 +444,6 @@ class Connection:
                 return
             finally:
                 self.forget(stream.id)
-
-
-def _texts(headers: Iterable[tuple[str | bytes, str | bytes]]) -> Headers:
-    return tuple((_text(name), _text(value)) for name, value in headers)
 
 
 def _text(value: str | bytes) -> str:

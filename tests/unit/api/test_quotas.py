@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import socket
+import tracemalloc
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 
@@ -166,6 +167,33 @@ async def test_streams_of_http2_are_charged_to_their_client() -> None:
                 break
         assert listener.waiting.value < 32
         assert await listener.ping(client=2) == b"200"
+
+
+@pytest.mark.parametrize("as_trailers", [False, True])
+async def test_compressed_headers_of_http2_cost_little_memory(as_trailers: bool) -> None:
+    """Each repetition of a header takes one byte on the wire."""
+    request = [(b":method", b"GET"), (b":path", b"/wait"), (b":scheme", b"http"), (b":authority", b"localhost")]
+    repeated = [(b"x-long", b"\xff" * 3000)] * 300
+    client = h2.connection.H2Connection()
+    client.initiate_connection()
+    async with listening(Limits(client_memory_bytes=2 << 20)) as listener:
+        stream = await listener.send(client.data_to_send())
+        while not client.remote_settings.max_header_list_size:
+            client.receive_data(await stream.receive_some())
+        for number in range(1, 80, 2):
+            client.send_headers(number, request if as_trailers else request + repeated)
+            if as_trailers:
+                client.send_headers(number, repeated, end_stream=True)
+        client.ping(b"the last")
+        tracemalloc.start()
+        try:
+            await stream.send_all(client.data_to_send())
+            while (data := await stream.receive_some()) and b"the last" not in data:
+                pass
+            _, peak_bytes = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+    assert peak_bytes < 24 << 20
 
 
 async def test_an_endless_header_block_of_http2_ends_its_connection() -> None:

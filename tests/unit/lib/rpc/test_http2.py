@@ -1,0 +1,51 @@
+"""What a peer's window updates cost."""
+
+from __future__ import annotations
+
+import h2.connection
+import h2.events
+import trio
+import trio.testing
+
+from engine.lib.rpc.http2 import Connection, Stream
+
+STREAMS = 100
+RESPONSE_BYTES = 10_000
+
+
+class StepCounter(trio.abc.Instrument):
+    steps = 0
+
+    def before_task_step(self, task: trio.lowlevel.Task) -> None:
+        self.steps += 1
+
+
+async def respond(stream: Stream) -> None:
+    stream.send_headers([(":status", "200")])
+    await stream.send(bytes(RESPONSE_BYTES), end=True)
+
+
+async def test_a_window_update_wakes_only_the_streams_that_it_has_room_for(nursery: trio.Nursery) -> None:
+    local_end, remote_end = trio.testing.memory_stream_pair()
+    await nursery.start(Connection(remote_end, respond).run)
+    client = h2.connection.H2Connection()
+    client.initiate_connection()
+
+    async def exchange() -> int:
+        """Send the client's frames, and return how many responses have ended."""
+        await local_end.send_all(client.data_to_send())
+        await trio.testing.wait_all_tasks_blocked()
+        events = client.receive_data(await local_end.receive_some())
+        return sum(isinstance(event, h2.events.StreamEnded) for event in events)
+
+    for number in range(1, 2 * STREAMS, 2):
+        client.send_headers(number, [(":method", "GET"), (":path", "/"), (":scheme", "http"), (":authority", "a")])
+    ended = await exchange()
+    counter = StepCounter()
+    trio.lowlevel.add_instrument(counter)
+    client.increment_flow_control_window(1)
+    ended += await exchange()
+    assert counter.steps < STREAMS / 2
+
+    client.increment_flow_control_window(STREAMS * RESPONSE_BYTES)
+    assert ended + await exchange() == STREAMS
