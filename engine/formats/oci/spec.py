@@ -17,6 +17,7 @@ from engine.aggregates.values.container.id_map import IdMap
 from engine.aggregates.values.container.mounts import MountPoint
 from engine.aggregates.values.container.security import (
     apparmor_profile,
+    has_own_range,
     has_writable_cgroups,
     is_privileged_inside,
     is_privileged_on_host,
@@ -34,6 +35,8 @@ from engine.lib.gocompat.strconv import FALSE
 OCI_VERSION = "1.0.2"
 DEFAULT_PATH = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 INIT_PATH = "/sbin/docker-init"
+TERMINALS_MAX = 256
+"""For a container with `userns=auto`. By default, the kernel has 3,072 pseudo-terminals for all containers together."""
 TTY_GROUP = 5
 
 
@@ -272,6 +275,8 @@ def _defaults(inputs: SpecInput) -> list[dict[str, Any]]:
     cgroups = [] if has_writable_cgroups(inputs.host) else ["ro"]
     hardened = ["nosuid", "noexec", "nodev"]
     terminals = [f"gid={TTY_GROUP}"] if inputs.traits.groups > TTY_GROUP else []
+    if has_own_range(inputs.host):
+        terminals.append(f"max={TERMINALS_MAX}")
     defaults: list[dict[str, object]] = [
         {"destination": "/proc", "type": "proc", "source": "proc", "options": hardened},
         {

@@ -117,12 +117,42 @@ def _first_free_id(path: Path) -> int:
     return max((100_000, *(start + size for _, start, size in lines)))
 
 
-def new_network_namespace(id_map: IdMap) -> int:
+def new_network_namespace(id_map: IdMap, *, is_exclusive: bool = False) -> int:
     """Return the fd of a network namespace that is owned by a new user namespace with this map.
 
-    The user namespace exists as long as the network namespace; `kernel.owner_of` finds it. Raises OSError.
+    The user namespace exists as long as the network namespace; `kernel.owner_of` finds it.
+
+    The kernel charges the namespaces, inotify instances and queued signals in a user namespace to the user who has
+    created it, and gives that user all capabilities in it. Source: user_namespaces(7).
+
+    Args:
+        id_map: The mapping of the user namespace.
+        is_exclusive: Nobody else has these ids, so their root creates the namespace. Otherwise the engine's user does.
+
+    Raises:
+        OSError: The kernel has refused, or the host has an account with the id of that root.
     """
-    return _with_sleeper(kernel.CLONE_NEWUSER | kernel.CLONE_NEWNET, id_map, "net")
+    flags = kernel.CLONE_NEWUSER | kernel.CLONE_NEWNET
+    if not is_exclusive:
+        return _with_sleeper(flags, id_map, "net")
+    root_uid, _ = id_map.root
+    _check_no_account(root_uid)
+    own_uid = os.geteuid()
+    # This also makes the process undumpable, so that user cannot trace the child, which shares the engine's memory.
+    kernel.set_effective_uid_of_thread(root_uid)
+    try:
+        return _with_sleeper(flags, id_map, "net")
+    finally:
+        kernel.set_effective_uid_of_thread(own_uid)
+
+
+def _check_no_account(uid: int) -> None:
+    try:
+        account = pwd.getpwuid(uid)
+    except KeyError:
+        return
+    problem = f"the container's root would be the host's user {account.pw_name}"
+    raise OSError(errno.EPERM, f"userns=auto: {problem}: reserve ids in /etc/subuid that do not include {uid}")
 
 
 _ENTER = (

@@ -163,17 +163,19 @@ class Owner(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         id_map: Create a new one with this mapping.
+        is_exclusive: No other container has the ids of that mapping.
         pid: Use the one of this process.
     """
 
     id_map: IdMap | None = None
+    is_exclusive: bool = False
     pid: int = 0
 
     def new_namespace(self) -> int:
         if self.pid:
             return user_namespaces.network_namespace_owned_by(self.pid)
         assert self.id_map is not None, "the engine's own namespaces are created with unshare"
-        return user_namespaces.new_network_namespace(self.id_map)
+        return user_namespaces.new_network_namespace(self.id_map, is_exclusive=self.is_exclusive)
 
 
 ENGINE_OWNER = Owner()

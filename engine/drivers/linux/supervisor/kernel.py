@@ -85,6 +85,7 @@ NUMBERS_BY_MACHINE = {
     "pidfd_open": (434, 434),
     "pivot_root": (155, 41),
     "seccomp": (317, 277),
+    "setresuid": (117, 147),
 }
 NUMBERS = {name: both[MACHINES.index(os.uname().machine)] for name, both in NUMBERS_BY_MACHINE.items()}
 """The numbers of system calls on this machine."""
@@ -276,6 +277,12 @@ def act_as(uid: int, gid: int) -> tuple[int, int]:
     previous_uid = _libc.setfsuid(uid)
     raise_capabilities()
     return previous_uid, previous_gid
+
+
+def set_effective_uid_of_thread(uid: int) -> None:
+    """Change the effective user of the calling thread, and keep all capabilities. `os.seteuid` changes all threads."""
+    _call("setresuid", -1, uid, -1)
+    raise_capabilities()
 
 
 def permitted_capabilities() -> int:

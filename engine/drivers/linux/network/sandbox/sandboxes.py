@@ -108,7 +108,8 @@ class LinuxSandboxes:
         id_map: IdMap | None = None,
         userns_pid: int = 0,
     ) -> int:
-        owner = Owner(id_map=id_map, pid=userns_pid)
+        is_exclusive = id_map not in (None, self._kernel.options.id_map)  # That is the mapping of userns-remap.
+        owner = Owner(id_map=id_map, is_exclusive=is_exclusive, pid=userns_pid)
         if not pooled:
             with_defaults = {**self._kernel.pool_sysctls, **sysctls}
             try:
