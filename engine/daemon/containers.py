@@ -31,6 +31,7 @@ from engine.reactors.container.removal_delay import RemovalDelay
 from engine.reactors.container.remove import RemoveHandler
 from engine.reactors.container.start import StartHandler
 from engine.reactors.container.stop import StopHandler
+from engine.reactors.container.time_limits import TimeLimits
 from engine.reactors.container.unhealthy import UnhealthyReactor
 from engine.reactors.container.update import UpdateHandler
 from engine.reactors.key_erasure import KeyReactor
@@ -108,6 +109,7 @@ class ContainerReactors:
             self.health,
             UnhealthyReactor(store, settings, self.health),
             SizeLimits(store, drivers.rootfs, drivers.folders, drivers.volumes, drivers.kept_files, drivers.meter),
+            TimeLimits(store, settings),
             KeyReactor(store),
             NameServerReactor(store, settings, network, drivers.file_watcher, drivers.resolver),
         )

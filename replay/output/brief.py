@@ -49,6 +49,8 @@ def sentence(recorded: Recorded) -> str:
             return "asked to start"
         case c.ContainerStopRequested(unhealthy_restart=number) if number:
             return "asked to restart, because it is unhealthy"
+        case c.ContainerStopRequested(timed_out=True):
+            return "asked to stop, at its time limit"
         case c.ContainerStopRequested(restart=restart):
             return "asked to restart" if restart else "asked to stop"
         case c.ContainerRestartScheduled(restart_count=0, retry=False):

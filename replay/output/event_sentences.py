@@ -106,6 +106,8 @@ def _own_sentence(event: Event) -> str:
             verb = "restart" if event.restart else "stop"
             wait = f", SIGKILL {clock_time(event.deadline)}" if event.deadline else ", without a deadline"
             why = ", because it is unhealthy" if event.unhealthy_restart else ""
+            if event.timed_out:
+                why = ", at its time limit"
             order = f", after {', '.join(event.after)}" if event.after else ""
             return f"asked to {verb} with {signal_name(event.signal)}{wait}{why}{order}"
         case c.ContainerKillRequested(used_bytes=used_bytes) if used_bytes:

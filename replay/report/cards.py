@@ -121,7 +121,10 @@ def _status(state: ContainerState, *, has_failed: bool) -> tuple[Tone, str]:
         case Status.CREATED:
             return "stopped", "created"
         case Status.EXITED:
-            return "stopped", "stopped" if state.manually_stopped or state.exit_code else "completed"
+            return (
+                "stopped",
+                "stopped" if state.manually_stopped or state.has_timed_out or state.exit_code else "completed",
+            )
         case _:
             return "waiting", state.status.value
 

@@ -168,3 +168,28 @@ async def test_retention_ignores_a_forward_clock_jump_for_a_day(
     assert steady.now_ns() > started_at + 400 * DAY_NS, "it was wrong before, and is right now"
     set_clock(0)
     assert steady.now_ns() == clock.now_ns(), "back is believed at once: then more is kept"
+
+
+@jumps
+def test_a_time_limit_holds_across_a_restart_of_the_engine(
+    tmp_path: Path, set_clock: Callable[[int], None], jump_ns: int
+) -> None:
+    """The container is paused and ignores SIGTERM. Its restart policy does not apply, also under the next engine."""
+
+    async def story(world: World) -> None:
+        await world.create("job", Behaviour(on_term=None), SecurityOpt=["timeout=1m"], RestartPolicy={"Name": "always"})
+        await world.ask("POST", "/containers/job/start", status=204)
+        await trio.sleep(30)
+        await world.ask("POST", "/containers/job/restart?t=0", status=204)  # Each run has the whole time.
+        started_at = trio.current_time()
+        await trio.sleep(20)
+        await restarted(world)
+        await world.ask("POST", "/containers/job/pause", status=204)
+        set_clock(jump_ns)
+        await until(lambda: not world.state("job").alive, 100)
+        assert trio.current_time() - started_at == pytest.approx(60 + 10, abs=1)
+        await restarted(world)
+        await trio.sleep(10)
+        assert (world.state("job").status, world.state("job").run) == (Status.EXITED, 2)
+
+    play(tmp_path, story)

@@ -1,4 +1,4 @@
-"""The rules for the engine's own decisions: starts at boot, waits, restarts when unhealthy, and kills for size.
+"""The rules for the engine's own decisions: starts at boot, waits, restarts when unhealthy, and limits.
 
 Like a report, each command names its run, and has no events if the container has changed since the decision.
 """
@@ -19,7 +19,14 @@ from engine.aggregates.decider import Event
 from engine.aggregates.values.container.health import HealthStatus
 from engine.aggregates.values.container.signals import SIGKILL
 
-AutomaticCommand = c.ScheduleStartAtBoot | c.DeferStart | c.RestartUnhealthy | c.DeferUnhealthyRestart | c.KillOversized
+AutomaticCommand = (
+    c.ScheduleStartAtBoot
+    | c.DeferStart
+    | c.RestartUnhealthy
+    | c.DeferUnhealthyRestart
+    | c.KillOversized
+    | c.StopTimedOut
+)
 
 
 def decide_automatic(state: ContainerState, command: AutomaticCommand) -> tuple[Event, ...]:
@@ -45,6 +52,8 @@ def decide_automatic(state: ContainerState, command: AutomaticCommand) -> tuple[
         case c.DeferUnhealthyRestart():
             postponed = e.ContainerUnhealthyRestartDeferred(dependencies=command.dependencies, due_at=command.due_at)
             return (postponed,) if is_left_unhealthy(state) else ()
+        case c.StopTimedOut():
+            return _stop_timed_out(state, command)
         case c.KillOversized():
             # `by_user` keeps the restart policy from starting a container that would be killed again.
             kill = e.ContainerKillRequested(at=command.at, signal=SIGKILL, ends=True, by_user=True)
@@ -52,6 +61,14 @@ def decide_automatic(state: ContainerState, command: AutomaticCommand) -> tuple[
             return (kill, *thawed(state, command.at)) if state.status in ALIVE and not state.kill_signal else ()
         case _:
             assert_never(command)
+
+
+def _stop_timed_out(state: ContainerState, command: c.StopTimedOut) -> tuple[Event, ...]:
+    ends_in_time = state.kill_signal or (state.stop is not None and 0 < state.stop.deadline <= command.deadline)
+    if state.status not in ALIVE or state.has_timed_out or ends_in_time:
+        return ()
+    stop = e.ContainerStopRequested(at=command.at, signal=command.signal, deadline=command.deadline, timed_out=True)
+    return (stop, *thawed(state, command.at))
 
 
 def is_left_unhealthy(state: ContainerState) -> bool:

@@ -110,6 +110,15 @@ class DeferStart(ContainerCommand, frozen=True, kw_only=True):
     deadline: int
 
 
+class StopTimedOut(ContainerCommand, frozen=True, kw_only=True):
+    """Stop a run that has reached its time limit. The other fields are those of `StopContainer`."""
+
+    run: int
+    at: int
+    signal: int
+    deadline: int
+
+
 class KillOversized(ContainerCommand, frozen=True, kw_only=True):
     """Kill a container whose files, with `used_bytes`, exceed `--storage-opt size`, or that exceeds `cgroups_max`."""
 

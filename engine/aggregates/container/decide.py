@@ -370,6 +370,8 @@ def restarts_at_boot(state: ContainerState) -> bool:
     policy: RestartPolicy = state.host.restart_policy
     if not state.run:  # It may have run in Docker, but its import may be incomplete, and Docker may run it again.
         return False
+    if state.has_timed_out:
+        return False
     if policy.name == "always":
         return state.has_been_started
     if policy.name == "unless-stopped":

@@ -41,6 +41,7 @@ class EarlierRuns(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     manually_stopped: bool = False
     addresses: tuple[tuple[str, str], ...] = ()
     checkpoints: tuple[Checkpoint, ...] = ()
+    has_timed_out: bool = False
     was_interrupted: bool = False
     track_record: TrackRecord = TrackRecord()
 
@@ -166,6 +167,7 @@ class ContainerStopRequested(Event, frozen=True, kw_only=True):
         deadline: When SIGKILL follows, in ns; 0 for never.
         restart: Start the container again after the exit.
         shutdown: Requested by the engine's shutdown, not by a user.
+        timed_out: Requested by the engine, because the run has reached its limit (`--security-opt timeout`).
         after: The names of the dependents that the shutdown has stopped first.
         unhealthy_restart: The number of this restart among consecutive restarts of an unhealthy container, from 1. It
             is 0 for any other stop.
@@ -177,6 +179,7 @@ class ContainerStopRequested(Event, frozen=True, kw_only=True):
     deadline: int = 0
     restart: bool = False
     shutdown: bool = False
+    timed_out: bool = False
     after: tuple[str, ...] = ()
     unhealthy_restart: int = 0
 

@@ -17,6 +17,7 @@ from engine.aggregates.values.container import capabilities, console
 from engine.aggregates.values.container.config import ContainerConfig, HealthConfig, HostConfig, RestartPolicy
 from engine.aggregates.values.container.dependencies import ON_UNHEALTHY_LABEL
 from engine.aggregates.values.container.etc_files import parse_extra_host
+from engine.aggregates.values.container.security import parse_time_limit
 from engine.aggregates.values.container.selinux import SecurityLabels
 from engine.aggregates.values.container.signals import parse_signal
 from engine.aggregates.values.container.sysctls import dotted, sysctl_path
@@ -280,6 +281,8 @@ def _check_security(host: HostConfig) -> None:
                 continue
             case "egress" if separator:  # egress_rules.py checks it.
                 continue
+            case "timeout":
+                parse_time_limit(value)
             case "systempaths" if value == "unconfined":
                 continue
             case "label" if value:

@@ -157,6 +157,8 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
 
     stop: StopIntent | None = None
     manually_stopped: bool = False
+    has_timed_out: bool = False
+    """The latest run has reached its time limit. Only a client starts the container again."""
     kill_signal: int = 0
     """SIGKILL while a kill is in progress: repeated until the process has ended."""
     unkillable: str = ""
@@ -434,6 +436,7 @@ def _with_earlier_runs(state: ContainerState, earlier: e.EarlierRuns) -> Contain
         error=earlier.error,
         restart_count=earlier.restart_count,
         manually_stopped=earlier.manually_stopped,
+        has_timed_out=earlier.has_timed_out,
         last_addresses=earlier.addresses,
         checkpoints=earlier.checkpoints,
         was_interrupted=was_interrupted,
@@ -467,14 +470,17 @@ def _stop_requested(state: ContainerState, event: e.ContainerStopRequested) -> C
         state,
         stop=intent,
         track_record=state.track_record if state.alive else state.track_record.relieved(event.at),
-        manually_stopped=state.manually_stopped if event.shutdown else not event.restart,
+        manually_stopped=state.manually_stopped if event.shutdown or event.timed_out else not event.restart,
+        has_timed_out=state.has_timed_out or event.timed_out,
         unhealthy_restarts=event.unhealthy_restart or state.unhealthy_restarts,
     )
 
 
 def _kill_requested(state: ContainerState, event: e.ContainerKillRequested) -> ContainerState:
     ends_restarts = event.by_user and not state.alive
-    is_stopped_by_engine = state.stop is not None and (state.stop.shutdown or state.stop.unhealthy)
+    is_stopped_by_engine = state.stop is not None and (
+        state.stop.shutdown or state.stop.unhealthy or state.has_timed_out
+    )
     return replace(
         state,
         track_record=state.track_record.relieved(event.at) if ends_restarts else state.track_record,
@@ -521,6 +527,7 @@ def _start_requested(state: ContainerState, event: e.ContainerStartRequested, *,
         restart_due_at=0,
         stop=None,
         manually_stopped=False,
+        has_timed_out=False,
         networks=networks,
         restored_from=event.checkpoint,
         egress=(),
@@ -585,6 +592,8 @@ def _exited(state: ContainerState, event: e.ContainerExited) -> ContainerState:
 
 def _record_after_exit(state: ContainerState, event: e.ContainerExited, *, was_interrupted: bool) -> TrackRecord:
     record = replace(state.track_record, first_finished_at=state.track_record.first_finished_at or event.at)
+    if state.has_timed_out:
+        return record.troubled("has reached its time limit", event.at)
     if event.lost or state.shut_down:
         return replace(record.relieved(event.at), first_started_at=0)
     if state.stop is not None and state.stop.unhealthy and not state.manually_stopped:

@@ -90,6 +90,7 @@ def _creation(state: ContainerState, removed_at: int) -> ContainerCreated:
         error=state.error,
         restart_count=state.restart_count,
         manually_stopped=state.manually_stopped or state.alive,
+        has_timed_out=state.has_timed_out,
         addresses=state.addresses if state.alive else state.last_addresses,
         checkpoints=state.checkpoints,
         was_interrupted=state.was_interrupted or not is_stopped(state),

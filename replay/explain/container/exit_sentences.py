@@ -12,6 +12,7 @@ from engine.aggregates.container import events as c
 from engine.aggregates.decider import Event, Recorded
 from engine.aggregates.system.daemon import TEARDOWN_ACTOR
 from engine.aggregates.values.container.health import EXACT_STREAK_MAX
+from engine.aggregates.values.container.security import time_limit_ns
 from engine.lib.clock import SECOND_NS
 from replay.explain.container.host_events import HostEvents
 from replay.explain.container.runs import Run, deciding_health_check, end_request, unhealthy_restart
@@ -134,6 +135,10 @@ def _requested_ending(
             text += _timeout_sentence(run, stop, exited)
             mentions = (c.ContainerHealthReported,)
             return Ending(text=text, at=exited.at, failure=True, mentions=mentions)
+        case c.ContainerStopRequested(timed_out=True) as stop:
+            limit = duration(time_limit_ns(run.state.host))
+            text = f"The engine stopped {name} {when} because it had reached its time limit of {limit}."
+            return Ending(text=text + _timeout_sentence(run, stop, exited), at=exited.at, failure=True)
         case c.ContainerStopRequested() as stop:
             text = f"{who} {'restarted' if stop.restart else 'stopped'} {name} {when}."
             text += _timeout_sentence(run, stop, exited) or _exit_code_sentence(exited, stop.signal)

@@ -172,6 +172,8 @@ def end_request(run: Run) -> Recorded | None:
     request = None
     for recorded in run.before_end:
         match recorded.event:
+            case c.ContainerStopRequested(timed_out=True):
+                return recorded  # A later request only hastens the end.
             case c.ContainerStopRequested():
                 request = recorded
             case c.ContainerRemoveRequested(auto=False):

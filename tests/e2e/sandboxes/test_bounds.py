@@ -54,3 +54,16 @@ def test_no_account_of_the_host_becomes_the_owner_of_a_sandbox() -> None:
 def test_a_sandbox_has_a_limited_number_of_terminals(engine: Engine) -> None:
     script = f'for n in $(seq 20 {TERMINALS_MAX + 30}); do eval "command exec $n<>/dev/ptmx"; done; ls /dev/pts'
     assert len(engine.out("run", "--rm", *SANDBOX, "busybox", "sh", "-c", script).split()) == TERMINALS_MAX + 1
+
+
+def test_a_job_is_stopped_and_removed_at_its_time_limit(engine: Engine) -> None:
+    options = ("--rm", "--name=endless", "--stop-timeout=1", "--security-opt=timeout=1s", *SANDBOX)
+    assert engine.cli("run", *options, "busybox", "sleep", "1000", check=False).returncode == 137
+    engine.wait_for(lambda: engine.json("/containers/json?all=1") == [])
+    assert "because it had reached its time limit of 1" in " ".join(engine.replay("why", "endless").stdout.split())
+
+
+@pytest.mark.parametrize("value", ["0", "-1h", "60", "soon"])
+def test_an_invalid_time_limit_is_refused(engine: Engine, value: str) -> None:
+    refused = engine.cli("create", f"--security-opt=timeout={value}", "busybox", check=False)
+    assert "is not a positive duration, such as 90s" in refused.stderr

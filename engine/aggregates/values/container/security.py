@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from engine.aggregates.values.container.config import HostConfig
+from engine.lib.errors import Reason, Rejected
+from engine.lib.gocompat.duration import parse_duration_with_days
 from engine.lib.gocompat.strconv import TRUE
 
 APPARMOR_DEFAULT = "docker-default"
@@ -44,6 +48,20 @@ def is_privileged_inside(host: HostConfig) -> bool:
 def is_privileged_on_host(host: HostConfig) -> bool:
     """Whether the container is privileged as in Docker, with all devices and no seccomp profile."""
     return host.privileged and not has_own_range(host)
+
+
+def time_limit_ns(host: HostConfig) -> int:
+    """Return how long a run may last (`timeout=1h`); 0 without a limit. Of several limits, the shortest applies."""
+    return min(map(parse_time_limit, security_options(host, "timeout")), default=0)
+
+
+def parse_time_limit(text: str) -> int:
+    """Convert a value of the option `timeout` to nanoseconds. Raises Rejected(INVALID)."""
+    with suppress(ValueError):
+        if 0 < (limit_ns := parse_duration_with_days(text)) < 1 << 63:
+            return limit_ns
+    message = f'invalid --security-opt timeout: "{text}" is not a positive duration, such as 90s, 1h30m or 2d'
+    raise Rejected(Reason.INVALID, message)
 
 
 def security_options(host: HostConfig, name: str) -> list[str]:
