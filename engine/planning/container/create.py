@@ -42,6 +42,7 @@ from engine.aggregates.values.volume.drivers import DOCKERS, LOCAL, VolumeDriver
 from engine.aggregates.volume import CreateVolume
 from engine.config.daemon import DaemonConfig
 from engine.lib.errors import Reason, Rejected
+from engine.planning.container.hooks import with_confinement_of_service
 from engine.planning.container.imported import ContainerOrigin
 from engine.planning.container.labels import label_warnings
 from engine.planning.container.port_holds import check_hold_label
@@ -171,9 +172,10 @@ class ContainerPlanner:
     def checked(self, request: Request, config: ContainerConfig) -> tuple[HostConfig, tuple[str, ...]]:
         """Return the host configuration with defaults, and warnings: all checks that need no image. Raises Rejected."""
         check_namespaces(request.config if request.origin is None else ContainerConfig(), request.host)
-        host = self._with_defaults(request.host)
-        if request.origin is not None:  # A default such as max-size would delete its earlier output.
-            host = replace(host, log_config=request.host.log_config)
+        if request.origin is None:
+            host = self._with_defaults(with_confinement_of_service(request.host, request.config, self._find_container))
+        else:  # A default such as max-size would delete its earlier output.
+            host = replace(self._with_defaults(request.host), log_config=request.host.log_config)
         host, warnings = check(config, host, self._facts)
         check_egress(host, self._host_of, obstacle=self._facts.egress_obstacle, remapped=self._facts.remapped)
         return host, (*warnings, *check_hold_label(config.labels, self._daemon))
