@@ -45,12 +45,15 @@ class CountingGuard:
         target = f"{self._printable(name, literal)}:{port}"
         if self._policy.records:
             self._count(target)
+        is_named = literal is None and self._policy.allows_name(name, port)
         if literal is not None:
             addresses: tuple[Address, ...] = (literal,)
-        elif not self._policy.allows_name(name, port):
+        elif not is_named and not (self._policy.allows_public and is_host_name(name)):
             raise self._refusal(target)
-        elif is_proxied:
+        elif is_proxied and is_named:
             return ()
+        elif is_proxied:
+            raise self._refusal(target, ": a proxy would choose its address, so the name needs an entry of its own")
         else:
             addresses = await self._egress.resolve(host)
         if not addresses:
@@ -58,14 +61,17 @@ class CountingGuard:
         allowed = [
             str(address)
             for address in map(_unmapped, addresses)
-            if self._policy.allows_address(
-                address, port, is_remote=await self._egress.is_remote(address), is_named=literal is None
-            )
+            if await self._allows(address, port, is_named=is_named)
         ]
         if not allowed:
             reason = f": it resolves to {addresses[0]}, which needs an entry of its own"
             raise self._refusal(target, reason if literal is None else "")
         return () if is_proxied else tuple(allowed)
+
+    async def _allows(self, address: Address, port: int, *, is_named: bool) -> bool:
+        is_remote = await self._egress.is_remote(address)
+        is_public = self._policy.allows_public and await self._egress.is_public(address)
+        return self._policy.allows_address(address, port, is_remote=is_remote, is_named=is_named, is_public=is_public)
 
     def _printable(self, name: str, literal: Address | None) -> str:
         if literal is not None:

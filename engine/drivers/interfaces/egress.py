@@ -68,3 +68,7 @@ class EgressFilter(Protocol):
     async def is_remote(self, address: Address) -> bool:
         """Whether the host routes an address to one other machine. Its own, broadcast and multicast are not remote."""
         ...
+
+    async def is_public(self, address: Address) -> bool:
+        """Whether an address is globally reachable, and in none of the networks to which the host is attached."""
+        ...

@@ -38,6 +38,8 @@ from tests.support.network.internet import (
     METADATA,
     METADATA6,
     NAME_SERVER,
+    PUBLIC,
+    PUBLIC6,
     Internet,
     engine_with_internet,
     socket_of,
@@ -47,6 +49,7 @@ from tests.support.processes import resolvers
 
 pytestmark = pytest.mark.root
 LIST = "example.com:80,*.example.net:443"
+with_and_without_public = pytest.mark.parametrize("entries", [LIST, f"public,{LIST}"], ids=["names", "public"])
 SERVE = "mkdir /www; echo page > /www/index.html; exec httpd -f -p [::]:80 -h /www"
 HOSTS = f"127.0.0.1 localhost\n{GOOD} example.com\n{HOST_ADDRESS} host.example.net\n{METADATA} metadata.example.net\n"
 SOURCE_PORTS = itertools.count(1024)
@@ -230,6 +233,68 @@ def test_the_host_and_the_metadata_service_need_an_entry_of_their_own(engine: En
     assert box.reaches(EVIL, 80)
 
 
+@contextlib.contextmanager
+def configured(engine: Engine, namespace: str, *additions: str) -> Iterator[None]:
+    """Run commands such as `address add ...` in a namespace, and take them back after the block."""
+    with contextlib.ExitStack() as stack:
+        for addition in additions:
+            kind, _, *arguments = addition.split()
+            engine.in_namespace("ip", "-n", namespace, kind, "add", *arguments)
+            stack.callback(engine.in_namespace, "ip", "-n", namespace, kind, "delete", *arguments)
+        yield
+
+
+def test_public_allows_every_name_but_only_addresses_of_the_internet(engine: Engine, internet: Internet) -> None:
+    """Private addresses behind a name, and mapped or translated into IPv6. Further entries add to it."""
+    engine.cli("network", "create", "--ipv6", "dual")
+    free = Box(engine, "free", "", "dual")
+    box = Box(engine, "box", "public,example.com:80", "dual")
+    assert box.resolve("rebinding.example.org")[:3] == [PUBLIC, EVIL, PUBLIC6]
+    assert box.resolve("metadata.example.net")
+    assert box.resolve("example.com")
+    private = ["10.9.9.9", "100.64.0.9", "168.63.129.16"]
+    remote = [*private, *(f"64:ff9b::{address}" for address in private), "fd09::9", "2002:a09:909::1", "64:ff9b:1::9"]
+    allowed = [PUBLIC, PUBLIC6, f"64:ff9b::{PUBLIC}", GOOD]
+    targets = [*allowed, *remote, EVIL, f"::ffff:{EVIL}", METADATA, METADATA6, HOST_ADDRESS, box.gateway, box.gateway6]
+    with configured(engine, internet.namespace, *(f"address add {each} dev lo" for each in (*remote, allowed[2]))):
+        assert [address for address in targets if free.reaches(address, 80)] == targets
+        assert [address for address in targets if box.reaches(address, 80)] == allowed
+    assert not box.reaches(GOOD, 443)
+
+
+@pytest.mark.parametrize(
+    ("attachment", "neighbour"),
+    [
+        ("address add 11.0.0.1/24 dev cable0", PUBLIC),
+        ("route add 11.0.0.0/16 dev cable0", PUBLIC),
+        ("address add 2a00:11::1/64 dev cable0 nodad noprefixroute", PUBLIC6),
+        ("address add 2a00:11::1/128 dev cable0 nodad", PUBLIC6),
+    ],
+)
+def test_public_follows_the_hosts_networks_with_global_addresses(
+    engine: Engine, attachment: str, neighbour: str
+) -> None:
+    engine.cli("network", "create", "--ipv6", "dual")
+    box = Box(engine, "box", "public", "dual")
+    assert box.reaches(neighbour, 80)
+    with configured(engine, engine.name, attachment):
+        engine.wait_for(lambda: not box.reaches(neighbour, 80))
+    engine.wait_for(lambda: box.reaches(neighbour, 80))
+
+
+def test_public_can_be_set_later_and_holds_without_an_engine(engine: Engine) -> None:
+    box = Box(engine, "box", "none")
+    assert not box.reaches(PUBLIC, 80)
+    set_list(engine, "box", "public")
+    engine.kill()
+    assert box.resolve("example.org")
+    assert (box.reaches(PUBLIC, 80), box.reaches(EVIL, 80)) == (True, False)
+    engine.start()
+    engine.in_namespace("nft", "flush", "ruleset")
+    engine.wait_for(lambda: engine.cli("exec", "box", "timeout", "1", "nc", PUBLIC, "80", check=False).returncode == 0)
+    assert not box.reaches(EVIL, 80)
+
+
 def test_dns_cannot_be_used_to_exfiltrate_data(engine: Engine, internet: Internet) -> None:
     """No other name server, and no data in names, in their case, or in the rest of an allowed query."""
     box = Box(engine, "box", LIST)
@@ -291,10 +356,11 @@ def attack(box: Box, peer: Box, internet: Internet) -> dict[str, bool]:
     return {name: f"<{name}>".encode() in frames for name in (*attacks, "vlan", "fragments", "fragments6")}
 
 
-def test_a_list_opens_no_way_out_of_an_internal_network(engine: Engine, internet: Internet) -> None:
+@with_and_without_public
+def test_a_list_opens_no_way_out_of_an_internal_network(engine: Engine, internet: Internet, entries: str) -> None:
     engine.cli("network", "create", "--internal", "closed")
     engine.cli("network", "create", "open")
-    box = Box(engine, "box", LIST, "closed")
+    box = Box(engine, "box", entries, "closed")
     assert box.resolve("box") == [box.address]
     assert box.resolve("secret.example.net") == []
     assert internet.queries == []
@@ -302,11 +368,12 @@ def test_a_list_opens_no_way_out_of_an_internal_network(engine: Engine, internet
     assert box.resolve("www.example.net") == [CDN]
 
 
-def test_forged_packets_are_dropped(engine: Engine, internet: Internet) -> None:
+@with_and_without_public
+def test_forged_packets_are_dropped(engine: Engine, internet: Internet, entries: str) -> None:
     """Forged IP and MAC addresses, a neighbour as a router, fragments, VLAN tags, IPv6."""
     engine.cli("network", "create", "--ipv6", "dual")
     peer = Box(engine, "peer", "", "dual", "--sysctl", "net.ipv4.ip_forward=1")
-    box, free = Box(engine, "box", LIST, "dual"), Box(engine, "free", "", "dual")
+    box, free = Box(engine, "box", entries, "dual"), Box(engine, "free", "", "dual")
     for container in (peer, box, free):  # Neighbour discovery would delay the first packets.
         assert container.reaches(peer.address6, 80)
         for address in (EVIL, EVIL6):
@@ -320,9 +387,10 @@ def test_forged_packets_are_dropped(engine: Engine, internet: Internet) -> None:
     assert [name for name, leaks in attack(free, peer, internet).items() if not leaks] == []
 
 
-def test_a_forged_mac_address_is_not_learned(engine: Engine) -> None:
+@with_and_without_public
+def test_a_forged_mac_address_is_not_learned(engine: Engine, entries: str) -> None:
     """A bridge learns from frames for link-local addresses before any of its rules sees them."""
-    peer, box = Box(engine, "peer", ""), Box(engine, "box", LIST)
+    peer, box = Box(engine, "peer", ""), Box(engine, "box", entries)
     assert box.reaches(peer.address, 80)
 
     def port_of_peer() -> list[str]:
@@ -335,7 +403,10 @@ def test_a_forged_mac_address_is_not_learned(engine: Engine) -> None:
         assert port_of_peer() == before != []
 
 
-def test_the_connections_of_an_earlier_container_are_not_inherited(engine: Engine, internet: Internet) -> None:
+@with_and_without_public
+def test_the_connections_of_an_earlier_container_are_not_inherited(
+    engine: Engine, internet: Internet, entries: str
+) -> None:
     """The kernel tracks them for days, by an address that the next container gets."""
     engine.cli("network", "create", "--subnet", "10.9.0.0/24", "fixed")
     earlier = Box(engine, "earlier", f"{EVIL}:80", "fixed", "--ip", "10.9.0.9", "-p", "8092:81")
@@ -347,7 +418,7 @@ def test_the_connections_of_an_earlier_container_are_not_inherited(engine: Engin
         server.listen()
         visitor.connect((HOST_ADDRESS, 8092))
         engine.cli("network", "disconnect", "fixed", "earlier")
-        box = Box(engine, "box", "none", "fixed", "--ip", earlier.address)
+        box = Box(engine, "box", entries, "fixed", "--ip", earlier.address)
         box.gateway_mac()
         with internet.tap() as frames:
             box.send_segment(client.getsockname()[1], (EVIL, 80), next_numbers(client), b"<outgoing>")
@@ -355,9 +426,10 @@ def test_the_connections_of_an_earlier_container_are_not_inherited(engine: Engin
     assert [name for name in (b"<outgoing>", b"<incoming>") if name in frames] == []
 
 
-def test_icmp_errors_pass_only_for_its_own_flows(engine: Engine, internet: Internet) -> None:
+@with_and_without_public
+def test_icmp_errors_pass_only_for_its_own_flows(engine: Engine, internet: Internet, entries: str) -> None:
     """An error can quote any flow of the host, and carry data after the quote."""
-    box = Box(engine, "box", f"{GOOD}:9")
+    box = Box(engine, "box", f"{entries},{GOOD}:9")
     box.gateway_mac()
     with standing_in(engine.name):
         of_host = socket.socket(type=socket.SOCK_DGRAM)
@@ -403,9 +475,10 @@ def test_a_container_answers_the_host_on_a_flow_that_is_older_than_the_container
         assert echo(box) == b"hello"
 
 
-def test_net_admin_in_a_user_namespace_does_not_bypass_the_list(internet: Internet) -> None:
+@with_and_without_public
+def test_net_admin_in_a_user_namespace_does_not_bypass_the_list(internet: Internet, entries: str) -> None:
     """It can change its own addresses and rules, but cannot get an interface on one of the host's."""
-    box = Box(internet.engine, "box", LIST, "bridge", "--cap-add", "NET_ADMIN", "--security-opt", "userns=auto")
+    box = Box(internet.engine, "box", entries, "bridge", "--cap-add", "NET_ADMIN", "--security-opt", "userns=auto")
     assert (box.resolve("example.com"), box.reaches(GOOD, 80)) == ([GOOD, GOOD6], True)
     with internet.tap() as frames:
         for command in (
@@ -432,11 +505,12 @@ def test_net_admin_in_a_user_namespace_does_not_bypass_the_list(internet: Intern
 
 
 @pytest.mark.current_cli
-def test_the_list_is_enforced_at_every_moment(engine: Engine, internet: Internet) -> None:
+@with_and_without_public
+def test_the_list_is_enforced_at_every_moment(engine: Engine, internet: Internet, entries: str) -> None:
     """Neither at the start, nor while `network connect` adds an interface."""
     engine.cli("network", "create", "second")
     first_act = ("busybox", "nslookup", "-timeout=1", "-retry=1", "stolen.example.org", NAME_SERVER)
-    box = Box(engine, "box", LIST)
+    box = Box(engine, "box", entries)
     done = threading.Event()
     broadcast = frame(b"\xff" * 6, box.mac, "0.0.0.0", "255.255.255.255", b"stolen")
 
@@ -450,7 +524,7 @@ def test_the_list_is_enforced_at_every_moment(engine: Engine, internet: Internet
         host_service = socket.socket(type=socket.SOCK_DGRAM)
     with host_service, internet.tap() as frames:
         host_service.bind(("", 9))
-        engine.cli("run", "--rm", "--security-opt", f"egress={LIST}", *first_act, check=False)
+        engine.cli("run", "--rm", "--security-opt", f"egress={entries}", *first_act, check=False)
         flooder = threading.Thread(target=flood)
         flooder.start()
         try:

@@ -266,6 +266,9 @@ class SimulatedEgressFilter:
     async def is_remote(self, address: Address) -> bool:
         return not address.is_loopback
 
+    async def is_public(self, address: Address) -> bool:
+        return address.is_global
+
 
 class SimulatedResolver:
     """The data that is served belongs to the engine, and disappears with it."""

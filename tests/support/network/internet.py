@@ -20,6 +20,8 @@ NAME_SERVER = OUTSIDE_ADDRESS
 HOST_ADDRESS6 = "2001:db8:77::1"
 GOOD, EVIL, CDN, METADATA = "203.0.113.10", "203.0.113.66", "203.0.113.20", "169.254.169.254"
 GOOD6, EVIL6, METADATA6 = "2001:db8:1::10", "2001:db8:1::66", "fd00:ec2::254"
+PUBLIC, PUBLIC6 = "11.0.0.10", "2a00:11::10"
+"""The only global addresses. No packet for them leaves the namespaces of the test."""
 TCP_PORTS = (80, 443, 8080)
 """Every address of the internet and of the engine's host answers there."""
 _ZONE = dnslib.RR.fromZone(f"""
@@ -31,6 +33,10 @@ www.example.net. 60 CNAME edge.cdn.test.
 edge.cdn.test. 60 A {CDN}
 host.example.net. 60 A {HOST_ADDRESS}
 host.example.net. 60 AAAA {HOST_ADDRESS6}
+rebinding.example.org. 60 A {PUBLIC}
+rebinding.example.org. 60 A {EVIL}
+rebinding.example.org. 60 AAAA {PUBLIC6}
+rebinding.example.org. 60 AAAA ::ffff:cb00:7142
 gateway.example.net. 60 A 172.17.0.1
 metadata.example.net. 60 A {METADATA}
 metadata.example.net. 60 AAAA {METADATA6}
@@ -140,6 +146,7 @@ def internet_around(engine: Engine) -> Iterator[Internet]:
             outside.name: [
                 "address add 2001:db8:77::2/64 dev cable1 nodad",
                 *(f"address add {address} dev lo" for address in (GOOD, EVIL, CDN, METADATA, GOOD6, EVIL6, METADATA6)),
+                *(f"address add {address} dev lo" for address in (PUBLIC, PUBLIC6)),
             ],
         }
         for namespace, lines in commands.items():

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from engine.aggregates.values.network.egress import Address, parse_policy, summary
+from engine.aggregates.values.network.public_addresses import is_public, verdicts
 from engine.builder.sources.egress import CountingGuard
 from engine.drivers.interfaces.registry import WebRequest
 from engine.lib.errors import DriverError
@@ -17,6 +18,7 @@ HOST = "10.0.0.1"
 ZONE = {
     "example.com": ("192.0.2.1",),
     "mixed.example.net": ("127.0.0.1", "::ffff:169.254.169.254", HOST, "192.0.2.2"),
+    "rebinding.example.net": ("10.0.0.2", "::ffff:10.0.0.2", "64:ff9b::a00:2", "2002:a00:2::1", "11.0.0.1"),
     "loopback.example.net": ("127.0.0.1",),
 }
 
@@ -31,6 +33,9 @@ class Network:
 
     async def is_remote(self, address: Address) -> bool:
         return not address.is_loopback and str(address) != HOST
+
+    async def is_public(self, address: Address) -> bool:
+        return is_public(address, verdicts(()))
 
 
 def guard_of(entries: str, network: Any = None) -> CountingGuard:
@@ -105,3 +110,12 @@ async def test_a_redirect_to_a_malformed_name_fails_the_download() -> None:
             with pytest.raises(DriverError, match="unable to parse server address"):
                 async with client.download(f"http://{server.address}/", {}):
                     pass
+
+
+async def test_public_admits_only_addresses_that_the_engine_has_checked() -> None:
+    guard = guard_of("public")
+    assert await guard.admit("rebinding.example.net", 80, is_proxied=False) == ("11.0.0.1",)
+    with pytest.raises(DriverError, match="a proxy would choose its address"):
+        await guard.admit("rebinding.example.net", 80, is_proxied=True)
+    with pytest.raises(DriverError, match="does not allow"):
+        await guard.admit("::ffff:10.0.0.2", 80, is_proxied=False)

@@ -17,7 +17,7 @@ from engine.lib.concurrency.caches import cached
 from engine.lib.errors import Reason, Rejected
 from engine.lib.gocompat import regexp
 
-RECORD, NONE = "record", "none"
+RECORD, NONE, PUBLIC = "record", "none", "public"
 ENTRIES_MAX = 128
 TARGETS_MAX = 100
 """The most targets that a run records for each action."""
@@ -29,6 +29,7 @@ METADATA_SERVICES = {
     "ip": ("169.254.0.0/16", "100.100.100.200", "168.63.129.16"),
     "ip6": ("fe80::/10", "fd00:ec2::/32", "fd20:ce::254"),
 }
+METADATA_SUBNETS = tuple(ipaddress.ip_network(service) for family in METADATA_SERVICES.values() for service in family)
 _SUMMARY_MAX = 5
 _PORT_MAX = 65535
 _NAME_LENGTH_MAX = 253
@@ -63,12 +64,14 @@ class EgressPolicy(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         records: The container may connect to any destination, and its connections are recorded.
+        allows_public: The container may also look up any name, and connect to any address of the internet.
         is_revised: The policy has replaced another one, so an open connection may now be forbidden.
     """
 
     allowed: tuple[Destination, ...] = ()
     records: bool = False
     is_revised: bool = False
+    allows_public: bool = False
 
     @property
     def ports_of_names(self) -> list[tuple[int, int]]:
@@ -84,7 +87,7 @@ class EgressPolicy(msgspec.Struct, frozen=True, kw_only=True):
         """Whether an entry allows this name and port. The name is in lower case and has no final dot."""
         return self.records or (is_host_name(name) and any(entry.matches(name) for entry in self._entries_for(port)))
 
-    def allows_address(self, address: Address, port: int, *, is_remote: bool, is_named: bool) -> bool:
+    def allows_address(self, address: Address, port: int, *, is_remote: bool, is_named: bool, is_public: bool) -> bool:
         """Whether a connection is allowed, by the same rules as in a container's firewall.
 
         Args:
@@ -92,14 +95,14 @@ class EgressPolicy(msgspec.Struct, frozen=True, kw_only=True):
             port: The destination port.
             is_remote: Whether the address is that of one other machine.
             is_named: Whether an allowed name has resolved to it.
+            is_public: Whether it belongs to the internet, as seen from this host (public_addresses.py).
         """
         ranges = [ipaddress.ip_network(entry.host) for entry in self._entries_for(port) if not entry.is_name]
         if self.records or ipaddress.ip_network(address) in ranges:
             return True
-        services = (ipaddress.ip_network(service) for family in METADATA_SERVICES.values() for service in family)
-        if not is_remote or any(address in service for service in services):
+        if not is_remote or any(address in service for service in METADATA_SUBNETS):
             return False
-        return is_named or any(address in subnet for subnet in ranges)
+        return is_named or (is_public and self.allows_public) or any(address in subnet for subnet in ranges)
 
     def _entries_for(self, port: int) -> list[Destination]:
         return [entry for entry in self.allowed if entry.ports[0] <= port <= entry.ports[1]]
@@ -168,7 +171,8 @@ def parse_policy(lists: tuple[str, ...]) -> EgressPolicy:
         raise ValueError(f"{RECORD} and {NONE} cannot be combined with other entries")
     if len(entries) > ENTRIES_MAX:
         raise ValueError(f"a list can have at most {ENTRIES_MAX} entries")
-    return EgressPolicy(allowed=tuple(map(_parse_destination, entries)))
+    allowed = tuple(_parse_destination(entry) for entry in entries if entry != PUBLIC)
+    return EgressPolicy(allowed=allowed, allows_public=PUBLIC in entries)
 
 
 def is_host_name(name: str) -> bool:

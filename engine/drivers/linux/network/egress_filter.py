@@ -17,13 +17,16 @@ import trio
 
 from engine.aggregates.values.drift import Deviation, Difference
 from engine.aggregates.values.ids import ContainerID, short
-from engine.aggregates.values.network.egress import Action, Address, Attempt, EgressPolicy
+from engine.aggregates.values.network import public_addresses
+from engine.aggregates.values.network.egress import METADATA_SUBNETS, Action, Address, Attempt, EgressPolicy
 from engine.drivers.interfaces.drift import Ledger
 from engine.drivers.interfaces.network import Join
-from engine.drivers.linux.network.egress import journal, rules
+from engine.drivers.linux.network.egress import attached, journal, rules
 from engine.drivers.linux.network.kernel import Kernel
+from engine.drivers.linux.network.monitor import BATCH_S
 from engine.drivers.linux.network.netlink import conntrack, links, transport
 from engine.drivers.linux.network.sandbox.joining import veth_name
+from engine.lib.concurrency.bulkhead import run_forever
 from engine.lib.errors import DriverError
 
 EGRESS_RULES = "egress rules"
@@ -38,18 +41,21 @@ class LinuxEgressFilter:
         self._tables = kernel.egress
         self._folder = exec_root / "egress"
         self._policies: dict[ContainerID, EgressPolicy] = {}
+        self._follows_host = False
 
     async def restrict(self, container_id: ContainerID, policy: EgressPolicy, joins: Sequence[Join]) -> None:
         key = short(container_id)
         self._policies[container_id] = policy
         try:
             await self._kernel.links.call(partial(self._restrict, key, policy, joins))
+            await self._prepare_public(policy)
         except (DriverError, OSError) as error:
             raise DriverError("join", f"the egress list cannot be enforced: {error}") from error
 
     async def revise(self, container_id: ContainerID, policy: EgressPolicy) -> None:
         if container_id in self._policies:
             self._policies[container_id] = policy
+            await self._prepare_public(policy)
             await self._kernel.links.call(partial(self._revise, short(container_id), policy))
 
     async def leave(self, container_id: ContainerID, joins: Sequence[Join]) -> None:
@@ -80,6 +86,9 @@ class LinuxEgressFilter:
                 return links.is_unicast(route, str(address))
 
         return not (address.is_unspecified or address.is_loopback) and await self._kernel.links.call(ask)
+
+    async def is_public(self, address: Address) -> bool:
+        return public_addresses.is_public(address, await self._kernel.links.call(self._public_verdicts))
 
     def policy_of(self, container_id: ContainerID) -> EgressPolicy | None:
         return self._policies.get(container_id)
@@ -125,6 +134,32 @@ class LinuxEgressFilter:
             self._tables.rewrite()
         elif difference.subject not in self._tables.containers:
             self._release(difference.subject)
+
+    async def _prepare_public(self, policy: EgressPolicy) -> None:
+        """Bring the chain `public` up to date if the policy uses it, and keep it so."""
+        if not policy.allows_public:
+            return
+        if not self._follows_host and self._kernel.nursery is not None:
+            self._follows_host = True
+            run_forever(self._kernel.nursery, "attached networks", self._follow_host)
+        await self._kernel.links.call(self._write_public)
+
+    async def _follow_host(self) -> None:
+        with await self._kernel.links.call(attached.subscribe) as notifications:
+            while True:
+                if any(policy.allows_public for policy in self._policies.values()):
+                    await self._kernel.links.call(self._write_public)
+                await trio.sleep(BATCH_S)
+                await attached.wait_for_change(notifications)
+
+    def _write_public(self) -> None:
+        self._tables.set_public(self._public_verdicts())
+
+    def _public_verdicts(self) -> list[public_addresses.Verdict]:
+        try:
+            return public_addresses.verdicts((*METADATA_SUBNETS, *attached.subnets(self._kernel.route)))
+        except OSError as error:
+            raise DriverError("egress", f"cannot read the host's networks: {error.strerror}") from error
 
     def _restrict(self, key: str, policy: EgressPolicy, joins: Sequence[Join]) -> None:
         try:

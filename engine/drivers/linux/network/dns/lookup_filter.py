@@ -59,7 +59,7 @@ class LookupFilter:
         """Return the reply to a valid query. The addresses in it can be reached when this returns."""
         question = read_question(packet)
         name = _name_of(question)
-        is_listed = any(entry.matches(name) for entry in self.policy.allowed)
+        is_listed = self.policy.allows_public or any(entry.matches(name) for entry in self.policy.allowed)
         if not self.policy.records and (not is_listed or "?" in name or not question.packet.endswith(_INTERNET)):
             is_long = len(name) > REFUSED_NAME_LENGTH_MAX
             self._journal.note_refusal(f"*{name[-REFUSED_NAME_LENGTH_MAX:]}" if is_long else name or ".")

@@ -17,6 +17,8 @@ The objects of a container are named `<kind>_<key>`, some with a further suffix.
     granted   the sets of addresses that allowed names have resolved to, one for each family and port range
     tried     the sets of counted destinations, one for each family
     total     the counter of all counted packets
+
+All containers share the chain `public`, which accepts the addresses of the internet. It is empty until one needs it.
 """
 
 from __future__ import annotations
@@ -30,6 +32,7 @@ from typing import NamedTuple
 import msgspec
 
 from engine.aggregates.values.network.egress import GRANT_S, METADATA_SERVICES, Destination, EgressPolicy
+from engine.aggregates.values.network.public_addresses import Verdict
 from engine.drivers.linux.network.egress.seal import SEALS
 from engine.drivers.linux.network.firewall.ruleset import TABLE
 
@@ -61,6 +64,7 @@ add chain inet {table} prerouting {{ type filter hook prerouting priority -150; 
 add chain inet {table} output {{ type filter hook output priority -300; policy accept; }}
 add chain inet {table} postrouting {{ type filter hook postrouting priority 0; policy accept; }}
 add chain inet {table} refuse
+add chain inet {table} public
 flush chain inet {table} prerouting
 flush chain inet {table} output
 flush chain inet {table} postrouting
@@ -153,6 +157,15 @@ def _labels_of(key: str) -> list[int]:
 def base(table: str) -> str:
     """Return the commands for what all containers share. Their elements in the maps are kept."""
     return _BASE.format(table=table)
+
+
+def public(table: str, verdicts: Iterable[Verdict]) -> str:
+    """Return the commands that replace the rules of the chain `public`."""
+    lines = [f"flush chain inet {table} public\n"]
+    for subnet, is_public in verdicts:
+        statement = "accept" if is_public else "return"
+        lines.append(f"add rule inet {table} public {_family(str(subnet))} daddr {subnet} {statement}\n")
+    return "".join(lines)
 
 
 def flush_maps(table: str) -> str:
@@ -328,6 +341,8 @@ def _judge_rules(container: RestrictedContainer) -> Iterator[str]:
         for number, ports in enumerate(policy.ports_of_names, 1):
             granted = f"@granted_{container.key}_{family}_{number}"
             yield f"th dport {_range(ports)} {family} daddr {granted} update {granted} {{ {family} daddr }} accept"
+    if policy.allows_public:
+        yield "jump public"
     yield count
 
 

@@ -11,6 +11,7 @@ from typing import Any
 from msgspec.structs import replace
 
 from engine.aggregates.values.network.egress import EgressPolicy
+from engine.aggregates.values.network.public_addresses import Verdict
 from engine.drivers.linux.network.egress import nfnetlink, rules, seal
 from engine.drivers.linux.network.egress.nfnetlink import DestinationCount
 from engine.drivers.linux.network.egress.rules import NftObject, Port, RestrictedContainer
@@ -31,6 +32,7 @@ class EgressTables:
         self._counts: dict[str, tuple[int, list[DestinationCount]]] = {}
         """The last result of `counts`. The sets are read only if the total has changed."""
         self._has_base = False
+        self._public: Sequence[Verdict] = ()
         self._program_fd = -1
 
     @property
@@ -73,6 +75,12 @@ class EgressTables:
         self.containers[key] = after
         self._counts.pop(key, None)
 
+    def set_public(self, verdicts: Sequence[Verdict]) -> None:
+        """Set the addresses that `public` allows, for all containers."""
+        if verdicts != self._public:
+            self._nft.apply(rules.base(self.name) + rules.public(self.name, verdicts))
+            self._public = verdicts
+
     def remove_ports(self, key: str, veths: Sequence[str]) -> None:
         before = self.containers[key]
         after = replace(before, ports={veth: port for veth, port in before.ports.items() if veth not in veths})
@@ -97,6 +105,7 @@ class EgressTables:
             if name == self.name:
                 self._nft.apply(f"delete table {family} {name}")
         self._has_base = False
+        self._public = ()
 
     def rewrite(self) -> None:
         """Write all rules again. Grants and counts that still exist are kept."""
@@ -104,7 +113,8 @@ class EgressTables:
 
     def _everything(self) -> str:
         containers = (rules.install(self.name, container) for container in self.containers.values())
-        return rules.base(self.name) + rules.flush_maps(self.name) + "".join(containers)
+        shared = rules.base(self.name) + rules.public(self.name, self._public) + rules.flush_maps(self.name)
+        return shared + "".join(containers)
 
     def _apply(self, commands: str) -> None:
         """Make a change, even if another program has changed or deleted the tables."""
