@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import itertools
+import os
 import secrets
+import signal
 import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -10,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from engine.drivers.linux import libc
 from tests.e2e.security.test_own_ids import BASE
 from tests.e2e.security.test_user_namespaces import copy_of_etc
 from tests.programs.test_dind import BUILD_S, base_image
@@ -17,7 +21,8 @@ from tests.sampling import only_in_trial, sample_size
 from tests.support.clients.buildx import install_buildx
 from tests.support.engine import Engine
 from tests.support.guides import Guide, config_flag
-from tests.support.network.internet import Internet, engine_with_internet
+from tests.support.network.internet import EVIL, PUBLIC, Internet, engine_with_internet
+from tests.support.network.neighbour_host import HOST_ADDRESS
 from tests.support.servers.registry import tool
 
 pytestmark = [pytest.mark.root, only_in_trial("sandboxes")]
@@ -63,6 +68,19 @@ docker tag job-web busybox
 """,
 }
 """It prints what it finds of other jobs, leaves its project running and its token everywhere, and replaces busybox."""
+HOSTILE_JOB = f"""
+for address in {PUBLIC} {EVIL} {HOST_ADDRESS}; do
+    docker run --rm --privileged --network host busybox wget -qO- $address || echo refused
+done
+yes $(seq 20) | head -c 30000000 > /proc/1/fd/1
+exec python3.13 -uc '
+import ctypes, resource, time
+resource.setrlimit(resource.RLIMIT_NOFILE, (4096, 4096))
+libc = ctypes.CDLL(None)
+for create in (libc.inotify_init, lambda: libc.posix_openpt(2)):
+    print("unbounded" if all(create() >= 0 for _ in range(2000)) else "bounded")
+time.sleep(3600)'
+"""
 LOG_FILES = ("events.db*", "keys.db*", "views*.db*", "archive")
 """The log, the keys of its encrypted values, and what is derived from it."""
 
@@ -102,6 +120,39 @@ def run_job(engine: Engine, folder: Path, number: int) -> str:
     return token
 
 
+def start_hostile_job(engine: Engine, folder: Path, name: str, commands: str) -> subprocess.Popen[str]:
+    """Start the guide's script with `egress=public`, and with limits that a test can reach."""
+    script = (folder / "run-job").read_text()
+    script = script.replace("=example.com:80", "=public").replace("=1h", "=90s").replace("=20g", "=200m")
+    (folder / name).mkdir()
+    (folder / name / "ci.sh").write_text(commands)
+    environment = {**engine.environment, "PATH": f"{Path(tool('docker')).parent}:{engine.environment['PATH']}"}
+    command = ["sh", "-c", script, "run-job", name, name]
+    return subprocess.Popen(command, cwd=folder, env=environment, stdout=subprocess.PIPE, text=True, process_group=0)
+
+
+def run_hostile_jobs(engine: Engine, folder: Path) -> None:
+    """One job takes what it can and outlives its runner. Another one fills the disk."""
+    with start_hostile_job(engine, folder, "greedy", HOSTILE_JOB) as runner:
+        assert runner.stdout is not None
+        outcomes = [line.strip() for line in itertools.islice(runner.stdout, 5)]
+        os.killpg(runner.pid, signal.SIGKILL)
+    assert outcomes == ["hello", "refused", "refused", "bounded", "bounded"]
+    os.close(libc.inotify_init())
+    engine.cli("run", "--rm", "-t", "busybox", "true")
+    details = engine.json("/containers/greedy/json")
+    assert sum(path.stat().st_size for path in Path(details["LogPath"]).parent.iterdir()) < 22 << 20
+    engine.cli("wait", "greedy", timeout_s=BUILD_S)
+    assert "its time limit" in " ".join(engine.out("why", "greedy").split())
+    engine.cli("rm", "greedy")
+    engine.cli("volume", "rm", engine.out("volume", "ls", "-qf", "label=job=greedy"))
+    engine.cli("network", "rm", "greedy")
+
+    with start_hostile_job(engine, folder, "large", "head -c 300m /dev/zero > /var/lib/docker/x; sleep 3600") as runner:
+        assert runner.wait(BUILD_S) != 0
+    assert "--storage-opt size is" in " ".join(engine.out("why", "large").split())
+
+
 def measure(engine: Engine) -> dict[Path, int]:
     """Wait until the trash is empty. Return the paths in the data root, without the log, and their sizes in bytes."""
     root = engine.data_root
@@ -120,7 +171,9 @@ def test_jobs_download_no_image_see_no_other_job_and_leave_nothing(internet: Int
     tokens = [run_job(engine, folder, 0)]
     after_first = measure(engine)
     with ThreadPoolExecutor(2) as pool:
+        hostile = pool.submit(run_hostile_jobs, engine, folder)
         tokens += pool.map(lambda number: run_job(engine, folder, number), range(1, sample_size(3)))
+        hostile.result()
     at_end = measure(engine)
     print(f"\n{sum(after_first.values())} bytes after the first job, {sum(at_end.values())} after {len(tokens)}")
 
