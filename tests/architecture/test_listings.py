@@ -19,7 +19,6 @@ EXCEPTIONS = {
     f"{LINUX}.runtime.connection": (1, "it lists a folder of the exec root"),
     f"{LINUX}.runtime.users": (1, "it lists a layer"),
     f"{LINUX}.storage.image.layers": (1, "it lists layers"),
-    f"{LINUX}.volume.folders": (1, "it lists a user's folder"),
 }
 """The number of listings in a module, and why they are safe."""
 
