@@ -164,7 +164,8 @@ def history_of(events: Sequence[Recorded]) -> ContainerHistory:
 def end_request(run: Run) -> Recorded | None:
     """Return the request that caused the exit: a person's, or that of the engine.
 
-    A plain signal counts if the process ended by it, or soon after it.
+    A plain signal counts if the process ended by it, or soon after it. A limit that the run has reached stays the
+    cause, even if a script removes the container before its exit is recorded.
     """
     exited = run.exited
     if exited is None:
@@ -173,7 +174,9 @@ def end_request(run: Run) -> Recorded | None:
     for recorded in run.before_end:
         match recorded.event:
             case c.ContainerStopRequested(timed_out=True):
-                return recorded  # A later request only hastens the end.
+                return recorded
+            case c.ContainerKillRequested() as event if event.used_bytes or event.cgroups_max:
+                return recorded
             case c.ContainerStopRequested():
                 request = recorded
             case c.ContainerRemoveRequested(auto=False):
@@ -182,9 +185,7 @@ def end_request(run: Run) -> Recorded | None:
                 request = request or recorded
             case c.ContainerCheckpointFailed() if request and isinstance(request.event, c.ContainerCheckpointRequested):
                 request = None
-            case c.ContainerKillRequested() as event if (
-                is_person(recorded.cause.actor) or event.used_bytes or event.cgroups_max
-            ):
+            case c.ContainerKillRequested() as event if is_person(recorded.cause.actor):
                 if event.ends or _ended_by(event, recorded, exited):
                     request = recorded
     return request

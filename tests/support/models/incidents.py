@@ -163,6 +163,12 @@ class Incident:
         key = self.ids[name]
         self._tell(by, c.RemoveContainer(container_id=key, at=self.now, force=force, volumes=False))
 
+    def outgrow(self, used_bytes: int, name: str = "web") -> None:
+        kill = c.KillOversized(
+            container_id=self.ids[name], run=self._state(name).run, at=self.now, used_bytes=used_bytes
+        )
+        self._tell("reactor:size limits", kill)
+
     def removed(self, name: str = "web") -> None:
         key = self.ids[name]
         release = names.ReleaseName(kind=NameKind.CONTAINER, name=name, owner=key)

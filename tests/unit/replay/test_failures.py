@@ -28,6 +28,16 @@ def test_a_requested_end_is_not_a_failure() -> None:
     assert told(incident) == []
 
 
+def test_a_kill_for_size_stays_the_cause_if_a_script_removes_the_container_at_once() -> None:
+    incident = Incident()
+    incident.run()
+    incident.outgrow(1 << 30)
+    incident.remove(force=True)
+    incident.exit(137, signal=9)
+    (failure,) = told(incident)
+    assert "because its files took 1 GiB" in failure
+
+
 def test_a_restart_loop_is_one_failure_and_a_later_one_another() -> None:
     incident = Incident()
     incident.run(policy="always")
