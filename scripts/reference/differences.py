@@ -16,6 +16,17 @@ def tables() -> str:
     for heading, rows in difference_list().accepted.items():
         lines += ["", f"### {heading}", "", "| where | Docker | Ishmael | reason |", "|---|---|---|---|"]
         lines += [f"| {row.where} | {row.docker} | {row.ishmael} | {row.why} |" for row in rows]
+    lines += [
+        "",
+        "### Requests that only Docker accepts",
+        "",
+        "The comparison with dockerd meets these cases of the rows above.",
+        "",
+        "| refused request | reason |",
+        "|---|---|",
+    ]
+    for rows in difference_list().accepted.values():
+        lines += [f"| {match.refuses} | {row.why} |" for row in rows for match in row.match if match.refuses]
     return "\n".join(lines) + "\n\n"
 
 

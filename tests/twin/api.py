@@ -11,9 +11,9 @@ from hypothesis.stateful import initialize, precondition, rule
 
 from tests.support.engine import Daemon
 from tests.support.images import busybox_layer, image_of, layer_of
-from tests.twin import requests
+from tests.twin import hosts, requests
 from tests.twin.comparison import RequestMachine
-from tests.twin.machine import step
+from tests.twin.machine import recorded, step
 from tests.twin.observations import attached_run, response, shape, unordered
 from tests.twin.requests import CONTAINER, NETWORK, REMOTE, VOLUME, one_of
 from tests.twin.twins import Twins
@@ -32,6 +32,8 @@ class ApiMachine(RequestMachine):
         super().__init__(twins)
         self.may_restart = False
         self.has_resized = False
+        self._last_exec: dict[Daemon, str] = {}
+        twins.both(hosts.reset)
         twins.both(lambda daemon: shutil.rmtree(daemon.root / "registry/data", ignore_errors=True))
 
     # -- the beginning -------------------------------------------------------------------------------------------------
@@ -40,16 +42,40 @@ class ApiMachine(RequestMachine):
         version=one_of(None, None, None, None, *requests.OLD_VERSIONS),
         bodies=st.lists(requests.CONTAINER_BODY, min_size=2, max_size=2),
         may_restart=one_of(False, False, False, True),
+        routes=one_of(*hosts.ROUTES),
+        has_ipv6=one_of(True, True, True, True, False),
+        times=one_of(1, 2),
     )
-    def begin(self, version: str | None, bodies: list[dict[str, Any]], may_restart: bool) -> None:
-        """Create some objects, so that few requests end with 404."""
+    def begin(
+        self,
+        *,
+        version: str | None,
+        bodies: list[dict[str, Any]],
+        may_restart: bool,
+        routes: str,
+        has_ipv6: bool,
+        times: int,
+    ) -> None:
+        """Set up the host, and create some objects, so that few requests end with 404."""
         self.may_restart = may_restart
+        self.set_routes(routes)
+        if not has_ipv6:
+            self.disable_ipv6()
         if version is not None:
             self.use_version(version)
         self.create_network("na", {})
         for name, body in zip(requests.CONTAINERS, bodies, strict=False):
             self.create(name, body)
         self.start(requests.CONTAINERS[0])
+        self.times = times
+
+    @step(table=one_of(*hosts.ROUTES))
+    def set_routes(self, table: str) -> None:
+        self.twins.both(lambda daemon: hosts.set_routes(daemon, table))
+
+    @recorded
+    def disable_ipv6(self) -> None:
+        self.twins.both(lambda daemon: hosts.set_ipv6(daemon, is_enabled=False))
 
     @step(version=one_of(*requests.OLD_VERSIONS))
     def use_version(self, version: str) -> None:
@@ -82,6 +108,13 @@ class ApiMachine(RequestMachine):
         self.remove(name, force=True, volumes=False)
         self.create(name, body)
         self.start(name)
+
+    @rule(mount=one_of(*requests.MOUNTS), request=one_of(*requests.ON_CONTAINER))
+    def send_before_first_start(self, mount: str, request: str) -> None:
+        self.remove("xc", force=True, volumes=True)
+        self.create("xc", {"HostConfig": requests.MOUNTS[mount]})
+        method, arguments = requests.ON_CONTAINER[request]
+        getattr(self, method)(name="xc", **arguments)
 
     @step(name=CONTAINER)
     def start(self, name: str) -> None:
@@ -141,18 +174,36 @@ class ApiMachine(RequestMachine):
         else:
             self.send("logs", "GET", f"/containers/{name}/logs", **query)
 
-    @step(name=CONTAINER, body=requests.EXEC_BODY)
-    def exec(self, name: str, body: dict[str, Any]) -> None:
-        def run(daemon: Daemon) -> dict[str, Any]:
+    @rule(name=CONTAINER, body=requests.EXEC_BODY, detach=one_of(False, False, True))
+    def exec(self, name: str, body: dict[str, Any], detach: bool = False) -> None:
+        self.create_exec(name, body)
+        if self._last_exec:
+            self.start_exec({"Tty": body.get("Tty", False), "Detach": detach})
+
+    @recorded
+    def create_exec(self, name: str, body: dict[str, Any]) -> None:
+        def create(daemon: Daemon) -> dict[str, Any]:
             attached = {"AttachStdout": True, "AttachStderr": True} | body
             created = self.response(daemon, "POST", f"{self.prefix}/containers/{name}/exec", attached)
-            if created["status"] != 201:
-                return {"create": created}
-            self.exec_ids.add(created["body"]["Id"])
-            url = f"{self.prefix}/exec/{created['body']['Id']}"
-            started = self.response(daemon, "POST", f"{url}/start", {"Tty": body.get("Tty", False)})
+            if created["status"] == 201:
+                self._last_exec[daemon] = created["body"]["Id"]
+            return created
+
+        since = time.time()
+        self._last_exec.clear()
+        self.compare("exec_create", *self.twins.both(create))
+        self.exec_ids.update(self._last_exec.values())
+        self.compare_events("exec", since)
+
+    @recorded
+    def start_exec(self, body: dict[str, Any]) -> None:
+        """Start the exec that was created last, and wait for its end."""
+
+        def run(daemon: Daemon) -> dict[str, Any]:
+            url = f"{self.prefix}/exec/{self._last_exec[daemon]}"
+            started = self.response(daemon, "POST", f"{url}/start", body)
             daemon.wait_for(lambda: not daemon.json(f"{url}/json")["Running"])
-            return {"create": created, "start": started, "inspect": self.response(daemon, "GET", f"{url}/json")}
+            return {"start": started, "inspect": self.response(daemon, "GET", f"{url}/json")}
 
         since = time.time()
         docker, ishmael = self.twins.both(run)
@@ -216,6 +267,12 @@ class ApiMachine(RequestMachine):
         self.change("copy_out", method, f"/containers/{name}/archive", path=path)
 
     @step(name=CONTAINER)
+    def export(self, name: str) -> None:
+        since = time.time()
+        self.read("export", f"/containers/{name}/export", lambda entries: entries["etc/passwd"])
+        self.compare_events("export", since)
+
+    @step(name=CONTAINER)
     def changes(self, name: str) -> None:
         def by_path(changes: list[dict[str, Any]] | None) -> Any:
             return changes and {change["Path"]: change["Kind"] for change in changes}
@@ -265,6 +322,7 @@ class ApiMachine(RequestMachine):
         archive = image_of(busybox_layer(), ARCHIVE).docker_archive(f"{image}:latest", left_out=left_out)
         responses = self.exchange("POST", "/images/load", archive, quiet=True)
         self.twins.compare("load.loaded", *("Loaded image" in str(each["body"]) for each in responses))
+        self.twins.compare("load.separators", *(each.get("separators") for each in responses))
         self.compare_states()
 
     @step(image=one_of(*requests.IMAGES, REMOTE), force=FLAG)
@@ -281,6 +339,12 @@ class ApiMachine(RequestMachine):
     def create_network(self, name: str, body: dict[str, Any]) -> None:
         defaults = {"Name": name, "IPAM": {"Config": [{"Subnet": requests.NETWORKS[name]}]}}
         self.change("create_network", "POST", "/networks/create", defaults | body)
+
+    @step()
+    def use_automatic_subnet(self) -> None:
+        """Create a network and remove it, as Compose does. The two daemons may choose different subnets."""
+        if self.send("create_network", "POST", "/networks/create", {"Name": "automatic"}):
+            self.change("remove_network", "DELETE", "/networks/automatic")
 
     @step(name=one_of(*requests.NETWORKS, "bridge"))
     def remove_network(self, name: str) -> None:

@@ -10,7 +10,7 @@ from typing import Any
 from urllib.parse import urlencode
 
 from tests.support.engine import Daemon
-from tests.twin import requests
+from tests.twin import hosts, requests
 from tests.twin.differences import OBJECTS
 from tests.twin.inventory import VolumeAliases, inventory
 from tests.twin.machine import TwinMachine
@@ -145,6 +145,7 @@ class RequestMachine(TwinMachine):
             },
             "volumes": {volume["Name"]: volume for volume in get("/volumes")["Volumes"] or ()},
             "images": sorted(row["RepoTags"] or [] for row in get("/images/json")),
+            "host": hosts.files(daemon),
             OBJECTS: self._inventory(daemon),
         }
 

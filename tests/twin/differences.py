@@ -36,6 +36,12 @@ class Difference(NamedTuple):
         """Whether an object or a file that dockerd has is missing or different here. No pattern accepts that."""
         return f".{OBJECTS}." in self.at and self.docker != ABSENT
 
+    @property
+    def is_refusal(self) -> bool:
+        """Whether a request succeeds with dockerd, and fails here."""
+        statuses = f"{self.docker!s:.3} {self.ishmael!s:.3}"
+        return self.at.endswith(".status") and re.fullmatch(r"[123]\d\d [45]\d\d", statuses) is not None
+
     def __str__(self) -> str:
         return f"{self.at}\n    dockerd: {as_text(self.docker):.1500}\n    ishmael: {as_text(self.ishmael):.1500}"
 
@@ -104,6 +110,7 @@ class Match(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         history: For all steps so far, on one line.
         beside: For `Difference.beside`.
         diverges: The engines are in different states afterwards, so the rest of the history is not compared.
+        refuses: The request, in Markdown, for the page's table of refusals. A pattern without it accepts no refusal.
     """
 
     at: str
@@ -114,10 +121,13 @@ class Match(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     history: str = ""
     beside: str = ""
     diverges: bool = False
+    refuses: str = ""
 
     def covers(self, difference: Difference, steps: Sequence[str] | None) -> bool:
         """Return whether this pattern accepts a difference after some steps; with None, after any."""
         if difference.is_loss or not re.fullmatch(self.at, difference.at):
+            return False
+        if difference.is_refusal and not self.refuses:
             return False
         conditions = [(self.docker, difference.docker), (self.ishmael, difference.ishmael)]
         if difference.beside is not None:

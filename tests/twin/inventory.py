@@ -10,7 +10,7 @@ from typing import Any
 from tests.support.engine import Daemon
 
 _ANONYMOUS = re.compile(r"[0-9a-f]{64}")
-_ALIAS = re.compile(r"anonymous\d+[-\w]*")
+_ALIAS = re.compile(r"anonymous\d+[-\w]*|<root>")
 
 
 def inventory(daemon: Daemon) -> dict[str, str]:
@@ -55,8 +55,8 @@ class VolumeAliases:
         return _replaced(value, _ANONYMOUS, {name: alias for alias, name in self._names[daemon].items()})
 
     def resolved(self, daemon: Daemon, value: Any) -> Any:
-        """Return a JSON value with the daemon's names in place of the aliases."""
-        return _replaced(value, _ALIAS, self._names[daemon])
+        """Return a JSON value with the daemon's names in place of the aliases, and its folder for `<root>`."""
+        return _replaced(value, _ALIAS, self._names[daemon] | {"<root>": str(daemon.root)})
 
 
 def _replaced(value: Any, pattern: re.Pattern[str], words: dict[str, str]) -> Any:

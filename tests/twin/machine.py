@@ -17,25 +17,30 @@ trial = only_in_trial("twin")
 
 
 class TwinMachine(RuleBasedStateMachine):
-    """One history, which begins with two empty daemons. Its rules have the decorator `step`."""
+    """One history, which begins with two empty daemons. Its rules have the decorator `step`.
+
+    Attributes:
+        times: How often each step is taken in a row. The history lists each time.
+    """
 
     def __init__(self, twins: Twins) -> None:
         super().__init__()
         self.twins = twins
         self.has_diverged = False
+        self.times = 1
         twins.clear()
         twins.counts["histories"] += 1
 
 
-def step(**strategies: Any) -> Callable[[Callable[..., None]], Callable[..., None]]:
-    """Like hypothesis's `rule`, but the step is recorded, and is skipped after the engines have diverged."""
+def recorded(method: Callable[..., None]) -> Callable[..., None]:
+    """Make a method a step: it is recorded and repeated, and is skipped after the engines have diverged."""
 
-    def decorate(method: Callable[..., None]) -> Callable[..., None]:
-        @functools.wraps(method)
-        def run(machine: TwinMachine, *arguments: object, **keywords: object) -> None:
+    @functools.wraps(method)
+    def run(machine: TwinMachine, *arguments: object, **keywords: object) -> None:
+        words = [*map(repr, arguments), *(f"{name}={value!r}" for name, value in keywords.items())]
+        for _ in range(machine.times):
             if machine.has_diverged:
                 return
-            words = [*map(repr, arguments), *(f"{name}={value!r}" for name, value in keywords.items())]
             machine.twins.history.append(f"machine.{method.__name__}({', '.join(words)})")
             machine.twins.counts["steps"] += 1
             try:
@@ -44,9 +49,12 @@ def step(**strategies: Any) -> Callable[[Callable[..., None]], Callable[..., Non
                 machine.has_diverged = True
                 machine.twins.counts["histories that diverged"] += 1
 
-        return rule(**strategies)(run)
+    return run
 
-    return decorate
+
+def step(**strategies: Any) -> Callable[[Callable[..., None]], Callable[..., None]]:
+    """Like hypothesis's `rule`, for a method that is `recorded`."""
+    return lambda method: rule(**strategies)(recorded(method))
 
 
 def explore(machine: Callable[[Twins], TwinMachine], twins: Twins, *, histories: int, steps: int) -> None:

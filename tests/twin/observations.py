@@ -37,7 +37,7 @@ _LIMITS = frozenset({"limit", "online_cpus", "num_procs"})
 
 
 def response(daemon: Daemon, method: str, path: str, body: object = None, *, wait: bool = True) -> dict[str, Any]:
-    """Send a request. Return its `status`, its decoded `body`, and the `stat` of a path in a container.
+    """Send a request. Return its `status`, its decoded `body` with its `separators`, and the `stat` of a path.
 
     A lone surrogate in the body, such as U+DCFF, is sent as a byte that is not valid UTF-8. Without `wait`, the
     body of a successful response is not read, because it may never end.
@@ -50,6 +50,8 @@ def response(daemon: Daemon, method: str, path: str, body: object = None, *, wai
         answer = connection.getresponse()
         data = answer.read() if wait or answer.status >= 400 else b""
         result = {"status": answer.status, "body": _decode(answer.getheader("Content-Type", ""), data)}
+        if data and "json" in answer.getheader("Content-Type", ""):
+            result["separators"] = separators(data)
         if location := answer.getheader("Location"):
             result["location"] = location
         if stat := answer.getheader("X-Docker-Container-Path-Stat"):
@@ -70,8 +72,13 @@ def attached_run(daemon: Daemon, url: str, name: str, data: bytes) -> dict[str, 
         return {"status": answer.status, "type": content_type, "body": _decode(content_type, answer.fp.read())}
 
 
+def separators(data: bytes) -> list[str]:
+    """Return the different texts that follow the JSON messages of a body. Some clients split the body at them."""
+    return sorted({text.decode() for text in re.findall(rb"(?<=\S)(?:\s*\n\s*|\s*\Z)", data)})
+
+
 def _decode(content_type: str, data: bytes) -> object:
-    if content_type == "application/x-tar" and data:
+    if data and (content_type == "application/x-tar" or data[257:262] == b"ustar"):
         with tarfile.open(fileobj=io.BytesIO(data)) as archive:
             return {
                 entry.name: f"{entry.type!r} {entry.mode & 0o7777:o} {entry.uid}:{entry.gid} {entry.size} "
@@ -148,7 +155,7 @@ def unordered(items: list[Any], daemon: Daemon) -> list[Any]:
 def events(daemon: Daemon, prefix: str, since: float, until: float) -> list[dict[str, Any]]:
     """Return the events between two Unix times, without their own times."""
     _, body = daemon.request("GET", f"{prefix}/events?since={since:.6f}&until={until:.6f}")
-    messages = [json.loads(line) for line in body.splitlines()]
+    messages = [json.loads(line) | {"separators": separators(line)} for line in body.splitlines(keepends=True)]
     for message in messages:
         del message["time"], message["timeNano"]
         if "execDuration" in message["Actor"]["Attributes"]:

@@ -44,6 +44,51 @@ ANY_NETWORK = one_of(*NETWORKS, *NETWORKS, "bridge", "none", "host")
 VOLUME = one_of(*VOLUMES)
 STREAMS = one_of(("stdout", "stderr"), ("stdin", "stdout", "stderr"), ("stdin", "stdout"), ("stderr",))
 
+
+def _mount(kind: str, **fields: Any) -> dict[str, Any]:
+    return {"Mounts": [{"Type": kind, "Target": "/v", **fields}]}
+
+
+MOUNTS: dict[str, dict[str, Any]] = {
+    "volume": {"Binds": ["va:/v"]},
+    "read-only volume": {"Binds": ["va:/v:ro"]},
+    "anonymous volume": _mount("volume"),
+    "read-only anonymous volume": _mount("volume", ReadOnly=True),
+    "inherited volume": {"VolumesFrom": ["xa"]},
+    "folder": {"Binds": ["<root>/host/folder:/v"]},
+    "read-only folder": _mount("bind", Source="<root>/host/folder", ReadOnly=True),
+    "file": {"Binds": ["<root>/host/folder/file:/v"]},
+    "missing folder": {"Binds": ["<root>/host/new/folder:/v"]},
+    "missing mount point": _mount("bind", Source="<root>/host/point", BindOptions={"CreateMountpoint": True}),
+    "tmpfs": {"Tmpfs": {"/v": ""}},
+    "tmpfs mount": _mount("tmpfs"),
+    "image": _mount("image", Source="busybox"),
+}
+"""Each kind of mount, as a `HostConfig`. `<root>` stands for the daemon's own folder (hosts.py)."""
+ON_CONTAINER: dict[str, tuple[str, dict[str, Any]]] = {
+    "copy beside the mount": ("copy_in", {"path": "/tmp", "as_user": False}),
+    "copy into the mount": ("copy_in", {"path": "/v", "as_user": False}),
+    "copy out": ("copy_out", {"method": "GET", "path": "/v"}),
+    "stat": ("copy_out", {"method": "HEAD", "path": "/etc/passwd"}),
+    **{
+        name: (name, {})
+        for name in ("start", "stop", "restart", "pause", "unpause", "wait", "stats", "changes", "export")
+    },
+    "kill": ("kill", {"signal": None}),
+    "rename": ("rename", {"new_name": "xb"}),
+    "update": ("update", {"body": {"CpuShares": 512}}),
+    "remove": ("remove", {"force": False, "volumes": True}),
+    "logs": ("logs", {"query": {"stdout": True}}),
+    "exec": ("exec", {"body": {"Cmd": FAILS}}),
+    "attach": ("attach", {"stdout": True, "stderr": True}),
+    "top": ("top", {"arguments": None}),
+    "resize": ("resize", {"width": 80}),
+    "commit": ("commit", {"image": "ia", "changes": None}),
+    "connect": ("connect", {"network": "na", "endpoint": {}}),
+    "disconnect": ("disconnect", {"network": "bridge", "force": False}),
+}
+"""Each request on a container, as a method of `ApiMachine` with its arguments other than the container's name."""
+
 _CONFIG = {
     "Cmd": [TRAPS, TRAPS, SUCCEEDS, SUCCEEDS, FAILS, FAILS, ["nosuch"], ["/etc"]],
     "Image": [*IMAGES],

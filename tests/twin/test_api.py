@@ -8,9 +8,10 @@ import pytest
 
 from tests.support.engine import Daemon
 from tests.twin.api import ApiMachine
+from tests.twin.hosts import ROUTES
 from tests.twin.machine import explore, trial
 from tests.twin.observations import response
-from tests.twin.requests import FAILS, TRAPS
+from tests.twin.requests import FAILS, MOUNTS, ON_CONTAINER, TRAPS
 from tests.twin.twins import CURRENT_VERSION, Twins, running_registries
 
 pytestmark = [pytest.mark.root, pytest.mark.slow, pytest.mark.usefixtures("registries")]
@@ -29,7 +30,9 @@ def machine(twins: Twins) -> Iterator[ApiMachine]:
     assert not machine.has_diverged, "a part of the history was not compared"
 
 
-def test_the_life_of_a_container(machine: ApiMachine) -> None:
+@pytest.mark.parametrize("times", [1, 2])
+def test_the_life_of_a_container(machine: ApiMachine, times: int) -> None:
+    machine.times = times
     machine.create_network("na", {})
     machine.create("xa", {"Cmd": TRAPS, "HostConfig": {"NetworkMode": "na", "Binds": ["va:/v"]}})
     machine.start("xa")
@@ -266,6 +269,37 @@ def test_a_start_that_fails_at_its_second_network_leaves_no_address(twins: Twins
         machine.start("xa")
     (row,) = twins.ishmael.json("/containers/json?all=1")
     assert not row["NetworkSettings"]["Networks"]["bridge"]["IPAddress"]
+
+
+@pytest.mark.parametrize("table", ROUTES)
+def test_a_network_under_the_routes_of_the_host(machine: ApiMachine, table: str) -> None:
+    machine.set_routes(table)
+    machine.use_automatic_subnet()
+    machine.create_network("na", {})
+
+
+def test_a_published_port_on_a_host_without_ipv6(machine: ApiMachine) -> None:
+    machine.disable_ipv6()
+    machine.create(
+        "xa", {"ExposedPorts": {"80/tcp": {}}, "HostConfig": {"PortBindings": {"80/tcp": [{"HostPort": "8080"}]}}}
+    )
+    machine.start("xa")
+
+
+@pytest.mark.parametrize("mount", ["volume", "folder", "file", "missing folder", "tmpfs"])
+def test_a_copy_before_the_first_start(machine: ApiMachine, mount: str) -> None:
+    machine.send_before_first_start(mount, "copy beside the mount")
+
+
+@trial
+@pytest.mark.parametrize("request_name", ON_CONTAINER)
+@pytest.mark.parametrize("mount", MOUNTS)
+def test_every_request_before_the_first_start(machine: ApiMachine, mount: str, request_name: str) -> None:
+    if request_name == "connect":
+        machine.create_network("na", {})
+    if "VolumesFrom" in MOUNTS[mount]:
+        machine.create("xa", {"HostConfig": MOUNTS["volume"]})
+    machine.send_before_first_start(mount, request_name)
 
 
 @trial

@@ -18,6 +18,7 @@ from tests.twin.differences import (
     difference_list,
     differences,
 )
+from tests.twin.observations import separators
 from tests.twin.twins import Twins
 
 ANY_FAULT = Fault("", "", "")
@@ -55,6 +56,18 @@ def test_a_match_requires_the_location_both_values_and_its_conditions() -> None:
 def test_no_match_can_accept_a_loss() -> None:
     (lost,) = differences("state", {OBJECTS: {"volume va": ""}}, {OBJECTS: {}})
     assert not Match(".*", ANY_FAULT).covers(lost, [])
+
+
+def test_a_refusal_is_accepted_only_with_a_row_on_the_page() -> None:
+    refusal = Difference("create.status", "201", "400 invalid mount")
+    assert not Match(".*", ANY_FAULT).covers(refusal, [])
+    assert Match(".*", ANY_FAULT, refuses="a mount").covers(refusal, [])
+    assert not any(match.refuses for change in difference_list().old_peer for match in change.match)
+
+
+def test_the_bytes_between_messages_are_observed() -> None:
+    assert separators(b'{"a": "b\\n"}\r\n{}\r\n') == ["\r\n"]
+    assert separators(b"{}\n\n{}") == ["", "\n\n"]
 
 
 def test_every_injected_fault_is_reported() -> None:
