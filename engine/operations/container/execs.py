@@ -32,6 +32,10 @@ RESIZE_WAIT_S = 10.0
 """How long a resize waits until the process exists. Source: moby daemon/resize.go."""
 
 
+class AlreadyStarted(Rejected):
+    """An exec is started a second time."""
+
+
 class ExecClient(Protocol):
     """The connection of a client that is attached to an exec."""
 
@@ -103,7 +107,12 @@ class ExecOperations:
 
     @contextmanager
     def starting(self, exec_id: str) -> Iterator[ExecState]:
-        """Check that an exec can be started, and keep others from starting it during the block."""
+        """Check that an exec can be started, and keep others from starting it during the block.
+
+        Raises:
+            AlreadyStarted: It runs or has run, and its container is running.
+            Rejected: It is unknown, or its container is stopped or paused.
+        """
         state = self._store.views.execs.find(exec_id)
         self._check_startable(state)
         self._accepted.add(state.exec_id)
@@ -113,19 +122,23 @@ class ExecOperations:
             self._accepted.discard(state.exec_id)
 
     def _check_startable(self, state: ExecState) -> None:
-        if state.status is ExecStatus.EXITED:
-            raise Rejected(Reason.CONFLICT, f"exec command {state.exec_id} has already run")
-        if self.is_running(state):
-            raise Rejected(Reason.CONFLICT, f"exec command {state.exec_id} is already running")
         container = self._store.views.containers.get(state.container_id)
         if container is None:
             raise Rejected(Reason.NOT_FOUND, f"No such container: {state.exec_id}")
         is_of_earlier_run = 0 < state.run < container.run  # Older logs do not have the run.
-        if not container.alive or is_of_earlier_run:  # moby forgets the execs of a container when it stops
+        has_exited = state.status is ExecStatus.EXITED
+        # When a container stops, moby forgets those of its execs that have not ended.
+        if not has_exited and (not container.alive or is_of_earlier_run):
             raise Rejected(Reason.NOT_FOUND, f"No such exec instance: {state.exec_id}")
+        if not container.alive:
+            raise Rejected(Reason.CONFLICT, f"container {state.container_id} is not running")
         if container.status is Status.PAUSED:
             message = f"Container {state.container_id} is paused, unpause the container before exec"
             raise Rejected(Reason.CONFLICT, message)
+        if has_exited:
+            raise AlreadyStarted(Reason.CONFLICT, f"exec command {state.exec_id} has already run")
+        if self.is_running(state):
+            raise AlreadyStarted(Reason.CONFLICT, f"exec command {state.exec_id} is already running")
 
     async def start_detached(self, command: StartExec, cause: Cause) -> None:
         """Start an exec, and wait until it runs."""

@@ -88,7 +88,8 @@ def test_an_exec_can_be_started_only_once(engine: Engine, host: str) -> None:
     running = (409, f"exec command {exec_id} is already running")
     assert refused(engine.request("POST", f"/exec/{exec_id}/start", {"Detach": True})) == running
     with hijacked(engine, f"/exec/{exec_id}/start", {}) as client:
-        assert client.status == 409
+        assert client.status == 101
+        assert running[1].encode() in client.read_all()
     done = engine.create_exec("host", "true", AttachStdout=True)
     with hijacked(engine, f"/exec/{done}/start", {}) as client:
         client.read_all()
@@ -97,6 +98,22 @@ def test_an_exec_can_be_started_only_once(engine: Engine, host: str) -> None:
     assert refused(engine.request("POST", f"/exec/{done}/start", {"Detach": True})) == ran
     status, message = refused(engine.request("POST", "/exec/nothing/start", {"Detach": True}))
     assert (status, message) == (404, "No such exec instance: nothing")
+
+
+def test_a_client_may_attach_to_an_exec_and_then_start_it(engine: Engine, host: str) -> None:
+    """Tilt and Watchtower do so. The command runs once, and the first connection gets its output."""
+    script = "echo once; until [ -e /tmp/go ]; do sleep 0.05; done; exit 3"
+    exec_id = engine.create_exec("host", "sh", "-c", script, AttachStdout=True)
+    url = f"/exec/{exec_id}/start"
+    with hijacked(engine, url, {"Tty": True}) as client:
+        assert engine.request("POST", url, {"Tty": True}) == (
+            200,
+            f"exec command {exec_id} is already running\r\n".encode(),
+        )
+        engine.cli("exec", "-u", "0", "host", "touch", "/tmp/go")
+        assert client.read_all() == b"once\n"
+    engine.wait_for(lambda: engine.json(f"/exec/{exec_id}/json")["ExitCode"] == 3)
+    assert engine.request("POST", url, {"Tty": True}) == (200, f"exec command {exec_id} has already run\r\n".encode())
 
 
 def test_a_command_that_cannot_run_exits_with_126_or_127(engine: Engine, host: str) -> None:

@@ -17,7 +17,7 @@ from engine.api.http.streaming import frame
 from engine.api.params import Query, cause_of
 from engine.api.routes.container.streams import terminal_size
 from engine.lib.clock import Clock
-from engine.operations.container.execs import ExecOperations
+from engine.operations.container.execs import AlreadyStarted, ExecOperations
 
 STDOUT = 1
 CONSOLE_SIZE_SINCE = (1, 42)
@@ -59,6 +59,18 @@ def blueprint(execs: ExecOperations, clock: Clock) -> Blueprint:
     @routes.post("/exec/<exec_id>/start")
     async def start(exec_id: str) -> Response:
         body = await decode_body(request, StartBody, required=False)
+        try:
+            return await start_once(exec_id, body)
+        except AlreadyStarted as error:
+            if body.detach:
+                raise
+            # Tilt and Watchtower attach, which starts the exec, and then start it. They ignore the second stream,
+            # but fail on an error status.
+            async with hijack(current_request(), multiplexed=not body.tty) as client:
+                await _send_error(client, error.message, multiplexed=not body.tty)
+            return HIJACKED
+
+    async def start_once(exec_id: str, body: StartBody) -> Response:
         with execs.starting(exec_id) as state:
             height, width = _console_size(body)
             console.check_size((height, width))
