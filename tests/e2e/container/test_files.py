@@ -317,3 +317,12 @@ def test_exporting_a_running_container_mounts_no_second_overlay(engine: Engine, 
         names = archive.getnames()
     assert {"new", "inner", "scratch", "bin/busybox"} <= set(names)
     assert not [name for name in names if name.startswith(("proc/", "dev/pts/", "sys/"))]
+
+
+def test_a_copy_before_the_first_start_creates_the_source_of_a_bind(engine: Engine, tmp_path: Path) -> None:
+    """Compose copies `configs` into a new container, whose folders need not exist yet."""
+    (tmp_path / "config").write_text("content")
+    container = engine.out("create", "-v", f"{tmp_path}/new/folder:/x", "busybox", "cat", "/config")
+    engine.cli("cp", str(tmp_path / "config"), f"{container}:/")
+    assert (tmp_path / "new/folder").is_dir()
+    assert engine.out("start", "--attach", container) == "content"

@@ -103,12 +103,17 @@ class ContainerStorage:
         """Check that the source of a bind exists, without creating it."""
         await self._paths.ensure(point.source, create=False)
 
-    async def create_volume_directories(self, state: ContainerState) -> None:
+    async def create_sources(self, state: ContainerState) -> None:
+        """Create the sources that a start would create, so that a stopped container's tree can be mounted."""
         await wait_for_restored_volumes(self._store, state)
         for point in state.mounts:
             volume = self._store.views.volumes.get(point.name) if point.type == "volume" else None
             if volume is not None:
                 await self._volumes.create(volume.name, volume.local_options)
+            elif point.create_source:
+                await self._paths.ensure(point.source, create=True)
+            elif point.layers:
+                await self.unpack_image(point.layers)
 
     def may_copy_up(self, command: CreateContainer, point: MountPoint, facts: RuleFacts) -> bool:
         """Return whether a volume may have to be filled from the image. Most need not, which saves a second commit."""

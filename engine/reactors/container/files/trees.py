@@ -85,7 +85,7 @@ class ContainerTrees:
         """Return a container's files as it sees them: its read-write layer, optionally with volumes and binds."""
         rootfs = await self._storage.prepare_rootfs(state)
         if with_mounts and not state.pid:
-            await self._storage.create_volume_directories(state)
+            await self._storage.create_sources(state)
         mounts = [
             FilesMount(
                 source=point.source,
