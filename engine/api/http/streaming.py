@@ -64,7 +64,7 @@ async def eager_raw_response(chunks: AsyncIterator[bytes], content_type: str) ->
     return raw_response(all_chunks(), content_type)
 
 
-def json_stream(messages: AsyncIterator[object], content_type: str = JSON) -> Response:
+def json_stream(messages: AsyncIterator[object], content_type: str = JSON, *, line_end: bytes = b"\n") -> Response:
     """Stream one JSON document per line (per record for json-seq). The headers are sent before the first message."""
     prefix = RECORD_SEPARATOR if content_type == JSON_SEQUENCE else b""
 
@@ -72,7 +72,7 @@ def json_stream(messages: AsyncIterator[object], content_type: str = JSON) -> Re
         encode = msgspec.json.Encoder().encode
         async with aclosing(cast(Any, messages)) as source:
             async for message in source:
-                yield prefix + encode(message) + b"\n"
+                yield prefix + encode(message) + line_end
 
     return Response(lines(), content_type=content_type)
 
@@ -111,7 +111,8 @@ async def progress_stream(produce: Callable[[Emit], Awaitable[None]], *, always_
         if failures:
             yield error_line(failures[0])
 
-    return json_stream(messages())
+    # Some clients split the stream at CRLF. Source: moby daemon/internal/streamformatter.
+    return json_stream(messages(), line_end=b"\r\n")
 
 
 def error_line(error: Exception) -> dict[str, object]:
