@@ -267,8 +267,6 @@ def _check_read_only(mount: Mount, options: BindOptions) -> None:
 def _volume(mount: Mount, destination: str, new_name: NewName) -> MountPoint:
     if mount.bind_options is not None:
         raise _invalid_mount(mount, "field BindOptions must not be specified")
-    if not mount.source and mount.read_only:
-        raise _invalid_mount(mount, "must not set ReadOnly mode when using anonymous volumes")
     if mount.source and not RESTRICTED_NAME.fullmatch(mount.source):
         raise _invalid_mount(
             mount,

@@ -326,3 +326,8 @@ def test_a_copy_before_the_first_start_creates_the_source_of_a_bind(engine: Engi
     engine.cli("cp", str(tmp_path / "config"), f"{container}:/")
     assert (tmp_path / "new/folder").is_dir()
     assert engine.out("start", "--attach", container) == "content"
+
+
+def test_an_anonymous_volume_can_be_read_only(engine: Engine) -> None:
+    done = engine.cli("run", "--rm", "--mount=type=volume,target=/m,readonly", "busybox", "touch", "/m/f", check=False)
+    assert "Read-only file system" in done.stderr

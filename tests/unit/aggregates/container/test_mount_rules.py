@@ -219,11 +219,6 @@ def test_a_mount_is_read_as_docker_reads_it(text: str, point: MountPoint) -> Non
             "ReadOnlyForceRecursive and ReadOnlyNonRecursive cannot both be set",
         ),
         ("volume", '"Target": "/b", "BindOptions": {}', "field BindOptions must not be specified"),
-        (
-            "volume",
-            '"Target": "/b", "ReadOnly": true',
-            "must not set ReadOnly mode when using anonymous volumes",
-        ),
         ("tmpfs", '"Target": "/b", "Source": "/a"', "field Source must not be specified"),
         ("tmpfs", '"Target": "/b", "BindOptions": {}', "field BindOptions must not be specified"),
         ("fish", '"Target": "/b"', "mount type unknown"),
