@@ -21,17 +21,18 @@ _LITERAL = regexp.compile(r"[\w/-]*")
 
 
 class NameMatcher:
-    """The values of one request's filter `name`: literal text and regular expressions.
+    """The values of one request's filter `name`, or `id` of networks: literal text and regular expressions.
 
     Raises:
         Rejected: The expressions are too large, or their searches together take too long.
     """
 
-    def __init__(self, values: Sequence[str]) -> None:
+    def __init__(self, values: Sequence[str], key: str = "name") -> None:
+        self._key = key
         self._literals = [value for value in values if _LITERAL.fullmatch(value)]
         sources = [value for value in values if not _LITERAL.fullmatch(value)]
         self._budget = regexp_limits.SearchBudget()
-        with _as_invalid_name():
+        with _as_invalid(key):
             # Invalid expressions match nothing, as in moby.
             self._patterns = regexp_limits.all_compiled(sources, skip_invalid=True).values()
 
@@ -39,7 +40,7 @@ class NameMatcher:
         """Return whether any of the values matches a part of the name."""
         if any(map(name.__contains__, self._literals)):
             return True
-        with _as_invalid_name():
+        with _as_invalid(self._key):
             return any(self._budget.matches(pattern, name) for pattern in self._patterns)
 
 
@@ -118,11 +119,11 @@ def parse(text: str) -> Filters:
 
 
 @contextmanager
-def _as_invalid_name() -> Iterator[None]:
+def _as_invalid(key: str) -> Iterator[None]:
     try:
         yield
     except regexp.PatternTooLargeError as error:
-        raise Rejected(Reason.INVALID, f"invalid filter 'name': {error}") from error
+        raise Rejected(Reason.INVALID, f"invalid filter '{key}': {error}") from error
 
 
 def _has_label(label_filter: str, labels: Mapping[str, str]) -> bool:

@@ -68,6 +68,18 @@ def test_a_container_in_the_host_network_can_be_disconnected_only_while_it_is_st
         machine.connect("host", "xb", {})
 
 
+def test_a_network_is_selected_by_a_part_of_its_id(machine: ApiMachine) -> None:
+    def select(daemon: Daemon) -> list[str]:
+        middle = daemon.json("/networks/na")["Id"][20:40]
+        return [
+            daemon.out("network", "ls", f"--filter=id={value}", "--format={{.Name}}")
+            for value in (middle, f"^{middle}", f"{middle}.+")
+        ]
+
+    machine.create_network("na", {})
+    machine.twins.same("list_networks", select)
+
+
 def test_a_fixed_address(machine: ApiMachine) -> None:
     machine.create_network("na", {})
     machine.create_network("nb", {})

@@ -25,7 +25,7 @@ from engine.eventlog.network_secrets import encrypt_settings
 from engine.eventlog.store import StateStore
 from engine.lib.errors import AmbiguousPrefixError, DriverError, ErrorKind, Reason, Rejected
 from engine.operations.dry_runs import DryRuns
-from engine.operations.filters import Filters
+from engine.operations.filters import Filters, NameMatcher
 from engine.operations.prune import PRUNE_FILTERS, PruneFilter, is_dry_run, record_prune, single_prune
 from engine.operations.swarm.access import SwarmAccess
 from engine.planning.network.create import is_for_swarm
@@ -162,19 +162,20 @@ class NetworkOperations:
         return state
 
     async def select(self, filters: Filters) -> list[NetworkState]:
-        """Return the networks that match the filters: names as regular expressions, ids by prefix."""
+        """Return the networks that match the filters: names and ids as regular expressions."""
         filters.validate(LIST_FILTERS)
         for kind in filters.get("type"):
             if kind not in ("custom", "builtin"):
                 raise Rejected(Reason.SYSTEM, f"invalid filter: 'type'='{kind}'")  # dockerd answers 500.
         dangling = filters.boolean("dangling", default=False) if filters.get("dangling") else None
+        ids = NameMatcher(filters.get("id"), "id")
         swarm = await self.swarm_networks()
         return [
             state
             for state in self._all(swarm)
             if state.status in (NetworkStatus.READY, NetworkStatus.REMOVING)
             and filters.exact("driver", state.settings.driver)
-            and filters.prefix("id", state.network_id)
+            and (not filters.get("id") or ids.matches(state.network_id))
             and filters.match_name(state.settings.name)
             and filters.exact("scope", state.settings.scope)
             and filters.exact("type", "builtin" if state.predefined else "custom")
