@@ -51,9 +51,6 @@ MESSAGE_KINDS = frozenset(
 )
 """Aggregates whose events can become messages."""
 
-CLUSTER_TYPES = frozenset({"node", "secret", "config", "service"})
-"""What only a cluster has."""
-
 INLINE_LABELS_BYTES_MAX = 4096
 """Larger labels are stored once, and not with each message."""
 _ENTRY_BYTES = 100
@@ -91,6 +88,7 @@ class FeedMessage(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
         time_ns: When it happened, as a Unix time in ns.
         details: The message's attributes without the labels.
         own_size: The message's estimated bytes in memory, without the labels.
+        scope: "swarm" for a change in the swarm's log, and "local" for one on this host.
     """
 
     cursor: int
@@ -101,6 +99,7 @@ class FeedMessage(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     details: Mapping[str, str]
     labels: Labels = NO_LABELS
     own_size: int = 0
+    scope: str = "local"
 
     @property
     def attributes(self) -> Mapping[str, str]:
@@ -111,11 +110,6 @@ class FeedMessage(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     def size(self) -> int:
         """Its estimated bytes in memory, with the labels."""
         return self.own_size + self.labels.size
-
-    @property
-    def scope(self) -> str:
-        """Docker's word for where it happened."""
-        return "swarm" if self.type in CLUSTER_TYPES else "local"
 
 
 def first_messages(messages: Iterable[FeedMessage], bytes_max: int) -> list[FeedMessage]:
@@ -184,7 +178,7 @@ class EventTranslator:
         own_cursor = recorded.position * CURSORS_PER_EVENT
         first_cursor = max(own_cursor, self.cursor + 1)
         self.cursor = max(own_cursor, first_cursor + len(drafts) - 1)
-        return [_message(cursor, recorded.time_ns, draft) for cursor, draft in enumerate(drafts, first_cursor)]
+        return [_message(cursor, recorded, draft) for cursor, draft in enumerate(drafts, first_cursor)]
 
     # -- containers ----------------------------------------------------------------------------------------------------
 
@@ -478,18 +472,19 @@ MESSAGE_MAKERS: Mapping[type[Event], MessageMaker] = {
 """The events that make messages, or change the contents of later messages."""
 
 
-def _message(cursor: int, time_ns: int, draft: Draft) -> FeedMessage:
+def _message(cursor: int, recorded: Recorded, draft: Draft) -> FeedMessage:
     kind, action, actor_id, attributes = draft
     labels, details = attributes if isinstance(attributes, _Labelled) else (NO_LABELS, attributes)
     return FeedMessage(
         cursor=cursor,
-        time_ns=time_ns,
+        time_ns=recorded.time_ns,
         type=kind,
         action=action,
         actor_id=actor_id,
         details=details,
         labels=labels,
         own_size=_MESSAGE_BYTES + len(action) + len(actor_id) + _size_of(details),
+        scope="swarm" if isinstance(recorded.event, membership.ClusterChanged) else "local",
     )
 
 

@@ -126,6 +126,14 @@ def test_the_last_manager_neither_leaves_nor_is_demoted_nor_removed(manager: Eng
 
 
 @pytest.mark.slow
+def test_events_of_an_overlay_network_have_the_scope_swarm(manager: Engine) -> None:
+    network = manager.out("network", "create", "--driver=overlay", "wide")
+    manager.cli("network", "rm", network)
+    events = ("events", "--since=1h", "--until=0s", "--filter=scope=swarm", f"--filter=network={network}")
+    manager.wait_for(lambda: manager.out(*events, "--format={{.Action}}").split() == ["create", "remove"])
+
+
+@pytest.mark.slow
 def test_cluster_events_appear_in_the_ordinary_event_stream(manager: Engine) -> None:
     """With the scope `swarm`, and in the log after a restart."""
     node = manager.out("node", "ls", "-q")
