@@ -83,6 +83,8 @@ def _host_config(host: HostConfig, version: ApiVersion, *, cgroup_v2: bool) -> H
         host = replace(host, console_size=None)
     if version < (1, 43):
         host = replace(host, annotations=None)
+    if version < (1, 56):
+        host = replace(host, umask=None)
     return host
 
 

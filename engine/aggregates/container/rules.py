@@ -211,6 +211,8 @@ def _check_modes(host: HostConfig) -> None:
         _invalid(f'invalid isolation "{host.isolation}" on linux')
     if host.shm_size < 0:
         _invalid("SHM size can not be less than 0")
+    if host.umask is not None and not 0 <= host.umask <= 0o777:
+        _invalid(f"invalid umask {host.umask:04o}: it must be between 0000 and 0777")
     console.check_size(host.console_size or (0, 0))
     if not -1000 <= host.oom_score_adj <= 1000:
         _invalid(f"Invalid value {host.oom_score_adj}, range for oom score adj is [-1000, 1000]")

@@ -19,6 +19,7 @@ from engine.projections.views import Views
 ACCEPTED = frozenset(
     [
         "ancestor",
+        "annotation",
         "before",
         "exited",
         "expose",
@@ -79,6 +80,7 @@ class ContainerFilter:
             (not ids or any(value and state.container_id.startswith(value) for value in ids))
             and ("is-task" not in filters or self._is_task == (TASK_LABEL in (state.config.labels or {})))
             and filters.labels("label", state.config.labels)
+            and filters.labels("annotation", state.host.annotations)
             and self._matches_name(state)
             and filters.exact("status", status_of(state))
             and filters.exact("health", health_of(state).value)

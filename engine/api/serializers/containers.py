@@ -315,7 +315,7 @@ def _host_config(
     document |= WINDOWS_ONLY
     unlisted = {point.source for point in state.mounts if point.is_task_file}
     document["Mounts"] = [sparse(mount) for mount in state.host.mounts or () if mount.source not in unlisted] or None
-    for absent in ("Annotations", "Init", "Mounts", "StorageOpt", "Sysctls", "Tmpfs"):
+    for absent in ("Annotations", "Init", "Mounts", "StorageOpt", "Sysctls", "Tmpfs", "Umask"):
         if document[absent] is None:
             del document[absent]
     if api_version < (1, 46):

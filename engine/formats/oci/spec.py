@@ -184,7 +184,7 @@ def process(inputs: SpecInput, capability_names: Sequence[str]) -> dict[str, obj
         "args": args,
         "cwd": config.working_dir or "/",
         "env": environment(inputs.env, config.hostname, inputs.identity.home, tty=config.tty),
-        "user": user(inputs.identity),
+        "user": user(inputs.identity, host.umask),
         "terminal": config.tty,
         "noNewPrivileges": no_new_privileges(host, inputs.traits),
         "capabilities": capability_sets(capability_names),
@@ -220,10 +220,12 @@ def environment(env: Sequence[str], hostname: str, home: str, *, tty: bool) -> l
     return list(merged.values())
 
 
-def user(identity: Identity) -> dict[str, object]:
+def user(identity: Identity, umask: int | None) -> dict[str, object]:
     document: dict[str, object] = {"uid": identity.uid, "gid": identity.gid}
     if identity.additional_gids:
         document["additionalGids"] = list(identity.additional_gids)
+    if umask is not None:
+        document["umask"] = umask
     return document
 
 

@@ -266,7 +266,7 @@ class ProcessSpecs:
                 identity.home,
                 tty=spec.tty,
             ),
-            "user": oci.user(identity),
+            "user": oci.user(identity, state.host.umask),
             "terminal": spec.tty,
             "noNewPrivileges": oci.no_new_privileges(state.host, self._traits),
             "capabilities": oci.capability_sets(names),

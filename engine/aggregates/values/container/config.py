@@ -238,6 +238,7 @@ class HostConfig(Resources, frozen=True, kw_only=True):
     isolation: str = ""
     masked_paths: tuple[str, ...] | None = None
     readonly_paths: tuple[str, ...] | None = None
+    umask: int | None = None
 
     @property
     def limit_bytes(self) -> int:
