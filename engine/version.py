@@ -8,14 +8,14 @@ from engine.lib.gocompat import regexp
 
 ENGINE_VERSION = "0.4.0"
 """Also the version of the package: pyproject.toml reads it from here."""
-DOCKER_VERSION = "29.8.0+ishmael"
+DOCKER_VERSION = "29.10.1+ishmael"
 """The release of Docker whose API is served. Clients compare it with Docker's numbers, and cAdvisor refuses a text with
 a second version in it."""
 
 ApiVersion = tuple[int, int]
 
 API_VERSION_MIN: ApiVersion = (1, 24)
-API_VERSION_MAX: ApiVersion = (1, 56)
+API_VERSION_MAX: ApiVersion = (1, 57)
 
 _API_VERSION = regexp.compile(r"([0-9]{1,9})\.([0-9]{1,9})")
 

@@ -263,6 +263,7 @@ class ContainerExited(Event, frozen=True, kw_only=True):
         signal: The signal that ended it; 0 if it exited by itself; None if only the exit code is known.
         usage: What the run has used; None if nothing is known.
         memory_peak_bytes: The memory peak. Only from version 0.1, which had no `usage`, and only after an OOM kill.
+        will_restart: A restart is scheduled in the same transaction. Versions up to 0.4 did not record it.
     """
 
     NAME: ClassVar[str] = "container.exited"
@@ -274,6 +275,7 @@ class ContainerExited(Event, frozen=True, kw_only=True):
     signal: int | None = None
     usage: Usage | None = None
     memory_peak_bytes: int | None = None
+    will_restart: bool = False
 
 
 class ContainerStopped(Event, frozen=True, kw_only=True):

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from typing import assert_never
 
+from msgspec.structs import replace
+
 from engine.aggregates.container import commands as c
 from engine.aggregates.container import events as e
 from engine.aggregates.container.lifecycle import ALIVE, Status
@@ -247,7 +249,7 @@ def _exited(state: ContainerState, command: c.ReportExited) -> Events:
         if restarts:
             restart_count = state.restart_count + 1 if state.stop.unhealthy else 0
             scheduled_now = e.ContainerRestartScheduled(due_at=at, delay_ms=0, restart_count=restart_count)
-            return (exited, stopped, scheduled_now)
+            return (replace(exited, will_restart=True), stopped, scheduled_now)
         return (exited, stopped, *_auto_remove(state, at))
     if not wants_restart(state.host.restart_policy, command.exit_code, state.restart_count, state.stays_stopped):
         return (exited, *_auto_remove(state, at))
@@ -256,7 +258,7 @@ def _exited(state: ContainerState, command: c.ReportExited) -> Events:
     scheduled = e.ContainerRestartScheduled(
         due_at=at + delay_ms * 1_000_000, delay_ms=delay_ms, restart_count=state.restart_count + 1
     )
-    return (exited, scheduled)
+    return (replace(exited, will_restart=True), scheduled)
 
 
 def _auto_remove(state: ContainerState, at: int) -> Events:

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from msgspec.structs import replace
+
 from engine.aggregates.values.image.reference import familiar_name
 from engine.operations.filters import Filters
 from engine.projections.events.messages import FeedMessage
@@ -15,10 +17,13 @@ from engine.version import ApiVersion
 BY_NAME = ("daemon", "container", "plugin", "volume", "network", "service", "node", "secret", "config")
 WITH_DETAIL = frozenset({"health_status", "exec_create", "exec_start"})
 IMAGE_CREATE_SINCE = (1, 46)
+RESTARTING_SINCE = (1, 57)
 
 
 def message(item: FeedMessage, api_version: ApiVersion) -> dict[str, Any]:
     """Return one message. Before 1.52 it has `status`, `id` and `from`, without which older CLIs crash."""
+    if api_version < RESTARTING_SINCE and "restarting" in item.details:
+        item = replace(item, details={name: value for name, value in item.details.items() if name != "restarting"})
     legacy_fields: dict[str, Any] = {}
     if api_version < (1, 52) and item.type in ("container", "image"):
         legacy_fields = {"status": item.action, "id": item.actor_id}

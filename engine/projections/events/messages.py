@@ -257,7 +257,8 @@ class EventTranslator:
         self, key: str, before: ContainerSubject, event: container.ContainerExited
     ) -> tuple[ContainerSubject, list[Draft]]:
         duration_s = max(event.at - before.started_at, 0) // 1_000_000_000 if before.started_at else 0
-        exit_attributes = before.attributes(exitCode=str(event.exit_code), execDuration=str(duration_s))
+        restarting = {"restarting": "true"} if event.will_restart else {}
+        exit_attributes = before.attributes(exitCode=str(event.exit_code), execDuration=str(duration_s), **restarting)
         is_unreported_oom = event.oom_killed and not before.ran_out_of_memory
         messages: list[Draft] = [("container", "oom", key, before.attributes())] if is_unreported_oom else []
         messages += [self._network_message("disconnect", network_id, key) for network_id in before.networks]

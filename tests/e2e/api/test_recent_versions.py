@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import json
+import time
+
 import pytest
 
 from tests.support.engine import Engine
@@ -48,3 +51,23 @@ def test_containers_can_be_filtered_by_annotation(engine: Engine) -> None:
     assert selected("k") == {"one", "two"}
     assert selected("k=2") == {"two"}
     assert selected("k", "other") == {"one"}
+
+
+def restarting_of_each_exit(engine: Engine, container: str, version: str) -> list[str | None]:
+    _, body = engine.request("GET", f"/v{version}/events?since=1&until={time.time():.6f}")
+    exits = [message["Actor"] for message in map(json.loads, body.splitlines()) if message["Action"] == "die"]
+    return [actor["Attributes"].get("restarting") for actor in exits if actor["ID"] == container]
+
+
+def test_die_announces_a_restart_by_the_policy(engine: Engine) -> None:
+    container = engine.out("run", "-d", "--restart=on-failure:1", "busybox", "false")
+    engine.wait_for(lambda: len(restarting_of_each_exit(engine, container, "1.57")) == 2)
+    assert restarting_of_each_exit(engine, container, "1.57") == ["true", None]
+    assert restarting_of_each_exit(engine, container, "1.56") == [None, None]
+
+
+def test_die_announces_a_requested_restart_and_none_after_a_stop(engine: Engine) -> None:
+    container = engine.out("run", "-d", "--restart=always", "--stop-timeout=0", "busybox", "sleep", "1000")
+    engine.cli("restart", container)
+    engine.cli("stop", container)
+    assert restarting_of_each_exit(engine, container, "1.57") == ["true", None]

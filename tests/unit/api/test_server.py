@@ -34,7 +34,7 @@ async def test_ping_answers_get_and_head_with_the_headers_every_client_reads() -
     async with served() as engine:
         status, headers, body = await engine.ask("GET", "/_ping")
         assert (status, body) == (200, b"OK")
-        assert headers["api-version"] == "1.56"
+        assert headers["api-version"] == "1.57"
         assert headers["ostype"] == "linux"
         assert headers["server"].startswith("Docker/")
         assert headers["swarm"] == "inactive"
@@ -42,13 +42,13 @@ async def test_ping_answers_get_and_head_with_the_headers_every_client_reads() -
         assert headers["builder-version"] == "2"
         assert "no-store" in headers["cache-control"]
         status, headers, body = await engine.ask("HEAD", "/v1.24/_ping")
-        assert (status, body, headers["api-version"]) == (200, b"", "1.56")
+        assert (status, body, headers["api-version"]) == (200, b"", "1.57")
 
 
 @pytest.mark.parametrize(
     ("prefix", "message"),
     [
-        ("/v1.99", "client version 1.99 is too new. Maximum supported API version is 1.56"),
+        ("/v1.99", "client version 1.99 is too new. Maximum supported API version is 1.57"),
         ("/v1.23", "client version 1.23 is too old. Minimum supported API version is 1.24"),
     ],
 )
@@ -57,7 +57,7 @@ async def test_unsupported_versions_get_mobys_messages(prefix: str, message: str
         status, headers, body = await engine.ask("GET", f"{prefix}/version")
         assert status == 400
         assert message in json.loads(body)["message"]
-        assert headers["api-version"] == "1.56"
+        assert headers["api-version"] == "1.57"
 
 
 async def test_unknown_paths_and_methods_are_page_not_found() -> None:

@@ -193,7 +193,7 @@ class MessageEncoder:
         return tuple([render(self._document(message, query)) for message in messages if query.includes(message)])
 
     def _document(self, message: FeedMessage, query: EventsQuery) -> bytes:
-        key = (message.cursor, query.api_version < NEGOTIATED_SINCE, query.after is None)
+        key = (message.cursor, query.api_version, query.after is None)
         document = self._documents.get(key)
         if document is None:
             document = self._encode(_message_document(message, query))

@@ -398,7 +398,7 @@ def test_a_stop_during_a_restart_cancels_the_new_start() -> None:
 def test_a_restart_is_one_stop_and_a_start_that_is_due_at_once() -> None:
     story = Story(DECIDER, ID, *history(*LIVES[S.RUNNING], RESTART))
     state = story.when(exited(at=NOW + 5)).then(
-        e.ContainerExited(run=1, at=NOW + 5, exit_code=0),
+        e.ContainerExited(run=1, at=NOW + 5, exit_code=0, will_restart=True),
         e.ContainerStopped(at=NOW + 5, restart=True),
         e.ContainerRestartScheduled(due_at=NOW + 5, delay_ms=0, restart_count=0),
     )
