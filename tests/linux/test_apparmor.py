@@ -10,8 +10,14 @@ import pytest
 from engine.drivers.linux.host import apparmor
 
 
-def test_the_default_profile_denies_crypto_sockets() -> None:
-    assert "\n  deny network alg,\n" in apparmor.profile("unconfined")
+@pytest.mark.parametrize("family", ["alg", "vsock", "ax25"])
+def test_the_default_profile_denies_risky_sockets(family: str) -> None:
+    assert f"\n  deny network {family},\n" in apparmor.profile("unconfined")
+
+
+@pytest.mark.parametrize("rule", ["signal (send,receive)", "ptrace (trace,read,tracedby,readby)"])
+def test_processes_with_a_stacked_label_are_peers(rule: str) -> None:
+    assert f'\n  {rule} peer="docker-default//&unconfined",\n' in apparmor.profile("unconfined")
 
 
 async def test_the_profile_of_an_earlier_engine_is_replaced_once(

@@ -79,6 +79,15 @@ def test_the_default_profile_refuses_socket_families_whatever_their_upper_bits(e
     assert errors_of(engine, runtime, calls) == ([errno.EPERM] * 4 + [0, 0]) * 2
 
 
+def test_the_default_profile_refuses_obsolete_and_unknown_socket_families(engine: Engine, runtime: str) -> None:
+    families = (socket.AF_AX25, socket.AF_IPX, socket.AF_DECnet, socket.AF_IRDA, 99)
+    calls = [("native", SOCKET, family, STREAM, 0) for family in families]
+    calls += [(BITS_32, SOCKET_32, family, STREAM) for family in families]
+    assert set(errors_of(engine, runtime, calls)) == {errno.EPERM}
+    usual = [("native", SOCKET, family, socket.SOCK_DGRAM, 0) for family in (socket.AF_UNIX, socket.AF_NETLINK)]
+    assert errors_of(engine, runtime, usual) == [0, 0]
+
+
 def test_a_users_rules_cannot_be_evaded(engine: Engine, runtime: str, tmp_path: Path) -> None:
     def refuse(name: str, index: int, operator: str, value: int) -> dict[str, object]:
         condition = {"index": index, "op": f"SCMP_CMP_{operator}", "value": value}

@@ -92,7 +92,8 @@ def test_dockers_profile_allows_and_refuses(docker: bytes) -> None:
     assert run(docker, clone, 0x10000000 | 17) == EPERM
     assert run(docker, clone3) == ACTIONS["SCMP_ACT_ERRNO"] | 38
     assert [run(docker, personality, value) == ALLOW for value in (0, 8, 1, 0xFFFFFFFF)] == [True, True, False, True]
-    assert [run(docker, socket, family) == ALLOW for family in (2, 40, 39, 38)] == [True, False, True, False]
+    refused = [family for family in range(48) if run(docker, socket, family) != ALLOW]
+    assert refused == [3, 4, 5, 6, 11, 12, 19, 20, 23, 25, 34, 37, 38, 40, 46, 47]
 
 
 def test_a_filter_is_loaded_early_only_if_it_allows_the_remaining_setup_calls() -> None:

@@ -109,11 +109,13 @@ def profile(engine_label: str, *, abi: bool | None = None) -> str:
     """
     if abi is None:
         abi = os.path.exists(ABI)
-    return (
-        ("abi <abi/3.0>,\n" if abi else "")
-        + f"""#include <tunables/global>
+    header = "abi <abi/3.0>,\n" if abi else ""
+    return header + _TEMPLATE.format(name=APPARMOR_DEFAULT, engine_label=engine_label)
 
-profile {APPARMOR_DEFAULT} flags=(attach_disconnected,mediate_deleted) {{
+
+_TEMPLATE = """#include <tunables/global>
+
+profile {name} flags=(attach_disconnected,mediate_deleted) {{
   #include <abstractions/base>
 
   # Everything that the other layers (capabilities, namespaces, seccomp) let through is let through here ...
@@ -124,14 +126,30 @@ profile {APPARMOR_DEFAULT} flags=(attach_disconnected,mediate_deleted) {{
 
   # ... but the kernel's crypto sockets, whose faults have made users root,
   deny network alg,
+  # sockets to the hypervisor, and obsolete families (seccomp cannot see the family in a socketcall),
+  deny network vsock,
+  deny network appletalk,
+  deny network atmsvc,
+  deny network ax25,
+  deny network caif,
+  deny network econet,
+  deny network ipx,
+  deny network irda,
+  deny network isdn,
+  deny network netrom,
+  deny network rose,
+  deny network wanpipe,
 
   # ... signals from outside and within, and tracing within,
   signal (receive) peer=unconfined,
   signal (receive) peer=runc,
   signal (receive) peer=crun,
   signal (receive) peer="{engine_label}",
-  signal (send,receive) peer={APPARMOR_DEFAULT},
-  ptrace (trace,read,tracedby,readby) peer={APPARMOR_DEFAULT},
+  signal (send,receive) peer={name},
+  ptrace (trace,read,tracedby,readby) peer={name},
+  # also under the stacked label that recent kernels of Ubuntu give to a container's processes,
+  signal (send,receive) peer="{name}//&unconfined",
+  ptrace (trace,read,tracedby,readby) peer="{name}//&unconfined",
 
   # ... but no mounts,
   deny mount,
@@ -155,4 +173,3 @@ profile {APPARMOR_DEFAULT} flags=(attach_disconnected,mediate_deleted) {{
   deny /sys/kernel/security/** rwklx,
 }}
 """
-    )
