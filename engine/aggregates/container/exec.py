@@ -186,6 +186,10 @@ class ExecState(msgspec.Struct, frozen=True, kw_only=True):
         """Whether the start has an outcome."""
         return self.status in (ExecStatus.RUNNING, ExecStatus.EXITED, ExecStatus.REMOVED)
 
+    def is_of_run(self, run: int) -> bool:
+        """Whether it was created in a run of its container. Older logs do not have the run, and then any counts."""
+        return self.run in (0, run)
+
 
 def initial(key: str) -> ExecState:
     return ExecState(exec_id=ExecID(key))

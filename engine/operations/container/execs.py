@@ -125,10 +125,9 @@ class ExecOperations:
         container = self._store.views.containers.get(state.container_id)
         if container is None:
             raise Rejected(Reason.NOT_FOUND, f"No such container: {state.exec_id}")
-        is_of_earlier_run = 0 < state.run < container.run  # Older logs do not have the run.
         has_exited = state.status is ExecStatus.EXITED
         # When a container stops, moby forgets those of its execs that have not ended.
-        if not has_exited and (not container.alive or is_of_earlier_run):
+        if not has_exited and not (container.alive and state.is_of_run(container.run)):
             raise Rejected(Reason.NOT_FOUND, f"No such exec instance: {state.exec_id}")
         if not container.alive:
             raise Rejected(Reason.CONFLICT, f"container {state.container_id} is not running")

@@ -124,7 +124,9 @@ class _ContainerSerializer:
         masked = masked_paths(state.host, self._settings.host.traits.masked_paths)
         host = replace(state.host, masked_paths=masked) if masked else state.host
         state = replace(state, host=host, health=self._recent_health(state), networks=networks)
-        execs = store.views.execs.of(state.container_id)
+        execs = [
+            exec_ for exec_ in store.views.execs.of(state.container_id) if state.alive and exec_.is_of_run(state.run)
+        ]
         inspection = serializers.inspection(
             with_mount_secrets(with_log_secrets(state, decrypt), decrypt),
             env=decrypt_strings(store.vault, state.env),
