@@ -26,6 +26,7 @@ CONVERSIONS_MAX = 20
 LENGTH_MAX = 4096
 POLICIES_MAX = 16
 """The most policies of one request."""
+_GIT_URL = "git.fullurl"
 
 
 class Constraint(msgspec.Struct, frozen=True, kw_only=True):
@@ -111,14 +112,25 @@ def checked(source: Source, *policies: Policy) -> Source:
 
 
 def _canonical(source: Source) -> Source:
-    """Spell the folder of a repository as it is used, so that `..` cannot get it past a rule."""
+    """Spell a git source as it is fetched, so that neither its URL nor `..` in its folder can get it past a rule."""
     repository, _, fragment = source.identifier.partition("#")
-    reference, _, folder = fragment.partition(":")
-    if not repository.startswith("git://") or not folder:
+    if not repository.startswith("git://"):
         return source
+    if url := source.attributes.get(_GIT_URL):
+        repository = _repository_of(url)
+    reference, _, folder = fragment.partition(":")
     folder = posixpath.normpath(f"/{folder}").lstrip("/")
     fragment = f"{reference}:{folder}" if folder else reference
     return Source(identifier=f"{repository}#{fragment}".removesuffix("#"), attributes=source.attributes)
+
+
+def _repository_of(url: str) -> str:
+    """Return `git://host/path` for `scheme://user@host/path` or `user@host:path`."""
+    _, has_scheme, rest = url.partition("://")
+    address = regexp.sub(r"(?s)[?#].*", "", rest if has_scheme else url)
+    authority, _, path = address.partition("/" if has_scheme else ":")
+    host = authority.rpartition("@")[2]
+    return f"git://{host}{posixpath.normpath('/' + path.lstrip('/'))}"
 
 
 class _Expressions:
@@ -167,7 +179,10 @@ def _convert(source: Source, update: Source, match: _Match) -> Source:
     groups = dict(enumerate(match.groups, 1))
     matched = regexp.sub(r"\$\{?([0-9]{1,3})\}?", lambda number: groups.get(int(number[1]), ""), update.identifier)
     identifier = match.before + matched + match.after if matched else source.identifier
-    return Source(identifier=identifier, attributes={**source.attributes, **update.attributes})
+    attributes = dict(source.attributes)
+    if identifier.partition("#")[0] != source.identifier.partition("#")[0]:
+        attributes.pop(_GIT_URL, None)  # It leads to the former repository.
+    return Source(identifier=identifier, attributes={**attributes, **update.attributes})
 
 
 def _satisfies(constraint: Constraint, source: Source, expressions: _Expressions) -> bool:

@@ -76,6 +76,27 @@ def test_a_policy_may_use_regular_expressions() -> None:
         checked(Source("git://a", {"git.fullurl": "http://a"}), rules)
 
 
+@pytest.mark.parametrize(
+    "url",
+    ["https://evil/a/b", "https://good@evil/a/b", "https://evil#@good/a/b", "git@evil:a/b", "https://good/a/../c"],
+)
+def test_a_policy_judges_the_repository_that_is_fetched(url: str) -> None:
+    rules = (
+        PolicyRule(action=DENY, selector=Selector(identifier="*")),
+        PolicyRule(selector=Selector(identifier="git://good/a/*")),
+    )
+    for allowed in ("https://me@good/a/b", "git@good:a/b"):
+        source = Source("git://good/a/b#main", {"git.fullurl": allowed})
+        assert checked(source, rules) == source
+    with pytest.raises(Rejected, match="denied by policy"):
+        checked(Source("git://good/a/b#main", {"git.fullurl": url}), rules)
+
+
+def test_a_converted_repository_is_not_fetched_from_its_former_url() -> None:
+    rule = PolicyRule(action=CONVERT, selector=Selector(identifier="git://old/*"), update=Source("git://new/${1}"))
+    assert checked(Source("git://old/a", {"git.fullurl": "https://old/a"}), (rule,)) == Source("git://new/a")
+
+
 def test_the_log_gets_no_secret_of_the_options() -> None:
     options = {"build-arg:A": "swordfish", "context": "https://me:swordfish@host/a.git", "cache-imports": "swordfish"}
     assert "swordfish" not in str(without_values(options))
