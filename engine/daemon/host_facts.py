@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import socket
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
@@ -118,8 +119,17 @@ def _ephemeral_range() -> EphemeralRange:
     try:
         first, last = Path("/proc/sys/net/ipv4/ip_local_port_range").read_text().split()
     except (OSError, ValueError):
-        return EphemeralRange()
-    return EphemeralRange(first=int(first), last=int(last))
+        return EphemeralRange(has_ipv6=_can_listen_on_ipv6())
+    return EphemeralRange(first=int(first), last=int(last), has_ipv6=_can_listen_on_ipv6())
+
+
+def _can_listen_on_ipv6() -> bool:
+    """`::` can be bound even if IPv6 is disabled, so loopback is tried. Source: moby netutils.IsV6Listenable."""
+    try:
+        with socket.create_server(("::1", 0), family=socket.AF_INET6):
+            return True
+    except OSError:
+        return False
 
 
 def _init_path() -> str:

@@ -43,11 +43,18 @@ FindNetwork = Callable[[str], NetworkState | None]
 
 
 class EphemeralRange(msgspec.Struct, frozen=True, kw_only=True):
-    """The host's ephemeral ports (net.ipv4.ip_local_port_range), and those that other programs are known to use."""
+    """What the engine chooses from when a port is published without a host port or a host address.
+
+    Attributes:
+        first: With `last`, the host's ephemeral ports (net.ipv4.ip_local_port_range).
+        avoid: Ports that other programs are known to use.
+        has_ipv6: Whether the host had IPv6 when the engine started.
+    """
 
     first: int = 32768
     last: int = 60999
     avoid: frozenset[int] = frozenset()
+    has_ipv6: bool = True
 
 
 def start(
@@ -151,7 +158,7 @@ def _reserve_ports(
         state.config.exposed_ports or {},
         state.host.port_bindings or {},
         state.host.publish_all_ports,
-        default_addresses=host_addresses(settings.options),
+        default_addresses=host_addresses(settings.options, has_ipv6=ephemeral.has_ipv6),
     )
     return ReservePorts(
         container_id=state.container_id,

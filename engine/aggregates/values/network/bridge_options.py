@@ -25,11 +25,11 @@ DEFAULT_GATEWAYS = {4: "DefaultGatewayIPv4", 6: "DefaultGatewayIPv6"}
 """Names of auxiliary addresses that replace the bridge as the containers' default gateway."""
 
 
-def host_addresses(options: Mapping[str, str]) -> tuple[str, ...]:
+def host_addresses(options: Mapping[str, str], *, has_ipv6: bool = True) -> tuple[str, ...]:
     """Return the host addresses of a port that is published without one: all, unless the network has HOST_BINDING."""
     text = options.get(HOST_BINDING, "")
     if not text or text == ANY_ADDRESSES[0]:
-        return ANY_ADDRESSES
+        return ANY_ADDRESSES if has_ipv6 else ANY_ADDRESSES[:1]
     return (str(ipaddress.ip_address(text)),)
 
 
