@@ -136,6 +136,8 @@ def mount_row(point: MountPoint) -> dict[str, Any]:
     row: dict[str, Any] = {"Type": point.type}
     if point.name:
         row["Name"] = point.name
+    elif point.type == "image":
+        row["Name"] = point.source
     row |= {"Source": point.source, "Destination": point.destination}
     if point.driver:
         row["Driver"] = point.driver
