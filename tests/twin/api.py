@@ -113,8 +113,12 @@ class ApiMachine(RequestMachine):
     def send_before_first_start(self, mount: str, request: str) -> None:
         self.remove("xc", force=True, volumes=True)
         self.create("xc", {"HostConfig": requests.MOUNTS[mount]})
+        self.send_to("xc", request)
+
+    def send_to(self, name: str, request: str) -> None:
+        """Send one of `requests.ON_CONTAINER`."""
         method, arguments = requests.ON_CONTAINER[request]
-        getattr(self, method)(name="xc", **arguments)
+        getattr(self, method)(name=name, **arguments)
 
     @step(name=CONTAINER)
     def start(self, name: str) -> None:

@@ -30,9 +30,7 @@ def machine(twins: Twins) -> Iterator[ApiMachine]:
     assert not machine.has_diverged, "a part of the history was not compared"
 
 
-@pytest.mark.parametrize("times", [1, 2])
-def test_the_life_of_a_container(machine: ApiMachine, times: int) -> None:
-    machine.times = times
+def test_the_life_of_a_container(machine: ApiMachine) -> None:
     machine.create_network("na", {})
     machine.create("xa", {"Cmd": TRAPS, "HostConfig": {"NetworkMode": "na", "Binds": ["va:/v"]}})
     machine.start("xa")
@@ -303,15 +301,38 @@ def test_a_copy_before_the_first_start(machine: ApiMachine, mount: str) -> None:
     machine.send_before_first_start(mount, "copy beside the mount")
 
 
+def test_repeated_requests(machine: ApiMachine) -> None:
+    machine.create("xa", {"Cmd": TRAPS})
+    machine.times = 2
+    machine.start("xa")
+    machine.exec("xa", {"Cmd": FAILS})
+    machine.stop("xa")
+    machine.remove("xa", force=False, volumes=False)
+
+
 @trial
-@pytest.mark.parametrize("request_name", ON_CONTAINER)
-@pytest.mark.parametrize("mount", MOUNTS)
-def test_every_request_before_the_first_start(machine: ApiMachine, mount: str, request_name: str) -> None:
-    if request_name == "connect":
+def test_every_request_twice(twins: Twins) -> None:
+    for request in ON_CONTAINER:
+        machine = ApiMachine(twins)
         machine.create_network("na", {})
-    if "VolumesFrom" in MOUNTS[mount]:
         machine.create("xa", {"HostConfig": MOUNTS["volume"]})
-    machine.send_before_first_start(mount, request_name)
+        machine.start("xa")
+        machine.times = 2
+        machine.send_to("xa", request)
+    assert not twins.unlisted
+
+
+@trial
+@pytest.mark.parametrize("mount", MOUNTS)
+def test_every_request_before_the_first_start(twins: Twins, mount: str) -> None:
+    for request in ON_CONTAINER:
+        machine = ApiMachine(twins)
+        if request == "connect":
+            machine.create_network("na", {})
+        if "VolumesFrom" in MOUNTS[mount]:
+            machine.create("xa", {"HostConfig": MOUNTS["volume"]})
+        machine.send_before_first_start(mount, request)
+    assert not twins.unlisted
 
 
 @trial
