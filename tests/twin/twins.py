@@ -81,6 +81,7 @@ class Twins:
         self.api_version: str = min(self.both(lambda daemon: daemon.json("/version")["ApiVersion"]))
         self._matches = difference_list().matches({"dockerd": self.peer_version, "runc": _runc_version(docker)})
         self._images = {image["Id"] for daemon in (docker, ishmael) for image in daemon.json("/images/json")}
+        self._cleared_at = time.time()
         self.counts: Counter[str] = Counter()
         self.history: list[str] = []
         self.unlisted: dict[str, Difference] = {}
@@ -148,7 +149,17 @@ class Twins:
         self.both(self.remove_objects)
         # The condition for a removed container ends a little later, and its event would belong to the next history.
         self.ishmael.wait_for(lambda: b'"interrupted"' not in self.ishmael.request("GET", "/health")[1])
+        self.ishmael.wait_for(lambda: not self._awaits_end_of_interruption())
+        self._cleared_at = time.time()
         self.history.clear()
+
+    def _awaits_end_of_interruption(self) -> bool:
+        """Whether `/events` has raised the condition `interrupted` in this history, and has not cleared it yet."""
+        filters = quote(json.dumps({"type": ["daemon"], "label": ["kind=interrupted"]}))
+        url = f"/events?since={self._cleared_at:.6f}&until={time.time():.6f}&filters={filters}"
+        messages = map(json.loads, self.ishmael.request("GET", url)[1].splitlines())
+        last_actions = {message["Actor"]["Attributes"]["subject"]: message["Action"] for message in messages}
+        return "condition_raised" in last_actions.values()
 
     def remove_objects(self, daemon: Daemon, but: Collection[str] = ()) -> None:
         """Remove all objects but the image `busybox`, the built-in networks, and those with these names."""
