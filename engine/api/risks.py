@@ -49,7 +49,7 @@ GROUPS = (
     ActionGroup(Risk.ROOT, "deployment.rollback", "It starts earlier containers, also privileged ones."),
     ActionGroup(
         Risk.ROOT,
-        "import.container import.image import.network import.progress import.volume",
+        "import.container import.image import.network import.progress import.status import.volume",
         "They create any object, for `ishmaeld migrate`.",
     ),
     ActionGroup(Risk.ROOT, "snapshot.import", "Its files can become those of any volume."),

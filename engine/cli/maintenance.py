@@ -1,7 +1,7 @@
 """Subcommands for a migration, an upgrade, a restore and a removal of the engine.
 
-These are `migrate`, `migrate-back`, `import-docker`, `dry-run`, `restore`, `restore-swarm` and `teardown`. They take
-the options with which the engine is started.
+These are `migrate`, `migrate-back`, `import-docker`, `check-import`, `dry-run`, `restore`, `restore-swarm` and
+`teardown`. They take the options with which the engine is started.
 """
 
 from __future__ import annotations
@@ -15,6 +15,8 @@ import trio
 from engine.aggregates.swarm.membership import AddressRequest
 from engine.cli.doctor import unix_socket
 from engine.cli.migration import migrate
+from engine.cli.migration.docker_root import DockerRoot
+from engine.cli.migration.final_check import check_import
 from engine.cli.migration.importer import import_docker
 from engine.cli.restore import restore
 from engine.config.daemon import ConfigError, DaemonConfig
@@ -37,11 +39,9 @@ def run(arguments: argparse.Namespace, config: DaemonConfig) -> None:
     if arguments.command in ("migrate", "migrate-back"):
         migrate.run(arguments, config)
     elif arguments.command == "import-docker":
-        import_docker(
-            Path(arguments.root),
-            unix_socket(config, arguments),
-            Path(arguments.containerd_root) if arguments.containerd_root else None,
-        )
+        import_docker(_docker_root(arguments), unix_socket(config, arguments))
+    elif arguments.command == "check-import":
+        check_import(_docker_root(arguments), unix_socket(config, arguments), config)
     elif arguments.command == "restore":
         config, id_map = bootstrap.remapped(config)
         with roots.locked(config.data_root, config.exec_root, remapped_group=id_map.root[1] if id_map else 0):
@@ -52,6 +52,11 @@ def run(arguments: argparse.Namespace, config: DaemonConfig) -> None:
         trio.run(bootstrap.teardown, config)
     else:
         print("\n".join(_dry_run(bootstrap.remapped(config)[0])))
+
+
+def _docker_root(arguments: argparse.Namespace) -> DockerRoot:
+    containerd = Path(arguments.containerd_root).resolve() if arguments.containerd_root else None
+    return DockerRoot(Path(arguments.root).resolve(), containerd)
 
 
 async def _restore_swarm(arguments: argparse.Namespace, config: DaemonConfig) -> list[str]:

@@ -82,6 +82,7 @@ def _add_migrations(add_parser: AddParser) -> None:
         "systemd units, and start the containers again. After a failure, run it again.",
     )
     _add_containerd_root(forward)
+    forward.add_argument("--allow-other-disk", action="store_true", help="let data leave the disk that it is on")
     back = _add_with_engine_options(
         add_parser,
         "migrate-back",
@@ -95,15 +96,23 @@ def _add_migrations(add_parser: AddParser) -> None:
 
 
 def _add_import_docker(add_parser: AddParser) -> None:
-    command = _add_with_engine_options(
+    copy = _add_with_engine_options(
         add_parser,
         "import-docker",
         "[ENGINE OPTION]... [ROOT]",
         "Copy the images, volumes, networks and containers of a stopped Docker into the engine that runs at -H. "
         "Docker's files are only read.",
     )
-    command.add_argument("root", nargs="?", default="/var/lib/docker", metavar="ROOT", help="default: %(default)s")
-    _add_containerd_root(command)
+    check = _add_with_engine_options(
+        add_parser,
+        "check-import",
+        "[ENGINE OPTION]... [ROOT]",
+        "Exit with 0 only if Docker's data root can be deleted: the log says that every object in it was imported, "
+        "and no container binds a path there.",
+    )
+    for command in (copy, check):
+        command.add_argument("root", nargs="?", default="/var/lib/docker", metavar="ROOT", help="default: %(default)s")
+        _add_containerd_root(command)
 
 
 def _add_containerd_root(command: argparse.ArgumentParser) -> None:

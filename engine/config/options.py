@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import codecs
+import contextlib
 import json
 import os
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -42,6 +43,7 @@ other commands:
   ishmaeld migrate [--dry-run]    take the place of a running Docker, with all its containers
   ishmaeld migrate-back           go back to Docker, with the volumes that have changed
   ishmaeld import-docker [ROOT]   copy images, volumes, networks and containers of a stopped Docker
+  ishmaeld check-import [ROOT]    say whether Docker's data root can be deleted without a loss
   ishmaeld restore BACKUP         replace the log by a copy from `replay backup`
   ishmaeld restore-swarm BACKUP   make this node the only manager of the swarm in a backup
   ishmaeld teardown               stop all containers and remove their networks; the data stays
@@ -130,6 +132,20 @@ def names_an_engine(arguments: argparse.Namespace) -> bool:
 
 def _flags(arguments: argparse.Namespace) -> dict[str, object]:
     return {name: value for name, value in vars(arguments).items() if name in _BY_FLAG}
+
+
+def given(arguments: argparse.Namespace, document: Mapping[str, object]) -> dict[str, object]:
+    """Return what a command line and a daemon.json set, by key. Equal settings get equal values in either notation.
+
+    Nothing is validated: unknown keys and invalid values are returned as they are.
+    """
+    sources = _parse_file(json.dumps(document))
+    sources |= {_BY_FLAG[flag].key: value for flag, value in _flags(arguments).items()}
+    values = dict(sources)
+    for key in sources.keys() & _BY_KEY.keys():
+        with contextlib.suppress(ValueError, TypeError, KeyError, msgspec.ValidationError):
+            values[key] = READERS[_BY_KEY[key].kind](sources[key])
+    return values
 
 
 def rereader(arguments: argparse.Namespace) -> Callable[[], DaemonConfig]:

@@ -59,7 +59,7 @@ class StateStore(msgspec.Struct, frozen=True, kw_only=True):
         return self.log.pump
 
     @property
-    def unfinished_import(self) -> imports.ImportState:
+    def docker_import(self) -> imports.ImportState:
         return self.log.state(IMPORT, imports.HOST)
 
     def container(self, container_id: str) -> ContainerState:

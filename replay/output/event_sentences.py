@@ -309,6 +309,8 @@ def _own_sentence(event: Event) -> str:
             return f"recovered: containers still running: {event.adopted}, lost: {event.lost}"
         case daemon.DiskFilled():
             return "found its disk nearly full"
+        case imports.ImportProgressed() if event.imported:
+            return f"has imported {', '.join(event.imported)}"
         case imports.ImportProgressed() if not event.unfinished:
             return "has ended"
         case imports.ImportProgressed() if event.released:

@@ -9,7 +9,7 @@ from tests.architecture.imports import modules, within
 RECURSIVE = frozenset({"rmtree", "removedirs", "TemporaryDirectory"})
 LINUX = "engine.drivers.linux"
 SINGLE_FOLDERS = {
-    "engine.cli.migration.importer": "a folder that a worker has emptied",
+    "engine.cli.migration.trees": "a folder that a worker has emptied",
     "engine.daemon.listeners": "an empty folder in the place of a socket",
     f"{LINUX}.runtime.checkpoint_copies": "a flat folder outside the data root",
     f"{LINUX}.sandbox.cgroups": "cgroups",

@@ -9,7 +9,7 @@ from typing import Any, get_origin, get_type_hints
 import msgspec
 import pytest
 
-from engine.cli.migration import importer
+from engine.cli.migration import source, trees
 from engine.drivers.linux.runtime import users
 from engine.drivers.linux.sandbox.launcher import Task
 from engine.drivers.linux.signatures import verifier
@@ -19,7 +19,7 @@ from tests.architecture.test_loaded_modules import loaded_by
 
 TASKS = {
     name: value
-    for module in (importer, users, verifier, git, workers)
+    for module in (source, trees, users, verifier, git, workers)
     for name, value in vars(module).items()
     if isinstance(value, Task)
 }

@@ -146,6 +146,7 @@ def test_nothing_is_lost_without_force_and_a_failed_migration_continues(host: Sy
     host.out("systemctl stop worker; docker run -d --init --name new busybox sleep 9999")
     assert "container new does not exist in Docker" in host.run("ishmaeld migrate-back").stdout
     follow(host, "getting-started/move-from-docker.md", "Remove Docker")
+    host.out("test ! -e /var/lib/docker")
     assert (add_order(host), take_events(host, 0), host.out(ENGINE)) == (3, [], "Ishmael")
     assert "dockerd is not installed" in host.run("ishmaeld migrate-back --force").stdout
     host.reboot()

@@ -39,6 +39,9 @@ NAMED = {
     r"^Note: container (?P<names>\S+) is no longer found by its name on the network bridge": (
         r"state\.containers\.{names}\.NetworkSettings\.Networks\.bridge\.DNSNames|name on bridge\.{names}"
     ),
+    r"^Note: volume (?P<names>\S+) gets another mount point and date": (
+        r"state\.volumes\.{names}\.(Mountpoint|CreatedAt)"
+    ),
     r"^Warning: container (?P<names>\S+) is paused": (r"state\.containers\.{names}\.State\.(Paused|Status)"),
     r"^Warning: container (?P<names>\S+) was started with --rm": r"gone\.(containers\.{names}|volumes\.[0-9a-f]{64})",
     r"^Warning: (?P<kind>\w+) (?P<names>\S+) cannot be imported": r"gone\.{kind}s\.{names}",
@@ -89,7 +92,9 @@ def observe(daemon: Daemon, version: str, root: Path = Path("/")) -> Observation
         "logs": {name: get(f"/containers/{name}/logs?stdout=1&stderr=1&timestamps=1") for name in containers},
         "files": {
             "containers": {name: _container_files(daemon, each) for name, each in containers.items()},
-            "volumes": {name: _volume_files(root, each) for name, each in volumes.items() if not each["Options"]},
+            "volumes": {
+                name: _volume_files(daemon, root, each) for name, each in volumes.items() if not each["Options"]
+            },
         },
     }
 
@@ -118,6 +123,8 @@ def _container(document: dict[str, Any], daemon: Daemon) -> dict[str, Any]:
     for mount in (result["Mounts"] or {}).values():
         if mount["Type"] == "volume":  # dockerd gives no name for an anonymous volume of `Binds`, but its path has it.
             mount.setdefault("Name", Path(mount["Source"]).parent.name)
+            if mount.get("Driver", "local") not in ("", "local"):  # It repeats the `Mountpoint` of a plugin's volume.
+                del mount["Source"]
     for network, endpoint in result["NetworkSettings"]["Networks"].items():
         # A rename in dockerd adds names on these networks too, where a container has no address.
         endpoint["DNSNames"] = None if network in ("host", "none") else endpoint.get("DNSNames")
@@ -158,9 +165,14 @@ def _container_files(daemon: Daemon, container: dict[str, Any]) -> dict[str, str
         }
 
 
-def _volume_files(root: Path, volume: dict[str, Any]) -> dict[str, str]:
+def _volume_files(daemon: Daemon, root: Path, volume: dict[str, Any]) -> dict[str, str]:
+    if volume["Driver"] != "local":  # It is mounted only for a container.
+        script = "cd /volume; stat -c '%n %f %u:%g' . *; cat *"
+        return {
+            ".": daemon.out("run", "--rm", "--net=none", f"-v{volume['Name']}:/volume", "busybox", "sh", "-c", script)
+        }
     folder = root / volume["Mountpoint"].lstrip("/")
-    statuses = {path: path.lstat() for path in (folder, *folder.rglob("*"))}
+    statuses = {path: path.lstat() for path in folder.rglob("*")} | {folder: folder.stat()}
     return {
         str(path.relative_to(folder)): f"{status.st_mode:o} {status.st_uid}:{status.st_gid} "
         + (path.read_text(errors="backslashreplace") if path.is_file() else "")
@@ -186,6 +198,11 @@ def reach(daemon: Daemon) -> Observation:
 
     with ThreadPoolExecutor(6) as pool:
         return {"reach": dict(zip(names.values(), pool.map(answers, names.values()), strict=True))}
+
+
+def advised_commands(output: str) -> list[str]:
+    """Return the commands with which a refusal says to free names."""
+    return re.findall(r"^(?:container|image|network|volume) \S+: .*`(docker .*)`$", output, re.MULTILINE)
 
 
 def running(daemon: Daemon) -> list[str]:

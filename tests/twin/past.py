@@ -148,3 +148,12 @@ def add_leftovers(docker: Daemon, outside: Path, inside: str) -> None:
     docker.cli("commit", "step", "job")  # The image of `step` is now a parent without a name.
     docker.cli("rm", "-f", "first")
     docker.wait_for(lambda: json.loads(docker.out("inspect", "failed"))[0]["State"]["Status"] == "exited")
+
+
+def add_data_elsewhere(docker: Daemon) -> None:
+    """Add a container with a large log, which writes to the volumes `placed` and `lun1`. It needs the plugin `san`."""
+    docker.cli("volume", "create", "--driver=san", "--label=tier=gold", "lun1")
+    mounts = ("-vlun1:/lun", "-vplaced:/placed", "--net=none")
+    script = "echo rows | tee /lun/table /placed/table; chown 7:8 /placed /placed/table; seq 30000"
+    docker.cli("run", "--name=filler", *mounts, "busybox", "sh", "-c", script)
+    docker.cli("run", "-d", "--name=store", "--stop-timeout=0", *mounts, "busybox", "sleep", "100000")

@@ -1,4 +1,4 @@
-"""An import from Docker that has not ended. One stream, `import:host`.
+"""What has been imported from Docker, and what is still to come. One stream, `import:host`.
 
 Until an object is imported, its name is reserved. Otherwise a client could create an empty volume of that name, and a
 database would start without its data.
@@ -6,15 +6,48 @@ database would start without its data.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
-from typing import ClassVar
+from collections.abc import Iterable, Mapping
+from typing import ClassVar, NamedTuple
 
 import msgspec
 
 from engine.aggregates.decider import Command, Decider, Event
+from engine.aggregates.kept import ObjectKind
 from engine.lib.errors import Reason, Rejected
 
 HOST = "host"
+
+
+class ObjectRef(NamedTuple):
+    """Names an image, volume, network or container. Events and messages have its text, such as `volume data`."""
+
+    kind: ObjectKind
+    name: str
+
+    def __str__(self) -> str:
+        return f"{self.kind.value} {self.name}"
+
+    @classmethod
+    def parse(cls, text: str) -> ObjectRef:
+        """Return the reference that has this text. Raises ValueError."""
+        kind, _, name = text.partition(" ")
+        return cls(ObjectKind(kind), name)
+
+    @classmethod
+    def container(cls, name: str) -> ObjectRef:
+        return cls(ObjectKind.CONTAINER, name)
+
+    @classmethod
+    def image(cls, name: str) -> ObjectRef:
+        return cls(ObjectKind.IMAGE, name)
+
+    @classmethod
+    def network(cls, name: str) -> ObjectRef:
+        return cls(ObjectKind.NETWORK, name)
+
+    @classmethod
+    def volume(cls, name: str) -> ObjectRef:
+        return cls(ObjectKind.VOLUME, name)
 
 
 class ReportImport(Command, frozen=True, kw_only=True):
@@ -23,6 +56,12 @@ class ReportImport(Command, frozen=True, kw_only=True):
     unfinished: str = ""
     reserved: tuple[str, ...] = ()
     released: tuple[str, ...] = ()
+    added: tuple[str, ...] = ()
+    imported: Mapping[str, str] = {}
+    left_behind: tuple[str, ...] = ()
+    runs: Mapping[str, int] = {}
+    fingerprints: Mapping[str, str] = {}
+    resets: bool = False
 
     @property
     def key(self) -> str:
@@ -36,12 +75,24 @@ class ImportProgressed(Event, frozen=True, kw_only=True):
         unfinished: The subcommand of `ishmaeld` that continues it. With "", it has ended, and no name stays reserved.
         reserved: Further objects that are to be imported, such as `volume data`.
         released: Objects that have been imported, or will not be.
+        added: Further objects that are only copies of Docker's. A migration may remove them until they are used.
+        imported: Further objects whose import is complete, each with the version that Docker had; "" if it is unknown.
+        left_behind: Further objects that stay in Docker's data root with the user's consent.
+        runs: The number of starts of containers so far, by id. A container with more starts has been used since.
+        fingerprints: Digests of the files of volumes, by name. A volume with another digest has been used since.
+        resets: What earlier events have recorded no longer applies.
     """
 
     NAME: ClassVar[str] = "import.progressed"
     unfinished: str = ""
     reserved: tuple[str, ...] = ()
     released: tuple[str, ...] = ()
+    added: tuple[str, ...] = ()
+    imported: Mapping[str, str] = {}
+    left_behind: tuple[str, ...] = ()
+    runs: Mapping[str, int] = {}
+    fingerprints: Mapping[str, str] = {}
+    resets: bool = False
 
 
 class ImportState(msgspec.Struct, frozen=True, kw_only=True):
@@ -49,18 +100,33 @@ class ImportState(msgspec.Struct, frozen=True, kw_only=True):
 
     unfinished: str = ""
     reserved: tuple[str, ...] = ()
+    added: tuple[str, ...] = ()
+    imported: Mapping[str, str] = {}
+    left_behind: tuple[str, ...] = ()
+    runs: Mapping[str, int] = {}
+    fingerprints: Mapping[str, str] = {}
 
-    def check_free(self, objects: Iterable[str]) -> None:
-        """Raise Rejected(CONFLICT) if one of these objects, such as `volume data`, is still to be imported."""
-        for name in objects:
+    def check_free(self, objects: Iterable[ObjectRef]) -> None:
+        """Raise Rejected(CONFLICT) if one of these objects is still to be imported."""
+        for name in map(str, objects):
             if name in self.reserved:
                 message = f"{name} is not imported from Docker yet: continue with `ishmaeld {self.unfinished}`"
                 raise Rejected(Reason.CONFLICT, message)
 
 
 def evolve(state: ImportState, event: ImportProgressed) -> ImportState:
+    if event.resets:
+        state = ImportState()
     reserved = {*state.reserved, *event.reserved}.difference(event.released) if event.unfinished else ()
-    return ImportState(unfinished=event.unfinished, reserved=tuple(sorted(reserved)))
+    return ImportState(
+        unfinished=event.unfinished,
+        reserved=tuple(sorted(reserved)),
+        added=tuple(sorted({*state.added, *event.added})),
+        imported={**state.imported, **event.imported},
+        left_behind=tuple(sorted({*state.left_behind, *event.left_behind}.difference(event.imported))),
+        runs={**state.runs, **event.runs},
+        fingerprints={**state.fingerprints, **event.fingerprints},
+    )
 
 
 def decide(state: ImportState, command: ReportImport) -> tuple[Event, ...]:

@@ -16,7 +16,7 @@ from engine.aggregates.system.imports import ReportImport
 from engine.api.create_request import CreateBody, convert_create_body
 from engine.api.http.json_bodies import decode_body
 from engine.api.http.request import request
-from engine.api.http.responses import json_response
+from engine.api.http.responses import empty, json_response
 from engine.api.params import Query, cause_of
 from engine.api.serializers.volumes import CreateVolumeBody
 from engine.eventlog.store import StateStore
@@ -26,6 +26,7 @@ from engine.operations.network.lifecycle import NetworkOperations
 from engine.operations.volume.lifecycle import VolumeOperations
 from engine.planning.container.create import checked_name
 from engine.planning.container.imported import ContainerOrigin
+from engine.planning.imports import import_status
 from engine.planning.network.requests import CreateNetworkBody, NetworkOrigin
 from engine.reactors.image.reactor import ImageReactor
 from engine.reactors.settings import LiveSettings
@@ -65,10 +66,14 @@ def blueprint(
         if request.peer.uid != os.geteuid() or request.peer.origin.container_id:
             raise Rejected(Reason.FORBIDDEN, "only root on the engine's host can import from Docker")
 
+    @routes.get("/imports/status")
+    async def status() -> Response:
+        return json_response(import_status(store.docker_import, store.views))
+
     @routes.post("/imports/progress")
     async def progress() -> Response:
         await store.log.execute(await decode_body(request, ReportImport), cause=cause_of(request))
-        return json_response(store.unfinished_import)
+        return empty(200)
 
     @routes.post("/imports/image")
     async def image() -> Response:

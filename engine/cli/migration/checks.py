@@ -2,69 +2,48 @@
 
 from __future__ import annotations
 
-import shutil
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
 
 import httpx
-import trio
 
+from engine.aggregates.system.imports import ObjectRef
 from engine.aggregates.values.ids import ANONYMOUS_VOLUME
 from engine.cli.migration import units
+from engine.cli.migration.client import (
+    get,
+    parse_response,
+)
 from engine.cli.migration.containers import Containers, inspect_all, running, volume_mounts
+from engine.cli.migration.copies import Places
 from engine.cli.migration.docker_root import Document
-from engine.cli.migration.importer import inspect, parse_response
+from engine.cli.migration.source import DockerObjects
 from engine.config.daemon import ConfigError
-from engine.lib.gocompat.units import human_size
-
-DISK_USAGE_API = "1.44"
-"""Later versions of the API have other fields in `/system/df`."""
 
 
-async def check_room(docker: httpx.AsyncClient, data_root: Path) -> None:
-    """Raise ConfigError if a copy of Docker's data does not fit into Ishmael's data root."""
-    version = min(parse_response(await docker.get("/version"))["ApiVersion"], DISK_USAGE_API)
-    usage = parse_response(await docker.get(f"/v{version}/system/df"))
-    needed = 2 * usage["LayersSize"]  # unpacked, and as blobs
-    needed += sum(each.get("SizeRw", 0) for each in usage["Containers"] or ())
-    needed += sum(max(0, each["UsageData"]["Size"]) for each in usage["Volumes"] or ())
-    _check_free(needed, data_root)
+async def check_disks(ishmael: httpx.AsyncClient) -> None:
+    """Raise ConfigError if Ishmael misses a disk. The folder below it would pass for the data."""
+    for condition in (await ishmael.get("/health")).json()["Conditions"]:
+        if condition["Kind"] in ("mount", "root"):
+            raise ConfigError(f"{condition['Cause']}. Mount that disk first")
 
 
-async def check_room_for_volumes(ishmael: httpx.AsyncClient, names: Collection[str], folder: Path) -> None:
-    """Raise ConfigError if copies of these volumes of Ishmael do not fit into a folder."""
-    volumes = parse_response(await ishmael.get(f"/v{DISK_USAGE_API}/system/df?type=volume"))["Volumes"] or ()
-    _check_free(sum(max(0, each["UsageData"]["Size"]) for each in volumes if each["Name"] in names), folder)
-
-
-def _check_free(needed_bytes: int, folder: Path) -> None:
-    if needed_bytes > (free := shutil.disk_usage(folder).free):
-        raise ConfigError(f"the copy needs {human_size(needed_bytes)}, and {folder} has {human_size(free)} free")
-
-
-async def check_no_plugin_volumes(ishmael: httpx.AsyncClient, labels: Iterable[str]) -> None:
-    """Raise ConfigError if one of Ishmael's objects that are in the way of the import is a volume of a plugin."""
-    for label in labels:
-        if label.startswith("volume ") and (driver := (await inspect(ishmael, label))["Driver"]) != "local":
-            raise ConfigError(
-                f"Ishmael has {label} through the plugin {driver}, and Docker has a volume of that name too. "
-                "Do not remove it from either engine: they may be the same volume, and the plugin would delete its "
-                "data. This command cannot migrate such a host"
-            )
-
-
-async def binds_into(client: httpx.AsyncClient, docker_root: Path) -> list[str]:
-    """Return a sentence for each container or volume that would go on using files in Docker's data root."""
-    volumes = parse_response(await client.get("/volumes"))["Volumes"] or ()
-    sources = [(f"volume {each['Name']}", (each["Options"] or {}).get("device", "")) for each in volumes]
+async def binds_into(client: httpx.AsyncClient, source: DockerObjects) -> list[str]:
+    """Return a sentence for each container or volume that would go on using Docker's files, by whichever path."""
+    volumes = (await get(client, "/volumes"))["Volumes"] or ()
+    binds = [(ObjectRef.volume(each["Name"]), (each["Options"] or {}).get("device", "")) for each in volumes]
     for name, container in (await inspect_all(client)).items():
-        sources += [(f"container {name}", each["Source"]) for each in container["Mounts"] if each["Type"] == "bind"]
-    return [
-        f"{label} binds {source}, which is in Docker's data root and does not get the newer data"
-        for label, source in sources
-        if source.startswith("/") and (await trio.Path(source).resolve()).is_relative_to(docker_root)
-    ]
+        binds += [(ObjectRef.container(name), each["Source"]) for each in container["Mounts"] if each["Type"] == "bind"]
+    dockers = Places(source.folders)
+    lines = []
+    for ref, path in binds:
+        try:
+            if path.startswith("/") and Path(path) in dockers:
+                lines.append(f"{ref} binds {path}, which is in Docker's data root and does not get the newer data")
+        except OSError as error:
+            lines.append(f"{ref} binds {path}, which cannot be examined: {error.strerror}")
+    return lines
 
 
 async def losses(client: httpx.AsyncClient, attached_units: Iterable[str]) -> list[str]:

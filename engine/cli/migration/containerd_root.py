@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from engine.cli.migration import bolt
+from engine.lib.files import is_file
 from engine.lib.gocompat import regexp
 
 _NAMESPACE = b"v1", b"moby"
@@ -27,8 +28,8 @@ class ContainerdRoot:
         self._path = path
         self._database = path / "io.containerd.metadata.v1.bolt/meta.db"
 
-    def exists(self) -> bool:
-        return self._database.is_file()
+    def has_database(self) -> bool:
+        return is_file(self._database)
 
     @cached_property
     def _metadata(self) -> bytes:
@@ -36,7 +37,7 @@ class ContainerdRoot:
 
     @cached_property
     def _targets(self) -> dict[str, dict[bytes, bytes]]:
-        names = bolt.bucket(self._metadata, *_NAMESPACE, b"images") if self.exists() else {}
+        names = bolt.bucket(self._metadata, *_NAMESPACE, b"images") if self.has_database() else {}
         return {name.decode(): bolt.bucket(self._metadata, *_NAMESPACE, b"images", name, b"target") for name in names}
 
     def images(self) -> dict[str, list[str]]:
@@ -62,7 +63,7 @@ class ContainerdRoot:
         """Return the configuration of one platform of an image that has all its layers."""
         pending = [image_id]
         while pending:
-            if (blob := self._blob(pending.pop(0))).is_file():
+            if is_file(blob := self._blob(pending.pop(0))):
                 document = json.loads(blob.read_bytes())
                 pending += [entry["digest"] for entry in document.get("manifests") or ()]
                 parts = [
@@ -70,7 +71,7 @@ class ContainerdRoot:
                     for each in (document.get("config"), *(document.get("layers") or ()))
                     if each
                 ]
-                if parts and all(map(Path.is_file, parts)):
+                if parts and all(map(is_file, parts)):
                     return dict(json.loads(parts[0].read_bytes()))
         raise ValueError("some of its layers are missing in containerd's store")
 
@@ -87,7 +88,7 @@ class ContainerdRoot:
         seen = set()
         while pending:
             digest, is_manifest = pending.pop()
-            if digest not in seen and (blob := self._blob(digest)).is_file():
+            if digest not in seen and is_file(blob := self._blob(digest)):
                 seen.add(digest)
                 yield f"blobs/sha256/{blob.name}", blob
                 document = json.loads(blob.read_bytes()) if is_manifest else {}

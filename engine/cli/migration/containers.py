@@ -10,13 +10,14 @@ import trio
 
 from engine.aggregates.values.container.compose import SERVICE_LABEL, depends_on, project_of
 from engine.aggregates.values.container.dependencies import Need
+from engine.cli.migration.client import parse_response, say
 from engine.cli.migration.docker_root import Document
-from engine.cli.migration.importer import parse_response, say
 from engine.config.daemon import DEPENDENCY_TIMEOUT_S, ConfigError
 
 Containers = Mapping[str, Document]
 """The answers of `docker inspect`, by name."""
 POLL_S = 0.5
+TASK_LABEL = "com.docker.swarm.task"
 
 
 async def inspect_all(client: httpx.AsyncClient) -> Containers:
@@ -24,7 +25,7 @@ async def inspect_all(client: httpx.AsyncClient) -> Containers:
     rows = (await client.get("/containers/json?all=1")).raise_for_status().json()
     responses = [await client.get(f"/containers/{row['Id']}/json") for row in rows]
     documents = (parse_response(response) for response in responses if response.status_code != 404)
-    return {each["Name"][1:]: each for each in documents if "com.docker.swarm.task" not in _labels(each)}
+    return {each["Name"][1:]: each for each in documents if TASK_LABEL not in _labels(each)}
 
 
 def running(containers: Containers) -> list[str]:
@@ -88,6 +89,8 @@ async def stop(client: httpx.AsyncClient, containers: Containers) -> None:
     async def stop_one(name: str) -> None:
         if containers[name]["State"]["Running"]:
             parse_response(await client.post(f"/containers/{name}/stop"))
+            if containers[name]["HostConfig"]["AutoRemove"]:  # Docker answers before it has removed the container.
+                await client.post(f"/containers/{containers[name]['Id']}/wait?condition=removed")
             say(f"container {name}: stopped")
 
     await _in_turn({name: [other for other in graph if name in graph[other]] for name in graph}, stop_one)
@@ -107,6 +110,15 @@ async def start(client: httpx.AsyncClient, names: Collection[str]) -> None:
         say(f"container {name}: started")
 
     await _in_turn(graph, start_one)
+
+
+def not_running(containers: Containers, names: Collection[str]) -> Iterator[str]:
+    """Yield a sentence for each of the named containers that does not run."""
+    for name in sorted(names):
+        if name not in containers:
+            yield f"container {name} ran before, and does not exist here"
+        elif not (state := containers[name]["State"])["Running"] or state.get("Restarting"):
+            yield f"container {name} ran before, and has exited with code {state['ExitCode']}"
 
 
 async def _until_ready(client: httpx.AsyncClient, name: str, need: Need) -> None:

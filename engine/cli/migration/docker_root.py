@@ -17,7 +17,6 @@ import tarfile
 import time
 import zlib
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -25,10 +24,13 @@ from typing import Any
 from engine.cli.migration import bolt
 from engine.cli.migration.containerd_root import ContainerdRoot
 from engine.config.daemon import ConfigError
+from engine.lib.files import is_directory, is_file, is_link, names_in
 
 Document = dict[str, Any]
 UNREADABLE = (OSError, ValueError, LookupError, TypeError, AttributeError, EOFError, zlib.error)
 CHUNK_BYTES = 1 << 20
+LOST_AND_FOUND = "lost+found"
+"""If `volumes` has a disk of its own, dockerd takes this folder for a volume."""
 _FILE = 1
 """The type of a tar-split entry that stands for a file's content. The others have the tar's own bytes."""
 
@@ -51,7 +53,7 @@ class DockerRoot:
 
     @cached_property
     def containerd_path(self) -> Path:
-        return max(self._containerd_candidates, key=lambda path: ContainerdRoot(path).exists())
+        return max(self._containerd_candidates, key=lambda path: ContainerdRoot(path).has_database())
 
     @cached_property
     def _containerd(self) -> ContainerdRoot:
@@ -59,9 +61,10 @@ class DockerRoot:
 
     def check_store(self) -> None:
         """Raise ConfigError if this is not a supported data root."""
-        drivers = {file.parent.name for file in _in_each_folder(self.path / "image", "repositories.json")}
-        has_store = "overlay2" in drivers if drivers else self._containerd.exists()
-        if not has_store or not (self.path / "volumes/metadata.db").is_file():
+        stores = self.path / "image"
+        drivers = {name for name in names_in(stores) if is_file(stores / name / "repositories.json")}
+        has_store = "overlay2" in drivers if drivers else self._containerd.has_database()
+        if not has_store or not is_file(self.path / "volumes/metadata.db"):
             raise ConfigError(
                 f"{self.path} is not a data root of dockerd with overlay2 or with containerd's image store "
                 "(see --containerd-root). With other storage drivers, move images with "
@@ -82,14 +85,15 @@ class DockerRoot:
 
         Untagged build steps that no container uses are left out.
         """
-        has_classic = (self._images / "repositories.json").is_file()
+        has_classic = is_file(self._images / "repositories.json")
         names_by_id = self._containerd.images() | (self._classic_images() if has_classic else {})
         steps = {*self.parents().values()} - {container.get("Image") for container in self.containers()}
         return {image_id: names for image_id, names in names_by_id.items() if names or image_id not in steps}
 
     def parents(self) -> dict[str, str]:
         """Return the id of each image's parent, if it has one."""
-        files = _in_each_folder(self._images / "imagedb/metadata/sha256", "parent")
+        metadata = self._images / "imagedb/metadata/sha256"
+        files = filter(is_file, (metadata / name / "parent" for name in names_in(metadata)))
         return self._containerd.parents() | {f"sha256:{file.parent.name}": file.read_text() for file in files}
 
     def _classic_images(self) -> dict[str, list[str]]:
@@ -147,7 +151,7 @@ class DockerRoot:
                 elif entry.get("size"):
                     name = entry.get("name") or os.fsdecode(base64.b64decode(entry["name_raw"]))
                     path = Path(os.path.realpath(f"{files}/{name}"))
-                    if not path.is_relative_to(files) or not path.is_file():  # an image chose the name
+                    if not path.is_relative_to(files) or not is_file(path):  # an image chose the name
                         raise ValueError(f"{name} is not a file of its layer")
                     yield path
 
@@ -156,12 +160,26 @@ class DockerRoot:
 
     def volumes(self) -> list[Document]:
         """Return dockerd's records. Like dockerd, take the change time of a volume's folder for `CreatedAt` (ns)."""
-        folders = [path.parent for path in _in_each_folder(self.path / "volumes", "_data")]
+        entries = sorted((self.path / "volumes").iterdir())
+        folders = [path for path in entries if is_link(path) or is_directory(path)]
         records = {folder.name: {"Name": folder.name} for folder in folders}
-        stored = bolt.bucket((self.path / "volumes/metadata.db").read_bytes(), b"volumes").values()
-        records |= {record["Name"]: record for record in map(json.loads, stored)}
+        stored = bolt.bucket((self.path / "volumes/metadata.db").read_bytes(), b"volumes")
+        # The record of a volume that dockerd has found, and not created, has no name.
+        records |= {key.decode(): json.loads(value) | {"Name": key.decode()} for key, value in stored.items()}
+        records.pop(LOST_AND_FOUND, None)
         times = {folder.name: folder.lstat().st_ctime_ns for folder in folders}
         return [{**record, "CreatedAt": times.get(name) or time.time_ns()} for name, record in records.items()]
+
+    def volume_data(self, name: str) -> Path:
+        """Return the folder with a local volume's files. It may be a link or a mount."""
+        return self.path / "volumes" / name / "_data"
+
+    def logs(self, container_id: str) -> list[Path]:
+        """Return the files with a container's output."""
+        folder = self.path / "containers" / container_id
+        prefixes = (f"{container_id}-json.log", "container-cached.log")
+        local = [folder / "local-logs" / name for name in names_in(folder / "local-logs")]
+        return [*(folder / name for name in names_in(folder) if name.startswith(prefixes)), *local]
 
     def networks(self) -> list[Document]:
         """Return dockerd's records, first those of configuration networks, because others refer to them."""
@@ -173,7 +191,10 @@ class DockerRoot:
     def containers(self) -> list[Document]:
         """Return dockerd's records. One that is damaged, which dockerd skips too, has only an `Error` and its id."""
         records = []
-        for path in _in_each_folder(self.path / "containers", "config.v2.json"):
+        for folder in sorted((self.path / "containers").iterdir()):
+            path = folder / "config.v2.json"
+            if not is_link(folder) and not is_file(path):  # The worker cannot see what is behind a link.
+                continue
             try:
                 records.append({**_read_json(path), "HostConfig": _read_json(path.with_name("hostconfig.json"))})
             except UNREADABLE as error:
@@ -185,24 +206,6 @@ class DockerRoot:
         if container["Driver"] == "overlayfs":
             return self._containerd.upper_dir(container["ID"])
         return self._diff(self._images / "layerdb/mounts" / container["ID"] / "mount-id")
-
-
-def _in_each_folder(parent: Path, name: str) -> list[Path]:
-    """Return the existing paths `parent/*/name`, sorted.
-
-    `Path.glob` would take a folder that it may not list for an empty one. In Python 3.12 it also lists the folders
-    above `parent`, which the worker's sandbox forbids.
-    """
-    try:
-        folders = sorted(os.listdir(parent))
-    except FileNotFoundError:
-        return []
-    found = []
-    for path in (parent / folder / name for folder in folders):
-        with suppress(FileNotFoundError, NotADirectoryError):
-            path.lstat()
-            found.append(path)
-    return found
 
 
 def _config_and_manifest(config: bytes, tags: list[str], layers: list[str]) -> Iterator[bytes]:

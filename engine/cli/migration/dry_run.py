@@ -13,15 +13,21 @@ import pickle
 import socket
 import subprocess
 import sys
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Mapping
 from pathlib import Path
 
 import httpx
 import trio
 from msgspec.structs import replace
 
-from engine.cli.migration.importer import DockerObjects, Importer, connect, parse_response
-from engine.cli.migration.records import BUILT_IN_NETWORKS
+from engine.aggregates.system.imports import ObjectRef
+from engine.cli.migration.client import (
+    connect,
+    parse_response,
+)
+from engine.cli.migration.importer import Importer
+from engine.cli.migration.records import BUILT_IN_NETWORKS, DockerObject
+from engine.cli.migration.source import DockerObjects
 from engine.config.daemon import ConfigError, DaemonConfig
 from engine.daemon import bootstrap
 from engine.drivers.linux.network.netlink import links, transport
@@ -36,23 +42,27 @@ _TURNED_OFF = (
 _POLL_S = 0.1
 
 
-async def try_import(source: DockerObjects, config: DaemonConfig, ishmael: httpx.AsyncClient) -> Importer:
+async def try_import(
+    source: DockerObjects, config: DaemonConfig, ishmael: httpx.AsyncClient, failed: Mapping[ObjectRef, str]
+) -> Importer:
     """Return the importer after its dry run, with its failures, warnings and notes.
 
     Args:
         source: Docker's objects.
         config: The configuration after the migration.
         ishmael: The real engine, which is only read.
+        failed: The objects that are already known to fail, with the reasons.
 
     Raises:
         ConfigError: The configuration does not work, or a network of the real engine could not stay.
     """
-    # The stop will delete these.
-    staying = [each for each in source.objects if not _is_deleted_by_stop(each.record)]
+    staying = outlasting_stop(source)
     async with _scratch_engine(config) as scratch:
         importer = Importer(dataclasses.replace(source, objects=staying), scratch, is_dry_run=True)
+        importer.failed.update(failed)
         for each in staying:
-            await importer.add(each)
+            if each.ref not in failed:
+                await importer.add(each)
         await importer.compare_default_network()
         for network in (await ishmael.get("/networks?filters={%22driver%22:[%22bridge%22]}")).raise_for_status().json():
             if network["Name"] not in BUILT_IN_NETWORKS[:3] and not network["ConfigFrom"]["Network"]:
@@ -62,6 +72,11 @@ async def try_import(source: DockerObjects, config: DaemonConfig, ishmael: httpx
                     message = f"Ishmael's own network {network['Name']} cannot stay beside those of Docker: {error}"
                     raise ConfigError(message) from error
     return importer
+
+
+def outlasting_stop(source: DockerObjects) -> list[DockerObject]:
+    """Return the objects without the containers that run with --rm."""
+    return [each for each in source.objects if not _is_deleted_by_stop(each.record)]
 
 
 def _is_deleted_by_stop(record: dict[str, dict[str, bool]]) -> bool:

@@ -17,6 +17,9 @@ from engine.cli.migration.docker_root import UNREADABLE, DockerRoot, Document
 from engine.drivers.linux.sandbox.protocol import TaskError
 from engine.drivers.linux.storage.tasks.fields import DirectoryFields
 
+_BLOCK_BYTES = 512
+"""The unit of `st_blocks`."""
+
 
 class RootFields(TypedDict):
     """The arguments of `DockerRoot`."""
@@ -68,6 +71,25 @@ def fingerprint(fields: DirectoryFields[str]) -> str:
         if stat.S_ISDIR(status.st_mode):
             pending += (f"{path}/{name}" for name in sorted(os.listdir(path)))
     return digest.hexdigest()
+
+
+def measure(fields: DirectoryFields[str]) -> int:
+    """Return the bytes that a tree takes on its disk, directories included. Fail if a part of it cannot be listed."""
+    top = fields["directory"]
+    pending = [f"{top}/{name}" for name in os.listdir(top)]
+    hard_links: set[tuple[int, int]] = set()
+    total = 0
+    while pending:
+        with contextlib.suppress(FileNotFoundError, NotADirectoryError):  # Its container still runs.
+            status = os.lstat(path := pending.pop())
+            inode = (status.st_dev, status.st_ino)
+            if inode not in hard_links:
+                total += status.st_blocks * _BLOCK_BYTES
+            if stat.S_ISDIR(status.st_mode):
+                pending += (f"{path}/{name}" for name in os.listdir(path))
+            elif status.st_nlink > 1:
+                hard_links.add(inode)
+    return total
 
 
 @contextlib.contextmanager

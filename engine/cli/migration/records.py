@@ -10,11 +10,14 @@ import posixpath
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 
+from engine.aggregates.kept import ObjectKind
+from engine.aggregates.system.imports import ObjectRef
 from engine.aggregates.values.labels import PREFIX
 from engine.cli.migration.docker_root import Document
 from engine.lib.times import parse_timestamp
 
 BUILT_IN_NETWORKS = ("bridge", "host", "none", "docker_gwbridge", "ingress")
+_ID_KEYS = {ObjectKind.CONTAINER: "ID", ObjectKind.IMAGE: "Id", ObjectKind.NETWORK: "id", ObjectKind.VOLUME: "Name"}
 _NAMESPACE_MODES = ("NetworkMode", "PidMode", "IpcMode")
 _ENDPOINT_KEYS = ("IPAMConfig", "Aliases", "Links", "DriverOpts", "GwPriority")
 _POOL_KEYS = {
@@ -30,34 +33,53 @@ class DockerObject(NamedTuple):
 
     Attributes:
         record: What dockerd has stored. For an image `Id`, `Tags`, `Digests` and `Parent`.
-        needs: The labels of the objects without which it cannot be imported.
+        needs: The objects without which it cannot be imported.
     """
 
-    kind: str
+    kind: ObjectKind
     name: str
     record: Document
-    needs: tuple[str, ...] = ()
+    needs: tuple[ObjectRef, ...] = ()
 
     @property
-    def label(self) -> str:
-        return f"{self.kind} {self.name}"
+    def ref(self) -> ObjectRef:
+        return ObjectRef(self.kind, self.name)
 
     @property
-    def labels(self) -> list[str]:
-        """The labels of all its names. Only an image has several."""
-        names = [*self.record["Tags"], self.record["Id"]] if self.kind == "image" else [self.name]
-        return [f"{self.kind} {name}" for name in names]
+    def refs(self) -> list[ObjectRef]:
+        """All its names. Only an image has several."""
+        names = [*self.record["Tags"], self.id] if self.kind is ObjectKind.IMAGE else [self.name]
+        return [ObjectRef(self.kind, name) for name in names]
+
+    @property
+    def id(self) -> str:
+        """What identifies it in Docker. For a volume, that is its name."""
+        return str(self.record[_ID_KEYS[self.kind]])
+
+    @property
+    def volume_plugin(self) -> str:
+        """The plugin that has the files of this volume; "" for any other object."""
+        driver = self.record.get("Driver") if self.kind is ObjectKind.VOLUME else None
+        return str(driver) if driver and driver != "local" else ""
+
+    @property
+    def is_plain_volume(self) -> bool:
+        """Whether it is a volume whose files are in its folder `_data`."""
+        has_device = "device" in (self.record.get("Options") or {})
+        return self.kind is ObjectKind.VOLUME and not self.volume_plugin and not has_device
 
 
 def objects_of(root: Document) -> list[DockerObject]:
     """Return the objects of `describe_root`, each after those that it needs."""
     images = {image.record["Id"]: image for image in _images(root["images"], root["parents"])}
-    volumes = [DockerObject("volume", record["Name"], record) for record in root["volumes"]]
-    networks = [DockerObject("network", each["name"], each) for each in root["networks"]]
+    volumes = [DockerObject(ObjectKind.VOLUME, record["Name"], record) for record in root["volumes"]]
+    networks = [DockerObject(ObjectKind.NETWORK, each["name"], each) for each in root["networks"]]
     names = {each["id"]: each["name"] for each in root["networks"]}
     names |= {each["ID"]: each.get("Name", "")[1:] or each["ID"] for each in root["containers"]}
     containers = [
-        DockerObject("container", names[each["ID"]], each) if "Error" in each else _container(each, names, images)
+        DockerObject(ObjectKind.CONTAINER, names[each["ID"]], each)
+        if "Error" in each
+        else _container(each, names, images)
         for each in sorted(root["containers"], key=lambda each: time_ns(each.get("Created")))
     ]
     return [*images.values(), *volumes, *(each for each in networks if each.name not in BUILT_IN_NETWORKS), *containers]
@@ -74,7 +96,7 @@ def _images(names: Mapping[str, list[str]], parents: Mapping[str, str]) -> Itera
         nearest = next((each for each in ancestors[image_id] if each in names), "")
         record = {"Id": image_id, "Tags": tags, "Digests": sorted({*names[image_id]} - {*tags})}
         record["Parent"] = "" if names.get(nearest) else nearest
-        yield DockerObject("image", min(tags, default=image_id), record)
+        yield DockerObject(ObjectKind.IMAGE, min(tags, default=image_id), record)
 
 
 def _container(record: Document, names: Mapping[str, str], images: Mapping[str, DockerObject]) -> DockerObject:
@@ -92,14 +114,14 @@ def _container(record: Document, names: Mapping[str, str], images: Mapping[str, 
         names.get(name, name): each for name, each in (record["NetworkSettings"].get("Networks") or {}).items()
     }
     needs = [
-        *([images[record["Image"]].label] if record["Image"] in images else ()),
-        *(f"volume {mount['name']}" for mount in _mounts(record) if mount["type"] == "volume"),
-        *(f"network {name}" for name in endpoints),
-        *(f"container {name}" for name in others),
+        *([images[record["Image"]].ref] if record["Image"] in images else ()),
+        *(ObjectRef.volume(mount["name"]) for mount in _mounts(record) if mount["type"] == "volume"),
+        *map(ObjectRef.network, endpoints),
+        *map(ObjectRef.container, others),
     ]
     main_network = names.get(host["NetworkMode"], host["NetworkMode"])
     record = {**record, "HostConfig": host, "Endpoints": endpoints, "MainNetwork": main_network}
-    return DockerObject("container", names[record["ID"]], record, tuple(needs))
+    return DockerObject(ObjectKind.CONTAINER, names[record["ID"]], record, tuple(needs))
 
 
 def inherited_instructions(record: Document, image: Document) -> list[str]:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import shutil
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
@@ -13,10 +13,9 @@ import msgspec
 from engine.aggregates.values.network.bridge_options import BRIDGE_NAME
 from engine.cli.migration.docker_root import Document
 from engine.config.daemon import ROOTLESS_ADDRESS_POOLS, DaemonConfig
-from engine.config.options import flatten
 from engine.drivers.linux import libc
+from engine.lib.files import exists
 
-DOCKERS_FILE = Path("/etc/docker/daemon.json")
 _POOLS = "default-address-pools"
 _BESIDE_DOCKER = {
     "default-bridge-name": "ish0",
@@ -24,13 +23,12 @@ _BESIDE_DOCKER = {
     _POOLS: [{"base": "10.213.0.0/16", "size": 24}, {"base": "10.214.0.0/15", "size": 24}],
 }
 """What the installation writes. Any other value is the user's choice."""
-_ONLY_FOR_DOCKERD = ("containerd", "data-root", "exec-root", "pidfile", "storage-driver")
 Changes = Mapping[str, tuple[Any, Any]]
 """The value of each key before and after; None for a key that is not in the file."""
 
 
 def read(path: Path) -> Document:
-    text = path.read_bytes().strip() if path.exists() else b""
+    text = path.read_bytes().strip() if exists(path) else b""
     return dict(json.loads(text or "{}"))
 
 
@@ -70,12 +68,3 @@ def apply(path: Path, changes: Changes, *, backwards: bool = False) -> None:
         libc.syncfs(path.parent)
         staged.rename(path)
         libc.syncfs(path.parent)
-
-
-def lost(dockers: Document, own: Document) -> Iterator[str]:
-    """Yield a sentence for each setting of Docker that Ishmael does not have. Values may be secret."""
-    own = flatten(own)
-    for key, value in flatten(dockers).items():
-        if own.get(key) != value and key not in _ONLY_FOR_DOCKERD and value != {"containerd-snapshotter": True}:
-            difference = "has another value" if key in own else "is missing"
-            yield f"{key} of {DOCKERS_FILE} {difference} in Ishmael's daemon.json"

@@ -12,6 +12,7 @@ from pathlib import Path
 
 from engine.config.daemon import ConfigError
 from engine.drivers.linux import libc
+from engine.lib.files import exists, is_file
 
 FOLDER = Path("/etc/systemd/system")
 DOCKER = ("docker.socket", "docker.service")
@@ -97,7 +98,7 @@ def changes_to_docker() -> list[str]:
 
 
 def is_beside_docker() -> bool:
-    return (FOLDER / _SOCKET_DROP_IN).exists()
+    return exists(FOLDER / _SOCKET_DROP_IN)
 
 
 def is_docker_active() -> bool:
@@ -110,7 +111,7 @@ def ishmael_socket() -> str:
 
 
 def has_stand_in(name: str = "docker.service") -> bool:
-    return name in _STAND_INS and (FOLDER / name).is_file() and (FOLDER / name).read_text().startswith(_HEADER)
+    return name in _STAND_INS and is_file(FOLDER / name) and (FOLDER / name).read_text().startswith(_HEADER)
 
 
 def replace_docker() -> None:
@@ -170,7 +171,7 @@ def take_socket_from_ishmael() -> None:
 
 def _rename(old: str, new: str) -> None:
     """Rename a file, link or folder, if it exists."""
-    if (FOLDER / old).is_symlink() or (FOLDER / old).exists():
+    if exists(FOLDER / old, follow_symlinks=False):
         (FOLDER / old).rename(FOLDER / new)
 
 

@@ -2,50 +2,103 @@
 
 from __future__ import annotations
 
-import contextlib
-import os
+import dataclasses
 import time
+from collections.abc import Iterable
 from pathlib import Path
 
-from engine.cli.migration.importer import copy_files, new_folder
+from engine.aggregates.system.imports import ObjectRef
+from engine.aggregates.values.data_root import DataFolder
+from engine.cli.migration import trees
+from engine.cli.migration.copies import Copy
+from engine.config.daemon import ConfigError
 from engine.drivers.linux import libc
-from engine.drivers.linux.sandbox.launcher import Launcher, Task
-from engine.drivers.linux.sandbox.trees import Bind, Mounted
-from engine.drivers.linux.storage.tasks.fields import DirectoryFields
-from engine.drivers.linux.storage.workers import READ_TREES
-from engine.lib.errors import DriverError
-
-FINGERPRINT = Task("engine.cli.migration.reading:fingerprint", DirectoryFields[Mounted], str, READ_TREES)
+from engine.drivers.linux.sandbox.launcher import Launcher
+from engine.lib.files import exists, is_directory, is_link, names_in
+from engine.planning.imports import ImportStatus
 
 
-async def fingerprints(launcher: Launcher, data_root: Path, name: str = "*") -> dict[str, str]:
-    """Return a digest of one or each local volume that changes with its files; "" if it cannot be computed."""
-    digests = {}
-    for data in sorted(data_root.glob(f"volumes/{name}/_data")):  # noqa: ASYNC240 - nothing else runs
-        digests[data.parent.name] = ""
-        with contextlib.suppress(DriverError):
-            digests[data.parent.name] = await launcher.run(FINGERPRINT(directory=Bind(str(data))))
-    return digests
+def data_of(data_root: Path, name: str) -> Path:
+    return data_root / DataFolder.VOLUMES / name / "_data"
 
 
-async def copy_back(launcher: Launcher, name: str, data_root: Path, target: Path, *, is_new: bool) -> str:
-    """Replace the files of Docker's volume in the folder `target`, or create it. The former files stay beside the new.
+async def fingerprints(launcher: Launcher, data_root: Path, names: Iterable[str]) -> dict[str, str]:
+    """Return `trees.fingerprint` for some of Ishmael's volumes."""
+    return {name: await trees.fingerprint(launcher, data_of(data_root, name)) for name in names}
 
-    With `is_new`, no complete import of the volume is recorded, so an empty one replaces nothing.
 
-    Returns:
-        The outcome, for people.
+async def changed(launcher: Launcher, data_root: Path, status: ImportStatus) -> dict[str, str]:
+    """Return the fingerprints of the volumes whose files may differ from those that the log has recorded."""
+    present = await fingerprints(launcher, data_root, status.volumes)
+    recorded = status.recorded.fingerprints
+    return {name: digest for name, digest in present.items() if not digest or digest != recorded.get(name)}
+
+
+@dataclasses.dataclass(frozen=True)
+class CopyBack:
+    """Replaces the files of a volume in Docker, or creates it. The former files are kept.
+
+    Attributes:
+        source: The `_data` of Ishmael's volume.
+        data: The `_data` of Docker's. If it is a link or a mount, the files are written into it.
     """
-    data = target / "_data"
-    if (is_new or not data.parent.exists()) and not os.listdir(data_root / "volumes" / name / "_data"):
-        return "not copied, because it is new and has no files on this host"
-    staged = data.with_name("from-ishmael")
-    await new_folder(launcher, staged)
-    await copy_files(launcher, data_root / "volumes", Path(name, "_data"), staged)
-    outcome = "copied back"
-    if data.exists():
-        former = data.rename(data.with_name(f"before-ishmael-{time.time_ns()}"))
-        outcome += f"; its former files are in {former}"
-    staged.rename(data)
-    libc.syncfs(str(data))
-    return outcome
+
+    launcher: Launcher
+    source: Path
+    data: Path
+
+    async def plan(self) -> list[Copy]:
+        """Return the copy of the volume, and then that of its former files, if a rename cannot set them aside.
+
+        Raises:
+            ConfigError: Docker's files cannot be replaced.
+            DriverError: A tree cannot be read.
+        """
+        subject = str(ObjectRef.volume(self.data.parent.name))
+        for path in (self.data.parent, self.data):
+            if is_link(path) and not is_directory(path):
+                raise ConfigError(f"{path} leads to {trees.real_path(path)}, which is missing: mount its disk")
+        if inner := trees.mounts_below(self.data):
+            raise ConfigError(
+                f"{inner[0]} is mounted inside Docker's {subject}, and would cover the newer files: unmount it, and "
+                "take it out of /etc/fstab"
+            )
+        size_bytes = await trees.measure(self.launcher, self.source)
+        if not trees.is_elsewhere(self.data):
+            return [Copy(subject, self.source, self.data, size_bytes)]
+        former_bytes = await trees.measure(self.launcher, self.data)
+        return [
+            Copy(f"growth of {subject}", self.source, self.data, max(0, size_bytes - former_bytes)),
+            Copy(f"former files of {subject}", self.data, self._beside("before-ishmael-*"), former_bytes),
+        ]
+
+    async def run(self) -> str:
+        """Copy, and return the outcome for people. After an interruption it can be repeated."""
+        staged = self._beside("from-ishmael")
+        former = self._beside(f"before-ishmael-{time.time_ns()}")
+        await trees.new_folder(self.launcher, staged)
+        if trees.is_elsewhere(self.data):
+            await trees.copy_files(self.launcher, self.data, staged)
+            staged.rename(former)
+            libc.syncfs(former)
+            await self._overwrite(trees.real_path(self.data))
+        else:
+            await trees.copy_files(self.launcher, self.source, staged)
+            if exists(self.data):
+                self.data.rename(former)
+            staged.rename(self.data)
+            libc.syncfs(self.data)
+        return f"copied back; its former files are in {former}" if exists(former) else "copied back"
+
+    async def _overwrite(self, folder: Path) -> None:
+        await trees.empty(self.launcher, folder)
+        if left := names_in(folder):
+            raise ConfigError(f"{folder / left[0]} cannot be replaced")
+        await trees.copy_files(self.launcher, self.source, folder)
+
+    def _beside(self, name: str) -> Path:
+        """Return a path outside the volume's files, and on their disk unless they are its top."""
+        real = trees.real_path(self.data)
+        if is_link(self.data) and not trees.is_elsewhere(real):
+            return real.with_name(f"{real.name}.{name}")
+        return self.data.with_name(name)

@@ -19,6 +19,7 @@ from engine.aggregates.container.merge import merge
 from engine.aggregates.container.rules import RuleFacts
 from engine.aggregates.decider import Cause
 from engine.aggregates.image.image import ImageState
+from engine.aggregates.system.imports import ObjectRef
 from engine.aggregates.values.container.compose import scope_of
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig
 from engine.aggregates.values.encrypted import EncryptedValue
@@ -130,8 +131,8 @@ class ContainerCreator:
         config, host = await self._adjuster.adjust(container_id, name, config, request.host)
         request = replace(request, host=host)
         plan = planner.plan(request, image, config, container_id, name=name, at=store.clock.now_ns())
-        volumes = (f"volume {each}" for each in transactions.volume_names(plan.command.mounts))
-        store.unfinished_import.check_free((f"container {name}", *volumes))
+        volumes = map(ObjectRef.volume, transactions.volume_names(plan.command.mounts))
+        store.docker_import.check_free((ObjectRef.container(name), *volumes))
         await self._check_mounted_images(plan.command)
         command = await self._mounts.checked(plan.command, facts, writable_submounts=options.writable_submounts)
         command = await self._with_encrypted_secrets(command, plan.env)

@@ -342,7 +342,7 @@ class DeploymentHistory:
                 return None
             self._retry_at = {key: at for key, at in self._retry_at.items() if at > self.timeline.now()}
             try:
-                if not store.unfinished_import.reserved:  # Otherwise some of its containers may still be to come.
+                if not store.docker_import.reserved:  # Otherwise some of its containers may still be to come.
                     await self._adopt(scope)
                 times = (
                     await self._judge(scope),

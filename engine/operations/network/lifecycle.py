@@ -18,6 +18,7 @@ from engine.aggregates.catalog import NETWORK
 from engine.aggregates.decider import Cause
 from engine.aggregates.kept import ObjectKind
 from engine.aggregates.network.network import CreateNetwork, NetworkState, NetworkStatus, RemoveNetwork
+from engine.aggregates.system.imports import ObjectRef
 from engine.aggregates.system.names import NameKind, ReserveName
 from engine.aggregates.values.ids import NetworkID
 from engine.aggregates.values.network.drivers import GATEWAY_NETWORK
@@ -86,7 +87,7 @@ class NetworkOperations:
         spans_nodes = driver is not None and driver.spans_nodes and not body.config_only
         if spans_nodes or is_for_swarm(body):
             return await (await self._swarm.networks()).create(body, cause)
-        self._store.unfinished_import.check_free([f"network {body.name}"])
+        self._store.docker_import.check_free([ObjectRef.network(body.name)])
         return await self.create_local(body, cause)
 
     async def create_local(

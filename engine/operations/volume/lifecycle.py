@@ -10,6 +10,7 @@ import trio
 from engine.aggregates.catalog import VOLUME
 from engine.aggregates.decider import Cause
 from engine.aggregates.kept import DiscardKept, ObjectKind
+from engine.aggregates.system.imports import ObjectRef
 from engine.aggregates.values.data_root import DataFolder
 from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.values.volume.drivers import LOCAL, PLUGIN
@@ -134,7 +135,7 @@ class VolumeOperations:
             labels = {**labels, ANONYMOUS_LABEL: ""}
         check_name(name)
         if not since:
-            store.unfinished_import.check_free([f"volume {name}"])
+            store.docker_import.check_free([ObjectRef.volume(name)])
         check_snapshot_label(labels)
         driver = driver or LOCAL.name
         facts = await self._plugins.with_drivers(self._settings.facts, [driver])
@@ -153,7 +154,10 @@ class VolumeOperations:
         await self._reactor.mounts.placements.require([DataFolder.VOLUMES])
         if is_clone:
             return await self._clone(options[FROM_OPTION], command, cause)
-        await self._plugins.create(command)
+        # A plugin may refuse to create a volume that it has already, or format it again.
+        existing = await self._plugins.find(name) if since and driver != LOCAL.name else None
+        if existing is None or existing.driver != driver:
+            await self._plugins.create(command)
         async with with_encrypted_options(store, [command]) as commands:
             await store.log.execute(*commands, cause=cause)
         state = self.find(name)

@@ -38,6 +38,8 @@ class ContainerOrigin(msgspec.Struct, frozen=True, kw_only=True):
                 points[recorded.destination] = recorded
             elif point.anonymous:
                 points[recorded.destination] = replace(point, name=recorded.name)
+            if recorded.type == "volume" and recorded.driver != "local":  # dockerd does not relabel it by default.
+                points[recorded.destination] = replace(points[recorded.destination], mode=recorded.mode)
         return tuple(replace(point, copy_up=False) for point in points.values())
 
     def applied_to(self, command: CreateContainer) -> CreateContainer:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import random
 import subprocess
 from pathlib import Path
@@ -21,6 +22,10 @@ ONCE = (
     "[ -e /written ] && exec sleep 1000; echo upper >/written; echo named >/data/file; echo anonymous >/cache/file;"
     "chown 7:8 /data/file; rm /bin/du; rm -r /old; mkdir /old; echo first run"
 )
+STATE_OF_0_4_0 = {
+    "step": "done", "docker_root": "", "containerd_root": "", "bridges": [], "units": [], "containers": ["web"],
+    "volumes": {}, "imported": ["network shop"],
+}  # fmt: skip
 
 
 def fingerprint(root: Path) -> bytes:
@@ -42,6 +47,10 @@ def test_everything_arrives_and_starts_and_the_old_root_is_unchanged() -> None:
 
         def imported() -> subprocess.CompletedProcess[str]:
             return run_ishmaeld("import-docker", str(home / "data"), "-H", engine.host)
+
+        def checked() -> tuple[int, str]:
+            done = run_ishmaeld("check-import", str(home / "data"), "-H", engine.host)
+            return done.returncode, done.stdout
 
         write_docker_archive(str(engine.root / "busybox.tar"), "busybox:latest")
         subprocess.run(["ip", "netns", "add", elsewhere], check=True)
@@ -65,6 +74,12 @@ def test_everything_arrives_and_starts_and_the_old_root_is_unchanged() -> None:
             subprocess.run(["ip", "netns", "delete", elsewhere], check=True)
         before = fingerprint(home / "data")
         engine.start()
+        status, problems = checked()
+        assert (status, problems.count(" was not imported\n")) == (1, 10)
+        # Version 0.4.0 left such a file when it had found no containers.
+        (engine.data_root / "migration.json").write_text(json.dumps(STATE_OF_0_4_0))
+        status, problems = checked()
+        assert (status, "container web was not imported" in problems, "network shop" in problems) == (1, True, False)
         done = imported()
         assert (done.returncode, done.stdout.count(": imported\n")) == (0, 10), done.stdout + done.stderr
 
@@ -81,6 +96,12 @@ def test_everything_arrives_and_starts_and_the_old_root_is_unchanged() -> None:
         assert f"{ContainerdRoot(home / 'data/containerd/daemon').upper_dir('one')} " in upper
         assert imported().stdout.count("exists already") == 10
         assert fingerprint(home / "data") == before
+        engine.cli("rm", "side")  # What the user has removed since is no loss.
+        assert checked() == (0, f"Everything in {home}/data was imported, and no container uses it.\n")
+        (home / "data/volumes/data/_data/late").touch()
+        (home / "data/dumps").mkdir()
+        status, problems = checked()
+        assert (status, "volume data has changed" in problems, "dumps is unknown" in problems) == (1, True, True)
         damaged_databases_are_refused((home / "data/network/files/local-kv.db").read_bytes())
 
 

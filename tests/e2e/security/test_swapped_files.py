@@ -15,7 +15,7 @@ from threading import Event
 
 import pytest
 
-from engine.cli.migration.importer import copy_files
+from engine.cli.migration.trees import copy_files
 from engine.drivers.linux.libc import exchange
 from engine.drivers.linux.sandbox.launcher import Launcher
 from engine.lib.errors import DriverError
@@ -143,6 +143,6 @@ async def test_an_import_of_dockers_volumes_copies_no_file_of_the_host(tmp_path:
         for attempt in range(20):
             (imported := tmp_path / f"imported/{attempt}").mkdir(parents=True)
             with contextlib.suppress(DriverError):
-                await copy_files(launcher, tmp_path, Path("volume"), imported)
+                await copy_files(launcher, tmp_path / "volume", imported)
     for folder, _, names in os.walk(tmp_path / "imported"):
         assert all(Path(folder, name).read_bytes() != SECRET for name in names)

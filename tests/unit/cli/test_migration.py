@@ -3,23 +3,41 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import subprocess
 from pathlib import Path
 from typing import Any
-from unittest.mock import ANY, AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import httpx
 import msgspec
 import pytest
 import trio
 
+from engine.aggregates.kept import ObjectKind
+from engine.aggregates.system.imports import ImportState, ObjectRef
 from engine.aggregates.values.container import compose
-from engine.cli.migration import checks, containers, importer, migrate, records, settings, units
+from engine.cli.migration import (
+    checks,
+    conflicts,
+    containers,
+    copies,
+    migrate,
+    records,
+    settings,
+    trees,
+    units,
+    volumes,
+)
+from engine.cli.migration.client import remove
 from engine.cli.migration.docker_root import DockerRoot
+from engine.cli.migration.docker_settings import DockerSettings
 from engine.cli.migration.reading import fingerprint
+from engine.config import options
 from engine.config.daemon import ConfigError, DaemonConfig
 from engine.lib.errors import DriverError
+from engine.planning.imports import ImportStatus
 
 OLD, NEW, THIRD = (64 * digit for digit in "012")
 """Anonymous volumes."""
@@ -127,8 +145,13 @@ class Host:
         self.volume_bytes = 0
         self.stopped_units: list[str] = []
         self.db = container("db")
-        self.imported: set[str] = set()
-        self.stopped_at = 0
+        self.status = ImportStatus(volumes=("data",))
+        self.conditions: list[dict[str, str]] = []
+        self.disks: set[str] = set()
+        self.copied_back: list[tuple[str, str]] = []
+
+    def fill(self, volume: str) -> None:
+        (self.root / "volumes" / volume / "_data/table").mkdir(parents=True)
 
     def systemctl(self, verb: str, *arguments: str) -> str:
         if verb == "stop":
@@ -141,9 +164,10 @@ class Host:
             "/containers/db/json": self.db,
             "/containers/db/stop": {},
             "/containers/db/start": {},
-            "/imports/progress": {"reserved": []},
+            "/imports/progress": {},
+            "/imports/status": msgspec.to_builtins(self.status),
+            "/health": {"Conditions": self.conditions},
             "/info": {"Swarm": {"LocalNodeState": "inactive"}},
-            "/v1.44/system/df": {"Volumes": [{"Name": "data", "UsageData": {"Size": self.volume_bytes}}]},
         }
         transport = httpx.MockTransport(lambda request: httpx.Response(200, json=answers[request.url.path]))
         return httpx.AsyncClient(transport=transport, base_url="http://localhost")
@@ -153,18 +177,22 @@ class Host:
 
     async def run(self, command: str, step: migrate.Step, *, dry_run: bool = False) -> None:
         arguments = argparse.Namespace(command=command, dry_run=dry_run, force=False, config_file=f"{self.root}/json")
-        migration = migrate._Migration(arguments, DaemonConfig(data_root=str(self.root)))
+        direction = migrate._Forward if command == "migrate" else migrate._Back
+        migration = direction(arguments, DaemonConfig(data_root=str(self.root)))
         progress = migrate.Progress(
-            step=step, docker_root=str(self.root), containerd_root="", bridges=[], units=[], images={"db": "old"}
+            step=step, docker_root=f"{self.root}/docker", containerd_root="", bridges=[], units=[], images={"db": "old"}
         )
         progress.mounts = {"db": {"/data": OLD}}
-        progress.imported, progress.stopped_at = self.imported, self.stopped_at
+        progress.disks = self.disks
         migration._save(progress, step)
         await trio.to_thread.run_sync(migration.run)
 
 
 @pytest.fixture
 def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
+    async def copy_back(copy: volumes.CopyBack) -> None:
+        host.copied_back.append((copy.source.parent.name, copy.data.parent.name))
+
     host = Host(tmp_path)
     (tmp_path / "volumes").mkdir()
     monkeypatch.setattr(units, "FOLDER", tmp_path)
@@ -172,10 +200,13 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
     monkeypatch.setattr(units.libc, "syncfs", lambda _: None)
     monkeypatch.setattr(migrate, "connect", host.connect)
     monkeypatch.setattr(migrate.shutil, "which", lambda name: name)
-    monkeypatch.setattr(migrate.DockerRoot, "check", lambda _: None)
-    monkeypatch.setattr(migrate.volumes, "fingerprints", AsyncMock(return_value={"data": "changed"}))
+    monkeypatch.setattr(DockerRoot, "check", lambda _: None)
+    monkeypatch.setattr(trees, "fingerprint", AsyncMock(return_value="changed"))
+    monkeypatch.setattr(trees, "measure", AsyncMock(side_effect=lambda *_: host.volume_bytes))
+    monkeypatch.setattr(volumes.CopyBack, "run", copy_back)
+    monkeypatch.setattr(migrate, "import_status", lambda *_: host.status)
     monkeypatch.setattr(migrate.DockerObjects, "read", AsyncMock())
-    monkeypatch.setattr(migrate.bootstrap, "unserved", lambda _: AsyncMock())
+    monkeypatch.setattr(migrate.bootstrap, "unserved", lambda _: contextlib.nullcontext(AsyncMock()))
     units.replace_docker()
     host.stopped_units.clear()
     return host
@@ -192,28 +223,30 @@ async def test_reverting_stops_the_stand_in_unit_but_not_a_running_docker(
 
 
 @pytest.mark.parametrize("step", [migrate.Step.IMPORT, migrate.Step.GIVE_UP])
-@pytest.mark.parametrize(("stopped_at", "was_started"), [(1, True), (1 << 62, False)])
+@pytest.mark.parametrize(("runs", "started_at"), [(1, "1999-01-01T00:00:00Z"), (0, "2199-01-01T00:00:00Z")])
 async def test_giving_up_removes_the_import_only_if_no_container_has_started(
-    host: Host, monkeypatch: pytest.MonkeyPatch, step: migrate.Step, stopped_at: int, was_started: bool
+    host: Host, monkeypatch: pytest.MonkeyPatch, step: migrate.Step, runs: int, started_at: str
 ) -> None:
-    """A volume whose import is incomplete is never copied back."""
+    """The wall clock does not matter. A volume whose import is incomplete is never copied back."""
     host.db["HostConfig"]["RestartPolicy"] = {"Name": "no"}
-    host.imported, host.stopped_at = {"container db", "volume data"}, stopped_at
+    host.db["State"]["StartedAt"] = started_at
+    recorded = ImportState(added=("container db", "volume data"), reserved=("volume data",))
+    host.status = ImportStatus(recorded=recorded, runs={"db": runs}, volumes=("data",))
     monkeypatch.setattr(units, "is_beside_docker", lambda: True)
-    monkeypatch.setattr(importer, "remove", remove := AsyncMock())
-    monkeypatch.setattr(migrate.volumes, "copy_back", copy_back := AsyncMock())
+    monkeypatch.setattr(migrate, "remove", removal := AsyncMock())
     await host.go_back(step)
-    assert [call.args[1] for call in remove.await_args_list] == ([] if was_started else [host.imported])
-    copy_back.assert_not_awaited()
+    assert [call.args[1] for call in removal.await_args_list] == ([] if runs else [host.status.added])
+    assert host.copied_back == []
 
 
-async def test_the_clean_up_spares_containers_and_images_of_the_user() -> None:
+async def test_the_clean_up_spares_containers_and_images_of_the_user_and_volumes_of_plugins() -> None:
     staged, tagged, parent = f"importing-{OLD}", f"sha256:{OLD}", f"sha256:{NEW}"
     answers = {
         "/containers/json": [{"Names": [f"/{name}"]} for name in (staged, "importing-orders")],
         **{f"/containers/{name}/json": {"Name": name} for name in (staged, "importing-orders")},
         f"/images/{tagged}/json": {"RepoTags": ["mine:1"]},
         f"/images/{parent}/json": {"RepoTags": []},
+        "/volumes/lun1": {"Name": "lun1", "Driver": "san"},
     }
     deleted = []
 
@@ -224,15 +257,16 @@ async def test_the_clean_up_spares_containers_and_images_of_the_user() -> None:
         return httpx.Response(409 if parent in request.url.path else 204)
 
     async with httpx.AsyncClient(transport=httpx.MockTransport(answer), base_url="http://localhost") as client:
-        await importer.remove(client, [f"image {tagged}", f"image {parent}"], forget=False)
+        await remove(client, [ObjectRef.image(tagged), ObjectRef.image(parent), ObjectRef.volume("lun1")], forget=False)
     assert deleted == [f"/containers/{staged}", f"/images/{parent}"]
 
 
-async def test_a_volume_whose_import_version_0_3_0_did_not_finish_does_not_replace_dockers(tmp_path: Path) -> None:
-    for folder in ("volumes/data/_data", "docker/data/_data/table"):
-        (tmp_path / folder).mkdir(parents=True)
-    await migrate.volumes.copy_back(AsyncMock(), "data", tmp_path, tmp_path / "docker/data", is_new=True)
-    assert (tmp_path / "docker/data/_data/table").exists()
+async def test_a_volume_whose_import_version_0_3_0_did_not_finish_does_not_replace_dockers(host: Host) -> None:
+    host.db = with_volume("db", OLD)
+    for folder in ("volumes/data/_data", "docker/volumes/data/_data/table"):
+        (host.root / folder).mkdir(parents=True)
+    await host.go_back(migrate.Step.IMPORT)
+    assert host.copied_back == []
 
 
 def test_an_image_comes_after_its_nearest_imported_ancestor_and_keeps_it_as_parent_if_that_has_no_name() -> None:
@@ -295,11 +329,57 @@ def test_the_installation_writes_the_settings_that_a_migration_ends() -> None:
     assert json.loads(f"{{{written}}}") == settings._BESIDE_DOCKER
 
 
-def test_settings_that_only_docker_has_are_named_without_their_values() -> None:
-    dockers = {"data-root": "/d", "proxies": {"http-proxy": "http://u:secret@p"}, "mtu": 1400, "icc": False}
-    lines = list(settings.lost(dockers, {"mtu": 1500, "icc": False}))
-    assert [line.split()[0] for line in lines] == ["http-proxy", "mtu"]
+def test_flags_and_keys_that_only_docker_has_are_named_without_their_values(tmp_path: Path) -> None:
+    file = {"data-root": "/d", "proxies": {"http-proxy": "http://u:secret@p"}, "mtu": 1400, "icc": False}
+    (tmp_path / "cwd").mkdir()
+    (tmp_path / "cwd/other.json").write_text(json.dumps(file))
+    flags = "-H fd:// --no-new-privileges --dns 10.0.0.1 --log-opt max-size=1m --odd=secret --config-file other.json"
+    (tmp_path / "cmdline").write_text("\0".join(["/usr/sbin/dockerd", *flags.split(), ""]))
+    own = options.given(options.parser().parse_args(["--icc=false"]), {"mtu": 1500, "log-opts": {"max-size": "1m"}})
+    lines = list(DockerSettings.of_process(tmp_path).lost(own))
+    assert [line.split()[0] for line in lines] == ["--odd", "http-proxy", "mtu", "no-new-privileges", "dns"]
     assert "secret" not in "".join(lines)
+
+
+def test_a_default_is_named_if_that_version_of_docker_has_another_and_nobody_has_set_it() -> None:
+    dockers = DockerSettings({"live-restore": True}, {}, ())
+    assert list(dockers.changed_defaults({}, "26.1.5+dfsg1")) == ["ip6tables", "allow-direct-routing"]
+    assert list(dockers.changed_defaults({"ip6tables": False}, "26.1.5")) == ["allow-direct-routing"]
+    assert dockers.changed_defaults({}, "28.0.0") == {}
+
+
+def test_a_path_is_in_dockers_data_by_whichever_link_it_gets_there(tmp_path: Path) -> None:
+    for folder in ("docker", "disk/volumes/db", "disk/other"):
+        (tmp_path / folder).mkdir(parents=True)
+    (tmp_path / "docker/volumes").symlink_to("../disk/volumes")
+    (tmp_path / "shortcut").symlink_to("disk/volumes/db")
+    (tmp_path / "harmless").symlink_to("disk/other")
+    dockers = copies.Places([tmp_path / "docker", tmp_path / "docker/volumes"])
+    assert all(tmp_path / path in dockers for path in ("docker/volumes", "disk/volumes/db", "shortcut/new"))
+    assert not any(tmp_path / path in dockers for path in ("disk", "harmless", "missing"))
+
+
+def test_a_container_that_ran_and_does_not_run_is_named() -> None:
+    present = by_name(container("db"), container("web") | {"State": {"Running": False, "ExitCode": 3}})
+    assert list(containers.not_running(present, ["db", "web", "lost"])) == [
+        "container lost ran before, and does not exist here",
+        "container web ran before, and has exited with code 3",
+    ]
+
+
+async def test_neither_direction_goes_on_without_a_disk(host: Host) -> None:
+    host.disks = {"/", f"{host.root}/disk"}
+    with pytest.raises(ConfigError, match="disk was mounted when the migration began"):
+        await host.run("migrate", migrate.Step.IMPORT)
+    host.conditions = [{"Kind": "mount", "Cause": "the disk of db is missing"}]
+    with pytest.raises(ConfigError, match=r"the disk of db is missing.*Nothing was changed"):
+        await host.go_back(migrate.Step.DONE)
+
+
+async def test_an_object_that_docker_has_listed_and_the_import_did_not_find_is_a_failure(host: Host) -> None:
+    host.status = ImportStatus(recorded=ImportState(reserved=("container web",)))
+    with pytest.raises(ConfigError, match="container web could not be imported"):
+        await host.run("migrate", migrate.Step.IMPORT)
 
 
 def test_only_instructions_that_equal_those_of_the_image_are_dropped() -> None:
@@ -314,6 +394,7 @@ def test_a_failure_holds_up_only_the_containers_that_need_it() -> None:
 
 
 async def test_reverting_stops_nothing_if_the_volumes_do_not_fit(host: Host) -> None:
+    host.fill("data")
     await host.go_back(migrate.Step.DONE, dry_run=True)
     host.volume_bytes = 1 << 62
     with pytest.raises(ConfigError, match=r"the copy needs .* Nothing was changed"):
@@ -341,19 +422,17 @@ async def test_a_shell_that_points_at_the_former_socket_is_told_so(
     host: Host, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], socket: str, is_stale: bool
 ) -> None:
     monkeypatch.setenv("DOCKER_HOST", f"unix://{socket}")
-    monkeypatch.setattr(checks, "binds_into", AsyncMock(return_value=[]))
     await host.run("migrate", migrate.Step.DONE)
     assert ("unset DOCKER_HOST" in capsys.readouterr().out) == is_stale
 
 
-async def test_a_recreated_anonymous_volume_is_copied_back_into_dockers_original_volume(
-    host: Host, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_recreated_anonymous_volume_is_copied_back_into_dockers_original_volume(host: Host) -> None:
     host.db = with_volume("db", NEW)
-    monkeypatch.setattr(migrate.volumes, "fingerprints", AsyncMock(side_effect=lambda *_: {NEW: "1", OLD: "2"}))
-    monkeypatch.setattr(migrate.volumes, "copy_back", copy_back := AsyncMock())
+    host.status = ImportStatus(volumes=(NEW, OLD))
+    host.fill(NEW)
+    host.fill(OLD)
     await host.go_back(migrate.Step.DONE)
-    copy_back.assert_awaited_once_with(ANY, NEW, host.root, host.root / "volumes" / OLD, is_new=True)
+    assert host.copied_back == [(NEW, OLD)]
 
 
 @pytest.mark.parametrize(
@@ -373,8 +452,8 @@ async def test_a_failed_copy_frees_its_disk_space(tmp_path: Path) -> None:
     launcher = AsyncMock()
     launcher.run.side_effect = [DriverError("copy", "no space left on device"), None]
     with pytest.raises(DriverError, match="no space"):
-        await importer.copy_files(launcher, tmp_path, Path("source"), tmp_path / "staged")
-    emptying = importer.EMPTY_DIRECTORY(directory=importer.Bind(str(tmp_path / "staged"), writable=True))
+        await trees.copy_files(launcher, tmp_path / "source", tmp_path / "staged")
+    emptying = trees.EMPTY_DIRECTORY(directory=trees.Bind(str(tmp_path / "staged"), writable=True))
     launcher.run.assert_awaited_with(emptying)
 
 
@@ -384,12 +463,21 @@ def test_a_folder_of_containers_that_cannot_be_listed_is_an_error(tmp_path: Path
         DockerRoot(tmp_path).containers()
 
 
-async def test_the_user_is_told_not_to_remove_a_volume_of_a_plugin() -> None:
-    def answer(request: httpx.Request) -> httpx.Response:
-        name = request.url.path.removeprefix("/volumes/")
-        return httpx.Response(200, json={"Name": name, "Driver": "san" if name == "lun1" else "local"})
+async def test_a_volume_of_a_plugin_is_the_same_or_must_not_be_removed(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    answers = {
+        "/volumes/lun1": {"Name": "lun1", "Driver": "san", "Mountpoint": ""},
+        "/imports/status": {"recorded": {"added": ["volume lun1"]}},
+        "/containers/json": [],
+    }
 
-    async with httpx.AsyncClient(transport=httpx.MockTransport(answer), base_url="http://localhost") as client:
-        await checks.check_no_plugin_volumes(client, ["container lun1", "volume data"])
-        with pytest.raises(ConfigError, match=r"volume lun1 through the plugin san.*Do not remove it"):
-            await checks.check_no_plugin_volumes(client, ["volume data", "volume lun1"])
+    def docker_with(driver: str) -> Mock:
+        return Mock(objects=[records.DockerObject(ObjectKind.VOLUME, "lun1", {"Name": "lun1", "Driver": driver})])
+
+    transport = httpx.MockTransport(lambda request: httpx.Response(200, json=answers[request.url.path]))
+    async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as client:
+        assert await conflicts.outdated(docker_with("san"), client, tmp_path) == set()
+        with pytest.raises(ConfigError, match="already has volume lun1"):
+            await conflicts.outdated(docker_with("local"), client, tmp_path)
+    assert "Do not remove it" in capsys.readouterr().out

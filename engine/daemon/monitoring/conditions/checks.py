@@ -60,7 +60,7 @@ def network(unrepaired: Callable[[], Iterable[Outcome]]) -> Iterator[Condition]:
 
 
 def migration(store: StateStore) -> Iterator[Condition]:
-    state = store.unfinished_import
+    state = store.docker_import
     if state.unfinished:
         cause = f"`ishmaeld {state.unfinished}` has not finished, so containers may be down"
         cause += f"; not imported yet: {listed(state.reserved)}" if state.reserved else ""

@@ -1,0 +1,199 @@
+"""The plan of a migration's copies: where each tree really is, where it goes, and whether it fits."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shutil
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+import httpx
+
+from engine.aggregates.kept import ObjectKind
+from engine.aggregates.values.data_root import DataFolder
+from engine.cli.migration import trees
+from engine.cli.migration.client import (
+    get,
+    say,
+)
+from engine.cli.migration.docker_root import DockerRoot
+from engine.cli.migration.records import DockerObject
+from engine.cli.migration.source import DockerObjects
+from engine.cli.migration.trees import real_path
+from engine.config.daemon import ConfigError
+from engine.config.disk import limit_bytes
+from engine.drivers.linux.host.user_paths import mount_points
+from engine.drivers.linux.storage.disks import file_system_of
+from engine.lib.files import exists, is_directory, is_link
+from engine.lib.gocompat.units import human_size
+
+_DISK_USAGE_API = "1.44"
+"""Later versions of the API have other fields in `/system/df`."""
+SPARE_BYTES = 64 << 20
+"""What must stay free on a disk, so that the engine can write its log and start containers."""
+
+
+class Copy(NamedTuple):
+    """A tree and its target. Both paths may lead through links, and the target need not exist yet.
+
+    Attributes:
+        subject: What the tree has, for people.
+    """
+
+    subject: str
+    source: Path
+    target: Path
+    size_bytes: int
+
+    @property
+    def leaves_disk(self) -> bool:
+        return _disk(self.source) != _disk(self.target)
+
+
+class Places:
+    """Some folders, which it recognizes also behind links and bind mounts."""
+
+    def __init__(self, folders: Iterable[Path]) -> None:
+        self._inodes = {_inode(folder) for folder in folders if exists(folder)}
+
+    def __contains__(self, path: Path) -> bool:
+        """Return whether a path leads into or through one of the folders."""
+        steps = (path, *path.parents)
+        if any(exists(step) and _inode(step) in self._inodes for step in steps):
+            return True
+        return any(real_path(step.parent) / step.readlink() in self for step in steps if is_link(step))
+
+
+async def of_images(root: DockerRoot, docker: httpx.AsyncClient, data_root: Path) -> list[Copy]:
+    """Return the copies of the image store: Ishmael keeps each layer unpacked, and as a blob."""
+    version = min((await get(docker, "/version"))["ApiVersion"], _DISK_USAGE_API)
+    size_bytes = (await get(docker, f"/v{version}/system/df?type=image")).get("LayersSize", 0)
+    is_classic = (await get(docker, "/info"))["Driver"] == "overlay2"
+    store = root.path / "overlay2" if is_classic else root.containerd_path
+    return [Copy("images", store, data_root / name, size_bytes) for name in (DataFolder.LAYERS, DataFolder.CONTENT)]
+
+
+async def of_object(source: DockerObjects, each: DockerObject, data_root: Path) -> list[Copy]:
+    """Open and measure the trees of a volume or a container. Raises one of FAILURES."""
+    if not each.is_plain_volume and each.kind is not ObjectKind.CONTAINER:
+        return []
+    tree = source.files_of(each)
+    if not is_directory(tree):
+        raise ValueError(f"{real_path(tree)} is missing, or is not a folder")
+    size_bytes = await trees.measure(source.launcher, tree)
+    if each.is_plain_volume:
+        target = data_root / DataFolder.VOLUMES / each.name
+        inner = [Copy(f"a mount, counted in {each.ref}", path, target, 0) for path in trees.mounts_below(tree)]
+        return [Copy(str(each.ref), tree, target, size_bytes), *inner]
+    log_bytes = 0
+    for log in source.root.logs(each.id):
+        with contextlib.suppress(FileNotFoundError):  # It was rotated meanwhile.
+            log_bytes += log.lstat().st_size
+    logs = source.root.path / "containers" / each.id
+    return [
+        Copy(f"files of {each.name}", tree, data_root / DataFolder.ROOTFS, size_bytes),
+        Copy(f"logs of {each.name}", logs, data_root / DataFolder.CONTAINERS, log_bytes),
+    ]
+
+
+def table(copies: Sequence[Copy]) -> list[str]:
+    """Return the lines of a table with the real paths and their devices."""
+    rows = [("DATA", "SIZE", "DEVICE", "SOURCE", "DEVICE", "TARGET")]
+    rows += [(each.subject, human_size(each.size_bytes), *_cells(each.source), *_cells(each.target)) for each in copies]
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+
+
+def _cells(path: Path) -> tuple[str, str]:
+    device = _existing(path).stat().st_dev
+    return f"{os.major(device)}:{os.minor(device)}", str(real_path(path))
+
+
+def check_room(copies: Iterable[Copy]) -> None:
+    """Raise ConfigError if the copies do not fit on their disks, or a target cannot be written."""
+    by_disk: dict[str, list[Copy]] = {}
+    for each in copies:
+        if not os.access(_existing(each.target), os.W_OK):
+            raise ConfigError(f"{real_path(each.target)} is read-only")
+        by_disk.setdefault(_disk(each.target), []).append(each)
+    for group in by_disk.values():
+        folder = _existing(group[0].target)
+        size_bytes = sum(each.size_bytes for each in group)
+        free_bytes = shutil.disk_usage(folder).free
+        if size_bytes and size_bytes + SPARE_BYTES > free_bytes:
+            raise ConfigError(
+                f"the copy needs {human_size(size_bytes)} and {human_size(SPARE_BYTES)} to spare, and the disk at "
+                f"{mount_point_of(folder)} has {human_size(free_bytes)} free. Enlarge that disk, or make room on it"
+            )
+
+
+def is_short_afterwards(copies: Iterable[Copy], folder: Path, keep_free: str) -> bool:
+    """Return whether a folder's disk would have less free space than the setting `keep-free` asks for."""
+    disk = _disk(folder)
+    usage = shutil.disk_usage(_existing(folder))
+    size_bytes = sum(each.size_bytes for each in copies if _disk(each.target) == disk)
+    return bool(keep_free) and usage.free - size_bytes < limit_bytes(keep_free, usage.total)
+
+
+def check_same_disks(copies: Sequence[Copy], source: DockerObjects, data_root: Path) -> None:
+    """Raise ConfigError if data would leave its disk, which may be the large or the encrypted one."""
+    leaving = [each for each in copies if each.leaves_disk]
+    if not leaving:
+        return
+    dockers = Places(source.folders)
+    root, volumes = source.root.path, source.root.path / "volumes"
+    # Only the outermost folder that is on the wrong disk gets advice, because it takes the others with it.
+    outer = [Copy("", root, data_root, 0), Copy("", volumes, data_root / DataFolder.VOLUMES, 0)]
+    disks = {_disk(each.source) for each in leaving}
+    misplaced = [each for each in outer if each.leaves_disk and _disk(each.source) in disks][:1] or leaving
+    advice = dict.fromkeys(_advice(each, dockers, data_root) for each in misplaced)
+    say(*advice)
+    subjects = ", ".join(dict.fromkeys(each.subject for each in leaving))
+    raise ConfigError(
+        f"data would be copied to another disk: {subjects}. Keep it on its disk as described above, or accept that "
+        "with --allow-other-disk"
+    )
+
+
+def _advice(copy: Copy, dockers: Places, data_root: Path) -> str:
+    disk = mount_point_of(copy.source)
+    if disk in dockers:
+        return (
+            f'The disk at {disk} has no place outside Docker\'s data for a `data-root` or a link: see "Other disks" in '
+            "getting-started/move-from-docker.md"
+        )
+    parent = Path("/var/lib") if disk == mount_point_of(Path("/var/lib")) else disk
+    if copy.target == data_root:
+        return (
+            f"To stay on the disk at {disk}, run `systemctl stop ishmael.socket ishmael && ishmaeld teardown`, set "
+            f'"data-root": "{parent / "ishmael"}" in Ishmael\'s daemon.json, and run `systemctl start ishmael`. What '
+            f"Ishmael has now stays in {data_root}."
+        )
+    folder = parent / "-".join(("ishmael", *copy.target.relative_to(data_root).parts))
+    return (
+        f"To stay on the disk at {disk}, stop Ishmael, and make {copy.target} a link to a new folder there, such as "
+        f"{folder}. Move the files that it has now into that folder."
+    )
+
+
+def _inode(path: Path) -> tuple[int, int]:
+    status = path.stat()
+    return status.st_dev, status.st_ino
+
+
+def _existing(path: Path) -> Path:
+    """Return the real path, or the folder in which it would be created."""
+    path = real_path(path)
+    return next(filter(exists, (path, *path.parents)))
+
+
+def _disk(path: Path) -> str:
+    return file_system_of(str(_existing(path)), "/")
+
+
+def mount_point_of(path: Path) -> Path:
+    """Return the innermost mount point above the place that a path leads to."""
+    path = real_path(path)
+    return max((point for point in map(Path, mount_points()) if path.is_relative_to(point)), default=Path("/"))

@@ -1,0 +1,117 @@
+"""`ishmaeld check-import`: says whether Docker's data root can be deleted without a loss."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import httpx
+import trio
+
+from engine.aggregates.kept import ObjectKind
+from engine.aggregates.system.imports import ObjectRef
+from engine.aggregates.values.data_root import DataFolder
+from engine.cli.migration import checks, conflicts, former_files, volumes
+from engine.cli.migration.client import (
+    FAILURES,
+    check_engine,
+    connect,
+    get,
+    inspect,
+    read_status,
+    say,
+)
+from engine.cli.migration.copies import Places
+from engine.cli.migration.docker_root import LOST_AND_FOUND, DockerRoot
+from engine.cli.migration.records import DockerObject
+from engine.cli.migration.source import DockerObjects
+from engine.cli.migration.trees import real_path
+from engine.config.daemon import ConfigError, DaemonConfig
+from engine.drivers.linux.sandbox.launcher import Launcher
+from engine.drivers.linux.storage.disks import mounts_in
+from engine.lib.files import names_in
+from engine.planning.imports import ImportStatus
+
+_DOCKERS_ENTRIES = frozenset({
+    "builder", "buildkit", "containerd", "containers", "engine-id", "image", "network", "overlay2", "plugins", "rootfs",
+    "runtimes", "swarm", "tmp", "trust", "volumes", "nuke-graph-directory.sh", LOST_AND_FOUND,
+})  # fmt: skip
+"""What dockerd and its packages put into a data root with a supported storage driver."""
+
+
+def check_import(root: DockerRoot, socket: str, config: DaemonConfig) -> None:
+    """Print what the deletion of Docker's data root would lose.
+
+    Raises:
+        ConfigError: It would lose something, or that cannot be ruled out.
+    """
+    root.check()
+    try:
+        problems = trio.run(_problems, root, socket, config)
+    except FAILURES as error:
+        raise ConfigError(f"cannot compare {root.path} with the engine at unix://{socket}: {error}") from error
+    say(*problems)
+    if problems:
+        raise ConfigError(
+            f"Do not delete {root.path}. `ishmaeld import-docker {root.path}` imports objects that are missing, and "
+            "replaces none"
+        )
+    say(f"Everything in {root.path} was imported, and no container uses it.")
+
+
+async def _problems(root: DockerRoot, socket: str, config: DaemonConfig) -> list[str]:
+    launcher = Launcher()
+    try:
+        async with connect(socket) as ishmael:
+            await check_engine(ishmael, socket)
+            await checks.check_disks(ishmael)
+            data_root = Path((await get(ishmael, "/info"))["DockerRootDir"])
+            await former_files.move_to_log(data_root, ishmael)
+            status = await read_status(ishmael)
+            source = await DockerObjects.read(root, launcher)
+            problems = [await _problem_of(each, source, status, ishmael, config) for each in source.objects]
+            problems += await checks.binds_into(ishmael, source)
+    finally:
+        with trio.CancelScope(shield=True):
+            await launcher.retire(idle_s=0)
+    if status.recorded.unfinished:
+        problems.append(f"`ishmaeld {status.recorded.unfinished}` has not finished")
+    return [*filter(None, problems), *_other_data(source, status, data_root)]
+
+
+async def _problem_of(
+    each: DockerObject, source: DockerObjects, status: ImportStatus, ishmael: httpx.AsyncClient, config: DaemonConfig
+) -> str | None:
+    if each.kind is ObjectKind.IMAGE and await inspect(ishmael, ObjectRef.image(each.id)):
+        return None  # The log has its digest, whichever way it came.
+    version = status.imported_version(each.ref)
+    if version is None and await inspect(ishmael, each.ref):
+        return f"{each.ref} was not imported, as far as the log says: Ishmael's may only have the same name"
+    if version is None:
+        return f"{each.ref} was not imported"
+    if version and version != await source.version(each):
+        return f"{each.ref} has changed in Docker's data root since it was imported"
+    if each.volume_plugin and not conflicts.shares_plugin(each.volume_plugin, config):
+        return f"{each.ref} was not copied, and the plugin {each.volume_plugin} may keep it in Docker's data root"
+    return None
+
+
+def _other_data(source: DockerObjects, status: ImportStatus, data_root: Path) -> Iterator[str]:
+    """Yield a sentence for each thing in Docker's data root that is none of its objects."""
+    root = source.root.path
+    for name in names_in(root):
+        if name not in _DOCKERS_ENTRIES:
+            yield f"{root / name} is unknown to the import, and was not copied"
+    if names_in(root / "swarm/raft"):
+        yield f"{root / 'swarm'} has the services, configs and secrets of a swarm, which were not imported"
+    # `rm --one-file-system` enters a bind mount from the same disk, but follows no link.
+    deleted = Places(
+        [root, *map(Path, mounts_in(str(root))), *(each for each in source.folders if real_path(each) == each)]
+    )
+    own = [data_root, *(data_root / name for name in DataFolder)]
+    own += (volumes.data_of(data_root, name) for name in status.volumes)
+    yield from (f"Ishmael's {path} leads into Docker's data root" for path in own if path in deleted)
+    for each in source.objects:
+        if each.kind is ObjectKind.VOLUME and not each.is_plain_volume:
+            mounts = mounts_in(str(source.root.volume_data(each.name)))
+            yield from (f"the files of {each.ref} are still mounted at {path}: unmount them" for path in mounts)

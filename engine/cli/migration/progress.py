@@ -1,0 +1,75 @@
+"""The file that says which step of a migration is due. It must be readable while neither engine runs.
+
+What was imported, and what was used since, is in the log (`ImportStatus`).
+"""
+
+from __future__ import annotations
+
+import enum
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from engine.cli.migration.docker_root import DockerRoot
+from engine.drivers.linux import libc
+
+FILE = "migration.json"
+
+
+class Step(enum.Enum):
+    """What a migration does next. The last three are the way back."""
+
+    STOP_DOCKER = "stop Docker"
+    IMPORT = "import"
+    START_ISHMAEL = "start Ishmael"
+    DONE = "done"
+    GIVE_UP = "remove what was imported"
+    STOP_ISHMAEL = "stop Ishmael"
+    START_DOCKER = "start Docker"
+
+
+class Progress(msgspec.Struct, kw_only=True):
+    """The step that is due, and what it needs to know about Docker and the host.
+
+    Attributes:
+        containerd_root: "" for the default.
+        bridges: The bridges that Docker has created.
+        units: The units to start at the end.
+        containers: The names of the containers to start at the end.
+        images: The names of Docker's containers, each with its image's id, which the import may change.
+        mounts: The volumes of each of Docker's containers, by their paths in it.
+        targets: For an anonymous volume that was created again in Ishmael, the one that Docker has in its place.
+        addresses: See `importer.Addresses`.
+        needs: For each of Docker's containers, those that must start before it.
+        disks: The mount points without which the import would read or fill the folders below them.
+        settings: The changes of daemon.json.
+    """
+
+    step: Step
+    docker_root: str
+    containerd_root: str
+    bridges: list[str]
+    units: list[str]
+    containers: set[str] = set()
+    images: dict[str, str] = {}
+    mounts: dict[str, dict[str, str]] = {}
+    targets: dict[str, str] = {}
+    addresses: dict[str, dict[str, list[str]]] = {}
+    needs: dict[str, list[str]] = {}
+    disks: set[str] = set()
+    settings: dict[str, tuple[Any, Any]] = {}
+
+    @property
+    def root(self) -> DockerRoot:
+        containerd = Path(self.containerd_root).resolve() if self.containerd_root else None
+        return DockerRoot(Path(self.docker_root).resolve(), containerd)
+
+
+def save(file: Path, progress: Progress) -> None:
+    """Replace the file, all or nothing."""
+    staged = file.with_suffix(".new")
+    staged.write_bytes(msgspec.json.encode(progress))
+    libc.syncfs(file.parent)
+    staged.rename(file)
+    libc.syncfs(file.parent)

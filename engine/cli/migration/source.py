@@ -1,0 +1,142 @@
+"""Docker's objects, as workers read them from its data root (reading.py) and as its API confirms them."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+from collections.abc import AsyncIterator, Collection
+from pathlib import Path
+from types import NoneType
+
+import httpx
+
+from engine.aggregates.system.imports import ObjectRef
+from engine.cli.migration import records, trees
+from engine.cli.migration.client import (
+    FAILURES,
+    get,
+    name_of,
+    texts,
+)
+from engine.cli.migration.containers import TASK_LABEL
+from engine.cli.migration.docker_root import CHUNK_BYTES, LOST_AND_FOUND, DockerRoot, Document
+from engine.cli.migration.reading import ImageFields, RootFields
+from engine.cli.migration.records import BUILT_IN_NETWORKS, DockerObject
+from engine.config.daemon import ConfigError
+from engine.drivers.linux.sandbox.launcher import PIPE, Launcher, Task, Worker
+from engine.drivers.linux.sandbox.trees import Bind
+from engine.drivers.linux.storage.workers import READ_TREES
+
+DESCRIBE_ROOT = Task("engine.cli.migration.reading:describe_root", RootFields, Document, READ_TREES)
+ARCHIVE_IMAGE = Task(
+    "engine.cli.migration.reading:archive_image", ImageFields, NoneType, READ_TREES, imports=("encodings.ascii",)
+)
+_DIRECTORIES = ("containers", "image", "network", "overlay2", "volumes")
+"""What is read of Docker's data root. Each may be a link to another disk."""
+
+
+@dataclasses.dataclass(frozen=True)
+class DockerObjects:
+    """The objects in Docker's data root, and the workers that read their files.
+
+    Attributes:
+        default_network: The request that would create Docker's network `bridge`; {} if it has none.
+        parents: The ids of the images that have children. Without a name or a container, they are only build cache.
+    """
+
+    root: DockerRoot
+    launcher: Launcher
+    objects: list[DockerObject]
+    default_network: Document
+    parents: Collection[str] = ()
+
+    @classmethod
+    async def read(cls, root: DockerRoot, launcher: Launcher) -> DockerObjects:
+        """Read the objects, also while Docker runs. Raises ConfigError."""
+        try:
+            found = await launcher.run(DESCRIBE_ROOT(**_fields(root)), trees=_trees(root))
+            default = (records.network_body(each) for each in found["networks"] if each["name"] == "bridge")
+            return cls(root, launcher, records.objects_of(found), next(default, {}), set(found["parents"].values()))
+        except FAILURES as error:
+            raise ConfigError(f"cannot read {root.path}: {error}") from error
+
+    @classmethod
+    async def read_confirmed(cls, root: DockerRoot, launcher: Launcher, docker: httpx.AsyncClient) -> DockerObjects:
+        """Like `read`, but raise ConfigError unless each object in the lists of the running Docker was found."""
+        before = await _listed(docker)
+        source = await cls.read(root, launcher)
+        after = await _listed(docker)  # Clients may create and remove objects meanwhile.
+        found = {ObjectRef(each.kind, each.id) for each in source.objects}
+        found.update(map(ObjectRef.image, source.parents))
+        if missing := [after[key] for key in (before.keys() & after.keys()) - found]:
+            raise ConfigError(
+                f"Docker has {', '.join(texts(missing))}, which this command did not find in {root.path}, and could "
+                "not import. If containerd's image store is elsewhere, name it with --containerd-root"
+            )
+        return source
+
+    @property
+    def folders(self) -> list[Path]:
+        """The data root, and the paths in it that may lead to Docker's data in other places."""
+        volumes = [self.files_of(each) for each in self.objects if each.is_plain_volume]
+        top = [self.root.path / name for name in _DIRECTORIES]
+        return [self.root.path, *top, *volumes, *(data.parent for data in volumes)]
+
+    def files_of(self, each: DockerObject) -> Path:
+        """Return the tree of a plain volume, or a container's read-write layer. Raises ValueError."""
+        if "Error" in each.record:
+            raise ValueError(each.record["Error"])
+        path = self.root.volume_data(each.name) if each.is_plain_volume else Path(each.record["UpperDir"])
+        if ".." in path.parts or not any(path.is_relative_to(tree.source) for tree in _trees(self.root)):
+            raise ValueError(f"{path} is not a folder in Docker's data root")
+        return path
+
+    async def version(self, each: DockerObject) -> str:
+        """Return a text that changes if an object is replaced, started or written to; "" if it is unknown."""
+        if each.is_plain_volume:
+            return await trees.fingerprint(self.launcher, self.files_of(each))
+        if "State" in each.record:
+            return f"{each.id} {each.record['State']['StartedAt']}"
+        return each.id
+
+    @contextlib.asynccontextmanager
+    async def image_archive(
+        self, image_id: str, tags: list[str], *, is_empty: bool
+    ) -> AsyncIterator[AsyncIterator[bytes]]:
+        """Yield the stream that `docker save` would write; with `is_empty`, without the image's files."""
+        call = ARCHIVE_IMAGE(**_fields(self.root), image_id=image_id, tags=tags, is_empty=is_empty)
+        async with self.launcher.start(call, trees=_trees(self.root), stdout=PIPE) as worker:
+            yield _output(worker)
+
+
+async def _listed(docker: httpx.AsyncClient) -> dict[ObjectRef, ObjectRef]:
+    """Return the names of Docker's objects by their ids. Other checks name what belongs to a swarm or a plugin."""
+    listed = {}
+    for row in await get(docker, "/containers/json?all=1"):
+        if TASK_LABEL not in (row["Labels"] or {}) and row["State"] not in ("removing", "dead"):
+            listed[ObjectRef.container(row["Id"])] = ObjectRef.container(name_of(row))
+    for row in await get(docker, "/images/json"):
+        listed[ObjectRef.image(row["Id"])] = ObjectRef.image(min(row["RepoTags"] or [row["Id"]]))
+    for row in await get(docker, "/networks"):
+        if row["Scope"] != "swarm" and row["Name"] not in BUILT_IN_NETWORKS:
+            listed[ObjectRef.network(row["Id"])] = ObjectRef.network(row["Name"])
+    for row in (await get(docker, "/volumes"))["Volumes"] or ():
+        if row["Driver"] == "local" and row["Name"] != LOST_AND_FOUND:
+            listed[ObjectRef.volume(row["Name"])] = ObjectRef.volume(row["Name"])
+    return listed
+
+
+def _fields(root: DockerRoot) -> RootFields:
+    return {"root": str(root.path), "containerd": str(root.containerd_path)}
+
+
+def _trees(root: DockerRoot) -> list[Bind]:
+    directories = (*(root.path / name for name in _DIRECTORIES), root.containerd_path)
+    return [Bind(str(path), target=str(path), optional=True) for path in directories]
+
+
+async def _output(worker: Worker[None]) -> AsyncIterator[bytes]:
+    assert worker.stdout is not None, "PIPE was requested"
+    while chunk := await worker.stdout.receive_some(CHUNK_BYTES):
+        yield bytes(chunk)
+    await worker.outcome()
