@@ -20,7 +20,7 @@ import trio
 from engine.eventlog.vault import Vault
 from engine.lib.entropy import SystemEntropy
 from engine.lib.errors import DriverError
-from engine.lib.files import closing_fd
+from engine.lib.files import closing_fd, exists
 from engine.lib.printable import printable
 
 
@@ -57,7 +57,7 @@ def _lock_root(root: Path) -> int:
 
 def _erase(root: Path, owners: Sequence[str]) -> list[str]:
     """Return the owners that had no key."""
-    if not (root / "keys.db").exists():
+    if not exists(root / "keys.db"):
         raise FileNotFoundError(f"there is no keys.db in {root}")
 
     async def erase() -> list[str]:

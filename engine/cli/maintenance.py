@@ -24,6 +24,7 @@ from engine.daemon import bootstrap, roots
 from engine.eventlog.cluster_keys import parse_unlock_key
 from engine.eventlog.salvage import salvage
 from engine.lib.errors import DriverError, Rejected
+from engine.lib.files import exists
 from engine.lib.printable import printable
 from engine.projections.events.feed import EventsFeed
 from engine.projections.views import Views
@@ -84,7 +85,7 @@ def _read_unlock_key(path: Path) -> bytes:
 
 def _dry_run(config: DaemonConfig) -> Iterator[str]:
     root = Path(config.data_root)
-    if not (root / "events.db").exists():
+    if not exists(root / "events.db"):
         yield f"Version {ENGINE_VERSION} would begin a new log in {root}."
         return
     views = Views.empty(EventsFeed())

@@ -23,7 +23,8 @@ from engine.config.daemon import ConfigError
 from engine.eventlog.salvage import salvage
 from engine.eventlog.write.application import Application
 from engine.lib.clock import SystemClock
-from engine.lib.files import sync_path
+from engine.lib.file_patterns import matching
+from engine.lib.files import exists, is_directory, is_file, sync_path
 from engine.lib.removal import temporary_folder
 from engine.projections.containers import Containers
 from engine.projections.images import Images
@@ -46,7 +47,7 @@ def restore(backup: Path, root: Path, *, force: bool) -> Iterator[str]:
         ConfigError: The backup cannot be used.
         OSError: Copying has failed.
     """
-    if not (backup / "events.db").is_file() or root.resolve().is_relative_to(backup.resolve()):
+    if not is_file(backup / "events.db") or root.resolve().is_relative_to(backup.resolve()):
         raise ConfigError(f"{backup} is not a folder created by `replay backup`")
     with temporary_folder(root, "restoring-") as scratch:
         staged = Path(shutil.copytree(backup, Path(scratch, "log")))
@@ -57,7 +58,7 @@ def restore(backup: Path, root: Path, *, force: bool) -> Iterator[str]:
         newer = [
             path
             for kind in ("containers", "rootfs")
-            for path in root.glob(f"{kind}/*")
+            for path in matching(root, f"{kind}/*")
             if HEX_ID.fullmatch(path.name) and not containers.get(path.name)
         ]
         ids = ", ".join(sorted({path.name[:12] for path in newer}))
@@ -68,25 +69,25 @@ def restore(backup: Path, root: Path, *, force: bool) -> Iterator[str]:
             )
         trio.run(_record_stop, staged)
         set_aside = Path(tempfile.mkdtemp(prefix="before-restore-", dir=root))
-        keys = list(root.glob("keys.db*"))
+        keys = matching(root, "keys.db*")
         for path in keys:
             shutil.copy(path, set_aside)
         subprocess.run(["sync", "-f", root], check=False)
-        replaced = [path for pattern in _LOG for path in root.glob(pattern)]
-        if (staged / "keys.db").exists():
+        replaced = [path for pattern in _LOG for path in matching(root, pattern)]
+        if exists(staged / "keys.db"):
             replaced += keys
         for path in replaced:
             (set_aside / path.parent.relative_to(root)).mkdir(exist_ok=True)
             shutil.move(path, set_aside / path.relative_to(root))  # The archive may have a disk of its own.
-        for path in list(staged.glob("archive/*")):
+        for path in matching(staged, "archive/*"):
             (root / "archive").mkdir(0o700, exist_ok=True)
             sync_path(shutil.move(path, root / "archive" / path.name))
-        for path in (*staged.glob("keys.db"), *sorted(staged.glob("events.db*"), reverse=True)):
+        for path in (*matching(staged, "keys.db"), *sorted(matching(staged, "events.db*"), reverse=True)):
             path.rename(root / path.name)
     yield f"Restored. The former log is in {set_aside}."
     if newer:
         yield f"The files of {ids} stay in the folders containers and rootfs. `ishmaeld doctor` lists them."
-    if (backup / "cluster").is_dir():
+    if is_directory(backup / "cluster"):
         yield "The backup also has a swarm, which is not restored yet. `ishmaeld restore-swarm` does that."
     yield "The next start deletes images and networks that are newer than the backup. It keeps newer volumes."
     yield from _lost_files(root, containers, images)
@@ -95,10 +96,10 @@ def restore(backup: Path, root: Path, *, force: bool) -> Iterator[str]:
 def _lost_files(root: Path, containers: Containers, images: Images) -> Iterator[str]:
     """Yield advice about the objects of the backup that have been removed since it was made."""
     if names := sorted(
-        state.name for state in containers if state.run and not (root / "rootfs" / state.container_id).exists()
+        state.name for state in containers if state.run and not exists(root / "rootfs" / state.container_id)
     ):
         yield f"These containers have lost their files; remove them and create them again: {', '.join(names)}"
-    blobs = {path.name for path in root.glob("content/sha256/*")}
+    blobs = {path.name for path in matching(root, "content/sha256/*")}
     lost_images = (state for state in images if state.image_id.partition(":")[2] not in blobs)
     if names := sorted(name for state in lost_images for name in state.references or (state.image_id,)):
         yield f"These images have lost their files; remove them, then pull or build them again: {', '.join(names)}"

@@ -18,6 +18,8 @@ from pathlib import Path
 
 from engine.config.daemon import ConfigError
 from engine.lib.entropy import Entropy
+from engine.lib.file_patterns import matching
+from engine.lib.files import exists, is_directory, is_file, is_link
 from engine.lib.gocompat import regexp
 
 ROOT_MODE = 0o700
@@ -94,7 +96,7 @@ def locked(data_root: str, exec_root: str, *, remapped_group: int = 0, others: S
         stack.callback(os.close, _lock(data_root, "lock"))
         stack.callback(os.close, _lock(exec_root, "engine.lock"))
         for name, mode in FOLDER_MODES.items():
-            if os.path.isdir(f"{data_root}/{name}"):
+            if os.path.isdir(f"{data_root}/{name}"):  # One failed disk must not keep the engine from starting.
                 close_to_others(f"{data_root}/{name}", mode)
         yield
 
@@ -109,11 +111,11 @@ def check_data_root(path: str, configured: Sequence[str] = ()) -> None:
         return
     foreign = [name for name in names if name != "lost+found" and not _belongs_to_engine(path, name, configured)]
     foreign = [name for name in foreign if not _is_empty_disk(path, name)]
-    if os.path.isfile(f"{path}/cluster/events.db"):  # The backup of a manager, on a new machine.
+    if is_file(f"{path}/cluster/events.db"):  # The backup of a manager, on a new machine.
         foreign = [name for name in foreign if name != "cluster"]
     if "lock" in names:  # An engine that ended before it created its log, or whose log was lost.
         foreign = [name for name in foreign if name not in FOLDER_MODES and not name.startswith(_FILES)]
-        if any(link.is_symlink() for link in Path(path).glob("image/*/layerdb/mounts")):  # Docker's is a folder.
+        if any(is_link(link) for link in matching(Path(path), "image/*/layerdb/mounts")):  # Docker's is a folder.
             foreign = [name for name in foreign if name != "image"]
     if foreign:
         raise _not_a_root_error("data", path, foreign)
@@ -128,7 +130,7 @@ def check_exec_root(path: str, configured: Sequence[str] = ()) -> None:
     if _EXEC_ROOT_MARKS.intersection(names):
         return
     foreign = [
-        name for name in names if not _belongs_to_engine(path, name, configured) and os.path.isdir(f"{path}/{name}")
+        name for name in names if not _belongs_to_engine(path, name, configured) and is_directory(f"{path}/{name}")
     ]
     if foreign:
         raise _not_a_root_error("exec", path, foreign)
@@ -150,9 +152,9 @@ def engine_id(data_root: str, entropy: Entropy, exec_root: str = "") -> str:
     there, and so recognises its old bridges and rules.
     """
     path = Path(data_root) / "engine-id"
-    identifier = stored = path.read_text(errors="replace").strip() if path.exists() else ""
+    identifier = stored = path.read_text(errors="replace").strip() if exists(path) else ""
     copy = Path(exec_root) / "engine.id"
-    if exec_root and copy.exists():
+    if exec_root and exists(copy):
         copied_id, _, owner = copy.read_text(errors="replace").partition("\n")
         if owner == data_root and not _ENGINE_ID.fullmatch(identifier):
             identifier = copied_id
@@ -197,7 +199,7 @@ def _lock(root: str, name: str) -> int:
 def _is_empty_disk(root: str, name: str) -> bool:
     """Return whether an entry is an empty disk, or a link, that was prepared for one of the engine's folders."""
     path = f"{root}/{name}"
-    is_elsewhere = os.path.ismount(path) or os.path.islink(path)
+    is_elsewhere = os.path.ismount(path) or is_link(path)
     return name in FOLDER_MODES and is_elsewhere and set(_list_folder(path)) <= {"lost+found"}
 
 
@@ -210,7 +212,7 @@ def _belongs_to_engine(root: str, name: str, configured: Sequence[str]) -> bool:
     path = f"{root}/{name}"
     if any(other == path or other.startswith(f"{path}/") for other in configured):
         return True
-    if os.path.isdir(path):
+    if is_directory(path):
         return _REMAPPED.fullmatch(name) is not None
     try:
         return os.path.samestat(os.stat(path), os.fstat(2))

@@ -16,6 +16,7 @@ import tempfile
 from pathlib import Path
 
 from engine.lib.errors import DriverError, ErrorKind
+from engine.lib.file_patterns import matching
 
 RESERVE = "reserve"
 RESERVE_BYTES = 2 << 20
@@ -70,6 +71,6 @@ def _can_allocate(folder: Path, size: int) -> bool:
 
 def _has_complete_indexes(database: Path) -> bool:
     """Whether the indexes have all their blocks already, as after a crash. SQLite then uses those again."""
-    indexes = {path: path.stat() for path in database.parent.glob("*-shm")}
+    indexes = {path: path.stat() for path in matching(database.parent, "*-shm")}
     are_complete = all(0 < status.st_size <= 512 * status.st_blocks for status in indexes.values())
     return are_complete and Path(f"{database}-shm") in indexes

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from engine.lib.errors import DriverError, ErrorKind
+from engine.lib.files import exists
 
 _DISK_FULL_CODES = frozenset({sqlite3.SQLITE_FULL, sqlite3.SQLITE_IOERR_SHMSIZE, sqlite3.SQLITE_IOERR_SHMOPEN})
 """SQLite's codes for a full disk: no space for a page, or for the index of the write-ahead log, which is created when a
@@ -35,7 +36,7 @@ def translated(operation: str) -> Iterator[None]:
 
 def create_private(path: Path) -> None:
     """Create the file with mode 0600, because SQLite would use the umask. Also creates directories. Idempotent."""
-    if path.exists():
+    if exists(path):
         return
     path.parent.mkdir(parents=True, exist_ok=True)
     os.close(os.open(path, os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600))

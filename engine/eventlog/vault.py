@@ -26,6 +26,8 @@ from engine.eventlog.encryption import KEY_BYTES, NONCE_BYTES
 from engine.eventlog.sqlite import SMALL_CACHE, create_private, translated
 from engine.lib.entropy import Entropy
 from engine.lib.errors import DriverError, ErrorKind
+from engine.lib.file_patterns import matching
+from engine.lib.files import exists
 
 STOCK = 32
 """How many keys of future containers are written together."""
@@ -178,7 +180,7 @@ class Vault:
             self._describe_damage()
 
     def _describe_damage(self) -> None:
-        aside = sorted(self._path.parent.glob(f"{self._path.name}.damaged-*"))
+        aside = matching(self._path.parent, f"{self._path.name}.damaged-*")
         if aside:
             files = ", ".join(map(str, aside))
             self.damage = f"keys.db was damaged and set aside as {files}: values encrypted with its keys cannot be read"
@@ -188,7 +190,7 @@ class Vault:
 
         Values that were encrypted with its keys cannot be read; owners get new keys.
         """
-        aside = next(path for number in range(1, 1000) if not (path := Path(f"{self._path}.damaged-{number}")).exists())
+        aside = next(path for number in range(1, 1000) if not exists(path := Path(f"{self._path}.damaged-{number}")))
         self._path.rename(aside)
         for suffix in ("-wal", "-shm"):
             Path(f"{self._path}{suffix}").unlink(missing_ok=True)

@@ -1,7 +1,7 @@
 """Examines, closes and flushes files. It loads nothing but the standard library, because workers import it.
 
 `os.path.exists`, `glob` and their relatives answer "nothing there" when a disk fails or access is denied. Code that
-decides about data uses the functions here, which raise OSError then (tests/architecture/test_hidden_errors.py).
+decides about data uses the functions here, which raise OSError then (tests/architecture/test_deletion.py).
 """
 
 from __future__ import annotations
@@ -31,9 +31,14 @@ def sync_path(path: str | os.PathLike[str]) -> None:
         os.fsync(fd)
 
 
-def exists(path: _AnyPath, *, follow_symlinks: bool = True) -> bool:
-    """Return whether anything is at a path. Raises OSError."""
-    return _file_type(path, follow_symlinks=follow_symlinks) is not None
+def exists(path: _AnyPath) -> bool:
+    """Return whether a path leads to anything. Raises OSError."""
+    return _file_type(path, follow_symlinks=True) is not None
+
+
+def has_entry(path: _AnyPath) -> bool:
+    """Like `exists`, but a link that leads nowhere counts too."""
+    return _file_type(path, follow_symlinks=False) is not None
 
 
 def is_directory(path: _AnyPath) -> bool:

@@ -17,6 +17,7 @@ from engine.eventlog.archive import worker
 from engine.eventlog.archive.retention import Level
 from engine.eventlog.archive.segment import Commit, SegmentError, SegmentFile
 from engine.eventlog.archive.store import Archive, SegmentEntry
+from engine.lib.file_patterns import matching
 
 SEGMENT_BYTES = 8 << 20
 """A segment ends with the commit that gives it this many bytes of events, because it is made in memory."""
@@ -103,12 +104,12 @@ def _verified_commits(file: SegmentFile) -> Iterator[tuple[bytes, Commit, bytes]
 
 def fetched_earlier(archive: Archive, first: int) -> list[Path]:
     """Return the files that an interrupted transfer left and that begin at a position, the longest first."""
-    return sorted(archive.folder.glob(f"{first:012d}-*.segment"), reverse=True)
+    return sorted(matching(archive.folder, f"{first:012d}-*.segment"), reverse=True)
 
 
 def tidy(archive: Archive) -> None:
     """Delete all files that the manifest does not name."""
     needed_names = {segment.name for segment in archive.segments}
-    for path in archive.folder.glob("*"):
+    for path in matching(archive.folder, "*"):
         if path.name not in needed_names:
             path.unlink(missing_ok=True)

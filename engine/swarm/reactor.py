@@ -20,6 +20,7 @@ from engine.aggregates.values.swarm.cluster import NodeID
 from engine.eventlog.store import StateStore
 from engine.lib.concurrency.bulkhead import run_forever
 from engine.lib.errors import Reason, Rejected
+from engine.lib.files import exists
 from engine.planning.swarm.membership import NO_MANAGER, InitSwarm, JoinSwarm, SwarmStatus
 from engine.swarm.agent.task_support import TaskSupport
 from engine.swarm.drivers import NodeDrivers
@@ -54,7 +55,7 @@ class SwarmReactor:
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Continue with the swarm in the node's log, until cancelled. `after` is not needed: the state suffices."""
         async with trio.open_nursery() as self._nursery:
-            if self._is_joined or self._folder.path.exists():
+            if self._is_joined or exists(self._folder.path):
                 await self._load().recover()
             run_forever(self._nursery, "swarm", trio.sleep_forever)  # Keeps the nursery open for a later membership.
             task_status.started()

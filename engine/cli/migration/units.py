@@ -12,7 +12,7 @@ from pathlib import Path
 
 from engine.config.daemon import ConfigError
 from engine.drivers.linux import libc
-from engine.lib.files import exists, is_file
+from engine.lib.files import exists, has_entry, is_file
 
 FOLDER = Path("/etc/systemd/system")
 DOCKER = ("docker.socket", "docker.service")
@@ -171,7 +171,7 @@ def take_socket_from_ishmael() -> None:
 
 def _rename(old: str, new: str) -> None:
     """Rename a file, link or folder, if it exists."""
-    if exists(FOLDER / old, follow_symlinks=False):
+    if has_entry(FOLDER / old):
         (FOLDER / old).rename(FOLDER / new)
 
 

@@ -20,7 +20,8 @@ from engine.eventlog.cluster_keys import KeyFile, KeysLockedError, ValueCipher
 from engine.eventlog.salvage import salvage
 from engine.lib.entropy import Entropy
 from engine.lib.errors import Reason, Rejected
-from engine.lib.files import sync_path
+from engine.lib.file_patterns import matching
+from engine.lib.files import exists, is_directory, is_file, sync_path
 from engine.planning.swarm.membership import PORT, node_addresses, split_address
 from engine.projections.swarm.views import SwarmViews
 from engine.raft.peers.certificates import identity_of
@@ -84,7 +85,7 @@ def read_backup(folder: Path, unlock_key: bytes, entropy: Entropy) -> SwarmBacku
         Rejected: It is incomplete, damaged or locked.
         DriverError: Its keys cannot be read, or do not belong to its log.
     """
-    if not (folder / KEYS).is_file():
+    if not is_file(folder / KEYS):
         raise Rejected(Reason.INVALID, "the backup lacks the swarm's keys: make it with `replay backup --keys`")
     try:
         keys = KeyFile(folder / KEYS, entropy).read(unlock_key)
@@ -113,15 +114,20 @@ def stage_backup(backup: Path, scratch: Path) -> Path:
         Rejected: It has no log of a swarm.
         OSError: It cannot be copied.
     """
-    source = backup / "cluster" if (backup / "cluster").is_dir() else backup
-    if not (source / LOG).is_file():
+    source = backup / "cluster" if is_directory(backup / "cluster") else backup
+    if not is_file(source / LOG):
         raise Rejected(Reason.INVALID, f"{backup} is not the backup of a manager")
     ignored = shutil.ignore_patterns("views.*", "*-shm", DISPOSABLE)
     copy = Path(shutil.copytree(source, scratch / "cluster", ignore=ignored))
     copy.chmod(0o700)
-    for path in (*copy.rglob("*"), copy):
-        sync_path(path)
+    _sync_tree(copy)
     return copy
+
+
+def _sync_tree(path: Path) -> None:
+    for child in matching(path, "*"):
+        _sync_tree(child)
+    sync_path(path)
 
 
 def install_backup(copy: Path, folder: Path) -> Path | None:
@@ -130,7 +136,7 @@ def install_backup(copy: Path, folder: Path) -> Path | None:
     Raises:
         OSError: A folder cannot be moved.
     """
-    aside = Path(tempfile.mkdtemp(prefix="before-restore-", dir=folder.parent)) if folder.exists() else None
+    aside = Path(tempfile.mkdtemp(prefix="before-restore-", dir=folder.parent)) if exists(folder) else None
     if aside is not None:
         folder.rename(aside / folder.name)
     copy.rename(folder)

@@ -13,7 +13,7 @@ from pathlib import Path
 import trio
 
 from engine.lib.errors import DriverError
-from engine.lib.files import sync_path
+from engine.lib.files import exists, is_directory, sync_path
 from engine.lib.removal import remove_path
 
 KEYS = "keys"
@@ -39,12 +39,12 @@ class SwarmFolder:
     @property
     def has_foreign_log(self) -> bool:
         """On a node that is no manager: whether there is a log that somebody else has put here."""
-        return (self.path / LOG).exists() and not (self.path / DISPOSABLE).exists()
+        return exists(self.path / LOG) and not exists(self.path / DISPOSABLE)
 
     def mark_disposable(self) -> None:
         """Allow the deletion of the log, also after a crash. Blocking. Raises DriverError."""
         try:
-            if self.path.exists():
+            if exists(self.path):
                 (self.path / DISPOSABLE).touch()
                 sync_path(self.path)
         except OSError as error:
@@ -56,7 +56,7 @@ class SwarmFolder:
     def remove_log(self) -> None:
         """Remove the log of a worker, which may have been a manager. Blocking. Raises OSError."""
         for path in self.path.iterdir():
-            if path.is_dir():
+            if is_directory(path):
                 with suppress(OSError):
                     remove_path(path)
             elif path.name not in (KEYS, DISPOSABLE):
@@ -73,7 +73,7 @@ class SwarmFolder:
         return aside
 
     async def remove(self) -> None:
-        if self.path.exists():
+        if exists(self.path):
             await trio.to_thread.run_sync(self.remove_log)  # first, so that no crash leaves it without its mark
         await trio.to_thread.run_sync(self._remove_keys_and_folder)
 

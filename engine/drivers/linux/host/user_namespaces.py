@@ -24,7 +24,7 @@ from engine.aggregates.values.container.id_map import KERNEL_MIN, IdMap, joined,
 from engine.config.daemon import ConfigError
 from engine.drivers.linux import libc
 from engine.drivers.linux.supervisor import kernel
-from engine.lib.files import closing_fd
+from engine.lib.files import closing_fd, exists
 
 DEFAULT_USER = "dockremap"
 SUBORDINATE_SIZE = 65536
@@ -113,7 +113,7 @@ def _ensure_default_user(etc: Path) -> None:
 
 def _first_free_id(path: Path) -> int:
     """Return the first id after all assigned ranges."""
-    lines = subordinate_ids(path.read_text() if path.exists() else "")
+    lines = subordinate_ids(path.read_text() if exists(path) else "")
     return max((100_000, *(start + size for _, start, size in lines)))
 
 

@@ -26,6 +26,7 @@ from engine.drivers.linux.runtime.checkpoint_copies import CheckpointCopy
 from engine.drivers.linux.runtime.driver import LinuxRuntime
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.lib.errors import DriverError
+from engine.lib.files import exists, has_entry
 from engine.lib.removal import remove_path
 
 logger = logging.getLogger("ishmael.runtime")
@@ -42,7 +43,7 @@ class LinuxCheckpoints:
         self._timeout_s = timeout_s
 
     async def exists(self, container_id: ContainerID, checkpoint: Checkpoint) -> bool:
-        return await self._in_thread(partial(os.path.lexists, checkpoint.path(self._folders.path(container_id))))
+        return await self._in_thread(partial(has_entry, checkpoint.path(self._folders.path(container_id))))
 
     async def save(self, container_id: ContainerID, run: int, checkpoint: Checkpoint, *, exits: bool) -> None:
         if not checkpoint.directory:
@@ -123,7 +124,7 @@ class LinuxCheckpoints:
 def _keep(staged: Path, name: str) -> Path:
     """Make a checkpoint one of the container's own, under a name that is free."""
     places = (staged.with_name(f"{name}-{number}") for number in itertools.count(1))
-    return staged.rename(next(place for place in places if not place.exists()))
+    return staged.rename(next(place for place in places if not exists(place)))
 
 
 def _runtime_pids(container_id: str, draft: str) -> list[int]:

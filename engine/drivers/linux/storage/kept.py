@@ -21,7 +21,7 @@ from engine.drivers.linux.storage.paths import DIRECTORY_MODE, DataRootLayout, c
 from engine.drivers.linux.storage.workers import Workers
 from engine.lib.concurrency.disk_thread import on_disk
 from engine.lib.errors import DriverError, ErrorKind
-from engine.lib.files import sync_path
+from engine.lib.files import has_entry, is_directory, is_link, sync_path
 
 
 class LinuxKeptFiles:
@@ -51,7 +51,7 @@ class LinuxKeptFiles:
         check_no_mounts(folder)
         place = self._layout.reachable(DataFolder.KEPT, self._volumes)
         os.makedirs(place, DIRECTORY_MODE, exist_ok=True)
-        if os.path.lexists(folder) and not os.path.lexists(self._folder(kept_id)):
+        if has_entry(folder) and not has_entry(self._folder(kept_id)):
             os.rename(folder, _child(place, kept_id))
 
     def _folder(self, kept_id: KeptID) -> str:
@@ -91,7 +91,8 @@ class LinuxKeptFiles:
         for container_id in containers:
             trees[container_id, "data"] = f"{self._layout.container(container_id)}/upper"
             trees[container_id, "output"] = f"{self._layout.data_root}/containers/{container_id}"
-        existing = {part: path for part, path in trees.items() if os.path.isdir(path) and not os.path.islink(path)}
+        with as_driver_error("measure kept files"):
+            existing = {part: path for part, path in trees.items() if not is_link(path) and is_directory(path)}
         sizes = await tree_sizes(self._workers, existing, allocated=True)
 
         def usage(owner: str) -> KeptUsage:
@@ -124,7 +125,7 @@ class LinuxKeptFiles:
 
 
 def _restore(kept_folder: str, folder: str) -> None:
-    if os.path.lexists(kept_folder):
+    if has_entry(kept_folder):
         with contextlib.suppress(FileNotFoundError):
             os.rmdir(f"{folder}/_data")  # The rename replaces only an empty folder.
         os.rename(kept_folder, folder)

@@ -22,6 +22,7 @@ from engine.aggregates.values.ids import HEX_ID, SHA256_DIGEST, ChainID, Contain
 from engine.drivers.linux import libc
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.lib.errors import DriverError, ErrorKind
+from engine.lib.files import is_directory
 
 DIRECTORY_MODE = 0o710
 """The mode of everything under the data root, as in moby: only root and its group may pass."""
@@ -170,7 +171,7 @@ class DataRootLayout(msgspec.Struct, frozen=True):
 
     def abandon_temporaries(self) -> None:
         """Delete what an earlier run left unfinished. Called at the start."""
-        if os.path.isdir(grounds := f"{self.data_root}/grounds"):  # Earlier versions kept empty directories there.
+        if is_directory(grounds := f"{self.data_root}/grounds"):  # Earlier versions kept empty directories there.
             self.discard(grounds)
         for path in (path for folder in self.all_named("tmp") for path in _children(folder)):
             name = os.path.basename(path)
@@ -181,7 +182,7 @@ class DataRootLayout(msgspec.Struct, frozen=True):
 
 
 def _move_to_trash(path: str, trash: str) -> None:
-    if not os.path.isdir(trash):
+    if not is_directory(trash):
         os.makedirs(trash, DIRECTORY_MODE, exist_ok=True)
     with contextlib.suppress(FileNotFoundError):
         # Long names are shortened, because the suffix must fit too.
@@ -219,7 +220,7 @@ def mark_durable(parent: str, directories: list[str], mark: str) -> None:
 
 def create_top_directory(path: str) -> str:
     """Create a directory whose children ext4 spreads over the disk, if it does not exist."""
-    if not os.path.isdir(path):
+    if not is_directory(path):
         os.makedirs(path, DIRECTORY_MODE, exist_ok=True)
         libc.mark_top_directory(path)
     return path

@@ -33,7 +33,7 @@ from engine.drivers.linux.storage.workers import DIFF_ARCHIVE, EMPTY_DIRECTORY, 
 from engine.drivers.plugins.sockets import pinned
 from engine.lib.concurrency.disk_thread import on_disk
 from engine.lib.errors import DriverError, ErrorKind
-from engine.lib.files import closing_fd
+from engine.lib.files import closing_fd, exists, has_entry
 
 logger = logging.getLogger("ishmael.plugins")
 MS_SHARED = 1 << 20
@@ -61,7 +61,7 @@ class LinuxPluginFiles:
             await _store(archive, upload, math.inf)
             await self._unpack(upload, unpacked, "")
             for name, kind, label in (("config.json", stat.S_ISREG, "config"), ("rootfs", stat.S_ISDIR, "rootfs")):
-                if not os.path.lexists(unpacked / name) or not kind((unpacked / name).lstat().st_mode):
+                if not has_entry(unpacked / name) or not kind((unpacked / name).lstat().st_mode):
                     raise DriverError("create plugin", f"{label} not found", kind=ErrorKind.INVALID)
             with open(unpacked / "config.json", "rb") as file:
                 config = file.read(CONFIG_BYTES_MAX + 1)
@@ -85,7 +85,7 @@ class LinuxPluginFiles:
                 if await _store(chunks, blob, layer.size) != layer.digest:
                     message = f"filesystem layer verification failed for digest {layer.digest}"
                     raise DriverError("pull plugin", message, kind=ErrorKind.INVALID)
-                await self._unpack(blob, folder / "next", str(rootfs) if rootfs.exists() else "")
+                await self._unpack(blob, folder / "next", str(rootfs) if exists(rootfs) else "")
                 await on_disk(self._layout.discard, str(rootfs))
                 await on_disk((folder / "next").rename, rootfs)
             await trio.to_thread.run_sync(libc.syncfs, folder, limiter=self._limiter)

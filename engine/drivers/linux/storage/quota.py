@@ -16,7 +16,7 @@ from collections.abc import Iterator
 
 from engine.drivers.linux import libc
 from engine.drivers.linux.storage.paths import DataRootLayout
-from engine.lib.files import closing_fd
+from engine.lib.files import closing_fd, has_entry, is_directory
 
 _PARENTS = ("rootfs", "volumes", "snapshots", "kept", "tmp", "trash")
 """The folders with limited directories. A deleted tree counts for its project until it is really deleted, so the trash
@@ -36,7 +36,7 @@ def supported(data_root: str, directory: str) -> bool:
     """Whether trees in a directory of the data root can be limited. Tested with a project that has no files."""
     try:
         with _free_project(data_root) as project:
-            _set_limit(directory if os.path.lexists(directory) else data_root, project, 0)
+            _set_limit(directory if has_entry(directory) else data_root, project, 0)
     except OSError:
         return False
     return True
@@ -60,7 +60,7 @@ def _free_project(data_root: str) -> Iterator[int]:
     with closing_fd(os.open(data_root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)) as fd:
         fcntl.flock(fd, fcntl.LOCK_EX)
         parents = [parent for name in _PARENTS for parent in DataRootLayout(data_root).all_named(name)]
-        trees = [tree for parent in parents if os.path.isdir(parent) for tree in os.scandir(parent)]
+        trees = [tree for parent in parents if is_directory(parent) for tree in os.scandir(parent)]
         projects = [_project_of(tree.path) for tree in trees if tree.is_dir(follow_symlinks=False)]
         yield max([_project_of(data_root), *map(_project_of, parents), *projects]) + 1
 

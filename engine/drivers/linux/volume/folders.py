@@ -15,6 +15,7 @@ from engine.drivers.linux import libc, mountinfo
 from engine.drivers.linux.host.user_paths import mount_points
 from engine.drivers.linux.supervisor.kernel import open_without_links
 from engine.lib.errors import DriverError, ErrorKind
+from engine.lib.files import is_directory
 
 _SYSTEM_TREES = """
     /bin /boot /dev /efi /etc /lib /lib32 /lib64 /libx32 /nix /proc /root/.ssh /run /sbin /snap /sys /usr
@@ -28,7 +29,7 @@ def find_folder(path: str, roots: Sequence[str]) -> Folder:
     """Return the folder at a normalized path, if it can have snapshots. `roots` are the engine's directories."""
     _check_place(path, roots)
     status = os.lstat(path)
-    if not os.path.isdir(path):
+    if not is_directory(path):
         raise _refusal(path, "it is not a directory")
     for protected in map(PurePath, (*roots, *_SYSTEM_TREES, *_SYSTEM_DIRECTORIES)):
         for other in (protected, *protected.parents):

@@ -42,7 +42,7 @@ from engine.drivers.linux.volume.options import (
 )
 from engine.lib.concurrency.disk_thread import on_disk
 from engine.lib.errors import DriverError, ErrorKind
-from engine.lib.files import closing_fd
+from engine.lib.files import closing_fd, has_entry
 from engine.lib.printable import without_password
 
 MOUNT_TIMEOUT_S = 200.0
@@ -137,9 +137,11 @@ class LocalVolumes:
     ) -> bool:
         if not _may_have(lowers, path):
             return False
-        if subpath or is_mounted_at_use(options) or os.path.lexists(f"{self._folder(name)}/{_FILLING}"):
+        if subpath or is_mounted_at_use(options):
             return True
         try:
+            if has_entry(f"{self._folder(name)}/{_FILLING}"):
+                return True
             with os.scandir(self._data(name)) as children:
                 return next(children, None) is None
         except OSError:
@@ -175,7 +177,7 @@ class LocalVolumes:
         with as_driver_error("fill volume"):
             for fill in fills:
                 mark = f"{self._folder(fill.name)}/{_FILLING}"
-                if os.path.lexists(mark):
+                if has_entry(mark):
                     if os.readlink(mark) == (fill.subpath or "."):
                         marked.append((mark, fill))
                         continue

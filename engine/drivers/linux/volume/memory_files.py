@@ -16,7 +16,7 @@ from engine.drivers.linux.runtime.mount_options import MS_NODEV, MS_NOSUID
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.supervisor import kernel
 from engine.lib.errors import DriverError
-from engine.lib.files import closing_fd
+from engine.lib.files import closing_fd, exists
 from engine.lib.removal import remove_path
 
 _FOLDER_MODE = 0o710
@@ -49,10 +49,10 @@ class LinuxMemoryFiles:
     def read(self, owner: str, name: str) -> bytes | None:
         with as_driver_error("read a task's file"):
             path = self._root / owner / name
-            return path.read_bytes() if path.exists() else None
+            return path.read_bytes() if exists(path) else None
 
     def owners(self) -> Sequence[str]:
-        return os.listdir(self._root) if self._root.exists() else ()
+        return os.listdir(self._root) if exists(self._root) else ()
 
     def discard(self, owner: str) -> None:
         with contextlib.suppress(OSError):

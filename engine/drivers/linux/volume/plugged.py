@@ -29,7 +29,7 @@ from engine.drivers.linux.volume.local import MOUNT_TIMEOUT_S, LocalVolumes, is_
 from engine.drivers.linux.volume.options import mount_request
 from engine.lib.concurrency.disk_thread import on_disk
 from engine.lib.errors import DriverError, ErrorKind
-from engine.lib.files import closing_fd
+from engine.lib.files import closing_fd, exists
 
 
 class _Mounted(Answer, frozen=True):
@@ -65,7 +65,7 @@ class PluggedVolumes(LocalVolumes):
                 return data
             plugin = await self._plugins.find(options[PLUGIN], VOLUME, patient=True)
             with as_driver_error("mount volume"):
-                had_marker = self._marker(name).exists()
+                had_marker = exists(self._marker(name))
                 await on_disk(self._marker(name).touch)
             try:
                 answer = await self._plugins.call(plugin.name, "VolumeDriver.Mount", self._request(name), _Mounted)
@@ -83,7 +83,7 @@ class PluggedVolumes(LocalVolumes):
         if PLUGIN not in options:
             return await super().unmount(name, options, unless=unless)
         async with self._plugin_locks.setdefault(name, trio.Lock()):
-            if unless() or not self._marker(name).exists():
+            if unless() or not exists(self._marker(name)):
                 return None
             data = self._data(name)
             async with self._lock(name):
@@ -98,7 +98,7 @@ class PluggedVolumes(LocalVolumes):
             return await on_disk(self._marker(name).unlink)
 
     def has_mounted(self, name: VolumeName, options: Mapping[str, str]) -> bool:
-        return self._marker(name).exists() if PLUGIN in options else super().has_mounted(name, options)
+        return exists(self._marker(name)) if PLUGIN in options else super().has_mounted(name, options)
 
     def _marker(self, name: VolumeName) -> Path:
         return Path(self._folder(name), "plugin-mount")

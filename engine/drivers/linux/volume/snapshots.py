@@ -51,7 +51,7 @@ from engine.drivers.linux.volume.folders import find_folder, make_folder
 from engine.drivers.linux.volume.local import make_directories
 from engine.lib.concurrency.disk_thread import on_disk
 from engine.lib.errors import DriverError, ErrorKind
-from engine.lib.files import sync_path
+from engine.lib.files import is_link, sync_path
 
 RESERVE_BYTES = 64 << 20
 """A copy must leave this much of the disk, for the log and for the containers."""
@@ -299,7 +299,7 @@ def _can_swap(volume_folder: str) -> bool:
         if mount_point != real_data:
             message = f"another file system is mounted at {mount_point}: unmount it first"
             raise DriverError("restore volume", message, kind=ErrorKind.CONFLICT)
-    if os.path.islink(volume_folder) or os.path.islink(data) or mounts_in(volume_folder):
+    if is_link(volume_folder) or is_link(data) or mounts_in(volume_folder):
         return False
     return can_rename(os.path.dirname(volume_folder), data)
 

@@ -38,7 +38,7 @@ from engine.drivers.interfaces.runtime import RootFilesystem
 from engine.drivers.interfaces.storage import Claim, DiskSpace, LoadedLayer, Progress, StoredLayer, VerifiedLayer
 from engine.drivers.linux.sandbox.launcher import PIPE, Call
 from engine.drivers.linux.sandbox.trees import Bind, Mounted, Overlay
-from engine.drivers.linux.storage.builder.durability import names_in, recover_snapshots, sync_snapshots
+from engine.drivers.linux.storage.builder.durability import recover_snapshots, sync_snapshots
 from engine.drivers.linux.storage.builder.lent_snapshots import EXACT_SIZE, discard_snapshot, lend
 from engine.drivers.linux.storage.builder.packed_snapshots import PackedSnapshots
 from engine.drivers.linux.storage.builder.preloaded_files import PATHS_MAX, PreloadedFiles
@@ -82,6 +82,7 @@ from engine.formats.llb import operations
 from engine.formats.llb.keys import Selection
 from engine.lib.concurrency.disk_thread import on_disk
 from engine.lib.errors import DriverError, ErrorKind
+from engine.lib.files import names_in
 from engine.lib.rpc.messages import decode, to_value
 from engine.lib.rpc.proto import llb_pb2
 

@@ -8,20 +8,13 @@ again.
 from __future__ import annotations
 
 import contextlib
-import os
 
 from engine.drivers.linux.storage.builder.lent_snapshots import discard_snapshot
 from engine.drivers.linux.storage.image.layers import boot_id
 from engine.drivers.linux.storage.paths import DataRootLayout, create_top_directory, mark_durable
+from engine.lib.files import exists, names_in
 
 _BOOT, _SYNCED = "boot", "synced"
-
-
-def names_in(path: str) -> list[str]:
-    try:
-        return os.listdir(path)
-    except FileNotFoundError:
-        return []
 
 
 def recover_snapshots(layout: DataRootLayout) -> None:
@@ -41,9 +34,7 @@ def recover_snapshots(layout: DataRootLayout) -> None:
 def sync_snapshots(layout: DataRootLayout) -> None:
     directories = (f"{layout.builds}/{name}" for name in names_in(layout.builds) if len(name) == 64)
     unsynced = [
-        directory
-        for directory in directories
-        if _has_unsynced_files(directory) and not os.path.exists(f"{directory}/work")
+        directory for directory in directories if _has_unsynced_files(directory) and not exists(f"{directory}/work")
     ]
     mark_durable(layout.builds, unsynced, _SYNCED)
 

@@ -13,6 +13,7 @@ import os
 from engine.aggregates.values.ids import ChainID
 from engine.drivers.linux import libc
 from engine.drivers.linux.storage.paths import DIRECTORY_MODE, DataRootLayout, can_rename, hex_of
+from engine.lib.files import is_link
 
 EXACT_SIZE = "exact-size"
 """A file beside the snapshot's `diff` with the size of its files. It exists if they are exactly what the blob says."""
@@ -27,7 +28,7 @@ def lend(layout: DataRootLayout, snapshot: str, layer: ChainID, directory: str) 
         False if the snapshot is already lent to another layer, because an overlay takes a directory only once.
         Also if builds or layers are on another disk, because the links are relative, and the files are moved later.
     """
-    if any(map(os.path.islink, (layout.builds, layout.layers))) or not can_rename(layout.builds, layout.layers):
+    if any(map(is_link, (layout.builds, layout.layers))) or not can_rename(layout.builds, layout.layers):
         return False
     borrower_link = f"{layout.snapshot(snapshot)}/{_BORROWER}"
     target = f"../../layers/{hex_of(layer)}"
@@ -46,7 +47,7 @@ def discard_snapshot(layout: DataRootLayout, snapshot: str) -> None:
     with contextlib.suppress(FileNotFoundError):
         layer = os.path.basename(os.readlink(f"{directory}/{_BORROWER}"))
         borrowed = f"{layout.layers}/{layer}/diff"
-        if os.path.islink(borrowed) and os.readlink(borrowed) == _link_to(snapshot):
+        if is_link(borrowed) and os.readlink(borrowed) == _link_to(snapshot):
             if not can_rename(layout.builds, layout.layers):
                 return  # One of them has moved to another disk since. The files stay here as long as the layer exists.
             libc.exchange(f"{directory}/diff", borrowed)

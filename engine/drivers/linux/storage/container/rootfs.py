@@ -31,6 +31,7 @@ from engine.drivers.linux.storage.tree.copying import Copy, copy_attributes
 from engine.drivers.linux.storage.workers import DIFF_ARCHIVE, LIST_CHANGES, Workers, new_output_file
 from engine.lib.concurrency.disk_thread import on_disk
 from engine.lib.errors import DriverError, ErrorKind
+from engine.lib.files import has_entry, is_directory
 from engine.lib.removal import remove_path
 
 _INIT_DIRECTORIES = ("dev", "dev/pts", "dev/shm", "etc", "proc", "sys")
@@ -67,7 +68,7 @@ class Roots:
         """Return the init layer and the image's layers, topmost first. Raises OSError and DriverError."""
         lowers = self._layers.lowers(chain)
         for chain_id, lower in zip(reversed(chain), lowers, strict=False):
-            if not os.path.isdir(lower):
+            if not is_directory(lower):
                 raise DriverError("prepare rootfs", f"layer {chain_id} does not exist", kind=ErrorKind.NOT_FOUND)
         return (_make_mount_points(self._layout, self._init_layer(chain), lowers), *lowers)
 
@@ -88,7 +89,7 @@ class LinuxRootFilesystems(Roots):
         with as_driver_error("prepare rootfs"):
             directory = self._layout.container(container_id)
             lowers = self._prepare_lowers(chain)
-            if not os.path.isdir(directory):
+            if not is_directory(directory):
                 _make_layer(self._layout, directory, lowers, limit_bytes)
             else:
                 # The kernel puts this mark into the work directory of a volatile overlay, and refuses to mount the
@@ -174,7 +175,7 @@ def _make_layer(layout: DataRootLayout, directory: str, lowers: tuple[str, ...],
     os.chmod(f"{temporary}/upper", stat.S_IMODE(status.st_mode))
     with open(f"{temporary}/lowers", "wb") as file:
         file.write(os.fsencode("\n".join(lowers)))
-    if not os.path.isdir(layout.rootfs):
+    if not is_directory(layout.rootfs):
         os.makedirs(layout.rootfs, DIRECTORY_MODE, exist_ok=True)
     os.rename(temporary, directory)
 
@@ -195,7 +196,7 @@ def _make_mount_points(layout: DataRootLayout, layer: str, image: Sequence[str] 
     An overlay shows a directory with the attributes of its topmost layer. So `/` and the directories in it get those
     that they have in the layers of `image`, which are topmost first.
     """
-    if os.path.isdir(layer):
+    if is_directory(layer):
         return f"{layer}/diff"
     os.makedirs(layout.layers, DIRECTORY_MODE, exist_ok=True)
     temporary = layout.new_temporary("init", into=layout.layers)
@@ -209,7 +210,7 @@ def _make_mount_points(layout: DataRootLayout, layer: str, image: Sequence[str] 
     if dockerenv:
         os.symlink("/proc/mounts", f"{root}/etc/mtab")
     for name in (".", "dev", "etc", "proc", "sys"):
-        covered = next(filter(os.path.lexists, (f"{lower}/{name}" for lower in image)), None)
+        covered = next(filter(has_entry, (f"{lower}/{name}" for lower in image)), None)
         if covered and stat.S_ISDIR((status := os.lstat(covered)).st_mode):
             copy_attributes(covered, f"{root}/{name}", status, Copy(), follow=False)
     with contextlib.suppress(OSError):

@@ -22,6 +22,7 @@ from engine.drivers.linux.storage.paths import DIRECTORY_MODE, DataRootLayout
 from engine.drivers.linux.storage.tasks.fields import DiffFields
 from engine.drivers.linux.storage.workers import COPY_ROOT
 from engine.lib.concurrency.disk_thread import on_disk
+from engine.lib.files import is_directory
 
 
 class VfsRootFilesystems(Roots):
@@ -32,10 +33,14 @@ class VfsRootFilesystems(Roots):
     ) -> RootFilesystem:
         # A quota for `limit_bytes` would also count the image's files.
         directory = self._layout.container(container_id)
-        if not os.path.isdir(directory):
+        if not self._has_root(container_id):
             await self._copy(chain, directory)
         await on_disk(add_mount_id, self._layout, "vfs", container_id)
         return RootFilesystem(lowers=(), upper=f"{directory}/upper", work="", volatile=volatile)
+
+    def _has_root(self, container_id: ContainerID) -> bool:
+        with as_driver_error("examine rootfs"):
+            return is_directory(self._layout.container(container_id))
 
     def locate(self, container_id: ContainerID, chain: Sequence[ChainID]) -> RootFilesystem:
         return RootFilesystem(lowers=(), upper=f"{self._layout.container(container_id)}/upper", work="")
@@ -46,9 +51,7 @@ class VfsRootFilesystems(Roots):
     async def usages(
         self, container_ids: Sequence[ContainerID], *, allocated: bool = False
     ) -> Mapping[ContainerID, int]:
-        existing = [
-            container_id for container_id in container_ids if os.path.isdir(self._layout.container(container_id))
-        ]
+        existing = [container_id for container_id in container_ids if self._has_root(container_id)]
         measured = await changed_sizes(
             self._workers, {container_id: self._fields(container_id) for container_id in existing}
         )
@@ -75,7 +78,7 @@ class VfsRootFilesystems(Roots):
 
     def _install(self, temporary: str, directory: str) -> None:
         os.makedirs(self._layout.rootfs, DIRECTORY_MODE, exist_ok=True)
-        if not os.path.isdir(directory):  # another task may have been faster
+        if not is_directory(directory):  # another task may have been faster
             os.rename(temporary, directory)
 
     def _fields(self, container_id: ContainerID) -> DiffFields[Mounted]:

@@ -40,7 +40,7 @@ from engine.drivers.linux.storage.workers import Workers
 from engine.lib.concurrency.disk_thread import on_disk
 from engine.lib.concurrency.keyed_tasks import KeyedLocks
 from engine.lib.errors import DriverError, ErrorKind
-from engine.lib.files import closing_fd
+from engine.lib.files import closing_fd, exists, is_directory
 
 _DURABLE = "durable"
 _PACKED_BLOB = "blob"
@@ -360,7 +360,7 @@ def _names(path: str) -> list[str]:
 
 def _sync(layout: DataRootLayout) -> None:
     layers = (f"{layout.layers}/{name}" for name in _names(layout.layers))
-    unsynced = [layer for layer in layers if not os.path.exists(f"{layer}/{_DURABLE}")]
+    unsynced = [layer for layer in layers if not exists(f"{layer}/{_DURABLE}")]
     # A packed layer may get its files between the flush and the mark.
     mark_durable(layout.layers, [layer for layer in unsynced if not _is_packed(layer)], _DURABLE)
 
@@ -370,11 +370,11 @@ def _possibly_damaged(layout: DataRootLayout) -> tuple[ChainID, ...]:
     by_depth: list[tuple[int, ChainID]] = []
     for name in _names(layout.layers):
         layer = f"{layout.layers}/{name}"
-        has_files = os.path.isdir(f"{layer}/diff")  # they may be a build snapshot's (lent_snapshots.py)
-        if has_files and os.path.exists(f"{layer}/{_DURABLE}"):
+        has_files = is_directory(f"{layer}/diff")  # they may be a build snapshot's (lent_snapshots.py)
+        if has_files and exists(f"{layer}/{_DURABLE}"):
             continue
         meta = _read_meta(layer)
-        if meta is not None and meta.is_packed and os.path.exists(f"{layer}/{_PACKED_BLOB}"):
+        if meta is not None and meta.is_packed and exists(f"{layer}/{_PACKED_BLOB}"):
             continue  # Both of its files were synced when they were written.
         if meta is None or meta.boot != boot or not has_files:
             chain_id = ChainID(f"sha256:{name}")

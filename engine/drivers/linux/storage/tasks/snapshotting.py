@@ -30,6 +30,7 @@ from engine.drivers.linux.storage.tree.leases import Leases
 from engine.drivers.linux.storage.tree.mirroring import SIZE_BYTES_MAX, Mirror, opened
 from engine.drivers.linux.storage.tree.rehearsing import rehearse
 from engine.drivers.linux.storage.tree.reverting import Reversion
+from engine.lib.files import exists
 
 _PROGRESS_STEP_BYTES = 8 << 20
 _NAMED_FILES_MAX = 100
@@ -131,7 +132,7 @@ def _check_identity(path: str, expected: str) -> None:
 
 def _read_versions(files: ExitStack, path: str) -> BinaryIO | None:
     """Open a snapshot's `Versions`. Only those that may share files have them."""
-    return files.enter_context(open(path, "rb")) if os.path.exists(path) else None
+    return files.enter_context(open(path, "rb")) if exists(path) else None
 
 
 def archive_volumes(fields: ArchiveVolumesFields[str]) -> None:

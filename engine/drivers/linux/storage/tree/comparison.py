@@ -13,6 +13,7 @@ from collections.abc import Iterator
 from engine.drivers.linux.storage.tree.overlay_view import lower_entry, names_below
 from engine.drivers.linux.storage.tree.spilling import Table, sorted_names
 from engine.drivers.linux.storage.tree.vanishing import skip_if_vanished
+from engine.lib.files import has_entry
 
 MODIFIED, ADDED, DELETED = 0, 1, 2
 
@@ -42,7 +43,7 @@ def _walk(upper: bytes, lowers: list[bytes], path: bytes, changes: Table) -> boo
     """Add the changes below one directory, with their kinds as digits. Return whether there are any."""
     has_changes = False
     for name in names_below(lowers):
-        if not os.path.lexists(upper + b"/" + name):
+        if not has_entry(upper + b"/" + name):
             changes[path + b"/" + name] = b"%d" % DELETED
             has_changes = True
     for name in sorted_names(upper):

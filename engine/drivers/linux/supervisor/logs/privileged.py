@@ -76,9 +76,11 @@ def _rotate(file: LogPlan) -> tuple[str, list[int]]:
     path = file["path"]
     suffix = ".gz" if file["compress"] else ""
     last = 1
-    while last < file["max_files"] - 1 and os.path.exists(f"{path}.{last}{suffix}"):
-        last += 1
+    folder, name = os.path.split(path)
     try:
+        present = set(os.listdir(folder))
+        while last < file["max_files"] - 1 and f"{name}.{last}{suffix}" in present:
+            last += 1
         for number in range(last, 1, -1):
             os.rename(f"{path}.{number - 1}{suffix}", f"{path}.{number}{suffix}")
         os.rename(path, f"{path}.1")
