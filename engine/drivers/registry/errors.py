@@ -18,6 +18,7 @@ import msgspec
 from engine.aggregates.values.image.reference import Reference
 from engine.drivers.registry.challenges import challenges
 from engine.lib.errors import DriverError, ErrorKind
+from engine.lib.sockets.http_transport import TunnelRefusedError
 
 UNREADABLE = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
 """What decoding foreign JSON can raise."""
@@ -73,7 +74,22 @@ def retry_after_s(response: httpx.Response) -> float:
 def unreachable(error: httpx.HTTPError, url: str, operation: str, method: str = "Get") -> DriverError:
     """Return a DriverError for a failed or broken connection. The message is Go's, which scripts look for."""
     message = _connection_message(error, httpx.URL(url))
-    return DriverError(operation, f'{method} "{url}": {message}', kind=ErrorKind.UNAVAILABLE, retriable=True)
+    return DriverError(
+        operation, f'{method} "{url}": {message}', kind=ErrorKind.UNAVAILABLE, retriable=_may_pass(error)
+    )
+
+
+def _may_pass(error: httpx.HTTPError) -> bool:
+    if isinstance(error, httpx.ProxyError):  # Each attempt is a login, and a few with a wrong password lock an account.
+        return isinstance(error, TunnelRefusedError) and error.status in RETRIABLE_STATUS
+    return not any(isinstance(cause, ssl.SSLCertVerificationError) for cause in _causes(error))
+
+
+def refuses_login(error: httpx.TransportError | DriverError) -> bool:
+    """Whether a token server or a proxy has refused the credentials."""
+    if isinstance(error, TunnelRefusedError):
+        return error.status == httpx.codes.PROXY_AUTHENTICATION_REQUIRED
+    return isinstance(error, DriverError) and error.kind is ErrorKind.UNAUTHORIZED
 
 
 def is_tls_failure(error: BaseException) -> bool:

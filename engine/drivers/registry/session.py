@@ -17,7 +17,7 @@ from engine.aggregates.values.image.reference import Reference
 from engine.drivers.interfaces.registry import Credentials
 from engine.drivers.registry.auth import CACHED_BYTES_MAX, Tokens
 from engine.drivers.registry.challenges import Challenge, challenges
-from engine.drivers.registry.errors import is_tls_failure, refusal, unreachable
+from engine.drivers.registry.errors import is_tls_failure, refusal, refuses_login, unreachable
 from engine.drivers.registry.http import ERROR_BYTES_MAX, SILENCE_S, Transport, bounded, url_of
 from engine.drivers.registry.policy import Endpoint, RegistryPolicy
 from engine.lib.concurrency.caches import Cache
@@ -180,7 +180,7 @@ class Session:
             except (httpx.TransportError, DriverError) as error:
                 # The token server of a remembered challenge may have moved. The registry names the new one.
                 self._challenges.discard(endpoint.base)
-                if final or (isinstance(error, DriverError) and error.kind is ErrorKind.UNAUTHORIZED):
+                if final or refuses_login(error):
                     raise
                 authorization = None
             if authorization is not None and not _same_origin(url, endpoint.base):

@@ -27,11 +27,18 @@ _ERRORS: dict[type[Exception], type[httpx.TransportError]] = {
     httpcore.ConnectError: httpx.ConnectError,
     httpcore.ReadError: httpx.ReadError,
     httpcore.WriteError: httpx.WriteError,
-    httpcore.ProxyError: httpx.ProxyError,
     httpcore.UnsupportedProtocol: httpx.UnsupportedProtocol,
     httpcore.LocalProtocolError: httpx.LocalProtocolError,
     httpcore.RemoteProtocolError: httpx.RemoteProtocolError,
 }
+
+
+class TunnelRefusedError(httpx.ProxyError):
+    """A proxy has answered CONNECT with this HTTP `status`."""
+
+    def __init__(self, status: int) -> None:
+        super().__init__(f"the proxy has answered with status {status} {httpx.codes.get_reason_phrase(status)}".strip())
+        self.status = status
 
 
 class HttpTransport(httpx.AsyncBaseTransport):
@@ -114,7 +121,7 @@ async def open_tunnel(proxy_url: str, host: str, port: int, timeout_s: float) ->
         )
     if not httpx.codes.is_success(response.status):
         await connection.aclose()
-        raise httpx.ProxyError(f"the proxy has answered with status {response.status}")
+        raise TunnelRefusedError(response.status)
     stream: httpcore.AsyncNetworkStream = response.extensions["network_stream"]
     return stream
 
@@ -134,5 +141,7 @@ def _proxy(url: str) -> httpcore.Proxy:
 def _translated() -> Iterator[None]:
     try:
         yield
+    except httpcore.ProxyError as error:  # httpcore has the status only in its message: "407 Proxy Authentication ..."
+        raise TunnelRefusedError(int(str(error).partition(" ")[0])) from error
     except tuple(_ERRORS) as error:
         raise _ERRORS[type(error)](str(error)) from error

@@ -56,7 +56,7 @@ class Handler(http.server.BaseHTTPRequestHandler):
         self.server.seen.append((self.path, dict(self.headers)))  # type: ignore[attr-defined]
         self.server.handle_with(self)
 
-    do_POST = do_PUT = do_PATCH = do_DELETE = do_HEAD = do_GET
+    do_POST = do_PUT = do_PATCH = do_DELETE = do_HEAD = do_CONNECT = do_GET
 
     def log_message(self, *unused: object) -> None: ...
 
@@ -597,3 +597,22 @@ async def test_an_interrupted_upload_starts_again_at_the_location_that_the_regis
             await client.push_blob(image_on(server), descriptor, source, None)
     path = "/v2/library/app/blobs/uploads/1?state=abc&digest=" + urllib.parse.quote(BLOB_DIGEST, safe="")
     assert received == [(path, len(BLOB))] * 2
+
+
+@pytest.mark.parametrize(("status", "logins"), [(407, 1), (403, 1), (503, 5)])
+async def test_a_proxy_is_asked_again_only_after_a_status_that_may_pass(
+    monkeypatch: pytest.MonkeyPatch, status: int, logins: int
+) -> None:
+    trio.socket.set_custom_hostname_resolver(Names())
+    reference = parse("registry.test/app:1")
+    with serving(lambda request: answer(request, status)) as proxy:
+        monkeypatch.setenv("HTTPS_PROXY", f"http://ahab:expired@{proxy.address}")
+        async with impatient() as client:
+            for ask in (
+                lambda: client.manifest(reference, None),
+                lambda: anext(client.blob(reference, BLOB_DIGEST, None)),
+            ):
+                proxy.seen.clear()
+                with pytest.raises(DriverError, match=f"the proxy has answered with status {status}"):
+                    await ask()
+                assert len(proxy.seen) == logins
