@@ -30,24 +30,35 @@ from tests.support.images import (
     layer_of,
 )
 from tests.support.served_engine import MemoryRegistry
-from tests.support.servers.registry import TestRegistry, free_port, running_registry
+from tests.support.servers.company_registry import company_registry
+from tests.support.servers.registry import RegistryRunner, TestRegistry, free_port, running_registry
 
 
 @pytest.fixture(scope="module")
-def registry(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestRegistry]:
-    with running_registry(tmp_path_factory.mktemp("registry")) as running:
+def certs_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    return tmp_path_factory.mktemp("certs.d")
+
+
+@pytest.fixture(scope="module", params=["plain", "company"])
+def run(request: pytest.FixtureRequest, certs_dir: Path) -> RegistryRunner:
+    return running_registry if request.param == "plain" else partial(company_registry, certs_dir=certs_dir)
+
+
+@pytest.fixture(scope="module")
+def registry(run: RegistryRunner, tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestRegistry]:
+    with run(tmp_path_factory.mktemp("registry")) as running:
         yield running
 
 
 @pytest.fixture(scope="module")
-def private(tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestRegistry]:
-    with running_registry(tmp_path_factory.mktemp("private"), users={"ahab": "whale"}) as running:
+def private(run: RegistryRunner, tmp_path_factory: pytest.TempPathFactory) -> Iterator[TestRegistry]:
+    with run(tmp_path_factory.mktemp("private"), users={"ahab": "whale"}) as running:
         yield running
 
 
 @pytest.fixture
-async def client() -> AsyncIterator[RegistryClient]:
-    async with RegistryClient(RegistryPolicy()) as opened:
+async def client(certs_dir: Path) -> AsyncIterator[RegistryClient]:
+    async with RegistryClient(RegistryPolicy(certs_dir=str(certs_dir))) as opened:
         yield opened
 
 
@@ -125,7 +136,7 @@ async def test_a_password_opens_a_private_registry(private: TestRegistry, client
     reference = parse(f"{private.address}/pequod:1")
     assert (await client.manifest(reference, AHAB)).body == image.manifest
     for credentials, message in (
-        (None, "no basic auth credentials"),
+        (None, private.no_credentials),
         (Credentials(username="ahab", password="shark"), "unauthorized: authentication required"),
     ):
         with pytest.raises(DriverError, match=message) as refused:
@@ -136,9 +147,7 @@ async def test_a_password_opens_a_private_registry(private: TestRegistry, client
 
 async def test_login_accepts_only_valid_credentials(private: TestRegistry, client: RegistryClient) -> None:
     assert await client.login(private.address, AHAB) == ""
-    with pytest.raises(
-        DriverError, match=r"login attempt to http://.* failed with status: 401 Unauthorized"
-    ) as refused:
+    with pytest.raises(DriverError, match=private.wrong_login) as refused:
         await client.login(private.address, Credentials(username="ahab", password="shark"))
     assert refused.value.kind is ErrorKind.UNAUTHORIZED
 
@@ -153,12 +162,14 @@ async def test_cancelling_a_pull_closes_its_connection(registry: TestRegistry, c
 
 
 @pytest.fixture(params=["memory", "real"])
-async def either(request: pytest.FixtureRequest, private: TestRegistry) -> AsyncIterator[tuple[Registry, str]]:
+async def either(
+    request: pytest.FixtureRequest, private: TestRegistry, certs_dir: Path
+) -> AsyncIterator[tuple[Registry, str]]:
     """Yield a registry port and its address: the simulated one, or a real one with a password."""
     if request.param == "memory":
         yield MemoryRegistry(), "127.0.0.1:5000"
     else:
-        async with RegistryClient(RegistryPolicy()) as opened:
+        async with RegistryClient(RegistryPolicy(certs_dir=str(certs_dir))) as opened:
             yield opened, private.address
 
 

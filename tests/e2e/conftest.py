@@ -4,11 +4,16 @@ client saw."""
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
+from pathlib import Path
 
 import pytest
 
 from tests.support.engine import Engine, is_stall, running_engine
 from tests.support.models import cache_round_trip
+from tests.support.network.neighbour_host import standing_in
+from tests.support.servers.company_registry import company_registry
+from tests.support.servers.registry import RegistryRunner, running_registry
 
 
 @pytest.fixture(scope="module")
@@ -46,3 +51,13 @@ def clear(engine: Engine) -> None:
     for volume in engine.json("/volumes")["Volumes"] or ():
         engine.request("DELETE", f"/volumes/{volume['Name']}?force=1")
     engine.request("POST", "/undo/forget?all=1")
+
+
+@pytest.fixture(params=["plain", pytest.param("company", marks=pytest.mark.slow)])
+def any_registry(request: pytest.FixtureRequest, engine: Engine, tmp_path: Path) -> Iterator[RegistryRunner]:
+    """Run the test with each kind of registry, in the engine's network namespace. The engine needs its own /etc."""
+    with standing_in(engine.name):
+        if request.param == "plain":
+            yield partial(running_registry, tmp_path)
+        else:
+            yield partial(company_registry, tmp_path, engine.covers["/etc"] / "docker/certs.d")

@@ -1,6 +1,6 @@
 """Authentication to registries: basic, and bearer tokens as in the distribution token specification.
 
-Owns token requests and the token cache (per realm, service, scope and user, until shortly before a token
+Owns token requests and the token cache (per registry, realm, service, scope and user, until shortly before a token
 expires). Credentials come with each call and are not stored. The cache has only tokens, with a hash of the user's
 credentials in their key.
 
@@ -11,15 +11,16 @@ from __future__ import annotations
 
 import base64
 import hashlib
-from collections.abc import Awaitable, Callable
 
 import httpx
 import msgspec
 import trio
 
 from engine.drivers.interfaces.registry import Credentials
-from engine.drivers.registry.challenges import Challenge
+from engine.drivers.registry.challenges import Challenge, challenges
 from engine.drivers.registry.errors import refusal
+from engine.drivers.registry.http import Transport
+from engine.drivers.registry.policy import Endpoint
 from engine.lib.concurrency.caches import Cache
 from engine.lib.errors import DriverError, ErrorKind, MissingCredentialsError
 
@@ -27,8 +28,6 @@ CLIENT_ID = "docker"
 _EXPIRES_S_DEFAULT, _EXPIRES_S_MAX = 60, 86_400
 _EXPIRES_EARLY_S = 10
 CACHED_BYTES_MAX = 1 << 20
-Send = Callable[..., Awaitable[tuple[httpx.Response, bytes]]]
-"""send(method, url, *, headers, data) -> the response and its body (with a size limit)"""
 
 
 class TokenAnswer(msgspec.Struct, frozen=True, kw_only=True):
@@ -47,16 +46,20 @@ def basic(username: str, password: str) -> str:
     return "Basic " + base64.b64encode(f"{username}:{password}".encode()).decode()
 
 
+def challenges_of(endpoint: Endpoint, response: httpx.Response) -> tuple[Challenge, ...]:
+    """Return the endpoint's own challenges. A host to which it redirects must not choose who gets the credentials."""
+    return challenges(response) if endpoint.serves(response.url) else ()
+
+
 class Tokens:
     """Bearer tokens with a cache."""
 
-    def __init__(self, send: Send, may_send_credentials: Callable[[httpx.URL], bool]) -> None:
-        self._send = send
-        self._may_send_credentials = may_send_credentials
+    def __init__(self, transport: Transport) -> None:
+        self._transport = transport
         self._cache = Cache[str, tuple[str, float]](CACHED_BYTES_MAX)
 
     async def authorization(
-        self, offered: tuple[Challenge, ...], scope: str, credentials: Credentials | None, url: str
+        self, endpoint: Endpoint, offered: tuple[Challenge, ...], scope: str, credentials: Credentials | None, url: str
     ) -> str | None:
         """Return the `Authorization` header for a challenge; None if there is no way to authenticate.
 
@@ -67,7 +70,7 @@ class Tokens:
         if credentials is not None and credentials.registry_token:
             return f"Bearer {credentials.registry_token}"
         if "bearer" in schemes:
-            return f"Bearer {await self._token(schemes['bearer'], scope, credentials)}"
+            return f"Bearer {await self._token(endpoint, schemes['bearer'], scope, credentials)}"
         if "basic" in schemes:
             if credentials is None or not credentials.username:
                 raise MissingCredentialsError(
@@ -76,24 +79,26 @@ class Tokens:
             return basic(credentials.username, credentials.password)
         return None
 
-    async def identity_token(self, challenge: Challenge, credentials: Credentials) -> str:
+    async def identity_token(self, endpoint: Endpoint, challenge: Challenge, credentials: Credentials) -> str:
         """For a login: check credentials with the token server. Returns a refresh token, or "" if there is none."""
-        return (await self._request_token(challenge, "", credentials, offline=True)).refresh_token
+        return (await self._request_token(endpoint, challenge, "", credentials, offline=True)).refresh_token
 
     def forget(self) -> None:
         """Drop all tokens, because one was refused before it expired."""
         self._cache.clear()
 
-    async def _token(self, challenge: Challenge, scope: str, credentials: Credentials | None) -> str:
+    async def _token(
+        self, endpoint: Endpoint, challenge: Challenge, scope: str, credentials: Credentials | None
+    ) -> str:
         identity = (
             (credentials.username, credentials.password, credentials.identity_token) if credentials else ("", "", "")
         )
         parts = (challenge.parameters.get("realm", ""), challenge.parameters.get("service", ""), scope, *identity)
-        key = hashlib.sha256("\0".join(parts).encode()).hexdigest()
+        key = hashlib.sha256("\0".join((endpoint.base, *parts)).encode()).hexdigest()
         token, expires_at = self._cache.get(key) or ("", 0.0)
         if token and trio.current_time() < expires_at:
             return token
-        answer = await self._request_token(challenge, scope, credentials, offline=False)
+        answer = await self._request_token(endpoint, challenge, scope, credentials, offline=False)
         token = answer.token or answer.access_token
         if not token:
             raise DriverError("registry", "authorization server did not include a token in the response")
@@ -102,7 +107,7 @@ class Tokens:
         return token
 
     async def _request_token(
-        self, challenge: Challenge, scope: str, credentials: Credentials | None, *, offline: bool
+        self, endpoint: Endpoint, challenge: Challenge, scope: str, credentials: Credentials | None, *, offline: bool
     ) -> TokenAnswer:
         try:
             realm = httpx.URL(challenge.parameters.get("realm", ""))
@@ -110,7 +115,8 @@ class Tokens:
             realm = httpx.URL()
         if realm.scheme not in ("http", "https") or not realm.host:
             raise DriverError("registry", f"invalid realm {challenge.parameters.get('realm', '')!r} in a challenge")
-        if credentials is not None and not self._may_send_credentials(realm):
+        is_insecure = not endpoint.verify or self._transport.hosts.is_insecure(realm.netloc.decode())
+        if credentials is not None and realm.scheme != "https" and not is_insecure:
             raise DriverError(
                 "registry", f"refusing to send credentials to {realm.host} without TLS", kind=ErrorKind.FORBIDDEN
             )
@@ -119,9 +125,9 @@ class Tokens:
         if credentials is not None and credentials.identity_token:
             form = {**query, "grant_type": "refresh_token", "refresh_token": credentials.identity_token}
             form["client_id"] = CLIENT_ID
-            response, body = await self._send("POST", str(realm), headers={}, data=form)
+            response, body = await self._transport.send("POST", str(realm), headers={}, data=form, endpoint=endpoint)
         else:
-            response, body = await self._get(realm, query, credentials, offline=offline)
+            response, body = await self._get(endpoint, realm, query, credentials, offline=offline)
         if response.status_code != 200:
             raise _token_refused(response, body, realm)
         try:
@@ -130,7 +136,13 @@ class Tokens:
             raise DriverError("registry", "unable to decode token response") from error
 
     async def _get(
-        self, realm: httpx.URL, query: dict[str, str], credentials: Credentials | None, *, offline: bool
+        self,
+        endpoint: Endpoint,
+        realm: httpx.URL,
+        query: dict[str, str],
+        credentials: Credentials | None,
+        *,
+        offline: bool,
     ) -> tuple[httpx.Response, bytes]:
         headers = {}
         if offline:
@@ -138,7 +150,9 @@ class Tokens:
         if credentials is not None and credentials.username:
             query = {**query, "account": credentials.username}
             headers["Authorization"] = basic(credentials.username, credentials.password)
-        return await self._send("GET", str(realm.copy_merge_params(query)), headers=headers, data=None)
+        return await self._transport.send(
+            "GET", str(realm.copy_merge_params(query)), headers=headers, endpoint=endpoint
+        )
 
 
 def _token_refused(response: httpx.Response, body: bytes, realm: httpx.URL) -> DriverError:

@@ -19,9 +19,9 @@ from engine.aggregates.values.image.descriptor import INDEXES, MANIFESTS, OCI_IN
 from engine.aggregates.values.image.manifest import MANIFEST_BYTES_MAX
 from engine.aggregates.values.image.reference import DEFAULT_DOMAIN, Reference
 from engine.drivers.interfaces.registry import GET, Credentials, RemoteManifest, SearchResult, WebContent, WebRequest
-from engine.drivers.registry.challenges import challenges
+from engine.drivers.registry.auth import challenges_of
 from engine.drivers.registry.downloads import download
-from engine.drivers.registry.errors import UNREADABLE, is_tls_failure, unreachable
+from engine.drivers.registry.errors import UNREADABLE, is_tls_failure, unreachable, unreachable_host
 from engine.drivers.registry.http import SILENCE_S, url_of
 from engine.drivers.registry.policy import HUB_LOGIN_SERVERS, Endpoint, RegistryPolicy
 from engine.drivers.registry.searching import search
@@ -195,6 +195,8 @@ class RegistryClient:
             try:
                 return await self._login(endpoint, credentials)
             except httpx.TransportError as error:
+                if not endpoint.serves(error.request.url):
+                    raise unreachable_host(error, "login") from error
                 failure = failure or unreachable(error, f"{endpoint.base}/v2/", "login")
                 if not is_tls_failure(error):
                     failure = unreachable(error, f"{endpoint.base}/v2/", "login")
@@ -202,16 +204,16 @@ class RegistryClient:
 
     async def _login(self, endpoint: Endpoint, credentials: Credentials) -> str:
         url = f"{endpoint.base}/v2/"
-        response, _ = await self._session.transport.send("GET", url, headers={}, verify=endpoint.verify)
-        offered = challenges(response)
+        response, _ = await self._session.transport.send("GET", url, headers={}, endpoint=endpoint)
+        offered = challenges_of(endpoint, response)
         bearer = next((challenge for challenge in offered if challenge.scheme == "bearer"), None)
         identity = ""
         if bearer is not None and not credentials.registry_token:
-            identity = await self._session.tokens.identity_token(bearer, credentials)
-        authorization = await self._session.tokens.authorization(offered, "", credentials, url)
+            identity = await self._session.tokens.identity_token(endpoint, bearer, credentials)
+        authorization = await self._session.tokens.authorization(endpoint, offered, "", credentials, url)
         if authorization is not None:
             headers = {"Authorization": authorization}
-            response, _ = await self._session.transport.send("GET", url, headers=headers, verify=endpoint.verify)
+            response, _ = await self._session.transport.send("GET", url, headers=headers, endpoint=endpoint)
         if response.status_code != 200:
             message = f"login attempt to {url} failed with status: {response.status_code} {response.reason_phrase}"
             kind = ErrorKind.UNAUTHORIZED if response.status_code in (401, 403) else ErrorKind.SYSTEM

@@ -36,7 +36,7 @@ async def download(
         raise DriverError("download", f'Get "{url}": http: no Host in request URL', kind=ErrorKind.INVALID)
     try:
         async with transport.stream(
-            request.method, url, headers=headers or {}, content=request.body, for_registry=False, guard=request.guard
+            request.method, url, headers=headers or {}, content=request.body, guard=request.guard
         ) as response:
             if response.status_code >= 400:
                 raise await _refusal(response, url)

@@ -79,6 +79,12 @@ def unreachable(error: httpx.HTTPError, url: str, operation: str, method: str = 
     )
 
 
+def unreachable_host(error: httpx.TransportError, operation: str) -> DriverError:
+    """Like `unreachable`, with the URL that has failed. Its query is left out, because a storage host's is a secret."""
+    url = error.request.url.copy_with(query=None, userinfo=b"")
+    return unreachable(error, str(url), operation, error.request.method.capitalize())
+
+
 def _may_pass(error: httpx.HTTPError) -> bool:
     if isinstance(error, httpx.ProxyError):  # Each attempt is a login, and a few with a wrong password lock an account.
         return isinstance(error, TunnelRefusedError) and error.status in RETRIABLE_STATUS

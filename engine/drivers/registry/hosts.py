@@ -76,7 +76,7 @@ class Hosts:
         return is_in_range or rules.is_insecure(self.policy, host)
 
     def tls_settings(self, host: str) -> TlsSettings:
-        """Return what a `hosts.toml` says about a host. This also applies to its token server."""
+        """Return what a `hosts.toml` says about a host."""
         endpoints = (endpoint for endpoints in self._configured.values() for endpoint in endpoints)
         return next((endpoint.tls for endpoint in endpoints if endpoint.host == host), TlsSettings())
 

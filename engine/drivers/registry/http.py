@@ -22,11 +22,13 @@ import trio
 from engine.drivers.interfaces.egress import Guard
 from engine.drivers.registry.hosts import Hosts
 from engine.drivers.registry.policy import (
+    Endpoint,
     RegistryPolicy,
     TlsSettings,
     apply_settings,
     insecure_ranges,
     is_insecure,
+    load_certificates,
     tls_context,
     trust_state,
 )
@@ -59,6 +61,10 @@ class _ClientKey(NamedTuple):
     settings: TlsSettings
     subnets: tuple[Subnet, ...]
     """If there are any, connections go only into them."""
+    registry: str = ""
+    """The host of the registry on whose behalf the client connects. Its authorities are trusted too."""
+    is_registry: bool = False
+    """The client connects to that registry itself, and so may show its client certificates."""
     addresses: tuple[str, ...] = ()
     """If there are any, they replace the look-up of the host."""
 
@@ -87,28 +93,31 @@ class Transport:
         headers: Mapping[str, str],
         content: AsyncIterator[bytes] | bytes | None = None,
         data: Mapping[str, str] | None = None,
-        verify: bool = True,
-        for_registry: bool = True,
+        endpoint: Endpoint | None = None,
         guard: Guard | None = None,
     ) -> AsyncIterator[httpx.Response]:
         """Send one request, follow its redirects, and yield the response with its body unread.
 
-        With `for_registry`, what is known about the endpoints of registries applies (hosts.py).
+        `endpoint` is the registry for which the request is made. As in moby, its token server and its storage hosts are
+        trusted in the same way as it is. Only the endpoint itself gets its client certificates and its headers.
 
         Raises:
             httpx.HTTPError: The request has failed.
             DriverError: There are too many redirects, one leaves TLS, or the `guard` refuses a destination.
         """
-        first = target = url_of(url)
+        target = url_of(url)
         request_headers = dict(headers)
         for _ in range(_REDIRECTS_MAX):
             _check_host(target)
-            key = self._key(_host(target), verify=verify, for_registry=for_registry, is_redirected=target is not first)
+            key = self._key(target, endpoint)
+            own_headers = dict(endpoint.headers) if endpoint is not None and key.is_registry else {}
             if guard is not None:
                 key = key._replace(addresses=await _admitted_addresses(target, guard))
             async with (
                 self._client(key) as client,
-                client.stream(method, target, headers=request_headers, content=content, data=data) as response,
+                client.stream(
+                    method, target, headers=own_headers | request_headers, content=content, data=data
+                ) as response,
             ):
                 location = response.headers.get("location")
                 if response.status_code not in _REDIRECTS or not location or method not in ("GET", "HEAD"):
@@ -117,7 +126,7 @@ class Transport:
                 next_url = url_of(location, target)
             if (next_url.scheme, _host(next_url)) != (target.scheme, _host(target)):
                 request_headers.pop("Authorization", None)
-            if target.scheme == "https" and next_url.scheme == "http" and verify:
+            if target.scheme == "https" and next_url.scheme == "http" and not self._may_leave_tls(next_url, endpoint):
                 raise DriverError(
                     "registry",
                     f"refusing a redirect from https to {next_url.host} without TLS",
@@ -135,22 +144,41 @@ class Transport:
         data: Mapping[str, str] | None = None,
         content: bytes | None = None,
         limit: int = ERROR_BYTES_MAX,
-        verify: bool = True,
+        endpoint: Endpoint | None = None,
     ) -> tuple[httpx.Response, bytes]:
         """Send one request and return the response with its whole body, at most `limit` bytes."""
-        async with self.stream(method, url, headers=headers, data=data, content=content, verify=verify) as response:
+        async with self.stream(method, url, headers=headers, data=data, content=content, endpoint=endpoint) as response:
             return response, await bounded(response, limit)
 
-    def _key(self, host: str, *, verify: bool, for_registry: bool, is_redirected: bool) -> _ClientKey:
+    def _may_leave_tls(self, url: httpx.URL, endpoint: Endpoint | None) -> bool:
+        """Only a listed name counts. Loopback is always insecure, but a remote registry must not lead there."""
+        listed = self.hosts.policy.insecure
+        return endpoint is not None and (not endpoint.verify or _host(url) in listed or url.host in listed)
+
+    def _key(self, url: httpx.URL, endpoint: Endpoint | None) -> _ClientKey:
         policy = self.hosts.policy
-        settings = self.hosts.tls_settings(host) if for_registry else TlsSettings()
+        host = _host(url)
         is_named_insecure = is_insecure(policy, host)
-        resolves_to_insecure = for_registry and not is_named_insecure and self.hosts.is_insecure(host)
-        # The caller's reason not to verify may be an earlier lookup, which has been replaced since.
-        is_confined = resolves_to_insecure or not (verify or is_named_insecure or is_redirected)
-        verify = verify and not (is_named_insecure or resolves_to_insecure or settings.skip_verify)
-        subnets = insecure_ranges(policy) if is_confined else ()
-        return _ClientKey(host, verify, trust_state(policy, host), settings, subnets)
+        if endpoint is None:
+            return _ClientKey(host, not is_named_insecure, trust_state(policy, host), TlsSettings(), ())
+        is_registry = endpoint.serves(url)
+        own = self.hosts.tls_settings(endpoint.host if is_registry else host)
+        inherited = self.hosts.tls_settings(endpoint.host)
+        settings = TlsSettings(authorities=(*own.authorities, *inherited.authorities), clients=own.clients)
+        if is_registry:  # Its reason not to verify may be an earlier lookup, which has been replaced since.
+            is_confined = not (endpoint.verify or is_insecure(policy, endpoint.host))
+        else:
+            is_confined = not is_named_insecure and self.hosts.is_insecure(host)
+        skips_verify = is_named_insecure or is_confined or own.skip_verify or inherited.skip_verify
+        return _ClientKey(
+            host=host,
+            verify=endpoint.verify and not skips_verify,
+            trust=(*trust_state(policy, host), *trust_state(policy, endpoint.host)),
+            settings=settings,
+            subnets=insecure_ranges(policy) if is_confined else (),
+            registry=endpoint.host,
+            is_registry=is_registry,
+        )
 
     @asynccontextmanager
     async def _client(self, key: _ClientKey) -> AsyncIterator[httpx.AsyncClient]:
@@ -170,6 +198,8 @@ class Transport:
 
     def _new_client(self, key: _ClientKey) -> httpx.AsyncClient:
         tls = tls_context(self.hosts.policy, key.host, verify=key.verify)
+        if key.registry not in ("", key.host):
+            load_certificates(tls, self.hosts.policy, key.registry, with_clients=key.is_registry)
         apply_settings(tls, key.settings)
         return httpx.AsyncClient(
             transport=HttpTransport(tls, key.subnets, key.addresses),
@@ -193,7 +223,8 @@ def _check_host(url: httpx.URL) -> None:
     try:
         url.raw_host.decode("ascii").encode("idna")
     except UnicodeError as error:
-        raise httpx.ConnectError(str(error)) from socket.gaierror(socket.EAI_NONAME, "no such host")
+        request = httpx.Request("GET", url)
+        raise httpx.ConnectError(str(error), request=request) from socket.gaierror(socket.EAI_NONAME, "no such host")
 
 
 def url_of(text: str, base: httpx.URL | None = None) -> httpx.URL:

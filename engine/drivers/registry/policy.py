@@ -13,6 +13,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Literal
 
+import httpx
 import msgspec
 
 from engine.aggregates.values.image.reference import DEFAULT_DOMAIN
@@ -72,6 +73,11 @@ class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
     headers: tuple[tuple[str, str], ...] = ()
     tls: TlsSettings = TlsSettings()
 
+    def serves(self, url: httpx.URL) -> bool:
+        """Whether a URL has this endpoint's scheme, host and port, unlike that of a token server or a storage host."""
+        base = httpx.URL(self.base)
+        return (url.scheme, url.netloc) == (base.scheme, base.netloc)
+
     def url(self, path: str) -> str:
         """Return the URL for a path that begins with `/v2`."""
         url = self.base + (self.api_path + path.removeprefix("/v2") if path.startswith("/v2/") else path)
@@ -129,11 +135,19 @@ def tls_context(policy: RegistryPolicy, host: str, *, verify: bool) -> ssl.SSLCo
     if not verify:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
+    load_certificates(context, policy, host, with_clients=True)
+    return context
+
+
+def load_certificates(context: ssl.SSLContext, policy: RegistryPolicy, host: str, *, with_clients: bool) -> None:
+    """Add the authorities in a host's folder, and on request its client certificates. Raises DriverError."""
     directory = os.path.join(policy.certs_dir, host)
     try:
         names = sorted(os.listdir(directory))
     except (FileNotFoundError, NotADirectoryError):
-        return context
+        return
+    if not with_clients:
+        names = [name for name in names if name.endswith(".crt")]
     try:
         for name in names:
             path = os.path.join(directory, name)
@@ -145,7 +159,6 @@ def tls_context(policy: RegistryPolicy, host: str, *, verify: bool) -> ssl.SSLCo
                 raise _bad_certificates(f"missing client certificate {name[:-4]}.cert for key {name}")
     except (OSError, ssl.SSLError) as error:
         raise _bad_certificates(f"{directory}: {error}") from error
-    return context
 
 
 def apply_settings(context: ssl.SSLContext, settings: TlsSettings) -> None:

@@ -12,8 +12,8 @@ import msgspec
 from engine.aggregates.values import bounded_json
 from engine.aggregates.values.image.reference import DEFAULT_DOMAIN, LEGACY_DEFAULT_DOMAIN
 from engine.drivers.interfaces.registry import Credentials, SearchResult
-from engine.drivers.registry.challenges import challenges
-from engine.drivers.registry.errors import UNREADABLE, unreachable
+from engine.drivers.registry.auth import challenges_of
+from engine.drivers.registry.errors import UNREADABLE, unreachable, unreachable_host
 from engine.drivers.registry.policy import Endpoint
 from engine.drivers.registry.session import Session
 from engine.lib.errors import DriverError, ErrorKind
@@ -38,6 +38,8 @@ async def search(
         try:
             return await _search_endpoint(session, endpoint, url, credentials)
         except httpx.TransportError as error:
+            if not endpoint.serves(error.request.url):
+                raise unreachable_host(error, "search") from error
             failures.append(unreachable(error, url, "search"))
     if domain == DEFAULT_DOMAIN:
         raise failures[0]
@@ -59,14 +61,12 @@ async def _search_endpoint(
     session: Session, endpoint: Endpoint, url: str, credentials: Credentials | None
 ) -> tuple[SearchResult, ...]:
     async def get(headers: dict[str, str]) -> tuple[httpx.Response, bytes]:
-        return await session.transport.send(
-            "GET", url, headers=headers, limit=_ANSWER_BYTES_MAX, verify=endpoint.verify
-        )
+        return await session.transport.send("GET", url, headers=headers, limit=_ANSWER_BYTES_MAX, endpoint=endpoint)
 
     user = credentials or Credentials()
     response, body = await get({**user.meta})
-    if response.status_code == 401 and user.secret is not None and (offered := challenges(response)):
-        authorization = await session.tokens.authorization(offered, _SCOPE, user.secret, url)
+    if response.status_code == 401 and user.secret is not None and (offered := challenges_of(endpoint, response)):
+        authorization = await session.tokens.authorization(endpoint, offered, _SCOPE, user.secret, url)
         if authorization is not None:
             response, body = await get({**user.meta, "Authorization": authorization})
     if response.status_code != 200:

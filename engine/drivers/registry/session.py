@@ -15,9 +15,9 @@ import msgspec
 
 from engine.aggregates.values.image.reference import Reference
 from engine.drivers.interfaces.registry import Credentials
-from engine.drivers.registry.auth import CACHED_BYTES_MAX, Tokens
-from engine.drivers.registry.challenges import Challenge, challenges
-from engine.drivers.registry.errors import is_tls_failure, refusal, refuses_login, unreachable
+from engine.drivers.registry.auth import CACHED_BYTES_MAX, Tokens, challenges_of
+from engine.drivers.registry.challenges import Challenge
+from engine.drivers.registry.errors import is_tls_failure, refusal, refuses_login, unreachable, unreachable_host
 from engine.drivers.registry.http import ERROR_BYTES_MAX, SILENCE_S, Transport, bounded, url_of
 from engine.drivers.registry.policy import Endpoint, RegistryPolicy
 from engine.lib.concurrency.caches import Cache
@@ -59,7 +59,7 @@ class Session:
         self.backoff_s = backoff_s
         self.transport = Transport(policy, silence_s)
         self.hosts = self.transport.hosts
-        self.tokens = Tokens(self.transport.send, self._may_send_credentials)
+        self.tokens = Tokens(self.transport)
         self._challenges = Cache[str, tuple[Challenge, ...]](CACHED_BYTES_MAX)
         self._working = Cache[str, Endpoint](CACHED_BYTES_MAX)
 
@@ -87,7 +87,7 @@ class Session:
             "://" in request.path
         ):  # A URL from the registry is valid only for its own host, so no other endpoint is tried.
             candidates = (
-                tuple(candidate for candidate in candidates if _same_origin(request.path, candidate.base))[:1]
+                tuple(candidate for candidate in candidates if candidate.serves(url_of(request.path)))[:1]
                 or candidates[:1]
             )
         was_working = False
@@ -95,7 +95,8 @@ class Session:
             try:
                 response = await self._send(stack, endpoint, request)
             except (httpx.TransportError, DriverError) as error:
-                if isinstance(error, DriverError) and not endpoint.mirror:
+                has_answered = isinstance(error, DriverError) or not endpoint.serves(error.request.url)
+                if has_answered and not endpoint.mirror:
                     raise
                 if not (was_working and is_tls_failure(error)):  # A registry that speaks HTTP always fails at TLS.
                     failure = error
@@ -138,7 +139,10 @@ class Session:
         """Return the DriverError for an exception of `open` or of reading a body."""
         if isinstance(error, DriverError):
             return error
-        base = self.hosts.known_endpoints(request.reference.domain)[-1].base
+        endpoints = self.hosts.known_endpoints(request.reference.domain)
+        if not any(endpoint.serves(error.request.url) for endpoint in endpoints):
+            return unreachable_host(error, request.operation)
+        base = endpoints[-1].base
         if is_tls_failure(error):
             base = f"https://{base.rpartition('://')[2]}"
         return unreachable(error, f"{base}/v2/", request.operation)
@@ -167,7 +171,7 @@ class Session:
         url = str(url_of(request.path)) if "://" in request.path else endpoint.url(request.path)
         user = request.credentials or Credentials()
         credentials = None if endpoint.mirror else user.secret  # a mirror must not receive the registry's credentials
-        headers = {**user.meta, **dict(endpoint.headers), **request.headers}
+        headers = {**user.meta, **request.headers}
         scope = " ".join((f"repository:{request.reference.path}:{request.actions}", *request.also))
         offered = self._challenges.get(endpoint.base) or ()
         if (
@@ -176,14 +180,16 @@ class Session:
             offered = tuple(challenge for challenge in offered if challenge.scheme != "basic")
         for final in (False, True):
             try:
-                authorization = await self.tokens.authorization(offered, scope, credentials, url) if offered else None
+                authorization = (
+                    await self.tokens.authorization(endpoint, offered, scope, credentials, url) if offered else None
+                )
             except (httpx.TransportError, DriverError) as error:
                 # The token server of a remembered challenge may have moved. The registry names the new one.
                 self._challenges.discard(endpoint.base)
                 if final or refuses_login(error):
                     raise
                 authorization = None
-            if authorization is not None and not _same_origin(url, endpoint.base):
+            if authorization is not None and not endpoint.serves(url_of(url)):
                 authorization = None  # an upload may continue on another host, which has its own authentication
             content = request.content() if callable(request.content) else request.content
             if isinstance(content, AsyncGenerator):
@@ -194,7 +200,7 @@ class Session:
                     url,
                     headers={**headers, "Authorization": authorization} if authorization else headers,
                     content=content,
-                    verify=endpoint.verify,
+                    endpoint=endpoint,
                 )
             )
             if response.status_code in request.expected:
@@ -204,16 +210,8 @@ class Session:
                 break
             if offered:
                 self.tokens.forget()
-            offered = self._challenges.add(endpoint.base, challenges(response))
+            offered = self._challenges.add(endpoint.base, challenges_of(endpoint, response))
             if not offered:
                 break
         pulling = request.to_pull and request.actions == READ
         raise refusal(response, body, request.reference if pulling else None, request.operation)
-
-    def _may_send_credentials(self, realm: httpx.URL) -> bool:
-        return realm.scheme == "https" or self.hosts.is_insecure(realm.netloc.decode())
-
-
-def _same_origin(url: str, other_url: str) -> bool:
-    first, second = httpx.URL(url), httpx.URL(other_url)
-    return (first.scheme, first.netloc) == (second.scheme, second.netloc)

@@ -15,14 +15,21 @@ import pytest
 
 from engine.aggregates.values.image.descriptor import DOCKER_MANIFEST, OCI_MANIFEST
 from tests.e2e.image.test_registry import registry_beside, remove_all
+from tests.e2e.security.test_user_namespaces import copy_of_etc
 from tests.support.audit import settled_without_leaks
-from tests.support.engine import Engine
+from tests.support.engine import Engine, running_engine
 from tests.support.images import busybox_layer, image_of, layer_of
 from tests.support.network.neighbour_host import standing_in
-from tests.support.servers.registry import TestRegistry, tool
+from tests.support.servers.registry import RegistryRunner, TestRegistry, tool
 
 pytestmark = pytest.mark.root
 IMAGE = image_of(layer_of({"hello": b"hello\n"}), layer_of({"below": None, "below/more": b"more\n"}), Cmd=["/hello"])
+
+
+@pytest.fixture(scope="module")
+def module_engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
+    with running_engine(etc=copy_of_etc(tmp_path_factory.mktemp("etc") / "etc")) as engine:
+        yield engine
 
 
 @pytest.fixture
@@ -32,8 +39,8 @@ def images(engine: Engine) -> Iterator[Engine]:
 
 
 @pytest.fixture
-def registry(images: Engine, tmp_path: Path) -> Iterator[TestRegistry]:
-    with registry_beside(images, tmp_path) as running:
+def registry(images: Engine, any_registry: RegistryRunner) -> Iterator[TestRegistry]:
+    with any_registry() as running:
         yield running
 
 
@@ -113,13 +120,13 @@ def test_invalid_pushes_are_refused_as_in_docker(images: Engine, registry: TestR
     assert images.json("/images/busybox/json")["RepoDigests"] == before
 
 
-def test_a_private_registry_accepts_pushes_only_with_the_password(images: Engine, tmp_path: Path) -> None:
-    with registry_beside(images, tmp_path, users={"jonah": "whale"}) as registry:
+def test_a_private_registry_accepts_pushes_only_with_the_password(images: Engine, any_registry: RegistryRunner) -> None:
+    with any_registry(users={"jonah": "whale"}) as registry:
         name = f"{registry.address}/secret:v1"
         images.cli("tag", "busybox", name)
         done = images.cli("push", name, check=False)
         assert done.returncode == 1
-        assert "no basic auth credentials" in done.stderr
+        assert registry.no_credentials in done.stderr
         images.cli("login", "-u", "jonah", "--password-stdin", registry.address, data="whale")
         manifest_digest = pushed(images.out("push", name))
         assert manifest_digest.startswith("sha256:")

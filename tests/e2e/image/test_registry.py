@@ -12,7 +12,8 @@ from typing import Any
 import docker
 import pytest
 
-from tests.support.engine import Engine
+from tests.e2e.security.test_user_namespaces import copy_of_etc
+from tests.support.engine import Engine, running_engine
 from tests.support.images import (
     OTHER_PLATFORM,
     PLATFORM,
@@ -22,7 +23,7 @@ from tests.support.images import (
     layer_of,
 )
 from tests.support.network.neighbour_host import standing_in
-from tests.support.servers.registry import TestRegistry, running_registry, tool
+from tests.support.servers.registry import RegistryRunner, TestRegistry, running_registry, tool
 from tests.unit.drivers.registry.test_client import answer, serving
 
 pytestmark = pytest.mark.root
@@ -43,6 +44,12 @@ def remove_all(engine: Engine) -> None:
     engine.forget()
 
 
+@pytest.fixture(scope="module")
+def module_engine(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Engine]:
+    with running_engine(etc=copy_of_etc(tmp_path_factory.mktemp("etc") / "etc")) as engine:
+        yield engine
+
+
 @pytest.fixture
 def images(engine: Engine) -> Iterator[Engine]:
     yield engine
@@ -50,9 +57,9 @@ def images(engine: Engine) -> Iterator[Engine]:
 
 
 @pytest.mark.slow
-def test_pull_tag_inspect_remove(images: Engine, tmp_path: Path) -> None:
+def test_pull_tag_inspect_remove(images: Engine, any_registry: RegistryRunner) -> None:
     """By tag, by digest, and again: existing content is not fetched."""
-    with registry_beside(images, tmp_path) as registry:
+    with any_registry() as registry:
         digest = registry.push("app", "v1", IMAGE)
         name = f"{registry.address}/app:v1"
         output = images.out("pull", name)
@@ -84,9 +91,9 @@ def test_an_image_may_have_more_layers_than_dockers_classic_store_takes(images: 
     assert images.out("images", "-q", "deep") == ""
 
 
-def test_run_pulls_a_missing_image(images: Engine, tmp_path: Path) -> None:
+def test_run_pulls_a_missing_image(images: Engine, any_registry: RegistryRunner) -> None:
     """After a 404 of create, the CLI pulls the image and repeats the request."""
-    with registry_beside(images, tmp_path) as registry:
+    with any_registry() as registry:
         manifest = registry.push("app", "v1", IMAGE)
         name = f"{registry.address}/app:v1"
         done = images.cli("run", "--rm", name, check=False)
@@ -100,27 +107,27 @@ def test_run_pulls_a_missing_image(images: Engine, tmp_path: Path) -> None:
         assert done.returncode == 126, "/hello is no program"
 
 
-def test_a_registry_with_a_password(images: Engine, tmp_path: Path) -> None:
+def test_a_registry_with_a_password(images: Engine, any_registry: RegistryRunner) -> None:
     """Refused before login and with the wrong password; login stores what X-Registry-Auth later contains."""
-    with registry_beside(images, tmp_path, users={"jonah": "whale"}) as registry:
+    with any_registry(users={"jonah": "whale"}) as registry:
         registry.push("secret", "v1", IMAGE)
         name = f"{registry.address}/secret:v1"
-        assert "no basic auth credentials" in images.cli("pull", name, check=False).stderr
+        assert registry.no_credentials in images.cli("pull", name, check=False).stderr
         wrong = images.cli("login", "-u", "jonah", "--password-stdin", registry.address, data="fish", check=False)
-        assert "401 Unauthorized" in wrong.stderr
+        assert registry.wrong_login in wrong.stderr
         output = images.cli("login", "-u", "jonah", "--password-stdin", registry.address, data="whale")
         assert "Login Succeeded" in output.stdout
         assert images.out("pull", "-q", name) == name
         images.cli("logout", registry.address)
         images.cli("rmi", name)
-        assert "no basic auth credentials" in images.cli("pull", name, check=False).stderr
+        assert registry.no_credentials in images.cli("pull", name, check=False).stderr
     stored = subprocess.run(["grep", "-rl", "whale", str(images.data_root)], capture_output=True, check=False)
     assert stored.stdout == b"", "the password stands in a file"
 
 
-def test_the_registry_is_asked_about_an_image(images: Engine, tmp_path: Path) -> None:
+def test_the_registry_is_asked_about_an_image(images: Engine, any_registry: RegistryRunner) -> None:
     """With docker-py; nothing is pulled."""
-    with registry_beside(images, tmp_path, users={"jonah": "whale"}) as registry, images.client() as client:
+    with any_registry(users={"jonah": "whale"}) as registry, images.client() as client:
         manifest_digest = registry.push_index("app", "v1", {PLATFORM: IMAGE})
         name, login = f"{registry.address}/app:v1", {"username": "jonah", "password": "whale"}
         data = client.images.get_registry_data(name, auth_config=login)
@@ -184,9 +191,9 @@ def test_an_unreachable_registry_is_reported(images: Engine) -> None:
     assert images.out("images", "127.0.0.1:1/app", "-q") == ""
 
 
-def test_save_and_load_keep_the_ids(images: Engine, tmp_path: Path) -> None:
+def test_save_and_load_keep_the_ids(images: Engine, any_registry: RegistryRunner) -> None:
     """Save, remove and load give the same image with its layers and tags."""
-    with registry_beside(images, tmp_path) as registry:
+    with any_registry() as registry:
         registry.push("app", "v1", IMAGE)
         images.cli("pull", "-q", f"{registry.address}/app:v1")
         images.cli("tag", f"{registry.address}/app:v1", "kept:v1")

@@ -12,8 +12,8 @@ import shutil
 import socket
 import subprocess
 import time
-from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, closing, contextmanager
 from pathlib import Path
 
 import pytest
@@ -81,11 +81,15 @@ class TestRegistry:
     __test__ = False
 
     def __init__(self, port: int, authorization: str = "", host: str = "127.0.0.1") -> None:
-        self.address = f"{host}:{port}"
+        self.address = self.plain_address = f"{host}:{port}"
+        self.no_credentials = "no basic auth credentials"
+        """Part of the error for a client that has not logged in."""
+        self.wrong_login = f"login attempt to http://{self.address}/v2/ failed with status: 401 Unauthorized"
+        """Part of the error for a login with a wrong password."""
         self._headers = {"Authorization": authorization} if authorization else {}
 
     def request(self, method: str, path: str, body: bytes | None = None, **headers: str) -> http.client.HTTPResponse:
-        connection = http.client.HTTPConnection(self.address, timeout=60)
+        connection = http.client.HTTPConnection(self.plain_address, timeout=60)
         try:
             connection.request(method, path, body, {**self._headers, **headers})
             answer = connection.getresponse()
@@ -95,7 +99,7 @@ class TestRegistry:
         return answer
 
     def read(self, path: str, **headers: str) -> bytes:
-        with closing(http.client.HTTPConnection(self.address, timeout=60)) as connection:
+        with closing(http.client.HTTPConnection(self.plain_address, timeout=60)) as connection:
             connection.request("GET", path, headers={**self._headers, **headers})
             return connection.getresponse().read()
 
@@ -107,7 +111,7 @@ class TestRegistry:
 
     def push_blob(self, name: str, blob: bytes) -> str:
         place = self.request("POST", f"/v2/{name}/blobs/uploads/").headers["Location"]
-        path = place.partition(self.address)[2] or place
+        path = place.partition(self.plain_address)[2] or place
         answer = self.request("PUT", f"{path}{'&' if '?' in path else '?'}digest={digest(blob)}", blob)
         assert answer.status == 201, answer.status
         return digest(blob)
@@ -128,6 +132,9 @@ class TestRegistry:
         kind = "application/vnd.docker.distribution.manifest.list.v2+json"
         body = json.dumps({"schemaVersion": 2, "mediaType": kind, "manifests": entries}).encode()
         return self.push_manifest(name, tag, body, kind)
+
+
+RegistryRunner = Callable[..., AbstractContextManager[TestRegistry]]
 
 
 @contextmanager
