@@ -272,6 +272,7 @@ class Engine:
             self._reactors.disk_alarm.conditions,
             partial(checks.migration, store),
             partial(checks.unkillable, views),
+            partial(checks.lost_networks, views),
             partial(checks.stuck_steps, store),
             partial(updates, store, self._reactors.deployments),
             self._reactors.rollback_readiness.conditions,

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from engine.aggregates.container.decide import DECIDER
 from engine.aggregates.container.shared_namespaces import Kind, namespace_owners
 from engine.aggregates.container.state import ContainerState
+from engine.aggregates.values.container.dependencies import SharedNetwork
 from engine.aggregates.values.container.links import Link
 from engine.aggregates.values.ids import ChainID, ContainerID
 from engine.lib.errors import Reason, Rejected
@@ -111,6 +112,15 @@ class Containers(States[ContainerState]):
         while (owner_id := namespace_owners(state.host).get(Kind.NETWORK)) and (owner := self.get(owner_id)):
             state = owner
         return ContainerID(owner_id or state.container_id)
+
+    def shared_network(self, state: ContainerState) -> SharedNetwork | None:
+        """Return the namespace that a start of this container joins now; None for a new one, and for the host's."""
+        owner = self.get(namespace_owners(state.host).get(Kind.NETWORK, ""))
+        if owner is None or owner.host.network_mode == "host":
+            return None
+        if Kind.NETWORK in namespace_owners(owner.host):
+            return owner.shared_network
+        return SharedNetwork(owner_id=owner.container_id, owner_name=owner.name, run=owner.run)
 
     def find(self, reference: str) -> ContainerState:
         """Find by id, name or unique prefix. Raises Rejected: NOT_FOUND, or INVALID for an ambiguous prefix."""

@@ -49,6 +49,8 @@ def of_dependencies(event: Event) -> str:
             unready = [dependency for dependency in event.dependencies if dependency.readiness is not Readiness.READY]
             order = f"although {skipped(unready)}" if unready else f"after {names(event.dependencies)}"
             return f"asked to start (run {event.run}), {order}"
+        case c.ContainerNetworkLost():
+            return "lost its network, because the container whose network it shares has stopped"
         case c.ContainerUnhealthyRestartDeferred(dependencies=[]):
             return "unhealthy: to be restarted after a delay, unless it recovers"
         case c.ContainerUnhealthyRestartDeferred():

@@ -24,6 +24,7 @@ AutomaticCommand = (
     | c.DeferStart
     | c.RestartUnhealthy
     | c.DeferUnhealthyRestart
+    | c.ReportNetworkLost
     | c.KillOversized
     | c.StopTimedOut
 )
@@ -52,6 +53,8 @@ def decide_automatic(state: ContainerState, command: AutomaticCommand) -> tuple[
         case c.DeferUnhealthyRestart():
             postponed = e.ContainerUnhealthyRestartDeferred(dependencies=command.dependencies, due_at=command.due_at)
             return (postponed,) if is_left_unhealthy(state) else ()
+        case c.ReportNetworkLost():
+            return (e.ContainerNetworkLost(at=command.at),) if can_lose_network(state) else ()
         case c.StopTimedOut():
             return _stop_timed_out(state, command)
         case c.KillOversized():
@@ -71,13 +74,23 @@ def _stop_timed_out(state: ContainerState, command: c.StopTimedOut) -> tuple[Eve
     return (stop, *thawed(state, command.at))
 
 
+def can_lose_network(state: ContainerState) -> bool:
+    """Return whether a container runs in the network of another one, and is not known to have lost it."""
+    return state.shared_network is not None and state.status in ALIVE and not state.network_lost_at
+
+
 def is_left_unhealthy(state: ContainerState) -> bool:
-    """Return whether a container is unhealthy, and is neither paused nor being stopped."""
+    """Return whether a container is unhealthy or has lost its network, and is neither paused nor being stopped."""
     is_ending = state.stop is not None or state.kill_signal != 0 or state.manually_stopped
     is_undisturbed = state.status is Status.RUNNING and not is_ending and state.checkpointing is None
-    return is_undisturbed and state.health.status is HealthStatus.UNHEALTHY
+    return is_undisturbed and (state.health.status is HealthStatus.UNHEALTHY or state.network_lost_at > 0)
+
+
+def failing_since(state: ContainerState) -> int:
+    """Return when a container that `is_left_unhealthy` began to fail, in ns."""
+    return state.network_lost_at or state.health_since
 
 
 def earlier_unhealthy_restarts(state: ContainerState) -> int:
     """Return how often in a row an unhealthy container has been restarted. A long healthy run ends the series."""
-    return 0 if state.health_since - state.started_at >= STEADY_HEALTH_NS else state.unhealthy_restarts
+    return 0 if failing_since(state) - state.started_at >= STEADY_HEALTH_NS else state.unhealthy_restarts

@@ -13,7 +13,7 @@ from engine.aggregates.container.events import ContainerCreated, EarlierRuns
 from engine.aggregates.decider import Command
 from engine.aggregates.values.container.checkpoint import Checkpoint
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig, Resources, RestartPolicy
-from engine.aggregates.values.container.dependencies import Dependency
+from engine.aggregates.values.container.dependencies import Dependency, SharedNetwork
 from engine.aggregates.values.container.health import HealthResult, HealthStatus
 from engine.aggregates.values.container.links import Link
 from engine.aggregates.values.container.mounts import MountPoint
@@ -137,6 +137,13 @@ class RestartUnhealthy(ContainerCommand, frozen=True, kw_only=True):
     deadline: int
 
 
+class ReportNetworkLost(ContainerCommand, frozen=True, kw_only=True):
+    """See `ContainerNetworkLost`."""
+
+    run: int
+    at: int
+
+
 class DeferUnhealthyRestart(ContainerCommand, frozen=True, kw_only=True):
     """See `ContainerUnhealthyRestartDeferred`."""
 
@@ -153,6 +160,7 @@ class ReportStarted(ContainerCommand, frozen=True, kw_only=True):
     ports: tuple[PublishedPort, ...]
     port_endpoint: str = ""
     slow_phases: Mapping[str, int] = {}
+    shared_network: SharedNetwork | None = None
 
 
 class ReportStartFailed(ContainerCommand, frozen=True, kw_only=True):

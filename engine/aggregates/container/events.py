@@ -13,7 +13,7 @@ import msgspec
 from engine.aggregates.decider import Event, Retention
 from engine.aggregates.values.container.checkpoint import Checkpoint
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig, Resources, RestartPolicy
-from engine.aggregates.values.container.dependencies import Dependency
+from engine.aggregates.values.container.dependencies import Dependency, SharedNetwork
 from engine.aggregates.values.container.health import HealthResult, HealthStatus
 from engine.aggregates.values.container.links import Link
 from engine.aggregates.values.container.mounts import MountPoint
@@ -129,6 +129,7 @@ class ContainerStarted(Event, frozen=True, kw_only=True):
         port_endpoint: The endpoint that published ports lead to. In older logs it is "", which means the endpoint with
             the default route.
         slow_phases: The time (ns) that `volume` (volumes and binds) and `network` took, each only if it was slow.
+        shared_network: The namespace of another container that it has joined, unless that is the host's.
     """
 
     NAME: ClassVar[str] = "container.started"
@@ -139,6 +140,7 @@ class ContainerStarted(Event, frozen=True, kw_only=True):
     ports: tuple[PublishedPort, ...] = ()
     port_endpoint: str = msgspec.field(default="", name="carrier")
     slow_phases: Mapping[str, int] = {}
+    shared_network: SharedNetwork | None = None
 
 
 class ContainerStartFailed(Event, frozen=True, kw_only=True):
@@ -170,7 +172,7 @@ class ContainerStopRequested(Event, frozen=True, kw_only=True):
         timed_out: Requested by the engine, because the run has reached its limit (`--security-opt timeout`).
         after: The names of the dependents that the shutdown has stopped first.
         unhealthy_restart: The number of this restart among consecutive restarts of an unhealthy container, from 1. It
-            is 0 for any other stop.
+            is 0 for any other stop. A container that has lost its network counts as unhealthy.
     """
 
     NAME: ClassVar[str] = "container.stop_requested"
@@ -304,8 +306,15 @@ class ContainerRestartScheduled(Event, frozen=True, kw_only=True):
     retry: bool = False
 
 
+class ContainerNetworkLost(Event, frozen=True, kw_only=True):
+    """The container still runs, but the run of the container whose network it shares has ended."""
+
+    NAME: ClassVar[str] = "container.network_lost"
+    at: int
+
+
 class ContainerUnhealthyRestartDeferred(Event, frozen=True, kw_only=True):
-    """The container is unhealthy, and the engine does not restart it yet.
+    """The container is unhealthy or has lost its network, and the engine does not restart it yet.
 
     Attributes:
         dependencies: The dependencies that are failing too.
@@ -545,6 +554,7 @@ ContainerEvent = (
     | ContainerExited
     | ContainerStopped
     | ContainerRestartScheduled
+    | ContainerNetworkLost
     | ContainerUnhealthyRestartDeferred
     | ContainerHealthReported
     | ContainerCommitRequested

@@ -92,6 +92,7 @@ UNMOVED: dict[type[Event], frozenset[Status]] = {
     e.ContainerKillRequested: ALIVE | {S.RESTARTING},
     e.ContainerStartDeferred: frozenset({S.RESTARTING}),
     e.ContainerHealthReported: ALIVE,
+    e.ContainerNetworkLost: ALIVE,
     e.ContainerUnhealthyRestartDeferred: frozenset({S.RUNNING}),
     e.ContainerOutOfMemory: ALIVE | {S.REMOVING},
     e.ContainerKillOverdue: ALIVE | {S.REMOVING},

@@ -73,6 +73,7 @@ def report(state: ContainerState, command: ReportCommand) -> Events:
                     ports=command.ports,
                     port_endpoint=command.port_endpoint,
                     slow_phases=command.slow_phases,
+                    shared_network=command.shared_network,
                 ),
             )
         case c.ReportStartFailed():

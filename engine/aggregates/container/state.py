@@ -13,6 +13,7 @@ from engine.aggregates.container.lifecycle import ALIVE, Status, next_status
 from engine.aggregates.values.container.checkpoint import Checkpoint
 from engine.aggregates.values.container.compose import is_one_off, project_of, replica_of, scope_of
 from engine.aggregates.values.container.config import ContainerConfig, HostConfig, Resources, RestartPolicy
+from engine.aggregates.values.container.dependencies import SharedNetwork
 from engine.aggregates.values.container.health import Health, HealthStatus
 from engine.aggregates.values.container.links import Link
 from engine.aggregates.values.container.mounts import MountPoint
@@ -143,6 +144,9 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     ports: tuple[PublishedPort, ...] = ()
     port_endpoint: str = msgspec.field(default="", name="carrier")
     """The endpoint that published ports lead to."""
+    shared_network: SharedNetwork | None = None
+    network_lost_at: int = 0
+    """When the latest run lost its `shared_network`, or 0."""
     health: Health = Health()
     health_since: int = 0
     """The time of the start, or of the last change of the health status."""
@@ -321,8 +325,8 @@ def evolve(state: ContainerState, event: e.ContainerEvent) -> ContainerState:
             return _kill_requested(state, event)
         case e.ContainerStartDeferred():
             return replace(state, start_deferred=True)
-        case e.ContainerUnhealthyRestartDeferred():
-            return state
+        case e.ContainerNetworkLost():
+            return replace(state, network_lost_at=event.at)
         case e.ContainerFreezeFailed():
             failures = state.freeze_failures + 1
             return replace(state, freeze_failures=failures, freeze_error=event.error, frozen_by_commit=False)
@@ -331,6 +335,8 @@ def evolve(state: ContainerState, event: e.ContainerEvent) -> ContainerState:
         case e.ContainerUnpaused():
             return replace(state, recovered_at=event.at)
         case e.ContainerPauseRequested() | e.ContainerPaused() | e.ContainerExitRestored():
+            return state
+        case e.ContainerUnhealthyRestartDeferred():
             return state
         case e.ContainerRemoved():
             return replace(state, checkpointing=None)
@@ -560,6 +566,8 @@ def _started(state: ContainerState, event: e.ContainerStarted) -> ContainerState
         endpoints=event.endpoints,
         ports=event.ports,
         port_endpoint=event.port_endpoint,
+        shared_network=event.shared_network,
+        network_lost_at=0,
         connect_errors=tuple(pair for pair in state.connect_errors if pair[0] not in joined),
         health=Health(status=HealthStatus.STARTING if probed else HealthStatus.NONE),
         health_since=event.at,

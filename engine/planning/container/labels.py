@@ -35,7 +35,7 @@ def label_warnings(config: ContainerConfig, host: HostConfig, mounts: Sequence[M
         )
     test = config.healthcheck.test if config.healthcheck else None
     lacks_check = not test or test[0] == "NONE"
-    if labels.get(ON_UNHEALTHY_LABEL) == "restart" and lacks_check:
+    if labels.get(ON_UNHEALTHY_LABEL) == "restart" and lacks_check and not host.network_mode.startswith("container:"):
         yield f"The label {ON_UNHEALTHY_LABEL} has no effect, because the container has no health check."
     is_labelled = labels.get(ON_FAILED_UPDATE_LABEL, "none") != "none"
     if is_labelled and host.auto_remove:

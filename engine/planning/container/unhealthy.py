@@ -1,10 +1,10 @@
-"""Decides whether and when an unhealthy container is restarted. Pure."""
+"""Decides whether and when a container is restarted that is unhealthy or has lost its network. Pure."""
 
 from __future__ import annotations
 
 import msgspec
 
-from engine.aggregates.container.automatic import earlier_unhealthy_restarts, is_left_unhealthy
+from engine.aggregates.container.automatic import earlier_unhealthy_restarts, failing_since, is_left_unhealthy
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.restart import has_policy, unhealthy_delay_ns
 from engine.aggregates.container.state import ContainerState
@@ -45,18 +45,22 @@ def needs_restart(state: ContainerState, default: str) -> bool:
 
 def plan_restart(state: ContainerState, graph: DependencyGraph) -> RestartPlan:
     """Plan the restart of a container that `needs_restart`."""
+    declared = graph.dependencies(state)
+    required = (dependency for dependency in declared if dependency.need is Need.RUNNING)
+    if missing := tuple(dependency for dependency in required if dependency.readiness is Readiness.MISSING):
+        return RestartPlan(blockers=missing)  # The container would be stopped, and could not start again.
     dependencies = [
         (dependency, graph.states[dependency.container_id])
-        for dependency in graph.dependencies(state)
+        for dependency in declared
         if dependency.readiness not in (Readiness.MISSING, Readiness.CIRCULAR) and dependency.need is not Need.COMPLETED
     ]
     if blockers := tuple(dependency for dependency, target in dependencies if _is_in_trouble(dependency, target)):
         return RestartPlan(blockers=blockers)
     delay_ns = unhealthy_delay_ns(earlier_unhealthy_restarts(state))
-    due_at = state.health_since + delay_ns
+    due_at = failing_since(state) + delay_ns
     recoveries = (max(target.health_since, target.recovered_at) for _, target in dependencies if target.alive)
     recovered_at = max(recoveries, default=0)
-    if recovered_at > state.health_since:
+    if recovered_at > state.health_since and not state.network_lost_at:
         # The container may have been unhealthy only because of its dependency, so one more probe decides.
         check = state.config.healthcheck or HealthConfig()
         probe_ns = (check.interval or DEFAULT_INTERVAL_NS) + (check.timeout or DEFAULT_TIMEOUT_NS)
@@ -68,6 +72,8 @@ def plan_restart(state: ContainerState, graph: DependencyGraph) -> RestartPlan:
 def _is_in_trouble(dependency: Dependency, target: ContainerState) -> bool:
     if dependency.readiness is Readiness.STOPPED:
         return dependency.need is not Need.STARTED  # One that only had to start may be a job, or hold volumes.
+    if target.network_lost_at:
+        return True
     is_paused = target.status in (Status.PAUSING, Status.PAUSED, Status.UNPAUSING)  # Then it is not probed.
     is_ailing = is_paused or target.health.status in (HealthStatus.STARTING, HealthStatus.UNHEALTHY)
     # A failed probe counts too: the container may need fewer of them to become unhealthy than its dependency does.

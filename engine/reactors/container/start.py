@@ -26,6 +26,7 @@ from engine.aggregates.container.shared_namespaces import Kind, namespace_owners
 from engine.aggregates.container.state import ContainerState, with_log_secrets
 from engine.aggregates.decider import Command
 from engine.aggregates.values.container.checkpoint import Checkpoint
+from engine.aggregates.values.container.dependencies import SharedNetwork
 from engine.aggregates.values.container.sysctls import dotted
 from engine.aggregates.values.network.endpoints import Endpoint, PublishedPort
 from engine.config.daemon import BUILT_IN_RUNTIMES, DaemonConfig
@@ -60,6 +61,11 @@ class _Allocation(NamedTuple):
     published_ports: tuple[PublishedPort, ...]
 
 
+class _Launched(NamedTuple):
+    pid: int
+    shared_network: SharedNetwork | None
+
+
 class StartHandler:
     """Performs the `Start` effect."""
 
@@ -91,7 +97,7 @@ class StartHandler:
         outcome: tuple[Command, ...]
         timer = PhaseTimer()
         try:
-            pid = await self._launch_on_free_ports(state, correlation, timer)
+            launched = await self._launch_on_free_ports(state, correlation, timer)
         except (DriverError, Rejected) as error:
             if await self._has_already_run(state, error):
                 # The process was started and has ended: the start succeeded, and the exit is reported separately.
@@ -108,7 +114,8 @@ class StartHandler:
             logger.exception("the start of %s failed unexpectedly", state.container_id)
             outcome = self._failure_reports(state, describe_unexpected(error), 0)
         else:
-            outcome = (replace(self._start_report(state, pid), slow_phases=timer.slow_phases()),)
+            report = self._start_report(state, launched.pid)
+            outcome = (replace(report, slow_phases=timer.slow_phases(), shared_network=launched.shared_network),)
         await self._store.report_with_retry(NAME, correlation, *outcome)
 
     def _start_report(self, state: ContainerState, pid: int) -> c.ReportStarted:
@@ -147,8 +154,8 @@ class StartHandler:
             await self._runtime.forget(state.container_id, state.run)
         return False
 
-    async def _launch_on_free_ports(self, state: ContainerState, correlation: str, timer: PhaseTimer) -> int:
-        """Launch and return the pid. If another program has one of the ephemeral ports, others are tried."""
+    async def _launch_on_free_ports(self, state: ContainerState, correlation: str, timer: PhaseTimer) -> _Launched:
+        """Launch the process. If another program has one of the ephemeral ports, others are tried."""
         avoid = self._ephemeral.avoid
         for _ in range(PORT_ATTEMPTS - 1):
             try:
@@ -165,10 +172,10 @@ class StartHandler:
                 await self._store.report(NAME, correlation, *others)
         return await self._launch_or_undo(state, correlation, timer)
 
-    async def _launch_or_undo(self, state: ContainerState, correlation: str, timer: PhaseTimer) -> int:
-        """Launch, and leave the networks again if that fails. Return the pid."""
+    async def _launch_or_undo(self, state: ContainerState, correlation: str, timer: PhaseTimer) -> _Launched:
+        """Launch, and leave the networks again if that fails."""
         try:
-            pid = await self._launch(state, correlation, timer)
+            launched = await self._launch(state, correlation, timer)
         except Exception:
             # This happens before the failure is reported, because the report releases the addresses and ports. An
             # earlier attempt that a crash interrupted may have made more changes than this one.
@@ -178,11 +185,11 @@ class StartHandler:
             with trio.CancelScope(shield=True), contextlib.suppress(DriverError):
                 await self._leave_networks(state)
             raise
-        self._network.names.watch(state.container_id, pid)
-        return pid
+        self._network.names.watch(state.container_id, launched.pid)
+        return launched
 
-    async def _launch(self, state: ContainerState, correlation: str, timer: PhaseTimer) -> int:
-        """Start the process with everything that it needs. Return its pid."""
+    async def _launch(self, state: ContainerState, correlation: str, timer: PhaseTimer) -> _Launched:
+        """Start the process with everything that it needs."""
         runtime = _runtime_command(self._settings.config, state.runtime)
         await self._storage.wait_for_uploads(state.container_id)
         await ids.prepare_start(
@@ -195,6 +202,7 @@ class StartHandler:
         rootfs = await self._storage.prepare_rootfs(state)
         mounts = await timer.timed(VOLUME, self._storage.prepare_mounts)(state)
         owner_pids = self._processes.namespace_owners(state)  # before any of their pids is used
+        shared_network = self._store.views.containers.shared_network(state)
         sandboxing = await timer.timed(NETWORK, self._open_netns)(state, joined=bool(joins))
         try:
             has_network_plugin = sandboxing.netns_fd >= 0 and any(map(self._network.has_plugins, endpoints))
@@ -230,7 +238,8 @@ class StartHandler:
                 and Checkpoint(name=state.restored_from).path(self._network.etc.folder(state)),
             )
             async with self._log_plugins.piped(state, launch.log) as log:
-                return await self._runtime.start(replace(launch, log=log), connect if can_start_early else None)
+                pid = await self._runtime.start(replace(launch, log=log), connect if can_start_early else None)
+            return _Launched(pid, shared_network)
         finally:
             # From here on, only the process holds the namespace.
             if sandboxing.netns_fd >= 0:

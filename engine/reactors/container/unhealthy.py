@@ -1,5 +1,6 @@
 """Restarts unhealthy containers that ask for it. planning/container/unhealthy.py decides when.
 
+It also records that a container has lost the network of another one, which then counts as unhealthy.
 The plan follows from the states alone, so the next engine continues a delay after a crash.
 """
 
@@ -7,12 +8,20 @@ from __future__ import annotations
 
 import logging
 import math
+from collections.abc import Awaitable, Callable
 from functools import partial
 
 import trio
 
+from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.container import commands as c
-from engine.aggregates.container.events import ContainerHealthReported, ContainerUnpaused
+from engine.aggregates.container.automatic import can_lose_network
+from engine.aggregates.container.events import (
+    ContainerHealthReported,
+    ContainerNetworkLost,
+    ContainerStarted,
+    ContainerUnpaused,
+)
 from engine.aggregates.container.state import ContainerState, stop_deadline
 from engine.aggregates.decider import Recorded
 from engine.aggregates.values.ids import ContainerID
@@ -20,7 +29,7 @@ from engine.eventlog.store import StateStore, follow_log
 from engine.lib.clock import SECOND_NS
 from engine.lib.concurrency.bulkhead import Bulkhead, run_forever
 from engine.lib.concurrency.keyed_tasks import KeyedTasks
-from engine.lib.concurrency.waiting import until_first
+from engine.lib.concurrency.waiting import Notifier, until_first
 from engine.planning.container.start_order import DependencyGraph, for_the_record, has_dependencies
 from engine.planning.container.unhealthy import RestartPlan, needs_restart, plan_restart
 from engine.reactors.container.health import HealthReactor
@@ -39,6 +48,7 @@ class UnhealthyReactor:
         self._settings = settings
         self._health = health
         self._graph = DependencyGraph(())
+        self._starts = Notifier()
 
     async def run(self, after: int, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         async with trio.open_nursery() as nursery:
@@ -47,9 +57,16 @@ class UnhealthyReactor:
             task_status.started()
 
             def handle(recorded: Recorded) -> None:
+                if isinstance(recorded.event, ContainerStarted):
+                    self._starts.notify()
                 self._watch(tasks, ContainerID(recorded.key))
 
-            topics = (ContainerHealthReported.NAME, ContainerUnpaused.NAME)
+            topics = (
+                ContainerHealthReported.NAME,
+                ContainerUnpaused.NAME,
+                ContainerStarted.NAME,
+                ContainerNetworkLost.NAME,
+            )
             await follow_log(self._store, NAME, after, *topics, handle=handle)
 
     def _needs_restart(self, container_id: ContainerID) -> bool:
@@ -66,6 +83,28 @@ class UnhealthyReactor:
     def _watch(self, tasks: KeyedTasks, container_id: ContainerID) -> None:
         if self._needs_restart(container_id):
             tasks.start(container_id, partial(self._follow, container_id), partial(self._needs_restart, container_id))
+        can_lose = partial(self._can_lose_network, container_id)
+        if can_lose():
+            tasks.start((container_id, "network"), partial(self._follow_network, container_id), can_lose)
+
+    def _can_lose_network(self, container_id: ContainerID) -> bool:
+        return can_lose_network(self._store.container(container_id))
+
+    async def _follow_network(self, container_id: ContainerID) -> None:
+        """Wait until the container's run or that of its network's owner has ended. Only the latter is recorded."""
+        store = self._store
+        state = store.container(container_id)
+        shared = state.shared_network
+        assert shared is not None, "it can lose its network"
+        await until_first(
+            partial(self._until_run_ends, container_id, state.run),
+            partial(self._until_run_ends, shared.owner_id, shared.run),
+        )
+        lost = c.ReportNetworkLost(container_id=container_id, run=state.run, at=store.clock.now_ns())
+        await store.report(NAME, _correlation(state), lost)
+
+    async def _until_run_ends(self, container_id: ContainerID, run: int) -> None:
+        await self._store.pump.until(CONTAINER, container_id, lambda state: state.run != run or not state.alive)
 
     async def _follow(self, container_id: ContainerID) -> None:
         store = self._store
@@ -87,9 +126,13 @@ class UnhealthyReactor:
                 recorded = plan
                 await self._record_deferral(state, plan)
                 continue
-            watched = (state, *(store.container(blocker.container_id) for blocker in plan.blockers[:1]))
+            changes: list[Callable[[], Awaitable[None]]] = [partial(store.until_container_changes, state)]
+            if plan.blockers and (blocker_id := plan.blockers[0].container_id):
+                changes.append(partial(store.until_container_changes, store.container(blocker_id)))
+            elif plan.blockers:  # It was removed, and `docker undo` may bring it back.
+                changes.append(self._starts.next.wait)
             with trio.move_on_at(deadline):
-                await until_first(*(partial(store.until_container_changes, container) for container in watched))
+                await until_first(*changes)
 
     async def _record_deferral(self, state: ContainerState, plan: RestartPlan) -> None:
         defer = c.DeferUnhealthyRestart(
@@ -111,7 +154,8 @@ class UnhealthyReactor:
             deadline=stop_deadline(now_ns, stop_timeout_s(state, self._settings.config.default_stop_timeout_s)),
         )
         if (await self._store.report(NAME, _correlation(state), restart)).recorded:
-            logger.warning("container %s is restarted because it is unhealthy", state.name)
+            reason = "has lost its network" if state.network_lost_at else "is unhealthy"
+            logger.warning("container %s is restarted because it %s", state.name, reason)
 
 
 def _correlation(state: ContainerState) -> str:

@@ -13,6 +13,7 @@ import logging
 from collections.abc import Iterable
 
 import msgspec
+from msgspec.structs import replace
 
 from engine.aggregates.catalog import PORTS
 from engine.aggregates.container import commands as c
@@ -205,6 +206,7 @@ class Reconcile:
         ports = self._store.log.state(PORTS, "host").held.get(state.container_id, ())
         now = self._store.clock.now_ns()
         report = started(state, endpoints, ports, self._store.views.networks, pid=pid, at=now)
+        report = replace(report, shared_network=self._store.views.containers.shared_network(state))
         await self._store.report(NAME, f"recovery:{state.container_id}", report)
 
     async def _adopt(self, state: ContainerState, pid: int) -> None:

@@ -15,7 +15,13 @@ from engine.aggregates.values.container.health import EXACT_STREAK_MAX
 from engine.aggregates.values.container.security import time_limit_ns
 from engine.lib.clock import SECOND_NS
 from replay.explain.container.host_events import HostEvents
-from replay.explain.container.runs import Run, deciding_health_check, end_request, unhealthy_restart
+from replay.explain.container.runs import (
+    Run,
+    deciding_health_check,
+    end_request,
+    is_restarted_for_network,
+    unhealthy_restart,
+)
 from replay.explain.container.start_error_sentences import start_reason, without_preamble
 from replay.output.event_sentences import describe_exit_code, signal_name
 from replay.output.local_time import LocalTime, duration
@@ -131,7 +137,7 @@ def _requested_ending(
             text += f" It was stopped after {', '.join(request.event.after)}." if request.event.after else ""
             text += _timeout_sentence(run, request.event, exited)
         case c.ContainerStopRequested(unhealthy_restart=number) as stop if number:
-            text = f"The engine restarted {name} {when} because it was unhealthy: {last_health_check(run)}."
+            text = f"The engine restarted {name} {when} because {_restart_reason(run)}."
             text += _timeout_sentence(run, stop, exited)
             mentions = (c.ContainerHealthReported,)
             return Ending(text=text, at=exited.at, failure=True, mentions=mentions)
@@ -309,6 +315,18 @@ def quoted_last_line(output: str) -> str:
     lines = output.strip().splitlines()
     line = without_preamble(lines[-1].strip()) if lines else ""
     return line and repr(line if len(line) <= OUTPUT_LENGTH_MAX else f"{line[: OUTPUT_LENGTH_MAX - 1]}…")
+
+
+def _restart_reason(run: Run) -> str:
+    if is_restarted_for_network(run):
+        return f"it had lost its network when {network_owner(run)} stopped"
+    return f"it was unhealthy: {last_health_check(run)}"
+
+
+def network_owner(run: Run) -> str:
+    """Name the container whose network a run has lost."""
+    assert run.state.shared_network is not None, "only a shared network is lost"
+    return run.state.shared_network.owner_name
 
 
 def last_health_check(run: Run) -> str:

@@ -25,6 +25,7 @@ from replay.explain.container.runs import (
     deciding_health_check,
     end_request,
     history_of,
+    is_restarted_for_network,
     unhealthy_restart,
 )
 from replay.explain.container.slow_start import slow_start_facts
@@ -99,7 +100,9 @@ def _instead_of_output(history: ContainerHistory) -> Iterator[tuple[str, str]]:
 def _probe_output(history: ContainerHistory) -> Iterator[tuple[str, str]]:
     """Yield the last lines of the health check for which the engine restarted the run that the verdict explains."""
     ended = next((run for run in reversed(history.runs[-2:]) if run.end is not None), None)
-    report = deciding_health_check(ended) if ended is not None and unhealthy_restart(ended) else None
+    if ended is None or unhealthy_restart(ended) is None or is_restarted_for_network(ended):
+        return
+    report = deciding_health_check(ended)
     if report is not None and isinstance(report.event, c.ContainerHealthReported):
         for line in report.event.last.output.strip().splitlines()[-OUTPUT_LINES:]:
             yield "health check", printable(line.strip()[:COMMAND_LENGTH_MAX])

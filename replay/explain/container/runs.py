@@ -221,10 +221,19 @@ def unhealthy_restart(run: Run) -> Recorded | None:
     return None
 
 
+def is_restarted_for_network(run: Run) -> bool:
+    """Return whether the run had lost its shared network when the engine asked to restart it."""
+    restart = unhealthy_restart(run)
+    lost = run.last(c.ContainerNetworkLost)
+    return restart is not None and lost is not None and lost.position < restart.position
+
+
 def deciding_health_check(run: Run) -> Recorded | None:
     """Return the report of health that led to the run's restart, or else the latest one."""
     restart = unhealthy_restart(run)
-    events = run.events if restart is None else run.events[: run.events.index(restart)]
+    if restart is None or is_restarted_for_network(run):
+        return run.last(c.ContainerHealthReported)
+    events = run.events[: run.events.index(restart)]
     return msgspec.structs.replace(run, events=events).last(c.ContainerHealthReported)
 
 

@@ -10,10 +10,10 @@ from collections.abc import Callable
 import msgspec
 
 from engine.aggregates.container import events as c
-from engine.aggregates.container.automatic import earlier_unhealthy_restarts
+from engine.aggregates.container.automatic import earlier_unhealthy_restarts, failing_since
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.decider import Event, Recorded
-from replay.explain.container.exit_sentences import Ending, Formatter, ending, last_health_check, size
+from replay.explain.container.exit_sentences import Ending, Formatter, ending, last_health_check, network_owner, size
 from replay.explain.container.host_events import HostEvents
 from replay.explain.container.runs import ContainerHistory, Run, disconnections, end_request, unhealthy_since
 from replay.output.dependency_sentences import names
@@ -190,6 +190,10 @@ def _running(
                 f"it {has} been unhealthy since {formatter.times.since(unhealthy.time_ns)}: {last_health_check(run)}",
             )
         )
+    lost = run.last(c.ContainerNetworkLost)
+    if lost is not None:
+        when = formatter.times.at(lost.time_ns)
+        troubles.append((lost, f"it lost its network {when}, when {network_owner(run)} stopped"))
     shortage = run.last(c.ContainerOutOfMemory)
     if shortage is not None:
         troubles.append((shortage, f"the kernel killed {_killed(run)} {formatter.times.at(shortage.time_ns)}"))
@@ -198,8 +202,11 @@ def _running(
         first = troubles[0][0]
         clauses = "; then ".join(clause for _, clause in troubles)
         text = f"{name} {formatter.tense('is running', 'was running')}, but {clauses}."
-        text += _deferred_restart(run, unhealthy) if unhealthy is not None else ""
-        failures = tuple(type(recorded.event) for recorded in (unhealthy, shortage) if recorded is not None)
+        if lost is not None:
+            owner = network_owner(run)
+            text += f" To share {owner}'s network again it needs a restart, or to be recreated if {owner} was replaced."
+        text += _deferred_restart(run, failure) if (failure := lost or unhealthy) else ""
+        failures = tuple(type(recorded.event) for recorded in (unhealthy, lost, shortage) if recorded is not None)
         return Verdict(text=text, at=first.time_ns, position=first.position, failure=bool(failures), mentions=failures)
     return _how_started(history, run, events_around, formatter)
 
@@ -222,10 +229,11 @@ def _deferred_restart(run: Run, unhealthy: Recorded) -> str:
     assert isinstance(deferral.event, c.ContainerUnhealthyRestartDeferred)
     if deferral.event.dependencies:
         return f" The engine does not restart it while it lacks a healthy {names(deferral.event.dependencies)}."
-    delay = duration(max(0, deferral.event.due_at - run.state.health_since))
+    delay = duration(max(0, deferral.event.due_at - failing_since(run.state)))
     count = earlier_unhealthy_restarts(run.state)
     earlier = f" It has been restarted for that {'once' if count == 1 else f'{count} times in a row'}." if count else ""
-    return f"{earlier} The engine restarts it when it has been unhealthy for {delay}."
+    trouble = "without a network" if run.state.network_lost_at else "unhealthy"
+    return f"{earlier} The engine restarts it when it has been {trouble} for {delay}."
 
 
 def _how_started(history: ContainerHistory, run: Run, events_around: HostEventsAround, formatter: Formatter) -> Verdict:

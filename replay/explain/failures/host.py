@@ -33,7 +33,13 @@ from replay.output.to_plain import with_short_ids
 REFUSALS_MAX = 10
 """Refused clients must not push the failures of containers out of the list."""
 NAMES_MAX = 8
-_TROUBLES = c.ContainerExited | c.ContainerStartFailed | c.ContainerHealthReported | c.ContainerOutOfMemory
+_TROUBLES = (
+    c.ContainerExited
+    | c.ContainerStartFailed
+    | c.ContainerHealthReported
+    | c.ContainerOutOfMemory
+    | c.ContainerNetworkLost
+)
 
 
 def suspects(reader: LogReader, first: int) -> Iterator[Recorded]:

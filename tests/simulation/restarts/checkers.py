@@ -115,8 +115,19 @@ def _retries(events: Iterable[Recorded]) -> Iterator[str]:
     yield from (f"the start of {key[:12]} is not tried again" for key, expected in is_retried.items() if expected)
 
 
+def _is_failing(state: ContainerState) -> bool:
+    return state.health.status is HealthStatus.UNHEALTHY or state.network_lost_at > 0
+
+
+def _is_cut_off(state: ContainerState, states: States) -> bool:
+    if not state.alive or state.shared_network is None:
+        return False
+    owner = states.get(state.shared_network.owner_id)
+    return owner is None or not owner.alive or owner.run != state.shared_network.run
+
+
 def _asks_for_restart(state: ContainerState) -> bool:
-    is_unhealthy = state.status is Status.RUNNING and state.health.status is HealthStatus.UNHEALTHY
+    is_unhealthy = state.status is Status.RUNNING and _is_failing(state)
     is_ending = state.stop is not None or state.manually_stopped
     return is_unhealthy and not is_ending and (state.config.labels or {}).get("ishmael.on-unhealthy") == "restart"
 
@@ -126,10 +137,12 @@ def _unhealthy_restarts(events: Iterable[Recorded]) -> Iterator[str]:
     unhealthy_since: dict[str, Recorded] = {}
     for recorded, before, states in _fold(events):
         key, event = recorded.key, recorded.event
-        if key in states and states[key].alive and states[key].health.status is HealthStatus.UNHEALTHY:
+        if key in states and states[key].alive and _is_failing(states[key]):
             unhealthy_since.setdefault(key, recorded)
         else:
             unhealthy_since.pop(key, None)
+        if isinstance(event, c.ContainerNetworkLost) and not _is_cut_off(before, states):
+            yield f"position {recorded.position}: {before.name} has not lost its network"
         if not (isinstance(event, c.ContainerStopRequested) and event.unhealthy_restart):
             continue
         prefix = f"position {recorded.position}: {before.name} is restarted"
@@ -158,6 +171,8 @@ def overdue(events: Iterable[Recorded], now_ns: int) -> Iterator[str]:
     a_second_ago = now_ns - SECOND_NS
     for key, state in states.items():
         deferral = deferrals.get(key)
+        if _is_cut_off(state, states) and not state.network_lost_at:
+            yield f"{state.name} has lost its network unnoticed"
         if state.status is Status.RESTARTING and state.restart_due_at < a_second_ago:
             if not isinstance(deferral, c.ContainerStartDeferred) or not _holds(deferral, states, a_second_ago):
                 yield f"{state.name} was to start {(now_ns - state.restart_due_at) / 1e9} s ago"

@@ -526,3 +526,53 @@ def test_a_restart_survives_a_crash_but_not_a_users_stop(tell: Any, interruption
         assert (state.run, state.alive) == ((1, False) if interruption in ("stop", "kill") else (2, True))
 
     tell(story)
+
+
+def test_containers_in_a_shared_network_are_restarted_in_order_once_its_owner_runs_again(tell: Any) -> None:
+    async def story(site: Site) -> None:
+        await site.run("vpn", policy="unless-stopped")
+        await site.run("client", labels=RESTART, NetworkMode="container:vpn")
+        await site.run("sidecar", labels=RESTART, NetworkMode="container:client")
+        await site.run("unlabelled", NetworkMode="container:vpn")
+        await site.world.ask("POST", "/containers/vpn/stop", status=204)
+        site.world.lives.die()
+        await trio.sleep(30)
+        assert site.events(c.ContainerStopRequested, "client") == []
+        assert "does not restart it while it lacks a healthy vpn" in site.why("client")
+        await site.world.ask("POST", "/containers/vpn/start", status=204)
+        await trio.sleep(60)
+        assert site.order(c.ContainerStarted, 4) == ["unlabelled", "vpn", "client", "sidecar"]
+        assert "because it had lost its network when vpn stopped" in site.why("sidecar")
+        assert "unlabelled is running, but it lost its network" in site.why("unlabelled")
+        assert any("unlabelled" in failure for failure in listed_failures(site.world))
+
+    tell(story)
+
+
+def test_a_container_whose_network_owner_was_removed_keeps_running_until_an_undo(tell: Any) -> None:
+    async def story(site: Site) -> None:
+        await site.run("vpn")
+        await site.run("client", labels=RESTART, NetworkMode="container:vpn")
+        await site.world.ask("DELETE", "/containers/vpn?force=1", status=204)
+        await trio.sleep(30)
+        assert site.events(c.ContainerStopRequested, "client") == []
+        await site.world.ask("POST", "/undo/restore?name=vpn", status=200)
+        await trio.sleep(30)
+        assert site.order(c.ContainerStarted, 4) == ["vpn", "client", "vpn", "client"]
+
+    tell(story)
+
+
+def test_no_network_is_lost_with_the_hosts_network_or_the_middle_of_a_chain_or_a_reboot(tell: Any) -> None:
+    async def story(site: Site) -> None:
+        await site.run("vpn")
+        for name, mode in (("agent", "host"), ("client", "container:vpn")):
+            await site.run(name, NetworkMode=mode)
+            await site.run(f"{name}-sidecar", NetworkMode=f"container:{name}")
+            await site.world.ask("POST", f"/containers/{name}/restart", status=204)
+        await trio.sleep(5)
+        await site.reboot()
+        await trio.sleep(30)
+        assert site.events(c.ContainerNetworkLost) == []
+
+    tell(story)

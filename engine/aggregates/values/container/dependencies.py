@@ -58,3 +58,17 @@ class Dependency(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     container_id: ContainerID = ContainerID("")
     need: Need
     readiness: Readiness
+
+
+class SharedNetwork(msgspec.Struct, frozen=True, kw_only=True):
+    """The network namespace that a container has joined with `--network container:`.
+
+    Attributes:
+        owner_id: The container that has created the namespace, at the end of a chain of such containers.
+        owner_name: The name that the owner had then.
+        run: The owner's run. Its interfaces are deleted when that run ends, and the next run gets a new namespace.
+    """
+
+    owner_id: ContainerID
+    owner_name: str
+    run: int
