@@ -111,8 +111,8 @@ class DriverError(Exception):
         )
 
 
-class MissingCredentialsError(DriverError):
-    """A registry requires a user name and a password, and the client sent none."""
+class AuthenticationError(DriverError):
+    """A registry's challenge cannot be answered: the client sent no password, or the token server has refused."""
 
 
 class StuckError(DriverError):

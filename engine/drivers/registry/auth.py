@@ -22,7 +22,7 @@ from engine.drivers.registry.errors import refusal
 from engine.drivers.registry.http import Transport
 from engine.drivers.registry.policy import Endpoint
 from engine.lib.concurrency.caches import Cache
-from engine.lib.errors import DriverError, ErrorKind, MissingCredentialsError
+from engine.lib.errors import AuthenticationError, DriverError, ErrorKind
 
 CLIENT_ID = "docker"
 _EXPIRES_S_DEFAULT, _EXPIRES_S_MAX = 60, 86_400
@@ -73,7 +73,7 @@ class Tokens:
             return f"Bearer {await self._token(endpoint, schemes['bearer'], scope, credentials)}"
         if "basic" in schemes:
             if credentials is None or not credentials.username:
-                raise MissingCredentialsError(
+                raise AuthenticationError(
                     "registry", f'Get "{url}": no basic auth credentials', kind=ErrorKind.UNAUTHORIZED
                 )
             return basic(credentials.username, credentials.password)
@@ -158,7 +158,7 @@ class Tokens:
 def _token_refused(response: httpx.Response, body: bytes, realm: httpx.URL) -> DriverError:
     error = refusal(response, body, None, "registry")
     if response.status_code in (401, 403):
-        return DriverError(
+        return AuthenticationError(
             "registry", f'Get "{realm.copy_with(query=None)}": {error.message}', kind=ErrorKind.UNAUTHORIZED
         )
     return error

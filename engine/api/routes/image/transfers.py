@@ -9,7 +9,7 @@ from engine.aggregates.values.image.platform import parse as parse_platform
 from engine.api.http.request import request
 from engine.api.http.streaming import Emit, eager_raw_response, progress_stream
 from engine.api.params import Query, cause_of, decode_platform, optional_credentials
-from engine.lib.errors import DriverError, MissingCredentialsError, Reason, Rejected
+from engine.lib.errors import AuthenticationError, DriverError, Reason, Rejected
 from engine.lib.gocompat import regexp
 from engine.lib.printable import without_url_secrets
 from engine.planning.image.references import pull_reference, push_reference, tag_reference
@@ -82,7 +82,7 @@ async def _pull(images: ImageReactor, query: Query, platform: Platform | None) -
     async def produce(emit: Emit) -> None:
         try:
             await images.pull(options, emit, cause)
-        except MissingCredentialsError as error:
+        except AuthenticationError as error:
             # dockerd answers 500 here. With 401 the CLI would ask for a password, even without a user.
             raise DriverError(error.operation, error.message) from error
 
