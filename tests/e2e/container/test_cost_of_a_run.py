@@ -77,3 +77,18 @@ def test_a_run_stays_within_its_budget_of_system_calls(counted: CountingEngine, 
         totals.append(sum(count for name, count in counts.items() if name not in WAITING_CALLS))
     print(f"system calls of each run: {sorted(totals)}; of the last: {counts}")
     assert min(totals) <= SYSTEM_CALLS_MAX
+
+
+@pytest.mark.slow
+def test_the_160th_network_costs_little_more_than_the_first() -> None:
+    with closing(CountingEngine("--default-address-pool=base=10.200.0.0/16,size=24")) as engine:
+        engine.start()
+        counts = []
+        for number in range(160):
+            before = engine.function_calls()
+            engine.post("/networks/create", {"Name": f"network-{number}"})
+            counts.append(engine.function_calls() - before)
+    first = min(counts[:RUNS])
+    last = min(counts[-RUNS:])
+    print(f"function calls of the first networks: {first}; of the last: {last}")
+    assert last <= 1.5 * first

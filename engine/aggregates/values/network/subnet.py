@@ -12,6 +12,7 @@ import hashlib
 import ipaddress
 import itertools
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import NamedTuple
 
 import msgspec
 
@@ -126,7 +127,7 @@ def choose_subnet(taken: Iterable[str], pools: Sequence[AddressPool] = DEFAULT_P
     Raises:
         Rejected: INVALID if no subnet is free.
     """
-    used = [ipaddress.ip_network(cidr, strict=False) for cidr in taken]
+    used = sorted(map(_span, taken))
     fitting = [pool for pool in pools if not size or _base(pool).prefixlen <= size <= _base(pool).max_prefixlen]
     if not fitting:
         raise Rejected(Reason.INVALID, "invalid address pool")
@@ -141,16 +142,29 @@ def _base(pool: AddressPool) -> IPNetwork:
     return ipaddress.ip_network(pool.base)
 
 
-def _first_free(base: IPNetwork, size: int, used: Iterable[IPNetwork]) -> IPNetwork | None:
+class _Span(NamedTuple):
+    version: int
+    first: int
+    last: int
+
+
+@cached(bytes_max=512 << 10)
+def _span(cidr: str) -> _Span:
+    """Parse a subnet. The result is cached, because each new network is compared with the subnets of all others."""
+    network = ipaddress.ip_network(cidr, strict=False)
+    return _Span(network.version, int(network.network_address), int(network.broadcast_address))
+
+
+def _first_free(base: IPNetwork, size: int, used: Sequence[_Span]) -> IPNetwork | None:
+    """Return the first subnet of `base` that overlaps none of `used`, which is sorted."""
     step = 1 << (base.max_prefixlen - size)
-    start = int(base.network_address)
-    end = int(base.broadcast_address)
-    overlapping = [other for other in used if _overlap(other, base)]
-    for other in sorted(overlapping, key=lambda network: int(network.network_address)):
-        if start + step <= int(other.network_address):
+    version, start, end = _span(str(base))
+    for other in used:
+        if other.version != version or other.last < start:
+            continue
+        if start + step <= other.first or start > end:
             break
-        if int(other.broadcast_address) >= start:
-            start = (int(other.broadcast_address) // step + 1) * step
+        start = (other.last // step + 1) * step
     if start + step - 1 > end:
         return None
     return _network(start, size, base.version)
