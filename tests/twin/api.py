@@ -34,7 +34,7 @@ class ApiMachine(RequestMachine):
         self.has_resized = False
         self._last_exec: dict[Daemon, str] = {}
         twins.both(hosts.reset)
-        twins.ishmael.forget()  # A container would count as an update of its namesake in the last history.
+        twins.forget_removals()  # A container would count as an update of its namesake in the last history.
         twins.both(lambda daemon: shutil.rmtree(daemon.root / "registry/data", ignore_errors=True))
 
     # -- the beginning -------------------------------------------------------------------------------------------------

@@ -51,6 +51,9 @@ class _Alone(Twins):
     def eventually_same(self, topic: str, observe: Callable[[Daemon], object]) -> None:
         pass
 
+    def forget_removals(self) -> None:
+        pass
+
     def clear(self) -> None:
         """Free the names that the next history uses."""
         for name in CONTAINERS:

@@ -144,6 +144,9 @@ class Twins:
     def _differences(self, topic: str, docker: object, ishmael: object) -> Iterator[Difference]:
         return differences(topic, plain(docker, self.docker), plain(ishmael, self.ishmael))
 
+    def forget_removals(self) -> None:
+        self.ishmael.forget()
+
     def clear(self) -> None:
         """Remove all objects but the image `busybox`, and begin a new history."""
         self.both(self.remove_objects)
