@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shlex
+from collections.abc import Collection
 from pathlib import Path
 
 import httpx
@@ -17,12 +18,18 @@ from engine.cli.migration.client import (
     read_status,
     say,
     texts,
+    users_of,
 )
 from engine.cli.migration.docker_root import Document
 from engine.cli.migration.source import DockerObjects
 from engine.config.daemon import ConfigError, DaemonConfig
 from engine.drivers.linux.sandbox.launcher import Launcher
+from engine.drivers.linux.storage.disks import mounts_in
 from engine.drivers.plugins.discovery import discover
+from engine.lib.files import is_link
+
+_DOCKER = f"docker -H unix://{units.SOCKET_BESIDE_DOCKER}"
+"""Advice names its engine, because the same command in Docker would remove the original."""
 
 
 def shares_plugin(name: str, config: DaemonConfig) -> bool:
@@ -66,7 +73,12 @@ async def outdated(source: DockerObjects, ishmael: httpx.AsyncClient, data_root:
         return set()
     unused = (await read_status(ishmael)).added - await used_since(source.launcher, ishmael, data_root)
     if blocking := [ref for ref, own in taken.items() if ref not in unused or not _is_replaceable(ref, own)]:
-        say(*(f"{ref}: {_advice(ref, taken[ref])}" for ref in blocking))
+        for ref in blocking:
+            if ref.kind is ObjectKind.VOLUME:
+                users = await users_of(ishmael, ref.name)
+                say(f"{ref}: {_volume_advice(taken[ref], users, unused.intersection(taken))}")
+            else:
+                say(f"{ref}: {_advice(ref)}")
         raise ConfigError(
             f"Ishmael already has {', '.join(texts(blocking))}, so Docker's would not be imported. Free each name as "
             "described above"
@@ -82,24 +94,39 @@ def _is_replaceable(ref: ObjectRef, own: Document) -> bool:
     return own["Driver"] == "local" and not any(map(trees.is_elsewhere, (data, data.parent)))
 
 
-def _advice(ref: ObjectRef, own: Document) -> str:
-    """Say how to free a name without losing anything. Each command names its engine."""
-    docker = f"docker -H unix://{units.SOCKET_BESIDE_DOCKER}"
-    old = shlex.quote(ref.name)
-    new = f"{old}-{os.urandom(3).hex()}"  # An earlier piece of advice may have used any fixed suffix.
-    match ref.kind:
-        case ObjectKind.CONTAINER:
-            return f"rename it with `{docker} rename {old} {new}`"
-        case ObjectKind.IMAGE:
-            return f"rename it with `{docker} tag {old} {new} && {docker} rmi {old}`"
-        case ObjectKind.NETWORK:
-            return f"move its containers to another network, and run `{docker} network rm {old}`"
-    if own["Driver"] != "local":
+def _advice(ref: ObjectRef) -> str:
+    """Say how to free the name of a container, an image or a network without losing anything."""
+    name = ref.name
+    if ref.kind is ObjectKind.CONTAINER:
+        return f"rename it with `{_DOCKER} rename {name} {_other_name(name)}`"
+    if ref.kind is ObjectKind.IMAGE:
+        return f"rename it with `{_DOCKER} tag {name} {_other_name(name)} && {_DOCKER} rmi {name}`"
+    return f"move its containers to another network, and run `{_DOCKER} network rm {shlex.quote(name)}`"
+
+
+def _volume_advice(volume: Document, users: Collection[ObjectRef], replaceable: Collection[ObjectRef]) -> str:
+    """Say how to free a volume's name without losing anything. `replaceable` are unused copies of Docker's objects."""
+    name = volume["Name"]
+    data = Path(volume["Mountpoint"])
+    if volume["Driver"] != "local":
         return (
-            f"it belongs to the plugin {own['Driver']}. Do not remove it, because the plugin would delete its data. "
+            f"it belongs to the plugin {volume['Driver']}. Do not remove it, because the plugin would delete its data. "
             "Move the files of Docker's volume into one with another name"
         )
-    removal = f"{docker} volume rm {old}"
-    if "device" in (own["Options"] or {}):
-        return f"its files stay on their device. When no container has it, run `{removal}`"
-    return f"when no container has it, rename it with `{docker} volume create -o from={old} {new} && {removal}`"
+    if others := texts(user for user in users if user not in replaceable):
+        return (
+            f"it cannot be renamed while {', '.join(others)} has it in Ishmael. Save each one's own files and logs, "
+            "remove it there without -v, and run this command again"
+        )
+    removal = " && ".join([*(f"{_DOCKER} rm -f {user.name}" for user in users), f"{_DOCKER} volume rm {name}"])
+    if "device" in (volume["Options"] or {}):
+        return f"its files stay on their device if you run `{removal}`"
+    if mounts := mounts_in(str(data.parent)):
+        return f"unmount {mounts[-1]}, give that disk up as `ishmaeld doctor` says, and run this command again"
+    if is_link(data) or is_link(data.parent):
+        return f"it is a link, and its files stay in {trees.real_path(data)} if you run `{removal}`"
+    return f"rename it with `{_DOCKER} volume create -o from={name} {_other_name(name)} && {removal}`"
+
+
+def _other_name(name: str) -> str:
+    return f"{name}-{os.urandom(3).hex()}"  # Earlier advice would have taken a fixed suffix.

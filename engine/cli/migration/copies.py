@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import shutil
 from collections.abc import Iterable, Sequence
@@ -171,7 +172,9 @@ def _advice(copy: Copy, dockers: Places, data_root: Path) -> str:
             f'"data-root": "{parent / "ishmael"}" in Ishmael\'s daemon.json, and run `systemctl start ishmael`. What '
             f"Ishmael has now stays in {data_root}."
         )
-    folder = parent / "-".join(("ishmael", *copy.target.relative_to(data_root).parts))
+    name = "-".join(("ishmael", *copy.target.relative_to(data_root).parts))
+    candidates = (parent / f"{name}-{number}" for number in itertools.count(1))
+    folder = next(path for path in candidates if not exists(path))
     return (
         f"To stay on the disk at {disk}, stop Ishmael, and make {copy.target} a link to a new folder there, such as "
         f"{folder}. Move the files that it has now into that folder."
