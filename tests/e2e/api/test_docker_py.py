@@ -94,8 +94,9 @@ def test_exec_run_works_in_all_its_modes(client: docker.DockerClient) -> None:
     assert wire._sock.recv(100) == b"through\n"
     wire._sock.close()
     wire.close()
+    assert b"already run" in client.api.exec_start(execution)
     with pytest.raises(APIError) as refused:
-        client.api.exec_start(execution)
+        client.api.exec_start(execution, detach=True)
     assert refused.value.status_code == 409
 
 
