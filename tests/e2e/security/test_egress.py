@@ -282,6 +282,20 @@ def test_public_follows_the_hosts_networks_with_global_addresses(
     engine.wait_for(lambda: box.reaches(neighbour, 80))
 
 
+def test_public_judges_the_address_to_which_the_host_translates(engine: Engine) -> None:
+    """As for a load balancer's address, which is on no interface of the host."""
+    free = Box(engine, "free", "")
+    box = Box(engine, "box", "public")
+    targets = {"22.0.0.1": PUBLIC, "22.0.0.2": EVIL, "22.0.0.3": METADATA, "22.0.0.4": HOST_ADDRESS}
+    rules = "".join(f"ip daddr {address} dnat to {target}; " for address, target in targets.items())
+    engine.in_namespace("nft", f"table ip balancer {{ chain in {{ type nat hook prerouting priority 0; {rules}}}; }}")
+    try:
+        assert [address for address in targets if free.reaches(address, 80)] == list(targets)
+        assert [address for address in targets if box.reaches(address, 80)] == ["22.0.0.1"]
+    finally:
+        engine.in_namespace("nft", "delete table ip balancer")
+
+
 def test_public_can_be_set_later_and_holds_without_an_engine(engine: Engine) -> None:
     box = Box(engine, "box", "none")
     assert not box.reaches(PUBLIC, 80)

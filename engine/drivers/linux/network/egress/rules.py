@@ -19,6 +19,7 @@ The objects of a container are named `<kind>_<key>`, some with a further suffix.
     total     the counter of all counted packets
 
 All containers share the chain `public`, which accepts the addresses of the internet. It is empty until one needs it.
+It labels their flows, and those that a DNAT rule of the host then translates are judged again by their new destination.
 """
 
 from __future__ import annotations
@@ -37,6 +38,7 @@ from engine.drivers.linux.network.egress.seal import SEALS
 from engine.drivers.linux.network.firewall.ruleset import TABLE
 
 FAMILIES = ("bridge", "inet")
+_PUBLIC_LABEL = 63
 _GRANTS_MAX = 4096
 _TRIED_MAX = 256
 _INTERFACE_NAME_BYTES = 16
@@ -61,19 +63,25 @@ add map inet {table} targets_ip6 {{ type ipv6_addr : verdict; }}
 add map inet {table} resolvers {{ type classid : verdict; }}
 add set inet {table} transports {{ type inet_proto; elements = {{ tcp, udp }}; }}
 add chain inet {table} prerouting {{ type filter hook prerouting priority -150; policy accept; }}
+add chain inet {table} translated {{ type filter hook prerouting priority -50; policy accept; }}
 add chain inet {table} output {{ type filter hook output priority -300; policy accept; }}
 add chain inet {table} postrouting {{ type filter hook postrouting priority 0; policy accept; }}
 add chain inet {table} refuse
 add chain inet {table} public
 flush chain inet {table} prerouting
+flush chain inet {table} translated
 flush chain inet {table} output
 flush chain inet {table} postrouting
 flush chain inet {table} refuse
 add rule inet {table} prerouting ip saddr vmap @sources_ip
 add rule inet {table} prerouting ip6 saddr vmap @sources_ip6
+add rule inet {table} translated ct status dnat ct label {public_label} ip saddr vmap @sources_ip
+add rule inet {table} translated ct status dnat ct label {public_label} ip6 saddr vmap @sources_ip6
 add rule inet {table} output meta l4proto udp meta priority vmap @resolvers
 add rule inet {table} postrouting ct state new ip daddr vmap @targets_ip
 add rule inet {table} postrouting ct state new ip6 daddr vmap @targets_ip6
+# With br_netfilter, a reset for a translated packet would not be translated back.
+add rule inet {table} refuse ct state new ct status dnat reject
 add rule inet {table} refuse meta l4proto tcp reject with tcp reset
 add rule inet {table} refuse reject
 """
@@ -156,14 +164,14 @@ def _labels_of(key: str) -> list[int]:
 
 def base(table: str) -> str:
     """Return the commands for what all containers share. Their elements in the maps are kept."""
-    return _BASE.format(table=table)
+    return _BASE.format(table=table, public_label=_PUBLIC_LABEL)
 
 
 def public(table: str, verdicts: Iterable[Verdict]) -> str:
     """Return the commands that replace the rules of the chain `public`."""
     lines = [f"flush chain inet {table} public\n"]
     for subnet, is_public in verdicts:
-        statement = "accept" if is_public else "return"
+        statement = f"ct label set {_PUBLIC_LABEL} accept" if is_public else "return"
         lines.append(f"add rule inet {table} public {_family(str(subnet))} daddr {subnet} {statement}\n")
     return "".join(lines)
 
