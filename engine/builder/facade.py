@@ -34,6 +34,7 @@ from engine.builder.sources.sources import Sources
 from engine.builder.worker import Worker
 from engine.config.daemon import DaemonConfig
 from engine.eventlog.store import StateStore
+from engine.lib.concurrency.quotas import Charge
 from engine.lib.errors import DriverError
 from engine.lib.rpc.http2 import ByteStream, Stream
 from engine.planning.builder.cache_policy import Prune, Record
@@ -121,9 +122,9 @@ class Builder:
         """Cancel a build by the id that its client chose. Nothing happens if there is none."""
         self._lifecycle.cancel(client_id)
 
-    async def serve_grpc(self, transport: ByteStream, early: bytes, cause: Cause) -> None:
+    async def serve_grpc(self, transport: ByteStream, early: bytes, cause: Cause, header_charge: Charge | None) -> None:
         """Serve BuildKit's protocol until the client disconnects."""
-        await self._control.serve(transport, early, cause)
+        await self._control.serve(transport, early, cause, header_charge)
 
     async def serve_call(self, call: Stream, cause: Cause) -> None:
         """Serve one call of BuildKit's protocol that arrived on the API's own connection."""

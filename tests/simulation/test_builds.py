@@ -32,7 +32,7 @@ def test_a_build_keeps_its_session_open_for_other_builds_only_for_a_limited_time
         builds = await world.lives.engine._reactors.builds.load()
         client_stream, server_stream = trio.testing.memory_stream_pair()
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(builds.serve_grpc, server_stream, b"", CAUSE)
+            nursery.start_soon(builds.serve_grpc, server_stream, b"", CAUSE, None)
             async with calling(client_stream) as caller:
                 nursery.start_soon(caller.call, f"{CONTROL}/Solve", encode(pb.SolveRequest(ref="endless")))
                 request = encode(pb.BridgeSolveRequest(definition=borrowed.definition))

@@ -32,6 +32,7 @@ from engine.builder.worker import VERSION
 from engine.eventlog.store import StateStore
 from engine.formats.dockerfile.interface import DOCKERFILE
 from engine.formats.llb.source_policy import read_policies
+from engine.lib.concurrency.quotas import Charge
 from engine.lib.concurrency.waiting import Notifier
 from engine.lib.errors import DriverError, Rejected
 from engine.lib.rpc import grpc
@@ -75,9 +76,9 @@ class Control:
         """The progress and the bridge of each running build, by its reference."""
         self._changed = Notifier()
 
-    async def serve(self, transport: ByteStream, early: bytes, cause: Cause) -> None:
+    async def serve(self, transport: ByteStream, early: bytes, cause: Cause, header_charge: Charge | None) -> None:
         """Serve one client's connection until it disconnects."""
-        await Connection(transport, self.server(cause), early).run()
+        await Connection(transport, self.server(cause), early, header_charge).run()
 
     def server(self, cause: Cause) -> Serve:
         """Return the handler of a client's calls."""

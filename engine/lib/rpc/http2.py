@@ -23,6 +23,7 @@ import h2.settings
 import hpack
 import trio
 
+from engine.lib.concurrency.quotas import Charge
 from engine.lib.concurrency.waiting import Notifier
 from engine.lib.rpc.frame_joining import Joiner
 
@@ -189,9 +190,13 @@ class Connection:
     Args:
         serve: For a server, handles each stream; None for a client.
         early: Data from the other side that was read already.
+        header_charge: Pays for the headers of the open streams. The connection ends if they exceed its quota.
     """
 
-    def __init__(self, transport: ByteStream, serve: Serve | None = None, early: bytes = b"") -> None:
+    def __init__(
+        self, transport: ByteStream, serve: Serve | None = None, early: bytes = b"", header_charge: Charge | None = None
+    ) -> None:
+        self._header_charge = header_charge
         self._transport = transport
         self._serve = serve
         self._early = early
@@ -319,7 +324,7 @@ class Connection:
         if stream is not None:
             self.count_read(stream)
             self.count_held(stream, 0)
-            self._decoded_header_bytes -= stream.header_bytes
+            self._count_headers(-stream.header_bytes)
             del self._streams[stream_id]
 
     # -- reading and writing -------------------------------------------------------------------------------------------
@@ -430,10 +435,15 @@ class Connection:
         texts = tuple((_text(name), _text(value)) for name, value in headers)
         size = sum(sys.getsizeof(part) for header in texts for part in (header, *header))
         stream.header_bytes += size
-        self._decoded_header_bytes += size
-        if self._decoded_header_bytes > DECODED_HEADERS_BYTES_MAX:
-            raise ValueError(f"the headers of the open streams take more than {DECODED_HEADERS_BYTES_MAX} bytes")
+        if not self._count_headers(size):
+            raise ValueError("the headers of the open streams take too much memory")
         return texts
+
+    def _count_headers(self, size: int) -> bool:
+        """Add to the memory of all decoded headers, and return whether it is within its limits."""
+        self._decoded_header_bytes += size
+        is_paid = self._header_charge is None or self._header_charge.resize(self._decoded_header_bytes)
+        return is_paid and self._decoded_header_bytes <= DECODED_HEADERS_BYTES_MAX
 
     async def _serve_one(self, stream: Stream) -> None:
         assert self._serve is not None, "clients are sent no requests"

@@ -6,6 +6,8 @@ moby daemon/server/router/grpc, session.
 
 from __future__ import annotations
 
+from contextlib import nullcontext
+
 from quart import Blueprint, Response
 
 from engine.api.http.hijack import HIJACKED, Hijacked, hijack
@@ -34,7 +36,8 @@ def blueprint(builder: BuilderLoader | None) -> Blueprint:
             return empty(200)
         _check_upgrade(request)
         async with hijack(request, multiplexed=False, response_head=SWITCHING) as client:
-            await builds.serve_grpc(_Transport(client), b"", cause)
+            with request.new_charge() or nullcontext() as header_charge:
+                await builds.serve_grpc(_Transport(client), b"", cause, header_charge)
         return HIJACKED
 
     @routes.post("/session")

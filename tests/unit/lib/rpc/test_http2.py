@@ -1,4 +1,4 @@
-"""What a peer's window updates cost."""
+"""What a peer's window updates and headers cost."""
 
 from __future__ import annotations
 
@@ -7,7 +7,9 @@ import h2.events
 import trio
 import trio.testing
 
+from engine.lib.concurrency.quotas import Limits, Quotas
 from engine.lib.rpc.http2 import Connection, Stream
+from tests.deadlines import DEADLINE_S
 
 STREAMS = 100
 RESPONSE_BYTES = 10_000
@@ -49,3 +51,18 @@ async def test_a_window_update_wakes_only_the_streams_that_it_has_room_for(nurse
 
     client.increment_flow_control_window(STREAMS * RESPONSE_BYTES)
     assert ended + await exchange() == STREAMS
+
+
+async def test_a_connection_ends_when_its_headers_exceed_the_quota_of_its_client() -> None:
+    local_end, remote_end = trio.testing.memory_stream_pair()
+    client = h2.connection.H2Connection()
+    client.initiate_connection()
+    request = [(":method", "GET"), (":path", "/"), (":scheme", "http"), (":authority", "a")]
+    for number in range(1, 80, 2):
+        client.send_headers(number, request + [("x-long", "a" * 3000)] * 16)
+    await local_end.send_all(client.data_to_send())
+    with (
+        Quotas(Limits(client_memory_bytes=1 << 20)).admit("client").new_charge() as charge,
+        trio.fail_after(DEADLINE_S),
+    ):
+        await Connection(remote_end, respond, header_charge=charge).run()
