@@ -119,3 +119,12 @@ def test_a_volume_cannot_exceed_its_quota(engine: Engine) -> None:
     option = ("--mount", "type=volume,src=made,dst=/data,volume-opt=size=4M")
     assert FULL in engine.cli("run", "--rm", *option, "busybox", *fill, check=False).stderr
     assert "invalid size" in engine.cli("volume", "create", "--opt", "size=much", check=False).stderr
+
+
+@pytest.mark.slow
+def test_a_clone_can_have_a_quota(engine: Engine) -> None:
+    """As docs/guides/sandboxes.md advises for the volume of a job."""
+    engine.cli("run", "--rm", "-v", "warm:/data", "busybox", "mkdir", "/data/images")
+    clone = engine.out("volume", "create", "-o", "from=warm", "-o", "size=8M")
+    fill = ("dd", "if=/dev/zero", "of=/data/images/large", "bs=1M", "count=12")
+    assert FULL in engine.cli("run", "--rm", "-v", f"{clone}:/data", "busybox", *fill, check=False).stderr
