@@ -158,7 +158,11 @@ def import_and_judge(store: str, seed: int | None) -> None:
         assert named.count("cannot be imported") == done.stdout.count(": failed")
         assert engine.out("exec", "store", "cat", "/lun/table", "/placed/table") == "rows\nrows"
         checked = run_ishmaeld("check-import", str(docker.root / "data"), "-H", engine.host)
-        problems = [line for line in checked.stdout.splitlines() if not line.startswith("container backup binds")]
+        places = [(docker.root / place).resolve() for place, kind in zip(PLACES, kinds, strict=True) if kind == "bind"]
+        bound = [f"the files of the mount at {place} would" for place in places]
+        problems = [
+            line for line in checked.stdout.splitlines() if not line.startswith(("container backup binds", *bound))
+        ]
         failed = [line.partition(": failed")[0] for line in done.stdout.splitlines() if ": failed" in line]
         assert (checked.returncode, problems) == (1, [f"{each} was not imported" for each in failed]), checked.stderr
 

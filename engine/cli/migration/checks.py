@@ -8,17 +8,16 @@ from pathlib import Path
 
 import httpx
 
+from engine.aggregates.kept import ObjectKind
 from engine.aggregates.system.imports import ObjectRef
 from engine.aggregates.values.ids import ANONYMOUS_VOLUME
 from engine.cli.migration import units
-from engine.cli.migration.client import (
-    get,
-    parse_response,
-)
+from engine.cli.migration.client import get, parse_response, texts
 from engine.cli.migration.containers import Containers, inspect_all, running, volume_mounts
-from engine.cli.migration.copies import Places
 from engine.cli.migration.docker_root import Document
+from engine.cli.migration.places import Mounts, Places
 from engine.cli.migration.source import DockerObjects
+from engine.cli.migration.trees import real_path
 from engine.config.daemon import ConfigError
 
 
@@ -31,19 +30,63 @@ async def check_disks(ishmael: httpx.AsyncClient) -> None:
 
 async def binds_into(client: httpx.AsyncClient, source: DockerObjects) -> list[str]:
     """Return a sentence for each container or volume that would go on using Docker's files, by whichever path."""
-    volumes = (await get(client, "/volumes"))["Volumes"] or ()
-    binds = [(ObjectRef.volume(each["Name"]), (each["Options"] or {}).get("device", "")) for each in volumes]
-    for name, container in (await inspect_all(client)).items():
-        binds += [(ObjectRef.container(name), each["Source"]) for each in container["Mounts"] if each["Type"] == "bind"]
     dockers = Places(source.folders)
     lines = []
-    for ref, path in binds:
+    for ref, path in await _bound_paths(client):
         try:
-            if path.startswith("/") and Path(path) in dockers:
+            if path in dockers:
                 lines.append(f"{ref} binds {path}, which is in Docker's data root and does not get the newer data")
         except OSError as error:
             lines.append(f"{ref} binds {path}, which cannot be examined: {error.strerror}")
     return lines
+
+
+async def _bound_paths(client: httpx.AsyncClient) -> list[tuple[ObjectRef, Path]]:
+    """Return the paths of the host in the binds of containers, and in the options of volumes, such as `lowerdir`."""
+    found: list[tuple[ObjectRef, str]] = []
+    for volume in (await get(client, "/volumes"))["Volumes"] or ():
+        options = volume["Options"] or {}
+        values = (option.partition("=")[2] for option in options.get("o", "").split(",") if "dir=" in option)
+        paths = [options.get("device", ""), *(path for value in values for path in value.split(":"))]
+        found += ((ObjectRef.volume(volume["Name"]), path) for path in paths)
+    for name, container in (await inspect_all(client)).items():
+        found += ((ObjectRef.container(name), each["Source"]) for each in container["Mounts"] if each["Type"] == "bind")
+    return [(ref, Path(path)) for ref, path in found if path.startswith("/")]
+
+
+async def shared_files(docker: httpx.AsyncClient, source: DockerObjects) -> list[str]:
+    """Return a sentence for each other path to the files of volumes and logs. It will not lead to their copies."""
+    mounts = Mounts()
+    root = source.root.path
+    volume_trees = source.volume_trees
+    lines = [
+        f"{inner} shares its files with {outer}, but each gets a copy of its own"
+        for inner, outer in mounts.overlapping(volume_trees)
+    ]
+    folders = (root / "containers", root / "volumes", *volume_trees)
+    paths = {path for folder in folders for path in mounts.paths_to(folder) | mounts.parts_of(folder)}
+    named_already = paths | mounts.paths_to(root)
+    bound = [(ref, real_path(path)) for ref, path in await _bound_paths(docker)]
+    for path in sorted(path for path in paths if named_already.isdisjoint(path.parents)):
+        line = f"{path} shows files of Docker, and does not get the newer data"
+        if users := texts({ref for ref, above in bound if above in path.parents}):
+            line += f"; {', '.join(users)} binds a folder above it"
+        lines.append(line)
+    return lines
+
+
+async def other_devices(ishmael: httpx.AsyncClient, source: DockerObjects) -> list[str]:
+    """Return a sentence for each local volume whose device is not the one that Docker has for that name."""
+    dockers = {each.name: each.record for each in source.objects if each.kind is ObjectKind.VOLUME}
+    return [
+        f"volume {volume['Name']} does not exist with the same device in Docker: create it there with its options"
+        for volume in (await get(ishmael, "/volumes"))["Volumes"] or ()
+        if volume["Driver"] == "local" and _device(volume) != _device(dockers.get(volume["Name"], {}))
+    ]
+
+
+def _device(volume: Document) -> str | None:
+    return (volume.get("Options") or {}).get("device")
 
 
 async def losses(client: httpx.AsyncClient, attached_units: Iterable[str]) -> list[str]:
@@ -98,8 +141,15 @@ def match_volumes(containers: Containers, imported: Mapping[str, Document]) -> t
     uses = Counter(volume for pair in users for volume in pair)
     movable = {volume for volume, count in uses.items() if count == 1 and ANONYMOUS_VOLUME.fullmatch(volume)}
     targets = {new: old for old, new in users if old in movable and new in movable}
-    return targets, [
+    warnings = [
         f"container {name} has volume {new} by now, and Docker starts it on volume {old}"
         for (old, new), name in users.items()
         if old != new and new not in targets
     ]
+    for name in sorted(containers.keys() & imported.keys()):
+        paths = volume_mounts(containers[name]).keys() ^ imported[name].keys()
+        warnings += (
+            f"container {name} has a volume at {path} in only one of the engines, so Docker starts it on other data"
+            for path in sorted(paths)
+        )
+    return targets, warnings

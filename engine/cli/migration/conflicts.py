@@ -13,13 +13,7 @@ from engine.aggregates.kept import ObjectKind
 from engine.aggregates.system.imports import ObjectRef
 from engine.aggregates.system.names import IMPORT_PREFIX
 from engine.cli.migration import containers, trees, units, volumes
-from engine.cli.migration.client import (
-    inspect,
-    read_status,
-    say,
-    texts,
-    users_of,
-)
+from engine.cli.migration.client import inspect, read_status, say, texts, users_of
 from engine.cli.migration.docker_root import Document
 from engine.cli.migration.source import DockerObjects
 from engine.config.daemon import ConfigError, DaemonConfig

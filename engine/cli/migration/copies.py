@@ -15,19 +15,16 @@ import httpx
 from engine.aggregates.kept import ObjectKind
 from engine.aggregates.values.data_root import DataFolder
 from engine.cli.migration import trees
-from engine.cli.migration.client import (
-    get,
-    say,
-)
+from engine.cli.migration.client import get, say
 from engine.cli.migration.docker_root import DockerRoot
+from engine.cli.migration.places import Mounts, Places
 from engine.cli.migration.records import DockerObject
 from engine.cli.migration.source import DockerObjects
 from engine.cli.migration.trees import real_path
 from engine.config.daemon import ConfigError
 from engine.config.disk import limit_bytes
-from engine.drivers.linux.host.user_paths import mount_points
 from engine.drivers.linux.storage.disks import file_system_of
-from engine.lib.files import exists, is_directory, is_link
+from engine.lib.files import exists, is_directory
 from engine.lib.gocompat.units import human_size
 
 _DISK_USAGE_API = "1.44"
@@ -41,30 +38,18 @@ class Copy(NamedTuple):
 
     Attributes:
         subject: What the tree has, for people.
+        inodes: The number of files and folders; 0 if they were not counted.
     """
 
     subject: str
     source: Path
     target: Path
     size_bytes: int
+    inodes: int = 0
 
     @property
     def leaves_disk(self) -> bool:
         return _disk(self.source) != _disk(self.target)
-
-
-class Places:
-    """Some folders, which it recognizes also behind links and bind mounts."""
-
-    def __init__(self, folders: Iterable[Path]) -> None:
-        self._inodes = {_inode(folder) for folder in folders if exists(folder)}
-
-    def __contains__(self, path: Path) -> bool:
-        """Return whether a path leads into or through one of the folders."""
-        steps = (path, *path.parents)
-        if any(exists(step) and _inode(step) in self._inodes for step in steps):
-            return True
-        return any(real_path(step.parent) / step.readlink() in self for step in steps if is_link(step))
 
 
 async def of_images(root: DockerRoot, docker: httpx.AsyncClient, data_root: Path) -> list[Copy]:
@@ -83,18 +68,18 @@ async def of_object(source: DockerObjects, each: DockerObject, data_root: Path) 
     tree = source.files_of(each)
     if not is_directory(tree):
         raise ValueError(f"{real_path(tree)} is missing, or is not a folder")
-    size_bytes = await trees.measure(source.launcher, tree)
+    size_bytes, inodes = await trees.measure(source.launcher, tree)
     if each.is_plain_volume:
         target = data_root / DataFolder.VOLUMES / each.name
         inner = [Copy(f"a mount, counted in {each.ref}", path, target, 0) for path in trees.mounts_below(tree)]
-        return [Copy(str(each.ref), tree, target, size_bytes), *inner]
+        return [Copy(str(each.ref), tree, target, size_bytes, inodes), *inner]
     log_bytes = 0
     for log in source.root.logs(each.id):
         with contextlib.suppress(FileNotFoundError):  # It was rotated meanwhile.
             log_bytes += log.lstat().st_size
     logs = source.root.path / "containers" / each.id
     return [
-        Copy(f"files of {each.name}", tree, data_root / DataFolder.ROOTFS, size_bytes),
+        Copy(f"files of {each.name}", tree, data_root / DataFolder.ROOTFS, size_bytes, inodes),
         Copy(f"logs of {each.name}", logs, data_root / DataFolder.CONTAINERS, log_bytes),
     ]
 
@@ -126,7 +111,15 @@ def check_room(copies: Iterable[Copy]) -> None:
         if size_bytes and size_bytes + SPARE_BYTES > free_bytes:
             raise ConfigError(
                 f"the copy needs {human_size(size_bytes)} and {human_size(SPARE_BYTES)} to spare, and the disk at "
-                f"{mount_point_of(folder)} has {human_size(free_bytes)} free. Enlarge that disk, or make room on it"
+                f"{Mounts().mount_point_of(folder)} has {human_size(free_bytes)} free. "
+                "Enlarge that disk, or make room on it"
+            )
+        inodes = sum(each.inodes for each in group)
+        limits = os.statvfs(folder)
+        if limits.f_files and inodes > limits.f_favail:  # Some file systems have no limit.
+            raise ConfigError(
+                f"the copy needs {inodes} inodes, and the disk at {Mounts().mount_point_of(folder)} has "
+                f"{limits.f_favail} free. Enlarge that disk, or make room on it"
             )
 
 
@@ -159,13 +152,13 @@ def check_same_disks(copies: Sequence[Copy], source: DockerObjects, data_root: P
 
 
 def _advice(copy: Copy, dockers: Places, data_root: Path) -> str:
-    disk = mount_point_of(copy.source)
+    disk = Mounts().mount_point_of(copy.source)
     if disk in dockers:
         return (
             f'The disk at {disk} has no place outside Docker\'s data for a `data-root` or a link: see "Other disks" in '
             "getting-started/move-from-docker.md"
         )
-    parent = Path("/var/lib") if disk == mount_point_of(Path("/var/lib")) else disk
+    parent = Path("/var/lib") if disk == Mounts().mount_point_of(Path("/var/lib")) else disk
     if copy.target == data_root:
         return (
             f"To stay on the disk at {disk}, run `systemctl stop ishmael.socket ishmael && ishmaeld teardown`, set "
@@ -181,11 +174,6 @@ def _advice(copy: Copy, dockers: Places, data_root: Path) -> str:
     )
 
 
-def _inode(path: Path) -> tuple[int, int]:
-    status = path.stat()
-    return status.st_dev, status.st_ino
-
-
 def _existing(path: Path) -> Path:
     """Return the real path, or the folder in which it would be created."""
     path = real_path(path)
@@ -194,9 +182,3 @@ def _existing(path: Path) -> Path:
 
 def _disk(path: Path) -> str:
     return file_system_of(str(_existing(path)), "/")
-
-
-def mount_point_of(path: Path) -> Path:
-    """Return the innermost mount point above the place that a path leads to."""
-    path = real_path(path)
-    return max((point for point in map(Path, mount_points()) if path.is_relative_to(point)), default=Path("/"))

@@ -162,11 +162,14 @@ class DockerRoot:
         """Return dockerd's records. Like dockerd, take the change time of a volume's folder for `CreatedAt` (ns)."""
         entries = sorted((self.path / "volumes").iterdir())
         folders = [path for path in entries if is_link(path) or is_directory(path)]
-        records = {folder.name: {"Name": folder.name} for folder in folders}
+        records: dict[str, Document] = {folder.name: {"Name": folder.name} for folder in folders}
         stored = bolt.bucket((self.path / "volumes/metadata.db").read_bytes(), b"volumes")
         # The record of a volume that dockerd has found, and not created, has no name.
         records |= {key.decode(): json.loads(value) | {"Name": key.decode()} for key, value in stored.items()}
         records.pop(LOST_AND_FOUND, None)
+        for name, record in records.items():
+            if not record.get("Options") and is_file(file := self.path / "volumes" / name / "opts.json"):
+                record["Options"] = _mount_options(file)  # dockerd mounts by this file, even without a record.
         times = {folder.name: folder.lstat().st_ctime_ns for folder in folders}
         return [{**record, "CreatedAt": times.get(name) or time.time_ns()} for name, record in records.items()]
 
@@ -206,6 +209,12 @@ class DockerRoot:
         if container["Driver"] == "overlayfs":
             return self._containerd.upper_dir(container["ID"])
         return self._diff(self._images / "layerdb/mounts" / container["ID"] / "mount-id")
+
+
+def _mount_options(file: Path) -> dict[str, str] | None:
+    stored = json.loads(file.read_bytes()) or {}
+    keys = {"type": "MountType", "o": "MountOpts", "device": "MountDevice"}
+    return {option: stored[key] for option, key in keys.items() if stored.get(key)} or None
 
 
 def _config_and_manifest(config: bytes, tags: list[str], layers: list[str]) -> Iterator[bytes]:

@@ -21,10 +21,7 @@ import trio
 from msgspec.structs import replace
 
 from engine.aggregates.system.imports import ObjectRef
-from engine.cli.migration.client import (
-    connect,
-    parse_response,
-)
+from engine.cli.migration.client import connect, parse_response
 from engine.cli.migration.importer import Importer
 from engine.cli.migration.records import BUILT_IN_NETWORKS, DockerObject
 from engine.cli.migration.source import DockerObjects

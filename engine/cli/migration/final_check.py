@@ -11,25 +11,17 @@ import trio
 from engine.aggregates.kept import ObjectKind
 from engine.aggregates.system.imports import ObjectRef
 from engine.aggregates.values.data_root import DataFolder
-from engine.cli.migration import checks, conflicts, former_files, volumes
-from engine.cli.migration.client import (
-    FAILURES,
-    check_engine,
-    connect,
-    get,
-    inspect,
-    read_status,
-    say,
-)
-from engine.cli.migration.copies import Places
+from engine.cli.migration import checks, conflicts, volumes
+from engine.cli.migration.client import FAILURES, check_engine, connect, get, inspect, read_status, say
 from engine.cli.migration.docker_root import LOST_AND_FOUND, DockerRoot
+from engine.cli.migration.places import Mounts, Places
+from engine.cli.migration.progress import upgrade_records
 from engine.cli.migration.records import DockerObject
 from engine.cli.migration.source import DockerObjects
-from engine.cli.migration.trees import real_path
+from engine.cli.migration.trees import mounts_below
 from engine.config.daemon import ConfigError, DaemonConfig
 from engine.drivers.linux.sandbox.launcher import Launcher
-from engine.drivers.linux.storage.disks import mounts_in
-from engine.lib.files import names_in
+from engine.lib.files import is_directory, names_in
 from engine.planning.imports import ImportStatus
 
 _DOCKERS_ENTRIES = frozenset({
@@ -37,6 +29,8 @@ _DOCKERS_ENTRIES = frozenset({
     "runtimes", "swarm", "tmp", "trust", "volumes", "nuke-graph-directory.sh", LOST_AND_FOUND,
 })  # fmt: skip
 """What dockerd and its packages put into a data root with a supported storage driver."""
+_BESIDE_VOLUMES = frozenset({"metadata.db", "backingFsBlockDev", LOST_AND_FOUND})
+_IN_A_VOLUME = frozenset({"_data", "opts.json", LOST_AND_FOUND})
 
 
 def check_import(root: DockerRoot, socket: str, config: DaemonConfig) -> None:
@@ -54,7 +48,7 @@ def check_import(root: DockerRoot, socket: str, config: DaemonConfig) -> None:
     if problems:
         raise ConfigError(
             f"Do not delete {root.path}. `ishmaeld import-docker {root.path}` imports objects that are missing, and "
-            "replaces none"
+            "replaces none. If you have saved everything else that is listed, go on without this check"
         )
     say(f"Everything in {root.path} was imported, and no container uses it.")
 
@@ -66,7 +60,7 @@ async def _problems(root: DockerRoot, socket: str, config: DaemonConfig) -> list
             await check_engine(ishmael, socket)
             await checks.check_disks(ishmael)
             data_root = Path((await get(ishmael, "/info"))["DockerRootDir"])
-            await former_files.move_to_log(data_root, ishmael)
+            await upgrade_records(data_root, ishmael)
             status = await read_status(ishmael)
             source = await DockerObjects.read(root, launcher)
             problems = [await _problem_of(each, source, status, ishmael, config) for each in source.objects]
@@ -76,7 +70,7 @@ async def _problems(root: DockerRoot, socket: str, config: DaemonConfig) -> list
             await launcher.retire(idle_s=0)
     if status.recorded.unfinished:
         problems.append(f"`ishmaeld {status.recorded.unfinished}` has not finished")
-    return [*filter(None, problems), *_other_data(source, status, data_root)]
+    return [*filter(None, problems), *_unknown_files(root.path), *_shared_files(root.path, status, data_root)]
 
 
 async def _problem_of(
@@ -89,6 +83,8 @@ async def _problem_of(
         return f"{each.ref} was not imported, as far as the log says: Ishmael's may only have the same name"
     if version is None:
         return f"{each.ref} was not imported"
+    if each.is_plain_volume:
+        return await _change_of_volume(each, version, source, ishmael)
     if version and version != await source.version(each):
         return f"{each.ref} has changed in Docker's data root since it was imported"
     if each.volume_plugin and not conflicts.shares_plugin(each.volume_plugin, config):
@@ -96,22 +92,42 @@ async def _problem_of(
     return None
 
 
-def _other_data(source: DockerObjects, status: ImportStatus, data_root: Path) -> Iterator[str]:
+async def _change_of_volume(
+    volume: DockerObject, version: str, source: DockerObjects, ishmael: httpx.AsyncClient
+) -> str | None:
+    data = source.files_of(volume)
+    is_empty = not names_in(data)  # as after its disk was unmounted
+    if is_empty or (version and version == await source.version(volume)):
+        return None
+    if version:
+        problem = f"{volume.ref} has changed in Docker's data root since it was imported"
+    else:
+        problem = f"{volume.ref} was imported, but the log does not say whether it has changed in Docker since"
+    if own := await inspect(ishmael, volume.ref):
+        problem += f": compare it with `diff -rq {data} {own['Mountpoint']}`"
+    return problem
+
+
+def _unknown_files(root: Path) -> Iterator[str]:
     """Yield a sentence for each thing in Docker's data root that is none of its objects."""
-    root = source.root.path
-    for name in names_in(root):
-        if name not in _DOCKERS_ENTRIES:
-            yield f"{root / name} is unknown to the import, and was not copied"
+    unknown = [root / name for name in names_in(root) if name not in _DOCKERS_ENTRIES]
+    for path in (root / "volumes" / name for name in names_in(root / "volumes") if name not in _BESIDE_VOLUMES):
+        if is_directory(path):
+            unknown += (path / name for name in names_in(path) if name not in _IN_A_VOLUME)
+        else:
+            unknown.append(path)
+    yield from (f"{path} is unknown to the import, and was not copied" for path in unknown)
     if names_in(root / "swarm/raft"):
         yield f"{root / 'swarm'} has the services, configs and secrets of a swarm, which were not imported"
-    # `rm --one-file-system` enters a bind mount from the same disk, but follows no link.
-    deleted = Places(
-        [root, *map(Path, mounts_in(str(root))), *(each for each in source.folders if real_path(each) == each)]
-    )
+
+
+def _shared_files(root: Path, status: ImportStatus, data_root: Path) -> Iterator[str]:
+    """Yield a sentence for each place outside Docker's data root that its deletion would empty."""
+    # `rm --one-file-system` skips other disks, but enters a bind mount from the same one.
+    inwards = {path for path in mounts_below(root) if path.stat().st_dev == root.stat().st_dev}
+    for path in sorted(inwards | Mounts().parts_of(root)):
+        yield f"the files of the mount at {path} would be deleted too: unmount it, and take it out of /etc/fstab"
+    deleted = Places([root])
     own = [data_root, *(data_root / name for name in DataFolder)]
     own += (volumes.data_of(data_root, name) for name in status.volumes)
     yield from (f"Ishmael's {path} leads into Docker's data root" for path in own if path in deleted)
-    for each in source.objects:
-        if each.kind is ObjectKind.VOLUME and not each.is_plain_volume:
-            mounts = mounts_in(str(source.root.volume_data(each.name)))
-            yield from (f"the files of {each.ref} are still mounted at {path}: unmount them" for path in mounts)

@@ -24,7 +24,7 @@ import trio
 from engine.aggregates.decider import Cause
 from engine.aggregates.kept import ObjectKind
 from engine.aggregates.system.imports import ObjectRef, ReportImport
-from engine.cli.migration import checks, conflicts, containers, copies, former_files, settings, trees, units, volumes
+from engine.cli.migration import checks, conflicts, containers, copies, settings, trees, units, volumes
 from engine.cli.migration.client import (
     FAILURES,
     check_engine,
@@ -42,7 +42,7 @@ from engine.cli.migration.docker_root import Document
 from engine.cli.migration.docker_settings import DockerSettings
 from engine.cli.migration.importer import Importer
 from engine.cli.migration.plan import Plan, make_plan
-from engine.cli.migration.progress import FILE, Progress, Step, save
+from engine.cli.migration.progress import FILE, Progress, Step, save, upgrade_records
 from engine.cli.migration.records import DockerObject
 from engine.cli.migration.source import DockerObjects
 from engine.config import options
@@ -97,7 +97,7 @@ class _Migration(abc.ABC):
         try:
             with contextlib.suppress(httpx.TransportError):  # Without the records, every volume counts as changed.
                 async with _ishmael() as ishmael:
-                    await former_files.move_to_log(self._data_root, ishmael)
+                    await upgrade_records(self._data_root, ishmael)
             await self._continue()
         finally:
             with trio.CancelScope(shield=True):
@@ -200,7 +200,10 @@ class _Forward(_Migration):
                 "no Docker runs beside Ishmael: run `systemctl start docker`, or use `ishmaeld import-docker`"
             )
         async with connect(units.DOCKER_SOCKET) as docker, _ishmael() as ishmael:
-            await check_engine(ishmael, units.ishmael_socket())
+            try:
+                await check_engine(ishmael, units.ishmael_socket())
+            except httpx.TransportError as error:
+                raise ConfigError("Ishmael does not answer: run `systemctl start ishmael`") from error
             await self._check_data_root(ishmael)
             await checks.check_disks(ishmael)
             info = await get(docker, "/info")
@@ -381,6 +384,7 @@ class _Back(_Migration):
                 status = await read_status(ishmael)
                 own = await containers.inspect_all(ishmael)
                 losses = [*await checks.losses(ishmael, progress.units), *checks.left_in_ishmael(own, progress.images)]
+                losses += await checks.other_devices(ishmael, await DockerObjects.read(progress.root, self._launcher))
         except httpx.TransportError:
             status = ImportStatus()
             own = {}
@@ -409,6 +413,7 @@ class _Back(_Migration):
                 f"the {old.subject} leave their disk, for {old.target}" for old in set_aside if old.leaves_disk
             )
             ref = ObjectRef.volume(each.data.parent.name)
+            warnings += (f"{path} shows the newer {ref} only after you mount it again" for path in each.stale_mounts())
             version = status.imported_version(ref)
             if version and version != await trees.fingerprint(self._launcher, each.data):
                 warnings.append(f"{ref} has changed in Docker too, or its disk is missing; those files are set aside")
@@ -428,6 +433,7 @@ class _Back(_Migration):
             is_shared = exists(source) and exists(data) and source.samefile(data)
             if (was_imported or names_in(source)) and not is_shared and name not in progress.targets.values():
                 due[name] = volumes.CopyBack(self._launcher, source, data)
+        volumes.check_separate(due.values())
         return due
 
     async def _stop_ishmael(self, progress: Progress) -> None:

@@ -12,13 +12,8 @@ from engine.aggregates.kept import ObjectKind
 from engine.aggregates.system.imports import ObjectRef
 from engine.aggregates.values.data_root import DataFolder
 from engine.cli.migration import checks, conflicts, copies, dry_run, trees, volumes
-from engine.cli.migration.client import (
-    FAILURES,
-    get,
-    inspect,
-    say,
-    texts,
-)
+from engine.cli.migration.client import FAILURES, get, inspect, say, texts
+from engine.cli.migration.places import Mounts, Places
 from engine.cli.migration.source import DockerObjects
 from engine.config.daemon import ConfigError, DaemonConfig
 from engine.lib.files import is_directory, is_link
@@ -72,7 +67,8 @@ async def make_plan(
     if not allows_other_disk:
         copies.check_same_disks(planned, source, data_root)
     copies.check_room(planned)
-    plan.disks = {str(copies.mount_point_of(path)) for each in planned for path in (each.source, each.target)}
+    mounts = Mounts()
+    plan.disks = {str(mounts.mount_point_of(path)) for each in planned for path in (each.source, each.target)}
     is_short = copies.is_short_afterwards(planned, data_root / DataFolder.CONTAINERS, config.disk.keep_free)
     if is_short and _has_rotated_logs(source):
         plan.warnings.append("the copy leaves less space than disk.keep-free asks for, so rotated logs get deleted")
@@ -88,6 +84,7 @@ async def make_plan(
         *(f"{ref} is left in Ishmael from an earlier migration, and is replaced" for ref in texts(plan.outdated)),
         *tried.warnings,
         *await checks.binds_into(docker, source),
+        *await checks.shared_files(docker, source),
     ]
     return plan
 
@@ -107,7 +104,7 @@ def _has_rotated_logs(source: DockerObjects) -> bool:
 
 
 def _check_targets(plan: Plan, planned: Iterable[copies.Copy], data_root: Path) -> None:
-    dockers = copies.Places(plan.source.folders)
+    dockers = Places(plan.source.folders)
     for target in sorted({each.target for each in planned}):
         if target in dockers:
             raise ConfigError(f"{target} is inside Docker's data, and would be deleted with it: choose another place")

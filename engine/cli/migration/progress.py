@@ -9,12 +9,18 @@ import enum
 from pathlib import Path
 from typing import Any
 
+import httpx
 import msgspec
 
+from engine.aggregates.system.imports import ReportImport
+from engine.cli.migration.client import get, read_status, report
 from engine.cli.migration.docker_root import DockerRoot
 from engine.drivers.linux import libc
+from engine.lib.files import exists
 
 FILE = "migration.json"
+_AFTER_RETURN = "migration-ended.json"
+"""Only version 0.4.0 wrote it."""
 
 
 class Step(enum.Enum):
@@ -73,3 +79,38 @@ def save(file: Path, progress: Progress) -> None:
     libc.syncfs(file.parent)
     staged.rename(file)
     libc.syncfs(file.parent)
+
+
+class _FormerRecords(msgspec.Struct):
+    """`imported` has what the import was going to add. Only the files of versions up to 0.4.0 have `volumes`."""
+
+    step: Step
+    volumes: dict[str, str] | None = None
+    imported: set[str] = set()
+    left_behind: dict[str, str] = {}
+
+
+async def upgrade_records(data_root: Path, ishmael: httpx.AsyncClient) -> None:
+    """Move into the log what versions up to 0.4.0 have recorded in files. It can be repeated."""
+    for file in filter(exists, (data_root / _AFTER_RETURN, data_root / FILE)):
+        records = msgspec.json.decode(file.read_bytes(), type=_FormerRecords)
+        if records.volumes is None:
+            continue
+        status = await read_status(ishmael)
+        is_in_docker = records.step is Step.START_DOCKER
+        arrived = records.imported.difference(status.recorded.reserved, records.left_behind)
+        has_imported = records.step in (Step.IMPORT, Step.START_ISHMAEL, Step.DONE)
+        running = {row["Id"] for row in await get(ishmael, "/containers/json")}
+        command = ReportImport(
+            unfinished=status.recorded.unfinished,
+            added=tuple(sorted(records.imported)),
+            imported=dict.fromkeys(sorted(arrived), "") if has_imported else {},
+            left_behind=tuple(records.left_behind),
+            runs={key: runs for key, runs in status.runs.items() if is_in_docker and key not in running},
+            fingerprints=records.volumes,
+        )
+        await report(ishmael, command)
+        if file.name == _AFTER_RETURN:
+            file.unlink()
+        else:
+            save(file, msgspec.json.decode(file.read_bytes(), type=Progress))

@@ -73,23 +73,25 @@ def fingerprint(fields: DirectoryFields[str]) -> str:
     return digest.hexdigest()
 
 
-def measure(fields: DirectoryFields[str]) -> int:
-    """Return the bytes that a tree takes on its disk, directories included. Fail if a part of it cannot be listed."""
+def measure(fields: DirectoryFields[str]) -> tuple[int, int]:
+    """Return the bytes and the inodes that a tree takes on its disk. Fail if a part of it cannot be listed."""
     top = fields["directory"]
     pending = [f"{top}/{name}" for name in os.listdir(top)]
     hard_links: set[tuple[int, int]] = set()
     total = 0
+    inodes = 0
     while pending:
         with contextlib.suppress(FileNotFoundError, NotADirectoryError):  # Its container still runs.
             status = os.lstat(path := pending.pop())
             inode = (status.st_dev, status.st_ino)
             if inode not in hard_links:
                 total += status.st_blocks * _BLOCK_BYTES
+                inodes += 1
             if stat.S_ISDIR(status.st_mode):
                 pending += (f"{path}/{name}" for name in os.listdir(path))
             elif status.st_nlink > 1:
                 hard_links.add(inode)
-    return total
+    return total, inodes
 
 
 @contextlib.contextmanager

@@ -198,7 +198,11 @@ def changed_settings(body: Document, created: Document) -> Iterator[str]:
     for part, requested in (("Config", body), ("HostConfig", body["HostConfig"])):
         for key, value in created[part].items():
             is_reference = key == "Links" or (key in _NAMESPACE_MODES and value.startswith("container:"))
-            if key in requested and not is_reference and _significant(value) != _significant(requested[key]):
+            # Both engines add their default ulimits only in `docker inspect`.
+            has_own_limits = key == "Ulimits" and all(each in (value or ()) for each in requested.get(key) or ())
+            if is_reference or has_own_limits:
+                continue
+            if key in requested and _significant(value) != _significant(requested[key]):
                 yield f"{part}.{key}"
 
 

@@ -12,12 +12,7 @@ import httpx
 
 from engine.aggregates.system.imports import ObjectRef
 from engine.cli.migration import records, trees
-from engine.cli.migration.client import (
-    FAILURES,
-    get,
-    name_of,
-    texts,
-)
+from engine.cli.migration.client import FAILURES, get, name_of, texts
 from engine.cli.migration.containers import TASK_LABEL
 from engine.cli.migration.docker_root import CHUNK_BYTES, LOST_AND_FOUND, DockerRoot, Document
 from engine.cli.migration.reading import ImageFields, RootFields
@@ -76,11 +71,17 @@ class DockerObjects:
         return source
 
     @property
+    def volume_trees(self) -> list[Path]:
+        """The `_data` of each plain volume, and the mount points inside."""
+        folders = [self.files_of(each) for each in self.objects if each.is_plain_volume]
+        return [*folders, *(inner for folder in folders for inner in trees.mounts_below(folder))]
+
+    @property
     def folders(self) -> list[Path]:
         """The data root, and the paths in it that may lead to Docker's data in other places."""
         volumes = [self.files_of(each) for each in self.objects if each.is_plain_volume]
         top = [self.root.path / name for name in _DIRECTORIES]
-        return [self.root.path, *top, *volumes, *(data.parent for data in volumes)]
+        return [self.root.path, *top, *self.volume_trees, *(data.parent for data in volumes)]
 
     def files_of(self, each: DockerObject) -> Path:
         """Return the tree of a plain volume, or a container's read-write layer. Raises ValueError."""

@@ -20,7 +20,7 @@ from engine.lib.errors import DriverError
 from engine.lib.files import exists, is_link, names_in
 
 FINGERPRINT = Task("engine.cli.migration.reading:fingerprint", DirectoryFields[Mounted], str, READ_TREES)
-MEASURE = Task("engine.cli.migration.reading:measure", DirectoryFields[Mounted], int, IMPORT_TREE.policy)
+MEASURE = Task("engine.cli.migration.reading:measure", DirectoryFields[Mounted], tuple[int, int], IMPORT_TREE.policy)
 
 
 def real_path(path: Path) -> Path:
@@ -47,8 +47,8 @@ def check_vacant(data: Path) -> None:
         raise ValueError(f"{data} has files that belong to no volume of Ishmael: give that volume another folder")
 
 
-async def measure(launcher: Launcher, tree: Path) -> int:
-    """Return a tree's size in bytes. It is opened as for a copy, in the same sandbox. Raises DriverError."""
+async def measure(launcher: Launcher, tree: Path) -> tuple[int, int]:
+    """Return a tree's bytes and inodes. It is opened as for a copy, in the same sandbox. Raises DriverError."""
     return await launcher.run(MEASURE(directory=_source(tree)))
 
 

@@ -11,6 +11,7 @@ from engine.aggregates.system.imports import ObjectRef
 from engine.aggregates.values.data_root import DataFolder
 from engine.cli.migration import trees
 from engine.cli.migration.copies import Copy
+from engine.cli.migration.places import Mounts
 from engine.config.daemon import ConfigError
 from engine.drivers.linux import libc
 from engine.drivers.linux.sandbox.launcher import Launcher
@@ -63,14 +64,27 @@ class CopyBack:
                 f"{inner[0]} is mounted inside Docker's {subject}, and would cover the newer files: unmount it, and "
                 "take it out of /etc/fstab"
             )
-        size_bytes = await trees.measure(self.launcher, self.source)
+        size_bytes, inodes = await trees.measure(self.launcher, self.source)
         if not trees.is_elsewhere(self.data):
-            return [Copy(subject, self.source, self.data, size_bytes)]
-        former_bytes = await trees.measure(self.launcher, self.data)
+            return [Copy(subject, self.source, self.data, size_bytes, inodes)]
+        former_bytes, former_inodes = await trees.measure(self.launcher, self.data)
         return [
-            Copy(f"growth of {subject}", self.source, self.data, max(0, size_bytes - former_bytes)),
-            Copy(f"former files of {subject}", self.data, self._beside("before-ishmael-*"), former_bytes),
+            Copy(
+                f"growth of {subject}",
+                self.source,
+                self.data,
+                max(0, size_bytes - former_bytes),
+                max(0, inodes - former_inodes),
+            ),
+            Copy(
+                f"former files of {subject}", self.data, self._beside("before-ishmael-*"), former_bytes, former_inodes
+            ),
         ]
+
+    def stale_mounts(self) -> list[Path]:
+        """Return the bind mounts of the folders that the copy replaces."""
+        mounts = Mounts()
+        return sorted(mounts.parts_of(self.data) | mounts.parts_of(self.data.parent))
 
     async def run(self) -> str:
         """Copy, and return the outcome for people. After an interruption it can be repeated."""
@@ -102,3 +116,12 @@ class CopyBack:
         if is_link(self.data) and not trees.is_elsewhere(real):
             return real.with_name(f"{real.name}.{name}")
         return self.data.with_name(name)
+
+
+def check_separate(due: Iterable[CopyBack]) -> None:
+    """Raise ConfigError if one copy would overwrite another."""
+    for inner, outer in Mounts().overlapping(each.data for each in due):
+        raise ConfigError(
+            f"{inner} shares its files with {outer}, and both volumes have changed in Ishmael. Put a new folder in the "
+            "place of one of these links or mounts, and merge the files afterwards"
+        )

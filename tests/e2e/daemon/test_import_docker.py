@@ -14,6 +14,7 @@ from engine.cli.migration import bolt
 from engine.cli.migration.containerd_root import ContainerdRoot
 from tests.support.engine import Engine, run_ishmaeld
 from tests.support.images import busybox_layer, image_of, write_docker_archive
+from tests.support.layouts import Layout
 from tests.support.servers.dockerd import running_dockerd
 from tests.support.servers.registry import tool
 
@@ -24,7 +25,7 @@ ONCE = (
 )
 STATE_OF_0_4_0 = {
     "step": "done", "docker_root": "", "containerd_root": "", "bridges": [], "units": [], "containers": ["web"],
-    "volumes": {}, "imported": ["network shop"],
+    "volumes": {}, "imported": ["network shop", "volume data"],
 }  # fmt: skip
 
 
@@ -80,6 +81,7 @@ def test_everything_arrives_and_starts_and_the_old_root_is_unchanged() -> None:
         (engine.data_root / "migration.json").write_text(json.dumps(STATE_OF_0_4_0))
         status, problems = checked()
         assert (status, "container web was not imported" in problems, "network shop" in problems) == (1, True, False)
+        assert "volume data was imported, but the log does not say" in problems
         done = imported()
         assert (done.returncode, done.stdout.count(": imported\n")) == (0, 10), done.stdout + done.stderr
 
@@ -99,9 +101,14 @@ def test_everything_arrives_and_starts_and_the_old_root_is_unchanged() -> None:
         engine.cli("rm", "side")  # What the user has removed since is no loss.
         assert checked() == (0, f"Everything in {home}/data was imported, and no container uses it.\n")
         (home / "data/volumes/data/_data/late").touch()
-        (home / "data/dumps").mkdir()
-        status, problems = checked()
-        assert (status, "volume data has changed" in problems, "dumps is unknown" in problems) == (1, True, True)
+        for folder in ("data", "data/volumes", "data/volumes/data"):
+            (home / folder / "dump").touch()
+        with contextlib.closing(Layout(home)) as layout:
+            layout.mount(home / "exec", home / "data/tmp/inwards")
+            layout.mount(home / "data/volumes/data/_data", home / "outwards")
+            status, problems = checked()
+        assert problems.count("wards would be deleted too") == 2
+        assert (status, "volume data has changed" in problems, problems.count("dump is unknown")) == (1, True, 3)
         damaged_databases_are_refused((home / "data/network/files/local-kv.db").read_bytes())
 
 

@@ -19,6 +19,7 @@ from engine.aggregates.kept import ObjectKind
 from engine.aggregates.system.imports import ImportState, ObjectRef
 from engine.aggregates.values.container import compose
 from engine.cli.migration import (
+    bolt,
     checks,
     conflicts,
     containers,
@@ -33,9 +34,11 @@ from engine.cli.migration import (
 from engine.cli.migration.client import remove
 from engine.cli.migration.docker_root import DockerRoot
 from engine.cli.migration.docker_settings import DockerSettings
+from engine.cli.migration.places import Places
 from engine.cli.migration.reading import fingerprint
 from engine.config import options
 from engine.config.daemon import ConfigError, DaemonConfig
+from engine.drivers.linux import mountinfo
 from engine.lib.errors import DriverError
 from engine.planning.imports import ImportStatus
 
@@ -144,7 +147,8 @@ class Host:
         self.dockerd_pid = "0"
         self.volume_bytes = 0
         self.stopped_units: list[str] = []
-        self.db = container("db")
+        self.db = with_volume("db", OLD)
+        self.volumes: list[dict[str, Any]] = []
         self.status = ImportStatus(volumes=("data",))
         self.conditions: list[dict[str, str]] = []
         self.disks: set[str] = set()
@@ -165,6 +169,7 @@ class Host:
             "/containers/db/stop": {},
             "/containers/db/start": {},
             "/imports/progress": {},
+            "/volumes": {"Volumes": self.volumes},
             "/imports/status": msgspec.to_builtins(self.status),
             "/health": {"Conditions": self.conditions},
             "/info": {"Swarm": {"LocalNodeState": "inactive"}},
@@ -202,7 +207,7 @@ def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
     monkeypatch.setattr(migrate.shutil, "which", lambda name: name)
     monkeypatch.setattr(DockerRoot, "check", lambda _: None)
     monkeypatch.setattr(trees, "fingerprint", AsyncMock(return_value="changed"))
-    monkeypatch.setattr(trees, "measure", AsyncMock(side_effect=lambda *_: host.volume_bytes))
+    monkeypatch.setattr(trees, "measure", AsyncMock(side_effect=lambda *_: (host.volume_bytes, 1)))
     monkeypatch.setattr(volumes.CopyBack, "run", copy_back)
     monkeypatch.setattr(migrate, "import_status", lambda *_: host.status)
     monkeypatch.setattr(migrate.DockerObjects, "read", AsyncMock())
@@ -354,7 +359,7 @@ def test_a_path_is_in_dockers_data_by_whichever_link_it_gets_there(tmp_path: Pat
     (tmp_path / "docker/volumes").symlink_to("../disk/volumes")
     (tmp_path / "shortcut").symlink_to("disk/volumes/db")
     (tmp_path / "harmless").symlink_to("disk/other")
-    dockers = copies.Places([tmp_path / "docker", tmp_path / "docker/volumes"])
+    dockers = Places([tmp_path / "docker", tmp_path / "docker/volumes"])
     assert all(tmp_path / path in dockers for path in ("docker/volumes", "disk/volumes/db", "shortcut/new"))
     assert not any(tmp_path / path in dockers for path in ("disk", "harmless", "missing"))
 
@@ -481,3 +486,62 @@ async def test_a_volume_of_a_plugin_is_the_same_or_must_not_be_removed(
         with pytest.raises(ConfigError, match="already has volume lun1"):
             await conflicts.outdated(docker_with("local"), client, tmp_path)
     assert "Do not remove it" in capsys.readouterr().out
+
+
+async def test_other_paths_to_the_files_of_volumes_are_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    one, two, site = (tmp_path / f"docker/volumes/{name}/_data" for name in ("one", "two", "site"))
+    for folder in (one.parent, two.parent, site, tmp_path / "srv/share", tmp_path / "sftp"):
+        folder.mkdir(parents=True)
+    for link in (one, two):
+        link.symlink_to(tmp_path / "srv/share")
+    table = f"1 0 8:1 / / rw - ext4 sda rw\n2 1 8:1 {site}/uploads {tmp_path}/sftp rw - ext4 sda rw\n"
+    monkeypatch.setattr(mountinfo, "read", lambda: mountinfo.parse(table.encode()))
+    source = Mock(root=DockerRoot(tmp_path / "docker"), volume_trees=[one, two, site], folders=[one, two, site])
+    host = Host(tmp_path)
+    host.db["Mounts"] = [{"Type": "bind", "Source": f"{tmp_path}/{name}"} for name in ("srv", "sftp")]
+    host.volumes = [{"Name": "merged", "Options": {"device": "overlay", "o": f"ro,lowerdir=/usr:{site}"}}]
+    async with host.connect("") as client:
+        assert await checks.shared_files(client, source) == [
+            f"{two} shares its files with {one}, but each gets a copy of its own",
+            f"{tmp_path}/sftp shows files of Docker, and does not get the newer data",
+            f"{tmp_path}/srv/share shows files of Docker, and does not get the newer data; container db binds a folder "
+            "above it",
+        ]
+        bound = [line.partition(",")[0] for line in await checks.binds_into(client, source)]
+    assert bound == [f"volume merged binds {site}", f"container db binds {tmp_path}/sftp"]
+    assert volumes.CopyBack(Mock(), tmp_path, site).stale_mounts() == [tmp_path / "sftp"]
+    with pytest.raises(ConfigError, match="both volumes have changed"):
+        volumes.check_separate(volumes.CopyBack(Mock(), tmp_path, data) for data in (one, two))
+
+
+async def test_the_way_back_warns_of_data_that_docker_would_not_mount(
+    host: Host, capsys: pytest.CaptureFixture[str]
+) -> None:
+    host.db["Mounts"][0]["Destination"] = "/conf"
+    host.volumes = [{"Name": "nas", "Driver": "local", "Options": {"device": "/srv/nas"}}]
+    with pytest.raises(ConfigError, match="Deal with the warnings"):
+        await host.go_back(migrate.Step.DONE)
+    output = capsys.readouterr().out
+    assert all(text in output for text in ("volume at /conf", "volume at /data", "volume nas does not exist"))
+
+
+def test_a_volume_without_a_record_keeps_its_name_and_device(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (tmp_path / "volumes/nas").mkdir(parents=True)
+    (tmp_path / "volumes/metadata.db").touch()
+    (tmp_path / "volumes/nas/opts.json").write_text('{"MountType": "nfs", "MountOpts": "", "MountDevice": ":/nas"}')
+    monkeypatch.setattr(bolt, "bucket", lambda *_: {b"nas": b'{"Name": "", "Driver": "local", "Options": null}'})
+    (record,) = DockerRoot(tmp_path).volumes()
+    assert (record["Name"], record["Options"]) == ("nas", {"type": "nfs", "device": ":/nas"})
+
+
+def test_a_copy_needs_inodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    limits = Mock(f_files=9, f_favail=2, f_frsize=1, f_blocks=1, f_bfree=1, f_bavail=1)
+    monkeypatch.setattr(copies.os, "statvfs", lambda _: limits)
+    with pytest.raises(ConfigError, match="needs 3 inodes"):
+        copies.check_room([copies.Copy("volume db", tmp_path, tmp_path, 0, 3)])
+
+
+def test_default_ulimits_are_no_change_of_a_container() -> None:
+    created = {"Config": {}, "HostConfig": {"Ulimits": [{"Name": "nofile", "Soft": 9}]}}
+    assert not list(records.changed_settings({"HostConfig": {"Ulimits": None}}, created))
+    assert list(records.changed_settings({"HostConfig": {"Ulimits": [{"Name": "nofile", "Soft": 1}]}}, created))
