@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import base64
 import hashlib
+from weakref import WeakValueDictionary
 
 import httpx
 import msgspec
@@ -51,12 +52,21 @@ def challenges_of(endpoint: Endpoint, response: httpx.Response) -> tuple[Challen
     return challenges(response) if endpoint.serves(response.url) else ()
 
 
+class _Turns:
+    """The tasks that need the same token at the same time. One asks, and the others share its outcome."""
+
+    def __init__(self) -> None:
+        self.lock = trio.Lock()
+        self.error: DriverError | httpx.TransportError | None = None
+
+
 class Tokens:
     """Bearer tokens with a cache."""
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
         self._cache = Cache[str, tuple[str, float]](CACHED_BYTES_MAX)
+        self._turns = WeakValueDictionary[str, _Turns]()
 
     async def authorization(
         self, endpoint: Endpoint, offered: tuple[Challenge, ...], scope: str, credentials: Credentials | None, url: str
@@ -95,10 +105,23 @@ class Tokens:
         )
         parts = (challenge.parameters.get("realm", ""), challenge.parameters.get("service", ""), scope, *identity)
         key = hashlib.sha256("\0".join((endpoint.base, *parts)).encode()).hexdigest()
-        token, expires_at = self._cache.get(key) or ("", 0.0)
-        if token and trio.current_time() < expires_at:
-            return token
-        answer = await self._request_token(endpoint, challenge, scope, credentials, offline=False)
+        # Otherwise each layer of a push would try an expired password, which can lock the account.
+        turns = self._turns.setdefault(key, _Turns())
+        async with turns.lock:
+            if turns.error is not None:
+                raise turns.error
+            token, expires_at = self._cache.get(key) or ("", 0.0)
+            if token and trio.current_time() < expires_at:
+                return token
+            try:
+                answer = await self._request_token(endpoint, challenge, scope, credentials, offline=False)
+            except (DriverError, httpx.TransportError) as error:
+                turns.error = error
+                del self._turns[key]  # A later task asks again.
+                raise
+            return self._remember(key, answer)
+
+    def _remember(self, key: str, answer: TokenAnswer) -> str:
         token = answer.token or answer.access_token
         if not token:
             raise DriverError("registry", "authorization server did not include a token in the response")

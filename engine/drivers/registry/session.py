@@ -96,7 +96,7 @@ class Session:
                 response = await self._send(stack, endpoint, request)
             except (httpx.TransportError, DriverError) as error:
                 has_answered = isinstance(error, DriverError) or not endpoint.serves(error.request.url)
-                if has_answered and not endpoint.mirror:
+                if (has_answered or refuses_login(error)) and not endpoint.mirror:
                     raise
                 if not (was_working and is_tls_failure(error)):  # A registry that speaks HTTP always fails at TLS.
                     failure = error

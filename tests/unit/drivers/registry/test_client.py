@@ -17,9 +17,12 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
+import httpx
 import pytest
 import trio
+import trio.testing
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
@@ -30,6 +33,8 @@ from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.reference import Reference, parse
 from engine.drivers.interfaces.registry import Credentials
 from engine.drivers.registry import policy as policies
+from engine.drivers.registry.auth import Tokens
+from engine.drivers.registry.challenges import challenges
 from engine.drivers.registry.client import RegistryClient
 from engine.drivers.registry.policy import RegistryPolicy, endpoints, is_insecure, tls_context
 from engine.lib.errors import DriverError, ErrorKind
@@ -616,3 +621,24 @@ async def test_a_proxy_is_asked_again_only_after_a_status_that_may_pass(
                 with pytest.raises(DriverError, match=f"the proxy has answered with status {status}"):
                     await ask()
                 assert len(proxy.seen) == logins
+
+
+async def test_parallel_requests_try_an_expired_password_once() -> None:
+    async def refuse(*unused: object, **options: object) -> tuple[httpx.Response, bytes]:
+        await trio.testing.wait_all_tasks_blocked()
+        return httpx.Response(401, request=httpx.Request("GET", "https://auth.example/")), b""
+
+    async def authorize() -> None:
+        with pytest.raises(DriverError, match="unauthorized"):
+            await tokens.authorization(endpoint, offered, "repository:app:pull,push", AHAB, "")
+
+    transport = mock.Mock(send=mock.AsyncMock(side_effect=refuse))
+    tokens = Tokens(transport)
+    endpoint = mock.Mock(base="https://registry.example")
+    offered = challenges(httpx.Response(401, headers={"WWW-Authenticate": 'Bearer realm="https://auth.example/"'}))
+    async with trio.open_nursery() as nursery:
+        for _ in range(5):
+            nursery.start_soon(authorize)
+    assert transport.send.await_count == 1
+    await authorize()
+    assert transport.send.await_count == 2
