@@ -59,6 +59,15 @@ def refusal(response: httpx.Response, body: bytes, reference: Reference | None, 
     return DriverError(operation, cause, kind=kind, retriable=retriable, retry_after_s=pause_s)
 
 
+def refusal_by_other_host(response: httpx.Response, body: bytes, operation: str) -> DriverError:
+    """Like `refusal`, for a host to which the registry has redirected. Its URL is left out: it may be signed."""
+    error = refusal(response, body, None, operation)
+    message = f"{response.url.netloc.decode()}, to which the registry has redirected: {error.message}"
+    return DriverError(
+        operation, message, kind=error.kind, retriable=error.retriable, retry_after_s=error.retry_after_s
+    )
+
+
 def retry_after_s(response: httpx.Response) -> float:
     """Return the pause that `Retry-After` asks for, as seconds or as a date; 0 if it is missing or invalid."""
     text = response.headers.get("retry-after", "").strip()

@@ -17,7 +17,14 @@ from engine.aggregates.values.image.reference import Reference
 from engine.drivers.interfaces.registry import Credentials
 from engine.drivers.registry.auth import CACHED_BYTES_MAX, Tokens, challenges_of
 from engine.drivers.registry.challenges import Challenge
-from engine.drivers.registry.errors import is_tls_failure, refusal, refuses_login, unreachable, unreachable_host
+from engine.drivers.registry.errors import (
+    is_tls_failure,
+    refusal,
+    refusal_by_other_host,
+    refuses_login,
+    unreachable,
+    unreachable_host,
+)
 from engine.drivers.registry.http import ERROR_BYTES_MAX, SILENCE_S, Transport, bounded, url_of
 from engine.drivers.registry.policy import Endpoint, RegistryPolicy
 from engine.lib.concurrency.caches import Cache
@@ -213,5 +220,7 @@ class Session:
             offered = self._challenges.add(endpoint.base, challenges_of(endpoint, response))
             if not offered:
                 break
+        if not endpoint.serves(response.url):
+            raise refusal_by_other_host(response, body, request.operation)
         pulling = request.to_pull and request.actions == READ
         raise refusal(response, body, request.reference if pulling else None, request.operation)

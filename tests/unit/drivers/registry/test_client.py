@@ -642,3 +642,15 @@ async def test_parallel_requests_try_an_expired_password_once() -> None:
     assert transport.send.await_count == 1
     await authorize()
     assert transport.send.await_count == 2
+
+
+@pytest.mark.parametrize("status", [401, 403, 404])
+async def test_an_error_of_the_storage_host_names_that_host(status: int) -> None:
+    with (
+        serving(lambda request: answer(request, status)) as storage,
+        serving(lambda request: answer(request, 307, Location=f"http://{storage.address}/b?key=secret")) as registry,
+    ):
+        async with impatient() as client:
+            with pytest.raises(DriverError, match=f"{storage.address}, to which the registry has redirected") as raised:
+                await read_blob(client, registry)
+    assert "secret" not in raised.value.message
