@@ -8,7 +8,7 @@ because the host may have been down.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import partial
 
 import trio
@@ -20,7 +20,7 @@ from engine.aggregates.container.lifecycle import STARTABLE, Status
 from engine.aggregates.container.restart import wait_ns
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause
-from engine.aggregates.values.container.dependencies import Dependency
+from engine.aggregates.values.container.dependencies import Dependency, Need, Readiness
 from engine.aggregates.values.ids import ContainerID
 from engine.eventlog.store import StateStore
 from engine.lib.clock import SECOND_NS
@@ -85,7 +85,8 @@ class PolicyStarts:
 
         for state in self._graph().in_start_order(states):
             await trio.lowlevel.checkpoint()
-            if not awaited(self._dependencies(store.container(state.container_id))):
+            current = store.container(state.container_id)
+            if not _pending(current, self._dependencies(current)):
                 await store.pump.until(CONTAINER, state.container_id, has_outcome)
 
     async def restart(self, effect: effects.Restart) -> None:
@@ -112,7 +113,7 @@ class PolicyStarts:
         while effect in effects.plan(state := store.container(effect.container_id)) and state.by_policy:
             is_overdue = trio.current_time() >= deadline
             dependencies = self._dependencies(state)
-            pending = awaited(dependencies, is_overdue=is_overdue)
+            pending = _pending(state, dependencies, is_overdue=is_overdue)
             if not pending:
                 return dependencies
             if not recorded.issuperset(pending):
@@ -153,6 +154,21 @@ class PolicyStarts:
                 return  # another request has started, stopped or removed it in the meantime
             logger.warning("container %s could not be restarted: %s", state.container_id, error.message)
             await record_refused_start(store, state.container_id, error, _cause(state), start)
+
+
+def _pending(
+    state: ContainerState, dependencies: Sequence[Dependency], *, is_overdue: bool = False
+) -> Sequence[Dependency]:
+    """Return what a start waits for.
+
+    A container that the engine has stopped for its lost network also waits for an owner that has stopped again
+    meanwhile. Its start would fail for good otherwise.
+    """
+    if state.network_lost_at and state.unhealthy_restarts:
+        owners = (dependency for dependency in dependencies if dependency.need is Need.RUNNING)
+        if stopped := [owner for owner in owners if owner.readiness is Readiness.STOPPED]:
+            return stopped
+    return awaited(dependencies, is_overdue=is_overdue)
 
 
 def is_due_at_boot(state: ContainerState) -> bool:

@@ -576,3 +576,20 @@ def test_no_network_is_lost_with_the_hosts_network_or_the_middle_of_a_chain_or_a
         assert site.events(c.ContainerNetworkLost) == []
 
     tell(story)
+
+
+def test_a_restart_for_a_lost_network_waits_if_the_owner_stops_again(tell: Any) -> None:
+    async def story(site: Site) -> None:
+        await site.run("vpn")
+        await site.run("client", behaviour=Behaviour(on_term=None), labels=RESTART, NetworkMode="container:vpn")
+        await site.world.ask("POST", "/containers/vpn/restart", status=204)
+        await trio.sleep(3)
+        assert site.world.state("client").stop is not None
+        await site.world.ask("POST", "/containers/vpn/stop", status=204)
+        await trio.sleep(1000)
+        assert "waits for: vpn to run" in site.why("client")
+        await site.world.ask("POST", "/containers/vpn/start", status=204)
+        await trio.sleep(5)
+        assert (site.world.state("client").alive, site.world.state("client").run) == (True, 2)
+
+    tell(story)
