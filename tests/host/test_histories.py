@@ -11,7 +11,6 @@ import pytest
 from tests.host.steps import ENGINE, package
 from tests.sampling import SEED, only_in_trial
 from tests.support.servers.systemd_host import HostDaemon, SystemdHost, running_host
-from tests.twin import hosts
 from tests.twin.migration import Observation, observe, reach, restart_all, unnamed_differences
 from tests.twin.past import WEB_PORT, add_leftovers, live_through_histories, registry_of
 
@@ -70,7 +69,6 @@ def test_an_interrupted_migration_is_continued_or_given_up(number: int) -> None:
             host.out("systemctl restart docker; docker load -i /srv/busybox.tar")
         with registry_of(daemon):
             live_through_histories(daemon, seed)
-            hosts.set_routes(daemon, "none")  # They would not outlast a power cut.
             add_leftovers(daemon, host.root, "")
         guarded = f"--name guarded --stop-timeout 0 --net auto -p {BLOCKED_PORT}:81 -v pages:/data"
         host.out(f"docker run -d {guarded} busybox httpd -f -p 81 -h /data")

@@ -16,6 +16,7 @@ from hypothesis.stateful import run_state_machine_as_test
 from tests.support.engine import Daemon
 from tests.support.network.neighbour_host import standing_in
 from tests.support.servers.registry import running_registry
+from tests.twin import hosts
 from tests.twin.api import ApiMachine
 from tests.twin.observations import response
 from tests.twin.requests import CONTAINERS, IDLES, REMOTE
@@ -106,6 +107,7 @@ def live_through_histories(daemon: Daemon, number: int, *, histories: int = 4) -
             suppress_health_check=list(HealthCheck),
         )
         run_state_machine_as_test(seed(number)(lambda machine=machine: machine(alone)), settings=options)
+    hosts.set_routes(daemon, "none")  # They may cover all of dockerd's pools, and would not outlast a power cut.
     print(f"seed {number}: {alone.counts['steps']} steps", *alone.history, sep="\n  ", flush=True)
 
 
