@@ -48,11 +48,12 @@ def interrupt(host: SystemdHost, step: str, chance: random.Random) -> str:
         until grep -qs '"step":"{step}"' /var/lib/ishmael/migration.json || ! kill -0 $!; do sleep 0.02; done
         sleep {delay_s:.2f}; kill -{signal} -- -$! || true; wait; cat output""")
     assert "Traceback" not in output
-    if cuts_power:
+    is_unfinished = '"step":"done"' not in (host.root / "var/lib/ishmael/migration.json").read_text()
+    if cuts_power and is_unfinished:  # Later, containers without a restart policy would rightly stay down.
         host.cut_power()
         host.boot()
         host.out(f"iptables -N DOCKER-USER || true; iptables -I {RULE}")
-    if ": stopped" in output and '"step":"done"' not in (host.root / "var/lib/ishmael/migration.json").read_text():
+    if ": stopped" in output and is_unfinished:
         doctor = host.run("ishmaeld doctor")
         assert (doctor.returncode, "error: " in doctor.stdout) == (1, True), doctor.stdout
     return output.partition(": stopped")[0]
