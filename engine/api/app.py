@@ -12,7 +12,6 @@ from quart import Blueprint
 from engine.api.backends import Backends
 from engine.api.http.app import EngineApp
 from engine.api.http.peer import ContainerLookup
-from engine.api.past import Past
 from engine.api.routes import deployments, imports, networks, plugins, snapshots, undo, volumes
 from engine.api.routes.builder import build, grpc
 from engine.api.routes.container import (
@@ -31,7 +30,6 @@ from engine.api.routes.image import images, registry, transfers
 from engine.api.routes.swarm import nodes, secrets, services, swarm
 from engine.api.routes.system import diagnosis, disk_usage, drift, events, info, why
 from engine.eventlog.store import StateStore
-from engine.operations.swarm.access import SwarmAccess
 from engine.version import parse_min_api_version
 
 
@@ -45,7 +43,6 @@ def create_app(backends: Backends) -> EngineApp:
         app.container_lookup = ContainerLookup(identifier, partial(_container_name, backends.store))
     for blueprint in blueprints(backends):
         app.register_blueprint(blueprint)
-    app.past = Past(backends.store, partial(_app_for_the_past, backends)).answer
     return app
 
 
@@ -99,19 +96,3 @@ def blueprints(backends: Backends) -> tuple[Blueprint, ...]:
 def _container_name(store: StateStore, container_id: str) -> str:
     state = store.views.containers.get(container_id)
     return state.name if state is not None else ""
-
-
-def _app_for_the_past(backends: Backends, store: StateStore) -> EngineApp:
-    """Return the routes that support `?at=`, on the views and the clock of that time."""
-    config = backends.settings.config
-    app = EngineApp()
-    for blueprint in (
-        inspect.blueprint(
-            store, backends.settings, backends.sizes, lambda state: state.health, backends.inspect_drivers
-        ),
-        images.blueprint(store, backends.images, backends.image_removals, config),
-        networks.blueprint(backends.networks.at(store), backends.connections, store.views),
-        volumes.blueprint(backends.volumes.at(store), SwarmAccess(store, backends.retention), config.data_root),
-    ):
-        app.register_blueprint(blueprint)
-    return app

@@ -224,21 +224,6 @@ class Pump:
         return visible
 
 
-def position_before(read: Callable[[int, int], Sequence[Recorded]], head: int, time_ns: int) -> int:
-    """Return the last position up to `head` that was recorded before a time, 0 if there is none. Blocking.
-
-    Assumes that the clock was never set back.
-    """
-    low, high = 0, head
-    while low < high:
-        middle = (low + high + 1) // 2
-        if read(middle - 1, 1)[0].time_ns < time_ns:
-            low = middle
-        else:
-            high = middle - 1
-    return low
-
-
 async def log_grows(pump: Pump, after: int, *topics: str) -> None:
     """Return when the log has an event after a position, of one of the topics if any are named."""
     if topics or pump.position <= after:

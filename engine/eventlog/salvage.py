@@ -27,7 +27,7 @@ from engine.eventlog.codec import EventCodec, LogError, UnknownEventError
 from engine.eventlog.derived.folds import Folds
 from engine.eventlog.mapper import EventMapper, to_notifications
 from engine.eventlog.notifications import PAGE_BYTES, ReadOnlyRecorder
-from engine.eventlog.pump import Pump, position_before
+from engine.eventlog.pump import Pump
 from engine.eventlog.write.writer import Commits
 from engine.lib.errors import DriverError, ErrorKind
 from engine.projections.base import Projection
@@ -171,9 +171,6 @@ class ReadOnlyLog:
 
     def history(self, stream: str, after_version: int = 0) -> Iterator[Recorded]:
         return iter(())
-
-    def position_before(self, time_ns: int) -> int:
-        return position_before(self.read, self.position, time_ns)
 
     def state(self, decider: Decider[S], key: str) -> S:
         return decider.initial(key)

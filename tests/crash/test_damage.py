@@ -126,13 +126,6 @@ def test_the_intact_part_of_a_damaged_log_is_served(engine: Engine) -> None:
     assert warning in engine.cli("info", check=False).stderr
     last_intact = int(warning.partition("after position ")[2].partition(":")[0])
     assert last_intact < position
-    for moment in (f"@{last_intact}", f"{time.time():.3f}"):
-        then, now = (engine.json(f"/containers/json?all=1{at}") for at in (f"&at={moment}", ""))
-        assert [(row["Id"], row["State"]) for row in then] == [(row["Id"], row["State"]) for row in now]
-    assert engine.json("/containers/json?all=1&at=@1") == []
-    status, body = engine.request("GET", f"/containers/json?at=@{position}")
-    assert status == 400
-    assert f"is in the future: the log ends at @{last_intact}" in json.loads(body)["message"]
     engine.restart()
     assert engine.request("GET", "/_ping")[0] == 200
     engine.stop()

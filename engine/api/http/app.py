@@ -85,8 +85,6 @@ class EngineApp(QuartTrio):
 
     asgi_http_class = RequestTasks
     request_class = EngineRequest
-    past: Callable[[EngineRequest], Awaitable[Response]] | None = None
-    """Answers requests with the parameter `at` (engine/api/past.py)."""
     refusal = ""
     """Why changes are refused; "" if they are allowed."""
     check_root: Callable[[], None] | None = None
@@ -172,8 +170,8 @@ class EngineApp(QuartTrio):
                 raise Rejected(Reason.UNAVAILABLE, self.refusal)
             if self.check_root is not None:
                 self.check_root()
-        if self.past is not None and request.query_string and "at" in request.args:
-            return await self.past(request)
+        if request.query_string and "at" in request.args:  # A question about the past must not get the present.
+            raise Rejected(Reason.INVALID, "the parameter `at` is no longer supported: use `replay at`")
         return None
 
 

@@ -51,7 +51,7 @@ def blueprint(volumes: VolumeOperations, swarm: SwarmAccess, data_root: str) -> 
 
     @routes.get("/volumes")
     async def list_volumes() -> Response:
-        of_plugins, warnings = ([], []) if "at" in request.args else await volumes.list_in_plugins()
+        of_plugins, warnings = await volumes.list_in_plugins()
         filters = Query.of(request).filters()
         documents = [document(state) async for state in Yielding(volumes.select(filters, of_plugins))]
         if _has_cluster_volumes(swarm):
@@ -60,8 +60,6 @@ def blueprint(volumes: VolumeOperations, swarm: SwarmAccess, data_root: str) -> 
 
     @routes.get("/volumes/<path:name>")
     async def inspect(name: str) -> Response:
-        if "at" in request.args:
-            return json_response(document(volumes.find(name)))
         state = await volumes.find_in_plugins(name)
         cluster = await _cluster_volumes_for(name, volumes, swarm) if state is None else None
         if cluster is not None and cluster.lookup(name):

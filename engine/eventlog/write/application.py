@@ -31,7 +31,7 @@ from engine.eventlog.derived.snapshots import DerivedState
 from engine.eventlog.derived.view_store import Head, SavedState
 from engine.eventlog.disk_space import require_room
 from engine.eventlog.mapper import EventMapper, Stored, to_notifications
-from engine.eventlog.pump import Pump, position_before
+from engine.eventlog.pump import Pump
 from engine.eventlog.sqlite import create_private
 from engine.eventlog.upcasters import UPCASTERS, Upcasters
 from engine.eventlog.write.committer import Committer, LocalCommitter
@@ -428,13 +428,6 @@ class Application:
     async def delete_archived_rows(self) -> bool:
         """Delete some rows of events.db that are in the archive. Returns whether there are more. Raises DriverError."""
         return await self._file.run(self._recorder.delete_archived_rows)
-
-    def position_before(self, time_ns: int) -> int:
-        """Return the last position before a time, 0 if there is none. Blocks.
-
-        Assumes that the clock was never set back.
-        """
-        return position_before(self.read, self.position, time_ns)
 
     # -- after a commit ------------------------------------------------------------------------------------------------
 

@@ -65,11 +65,6 @@ class NetworkOperations:
         self.subnet_lock = planning.subnet_lock
         self._prune_lock = trio.Lock()
 
-    def at(self, past: StateStore) -> NetworkOperations:
-        """Return these operations for reading the state of an earlier time, which has no swarm."""
-        no_swarm = SwarmAccess(past, self._retention)
-        return NetworkOperations(past, no_swarm, self._planning, self._retention, self._dry_runs)
-
     async def swarm_networks(self) -> SwarmNetworks | None:
         """Return the swarm's networks if this node is a manager."""
         return await self._swarm.networks() if self._swarm.status.manages else None

@@ -69,12 +69,6 @@ class VolumeOperations:
         self._plugins = reactor.plugins
         self._prune_lock = trio.Lock()
 
-    def at(self, past: StateStore) -> VolumeOperations:
-        """Return these operations for reading the state of an earlier time."""
-        return VolumeOperations(
-            past, self._settings, self._reactor, self._snapshots, self._retention, self._sizes, self._dry_runs
-        )
-
     def exists(self, name: str) -> bool:
         return self._store.views.volumes.get(name) is not None
 

@@ -243,15 +243,6 @@ async def test_versions_continue_after_memory_has_dropped_them(tmp_path: Path) -
             assert [recorded.version for recorded in application.history(f"counter:{name}")] == [1, 2, 3, 4, 5, 6]
 
 
-async def test_positions_are_found_by_time(tmp_path: Path) -> None:
-    async with counters(tmp_path).running() as application:
-        for _ in range(9):
-            await application.execute(Add(name="a"), cause=CAUSE)
-        times = [recorded.time_ns for recorded in application.read(0, 100)]
-        assert [application.position_before(time_ns) for time_ns in times] == list(range(9))
-        assert application.position_before(times[-1] + 1) == 9
-
-
 async def test_on_a_full_disk_calls_fail_and_their_events_are_discarded(tmp_path: Path) -> None:
     totals = Totals()
     async with counters(tmp_path, totals=totals).running() as application:

@@ -60,7 +60,7 @@ def blueprint(
     async def inspect(name: str) -> Response:
         request = current_request()
         state = store.views.containers.find(name)
-        if state.starting and "at" not in request.args:
+        if state.starting:
             age_s = abs(store.clock.now_ns() - state.start_requested_at) / 1e9
             with trio.move_on_after(max(0.0, START_WAIT_S - age_s)):
                 await store.pump.until(CONTAINER, state.container_id, lambda now: not now.starting)
