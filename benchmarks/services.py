@@ -1,33 +1,25 @@
-"""Measures services: `python -m benchmarks.services [planners] [hosts] [silence] [nodes]`; as root.
+"""Measures a swarm of 1,000 nodes: `python -m benchmarks.services`, as root.
 
-planners: CPU time on a cluster in memory. hosts: two real engines. silence: four. nodes: three real managers, then one,
-with 1,000 workers that speak the real protocol from this process, and only take their assignments.
+It runs three real managers, then one. The workers speak the real protocol from this process, and only take their
+assignments.
 """
 
 from __future__ import annotations
 
 import contextlib
-import gc
 import itertools
 import resource
-import socket
-import statistics
-import sys
 import time
-from collections import Counter
-from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from pathlib import Path
 
 import msgspec
 import trio
 
-from benchmarks.swarm import memory, show, timed
 from engine.aggregates.swarm.membership import NodeAddresses
 from engine.aggregates.values.swarm.cluster import PROTOCOL, Availability, NodeDescription, TrustRoot
 from engine.drivers.interfaces.peers import Credentials, PeerGone
-from engine.drivers.linux.network import namespaces
 from engine.drivers.linux.peers import TlsNetwork
-from engine.planning.swarm.orchestration.scheduler import Candidate, Needs, SpreadTree
 from engine.raft.peers import certificates
 from engine.raft.peers.frames import (
     HEARTBEAT_S,
@@ -42,111 +34,22 @@ from engine.raft.peers.frames import (
 )
 from engine.raft.peers.secure import dial
 from tests.support.engine import Engine
-from tests.support.models.cluster_model import ModelSwarm, spec_of
+from tests.support.models.cluster_model import spec_of
 from tests.support.network.neighbour_host import standing_in
-from tests.support.services import create, running, tasks
 from tests.support.swarm import Hosts, node_id, running_hosts
 
 NODES = 1000
 
 
-def planners() -> None:
-    model, spec = ModelSwarm(NODES), spec_of()
-    started_at, needs = time.process_time(), Needs(spec, spec.placement)
-    tree = SpreadTree([Candidate(node, Counter()) for node in model.views.nodes], ())
-    assert all(tree.take(needs) for _ in range(100_000))
-    show("the scheduler alone, 1000 nodes, 100000 tasks", time.process_time() - started_at)
-    gc.disable()  # The model keeps its whole log.
-    for nodes, services, replicas in ((1000, 1, 1000), (1000, 100, 1000), (5000, 20, 1000), (1000, 1, 20_000)):
-        model, started_at = ModelSwarm(nodes), time.process_time()
-        for number in range(services):
-            model.submit(spec_of(f"s{number}", replicas=replicas))
-        while model.plan():
-            pass
-        show(f"all planners, {nodes} nodes, {services} x {replicas} tasks", time.process_time() - started_at)
-        model.wait()
-        started_at = time.process_time()
-        model.down(0)
-        while model.plan():
-            pass
-        show("  replacing the tasks of one node", time.process_time() - started_at)
+def show(what: str, seconds: float) -> None:
+    print(f"{what}: {seconds * 1000:.1f} ms")
 
 
-def hosts() -> None:
-    with running_hosts(2) as both:
-        first, second = both.engines
-        first.load_busybox()
-        second.load_busybox()
-        both.make_swarm(1)
-        constraint = f"node.id=={node_id(second)}"
-        container = {"Image": first.json("/images/busybox/json")["Id"], "Args": ["sleep", "999"], "StopGracePeriod": 0}
-
-        def start(name: str) -> None:
-            first.post(
-                "/services/create",
-                {
-                    "Name": name,
-                    "TaskTemplate": {"ContainerSpec": container, "Placement": {"Constraints": [constraint]}},
-                },
-            )
-            first.wait_for(lambda: tasks(first, name, "running"))
-
-        show("create to running on another node", statistics.median(timed(partial(start, f"s{n}")) for n in range(9)))
-        first.cli("network", "create", "-d", "overlay", "net")
-        create(first, "far", "--network", "net", "--constraint", constraint, "-p", "9000:9000")
-        create(first, "near", "--network", "net", "--constraint", "node.role==manager")
-        (far,), (near,) = running(first, "far", 1), running(first, "near", 1)
-        inner = [f"/proc/{task['Status']['ContainerStatus']['PID']}/ns/net" for task in (near, far)]
-        outer = [f"/run/netns/{engine.name}" for engine in both.engines]
-        ways = {
-            "direct": (*outer, both.address(second), 9001),
-            "VXLAN": (*inner, far["NetworksAttachments"][0]["Addresses"][0], 9000),
-            "VIP": (*inner, first.json("/services/far")["Endpoint"]["VirtualIPs"][0]["Addr"], 9000),
-            "mesh": (outer[0], inner[1], both.address(first), 9000),
-        }
-        time.sleep(0.5)
-        rounds = [[throughput(*way) for way in ways.values()] for _ in range(7)]
-        for name, rates in zip(ways, zip(*rounds, strict=False), strict=False):
-            print(f"{name}: {statistics.median(rates):.1f} Gbit/s")
-
-
-def silence() -> None:
-    with running_hosts(4) as four:
-        for engine in four.engines:
-            engine.load_busybox()
-        four.make_swarm(3)
-        for role, lost in (("worker", four[3]), ("leader", four[0])):
-            four[1].wait_for(lambda: four[1].out("node", "ls").count("Ready") == 4)
-            create(four[1], role, "--replicas", "12")
-            running(four[1], role, 12)
-            replaced = partial(running, four[1], role, 12, without=node_id(lost))
-            four.cut(lost)
-            show(f"the tasks of a silent {role} run elsewhere", timed(replaced))
-            four.mend(lost)
-            four[1].cli("service", "rm", role)
-
-
-def socket_in(path: str) -> socket.socket:
-    with (
-        open(path) as target,
-        open("/proc/thread-self/ns/net") as home,
-        namespaces.entered(target.fileno(), home.fileno()),
-    ):
-        return socket.socket()
-
-
-def throughput(source: str, target: str, address: str, port: int, size: int = 512) -> float:
-    """Send MiB over one connection. Return Gbit/s."""
-    with socket_in(source) as client, socket_in(target) as server, ThreadPoolExecutor(1) as sender:
-        server.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        server.bind(("", port))
-        server.listen()
-        client.connect((address.partition("/")[0], port))
-        with server.accept()[0] as receiver:
-            data, buffer = bytes(1 << 20), bytearray(1 << 20)
-            sender.submit(lambda: [client.sendall(data) for _ in range(size)])
-            seconds = timed(lambda: [receiver.recv_into(buffer, 0, socket.MSG_WAITALL) for _ in range(size)])
-    return size * 8 * (1 << 20) / 1e9 / seconds
+def memory(engine: Engine) -> float:
+    """The private memory of the engine in MiB."""
+    pid = (engine.root / "pid").read_text()
+    lines = Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()
+    return sum(int(line.split()[1]) for line in lines if line.startswith("Private_")) / 1024
 
 
 def nodes() -> None:
@@ -282,6 +185,4 @@ class Worker:
 
 
 if __name__ == "__main__":
-    for part in (planners, hosts, silence, nodes):
-        if part.__name__ in (sys.argv[1:] or [part.__name__]):
-            part()
+    nodes()
