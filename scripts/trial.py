@@ -81,6 +81,7 @@ class Part:
 
     run: str
     minutes: float
+    what: str = ""
     rounds: int = 1
     tests: tuple[str, ...] = ()
     samples: int = 0
@@ -226,7 +227,7 @@ def with_round(result: Result, ended: Round) -> Result:
     return replace(
         result,
         passed=result.passed + (ended.has_passed and not ended.has_skipped_all),
-        failed_seeds=result.failed_seeds + [ended.seed] * (not ended.has_passed),
+        failed_seeds=result.failed_seeds if ended.has_passed else [*result.failed_seeds, ended.seed],
         skipped_rounds=result.skipped_rounds + (ended.has_passed and ended.has_skipped_all),
         skipped_tests=result.skipped_tests + ended.skipped_tests,
         seconds=round(result.seconds + ended.seconds, 2),
@@ -342,7 +343,7 @@ def release() -> int:
     if (commit := checked_out_commit(ROOT)) is None:
         raise SystemExit("A release is checked in a clone without changes. Commit them, or see `git status`.")
     recorded = recorded_results(ROOT, commit)
-    results = {name: without_share(trial) | final(recorded.get(name, {})) for name, trial in trials().items()}
+    results = {name: no_results(trial.parts) | final(recorded.get(name, {})) for name, trial in trials().items()}
 
     def save(name: str) -> None:
         if commit != checked_out_commit(ROOT):
@@ -359,15 +360,6 @@ def release() -> int:
 def final(parts: Mapping[str, Result]) -> dict[str, Result]:
     """Leave out the parts that are to be tried again, because a round has skipped all tests and none has failed."""
     return {name: result for name, result in parts.items() if result.failed_seeds or not result.skipped_rounds}
-
-
-def without_share(trial: Trial) -> dict[str, Result]:
-    """Return empty results for a trial. If a release runs none of its rounds, they say why."""
-    results = no_results(trial.parts)
-    if any(part.release for part in trial.parts.values()):
-        return results
-    obstacles = {name: f"a round takes {part.minutes:.0f} minutes" for name, part in trial.parts.items()}
-    return {name: replace(result, obstacle=obstacles[name]) for name, result in results.items()}
 
 
 def report_release(commit: str, steps: Iterable[Step], results: Results) -> int:

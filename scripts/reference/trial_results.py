@@ -7,13 +7,13 @@ from __future__ import annotations
 
 import fcntl
 import json
-import math
 import subprocess
 import tomllib
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
 from enum import StrEnum
 from pathlib import Path
+from typing import Any
 
 RESULTS = "tests/trial_results.json"
 PAGE = "docs/reliability.md"
@@ -65,15 +65,13 @@ class Result:
 
 
 def summary(results: Mapping[str, Result]) -> tuple[Verdict, list[str]]:
-    """Return the verdict on a trial, and sentences about its parts, such as "Not run: `raft` (48 of 50 rounds)."."""
+    """Return the verdict on a trial, and sentences about its parts, such as "Not finished: `raft`."."""
     parts = results.items()
     lists = {
         "Failed": [f"`{name}` (seed {seed})" for name, part in parts for seed in part.failed_seeds],
-        "Passed": [_size(name, part.passed, part.rounds, part.samples) for name, part in parts if part.passed],
+        "Passed": [f"`{name}`" for name, part in parts if part.passed],
         "Could not run": [f"`{name}` ({part.obstacle})" for name, part in parts if part.obstacle],
-        "Not run": [
-            _size(name, part.not_run, part.rounds) for name, part in parts if part.not_run and not part.obstacle
-        ],
+        "Not finished": [f"`{name}`" for name, part in parts if part.not_run and not part.obstacle],
         "Skipped tests": [f"{part.skipped_tests} in `{name}`" for name, part in parts if part.skipped_tests],
     }
     if lists["Failed"]:
@@ -83,12 +81,6 @@ def summary(results: Mapping[str, Result]) -> tuple[Verdict, list[str]]:
     else:
         verdict = Verdict.NOT_RUN
     return verdict, [f"{title}: {', '.join(items)}." for title, items in lists.items() if items]
-
-
-def _size(name: str, count: int, total: int, samples_per_round: int = 0) -> str:
-    sizes = [f"{count} of {total} rounds"] * (count != total)
-    sizes += [f"{count * samples_per_round:,} samples"] * (samples_per_round > 0)
-    return f"`{name}` ({', '.join(sizes)})" if sizes else f"`{name}`"
 
 
 def checked_out_commit(root: Path) -> str | None:
@@ -143,13 +135,41 @@ def page(root: Path) -> str:
     """Return the text of docs/reliability.md with the current table."""
     commit, trials = _read(root)
     lines = [f"These are the results for the commit {commit}." if commit else "No result has been recorded yet."]
-    lines += ["", "| Trial | Result | Minutes | Parts |", "|---|---|--:|---|"]
-    for name in tomllib.loads((root / "tests/trials.toml").read_text()):
-        verdict, details = summary(parts := trials.get(name, {}))
-        minutes = math.ceil(sum(part.seconds for part in parts.values()) / 60)
-        lines.append(f"| `{name}` | {verdict} | {minutes or ''} | {' '.join(details)} |")
+    lines += ["", "| Trial | What ran | Result |", "|---|---|---|"]
+    left_out = []
+    for name, trial in tomllib.loads((root / "tests/trials.toml").read_text()).items():
+        results = trials.get(name, {})
+        ran = {part: result for part, result in results.items() if result.passed or result.failed_seeds}
+        if ran:
+            lines.append(_row(name, trial["parts"], ran))
+        if missing := [_what(table, results.get(part)) for part, table in trial["parts"].items() if part not in ran]:
+            left_out.append(f"- `{name}`: {'; '.join(missing)}")
+    if left_out:
+        lines += ["", "These did not run on that commit:", "", *left_out]
     before, _, rest = (root / PAGE).read_text().partition(BEGIN)
     return "".join((before, BEGIN, "\n".join(lines), "\n\n", END, rest.partition(END)[2]))
+
+
+def _row(trial: str, parts: Mapping[str, Mapping[str, Any]], results: Mapping[str, Result]) -> str:
+    what = "; ".join(_what(parts[name], result) for name, result in results.items())
+    failures = [f"`{name}` (seed {seed})" for name, result in results.items() for seed in result.failed_seeds]
+    outcome = f"**failed:** {', '.join(failures)}" if failures else "no failure"
+    if skipped := sum(result.skipped_tests for result in results.values()):
+        outcome += f"; {skipped} skipped"
+    return f"| `{trial}` | {what} | {outcome} |"
+
+
+def _what(part: Mapping[str, Any], result: Result | None) -> str:
+    """Describe a part of tests/trials.toml, with how much of it has run or why none has: "1,000 Raft histories"."""
+    what: str = part["what"]
+    if result is None:
+        return what
+    rounds = result.passed + len(result.failed_seeds)
+    if not rounds:
+        return f"{what} ({result.obstacle})" if result.obstacle else what
+    if result.samples:
+        return f"{rounds * result.samples:,} {what}"
+    return f"some of the {what}" if rounds < len(part.get("tests", ())) else what
 
 
 def _read(root: Path) -> tuple[str, dict[str, dict[str, Result]]]:

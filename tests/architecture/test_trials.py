@@ -18,17 +18,22 @@ from scripts.trial import ROOT, Part, Round, Step, in_turns, no_results, release
 EXAMPLE = """
 [quick]
 what = "Passes unless FAIL is set."
-parts.first = { minutes = 0.01, rounds = 2, release = 1, run = 'test -z "$FAIL"; echo "3 passed, 1 skipped in 0.01s"' }
-parts.second = { minutes = 10, run = "true" }
+parts.first.what = "first"
+parts.first.minutes = 0.01
+parts.first.rounds = 2
+parts.first.release = 1
+parts.first.run = 'test -z "$FAIL"; echo "3 passed, 1 skipped in 0.01s"'
+parts.second = { what = "second", minutes = 10, run = "true" }
 [other]
 what = "Passes."
-parts.only = { minutes = 0.01, run = "true" }
+parts.only = { what = "only", minutes = 0.01, run = "true" }
 [skipping]
 what = "Skips all of its tests."
-parts.only = { minutes = 0.01, run = 'echo "2 skipped in 0.01s"' }
+parts.only = { what = "only", minutes = 0.01, run = 'echo "2 skipped in 0.01s"' }
 [counting]
 what = "Notes each round in the file COUNT, and runs IN_SECOND_ROUND."
 [counting.parts.only]
+what = "histories"
 minutes = 0.01
 rounds = 5
 release = 3
@@ -37,12 +42,12 @@ setup = 'touch $COUNT.ready'
 run = 'test -e $COUNT.ready; echo $ISHMAEL_SEED >> $COUNT; [ $(wc -l < $COUNT) != 2 ] || eval "$IN_SECOND_ROUND"'
 [needy]
 what = "Cannot run."
-parts.set-up = { minutes = 0.01, release = 1, setup = 'test -z "$OFFLINE"', run = 'echo "$SUMMARY"' }
-parts.only = { minutes = 0.01, release = 1, needs = ["no-such-program"], run = "false" }
+parts.set-up = { what = "set-up", minutes = 0.01, release = 1, setup = 'test -z "$OFFLINE"', run = 'echo "$SUMMARY"' }
+parts.only = { what = "only", minutes = 0.01, release = 1, needs = ["no-such-program"], run = "false" }
 [elsewhere]
 what = "Fails."
 release_part = "hosts"
-parts.only = { minutes = 0.01, release = 1, run = "false" }
+parts.only = { what = "only", minutes = 0.01, release = 1, run = "false" }
 """
 
 
@@ -128,15 +133,20 @@ def release_command(root: Path) -> str:
 
 
 def row(root: Path, name: str) -> str:
-    return next(line for line in (root / PAGE).read_text().splitlines() if line.startswith(f"| `{name}`"))
+    """Return a trial's row in the table of what ran, or ""."""
+    return next((line for line in (root / PAGE).read_text().splitlines() if line.startswith(f"| `{name}`")), "")
+
+
+def left_out(root: Path, name: str) -> str:
+    return (root / PAGE).read_text().partition(f"\n- `{name}`: ")[2].partition("\n")[0]
 
 
 def test_a_trial_that_is_cut_short_says_what_did_not_fit(checkout: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MINUTES", "5")
     assert trial.main("quick") == 3
-    details = "Passed: `first`. Could not run: `second` (did not fit into the budget). Skipped tests: 2 in `first`."
-    assert row(checkout, "quick") == f"| `quick` | incomplete | 1 | {details} |"
-    assert "| not run |" in row(checkout, "other")
+    assert row(checkout, "quick") == "| `quick` | first | no failure; 2 skipped |"
+    assert left_out(checkout, "quick") == "second (did not fit into the budget)"
+    assert (row(checkout, "other"), left_out(checkout, "other")) == ("", "only")
 
 
 def test_a_later_pass_does_not_hide_a_failure(checkout: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -145,7 +155,7 @@ def test_a_later_pass_does_not_hide_a_failure(checkout: Path, monkeypatch: pytes
     assert trial.main("quick") == 1
     monkeypatch.delenv("FAIL")
     assert trial.main("quick") == 0
-    assert "| failed | 1 | Failed: `first` (seed 7)." in row(checkout, "quick")
+    assert "**failed:** `first` (seed 7)" in row(checkout, "quick")
 
 
 def test_a_round_that_skips_all_of_its_tests_has_not_passed(checkout: Path) -> None:
@@ -177,12 +187,12 @@ def test_results_are_kept_until_the_code_changes(checkout: Path) -> None:
     trial.main("quick")
     commit(checkout)
     trial.main("other")
-    assert "| passed |" in row(checkout, "quick")
+    assert "no failure" in row(checkout, "quick")
     (checkout / "code.py").touch()
     commit(checkout)
     trial.main("other")
-    assert "| not run |" in row(checkout, "quick")
-    assert "| passed |" in row(checkout, "other")
+    assert left_out(checkout, "quick") == "first; second"
+    assert "no failure" in row(checkout, "other")
 
 
 def test_runs_with_fewer_samples_or_changed_code_are_not_recorded(
@@ -198,9 +208,9 @@ def test_runs_with_fewer_samples_or_changed_code_are_not_recorded(
 
 def test_a_release_runs_the_shares_and_says_why_others_could_not_run(checkout: Path) -> None:
     assert trial.main("release") == 0
-    assert "Passed: `only` (3 of 5 rounds, 30 samples). Not run: `only` (2 of 5 rounds)." in row(checkout, "counting")
-    assert "Could not run: `only` (needs no-such-program)." in row(checkout, "needy")
-    assert "Could not run: `only` (a round takes" in row(checkout, "other")
+    assert "| 30 histories | no failure |" in row(checkout, "counting")
+    assert "only (needs no-such-program)" in left_out(checkout, "needy")
+    assert left_out(checkout, "other") == "only"
 
 
 def test_a_release_that_was_killed_continues_with_its_seeds_on_the_same_commit_only(
@@ -223,9 +233,9 @@ def test_a_release_reports_a_failure_of_its_other_part_that_ran_meanwhile(
 ) -> None:
     monkeypatch.setenv("IN_SECOND_ROUND", f"unset ISHMAEL_SEED ISHMAEL_SAMPLES; PART=hosts {release_command(checkout)}")
     assert trial.main("release") == 1
-    assert "| failed |" in row(checkout, "elsewhere")
-    assert "Failed" not in row(checkout, "counting")
-    assert "3 of 5 rounds" in row(checkout, "counting")
+    assert "failed" in row(checkout, "elsewhere")
+    assert "no failure" in row(checkout, "counting")
+    assert "30 histories" in row(checkout, "counting")
 
 
 def test_a_round_does_not_fail_when_the_reader_of_its_output_ends(checkout: Path) -> None:
@@ -245,14 +255,14 @@ def test_an_interruption_while_a_result_is_written_loses_no_file(
         patch.setattr(Path, "write_text", truncate_only)
         trial.main("other")
     trial.main("other")
-    assert "| passed |" in row(checkout, "quick")
+    assert "no failure" in row(checkout, "quick")
 
 
 def test_the_table_does_not_name_a_commit_that_was_amended(checkout: Path) -> None:
     trial.main("quick")
     commit(checkout, "--amend")
     trial.main("other")
-    assert "| not run |" in row(checkout, "quick")
+    assert left_out(checkout, "quick") == "first; second"
 
 
 @pytest.mark.parametrize("variable", ["ISHMAEL_SEED", "FORMER"])
@@ -269,20 +279,20 @@ def test_a_release_keeps_a_failure_and_runs_the_other_trials(checkout: Path, mon
     assert trial.main("release") == 1
     monkeypatch.delenv("FAIL")
     assert trial.main("release") == 1
-    assert "3 of 5 rounds" in row(checkout, "counting")
+    assert "30 histories" in row(checkout, "counting")
 
 
 def test_a_release_is_incomplete_if_its_budget_is_too_small(checkout: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("MINUTES", "0.001")
     assert trial.main("release") == 3
-    assert "did not fit" in row(checkout, "counting")
+    assert "did not fit" in left_out(checkout, "counting")
 
 
 def test_a_release_stops_when_the_checkout_changes(checkout: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("IN_SECOND_ROUND", "touch code.py")
     with pytest.raises(SystemExit, match="has changed"):
         trial.main("release")
-    assert "1 of 5 rounds" in row(checkout, "counting")
+    assert "10 histories" in row(checkout, "counting")
     with pytest.raises(SystemExit, match="without changes"):
         trial.main("release")
 
@@ -290,7 +300,7 @@ def test_a_release_stops_when_the_checkout_changes(checkout: Path, monkeypatch: 
 def test_a_round_whose_setup_has_failed_is_tried_again(checkout: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OFFLINE", "1")
     assert trial.main("release") == 3
-    assert "`set-up` (its setup has failed)" in row(checkout, "needy")
+    assert "set-up (its setup has failed)" in left_out(checkout, "needy")
     monkeypatch.delenv("OFFLINE")
     assert trial.main("release") == 0
 
