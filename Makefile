@@ -18,7 +18,7 @@ PYTEST := env -u PYTHONDONTWRITEBYTECODE $(BIN)/python -m pytest --dist loadfile
 # More workers than the two processors that the times below assume, because tests with real engines often wait.
 WORKERS ?= 4
 
-.PHONY: help demo install uninstall package setup tools collect check quick test test-all trial bench docs clean
+.PHONY: help demo install uninstall package setup tools core-tools collect check quick test test-all trial bench docs clean
 
 help:
 	@sed -n 's/^\([a-z-]*\):.*## /\1:/p' Makefile | awk -F: '{ printf "make %-10s %s\n", $$1, $$2 }'
@@ -48,12 +48,13 @@ check: setup ## Check style, types and imports
 quick: setup ## Run the unit tests that need no root (2 to 4 minutes)
 	$(PYTEST) -n auto -m "not root and not slow" tests/unit
 
-test: setup ## Run the checks and the main tests (root, 10 to 20 minutes)
-	@$(MAKE) --no-print-directory --jobs --output-sync tools check collect
-	$(PYTEST) -n $(WORKERS) -m "not slow" --durations-file=tests/output/durations.tsv
+test: setup ## Run the unit tests, the test of each promise, and some of each feature (root, 5 minutes)
+	@$(MAKE) --no-print-directory --jobs --output-sync core-tools collect
+	ISHMAEL_SHORT=1 $(PYTEST) -n $(WORKERS) --durations-file=tests/output/durations.tsv
 
-test-all: test ## Run `make test`, and then the slow tests (root, 25 to 50 minutes)
-	$(PYTEST) -n $(WORKERS) -m slow --durations-file=tests/output/durations-slow.tsv
+test-all: setup ## Run the checks and all tests (root, 30 to 50 minutes)
+	@$(MAKE) --no-print-directory --jobs --output-sync tools check collect
+	$(PYTEST) -n $(WORKERS) --durations-file=tests/output/durations-all.tsv
 
 trial: $(if $(NAME),setup) ## List the long trials, or run one with NAME=crash MINUTES=30
 	@$(PYTHON) -m scripts.trial $(NAME)
@@ -81,7 +82,7 @@ $(VENV)/.compiled: $(SETUP) $(shell find engine replay -name '*.py')
 	@$(BIN)/python -m compileall -q engine replay
 	@touch $@
 
-# Compiles the tests beside mypy, which uses one processor. Otherwise every worker would compile them at the same time.
+# Compiles the tests while the programs are fetched. Otherwise every worker would compile them at the same time.
 # The run itself reports any error.
 collect: setup
 	@$(PYTEST) --collect-only >/dev/null || true
@@ -103,7 +104,10 @@ $(SETUP): requirements.lock pyproject.toml | $(SYSTEM)
 	  --config-settings editable_mode=compat
 	@touch $@
 
-# Programs for tests. Packages that would start services are not installed but fetched. Ubuntu has chromium only as a
+core-tools: $(SYSTEM)
+	scripts/fetch-tools.sh core
+
+# Programs for all tests. Packages that would start services are not installed but fetched. Ubuntu has chromium only as a
 # snap, which would bring snapd.
 tools: $(SYSTEM)
 	scripts/install-packages.sh $(TEST_PACKAGES)

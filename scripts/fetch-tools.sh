@@ -10,7 +10,8 @@
 #   skopeo, dockerd   other programs with which images are exchanged
 # The tests prefer these programs to those on PATH, so they pass whichever Docker the machine has.
 #   iptables, ufw, firewalld   into a root of their own, which a test lays over a host of its own
-# With the argument `clients`, it fetches only the CLI and its plugins, for the demo.
+# With the argument `clients`, it fetches only the CLI and its plugins, for the demo. With `core`, it fetches what
+# `make test` needs.
 # Idempotent: existing programs are not fetched again. Needs apt-get and dpkg-deb; root only if package lists are
 # missing.
 set -eu
@@ -127,7 +128,6 @@ fetch_plugins || echo "no docker compose or buildx: their tests will use the CLI
 [ "${1:-}" != clients ] || exit 0
 
 fetch docker-registry usr/bin/docker-registry
-fetch restic usr/bin/restic
 fetch runc usr/sbin/runc
 fetch libyajl2 "usr/lib/$(uname -m)-linux-gnu/libyajl.so.2"
 fetch crun usr/bin/crun
@@ -137,16 +137,6 @@ libraries="usr/lib/$(uname -m)-linux-gnu"
 lacks() { # program, a library
     LD_LIBRARY_PATH=$tools/$libraries ldd "$tools/usr/bin/$1" | grep -q "$2.*not found"
 }
-
-# Shared libraries that a minimal machine lacks; the names are those of Debian 12 and later.
-fetch_skopeo() {
-    fetch skopeo usr/bin/skopeo || return 1
-    lacks skopeo libgpgme || return 0
-    fetch libgpgme11 "$libraries/libgpgme.so.11" 2>/dev/null || fetch libgpgme11t64 "$libraries/libgpgme.so.11"
-    fetch libassuan0 "$libraries/libassuan.so.0" 2>/dev/null || fetch libassuan9 "$libraries/libassuan.so.9"
-    ! lacks skopeo libgpg-error || fetch libgpg-error0 "$libraries/libgpg-error.so.0"
-}
-fetch_skopeo || echo "no skopeo: its tests will be skipped" >&2
 
 fetch_current_compose() (
     [ ! -e "$tools/current/docker-compose" ] || return 0
@@ -160,13 +150,6 @@ fetch_current_compose() (
 )
 fetch_current_compose || echo "no micromamba, or no current Compose: the tests that need it will be skipped" >&2
 
-# Debian 12 does not have it.
-fetch_cosign() {
-    [ ! -e "$tools/usr/bin/cosign" ] || return 0
-    fetch cosign usr/bin/cosign 2>/dev/null || with_release trixie fetch cosign usr/bin/cosign
-}
-fetch_cosign || echo "no cosign: the tests of signatures will be skipped" >&2
-
 # It is in sbin on Debian, and in bin on Ubuntu.
 fetch_dockerd() {
     if [ ! -e "$tools/usr/bin/dockerd" ]; then
@@ -176,6 +159,26 @@ fetch_dockerd() {
     ! lacks dockerd libdevmapper || fetch libdevmapper1.02.1 "$libraries/libdevmapper.so.1.02.1"
 }
 fetch_dockerd || echo "no dockerd: its tests will be skipped" >&2
+[ "${1:-}" != core ] || exit 0
+
+fetch restic usr/bin/restic
+
+# Shared libraries that a minimal machine lacks; the names are those of Debian 12 and later.
+fetch_skopeo() {
+    fetch skopeo usr/bin/skopeo || return 1
+    lacks skopeo libgpgme || return 0
+    fetch libgpgme11 "$libraries/libgpgme.so.11" 2>/dev/null || fetch libgpgme11t64 "$libraries/libgpgme.so.11"
+    fetch libassuan0 "$libraries/libassuan.so.0" 2>/dev/null || fetch libassuan9 "$libraries/libassuan.so.9"
+    ! lacks skopeo libgpg-error || fetch libgpg-error0 "$libraries/libgpg-error.so.0"
+}
+fetch_skopeo || echo "no skopeo: its tests will be skipped" >&2
+
+# Debian 12 does not have it.
+fetch_cosign() {
+    [ ! -e "$tools/usr/bin/cosign" ] || return 0
+    fetch cosign usr/bin/cosign 2>/dev/null || with_release trixie fetch cosign usr/bin/cosign
+}
+fetch_cosign || echo "no cosign: the tests of signatures will be skipped" >&2
 
 # With their configuration, and with the dependencies that this machine lacks.
 fetch_firewalls() (

@@ -19,7 +19,7 @@ from tests.support.containers import RuntimeFixture, make_busybox, runtime_fixtu
 from tests.support.engine import ROOT, Engine
 from tests.support.servers.registry import cli_version
 
-pytest_plugins = ["tests.plugins.durations", "tests.plugins.skips"]
+pytest_plugins = ["tests.plugins.durations", "tests.plugins.selection", "tests.plugins.skips"]
 
 # Machines are shared and busy: a slow example is not a failure. Only trials draw new examples.
 settings.register_profile(

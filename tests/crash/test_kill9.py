@@ -30,7 +30,7 @@ from tests.support.servers.registry import running_registry
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(3600)]
 
-CRASHES = sample_size(3, long=6)
+CRASHES = sample_size(3, short=1, long=6)
 STEADY = 20
 CLIENTS = 4
 STOPPED_CODES = frozenset({137, 143})

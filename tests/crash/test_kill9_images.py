@@ -29,7 +29,7 @@ from tests.unit.drivers.registry.test_client import answer, serving
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.timeout(3600)]
 
-CRASHES = sample_size(2, long=6)
+CRASHES = sample_size(2, short=1, long=6)
 CLIENTS = 3
 KINDS = 4
 """The number of images of each client: each shares a layer with those of all others, and has its own layer."""

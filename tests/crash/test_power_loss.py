@@ -23,7 +23,7 @@ from tests.support.engine import Engine
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
 DISK_BYTES = 160 << 20
-LOSSES = sample_size(2, long=5)
+LOSSES = sample_size(2, short=1, long=5)
 
 
 class Machine:

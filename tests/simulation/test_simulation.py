@@ -52,7 +52,7 @@ def simulate(*arguments: str) -> str:
     return done.stdout
 
 
-SEEDS = sample_size(25, long=200)
+SEEDS = sample_size(25, short=4, long=200)
 AT_ONCE = max(25, -(-SEEDS // 8))
 
 

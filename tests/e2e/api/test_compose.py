@@ -15,7 +15,7 @@ import pytest
 from tests.support.clients.compose import Project, install_plugin
 from tests.support.engine import Engine
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.root, pytest.mark.core]
 
 
 @pytest.fixture

@@ -21,7 +21,7 @@ from tests.support.engine import Engine
 from tests.support.network.neighbour_host import standing_in
 from tests.support.servers.registry import running_registry, tool
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.root, pytest.mark.core]
 
 
 @pytest.fixture(autouse=True)

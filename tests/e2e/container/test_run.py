@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.engine import Engine
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.root, pytest.mark.core]
 
 
 @pytest.mark.slow

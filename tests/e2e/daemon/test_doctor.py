@@ -19,7 +19,7 @@ from tests.support.audit import events_of
 from tests.support.engine import Engine, run_ishmaeld, running_engine
 from tests.support.network.neighbour_host import fetch_locally
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.root, pytest.mark.core]
 STRAY_BRIDGE = "br-0123456789ab"
 PAGE = "page of web\n"
 SERVE = f"mkdir /www; echo {PAGE.strip()} > /www/index.html; httpd -f -h /www"

@@ -6,7 +6,7 @@ import pytest
 
 from tests.e2e.disk.small_disk import MB, engine_on_small_disk
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.root, pytest.mark.core]
 LIMITED = ("run", "-d", "--network=none", "--storage-opt=size=8M")
 FLOOD = "while :; do head -c 500000 /dev/zero >> {}; sleep 0.1; done"
 """Needs more than a minute to fill the disk, so a slow machine does not fail the test."""

@@ -22,7 +22,7 @@ from tests.support.images import busybox_layer, image_of, layer_of
 from tests.support.network.neighbour_host import standing_in
 from tests.support.servers.registry import RegistryRunner, TestRegistry, tool
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.root, pytest.mark.core]
 IMAGE = image_of(layer_of({"hello": b"hello\n"}), layer_of({"below": None, "below/more": b"more\n"}), Cmd=["/hello"])
 
 

@@ -10,7 +10,7 @@ import pytest
 from tests.support.engine import Engine
 from tests.support.network.neighbour_host import HOST_ADDRESS, OUTSIDE_ADDRESS, Neighbour, fetch_locally, neighbour
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.root, pytest.mark.core]
 SERVE = "mkdir /www; echo page of $(hostname) > /www/index.html; httpd -f -h /www"
 PAGE = "page of web\n"
 

@@ -22,7 +22,7 @@ from tests.support.plugins.servers import Stub
 from tests.support.servers.log_servers import socket_in
 from tests.support.services import container, create, running
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.root, pytest.mark.core]
 CREATE = ("network", "create", "-d", "wire", "--ipam-driver=wire", "net")
 WEB = ("run", "-d", "--name=web", "--network=net")
 SERVE = ("busybox", "httpd", "-f", "-h", "/etc")

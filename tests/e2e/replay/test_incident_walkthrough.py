@@ -16,7 +16,7 @@ from tests.support.clients.browser import CHROMIUM, Browser
 from tests.support.engine import Engine
 from tests.support.servers.registry import tool
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.root, pytest.mark.core]
 
 SCRIPT = """
 trap 'exit 0' TERM

@@ -13,7 +13,7 @@ from tests.support.clients.cli_plugins import install_cli_plugins
 from tests.support.engine import Engine
 from tests.support.network.internet import CDN, EVIL, GOOD, Internet, socket_of
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.root, pytest.mark.core]
 
 
 def connection_from(pid: int, address: str) -> socket.socket:

@@ -22,7 +22,7 @@ from tests.support.engine import COMMAND_S, Engine, running_engine
 from tests.support.plugins.servers import Stub, connected, exchange
 from tests.support.servers.registry import tool
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.root, pytest.mark.core]
 PRIVILEGED = b'{"Image":"busybox","HostConfig":{"Privileged":true}}'
 CREATE = b"POST /containers/create HTTP/1.1\r\nHost: x\r\nConnection: close\r\nContent-Type: application/json\r\n"
 

@@ -19,7 +19,7 @@ from tests.support.processes import everybody
 from tests.support.servers.registry import tool
 
 pytestmark = pytest.mark.root
-TIMES = sample_size(40)
+TIMES = sample_size(40, short=12)
 """The number of processes that enter while one watches; `make trial NAME=races PART=execs` uses thousands."""
 WATCHERS = {
     "tracer": ("--cap-add", "SYS_PTRACE"),

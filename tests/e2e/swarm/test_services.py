@@ -22,7 +22,7 @@ from tests.support.plugins.servers import Stub
 from tests.support.servers.registry import running_registry
 from tests.support.services import HEALTHY, ask, container, create, leftovers, remove_all, running, tasks
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.root, pytest.mark.core]
 
 
 @pytest.fixture(scope="module")

@@ -22,7 +22,7 @@ from tests.support.images import image_of, layer_of
 from tests.support.layouts import entries
 from tests.support.network.neighbour_host import standing_in
 
-pytestmark = pytest.mark.root
+pytestmark = [pytest.mark.root, pytest.mark.core]
 
 
 def create(engine: Engine, name: str, *command: str, labels: dict[str, str] | None = None, **host: Any) -> str:

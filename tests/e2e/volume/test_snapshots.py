@@ -14,6 +14,7 @@ from tests.support.clients.cli_plugins import install_cli_plugins
 from tests.support.engine import Engine
 from tests.support.guides import Guide
 
+pytestmark = pytest.mark.core
 COUNTING = (
     "i=0; while :; do i=$((i+1)); for v in a b; do echo $i > /$v/new; mv /$v/new /$v/count; done; sleep 0.01; done"
 )

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.sampling import sample_size
+from tests.sampling import IS_SHORT_RUN, sample_size
 from tests.simulation.test_simulation import simulate
 
 FOUND = {
@@ -17,7 +17,7 @@ FOUND = {
     6076: "a worker that restarts while the only manager that it knows is demoted",
 }
 """Seeds that found a fault. When the engine changes, they become ordinary seeds; test_stories.py keeps the cases."""
-SEEDS = sorted({*range(sample_size(10, long=50)), *FOUND})
+SEEDS = range(4) if IS_SHORT_RUN else sorted({*range(sample_size(10, long=50)), *FOUND})
 
 
 @pytest.mark.slow
@@ -36,14 +36,14 @@ def test_a_seed_is_repeatable() -> None:
 @pytest.mark.slow
 def test_services_converge_and_no_task_runs_twice_under_random_faults() -> None:
     """Seed 3 found a task that is taken from its node while its start is committed."""
-    assert "; 0 failed" in simulate("--services", "1", "2", "3", "4")
+    assert "; 0 failed" in simulate("--services", "--first", "1", "--count", str(sample_size(4, short=1)))
 
 
 @pytest.mark.slow
 def test_wrong_clocks_and_slow_managers_harm_no_service() -> None:
-    assert "; 0 failed" in simulate("--timing", "--count", str(sample_size(4, long=40)))
+    assert "; 0 failed" in simulate("--timing", "--count", str(sample_size(4, short=1, long=40)))
 
 
 @pytest.mark.slow
 def test_a_swarm_with_faults_reports_its_true_state_and_recovers() -> None:
-    assert "; 0 failed" in simulate("--trouble", "1", "2", "3")
+    assert "; 0 failed" in simulate("--trouble", "--first", "1", "--count", str(sample_size(3, short=1)))

@@ -9,7 +9,7 @@ from tests.sampling import sample_size
 from tests.unit.raft.linearizable import NEVER, Operation, is_linearizable
 from tests.unit.raft.simulation import run
 
-SEEDS = sample_size(200, long=1000)
+SEEDS = sample_size(200, short=50, long=1000)
 FOUND = {
     "no leader after one had committed its own removal and was restarted": (16993, 60761, 87491, 95260, 96462),
     "the simulation compacted a log while a snapshot was being installed": (35235, 51235, 54759, 65318),

@@ -52,6 +52,7 @@ def test_the_page_is_one_self_contained_file(report: Path) -> None:
     assert "default-src 'none'" in html
 
 
+@pytest.mark.slow
 @needs_browser
 def test_the_page_shows_the_state_at_an_event_and_its_cause(report: Path, replay: Replay, browser: Browser) -> None:
     exited = replay.lines("log", "--name", "container.exited", "--object", "web")[0]["position"]
@@ -66,6 +67,7 @@ def test_the_page_shows_the_state_at_an_event_and_its_cause(report: Path, replay
     assert "asked to stop with SIGTERM" in output
 
 
+@pytest.mark.slow
 @needs_browser
 def test_at_the_end_what_was_removed_is_gone(report: Path, browser: Browser) -> None:
     browser.open(f"file://{report}#/history")
@@ -74,6 +76,7 @@ def test_at_the_end_what_was_removed_is_gone(report: Path, browser: Browser) -> 
     assert "job failed" in state
 
 
+@pytest.mark.slow
 @needs_browser
 @pytest.mark.parametrize("width", [390, 800, 1400])
 def test_a_person_clicks_through_the_page(report: Path, browser: Browser, width: int) -> None:
@@ -103,6 +106,7 @@ def test_a_person_clicks_through_the_page(report: Path, browser: Browser, width:
     assert browser.run("document.documentElement.scrollWidth") == width
 
 
+@pytest.mark.slow
 @needs_browser
 def test_everything_has_a_name_for_screen_readers(report: Path, browser: Browser) -> None:
     browser.open(f"file://{report}")
@@ -114,6 +118,7 @@ def test_everything_has_a_name_for_screen_readers(report: Path, browser: Browser
     assert "data no longer used" in browser.run("document.querySelector('#slider').getAttribute('aria-valuetext')")
 
 
+@pytest.mark.slow
 @needs_browser
 def test_twenty_thousand_events_open_and_move_at_once(tmp_path: Path, browser: Browser) -> None:
     """A thousand containers. The bounds are generous: a page that draws everything at each step takes minutes."""
@@ -136,6 +141,7 @@ def test_twenty_thousand_events_open_and_move_at_once(tmp_path: Path, browser: B
     assert browser.run("location.hash") == f"#@{20_000 - 20}"
 
 
+@pytest.mark.slow
 @needs_browser
 def test_text_from_the_log_is_never_markup(tmp_path: Path, browser: Browser) -> None:
     evil = "</script><img id='evil' src=x onerror='document.title=1'>"
@@ -168,6 +174,7 @@ def test_text_from_the_log_is_never_markup(tmp_path: Path, browser: Browser) -> 
     assert browser.run("try { document.body.innerHTML = '<img>' } catch (error) { error.name }") == "TypeError"
 
 
+@pytest.mark.slow
 @needs_browser
 def test_the_report_of_a_busy_host_is_short_on_a_phone_and_shows_failures_first(
     tmp_path: Path, browser: Browser
