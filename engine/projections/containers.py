@@ -48,6 +48,18 @@ class Containers(States[ContainerState]):
         self.networks.clear()
 
     def changed(self, key: str, before: ContainerState | None, after: ContainerState | None) -> None:
+        self._index_name(key, before, after)
+        if before is None or after is None or _content_of(before) != _content_of(after):
+            self._index_content(key, before, after)
+        if (
+            before is None
+            or after is None
+            or (before.networks, before.connecting) != (after.networks, after.connecting)
+        ):
+            self.networks.move(_networks_of(before), _networks_of(after))
+        self._index_links(key, before, after)
+
+    def _index_name(self, key: str, before: ContainerState | None, after: ContainerState | None) -> None:
         old_name = before.name if before is not None else ""
         new_name = after.name if after is not None else ""
         if old_name != new_name:
@@ -61,14 +73,8 @@ class Containers(States[ContainerState]):
                     del self._scopes[before.scope]
             if after is not None and new_name:
                 self._scopes.setdefault(after.scope, {})[key] = None
-        if before is None or after is None or _content_of(before) != _content_of(after):
-            self._index_content(key, before, after)
-        if (
-            before is None
-            or after is None
-            or (before.networks, before.connecting) != (after.networks, after.connecting)
-        ):
-            self.networks.move(_networks_of(before), _networks_of(after))
+
+    def _index_links(self, key: str, before: ContainerState | None, after: ContainerState | None) -> None:
         old_links, new_links = (state.links if state is not None else () for state in (before, after))
         if old_links != new_links:
             for link in old_links:

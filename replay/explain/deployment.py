@@ -25,27 +25,21 @@ def why_deployment(log: Log, stream: str, times: LocalTime) -> Explanation:
     state = state_of(log, deployment.DECIDER, events[0].key).attempted
     changes = (*_UPDATES, deployment.DeploymentRecorded, deployment.RollbackRequested)
     last = next(r for r in reversed(events) if isinstance(r.event, changes) and r.cause.actor != ROLLBACK_ACTOR)
-    failure = False
-    if last.cause.actor == deployment.AUTOMATIC_ACTOR:
-        failure, text = True, _automatic_rollback(events, last, times)
-    elif isinstance(last.event, deployment.RollbackRequested):
-        failure = bool(state.error)
-        outcome = " It is in progress." if state.rollback else f" It failed: {state.error}." if failure else ""
-        text = f"{_request(last, times)}.{outcome}"
-    elif is_person(last.cause.actor):
-        text = f"{person(last.cause.actor)} deployed {state.name} {times.at(last.time_ns)}."
-    else:
-        text = f"The last deployment of {state.name} began {times.at(last.time_ns)}."
+    is_automatic = last.cause.actor == deployment.AUTOMATIC_ACTOR
+    is_rollback = isinstance(last.event, deployment.RollbackRequested)
+    text = _automatic_rollback(events, last, times) if is_automatic else _requested_change(state, last, times)
+    failure = is_automatic or (is_rollback and bool(state.error))
     if state.deployments and state.current.failure:
         responses = [each for each in state.responses if each.number == state.current.number]
-        if not responses or last.cause.actor != deployment.AUTOMATIC_ACTOR:
+        failure = True
+        if not (is_automatic and responses):  # Otherwise the text has said it.
             what = "update" if isinstance(last.event, deployment.UpdateBlocked) else "current deployment"
-            failure, text = True, f"{text} The {what} has failed: {state.current.failure}."
+            text += f" The {what} has failed: {state.current.failure}."
         text += "".join(f" It was not rolled back: {each.refusal}." for each in responses if each.refusal)
     problems = _open_conditions(log, state)
     failure = failure or bool(problems)
     text = " ".join((text, *(f"{each.cause}. {each.remedy}" for each in problems)))
-    warnings = state.warnings if isinstance(last.event, deployment.RollbackRequested) and not state.error else ()
+    warnings = state.warnings if is_rollback and not state.error and not state.rollback else ()
     numbers = ", ".join(f"{each.number} ({each.verdict.value})" for each in state.deployments) or "none"
     return Explanation(
         stream=stream,
@@ -55,7 +49,7 @@ def why_deployment(log: Log, stream: str, times: LocalTime) -> Explanation:
         before=tuple(map(_change, events[-CHANGES_SHOWN:])),
         lately=True,
         facts=(
-            *(("warning", warning) for warning in warnings if not state.rollback),
+            *(("warning", warning) for warning in warnings),
             ("deployments", numbers),
             ("more", f"replay why --all {state.name}"),
         ),
@@ -69,6 +63,18 @@ def _open_conditions(log: Log, state: deployment.HistoryState) -> list[Condition
         subjects.add(("rollback", f"{state.name}/{state.current.number}"))
     held = state_of(log, conditions.DECIDER, conditions.HOST).open.values()
     return [condition for condition in held if (condition.kind, condition.subject) in subjects]
+
+
+def _requested_change(state: deployment.HistoryState, last: Recorded, times: LocalTime) -> str:
+    """Describe the last deployment, or the last rollback that a client has asked for."""
+    if isinstance(last.event, deployment.RollbackRequested):
+        request = f"{_request(last, times)}."
+        if state.rollback:
+            return f"{request} It is in progress."
+        return f"{request} It failed: {state.error}." if state.error else request
+    if is_person(last.cause.actor):
+        return f"{person(last.cause.actor)} deployed {state.name} {times.at(last.time_ns)}."
+    return f"The last deployment of {state.name} began {times.at(last.time_ns)}."
 
 
 def _automatic_rollback(events: Sequence[Recorded], request: Recorded, times: LocalTime) -> str:

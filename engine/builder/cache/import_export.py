@@ -296,6 +296,12 @@ class CacheTransfers:
 
         wanted = tuple(dict.fromkeys(diff_id for step in steps for diff_id in step.diff_ids))
         sent = {diff_id: blob for diff_id, blob in zip(wanted, await together(send, wanted), strict=True) if blob}
+        return await self._send_config(build, remote, steps, sent)
+
+    async def _send_config(
+        self, build: Build, remote: Store, steps: Iterable[CachedStep], sent: Mapping[DiffID, Descriptor]
+    ) -> bytes:
+        """Write the list of the steps, with only the layers that were sent. Return the cache's manifest."""
         cached_steps = tuple(_limited_to(step, sent.keys()) for step in steps)
         layers = [layer_entry(blob, is_oci=True) for blob in sent.values()]
         document = msgspec.json.encode(CacheConfig(steps=cached_steps, rootfs=RootFilesystem(tuple(sent))))

@@ -44,13 +44,21 @@ async def select_images(images: Images, filters: Filters, now_ns: int, *, includ
         and (since is None or state.created_at > since)
         and matches_label_filters(filters, state.labels)
         and (dangling is None or dangling == (not state.references and not images.is_part(state)))
-        and (include_all or _named(state) or not (state.image_id in images.parents or images.is_part(state)))
-        and (include_all or dangling or _named(state) or not (state.bases or state.origin == FAILED_STEP))
+        and (include_all or _is_listed_by_default(state, images, wants_dangling=bool(dangling)))
     ]
     if "reference" in filters:
         matches = _reference_matcher(filters.get("reference"))
         selected = list(filter(_named, [_narrowed(state, matches) async for state in Yielding(selected)]))
     return sorted(selected, key=lambda state: (state.created_at, state.added_at), reverse=True)
+
+
+def _is_listed_by_default(state: ImageState, images: Images, *, wants_dangling: bool) -> bool:
+    if _named(state):
+        return True
+    if state.image_id in images.parents or images.is_part(state):
+        return False
+    is_kept_for_builds = bool(state.bases) or state.origin == FAILED_STEP
+    return wants_dangling or not is_kept_for_builds
 
 
 def _named(state: ImageState) -> bool:

@@ -99,11 +99,10 @@ class VolumeBook:
         if mode.sharing == "readonly" and not mount.read_only:
             return "is read-only"
         writes_alone = mode.sharing == "onewriter" and not mount.read_only
-        if (
-            (mode.sharing == "none" and (users or task_uses))
-            or (mode.scope == "single" and users - {node_id})
-            or (writes_alone and (volume.id in self._written or not all(use.read_only for use in task_uses)))
-        ):
+        has_other_user = mode.sharing == "none" and bool(users or task_uses)
+        is_on_other_node = mode.scope == "single" and bool(users - {node_id})
+        has_writer = volume.id in self._written or not all(use.read_only for use in task_uses)
+        if has_other_user or is_on_other_node or (writes_alone and has_writer):
             return self._held_by(users, "is in use")
         if (local := volume.publications.get(node_id)) and local.is_withdrawn:
             return "is being unpublished"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from engine.aggregates.kept import DiscardKept, KeptState, ObjectKind
 from engine.aggregates.values.data_root import DataFolder
@@ -184,6 +184,16 @@ def over_time_or_number(records: Sequence[KeptState], config: UndoConfig, now_ns
     )
 
 
+def _last_records_of_users(records: Sequence[KeptState], surplus: Collection[str]) -> set[str]:
+    """Return the id of the last record of each user who keeps any.
+
+    It stays listed even if it is discarded. Otherwise `docker undo` would restore an earlier one in its place.
+    """
+    user_by_actor = {actor: user_of(actor) for actor in {record.by.actor for record in records}}
+    last_by_user = {user_by_actor[record.by.actor]: record.kept_id for record in records}
+    return {last_by_user[user_by_actor[record.by.actor]] for record in records if record.kept_id not in surplus}
+
+
 def _over_number(records: Sequence[KeptState], limit: int) -> Iterator[DiscardKept]:
     """Discard the oldest records beyond the limit, which applies to each of three groups separately.
 
@@ -202,11 +212,7 @@ def _over_number(records: Sequence[KeptState], limit: int) -> Iterator[DiscardKe
     surplus = {record.kept_id for group in groups for record in group[:-limit]}
     if not surplus:
         return
-    # A user's last record stays listed while an earlier one does. Otherwise `docker undo` would restore that one.
-    user_by_actor = {actor: user_of(actor) for actor in {record.by.actor for record in records}}
-    users = {user_by_actor[record.by.actor] for record in records if record.kept_id not in surplus}
-    last = {user: record.kept_id for record in records if (user := user_by_actor[record.by.actor]) in users}
-    listed = set(last.values())
+    listed = _last_records_of_users(records, surplus)
     for record in records:
         if record.kept_id in surplus and not (record.kept_id in listed and record.lost):
             reason = f"at most {limit} such objects are kept"

@@ -86,7 +86,7 @@ def failures(
     }
     for stream in sorted(streams, key=streams.__getitem__, reverse=True):
         if len(by_position) >= FAILURES_MAX and streams[stream] < sorted(by_position)[-FAILURES_MAX]:
-            break
+            break  # The list is full of newer failures.
         for history in _episodes(list(log.history(stream, upto=last)), first):
             name = name_in_sentences(history.state)
             formatter = Formatter(name, LocalTime(history.events[-1].time_ns, yesterday=False), log_end)
@@ -99,24 +99,22 @@ def failures(
                     series.setdefault(name, []).append(result)
                     if len(series[name]) > 1:
                         continue
-                since = _most_relevant_error(history, result)
-                most_relevant_error = f" Its first failure was {formatter.times.at(since)}." if since else ""
-                text = as_sentences(result.text) + most_relevant_error
-                since_ms = (since or result.at) / 1e6
-                time_ms = result.at / 1e6
-                by_position[result.position] = Failure(
-                    position=result.position, time_ms=time_ms, since_ms=since_ms, text=text
-                )
+                by_position[result.position] = _container_failure(history, result, formatter)
     for results in series.values():
         by_position[results[0].position] = _with_earlier(by_position[results[0].position], results)
     for position, failure in host.items():
         names = ended_with_host.get(position, [])
         by_position[position] = replace(failure, text=f"{failure.text}.{_casualties_sentence(names)}")
-    by_position.update(
-        (failure.position, failure)
-        for failure in (*_refusal_failures(events), *_disk_failures(events), *shortage(events), *_pull_failures(events))
-    )
+    for find in (_refusal_failures, _disk_failures, shortage, _pull_failures):
+        by_position.update((failure.position, failure) for failure in find(events))
     return tuple(sorted(by_position.values(), key=attrgetter("time_ms"), reverse=True)[:FAILURES_MAX])
+
+
+def _container_failure(history: ContainerHistory, result: Verdict, formatter: Formatter) -> Failure:
+    text = as_sentences(result.text)
+    if since := _most_relevant_error(history, result):
+        text += f" Its first failure was {formatter.times.at(since)}."
+    return Failure(position=result.position, time_ms=result.at / 1e6, since_ms=(since or result.at) / 1e6, text=text)
 
 
 def _with_earlier(newest: Failure, results: Sequence[Verdict]) -> Failure:

@@ -180,43 +180,28 @@ class TaskExplainer:
         living: list[TaskState] = living_at(self._log, [task.DECIDER], self._log.head).living("task")
         tasks = [candidate for candidate in living if candidate.service_id == state.id]
         goal = Phase.COMPLETE if mode.is_job else Phase.RUNNING
-        healthy_slots = {
-            candidate.slot
-            for candidate in tasks
-            if candidate.seen.phase is goal and (mode.is_job or candidate.is_wanted)
-        }
-        desired_count = (
-            len(healthy_slots | {candidate.slot for candidate in tasks if candidate.is_wanted})
-            if mode.is_global
-            else mode.slots
-        )
-        # Of each other slot the newest task with an error, because its successor only waits.
-        task_by_slot = {
-            candidate.slot: candidate
-            for candidate in sorted(tasks, key=lambda candidate: (bool(candidate.seen.error), candidate.serial))
-        }
-        troubles = (
-            [self._outcome(candidate) for slot, candidate in task_by_slot.items() if slot not in healthy_slots]
-            if len(healthy_slots) < desired_count
-            else []
-        )
-        ended = max(
-            (candidate for candidate in tasks if not candidate.is_wanted),
-            key=lambda candidate: candidate.seen_at,
-            default=None,
-        )
+        wanted = [each for each in tasks if each.is_wanted]
+        counted = tasks if mode.is_job else wanted
+        healthy_slots = {each.slot for each in counted if each.seen.phase is goal}
+        desired_count = len(healthy_slots | {each.slot for each in wanted}) if mode.is_global else mode.slots
+        lacks_tasks = len(healthy_slots) < desired_count
+
+        # Of each slot the newest task with an error, because its successor only waits.
+        by_relevance = sorted(tasks, key=lambda each: (bool(each.seen.error), each.serial))
+        task_by_slot = {each.slot: each for each in by_relevance}
+        troubles = []
+        if lacks_tasks:
+            troubles = [self._outcome(each) for slot, each in task_by_slot.items() if slot not in healthy_slots]
+
+        ended = max((each for each in tasks if not each.is_wanted), key=lambda each: each.seen_at, default=None)
         requirements = (self._requirements(candidate) for candidate in task_by_slot.values())
         text = f"{self._swarm.label(history[0].stream)} has {len(healthy_slots)} of {desired_count} tasks {goal.value}."
-        update = state.update if state.update is not None and not state.update.completed_at else None
-        waiting = [
-            candidate
-            for candidate in tasks
-            if candidate.is_wanted and not candidate.is_running and candidate.slot in healthy_slots
-        ]
-        if update is not None:
+        is_stuck = False
+        if (update := state.update) is not None and not update.completed_at:
             text += f" The update that began {self._times.at(update.started_at)} is not finished: {update.message}."
-            troubles += map(self._outcome, waiting)
-        is_stuck = update is not None and (not update.is_active or any(candidate.seen.error for candidate in waiting))
+            successors = [each for each in wanted if not each.is_running and each.slot in healthy_slots]
+            troubles += map(self._outcome, successors)
+            is_stuck = not update.is_active or any(each.seen.error for each in successors)
         return self._swarm.explanation_of(
             history,
             " ".join((text, *troubles[:1])),
@@ -226,7 +211,7 @@ class TaskExplainer:
             ("last ended", self._outcome(ended) if ended and self._outcome(ended) not in troubles else ""),
             ("update", state.update.message if state.update else ""),
             ("last change", change),
-            failure=is_stuck or (bool(troubles) and len(healthy_slots) < desired_count),
+            failure=is_stuck or (lacks_tasks and bool(troubles)),
         )
 
     def failures(self, events: Sequence[Recorded]) -> Iterator[Failure]:

@@ -94,13 +94,8 @@ def container_plan(launch: Launch, facts: HostFacts, filter_: Filter, logs: LogD
     group = cgroup_plan.group_plan(facts, path, resources, exists=scope is not None)
     if user is not None and linux.get("delegateCgroup"):
         group = cgroup_plan.delegated(group, user["root"])
-    mounts = [mount_entry(mount) for mount in spec.get("mounts") or ()]
-    mounts = [_with_cgroups(m, facts, path, "cgroup" in namespaces, delegated="delegation" in group) for m in mounts]
-    mounts = [entry if user is None else _shifted(entry, user) for entry in mounts]
-    if namespaces.get("pid"):
-        mounts = [_proc_of_namespace_owner(entry, namespaces["pid"], locked=user is not None) for entry in mounts]
-    if not facts.controls_devices and not _mounts_dev(mounts):
-        mounts += _bound_devices({entry["destination"] for entry in mounts})
+    mounts = _mount_plans(launch, facts, namespaces, user, path, delegated="delegation" in group)
+    device_nodes = devices(linux) if facts.controls_devices and not _mounts_dev(mounts) else []
     propagation = linux.get("rootfsPropagation") or ""
     return {
         "container_id": launch.container_id,
@@ -126,7 +121,7 @@ def container_plan(launch: Launch, facts: HostFacts, filter_: Filter, logs: LogD
         "propagation": PROPAGATION[propagation or "rslave"],
         "root_propagation": PROPAGATION[propagation] if propagation else 0,
         "mounts": mounts,
-        "devices": None if _mounts_dev(mounts) else devices(linux) if facts.controls_devices else [],
+        "devices": None if _mounts_dev(mounts) else device_nodes,
         "readonly": bool((spec.get("root") or {}).get("readonly")),
         "masked_paths": list(linux.get("maskedPaths") or ()),
         "readonly_paths": list(linux.get("readonlyPaths") or ()),
@@ -142,6 +137,29 @@ def _clone_flags(namespaces: Mapping[str, str], *, has_network: bool) -> int:
     """Return the flags of the namespaces that are neither joined, nor created before or after the clone."""
     others = ("cgroup", "user", "network") if has_network else ("cgroup", "user")
     return sum(NAMESPACES[kind] for kind, joined in namespaces.items() if not joined and kind not in others)
+
+
+def _mount_plans(
+    launch: Launch,
+    facts: HostFacts,
+    namespaces: Mapping[str, str],
+    user: UserNamespace | None,
+    cgroup: str,
+    *,
+    delegated: bool,
+) -> list[MountPlan]:
+    """Return the spec's mounts, adapted to the container's namespaces and to what the host allows."""
+    mounts = []
+    for mount in launch.spec.get("mounts") or ():
+        entry = _with_cgroups(mount_entry(mount), facts, cgroup, "cgroup" in namespaces, delegated=delegated)
+        if user is not None:
+            entry = _shifted(entry, user)
+        if namespaces.get("pid"):
+            entry = _proc_of_namespace_owner(entry, namespaces["pid"], locked=user is not None)
+        mounts.append(entry)
+    if not facts.controls_devices and not _mounts_dev(mounts):
+        mounts += _bound_devices({entry["destination"] for entry in mounts})
+    return mounts
 
 
 def external_runtime_plan(launch: Launch, facts: HostFacts, exec_root: str, logs: LogDrivers) -> ExternalRuntimePlan:
