@@ -664,7 +664,7 @@ def evolve(state: HistoryState, event: DeploymentEvent) -> HistoryState:
         case RolledBack():
             rollback = state.rollback
             assert rollback is not None
-            saved = [f"The newer data is in the snapshot @{rollback.keep_as}"] * state.is_data_restored
+            saved = [f"The newer data is in the snapshot @{rollback.keep_as}"] if state.is_data_restored else []
             state = _with_outcome(state, outcome=rollback.outcome(state.name), notes=(*saved, *event.warnings))
             taken_back = tuple(filter(None, (*state.taken_back, rollback.taken_back)))[-TAKEN_BACK_KEPT:]
             return replace(state, rollback=None, warnings=event.warnings, taken_back=taken_back)

@@ -47,7 +47,7 @@ class Commands:
             name,
             parents=[self._common_options],
             help=summary,
-            description=summary[0].upper() + summary[1:] + "." * (summary[-1] not in "?."),
+            description=summary[0].upper() + summary[1:] + ("." if summary[-1] not in "?." else ""),
             epilog="\n\n".join(filter(None, sections)),
             formatter_class=argparse.RawDescriptionHelpFormatter,
         )

@@ -275,7 +275,9 @@ def verification(out: Console, result: Verification, path: str) -> None:
         out.print(f"head: {result.position}:{result.seal}")
         _notes(out, result)
         return
-    out.print(f"[red]damaged[/]: {len(result.findings)} finding{'s' * (len(result.findings) != 1)} in {escape(path)}")
+    out.print(
+        f"[red]damaged[/]: {len(result.findings)} finding{'s' if len(result.findings) != 1 else ''} in {escape(path)}"
+    )
     for finding in result.findings:
         where = f"@{finding.position}" if finding.position else "file"
         out.print(f"  [bold]{where:>9}[/]  [red]{finding.kind}[/]  {escape(finding.message)}")

@@ -50,7 +50,9 @@ def why_network(log: Log, stream: str, times: LocalTime) -> Explanation:
         members = _users_sentence(_members(log, state.endpoints), "is on it", "are on it")
         text = f"network {name} {_STATUS[state.status.value]}: {creation}. {members}"
     subnets = ", ".join(pool.subnet for pool in state.settings.pools)
-    facts = (("network", f"{short(state.network_id)}, driver {state.settings.driver}{', ' * bool(subnets)}{subnets}"),)
+    facts = (
+        ("network", f"{short(state.network_id)}, driver {state.settings.driver}{', ' if subnets else ''}{subnets}"),
+    )
     return _explanation(stream, name, text, failure=failed, before=_member_changes(log, events), facts=facts)
 
 

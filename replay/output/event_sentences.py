@@ -85,7 +85,7 @@ def _own_sentence(event: Event) -> str:
         case kept.KeptRestoreRequested():
             return "asked to restore"
         case volume.VolumeRemoveRequested():
-            return "asked to remove" + ", and to keep its files" * bool(event.kept_id)
+            return "asked to remove" + (", and to keep its files" if event.kept_id else "")
         case volume.VolumeRestoreRequested():
             return "asked to restore its files"
         # Containers
@@ -115,7 +115,7 @@ def _own_sentence(event: Event) -> str:
         case c.ContainerKillRequested(cgroups_max=cgroups_max) if cgroups_max:
             return f"sent SIGKILL, because it has more than {cgroups_max:,} cgroups"
         case c.ContainerKillRequested():
-            return f"sent {signal_name(event.signal)}" + ", to remove it by force" * event.removes
+            return f"sent {signal_name(event.signal)}" + (", to remove it by force" if event.removes else "")
         case c.ContainerExited():
             how = ", which was not observed" if event.lost else ", out of memory" if event.oom_killed else ""
             return f"exited with {describe_exit_code(event.exit_code)}{how}"
@@ -214,7 +214,7 @@ def _own_sentence(event: Event) -> str:
             return "released"
         case network.NetworkCreateRequested():
             subnets = ", ".join(pool.subnet for pool in event.settings.pools)
-            return f"asked for, driver {event.settings.driver}{', subnet ' * bool(subnets)}{subnets}"
+            return f"asked for, driver {event.settings.driver}{', subnet ' if subnets else ''}{subnets}"
         case network.EndpointAllocated():
             return f"address {_address(event.endpoint)} given to container {short(event.endpoint.container_id)}"
         case network.EndpointReleased():
@@ -285,7 +285,7 @@ def _own_sentence(event: Event) -> str:
         case deployment.RollbackRequested():
             return f"asked to roll back to deployment {event.rollback.to}"
         case deployment.RolledBack():
-            return "rolled back" + ", with warnings" * bool(event.warnings)
+            return "rolled back" + (", with warnings" if event.warnings else "")
         case deployment.RollbackAborted():
             return f"the rollback is being undone: {event.error}"
         case deployment.RollbackFailed():

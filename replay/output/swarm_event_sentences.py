@@ -43,7 +43,9 @@ def of_swarm(event: Event) -> str:
             lost = ", ".join(f"node {node_id}" for node_id in event.lost) or "no manager"
             unconfirmed = f", and kept events from @{event.uncertain_from} on that no majority had confirmed"
             uncertain = 0 < event.uncertain_from <= event.position
-            return f"made a new cluster by force after @{event.position}; it lost {lost}{unconfirmed * uncertain}"
+            return (
+                f"made a new cluster by force after @{event.position}; it lost {lost}{unconfirmed if uncertain else ''}"
+            )
         case cluster.ClusterProtocolRaised():
             return f"has version {event.protocol}, which all its nodes know"
         case cluster.ClusterUnlockKeyChanged():

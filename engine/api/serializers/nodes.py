@@ -69,7 +69,7 @@ def _drain_progress(state: NodeState, tasks: Iterable[TaskState]) -> str:
         return ""
     # A silent node will not report that its tasks have stopped.
     left = sum(task.occupies and (task.is_wanted or not state.is_silent) for task in tasks)
-    return f"draining: {left} task{'s' * (left != 1)} left." if left else "drained."
+    return f"draining: {left} task{'s' if left != 1 else ''} left." if left else "drained."
 
 
 def _description(state: NodeState, cluster: SwarmState) -> dict[str, Any]:

@@ -97,7 +97,7 @@ class ImageExporter:
                 encoded = [replace(image, layers=tuple(await together(compress, image.layers))) for image in packed]
             images = [_described(*pair) for pair in zip(encoded, built.attestations, strict=True)]
             layout = Layout(images, output, is_index=is_index)
-            with progress.action(f"exporting manifest{' list' * is_index} {layout.root.digest}"):
+            with progress.action(f"exporting manifest{' list' if is_index else ''} {layout.root.digest}"):
                 for blob, body in layout.documents.items():
                     await self._content.add(body, blob.media_type, build.hold)
             if output.kind in STORED:

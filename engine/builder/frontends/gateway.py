@@ -96,7 +96,7 @@ def _check_capabilities(program: Program, request: Request) -> None:
     needed = [
         capability.partition("+")[0] for capability in request.options.get("frontend.caps", "").split(",") if capability
     ]
-    for name in needed + [f"{_LABEL}inputs"] * bool(request.inputs):
+    for name in needed + ([f"{_LABEL}inputs"] if request.inputs else []):
         if name not in offered:
             raise Rejected(Reason.NOT_IMPLEMENTED, f"unsupported frontend capability {name}")
 

@@ -67,7 +67,7 @@ class ClassicBuilds:
             pull=request.pull,
             is_classic=True,
             cache_from=self._cache_from(request),
-            entitlements=self._worker.entitlements([HOST_NETWORK] * (request.network == "host")),
+            entitlements=self._worker.entitlements([HOST_NETWORK] if request.network == "host" else []),
             credentials=request.credentials,
             platform=self._worker.platform,
         )

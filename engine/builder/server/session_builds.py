@@ -62,7 +62,7 @@ class SessionBuilds:
         settings = Settings(
             network=request.network,
             pull=request.pull,
-            entitlements=self._worker.entitlements([HOST_NETWORK] * is_host),
+            entitlements=self._worker.entitlements([HOST_NETWORK] if is_host else []),
             credentials=request.credentials,
             platform=self._worker.platform,
         )
@@ -125,7 +125,7 @@ def _solve_request(request: ArchiveBuild) -> pb.SolveRequest:
             if output.type != "cacheonly"
         ),
         cache=pb.CacheOptions(
-            exports=(pb.Exporter(type="inline"),) * has_inline_cache,
+            exports=(pb.Exporter(type="inline"),) if has_inline_cache else (),
             imports=tuple(pb.Exporter(type="registry", attributes={"ref": name}) for name in request.cache_from),
         ),
     )

@@ -83,7 +83,7 @@ async def transcript(
         yield {"stream": instruction.heading}
         yield {"stream": "\n"}
         if count := instruction.triggers:
-            yield {"stream": f"# Executing {count} build trigger{'s' * (count > 1)}\n"}
+            yield {"stream": f"# Executing {count} build trigger{'s' if count > 1 else ''}\n"}
         is_setting = not instruction.vertices and not instruction.is_from
         if is_setting and last_id and await vertices.is_cached(_next_vertex(steps[number:])):
             yield _CACHED

@@ -32,7 +32,7 @@ def _run(client: Client, arguments: Namespace) -> None:
     elif arguments.forget:
         answer = client.json("DELETE", path)
         count = answer["Forgotten"]
-        print(f"Forgot {count} deployment{'s' * (count != 1)} of {arguments.name}.")
+        print(f"Forgot {count} deployment{'s' if count != 1 else ''} of {arguments.name}.")
         for reference in answer["KeptSnapshots"]:
             print(f"The data that a rollback replaced is kept; `docker snapshot rm {reference}` erases it.")
     else:
@@ -44,7 +44,11 @@ def _list(client: Client, path: str) -> None:
     for each in client.json("GET", path):
         place = "" if each["Place"] == each["Number"] else f"in place of deployment {each['Place']}"
         first, *others = list(filter(None, (place, *each["Changes"], each["Failure"]))) or [""]
-        number = f"{each['Number']}{' (target)' if each['Target'] else ' (current)' * each['Current']}"
+        number = str(each["Number"])
+        if each["Target"]:
+            number += " (target)"
+        elif each["Current"]:
+            number += " (current)"
         data = ago(each["Snapshots"][0]["TakenAt"]) if each["Snapshots"] else "" if each["Current"] else "none"
         rows.append((number, ago(each["DeployedAt"]), each["Verdict"], data, first))
         rows += [("", "", "", "", change) for change in others]

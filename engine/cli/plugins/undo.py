@@ -100,7 +100,7 @@ def _summary(objects: Sequence[Document], started: str) -> str:
         else:
             detail = f" ({human_size(sum(sizes))})" if kind == "volume" and sum(sizes) > 0 <= min(sizes) else ""
         if items:
-            parts.append(f"{count} {kind}{'s' * (count != 1)}{detail}")
+            parts.append(f"{count} {kind}{'s' if count != 1 else ''}{detail}")
     return ", ".join(parts) or "nothing"
 
 

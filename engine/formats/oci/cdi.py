@@ -113,7 +113,7 @@ def apply(spec: dict[str, Any], edits: Edits) -> None:
     groups = (*process["user"].get("additionalGids", ()), *filter(None, edits.additional_gids))
     process["user"]["additionalGids"] = list(dict.fromkeys(groups))
     for mount in edits.mounts:
-        options = list(mount.options or ("rbind",) * (mount.type == "bind"))
+        options = list(mount.options or (("rbind",) if mount.type == "bind" else ()))
         entry = {"destination": mount.container_path, "source": mount.host_path, "type": mount.type, "options": options}
         spec["mounts"].append(entry)
     for hook in edits.hooks:

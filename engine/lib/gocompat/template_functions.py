@@ -55,7 +55,7 @@ def _compare(predicate: Callable[[Any, Any], bool], first: object, *others: obje
 def _print(*values: object) -> str:
     """Go puts a space between two values of which neither is a string."""
     pairs = itertools.pairwise(("", *values))
-    return joined(" " * (str not in (type(before), type(value))) + printed(value) for before, value in pairs)
+    return joined((" " if str not in (type(before), type(value)) else "") + printed(value) for before, value in pairs)
 
 
 def _formatted(template: str, values: list[object]) -> Iterator[str]:

@@ -285,7 +285,8 @@ class RollbackOperations:
         check_kept(list(removal_of(Successors(containers=tuple(present), networks=()), views, terms)))
         one_offs = (s.container_id for s in views.containers if one_off_scope(s.config.labels) == history.scope)
         running = [state for state in present if not is_stopped(state)]
-        await self._check_others(current.container_ids.union(one_offs), list(map(data_in, data)) * with_data, running)
+        replaced_data = list(map(data_in, data)) if with_data else []
+        await self._check_others(current.container_ids.union(one_offs), replaced_data, running)
         await self._host.check_binds_and_devices(running)
 
     def _find(self, name: str) -> tuple[HistoryState, str]:

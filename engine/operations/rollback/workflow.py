@@ -117,7 +117,7 @@ class RollbackWorkflow:
             if errors:
                 result = f"restoring the previous state also failed: {'; '.join(errors)}"
             else:
-                result = f"the former containers{' and data' * history.is_data_restored} are back"
+                result = f"the former containers{' and data' if history.is_data_restored else ''} are back"
             await execute(ReportRolledBack(scope=scope, error=f"{history.error}; {result}"))
             return
         try:

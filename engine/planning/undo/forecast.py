@@ -52,6 +52,6 @@ def unkept_volume_warnings(
         if names:
             listed = abridged(names, NAMES_MAX)
             yield (
-                f"`docker undo` could not restore the volume{'s' * (len(names) > 1)} {listed} after a removal: "
+                f"`docker undo` could not restore the volume{'s' if len(names) > 1 else ''} {listed} after a removal: "
                 f"{reason}. The label {KEEP_LABEL} prevents a removal."
             )

@@ -85,7 +85,7 @@ class Formatter(msgspec.Struct, frozen=True):
 
     def running(self, since: int, *, again: bool = False) -> str:
         """Return `has been running since 03:12:04 CET`."""
-        more = " again" * again
+        more = " again" if again else ""
         when = self.times.since(since)
         past = self.tense("", f"was running{more}")
         return f"{past} (since {when})" if past else f"has been running{more} since {when}"

@@ -103,8 +103,8 @@ class TaskExplainer:
             return ""
         spec = state_of(self._log, service.DECIDER, state.service_id).revisions[state.revision].spec
         reserved = spec.resources.reservations or Amounts()
-        cpus = [f"{reserved.nano_cpus / 1e9:g} CPUs"] * bool(reserved.nano_cpus)
-        memory = [f"{human_size(reserved.memory_bytes)} of memory"] * bool(reserved.memory_bytes)
+        cpus = [f"{reserved.nano_cpus / 1e9:g} CPUs"] if reserved.nano_cpus else []
+        memory = [f"{human_size(reserved.memory_bytes)} of memory"] if reserved.memory_bytes else []
         return ", ".join((*spec.placement.constraints, *cpus, *memory))
 
     def _crash_loop(self, state: TaskState) -> str:

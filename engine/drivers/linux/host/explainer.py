@@ -45,7 +45,10 @@ class ReplayExplainer:
 
     async def _run(self, question: Question) -> bytes:
         command = [sys.executable, "-m", "replay", f"--log={self._data_root}", "why", "--for-docker"]
-        command += ["--all"] * question.with_events + ["--json"] * question.as_json
+        if question.with_events:
+            command.append("--all")
+        if question.as_json:
+            command.append("--json")
         command += [f"--since={question.since}", "--", question.subject]
         time_zone = {"TZ": question.time_zone} if question.time_zone else {}
         with open(os.memfd_create("answer"), "rb") as answer, open(os.memfd_create("errors"), "rb") as errors:  # noqa: ASYNC230 - in memory

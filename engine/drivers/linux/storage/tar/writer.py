@@ -299,7 +299,7 @@ class ExactWriter(TreeWriter):
         seconds, nanoseconds = divmod(abs(status.st_mtime_ns), 1_000_000_000)
         records = dict([SOCKET_RECORD] if stat.S_ISSOCK(status.st_mode) else [])
         if nanoseconds:
-            records[b"mtime"] = b"%s%d.%09d" % (b"-" * (status.st_mtime_ns < 0), seconds, nanoseconds)
+            records[b"mtime"] = b"%s%d.%09d" % (b"-" if status.st_mtime_ns < 0 else b"", seconds, nanoseconds)
         return records
 
 
