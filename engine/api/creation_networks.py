@@ -62,7 +62,8 @@ def convert_network_settings(
     host, endpoints, sysctl_warnings = _with_sysctls(host, endpoints, version)
     host, port_warnings = _with_port_bindings(host, version)
     if config.network_disabled:  # It overrides every mode, also `host`: moby daemon/oci_linux.go.
-        host, endpoints = replace(host, network_mode="bridge" if host.network_mode == "bridge" else "none"), {}
+        host = replace(host, network_mode="bridge" if host.network_mode == "bridge" else "none")
+        endpoints = {}
     return NetworkRequests(
         config=config,
         host=host,

@@ -60,7 +60,8 @@ class Builder:
         retention: RetentionPolicy,
         span_readers: Sequence[Callable[[bytes], None]],
     ) -> None:
-        trees, tasks = drivers.trees, processes.tasks
+        trees = drivers.trees
+        tasks = processes.tasks
         worker = Worker(drivers.host, config, images.host_platform, processes.host_gateway)
         content = Content(drivers.blobs, drivers.layers)
         source_cache = SourceCache(trees, store.clock)
@@ -102,7 +103,8 @@ class Builder:
             file_exporter=FileExporter(trees, sessions, store.clock, store.entropy),
             failed_step_exporter=FailedStepExporter(trees, packer, images.registrar, store.clock),
         )
-        new_bridge, new_job = partial(Bridge, bridge_dependencies), partial(Job, job_dependencies)
+        new_bridge = partial(Bridge, bridge_dependencies)
+        new_job = partial(Job, job_dependencies)
         self._classic_builds = ClassicBuilds(store, trees, self._lifecycle, frontend, solver, caches, packer)
         self._session_builds = SessionBuilds(store, trees, self._lifecycle, new_job, new_bridge)
         self._control = Control(store, self._lifecycle, sessions, self._cache, new_job, new_bridge, span_readers)

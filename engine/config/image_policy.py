@@ -162,7 +162,8 @@ def _normalized_scope(text: str) -> str:
 def _normalized_domain(domain: str) -> str:
     host, colon, port = domain.lower().rpartition(":")
     if not (colon and port.isdecimal()):
-        host, port = domain.lower(), "443"
+        host = domain.lower()
+        port = "443"
     with suppress(OSError):
         host = socket.inet_ntoa(socket.inet_aton(host))  # 127.1 and 0x7f.0.0.1 are 127.0.0.1
     with suppress(ValueError):

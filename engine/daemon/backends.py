@@ -49,12 +49,16 @@ def create_backends(
     read_only: bool,
 ) -> Backends:
     """Return what the API uses. The sampler of `docker stats` is started in the nursery."""
-    parts, containers, retention, sizes = reactors.parts, reactors.containers, reactors.retention, reactors.sizes
+    parts = reactors.parts
+    containers = reactors.containers
+    retention = reactors.retention
+    sizes = reactors.sizes
     stats = StatsSampler(drivers.meter, drivers.host, store.views.containers, render_stats)
     run_forever(nursery, "sampling", stats.run)
     swarm = SwarmAccess(store, retention, None if read_only else _swarm_backend(drivers, reactors))
     networks = NetworkOperations(store, swarm, reactors.network_planning, retention, reactors.dry_runs)
-    snapshots, undo = reactors.snapshot_operations, reactors.undo_operations
+    snapshots = reactors.snapshot_operations
+    undo = reactors.undo_operations
     volumes = VolumeOperations(store, settings, reactors.volumes, snapshots, retention, sizes, reactors.dry_runs)
     consoles = Consoles(drivers.streams)
     trees = ContainerTrees(store, parts.storage, parts.specs, drivers.folders, drivers.files)

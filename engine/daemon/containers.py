@@ -52,7 +52,8 @@ class ContainerParts:
         mounts: VolumeMounts,
         plugin_networks: PluginNetworks,
     ) -> None:
-        config, host = settings.config, settings.host
+        config = settings.config
+        host = settings.host
         self.storage = ContainerStorage(
             store, config.data_root, drivers.rootfs, drivers.folders, drivers.volumes, drivers.host_paths, mounts
         )
@@ -80,7 +81,9 @@ class ContainerReactors:
         retention: RetentionPolicy,
         other_ended: Callable[[Exit], bool],
     ) -> None:
-        runtime, network, storage = drivers.runtime, parts.network, parts.storage
+        runtime = drivers.runtime
+        network = parts.network
+        storage = parts.storage
         self._network = network
         self.health = HealthReactor(store, runtime, drivers.streams, parts.specs)
         self._execs = ExecReactor(store, runtime, parts.specs)

@@ -264,7 +264,9 @@ class Engine:
         self.conditions = self._monitor_conditions(store)
 
     def _monitor_conditions(self, store: StateStore) -> ConditionMonitor:
-        drivers, config, views = self._drivers, self.config, store.views
+        drivers = self._drivers
+        config = self.config
+        views = store.views
         in_memory = (
             partial(checks.damage, store, config.data_root, lambda: self.damage),
             self._reactors.placements.root_conditions,

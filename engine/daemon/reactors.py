@@ -150,7 +150,10 @@ class Reactors:
 
     def _create_resources(self) -> None:
         """Create the parts for what containers use: images, volumes, networks and plugins."""
-        store, drivers, config, host = self._store, self._drivers, self._settings.config, self._settings.host
+        store = self._store
+        drivers = self._drivers
+        config = self._settings.config
+        host = self._settings.host
         self.images = ImageReactor(store, image_drivers(drivers), config, host.platform, self.placements)
         mounts = VolumeMounts(store, drivers.volumes, drivers.snapshots, self.placements)
         plugin_volumes = PluginVolumes(store, drivers.plugins)
@@ -177,7 +180,10 @@ class Reactors:
 
     def _create_operations(self, nursery: trio.Nursery, adjuster: ContainerAdjuster) -> None:
         """Create the operations that the API shares with the workflows and the swarm."""
-        store, settings, drivers, parts = self._store, self._settings, self._drivers, self.parts
+        store = self._store
+        settings = self._settings
+        drivers = self._drivers
+        parts = self.parts
         self.dry_runs = DryRuns(store)
         self.sizes = Sizes(drivers.rootfs, drivers.volumes, drivers.layers, drivers.folders, store.views, nursery)
         self.snapshot_operations = SnapshotOperations(
@@ -198,7 +204,10 @@ class Reactors:
         )
 
     def _create_swarm_and_builder(self, describe_node: Callable[[], NodeDescription], loaders: Loaders) -> None:
-        store, drivers, config, host = self._store, self._drivers, self._settings.config, self._settings.host
+        store = self._store
+        drivers = self._drivers
+        config = self._settings.config
+        host = self._settings.host
         support = TaskSupport(
             creator=self.creator,
             ephemeral=host.ephemeral,
@@ -209,7 +218,8 @@ class Reactors:
             describe=describe_node,
         )
         self.swarm = SwarmReactor(store, node_drivers(drivers), config.data_root, support, loaders.swarm)
-        for_steps, tasks = step_drivers(drivers), BuildTasks()
+        for_steps = step_drivers(drivers)
+        tasks = BuildTasks()
         networks = StepNetworks(store, for_steps, config.dns, host, self.parts.network, self.swarm, tasks)
         processes = StepProcesses(store, for_steps, config, host, networks, tasks, self.parts.specs)
         self.builds = BuilderLoader(
@@ -218,7 +228,9 @@ class Reactors:
 
     def _create_recovery(self) -> None:
         """Create the parts that compare the machine with the log."""
-        store, drivers, network = self._store, self._drivers, self.parts.network
+        store = self._store
+        drivers = self._drivers
+        network = self.parts.network
         # In the order of repairs: processes end before what they hold is repaired.
         inspectors: tuple[Inspector, ...] = (
             self.placements,
@@ -249,14 +261,18 @@ class Reactors:
         self.reconcile = Reconcile(store, drivers.runtime, drivers.networks, drivers.resolver, network, self.drift)
 
     def _network_reactors(self) -> NetworkReactorGroup:
-        store, drivers = self._store, self._drivers
+        store = self._store
+        drivers = self._drivers
         reactor = NetworkReactor(store, drivers.networks, self.parts.network.plugin_networks, self.reconcile.unrestored)
         return NetworkReactorGroup(
             store, drivers.networks, self._settings.config, store.engine_id, self.network_planning, reactor
         )
 
     def _create_workflows(self) -> None:
-        store, settings, drivers, config = self._store, self._settings, self._drivers, self._settings.config
+        store = self._store
+        settings = self._settings
+        drivers = self._drivers
+        config = self._settings.config
         booted = self.containers.booted
         self._disk_watch = watch = DiskWatch(store.views, config.disk, drivers.kept_files)
         self._reclaimer = SpaceReclaimer(
@@ -265,7 +281,8 @@ class Reactors:
         self.disk_alarm = DiskAlarm(store, config, watch, self._reclaimer, self.sizes)
         self.volume_sizes = VolumeSizeWatch(store.views, self.retention, watch, drivers.volumes)
         self._undo_workflow = UndoWorkflow(store, settings, self._kept_files, watch, self.deployments, booted)
-        undo, snapshots = self.undo_operations, self.snapshot_operations
+        undo = self.undo_operations
+        snapshots = self.snapshot_operations
         self.rollbacks = RollbackOperations(
             store, self.deployments, undo, snapshots, self.images.enforcer, self.retention, self.host_checks
         )

@@ -98,5 +98,6 @@ class EventCodec:
             upcaster = self._upcasters.get((name, version))
             if upcaster is None:
                 raise UnknownEventError(f"no upcaster converts {name!r} from version {version}")
-            payload, version = upcaster(payload), version + 1
+            payload = upcaster(payload)
+            version = version + 1
         return time_ns, actor, correlation, causation, msgspec.convert(payload, event_type)

@@ -151,10 +151,12 @@ def marked_sources(container: ContainerState | CreateContainer, views: Views) ->
 
     A folder may be a huge share, so it gets a snapshot only if the label names its path.
     """
-    paths, marked = marked_paths(container.config.labels or {}), []
+    paths = marked_paths(container.config.labels or {})
+    marked = []
     excluded = excluded_paths(container.config.labels or {})
     for point in (point for point in container.mounts if point.destination not in excluded):
-        data, volume = source_of(point, views), views.volumes.get(point.name)
+        data = source_of(point, views)
+        volume = views.volumes.get(point.name)
         is_named = point.destination in paths
         is_implied = volume is not None and (ALL in paths or volume.labels.get(SNAPSHOT_LABEL) == ON_REPLACE)
         if data and ((is_named and point.rw) if isinstance(data, Folder) else (is_named or is_implied)):

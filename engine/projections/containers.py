@@ -87,7 +87,8 @@ class Containers(States[ContainerState]):
 
     def _index_content(self, key: str, before: ContainerState | None, after: ContainerState | None) -> None:
         self.layers.move(_layers_of(before), _layers_of(after))
-        old_images, new_images = _images_of(before), _images_of(after)
+        old_images = _images_of(before)
+        new_images = _images_of(after)
         for image_id in old_images - new_images:
             del self._by_image[image_id][key]
             if not self._by_image[image_id]:

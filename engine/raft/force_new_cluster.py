@@ -59,7 +59,8 @@ def _fork(recorder: ClusterRecorder, me: PeerID) -> Fork:
     changes = [Change(ChangeKind.ADD_VOTER, me)] if me not in configuration.voters else []
     lost = tuple(peer for peer in configuration.members if peer != me)
     changes += [Change(ChangeKind.REMOVE, peer) for peer in lost]
-    position, chain_hash = recorder.position, recorder.chain_hash
+    position = recorder.position
+    chain_hash = recorder.chain_hash
     term = recorder.hard_state.term + 1
     first = recorder.tail.entry + 1
     entries = [Entry(term, index, b"", (change,)) for index, change in enumerate(changes, first)]

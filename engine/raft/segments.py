@@ -97,7 +97,8 @@ def _verified_commits(file: SegmentFile) -> Iterator[tuple[bytes, Commit, bytes]
                 raise SegmentError(f"events are missing after position {position}")
             hash_after = chain.next_hash(hash_before, commit.first, commit.last, commit.leaves)
             yield hash_before, commit, hash_after
-            position, hash_before = commit.last, hash_after
+            position = commit.last
+            hash_before = hash_after
     if (position, hash_before) != (index.last, index.chain_hash):
         raise SegmentError("the events do not match their seal")
 

@@ -165,11 +165,13 @@ class Snapshots:
         """Return the segments from the end of the archive to the offered position. Their files are on disk."""
         upto, chain_hash = decode_head(offer.snapshot)
         known_hashes = {self._recorder.position: self._recorder.chain_hash, upto: chain_hash}
-        after, hash_before = self._archive.floor, self._archive.chain_hash
+        after = self._archive.floor
+        hash_before = self._archive.chain_hash
         fetched: list[SegmentEntry] = []
         while after < upto:
             fetched.append(await self._next_segment(sources, after, upto, {**known_hashes, after: hash_before}))
-            after, hash_before = fetched[-1].last, fetched[-1].chain_hash
+            after = fetched[-1].last
+            hash_before = fetched[-1].chain_hash
         return fetched
 
     async def _next_segment(

@@ -143,7 +143,8 @@ class ClusterRecorder(LogRecorder):
 
     def log(self) -> Log:
         """Return the log for the core: all terms, and only the data of uncommitted entries."""
-        applied, last = self._applied.entry, self.tail.entry
+        applied = self._applied.entry
+        last = self.tail.entry
         runs: list[Run] = []
         first = self.snapshot.index + 1
         while first <= applied:
@@ -312,7 +313,8 @@ class ClusterRecorder(LogRecorder):
 
     def mark_archived_applied(self, position: int, chain_hash: bytes) -> None:
         """Make one run of `unapplied_archived` visible. After the last one, `mark_applied` the snapshot's entry."""
-        self.position, self.chain_hash = position, chain_hash
+        self.position = position
+        self.chain_hash = chain_hash
 
     # -- reading -------------------------------------------------------------------------------------------------------
 

@@ -225,7 +225,8 @@ class KeptFileReactor:
 
 def is_being_removed(store: StateStore, record: KeptState) -> bool:
     """Return whether the reactors are still removing the record's object."""
-    removed, views = record.removed, store.views
+    removed = record.removed
+    views = store.views
     if removed.container is not None:
         container = views.containers.get(removed.key)
         return container is not None and container.status is Status.REMOVING

@@ -80,7 +80,8 @@ def _requested_change(state: deployment.HistoryState, last: Recorded, times: Loc
 def _automatic_rollback(events: Sequence[Recorded], request: Recorded, times: LocalTime) -> str:
     """Describe a failed update, and its rollback unless that has failed too."""
     assert isinstance(request.event, deployment.RollbackRequested)
-    rollback, index = request.event.rollback, events.index(request)
+    rollback = request.event.rollback
+    index = events.index(request)
     began = next(each for each in reversed(events[:index]) if isinstance(each.event, _UPDATES))
     response = next(
         r.event.response for r in reversed(events[:index]) if isinstance(r.event, deployment.UpdateRespondedTo)
@@ -114,7 +115,8 @@ def rollback_facts(log: LogReader, stream: str, times: LocalTime) -> Iterator[tu
 
 def _request(recorded: Recorded, times: LocalTime) -> str:
     assert isinstance(recorded.event, deployment.RollbackRequested)
-    rollback, name = recorded.event.rollback, recorded.key.partition("/")[2]
+    rollback = recorded.event.rollback
+    name = recorded.key.partition("/")[2]
     what = f"{name} back to deployment {rollback.to}{' with its data' if rollback.restore else ''}"
     return f"{person(recorded.cause.actor)} asked to roll {what} {times.at(recorded.time_ns)}"
 

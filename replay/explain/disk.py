@@ -22,7 +22,8 @@ def shortage(events: Sequence[Recorded]) -> Iterator[Failure]:
     freed_bytes: Counter[disk.FreeingStep] = Counter()
     for _, event in steps:
         freed_bytes[event.step] += event.freed_bytes
-    first, last = steps[0][0], steps[-1][0]
+    first = steps[0][0]
+    last = steps[-1][0]
     when = LocalTime(last.time_ns, yesterday=False).at(first.time_ns)
     deleted = ", ".join(f"{human_size(size)} of {FREED[step]}" for step, size in freed_bytes.items())
     text = f"The disk had less free space than keep-free {when}. Since then, the engine has deleted {deleted}."

@@ -33,7 +33,8 @@ def snapshot_changes(log: LogReader, volume: str) -> Iterator[Change]:
     for stream in log.streams(f"snapshot:{volume}@"):
         for first, *others in _lives(log, stream):
             assert isinstance(first.event, snapshot.SnapshotRequested)
-            who, source = person(first.cause.actor), first.event.spec.source
+            who = person(first.cause.actor)
+            source = first.event.spec.source
             for recorded in others:
                 if isinstance(recorded.event, snapshot.SnapshotCreated) and source:
                     yield Change(recorded.time_ns, f"{who} took the snapshot {first.key}")
@@ -56,7 +57,8 @@ def _sentences(log: Log, events: Sequence[Recorded], times: LocalTime) -> Iterat
     data = parse_data(volume)
     held: Recorded | None = None
     for recorded in events:
-        who, when = person(recorded.cause.actor), times.at(recorded.time_ns)
+        who = person(recorded.cause.actor)
+        when = times.at(recorded.time_ns)
         match recorded.event:
             case snapshot.SnapshotRequested(spec=spec) if spec.source in ("", volume):
                 yield f"{who} asked for the snapshot {recorded.key}{'' if spec.source else ' from an archive'} {when}."

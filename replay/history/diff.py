@@ -35,7 +35,8 @@ class Change(msgspec.Struct, frozen=True, kw_only=True):
 def between(earlier: StateAt, later: StateAt) -> list[Change]:
     """Return the changes from one state to a later one, which is given the names of the earlier one."""
     later.names = {**earlier.names, **later.names}
-    before, after = _living_states(earlier), _living_states(later)
+    before = _living_states(earlier)
+    after = _living_states(later)
     changes = []
     for stream in sorted(before.keys() | after.keys()):
         label = later.label(stream)

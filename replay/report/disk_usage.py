@@ -24,7 +24,9 @@ def disk_usage(read: Callable[[str], Any]) -> dict[str, object]:
     Raises:
         OSError: The data root cannot be examined.
     """
-    df, snapshots, root = read("/system/df"), read("/snapshots"), read("/info")["DockerRootDir"]
+    df = read("/system/df")
+    snapshots = read("/snapshots")
+    root = read("/info")["DockerRootDir"]
     images = (((row["RepoTags"] or [short(row["Id"].removeprefix("sha256:"))])[0], row["Size"]) for row in df["Images"])
     containers = ((row["Names"][0].removeprefix("/"), row.get("SizeRw", 0)) for row in df["Containers"])
     volumes = ((row["Name"], row["UsageData"]["Size"]) for row in df["Volumes"])

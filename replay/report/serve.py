@@ -262,7 +262,8 @@ class _Handler(BaseHTTPRequestHandler):
         live = self.server.live
         monitor = self.server.monitor
         after = query.get("after", "")
-        subject, client = query.get("id", ""), self.client_address[0]
+        subject = query.get("id", "")
+        client = self.client_address[0]
         match self.command, path:
             case "GET", "":
                 return 200, HTML, live.page()
@@ -283,7 +284,8 @@ class _Handler(BaseHTTPRequestHandler):
                 return 200, JSON, _shown(monitor.undo(subject, client))
             case "POST", "rollback" if monitor:
                 flags = {"with_data": query.get("with-data") == "true", "dry_run": "dry-run" in query}
-                number, revision = query.get("to", ""), query.get("revision", "")
+                number = query.get("to", "")
+                revision = query.get("revision", "")
                 return 200, JSON, _shown(monitor.roll_back(subject, number, revision, client, **flags))
             case "POST", action if monitor:
                 monitor.change(subject, action, client)

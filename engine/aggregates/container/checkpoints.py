@@ -16,7 +16,8 @@ CheckpointCommand = c.CheckpointContainer | c.ReportCheckpointed | c.ReportCheck
 
 def decide_checkpoint(state: ContainerState, command: CheckpointCommand) -> tuple[Event, ...]:
     """Return the events of a checkpoint command; none for an outdated report. Raises Rejected(CONFLICT)."""
-    checkpoint, pending = command.checkpoint, state.checkpointing
+    checkpoint = command.checkpoint
+    pending = state.checkpointing
     match command:
         case c.CheckpointContainer():
             if state.status is not Status.RUNNING:

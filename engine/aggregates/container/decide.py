@@ -255,7 +255,8 @@ def _update(state: ContainerState, command: c.UpdateContainer) -> Events:
     prefix = f"Cannot update container {state.container_id}: "
     if state.status is Status.REMOVING:
         _conflict(prefix + 'container is marked for removal and cannot be "update"')
-    policy, resources = command.restart_policy, command.resources
+    policy = command.restart_policy
+    resources = command.resources
     if policy is not None and policy.name not in ("", "no") and state.host.auto_remove:
         _conflict(prefix + "Restart policy cannot be updated because AutoRemove is enabled for the container")
     if resources is not None and (contradiction := update_conflict(state.host, resources)):
@@ -265,7 +266,8 @@ def _update(state: ContainerState, command: c.UpdateContainer) -> Events:
     if state.updating is not None or (command.egress and state.starting):  # A start has read the list already.
         raise UpdateInProgressError(Reason.CONFLICT, prefix + "another update is in progress")
     if (resources is not None or command.egress) and state.status in ALIVE:
-        number, limits = state.updates + 1, resources or Resources()
+        number = state.updates + 1
+        limits = resources or Resources()
         request = e.ContainerUpdateRequested(
             number=number, at=command.at, resources=limits, restart_policy=policy, egress=command.egress
         )

@@ -96,7 +96,8 @@ def with_daemon_defaults(log: LogConfig, default: LogConfig) -> LogConfig:
     The daemon's cache options always apply.
     """
     driver = log.type or default.type
-    options, inherited = log.config or {}, default.config or {}
+    options = log.config or {}
+    inherited = default.config or {}
     if driver != default.type:
         inherited = {name: value for name, value in inherited.items() if name.startswith("cache-")}
     return LogConfig(type=driver, config={**inherited, **options})

@@ -40,7 +40,8 @@ def merge(user: ContainerConfig, image: ContainerConfig) -> ContainerConfig:
 
 def inherit(user: ContainerConfig, image: ContainerConfig) -> ContainerConfig:
     """Return the first value, or the second where the first is not set."""
-    entrypoint, cmd = user.entrypoint, user.cmd
+    entrypoint = user.entrypoint
+    cmd = user.cmd
     if not entrypoint:
         cmd = cmd or image.cmd
         if entrypoint is None:

@@ -137,7 +137,9 @@ def parse_bind(spec: str, volume_driver: str, new_name: NewName) -> MountPoint:
     if mode and not _valid_mode(mode):
         raise Rejected(_MALFORMED_BIND, f"invalid mode: {mode}")
     kind = "bind" if parts[0].startswith("/") else "volume"
-    source, destination, options = parts[0], _destination(parts[1], spec, kind), _split(mode)
+    source = parts[0]
+    destination = _destination(parts[1], spec, kind)
+    options = _split(mode)
     propagation = next((option for option in options if option in PROPAGATIONS), "")
     point = MountPoint(type="bind", destination=destination, mode=mode, rw="ro" not in options)
     if kind == "bind":

@@ -270,7 +270,8 @@ def _cpu(admission: Admission[Any]) -> None:
 
 
 def _cpusets(admission: Admission[Any]) -> None:
-    host, facts = admission.resources, admission.facts
+    host = admission.resources
+    facts = admission.facts
     if (host.cpuset_cpus or host.cpuset_mems) and admission.lacks("cpuset"):
         admission.drop(
             "Your kernel does not support cpuset or the cgroup is not mounted. Cpuset discarded.",

@@ -51,7 +51,8 @@ def with_log_secrets(state: ContainerState, decrypt: Decrypt) -> ContainerState:
     """Return the state with all options of its log driver. It must not enter the log."""
     if state.log_secrets is None or (plaintext := decrypt(state.log_secrets)) is None:
         return state
-    log, secrets = state.host.log_config, msgspec.json.decode(plaintext, type=dict[str, str])
+    log = state.host.log_config
+    secrets = msgspec.json.decode(plaintext, type=dict[str, str])
     return replace(state, host=replace(state.host, log_config=replace(log, config={**(log.config or {}), **secrets})))
 
 
@@ -618,7 +619,8 @@ def _updated(state: ContainerState, event: e.ContainerUpdated) -> ContainerState
     if event.restart_policy is not None:
         host = replace(host, restart_policy=event.restart_policy)
     if event.egress:
-        host, state = with_egress(host, event.egress), replace(state, is_egress_revised=True)
+        host = with_egress(host, event.egress)
+        state = replace(state, is_egress_revised=True)
     return replace(state, host=host, updating=None)
 
 

@@ -154,7 +154,8 @@ def _candidates(request: PortRequest, command: ReservePorts, cursor: int) -> Ite
             (port for port in requested if port not in command.avoid),
             (port for port in requested if port in command.avoid),
         )
-    first, last = command.ephemeral_first, command.ephemeral_last
+    first = command.ephemeral_first
+    last = command.ephemeral_last
     start = cursor + 1 if first <= cursor < last else first
     return (number for number in chain(range(start, last + 1), range(first, start)) if number not in command.avoid)
 

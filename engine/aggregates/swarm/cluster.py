@@ -353,7 +353,8 @@ def decide(state: SwarmState, command: ClusterCommands) -> tuple[Event, ...]:
         case EndRootRotation():
             if state.next_root is None or state.next_root.trust.certificate != command.certificate:
                 return ()
-            worker_token, manager_token = command.worker_token, command.manager_token
+            worker_token = command.worker_token
+            manager_token = command.manager_token
             return (ClusterRootRotated(at=command.at, worker_token=worker_token, manager_token=manager_token),)
         case ReportLeader(term=term, node_id=node_id):
             return (ClusterLed(term=term, node_id=node_id),) if term > state.term else ()

@@ -292,7 +292,8 @@ def evolve(state: NodeState, event: NodeEvent) -> NodeState:
     updated = replace(state, status=status, updated_at=event.at)
     match event:
         case NodeAdmitted():
-            peer, address = event.peer, event.manager_address
+            peer = event.peer
+            address = event.manager_address
             return replace(updated, created_at=event.at, version=1, spec=event.spec, peer=peer, manager_address=address)
         case NodeUpdated():
             return replace(updated, version=state.version + 1, spec=event.spec)
@@ -335,7 +336,8 @@ NodeCommands = (
 
 def decide(state: NodeState, command: NodeCommands) -> tuple[Event, ...]:
     if isinstance(command, AdmitNode):
-        peer, address = command.peer, command.manager_address
+        peer = command.peer
+        address = command.manager_address
         return (NodeAdmitted(at=command.at, spec=command.spec, peer=peer, manager_address=address),)
     if state.status not in LIVING:
         raise missing(state.id)

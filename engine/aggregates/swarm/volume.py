@@ -229,7 +229,8 @@ class ClusterVolumeState(msgspec.Struct, frozen=True, kw_only=True):
 
     def opened(self, decrypt: Callable[[EncryptedValue], bytes]) -> ClusterVolumeState:
         """Return the state with its complete options, mount flags and context. It must not enter the log."""
-        settings, info = self.settings, self.info
+        settings = self.settings
+        info = self.info
         if self.settings_secrets is not None:
             created = msgspec.json.decode(decrypt(self.settings_secrets), type=VolumeSettings)
             settings = replace(created, spec=replace(created.spec, availability=settings.spec.availability))

@@ -44,7 +44,8 @@ def cleared_fields(requested: object, applied: object, prefix: str = "") -> Iter
         return
     if isinstance(requested, msgspec.Struct) and isinstance(applied, msgspec.Struct):
         for attribute, name in zip(applied.__struct_fields__, applied.__struct_encode_fields__, strict=True):
-            before, after = getattr(requested, attribute), getattr(applied, attribute)
+            before = getattr(requested, attribute)
+            after = getattr(applied, attribute)
             if after:
                 yield from cleared_fields(before, after, f"{prefix}{name}.")
             elif before and _is_set(msgspec.to_builtins(before)):

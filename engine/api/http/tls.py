@@ -65,7 +65,8 @@ def _validities(config: DaemonConfig) -> dict[str, tuple[int, int]]:
         with contextlib.suppress(OSError, ValueError):  # OpenSSL accepts more formats.
             certificates = x509.load_pem_x509_certificates(Path(path).read_bytes())
             decisive = choose(certificates, key=lambda certificate: certificate.not_valid_after_utc)
-            start, end = decisive.not_valid_before_utc, decisive.not_valid_after_utc
+            start = decisive.not_valid_before_utc
+            end = decisive.not_valid_after_utc
             validities[path] = int(start.timestamp()) * 10**9, int(end.timestamp()) * 10**9
     return validities
 

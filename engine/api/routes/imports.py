@@ -89,7 +89,8 @@ def blueprint(
     @routes.post("/imports/volume")
     async def volume() -> Response:
         body = await decode_body(request, _VolumeBody)
-        options, labels = body.driver_opts or {}, body.labels or {}
+        options = body.driver_opts or {}
+        labels = body.labels or {}
         state = await volumes.create(body.name, body.driver, options, labels, cause_of(request), since=body.created_at)
         return json_response({"Name": state.name}, 201)
 

@@ -84,7 +84,8 @@ def blueprint(networks: NetworkOperations, connections: ContainerConnections, vi
             return json_response(inspection(state))
         from engine.api.serializers import swarm_networks  # noqa: PLC0415 - only the nodes of a swarm load it
 
-        key, verbose = state.network_id, query.flag("verbose")
+        key = state.network_id
+        verbose = query.flag("verbose")
         if (swarm := await networks.swarm_networks()) is not None:
             details = swarm_networks.network_details(swarm.views, key, verbose=verbose)
             return json_response(inspection(state, swarm.addresses(key)) | details)

@@ -41,7 +41,8 @@ def blueprint(
 
     @routes.post("/snapshots/create")
     async def create() -> Response:
-        query, cause = Query.of(request), cause_of(request)
+        query = Query.of(request)
+        cause = cause_of(request)
         terms = SnapshotTerms(TEMPORARY_NS if query.flag("temporary") else None)
         if not query.text("project"):
             volumes, warnings = chosen_sources(query.all("of"), store.views)
@@ -107,7 +108,8 @@ def _add_project_routes(routes: Blueprint, archives: ProjectArchives) -> None:
         query = Query.of(request)
         pairs = (folder.rpartition("=") for folder in query.all("folder"))
         places = {normalized(old): new and normalized(new) for old, _, new in pairs}
-        project, others = query.text("project"), query.all("volume")
+        project = query.text("project")
+        others = query.all("volume")
         result = await archives.import_archive(project, places, others, request.body, cause_of(request))
         return json_response(dict(zip(("Restored", "Images", "Warnings"), result, strict=True)), 201)
 

@@ -23,7 +23,8 @@ def blueprint(undo: UndoOperations, successors: SuccessorRemover) -> Blueprint:
 
     @routes.get("/undo")
     async def list_removals() -> Response:
-        sizes, superseded = undo.sizes(), undo.superseded()
+        sizes = undo.sizes()
+        superseded = undo.superseded()
         return json_response([serializers.listed(removal, sizes, superseded) for removal in undo.removals()])
 
     @routes.post("/undo/restore")
@@ -56,7 +57,8 @@ def blueprint(undo: UndoOperations, successors: SuccessorRemover) -> Blueprint:
 
 
 def _choice(query: Query) -> Choice:
-    name, kind = query.text("name"), query.text("type")
+    name = query.text("name")
+    kind = query.text("type")
     if kind == PROJECT:
         return Choice(name, PROJECT)
     try:

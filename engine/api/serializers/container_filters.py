@@ -74,7 +74,8 @@ class ContainerFilter:
     def accepts(self, state: ContainerState) -> bool:
         if self.empty:
             return True
-        filters, ids = self._filters, self._filters.get("id")
+        filters = self._filters
+        ids = self._filters.get("id")
         return (
             # An empty id, as from an unset variable, selects nothing: its result is often passed to `docker rm`.
             (not ids or any(value and state.container_id.startswith(value) for value in ids))

@@ -50,9 +50,11 @@ def familiar(references: Iterable[str]) -> list[str]:
 
 def summary(state: ImageState, facts: ListFacts, version: ApiVersion) -> dict[str, Any]:
     """Return an entry of `GET /images/json`."""
-    tags, digests = familiar(state.references), familiar(state.repository_digests)
+    tags = familiar(state.references)
+    digests = familiar(state.repository_digests)
     if version < (1, 43) and not tags and not digests:
-        tags, digests = ["<none>:<none>"], ["<none>@<none>"]
+        tags = ["<none>:<none>"]
+        digests = ["<none>@<none>"]
     document: dict[str, Any] = {
         "Containers": facts.containers if version >= (1, 51) else -1,
         "Created": state.created_at // SECOND_NS,

@@ -272,9 +272,11 @@ class Sources:
         if not must_ask and (state := self._local(name, platform)) is not None:
             is_id = self._store.views.images.lookup(name) is None
             await self._images.enforcer.check_use(reference.familiar_name if is_id else name, state)
-            image, digest = state, _digest_in(state, reference)
+            image = state
+            digest = _digest_in(state, reference)
         elif (remote := build.bases.remote.get((str(reference), platform))) is not None:
-            image, digest = remote, remote.resolved.top.descriptor.digest
+            image = remote
+            digest = remote.resolved.top.descriptor.digest
         else:
             current = await self._last_base(reference, build, platform, progress, must_ask)
             image, digest = current or await self._from_registry(reference, build, platform, progress, must_ask)

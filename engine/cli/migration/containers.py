@@ -69,7 +69,8 @@ def _declared(container: Document, containers: Containers) -> Iterator[tuple[str
     references = {mode.removeprefix("container:") for mode in modes if mode.startswith("container:")}
     for key in ("VolumesFrom", "Links"):
         references |= {entry.partition(":")[0].removeprefix("/") for entry in host.get(key) or ()}
-    project, services = project_of(_labels(container)), depends_on(_labels(container))
+    project = project_of(_labels(container))
+    services = depends_on(_labels(container))
     for name, other in containers.items():
         need = services.get(_labels(other).get(SERVICE_LABEL, ""))
         if need is not None and project and project_of(_labels(other)) == project:

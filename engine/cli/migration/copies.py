@@ -137,7 +137,8 @@ def check_same_disks(copies: Sequence[Copy], source: DockerObjects, data_root: P
     if not leaving:
         return
     dockers = Places(source.folders)
-    root, volumes = source.root.path, source.root.path / "volumes"
+    root = source.root.path
+    volumes = source.root.path / "volumes"
     # Only the outermost folder that is on the wrong disk gets advice, because it takes the others with it.
     outer = [Copy("", root, data_root, 0), Copy("", volumes, data_root / DataFolder.VOLUMES, 0)]
     disks = {_disk(each.source) for each in leaving}

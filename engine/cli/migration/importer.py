@@ -176,7 +176,8 @@ class Importer:
 
     async def compare_default_network(self) -> None:
         """Warn if the network `bridge`, which the engine makes from its configuration, is not like Docker's."""
-        dockers, own = self.source.default_network, await inspect(self._client, ObjectRef.network("bridge"))
+        dockers = self.source.default_network
+        own = await inspect(self._client, ObjectRef.network("bridge"))
         for name, value in _bridge_settings(dockers).items():
             if value != (own_value := _bridge_settings(own).get(name)):
                 self.warnings.append(f"network bridge gets {name} {own_value or 'none'} instead of {value}")
@@ -185,7 +186,8 @@ class Importer:
         return parse_response(await self._client.post(f"/imports/{kind}", json=body, params=query))
 
     async def _image(self, image: DockerObject) -> str:
-        name, tags = image.id, image.record["Tags"]
+        name = image.id
+        tags = image.record["Tags"]
         free = [tag for tag in tags if not await inspect(self._client, ObjectRef.image(tag))]
         is_new = free or not await inspect(self._client, ObjectRef.image(name))
         if is_new:
@@ -226,7 +228,8 @@ class Importer:
         return IMPORTED
 
     async def _container(self, container: DockerObject) -> str:
-        record, client = container.record, self._client
+        record = container.record
+        client = self._client
         if await inspect(client, container.ref):
             return EXISTS
         self._check_container(container)

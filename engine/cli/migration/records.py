@@ -145,7 +145,8 @@ def container_body(
         network_ids: The ids of the engine's networks by name.
         addresses: The addresses that the container had while it ran, by the name of the network.
     """
-    config, state = dict(record["Config"]), record["State"]
+    config = dict(record["Config"])
+    state = record["State"]
     dropped = inherited_instructions(record, image)
     config["Labels"] = {name: value for name, value in (config.get("Labels") or {}).items() if name not in dropped}
     fixed_macs = {record["MainNetwork"]: config.pop("MacAddress", "")}  # before Docker 25
@@ -189,7 +190,8 @@ def _mounts(record: Document) -> Iterator[Document]:
             driver = point["Driver"] or "local"
             yield mount | {"name": name, "driver": driver, "anonymous": not spec.get("Source"), "subpath": subpath}
         elif kind != "tmpfs":
-            source, creates = spec.get("Source") or point["Source"], not point.get("SkipMountpointCreation")
+            source = spec.get("Source") or point["Source"]
+            creates = not point.get("SkipMountpointCreation")
             yield mount | {"source": source, "propagation": point.get("Propagation", ""), "create_source": creates}
 
 
@@ -217,7 +219,8 @@ def _significant(value: Any) -> Any:
 
 def network_body(record: Document) -> Document:
     """Return the body for `POST /imports/network`, with the subnets and gateways that Docker has chosen."""
-    pools, is_automatic = [], True
+    pools = []
+    is_automatic = True
     for family in ("ipamV4", "ipamV6"):
         requested = [
             {new: pool.get(old) for new, old in _POOL_KEYS.items()} for pool in _inner(record, f"{family}Config")

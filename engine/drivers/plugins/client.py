@@ -36,7 +36,8 @@ async def post(
     Raises:
         DriverError: It is retriable if the plugin has not seen the request.
     """
-    deadline, wait_s = trio.current_time() + patience_s, _WAIT_S_MIN
+    deadline = trio.current_time() + patience_s
+    wait_s = _WAIT_S_MIN
     body = b"" if request is None else msgspec.json.encode(request)
     while True:
         try:

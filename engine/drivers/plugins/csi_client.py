@@ -42,7 +42,8 @@ async def call(address: str, method: str, request: Message, answer: type[M]) -> 
         outcome = grpc.Status(grpc.UNAVAILABLE, f"cannot connect to the plugin: {error.strerror or error}")
     except ValueError as error:
         outcome = grpc.Status(grpc.INTERNAL, f"invalid response: {error}")
-    name, message = method.partition("/")[2], outcome.message or f"status {outcome.code}"
+    name = method.partition("/")[2]
+    message = outcome.message or f"status {outcome.code}"
     values = (value.decode(errors="replace") for value in getattr(request, "secrets", {}).values())
     lines = (line.strip() for value in values for line in value.splitlines())
     secrets = {form for line in lines for form in (line, json.dumps(line, ensure_ascii=False)[1:-1])}

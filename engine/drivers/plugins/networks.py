@@ -115,7 +115,8 @@ class RemoteNetworks:
         with _checked("GetCapabilities"):
             if capabilities.scope not in ("local", "global"):
                 raise ValueError(f"invalid capability: expecting 'local' or 'global', got {capabilities.scope}")
-        check, request = _GatewayCheck(), {"Options": {f"{_LABEL}generic": options}}
+        check = _GatewayCheck()
+        request = {"Options": {f"{_LABEL}generic": options}}
         if capabilities.gw_alloc_checker:
             check = await self._call(name, "NetworkDriver.GwAllocCheck", request, _GatewayCheck)
         skipped = tuple(version for version, skip in ((4, check.skip_ipv4), (6, check.skip_ipv6)) if skip)
@@ -205,9 +206,11 @@ class RemoteNetworks:
 
     async def release(self, network_id: str, grant: Grant, pool_id: str) -> None:
         if grant.subnet:
-            kind, request = IPAM, {"PoolID": pool_id, "Address": grant.address}
+            kind = IPAM
+            request = {"PoolID": pool_id, "Address": grant.address}
         else:
-            kind, request = NETWORK, {"NetworkID": network_id, "EndpointID": grant.owner}
+            kind = NETWORK
+            request = {"NetworkID": network_id, "EndpointID": grant.owner}
         try:
             await self._find(grant.plugin, kind)
         except DriverError as error:

@@ -119,7 +119,8 @@ class HostNriPlugins:
             await trio.sleep_forever()
 
     async def adjust(self, container: NriContainer) -> Adjustment:
-        plugins, adjustments = sorted(self._plugins, key=lambda plugin: plugin.name), Adjustments(container)
+        plugins = sorted(self._plugins, key=lambda plugin: plugin.name)
+        adjustments = Adjustments(container)
         try:
             for plugin in plugins:
                 await plugin.settled.wait()

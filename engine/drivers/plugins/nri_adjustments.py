@@ -91,7 +91,8 @@ class Adjustments:
 
     def _claim(self, field: int, key: str, plugin: pb.Plugin) -> bool:
         """Return whether the key is set, not removed."""
-        owners, name = self._owners[field], f"{plugin.index}-{plugin.name}"
+        owners = self._owners[field]
+        name = f"{plugin.index}-{plugin.name}"
         if key.startswith("-"):
             owners.pop(key[1:], None)
             return False

@@ -97,7 +97,8 @@ def endpoints(
         for mirror in policy.mirrors:
             scheme, _, rest = mirror.rstrip("/").rpartition("://")
             host = rest.partition("/")[0]
-            base, verify = f"{scheme or 'https'}://{rest}", not accepts_insecure(host)
+            base = f"{scheme or 'https'}://{rest}"
+            verify = not accepts_insecure(host)
             ordered.append(Endpoint(base=base, host=host, verify=verify, mirror=True, capabilities=READING))
     host = HUB_HOST if domain == DEFAULT_DOMAIN else domain
     insecure = accepts_insecure(host)

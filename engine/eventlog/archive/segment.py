@@ -290,7 +290,8 @@ def _blocks(commits: Iterable[Commit]) -> Iterator[list[Commit]]:
         size += sum(len(row[4]) for row in commit.rows)
         if commit.last - group[0].first + 1 >= BLOCK_EVENTS or size >= BLOCK_BYTES:
             yield group
-            group, size = [], 0
+            group = []
+            size = 0
     if group:
         yield group
 
@@ -414,7 +415,9 @@ def _rows(columns: _Columns) -> list[Row]:
     rows: list[Row] = []
     position = columns.first - 1
     start = 0
-    names, topics, states = columns.stream_names, columns.topic_names, columns.states
+    names = columns.stream_names
+    topics = columns.topic_names
+    states = columns.states
     columns_of_rows = zip(
         columns.present, columns.streams, columns.versions, columns.topics, columns.lengths, strict=True
     )

@@ -68,7 +68,8 @@ def map_owner(spec: dict[str, Any], point: MountPoint, owner: tuple[int, int], i
 
 
 def _on_host(id_map: IdMap, uid: int, gid: int) -> tuple[int, int]:
-    host_uid, host_gid = outside(id_map.uids, uid), outside(id_map.gids, gid)
+    host_uid = outside(id_map.uids, uid)
+    host_gid = outside(id_map.gids, gid)
     if host_uid is None or host_gid is None:
         last = sum(id_range.size for id_range in id_map.uids) - 1
         raise Rejected(Reason.INVALID, f"unable to setup user {uid}:{gid}: the container has only the ids up to {last}")

@@ -27,7 +27,8 @@ def adapt(spec: dict[str, Any], devices: Sequence[DeviceNode], *, cgroups: bool,
         sources = {node.path: node.source for node in devices}
         # A device can be unplugged before it is bound. Other runtimes ignore `optional`, and then fail.
         mounts += [_bind(path, source) | {"optional": True} for path, source in sources.items() if path not in bound]
-    spec["mounts"], linux["devices"] = mounts, []
+    spec["mounts"] = mounts
+    linux["devices"] = []
     del linux["resources"]["devices"]
     if not cgroups:
         linux["resources"] = {}

@@ -24,16 +24,22 @@ class PatternError(ValueError):
 def name_matches(pattern: str, name: str) -> bool:
     """Whether the pattern matches a whole name without slashes. Raises PatternError."""
     tokens = tuple(_tokens(pattern))
-    token_index, position, last_star, star_position = 0, 0, -1, 0
+    token_index = 0
+    position = 0
+    last_star = -1
+    star_position = 0
     while position < len(name):
         if token_index < len(tokens) and tokens[token_index] is ANY_NUMBER:
-            last_star, star_position = token_index, position
+            last_star = token_index
+            star_position = position
             token_index += 1
         elif token_index < len(tokens) and _matches_character(tokens[token_index], name[position]):
-            token_index, position = token_index + 1, position + 1
+            token_index = token_index + 1
+            position = position + 1
         elif last_star >= 0:
             star_position += 1
-            token_index, position = last_star + 1, star_position
+            token_index = last_star + 1
+            position = star_position
         else:
             return False
     return all(token is ANY_NUMBER for token in tokens[token_index:])
@@ -68,9 +74,11 @@ def _class(characters: Iterator[str]) -> Token:
         character = _next(characters)
     while character != "]" or not ranges:
         low = _member(character, characters)
-        high, character = low, _next(characters)
+        high = low
+        character = _next(characters)
         if character == "-":
-            high, character = _member(_next(characters), characters), _next(characters)
+            high = _member(_next(characters), characters)
+            character = _next(characters)
         ranges.append((low, high))
     return negated, tuple(ranges)
 

@@ -141,12 +141,14 @@ class Pattern:
     def finditer(self, string: str) -> Iterator[Match]:
         """Yield all matches. As in Go, an empty match directly after another match does not count."""
         text = Text(string)
-        position, previous_end = 0, -1
+        position = 0
+        previous_end = -1
         while position <= len(string):
             match = self._wrap(text, self._program.search(text.encoded, text.offset_of(position)))
             if match is None:
                 return
-            start, end = match.start(), match.end()
+            start = match.start()
+            end = match.end()
             if end > previous_end:
                 yield match
             previous_end = end

@@ -36,7 +36,8 @@ def printed(value: object) -> str:
 
 def joined(parts: Iterable[str], separator: str = "") -> str:
     """Like `str.join`, but stops before the result fills the memory."""
-    pieces, length_left = [], TEXT_LENGTH_MAX
+    pieces = []
+    length_left = TEXT_LENGTH_MAX
     for part in parts:
         pieces.append(part)
         if (length_left := length_left - len(part) - len(separator)) < 0:

@@ -129,7 +129,10 @@ class Template:
         self._define(name, self._parts, 1)
 
     def _parse(self, text: str) -> None:
-        position, trim, line, line_start = 0, False, 1, 0
+        position = 0
+        trim = False
+        line = 1
+        line_start = 0
         actions = itertools.count(1)
         while (start := text.find("{{", position)) >= 0:
             match = _ACTION.match(text[start : start + ACTION_LENGTH_MAX])
@@ -142,7 +145,8 @@ class Template:
             before = text[position:start]
             before = before.lstrip() if trim else before
             self._add(before.rstrip() if match["left"] else before)
-            position, trim = start + match.end(), bool(match["right"])
+            position = start + match.end()
+            trim = bool(match["right"])
             if not match["body"].strip().startswith("/*"):
                 self._parse_action(match["body"], line, start + match.start("body") - line_start)
             line += match["body"].count("\n")
@@ -185,7 +189,8 @@ class Template:
             raise self.error_at(line, f"more than {DEPTH_MAX} nested blocks")
 
     def _parse_naming(self, naming: regexp.Match, line: int, column: int) -> None:
-        keyword, rest = naming["keyword"], naming.string[naming.end() :].strip()
+        keyword = naming["keyword"]
+        rest = naming.string[naming.end() :].strip()
         head = _HEAD.match(naming.string, naming.end())
         assert head is not None, "all its parts are optional"
         if not naming["name"] or head[0].strip() or (rest and keyword == "define"):
@@ -308,13 +313,16 @@ class _Action:
     """The text between `{{` and `}}`: tokens, checked when parsed and evaluated when executed."""
 
     def __init__(self, template: Template, head: regexp.Match, line: int, column: int) -> None:
-        self._template, self._line, self._column = template, line, column
+        self._template = template
+        self._line = line
+        self._column = column
         self._tokens: list[tuple[str, str, int]] = []
         self.keyword, self.names = head["keyword"], regexp.findall(r"\$\w*", head["names"])
         self._declares = head["sign"] == ":="
         if len(self.names) > 1 and self.keyword != "range":
             raise template.error_at(line, "too many declarations in command")
-        body, position = head.string, head.end()
+        body = head.string
+        position = head.end()
         while body[position:].strip():
             match = _TOKEN.match(body, position)
             if match is None:

@@ -54,7 +54,8 @@ def suggestion(word: str, options: Iterable[str], case_sensitive: bool = True) -
 def nearest(word: str, options: Iterable[str], case_sensitive: bool = True) -> str:
     """Return the nearest option; "" if none is similar, or if the word is an option itself."""
     target = word if case_sensitive else word.lower()
-    best_option, best_distance = "", _SUGGESTION_DISTANCE
+    best_option = ""
+    best_distance = _SUGGESTION_DISTANCE
     candidates = tuple(options)
     if len(candidates) > _OPTIONS_MAX or len(word) > _WORD_LENGTH_MAX:
         return ""
@@ -63,7 +64,8 @@ def nearest(word: str, options: Iterable[str], case_sensitive: bool = True) -> s
         if option == target:
             return ""
         if abs(len(option) - len(target)) < best_distance and (distance := _distance(target, option)) < best_distance:
-            best_option, best_distance = option, distance
+            best_option = option
+            best_distance = distance
     if case_sensitive or word == word.lower():
         return best_option
     return best_option.upper() if word == word.upper() else best_option
@@ -72,9 +74,11 @@ def nearest(word: str, options: Iterable[str], case_sensitive: bool = True) -> s
 def _distance(first: str, second: str) -> int:
     """Return Levenshtein's distance, up to the limit for suggestions."""
     while first and second and first[0] == second[0]:
-        first, second = first[1:], second[1:]
+        first = first[1:]
+        second = second[1:]
     while first and second and first[-1] == second[-1]:
-        first, second = first[:-1], second[:-1]
+        first = first[:-1]
+        second = second[:-1]
     row: Sequence[int] = range(len(second) + 1)
     for i, letter in enumerate(first, start=1):
         next_row = [i]

@@ -38,7 +38,8 @@ class TlsSocket(trio.abc.Stream):
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=server)
         self._socket = socket.socket(fileno=tcp_socket.detach())
         self._socket.setblocking(False)
-        self._head, self._missing = b"", 0
+        self._head = b""
+        self._missing = 0
         """The head of the record that is arriving, and the number of its missing bytes."""
         self._sending = False
         self._errno = 0

@@ -69,7 +69,8 @@ class ContainerConnections:
         self, container_id: ContainerID, network: NetworkState, config: EndpointConfig, cause: Cause
     ) -> None:
         store = self._store
-        network_id, name = network.network_id, network.settings.name
+        network_id = network.network_id
+        name = network.settings.name
         ipam.check_endpoint(network, config)
         check_egress_network(store.container(container_id).host, name, network.settings.driver)
         attachment = NetworkAttachment(name=name, network_id=network_id, config=config)
@@ -114,10 +115,12 @@ class ContainerConnections:
             raise
         container_id = container.container_id
         await wait_until_settled(store, container_id)
-        network_id, name = "", network_name
+        network_id = ""
+        name = network_name
         if store.views.networks.lookup(network_name) is not None or (container.alive and not force):
             network = self._networks.find_local(network_name)
-            network_id, name = network.network_id, network.settings.name
+            network_id = network.network_id
+            name = network.settings.name
         now_ns = store.clock.now_ns()
         command = DisconnectContainer(container_id=container_id, at=now_ns, network_id=network_id, name=name)
         await store.log.execute(command, cause=cause)

@@ -70,7 +70,8 @@ class DependencyWait:
         graph = self._graph
         graph.update(self._store.views.containers)
         services = depends_on(state.config.labels)
-        pending, failure = None, ""
+        pending = None
+        failure = ""
         for dependency in graph.dependencies(state):
             is_unmet = dependency.readiness in (Readiness.PENDING, Readiness.STOPPED)
             is_unmet = is_unmet and dependency.container_id not in self._given_up

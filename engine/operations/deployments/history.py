@@ -118,7 +118,8 @@ class DeploymentHistory:
 
     def is_tracked(self, state: ContainerState) -> bool:
         """Return whether a container belongs in a deployment."""
-        views, labels = self._store.views, state.config.labels or {}
+        views = self._store.views
+        labels = state.config.labels or {}
         if state.host.auto_remove or is_one_off(labels) or labels.keys() & {TASK_LABEL, *ORCHESTRATOR_LABELS}:
             return False
         has_label = on_failed_update(labels) is not OnFailedUpdate.NONE
@@ -183,8 +184,10 @@ class DeploymentHistory:
 
     def _updates_reached_by(self, state: ContainerState) -> list[str]:
         """Return the scopes with new containers whose marked data a container mounts, or whose `compose run` it is."""
-        views, scopes = self._store.views, []
-        own, sources = one_off_scope(state.config.labels), sources_of(state, views)
+        views = self._store.views
+        scopes = []
+        own = one_off_scope(state.config.labels)
+        sources = sources_of(state, views)
         for history in views.deployments if own or sources else ():
             known = history.current.container_ids
             if new := [each for each in views.containers.of_scope(history.scope) if each.container_id not in known]:
@@ -197,7 +200,8 @@ class DeploymentHistory:
 
     async def _begin_update(self, scope: str, starting: ContainerState, cause: Cause) -> None:
         """Make the containers that were created since the current deployment began members, if there are any."""
-        history, containers = self.state(scope), self._containers(scope)
+        history = self.state(scope)
+        containers = self._containers(scope)
         known = history.current.container_ids if history.deployments else set()
         new = [state for state in containers if state.container_id not in known]
         service = hooked_service(starting.config.labels) or None
@@ -212,7 +216,8 @@ class DeploymentHistory:
         current = history.current.members if history.deployments else ()
         members = members_of(self._containers(scope), current, self._store.views)
         if history.deployments and not history.blocked and self._continues(history, members, cause):
-            by_id, earlier = {member.container_id: member for member in current}, predecessors(history)
+            by_id = {member.container_id: member for member in current}
+            earlier = predecessors(history)
             compare = partial(self.comparison.compared, previous=next(iter(earlier), None), target=best(earlier))
             members = tuple(by_id.get(member.container_id) or compare(member) for member in members)
             await self._store.log.execute(ReportMembers(scope=scope, members=members), cause=cause)
@@ -220,7 +225,8 @@ class DeploymentHistory:
             await self._begin(scope, members, cause, with_data=not all(map(_skips_snapshot, own or new)))
 
     async def _record_hook(self, scope: str, hook: ContainerState, cause: Cause) -> None:
-        store, service = self._store, hooked_service(hook.config.labels)
+        store = self._store
+        service = hooked_service(hook.config.labels)
         for current in self.state(scope).deployments[-1:]:
             members = tuple(
                 with_new_hook(member, hook, store.views, store.clock.now_ns()) if member.service == service else member
@@ -241,7 +247,8 @@ class DeploymentHistory:
 
     async def _adopt(self, scope: str) -> None:
         """Record the containers that have run before their scope was tracked, and judge them by their last runs."""
-        views, containers = self._store.views, self._containers(scope)
+        views = self._store.views
+        containers = self._containers(scope)
         if self.state(scope).deployments or not any(map(self.is_tracked, containers)):
             return
         older = [state for state in containers if state.has_been_started]
@@ -257,7 +264,8 @@ class DeploymentHistory:
     async def _begin(self, scope: str, members: tuple[Member, ...], cause: Cause, *, with_data: bool) -> None:
         """End the current deployment and begin the next, in the transaction that completes the snapshots."""
         await self._judge(scope, is_ending=True)
-        store, history = self._store, self.state(scope)
+        store = self._store
+        history = self.state(scope)
         new = self._next_deployment(history, members, cause)
         marked = data_of(history.current, new.marked, store.views) if history.deployments and with_data else []
         async with self._before_update(scope, new, cause):
@@ -357,7 +365,8 @@ class DeploymentHistory:
 
     async def _judge(self, scope: str, *, is_ending: bool = False) -> int | None:
         """Update the members and the verdict of the current deployment. Return when they may change by time alone."""
-        store, history = self._store, self.state(scope)
+        store = self._store
+        history = self.state(scope)
         if not history.deployments:
             return None
         members = await self._with_folders(scope, history.current.members)
@@ -366,7 +375,8 @@ class DeploymentHistory:
         # An update renames and disconnects the old containers, which their deployment must not take over.
         members = revised(members, containers if is_intact else list(filter(has_completed, containers)))
         members = tuple(with_hook_outcome(member, store.views, store.clock.now_ns()) for member in members)
-        current, now = replace(history.current, members=members), self.now()
+        current = replace(history.current, members=members)
+        now = self.now()
 
         essential = observe(current, store.views, now)
         verdict, failures = judge(current, essential, now, is_ending=is_ending)
@@ -387,7 +397,9 @@ class DeploymentHistory:
 
     async def _with_folders(self, scope: str, members: tuple[Member, ...]) -> tuple[Member, ...]:
         """Record the folders of the members that have started. Before that is too early: a start may create them."""
-        known, starts, result = self._identified.pop(scope, set()), set(), []
+        known = self._identified.pop(scope, set())
+        starts = set()
+        result = []
         for member in members:
             state = self._store.container(member.container_id)
             folders = [data for data in map(parse_data, member.marked) if isinstance(data, Folder)]
@@ -419,7 +431,8 @@ class DeploymentHistory:
 
     async def checked_data(self, project: str) -> list[VolumeState | Folder]:
         """Return the marked data of a project's last deployment. Raises Rejected if a backup would miss some of it."""
-        views, scope = self._store.views, f"project/{project}"
+        views = self._store.views
+        scope = f"project/{project}"
         if views.deployments.get(scope) is None:
             return []
         await self.observe(scope)
@@ -435,7 +448,9 @@ class DeploymentHistory:
 
     async def _record_change(self, scope: str, request: Cause | None) -> int | None:
         """Begin a deployment for a change that no start has announced. If it has not settled, return when it will."""
-        views, history, containers = self._store.views, self.state(scope), self._containers(scope)
+        views = self._store.views
+        history = self.state(scope)
+        containers = self._containers(scope)
         known = {member.container_id: member for each in history.deployments[-1:] for member in each.members}
         if new := [state for state in containers if state.container_id not in known]:
             if any(state.alive and self.is_tracked(state) for state in new):

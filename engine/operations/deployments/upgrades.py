@@ -69,7 +69,8 @@ class UpgradeOperations:
             cause: The request.
             retry: Allow an update that a rollback has taken back.
         """
-        views, scope = self._store.views, f"project/{name}"
+        views = self._store.views
+        scope = f"project/{name}"
         await self._history.observe(scope, cause)
         if (history := views.deployments.get(scope)) is None:
             if all(map(is_stopped, views.containers.of_scope(scope))):
@@ -94,7 +95,8 @@ class UpgradeOperations:
 
     async def _try_snapshot(self, history: HistoryState, changed: Collection[str], cause: Cause) -> None:
         """Take a snapshot and remove it, because only a copy shows that every file can be read and has room."""
-        views, current = self._store.views, history.current
+        views = self._store.views
+        current = history.current
         sources = await self._snapshots.existing(data_of(current, (), views), required=current.marked)
         if not self._can_pause:  # The data can be copied only after the update has stopped its writers.
             for state in views.containers:
@@ -111,7 +113,8 @@ class UpgradeOperations:
 
         `since` is the number of the deployment before `compose up`.
         """
-        views, scope = self._store.views, f"project/{name}"
+        views = self._store.views
+        scope = f"project/{name}"
         await self._history.observe(scope)
         while (history := views.deployments.get(scope)) is not None:
             progress = progress_of(history, since, views, self._history.now())

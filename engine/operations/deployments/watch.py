@@ -60,7 +60,8 @@ class DeploymentWatch:
             await follow_log(self._store, "deployments", after, *topics, handle=partial(self._handle, tasks))
 
     def _handle(self, tasks: KeyedTasks, recorded: Recorded) -> None:
-        views, timeline = self._store.views, self._history.timeline
+        views = self._store.views
+        timeline = self._history.timeline
         if recorded.kind == DEPLOYMENT.name:
             if history := views.deployments.get(recorded.key):
                 timeline.note(stamps_of_history(history))

@@ -42,7 +42,9 @@ class AutomaticRollback:
         if not self._history.state(scope).awaits_response:
             return None
         await self._booted.wait()
-        store, history, now = self._store, self._history.state(scope).attempted, self._history.now()
+        store = self._store
+        history = self._history.state(scope).attempted
+        now = self._history.now()
         due_at = quiet_at(history, store.views, now) if history.awaits_response else None
         if due_at is None or now.at < due_at:
             return due_at

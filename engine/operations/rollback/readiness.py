@@ -77,7 +77,8 @@ class RollbackReadiness:
     def conditions(self) -> Iterator[Condition]:
         disk = self._disk.disk
         for scope, answer in self._answers.items():
-            name, problem = scope.partition("/")[2], answer.refusal
+            name = scope.partition("/")[2]
+            problem = answer.refusal
             remedy = "The engine checks again when a container starts or stops that uses the project's data."
             if not problem and disk is not None and disk.free < answer.needed_bytes:
                 problem = (
@@ -114,17 +115,18 @@ class RollbackReadiness:
             )
             for scope in scopes:
                 await trio.lowlevel.checkpoint()
-                history, present = views.deployments.get(scope), views.containers.of_scope(scope)
+                history = views.deployments.get(scope)
+                present = views.containers.of_scope(scope)
                 if history and not history.rollback and history.current.consists_of(s.container_id for s in present):
                     self._answers[scope] = await self._answer(history, users)
             await self._changed.wait()
 
     async def _answer(self, history: HistoryState, users: Sequence[tuple[ContainerState, Data]]) -> _Answer:
-        views, current, answer = self._store.views, history.current, self._answers[history.scope]
-        marked, with_data = (
-            list(map(parse_data, current.marked)),
-            current.on_failure is OnFailedUpdate.ROLLBACK_WITH_DATA,
-        )
+        views = self._store.views
+        current = history.current
+        answer = self._answers[history.scope]
+        marked = list(map(parse_data, current.marked))
+        with_data = current.on_failure is OnFailedUpdate.ROLLBACK_WITH_DATA
         runs = [(state.container_id, state.run) for state, data in users if any(map(partial(overlap, data), marked))]
         snapshots = [state.reference for state in views.snapshots.all_ready() if state.volume in current.marked]
         inputs = (history, runs, snapshots, list(views.kept.of_scope(history.scope)))

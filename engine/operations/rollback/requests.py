@@ -147,12 +147,11 @@ class RollbackOperations:
 
     def deployments(self, name: str) -> Iterator[DeploymentRow]:
         """Yield the deployments of a project or container, oldest first."""
-        views, decrypt = self._store.views, self._store.vault.decrypt_if_possible
+        views = self._store.views
+        decrypt = self._store.vault.decrypt_if_possible
         history, _ = self._find(name)
-        deployments, target = (
-            history.deployments,
-            targets.best(candidates_of(history, views.containers.of_scope(history.scope))),
-        )
+        deployments = history.deployments
+        target = targets.best(candidates_of(history, views.containers.of_scope(history.scope)))
         for before, each in zip((deployments[0], *deployments), deployments, strict=False):
             snapshots = list(filter(None, map(views.snapshots.ready, each.snapshots)))
             yield DeploymentRow(
@@ -165,7 +164,8 @@ class RollbackOperations:
         Returns:
             The number of dropped deployments, and the snapshots that stay because a rollback has replaced their data.
         """
-        store, views = self._store, self._store.views
+        store = self._store
+        views = self._store.views
         history, role = self._find(name)
         if role:
             raise Rejected(Reason.INVALID, f"container {name} belongs to the project {history.name}: use that name")
@@ -206,7 +206,8 @@ class RollbackOperations:
             problem = f"the containers of {history.name} have changed since the plan was shown"
             raise Rejected(Reason.CONFLICT, f"{problem}, so nothing was rolled back; try again to see the new plan")
         if options.to:
-            target, skipped = self._deployment_at(history, options.to, time_ns), list[Deployment]()
+            target = self._deployment_at(history, options.to, time_ns)
+            skipped = list[Deployment]()
         else:
             target, skipped = choose_target(history, present, role, with_data=options.with_data)
         plan = await self.plan(history, target, role, options, cause)
@@ -223,7 +224,8 @@ class RollbackOperations:
         self, history: HistoryState, target: Deployment, role: str, options: RollbackOptions, cause: Cause
     ) -> Plan:
         """Rehearse a rollback without a change. `role` is the one container that goes back, or "" for all."""
-        store, present = self._store, self._store.views.containers.of_scope(history.scope)
+        store = self._store
+        present = self._store.views.containers.of_scope(history.scope)
         with prefixed(f"cannot roll back to deployment {target.number}: "):
             rollback = rollback_to(target, present, role, store.views, with_data=options.with_data)
             unwatched = self._history.comparison.unwatched(rollback, is_automatic=cause.actor == AUTOMATIC_ACTOR)
@@ -262,7 +264,8 @@ class RollbackOperations:
 
         `is_wanted` is asked at the last moment. If it says no, nothing is recorded.
         """
-        store, scope = self._store, plan.scope
+        store = self._store
+        scope = plan.scope
         with prefixed(f"cannot roll back to deployment {plan.rollback.to}: "):
             await self._undo.restore_records(plan.images, cause, credentials)
             async with self._history.locks.hold(scope):
@@ -275,7 +278,8 @@ class RollbackOperations:
 
     async def check_return(self, history: HistoryState, cause: Cause, *, with_data: bool) -> None:
         """Raise Rejected if the next update could not be rolled back to the current deployment, whatever it changes."""
-        views, current = self._store.views, history.current
+        views = self._store.views
+        current = history.current
         await self._history.check_folders(current.members, "bring it back, or if that was meant, restart the container")
         data = await self._snapshots.existing(data_of(current, (), views), required=current.marked)
         if with_data and not data:
@@ -344,7 +348,8 @@ class RollbackOperations:
         self, history: HistoryState, rollback: Rollback, target: Deployment
     ) -> tuple[Outcome, list[KeptState]]:
         """Decide the removals, restores and starts without a change. Also return the images that must be restored."""
-        store, views = self._store, self._store.views
+        store = self._store
+        views = self._store.views
         restored = list(map(views.snapshots.find, rollback.restore))
         new_volumes = [
             volume_for(each, store.clock.now_ns()) for each in restored if each.volume in rollback.new_volumes

@@ -104,7 +104,8 @@ class RollbackWorkflow:
 
     async def _perform(self, history: HistoryState) -> None:
         """Go to the target or back, and record the outcome. After a DriverError, it is called again."""
-        rollback, scope = history.rollback, history.scope
+        rollback = history.rollback
+        scope = history.scope
         assert rollback is not None
         await self._booted.wait()
         execute = partial(self._store.log.execute, cause=_cause(rollback))
@@ -131,7 +132,8 @@ class RollbackWorkflow:
 
     async def _roll_back(self, history: HistoryState, rollback: Rollback) -> tuple[Member, ...]:
         """Return the members once they run. Raises Rejected if they cannot."""
-        store, cause = self._store, _cause(rollback)
+        store = self._store
+        cause = _cause(rollback)
         for snapshot in store.views.snapshots:
             if snapshot.name == rollback.keep_as:  # The copy of an earlier attempt is being swapped or removed.
                 await store.pump.outcome(SNAPSHOT, snapshot.reference, lambda now: now.status in _SETTLED_SNAPSHOT)
@@ -184,7 +186,8 @@ class RollbackWorkflow:
 
     def _warnings(self, history: HistoryState, rollback: Rollback) -> Iterator[str]:
         """Yield the warnings of a rollback that has succeeded."""
-        views, now = self._store.views, self._history.now()
+        views = self._store.views
+        now = self._history.now()
         yield from rollback.warnings
         yield from filter(None, (trouble_of(self._store.container(key), now) for key in rollback.unwatched))
         for snapshot in views.snapshots.all_ready():
@@ -196,7 +199,8 @@ class RollbackWorkflow:
 
     async def _compensate(self, history: HistoryState, rollback: Rollback) -> list[str]:
         """Bring back the former containers and data. Return what has failed."""
-        store, cause = self._store, _cause(rollback)
+        store = self._store
+        cause = _cause(rollback)
         restored = rollback.restored_data if history.is_data_restored else ()
         replaced = [f"{data.name}@{rollback.keep_as}" for data in restored if data.name not in rollback.new_volumes]
         restart = {each.container_id for each in rollback.former if restored or each.activity is Activity.STOPPED}
@@ -214,7 +218,8 @@ class RollbackWorkflow:
             await _with_retries(partial(self._restore, rollback.former, cause))
         except Rejected as error:
             return [error.message]
-        dependencies, errors = DependencyWait(self._store, self._history.dependency_timeout_s), []
+        dependencies = DependencyWait(self._store, self._history.dependency_timeout_s)
+        errors = []
         for state in (*self._to_start(rollback.former), *(each for each in others if not each.host.auto_remove)):
             await dependencies.wait(state)  # It ran before, so it starts also if a condition is not met.
             if error_text := await self._start(state, cause):
@@ -236,7 +241,8 @@ class RollbackWorkflow:
         others: Sequence[Member],
         restart: Collection[str],
     ) -> None:
-        store, cause = self._store, _cause(rollback)
+        store = self._store
+        cause = _cause(rollback)
         removals = steps.removals(scope, wanted, others, restart, store.views)
         with _giving_up_when_stuck():
             await self._containers.stop_in_order(removals.stop, cause)
@@ -254,7 +260,8 @@ class RollbackWorkflow:
 
     async def _save_data(self, ending: Deployment, rollback: Rollback) -> None:
         """Snapshot the marked volumes that are not restored. Unlike an update, a rollback goes on if that fails."""
-        views, name = self._store.views, rollback.keep_as
+        views = self._store.views
+        name = rollback.keep_as
         volumes = [
             volume
             for volume in data_of(ending, (), views)
@@ -305,7 +312,8 @@ class RollbackWorkflow:
         self, history: HistoryState, rollback: Rollback, members: tuple[Member, ...]
     ) -> BeginDeployment:
         """If only one container has gone back, the mixture takes the place of the deployment that ends."""
-        views, target = self._store.views, history.numbered(rollback.to)
+        views = self._store.views
+        target = history.numbered(rollback.to)
         assert target is not None, "nothing is dropped during a rollback"
         is_whole = target.container_ids == {member.container_id for member in members}
         has_all_data = rollback.restore and rollback.restore == target.snapshots

@@ -178,7 +178,8 @@ class HostChecks:
 
 
 def _layers_of(record: KeptState) -> tuple[ChainID, ...]:
-    created, image = record.removed.container, record.removed.image
+    created = record.removed.container
+    image = record.removed.image
     if created is not None:
         return (*created.layers, *(chain_id for point in created.mounts for chain_id in point.layers))
     return image.chain if image is not None else ()

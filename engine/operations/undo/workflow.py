@@ -119,7 +119,8 @@ class UndoWorkflow:
 
     async def _wait_for(self, record: KeptState) -> str:
         """Wait until a volume or network can be used. Return the error of a network that the kernel has refused."""
-        pump, removed = self._store.pump, record.removed
+        pump = self._store.pump
+        removed = record.removed
         if removed.volume is not None:
             # It may have another name now, so it is found by its record.
             for volume in self._store.views.volumes:

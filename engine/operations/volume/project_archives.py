@@ -96,7 +96,8 @@ class ProjectArchives:
             archive: The chunks of the archive.
             cause: The cause to record with the events.
         """
-        store, snapshots = self._store, self._snapshots
+        store = self._store
+        snapshots = self._snapshots
         index, rest = await _read_index(archive)
         targets = self._targets(index, project, places)
         names = [target.name for target in targets.values()]

@@ -154,7 +154,8 @@ class SnapshotOperations:
         Returns:
             With `may_pause`, the containers that may run on, because they only mount a folder above one of them.
         """
-        views, above = self._store.views, {}
+        views = self._store.views
+        above = {}
         for folder in (data for data in restored if isinstance(data, Folder)):
             await self._check_same(folder)
             others = (state for state in views.containers if state.container_id not in own and not is_stopped(state))
@@ -237,7 +238,8 @@ class SnapshotOperations:
         Returns:
             For each volume whose former data was saved, the reference of that snapshot.
         """
-        store, data = self._store, [snapshot.data for snapshot in snapshots]
+        store = self._store
+        data = [snapshot.data for snapshot in snapshots]
         existing = await self._check_restorable(snapshots, must_be_unused=stop_users is None and not may_pause)
         keep_as = keep_as or self.new_name("before-restore-", [each.name for each in data])
         requests = [await self._restore_request(each, keep_as, existing.get(each.volume), terms) for each in snapshots]
@@ -441,11 +443,17 @@ class SnapshotOperations:
     def _request(self, reference: str, source: _Source, settings: _Source, terms: SnapshotTerms) -> CreateSnapshot:
         """Return the command for a copy of `source`, with the labels and the limit of `settings`."""
         if isinstance(settings, SnapshotState):
-            labels, limit, identity = settings.spec.labels, settings.spec.limit, settings.spec.identity
+            labels = settings.spec.labels
+            limit = settings.spec.limit
+            identity = settings.spec.identity
         elif isinstance(settings, VolumeState):
-            labels, limit, identity = settings.labels, settings.local_options.get("size", ""), ""
+            labels = settings.labels
+            limit = settings.local_options.get("size", "")
+            identity = ""
         else:
-            labels, limit, identity = {}, "", settings.identity
+            labels = {}
+            limit = ""
+            identity = settings.identity
         spec = SnapshotSpec(
             snapshot_id=self._store.entropy.hex_id(),
             source=source.reference if isinstance(source, SnapshotState) else source.name,
@@ -509,7 +517,8 @@ class SnapshotOperations:
         for name in sorted(created):
             if store.log.newest(VOLUME, name).status is not VolumeStatus.ABSENT:
                 raise Rejected(Reason.CONFLICT, f"volume {name} was created during the request")
-        commands, now_ns = list(first), store.clock.now_ns()
+        commands = list(first)
+        now_ns = store.clock.now_ns()
         for request in requests:
             name = volume_of(request.reference)
             if not keep and store.log.newest(VOLUME, name).is_protected:

@@ -208,7 +208,8 @@ def matcher(filters: Sequence[str]) -> Callable[[Record], bool]:
 
 
 def _terms(text: str) -> Terms:
-    terms, position = [], 0
+    terms = []
+    position = 0
     while position < len(text):
         match = _TERM.match(text, position)
         if match is None or match[1] not in _FIELDS:

@@ -266,7 +266,8 @@ class ContainerPlanner:
         if existing is not None and point.driver in (LOCAL.name, existing.driver.removesuffix(":latest")):
             point = replace(point, driver=existing.driver)  # `-v name:/path` means the volume of any driver
         if existing is None:
-            drivers, quotas = self._facts.volume_drivers, self._facts.volume_quotas
+            drivers = self._facts.volume_drivers
+            quotas = self._facts.volume_quotas
             check_driver(point.name, point.driver, point.volume_options or {}, drivers, quotas=quotas)
         return point.in_data_root(self._daemon.data_root)
 

@@ -53,7 +53,8 @@ def with_inherited_dependencies(config: ContainerConfig, containers: Iterable[Co
     It works because Compose creates a replacement before it removes the old container.
     """
     labels = config.labels or {}
-    project, service = project_of(labels), service_of(labels)
+    project = project_of(labels)
+    service = service_of(labels)
     if not service or labels.get(DEPENDS_ON_LABEL) != "":
         return config
     members = (state for state in containers if project_of(state.config.labels) == project)
@@ -84,7 +85,9 @@ class DependencyGraph:
         """Replace the states with newer ones. Edges and cycles are computed again only if they can have changed."""
         before, self.states = self.states, {state.container_id: state for state in states}
         if list(map(_edge_inputs, before.values())) != list(map(_edge_inputs, self.states.values())):
-            self._services, self._edges, self._components = {}, {}, {}
+            self._services = {}
+            self._edges = {}
+            self._components = {}
 
     def dependencies(self, state: ContainerState) -> tuple[Dependency, ...]:
         """Return the dependencies of a container, each with its readiness.

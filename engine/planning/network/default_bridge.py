@@ -106,7 +106,8 @@ def _default_gateway(config: DaemonConfig, version: int, subnet: str, gateway: s
     requested = config.default_gateway if version == 4 else config.default_gateway_v6
     if not requested:
         return {}
-    address, name = ipaddress.ip_address(requested), DEFAULT_GATEWAYS[version]
+    address = ipaddress.ip_address(requested)
+    name = DEFAULT_GATEWAYS[version]
     if address not in ipaddress.ip_network(subnet):
         raise ConfigError(f"auxiliary address: ({name}:{requested}) must belong to the master pool: {subnet}")
     if gateway and address == ipaddress.ip_address(gateway):

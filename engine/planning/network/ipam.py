@@ -66,7 +66,8 @@ class AddressSpace(msgspec.Struct, frozen=True, kw_only=True):
 
 def check_drivers(body: CreateNetworkBody, available: Available) -> None:
     """Raise Rejected for a network driver or IPAM driver that does not exist, or that does not work with the other."""
-    driver, drivers = body.driver or BRIDGE.name, available.drivers
+    driver = body.driver or BRIDGE.name
+    drivers = available.drivers
     if driver in drivers and not drivers[driver].has_interfaces:
         raise Rejected(Reason.FORBIDDEN, f'only one instance of "{driver}" network is allowed')
     if driver not in drivers:

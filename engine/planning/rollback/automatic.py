@@ -81,7 +81,8 @@ def quiet_at(history: HistoryState, views: Views, now: Now) -> int | None:
 
     Containers that have not run yet count too, with those that they replace, because they may be the next update.
     """
-    current, containers = history.current, views.containers.of_scope(history.scope)
+    current = history.current
+    containers = views.containers.of_scope(history.scope)
     essential = Services.of(current.members, views).essential(current.changed)
     roles = {member.role for member in current.members if member.service in essential}
     roles.update(state.roles[0] for state in containers if not state.run)
@@ -102,11 +103,13 @@ def quiet_at(history: HistoryState, views: Views, now: Now) -> int | None:
 
 def trigger_of(history: HistoryState, views: Views) -> Trigger | None:
     """Return the recorded failure that asks for a rollback, if there is one."""
-    current, target = history.current, best(predecessors(history))
+    current = history.current
+    target = best(predecessors(history))
     failed = {member.service: member.failure for member in current.members if member.failure}
     if not failed:
         return None
-    services, changed = Services.of(current.members, views), current.changed
+    services = Services.of(current.members, views)
+    changed = current.changed
     old = (target or current).services
     triggers = []
     for service, label in {each.service: each.on_failure for each in current.members if each.is_labelled}.items():
@@ -122,7 +125,8 @@ def running_jobs(history: HistoryState, views: Views) -> list[str]:
 
     Jobs are hooks, containers of `compose run`, and services that are awaited or had completed in the target.
     """
-    current, target = history.current, best(predecessors(history)) or history.current
+    current = history.current
+    target = best(predecessors(history)) or history.current
     marked = list(map(parse_data, current.marked | target.marked))
     is_restored = current.on_failure is OnFailedUpdate.ROLLBACK_WITH_DATA
     jobs = {member.service for member in target.members if member.activity is Activity.JOB}
@@ -141,7 +145,8 @@ def running_jobs(history: HistoryState, views: Views) -> list[str]:
 
 def way_back(history: HistoryState, views: Views, now: Now, *, with_data: bool) -> WayBack:
     """Return where the current update goes back to if it fails. Raises Rejected."""
-    current, containers = history.current, views.containers.of_scope(history.scope)
+    current = history.current
+    containers = views.containers.of_scope(history.scope)
     if (target := best(predecessors(history))) is None:
         raise Rejected(Reason.NOT_FOUND, "all earlier deployments have failed too")
     if target.ended_at and now.at - now.moment_of(target.ended_at) >= TARGET_AGE_NS_MAX:

@@ -85,7 +85,8 @@ def _config_hash(state: ContainerState) -> str:
 
 
 def _aspects(state: ContainerState) -> Iterator[tuple[str, object]]:
-    config, host = state.config, state.host
+    config = state.config
+    host = state.host
     yield "command", (config.entrypoint, config.cmd)
     yield "ports", host.port_bindings or {}
     yield "networks", {attachment.name for attachment in state.networks}

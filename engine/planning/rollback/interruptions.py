@@ -42,7 +42,8 @@ def has_replaced(state: ContainerState, history: HistoryState, views: Views, now
         return False
     removed = (last_state(record.removed.key, views) for record in views.kept.of_scope(history.scope).values())
     others = (s for s in (state, *removed) if s and s.roles[0] == member.role and not s.has_been_started)
-    first, last = now.moment_of(old.created_at), now.moment_of(old.finished_at) + QUIET_NS
+    first = now.moment_of(old.created_at)
+    last = now.moment_of(old.finished_at) + QUIET_NS
     return old.manually_stopped and any(first <= now.moment_of(each.created_at) <= last for each in others)
 
 

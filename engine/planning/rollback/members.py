@@ -25,7 +25,8 @@ from engine.projections.views import Views
 
 def last_state(container_id: str, views: Views) -> ContainerState | None:
     """Return a container as it is, or as an undo would restore it. None means that it is gone."""
-    state, record = views.containers.get(container_id), views.kept.of_container(container_id)
+    state = views.containers.get(container_id)
+    record = views.kept.of_container(container_id)
     if state is None and record is not None:
         return CONTAINER.evolve(CONTAINER.initial(container_id), record.removed.container)
     return state

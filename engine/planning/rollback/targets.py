@@ -51,7 +51,8 @@ def drops(history: HistoryState, views: Views, config: DaemonConfig, now_ns: int
     if history.rollback is not None or not history.deployments:
         return []
     if (ends_at := expiry_of(history, views, config)) is not None and ends_at <= now_ns:
-        dropped, reason = list(history.deployments), "all its containers are gone"
+        dropped = list(history.deployments)
+        reason = "all its containers are gone"
     else:
         numbers = {deployment.number for deployment in protected(history)}
         others = [deployment for deployment in history.deployments if deployment.number not in numbers]
@@ -178,7 +179,8 @@ def forgetting_warnings(records: Iterable[KeptState], views: Views) -> Iterator[
 
 def protected_sizes(views: Views) -> dict[str, int]:
     """Return the bytes of the snapshots and the removed objects that no limit deletes, by the project's name."""
-    records, sizes = records_of(protected_objects(views), views), sizes_of(views.kept.listed(), views.images)
+    records = records_of(protected_objects(views), views)
+    sizes = sizes_of(views.kept.listed(), views.images)
     totals = {}
     for history in active_histories(views):
         kept = filter(None, map(records.get, objects_of(_protected_members(history))))

@@ -114,7 +114,8 @@ def _deciding(services: Services, changed: set[str]) -> set[str]:
 
 def taken_back(ending: Sequence[Member], wanted: Sequence[Member], views: Views) -> tuple[Version, ...]:
     """Return the versions of the update that a rollback takes back; none unless they have had their chance to run."""
-    newer, older = _versions(ending, views), _versions(wanted, views)
+    newer = _versions(ending, views)
+    older = _versions(wanted, views)
     changed = {service for service, version in newer.items() if older.get(service) != version}
     deciding = _deciding(Services.of(ending, views), changed)
     has_run = False
@@ -143,7 +144,8 @@ class UpgradeProgress(NamedTuple):
 
 def progress_of(history: HistoryState, since: int, views: Views, now: Now) -> UpgradeProgress:
     """Return what has become of a project after `compose up` has ended. Before that, it had the deployment `since`."""
-    current, name = history.attempted.current, history.name
+    current = history.attempted.current
+    name = history.name
     if history.rollback:
         return UpgradeProgress(Stage.WAITING, f"{name} is being rolled back to deployment {history.rollback.to}.")
     if current.is_return and current.number > since:

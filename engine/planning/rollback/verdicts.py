@@ -76,7 +76,8 @@ def outages(deployment: Deployment, essential: Sequence[Observation], now: Now) 
 
 def outage_of(observed: Observation, deadline: int, now: Now) -> str:
     """Return why a labelled container is an error now, or "". Its recorded outage does not count."""
-    state, record = observed.state, observed.state.track_record
+    state = observed.state
+    record = observed.state.track_record
     if not observed.is_awaited and (has_completed(state) or now.moment_of(record.completed_at) >= deadline):
         return f"{state.name} has exited with code 0, but its label is for services that stay up"
     if now.at < deadline:
@@ -108,7 +109,8 @@ def is_remainder(history: HistoryState) -> bool:
     An example is a database that keeps running after `compose rm app`, if the rollback target has `app`. However long
     it runs, that does not show that the data is good.
     """
-    services, earlier = history.current.services, predecessors(history)
+    services = history.current.services
+    earlier = predecessors(history)
     missing = target.services - services if (target := best(earlier)) else set()
     for previous in earlier:
         if previous.verdict is Verdict.GOOD or previous.services <= services:

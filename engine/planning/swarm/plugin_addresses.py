@@ -63,7 +63,8 @@ class PluginAddresses:
         """Return the address. Raises AddressPending."""
         if grant := self._grant(demand):
             return grant.address
-        network, error = self._network, self._ledger.error
+        network = self._network
+        error = self._ledger.error
         message = f"network {network.name}: waiting for an address from plugin {network.ipam_plugin}"
         raise AddressPending(Reason.UNAVAILABLE, f"{message}: {error}" if error else message)
 

@@ -63,7 +63,8 @@ def find_vacancies(views: SwarmViews, service: ServiceState) -> Vacancies:
     for task in sorted(views.tasks.of(service.id), key=lambda task: task.serial):
         if task.desired is not Phase.REMOVE:
             slots.setdefault(task.slot, []).append(task)
-    filled, empty = 0, {}
+    filled = 0
+    empty = {}
     for slot, tasks in slots.items():
         if any(_works(views, task) for task in tasks):
             filled += 1

@@ -72,7 +72,8 @@ def check_dns_name(name: str) -> None:
 
 def checked_spec(spec: ServiceSpec) -> ServiceSpec:
     """Return the spec as it is stored: with one mode, and a value for each choice. Raises Rejected."""
-    task, restart = spec.task_template, spec.task_template.restart_policy
+    task = spec.task_template
+    restart = spec.task_template.restart_policy
     require(len(msgspec.msgpack.encode(spec)) <= SPEC_BYTES_MAX, f"a spec must be at most {SPEC_BYTES_MAX} bytes")
     check_dns_name(spec.name)
     if task.runtime not in ("", "container", "plugin"):
@@ -112,7 +113,9 @@ def checked_spec(spec: ServiceSpec) -> ServiceSpec:
 
 def with_defaults(spec: ServiceSpec) -> ServiceSpec:
     """Return the spec with all settings that apply although the user left them out (`?insertDefaults`)."""
-    container, resources, restart = spec.container, spec.resources, spec.restart
+    container = spec.container
+    resources = spec.resources
+    restart = spec.restart
     task = replace(
         spec.task_template,
         container_spec=replace(
@@ -141,7 +144,8 @@ def choice(value: str, allowed: Sequence[str], refusal: str) -> str:
 
 
 def _check_plugin(spec: ServiceSpec) -> None:
-    task, plugin = spec.task_template, spec.task_template.plugin_spec
+    task = spec.task_template
+    plugin = spec.task_template.plugin_spec
     if plugin is None or task.runtime != "plugin" or spec.container != ContainerSpec():
         raise Rejected(Reason.INVALID, "mismatched Runtime and *Spec fields")
     require(replace(spec.mode, everywhere=None) == ServiceMode(), "plugins must use global mode")
@@ -195,7 +199,8 @@ def _checked_endpoint(endpoint: EndpointSpec) -> EndpointSpec:
 
 def _check_resources(resources: Requirements) -> None:
     for amounts in filter(None, (resources.limits, resources.reservations)):
-        cpus, memory = amounts.nano_cpus, amounts.memory_bytes
+        cpus = amounts.nano_cpus
+        memory = amounts.memory_bytes
         require(not cpus or cpus >= 1_000_000, f"invalid cpu value {cpus / 1e9:g}: Must be at least 0.001")
         require(not memory or memory >= 4 << 20, f"invalid memory value {memory}: Must be at least 4MiB")
     if resources.swap_bytes is not None:
@@ -280,7 +285,8 @@ def _check_references(container: ContainerSpec) -> None:
             raise Rejected(Reason.INVALID, f"invalid Config: {message}")
     targets: dict[tuple[str, str], str] = {}
     for reference in container.references:
-        kind, file = reference.KIND, reference.file or FileTarget()
+        kind = reference.KIND
+        file = reference.file or FileTarget()
         require(reference.id and reference.name, f"malformed {kind} reference")
         if isinstance(reference, ConfigReference) and reference.runtime is not None:
             continue

@@ -85,7 +85,8 @@ class TaskTemplates:
             driver = options.driver_config
             driver = driver and replace(driver, options=self._values(driver.options))
             options = replace(options, labels=self._values(options.labels), driver_config=driver)
-        source, target = self._expand(mount.source, "mount source"), self._expand(mount.target, "mount target")
+        source = self._expand(mount.source, "mount source")
+        target = self._expand(mount.target, "mount target")
         return replace(mount, source=source, target=target, volume_options=options)
 
     def _values(self, options: Mapping[str, str] | None) -> Mapping[str, str] | None:

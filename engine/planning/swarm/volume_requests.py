@@ -22,7 +22,8 @@ SECRETS_BYTES_MAX = 512 << 10
 
 def create_cluster_volume(views: SwarmViews, settings: VolumeSettings, volume_id: str, at: int) -> tuple[Command, ...]:
     """Return the transaction that creates a volume. Raises Rejected."""
-    spec, capacity = settings.spec, settings.spec.capacity_range or CapacityRange()
+    spec = settings.spec
+    capacity = settings.spec.capacity_range or CapacityRange()
     require(settings.driver, "driver must be specified")
     require(settings.name, "meta: name must be provided")
     check_name(settings.name)

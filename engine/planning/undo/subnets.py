@@ -20,11 +20,13 @@ def with_free_subnets(selection: Selection, space: AddressSpace) -> Selection:
     Raises:
         Rejected: The address pools have no free subnet.
     """
-    records, notes = list(selection.records), list(selection.notes)
+    records = list(selection.records)
+    notes = list(selection.notes)
     networks = {index: record.removed.network for index, record in enumerate(records) if record.removed.network}
     taken = [*space.networks, *(pool.subnet for network in networks.values() for pool in network.settings.pools)]
     for index, network in networks.items():
-        settings, removed = network.settings, records[index].removed
+        settings = network.settings
+        removed = records[index].removed
         is_taken = any(overlap(pool.subnet, subnet) for pool in settings.pools for subnet in space.networks)
         if is_taken and settings.has_automatic_subnets and not _has_static_addresses(settings.name, records):
             pools = _other_pools(settings, replace(space, networks=tuple(taken)))

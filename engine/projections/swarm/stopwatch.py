@@ -36,7 +36,8 @@ class Stopwatch:
 
     def note(self, owner: str, *moments: int) -> None:
         """Begin to measure those moments of an object that are new, and forget all that it no longer has."""
-        known, now_ns = self._readings.pop(owner, {}), self.now_ns()
+        known = self._readings.pop(owner, {})
+        now_ns = self.now_ns()
         if moments:
             self._readings[owner] = {moment: known.get(moment, now_ns) for moment in moments}
 

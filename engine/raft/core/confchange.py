@@ -21,7 +21,8 @@ def changed(configuration: Configuration, changes: Iterable[Change]) -> Configur
     Raises:
         InvalidChangeError: No voter would be left, or more than one would be added or removed.
     """
-    voters, learners = set(configuration.voters), set(configuration.learners)
+    voters = set(configuration.voters)
+    learners = set(configuration.learners)
     for change in changes:
         if change.peer == NOBODY:
             continue

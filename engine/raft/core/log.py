@@ -44,7 +44,8 @@ class Log:
         past: Past = _no_past,
         last: int = 0,
     ) -> None:
-        self.base, self.base_term = base, base_term
+        self.base = base
+        self.base_term = base_term
         self.snapshot: Snapshot | None = None
         """The newest snapshot for followers. The node replaces it before it compacts the log."""
         self._past = past
@@ -167,7 +168,8 @@ class Log:
 
     def restore(self, index: int, term: int) -> None:
         """Restart from a snapshot."""
-        self.base, self.base_term = index, term
+        self.base = index
+        self.base_term = term
         self._entries.clear()
         self._runs.clear()
         self.size = 0
@@ -182,7 +184,8 @@ class Log:
         self.release(index)
         later = self._runs[bisect_right(self._runs, index + 1, key=lambda run: run[0]) :]
         following = self.term(index + 1)
-        self.base, self.base_term = index, term
+        self.base = index
+        self.base_term = term
         self._runs = later if following is None else [(index + 1, following), *later]
 
     def release(self, index: int) -> None:

@@ -29,7 +29,8 @@ def agreed(voters: Collection[PeerID], reached: Mapping[PeerID, int]) -> int:
 def result(voters: Collection[PeerID], votes: Mapping[PeerID, bool]) -> VoteResult:
     """Return the result of an election. Without voters it is won."""
     cast = [votes[voter] for voter in voters if voter in votes]
-    granted, majority = sum(cast), len(voters) // 2 + 1
+    granted = sum(cast)
+    majority = len(voters) // 2 + 1
     if granted >= majority or not voters:
         return VoteResult.WON
     if granted + len(voters) - len(cast) < majority:

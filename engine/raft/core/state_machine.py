@@ -88,7 +88,8 @@ class Raft:
         self._draw = draw
         self.term, self.vote = hard_state.term, hard_state.vote
         log.committed = max(log.committed, hard_state.commit)
-        self.role, self.leader = Role.FOLLOWER, NOBODY
+        self.role = Role.FOLLOWER
+        self.leader = NOBODY
         self.transferee = NOBODY
         """The member to which the leader transfers leadership."""
         self.election_timeout = 0
@@ -281,9 +282,12 @@ class Raft:
             must_sync=bool(entries)
             or (hard_state.term, hard_state.vote) != (self._reported_hard_state.term, self._reported_hard_state.vote),
         )
-        self._messages, self._messages_after, self._read_indexes = [], [], []
+        self._messages = []
+        self._messages_after = []
+        self._read_indexes = []
         self._written_to_self, self._to_self = self._to_self, []
-        self._reported_status, self._reported_hard_state = status, hard_state
+        self._reported_status = status
+        self._reported_hard_state = hard_state
         log.written = log.last
         return ready
 
@@ -303,7 +307,8 @@ class Raft:
 
     def _reset(self, term: int) -> None:
         if self.term != term:
-            self.term, self.vote = term, NOBODY
+            self.term = term
+            self.vote = NOBODY
         self.leader = self.transferee = NOBODY
         self._election_elapsed = self._heartbeat_elapsed = self._pending_change = 0
         self.election_timeout = self.options.election_ticks + self._draw(self.options.election_ticks)
@@ -313,7 +318,8 @@ class Raft:
 
     def _become_follower(self, term: int, leader: PeerID) -> None:
         self._reset(term)
-        self.role, self.leader = Role.FOLLOWER, leader
+        self.role = Role.FOLLOWER
+        self.leader = leader
 
     def _become_leader(self) -> None:
         self._reset(self.term)
@@ -362,7 +368,8 @@ class Raft:
     def _begin_election(self, *, pre: bool, transfer: bool = False) -> None:
         if pre:
             # Neither the term nor the vote changes yet.
-            self.role, self.leader = Role.PRE_CANDIDATE, NOBODY
+            self.role = Role.PRE_CANDIDATE
+            self.leader = NOBODY
             self._votes = {}
             term = self.term + 1
         else:

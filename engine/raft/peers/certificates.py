@@ -168,7 +168,9 @@ def _is_consistent(key: _SigningKey) -> bool:
     if not isinstance(key, rsa.RSAPrivateKey):
         return True
     numbers = key.private_numbers()
-    public, p, q = numbers.public_numbers, numbers.p, numbers.q
+    public = numbers.public_numbers
+    p = numbers.p
+    q = numbers.q
     if min(p, q) < 3 or p * q != public.n or numbers.iqmp * q % p != 1 or numbers.d >= public.n:
         return False
     exponents = (numbers.dmp1, p - 1), (numbers.dmq1, q - 1)

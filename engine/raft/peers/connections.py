@@ -218,7 +218,8 @@ def _batches(messages: Sequence[AnyMessage]) -> Iterator[Sequence[AnyMessage]]:
             size += sum(len(entry.data) for entry in message.entries)
         if size >= BATCH_BYTES or end == len(messages):
             yield messages[start:end]
-            start, size = end, 0
+            start = end
+            size = 0
 
 
 class _CallConnection:

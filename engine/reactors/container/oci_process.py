@@ -247,7 +247,8 @@ class ProcessSpecs:
 
     async def identity_of_exec(self, state: ContainerState, spec: ExecSpec) -> oci.Identity:
         """Look up the user of an exec in a running container. Raises DriverError."""
-        user, groups = spec.user or state.config.user, tuple(state.host.group_add or ())
+        user = spec.user or state.config.user
+        groups = tuple(state.host.group_add or ())
         rootfs = self._rootfs.locate(state.container_id, state.layers)
         return await self._identities.resolve_running(user, groups, rootfs, state.container_id, state.pid)
 

@@ -64,7 +64,8 @@ class ImageReactor:
         placements: Placements,
         retry_step_s: float = 5.0,
     ) -> None:
-        blobs, layers = drivers.blobs, drivers.layers
+        blobs = drivers.blobs
+        layers = drivers.layers
         self._store = store
         self._drivers = drivers
         self._deletes_unused = bool(config.disk.images_unused_for)

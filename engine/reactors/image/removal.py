@@ -63,7 +63,8 @@ class ImageRemover:
 
         The result includes content that is kept for an undo, because for clients that is deleted.
         """
-        images, kept = self._store.views.images, self._store.views.kept
+        images = self._store.views.images
+        kept = self._store.views.kept
         current = images.get(state.image_id)
         blobs, layers = used_only_by(self._store, current) if current is not None else ((), ())
         unused_layers = tuple(chain_id for chain_id in layers if not self._holds.spare_layer(chain_id))

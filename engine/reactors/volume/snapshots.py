@@ -157,7 +157,8 @@ class SnapshotReactor:
 
     async def _perform(self, state: SnapshotState, cause: Cause) -> None:
         execute = partial(self._store.log.execute, cause=cause)
-        reference, snapshot_id = state.reference, state.spec.snapshot_id
+        reference = state.reference
+        snapshot_id = state.spec.snapshot_id
         if state.status is SnapshotStatus.SWAPPING:  # After a power cut, the restore waits for a late disk.
             await self.require_disks([state.data])
         match state.status:

@@ -144,7 +144,10 @@ class Manager:
     async def _start_leader_loops(self, nursery: trio.Nursery) -> None:
         if self.views.swarm is None:  # The swarm is being created.
             await self.replica.wait_for_node_event(0)
-        store, log, views, leadership = self._store, self.log, self.views, self.leadership
+        store = self._store
+        log = self.log
+        views = self.views
+        leadership = self.leadership
         volumes = VolumeController(self._drivers.swarm().storage, store.clock, log, views, leadership, self._cipher)
         networks = partial(run_network_controller, self._drivers.network_plugins, log, views, leadership, self._cipher)
         nursery.start_soon(self._members.reconcile, name="members")

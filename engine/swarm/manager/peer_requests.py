@@ -106,7 +106,8 @@ class PeerRequests:
             self._check_history(hello.history)
         if (swarm := self._replica.views.swarm) is not None and hello.protocol < swarm.protocol:
             raise _forbidden(TOO_OLD.format(swarm.protocol))
-        leader, address = self._log.leader, self._replica.leader_address
+        leader = self._log.leader
+        address = self._replica.leader_address
         if leader is not None and leader != self._log.id and address in hello.unreachable:
             relay_hello = RelayHello(self._history, node_id, connection.remote)
             if await self._relay.serve(connection.frames, relay_hello, leader, address):

@@ -38,7 +38,8 @@ class Settings:
 
     async def create(self, request: InitSwarm, root: certificates.Root, cause: Cause) -> None:
         """Append the first events of a new swarm: its settings, this node, and the ingress network."""
-        replica, authority = self._replica, self._authority
+        replica = self._replica
+        authority = self._authority
         membership = replica.membership
         encrypted_root = RootCertificate(trust=root.trust, key=authority.cipher.encrypt(root.key))
         pools, subnet_size = address_pools(request)

@@ -30,7 +30,8 @@ async def current_addresses(
         interfaces: The host's present network interfaces.
         dial: Connects to a manager, to learn which of the host's addresses leads there. None during a start.
     """
-    addresses, requested = membership.addresses, membership.addresses.requested
+    addresses = membership.addresses
+    requested = membership.addresses.requested
     if requested is None or all(has_address(interfaces, address) for address in _bound_addresses(addresses)):
         return addresses
     managers = [manager for manager in membership.managers if manager != addresses.advertise]

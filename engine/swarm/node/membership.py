@@ -185,7 +185,8 @@ class Membership:
             Rejected, DriverError: This node is in no swarm, although the swarm may list it. But if its role has
                 started, and then fails or is not ready within `JOIN_S`, it stays a member and keeps trying.
         """
-        runner, drivers = self.runner, self._drivers
+        runner = self.runner
+        drivers = self._drivers
         async with runner.lock:
             if runner.membership.joined:
                 await self._redirect_worker(request)

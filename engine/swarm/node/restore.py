@@ -49,7 +49,8 @@ class SwarmRestorer:
 
     async def force_new_cluster(self, request: InitSwarm, cause: Cause) -> None:
         """Continue with this manager and all its data, without the other managers. Raises Rejected."""
-        store, runner = self._store, self._runner
+        store = self._store
+        runner = self._runner
         membership = runner.membership
         if not membership.peer or runner.is_locked:
             raise Rejected(Reason.UNAVAILABLE, LOCKED if runner.is_locked else WORKER)

@@ -121,7 +121,8 @@ class RoleRunner:
     @property
     def status(self) -> SwarmStatus:
         """What `docker info` shows for a node that has joined."""
-        membership, role = self.membership, self.role
+        membership = self.membership
+        role = self.role
         state = LocalState.PENDING
         if self.is_locked:
             state = LocalState.LOCKED

@@ -151,7 +151,8 @@ def _requested_ending(
         case c.ContainerCheckpointRequested(checkpoint=saved):
             text = f"{who} stopped {name} {when} for the checkpoint {saved.name}."
         case c.ContainerKillRequested(used_bytes=used_bytes) if used_bytes:
-            used, limit = size(used_bytes), size(run.state.host.limit_bytes)
+            used = size(used_bytes)
+            limit = size(run.state.host.limit_bytes)
             text = f"The engine killed {name} {when} because its files took {used}, and --storage-opt size is {limit}."
             return Ending(text=text, at=exited.at, failure=True)
         case c.ContainerKillRequested(cgroups_max=cgroups_max) if cgroups_max:

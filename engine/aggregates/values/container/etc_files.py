@@ -209,7 +209,8 @@ def is_generated(text: str) -> bool:
 
 def patched(text: str, old: str, new: str) -> str:
     """Apply the difference between `old` and `new` to a text, line by line, and keep its other lines."""
-    before, after = set(old.splitlines()), new.splitlines()
+    before = set(old.splitlines())
+    after = new.splitlines()
     changed = before.symmetric_difference(after)
     unchanged = [line for line in text.splitlines() if line not in changed]
     return "".join(f"{line}\n" for line in (*unchanged, *(line for line in after if line not in before)))

@@ -202,7 +202,8 @@ def parse_image_config(body: bytes) -> ImageConfig:
         raise Rejected(Reason.INVALID, f"invalid image configuration: it is larger than {CONFIG_BYTES_MAX} bytes")
     document = _json_object(body, "image configuration")
     # Some build tools name no system. moby takes the host's then (image.OperatingSystem).
-    rootfs, system = document.get("rootfs"), document.get("os") or "linux"
+    rootfs = document.get("rootfs")
+    system = document.get("os") or "linux"
     if not isinstance(rootfs, dict) or not isinstance(system, str):
         raise Rejected(Reason.INVALID, "invalid image configuration: rootfs or os is missing")
     diff_ids = tuple(DiffID(_digest(item)) for item in _list(rootfs, "diff_ids"))

@@ -64,7 +64,8 @@ def attributes(subject: LogSubject, key: Callable[[str], str] = str) -> dict[str
         names = [name for name in subject.config.get(kind, "").split(",") if name in values]
         pattern = subject.config.get(f"{kind}-regex", "")
         if pattern:
-            expression, budget = compiled(pattern), SearchBudget()
+            expression = compiled(pattern)
+            budget = SearchBudget()
             names += [name for name in values if budget.matches(expression, name)]
         selected |= {key(name): values[name] for name in names}
     return selected

@@ -304,7 +304,8 @@ def _format_ipv6(number: int) -> str:
 def _assignable(subnet_text: str, ip_range: str) -> tuple[int, int]:
     subnet = ipaddress.ip_network(subnet_text, strict=False)
     chosen = ipaddress.ip_network(ip_range, strict=False) if ip_range else subnet
-    first, last = int(chosen.network_address), int(chosen.broadcast_address)
+    first = int(chosen.network_address)
+    last = int(chosen.broadcast_address)
     if subnet.prefixlen < subnet.max_prefixlen - 1:
         first = max(first, int(subnet.network_address) + 1)
         if subnet.version == 4:

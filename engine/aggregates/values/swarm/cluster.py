@@ -55,7 +55,8 @@ _REASONS = {
 
 def base36(data: bytes, length: int) -> str:
     """Return a number in base 36, with leading zeros."""
-    number, digits = int.from_bytes(data, "big"), ""
+    number = int.from_bytes(data, "big")
+    digits = ""
     while number:
         number, digit = divmod(number, 36)
         digits = _DIGITS[digit] + digits

@@ -43,7 +43,8 @@ def parse_log_query(query: Query, now_ns: int) -> LogQuery:
     Raises:
         Rejected: No stream is chosen, or a time is invalid.
     """
-    stdout, stderr = query.flag("stdout"), query.flag("stderr")
+    stdout = query.flag("stdout")
+    stderr = query.flag("stderr")
     if not (stdout or stderr):
         raise Rejected(Reason.INVALID, "must specify at least one of 'stdout' or 'stderr'")
     tail = query.text("tail")

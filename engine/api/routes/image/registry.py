@@ -99,7 +99,8 @@ def _split_search_term(text: str) -> tuple[str, str]:
         raise Rejected(Reason.INVALID, message)
     head, slash, rest = text.partition("/")
     if not slash or ("." not in head and ":" not in head and head != "localhost"):
-        head, rest = DEFAULT_DOMAIN, text
+        head = DEFAULT_DOMAIN
+        rest = text
     if head in (DEFAULT_DOMAIN, LEGACY_DEFAULT_DOMAIN):
         return DEFAULT_DOMAIN, rest.removeprefix(OFFICIAL_REPOSITORY_PREFIX)
     return parse(f"{head}/any").domain, rest  # raises an error for an invalid host

@@ -26,7 +26,8 @@ SHOWN_NS = 86_400 * SECOND_NS
 
 def updates(store: StateStore, deployments: DeploymentHistory) -> Iterator[Condition]:
     """Report what has become of each project's last updates."""
-    views, now = store.views, deployments.now()
+    views = store.views
+    now = deployments.now()
     for history in views.deployments:
         if history.upgrade_failure:
             cause = f"`docker upgrade` of {history.name} has failed: {history.upgrade_failure.removesuffix('.')}"

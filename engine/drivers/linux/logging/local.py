@@ -108,7 +108,9 @@ class LocalFormat:
         Raises:
             DriverError: An entry is too long.
         """
-        data, position, entries = self._rest + data, 0, []
+        data = self._rest + data
+        position = 0
+        entries = []
         while (start := position + _LENGTH.size) <= len(data):
             (size,) = _LENGTH.unpack_from(data, position)
             if size > ENTRY_BYTES_MAX:

@@ -206,7 +206,8 @@ class Connection:
 
     def _disconnect(self) -> None:
         if self._sock is not None:
-            self._sock, self._connected = None, trio.Event()
+            self._sock = None
+            self._connected = trio.Event()
 
     @property
     def path(self) -> str:

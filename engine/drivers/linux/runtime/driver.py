@@ -608,7 +608,8 @@ class LinuxRuntime:
             early_input=early_input,
         )
         # Without `registered`, no start waits for this request. If it gave up, a run would lose its output unnoticed.
-        sent, is_patient = registered or (lambda: None), registered is None and not run
+        sent = registered or (lambda: None)
+        is_patient = registered is None and not run
         attachment_id = await self._request(messages.ATTACH, request, (client_fd,), sent=sent, is_patient=is_patient)
         ended = self._attachments.setdefault(attachment_id, trio.Event())
         try:

@@ -61,7 +61,8 @@ def parse_options(options: tuple[str, ...]) -> MountOptions:
         elif option in RECURSIVE_ATTRIBUTES:
             recursive |= RECURSIVE_ATTRIBUTES[option]
         elif option in ("bind", "rbind"):
-            bind, recursive_bind = True, recursive_bind or option == "rbind"
+            bind = True
+            recursive_bind = recursive_bind or option == "rbind"
         else:
             data.append(option)
     return MountOptions(
@@ -87,7 +88,8 @@ def mount_entry(mount: Mapping[str, Any]) -> MountPlan:
         kind = "cgroup"
         attributes = options.flags & MS_RDONLY
     if options.recursive_attributes:
-        attributes, recursive = attributes | options.recursive_attributes, True
+        attributes = attributes | options.recursive_attributes
+        recursive = True
     entry: MountPlan = {
         "type": kind,
         "source": mount.get("source") or kind,

@@ -362,7 +362,8 @@ def _bound_devices(destinations: set[str]) -> list[MountPlan]:
 
 def check_user(process: Mapping[str, Any], facts: HostFacts) -> None:
     """Raise DriverError for ids that the engine's user namespace lacks."""
-    user, (uids, gids) = process.get("user") or {}, facts.mapped_ids
+    user = process.get("user") or {}
+    (uids, gids) = facts.mapped_ids
     if user.get("uid", 0) >= uids or max((user.get("gid", 0), *user.get("additionalGids", ()))) >= gids:
         message = (
             f"unable to setup user: the engine's user namespace has the ids up to {uids - 1}:{gids - 1}: "

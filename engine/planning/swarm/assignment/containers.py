@@ -206,7 +206,8 @@ def with_volumes(request: Request, mounted: Sequence[tuple[str, bool]]) -> Reque
 
 
 def _host_config(spec: ServiceSpec) -> HostConfig:
-    container, resources = spec.container, spec.resources
+    container = spec.container
+    resources = spec.resources
     log = spec.task_template.log_driver or DriverConfig()
     limits = resources.limits or Amounts()
     dns = container.dns_config or DNSConfig()

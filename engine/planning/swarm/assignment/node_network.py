@@ -161,7 +161,8 @@ def _mesh(
         task = item.task
         if task.serves and (endpoint := gateway.endpoints.get(container_of(task.id))):
             local_tasks.setdefault(task.service_id, []).append((task, endpoint))
-    ports, ipv6_ports = {}, {}
+    ports = {}
+    ipv6_ports = {}
     for service_id, service in published.items():
         here = local_tasks.get(service_id, ())
         hosts = {key: others[key] for key in service.serving if key in others}

@@ -48,7 +48,8 @@ def _outdated_slots(draft: Draft) -> list[str]:
 
 def watch_update(draft: Draft) -> None:
     """Begin an update if one is needed, and act on its failures. Runs before failed tasks are replaced."""
-    service, progress = draft.service, draft.service.update
+    service = draft.service
+    progress = draft.service.update
     if service.spec.mode.is_job:
         return
     if progress is None or progress.completed_at:

@@ -93,7 +93,8 @@ class Needs:
 
         The message has `{}` in place of the number of nodes.
         """
-        node, placement = candidate.node, self.placement
+        node = candidate.node
+        placement = self.placement
         plugins = node.description.plugins
         if not takes_tasks(node):
             return "{} not available for new tasks"

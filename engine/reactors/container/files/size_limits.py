@@ -93,7 +93,8 @@ class SizeLimits:
             await trio.sleep(max(CGROUPS_POLL_S, 4 * (trio.current_time() - began)))  # at most a fifth of a processor
 
     async def _watch(self) -> None:
-        free_bytes, full_check_at = 0, 0.0
+        free_bytes = 0
+        full_check_at = 0.0
         while True:
             while not self._room_bytes:
                 self._is_needed = trio.Event()

@@ -35,7 +35,8 @@ class Egress:
 
     def check(self, host: HostConfig) -> None:
         """Raise Rejected if a list cannot be enforced. The engine's options may have changed since the creation."""
-        store, facts = self._store, self._facts
+        store = self._store
+        facts = self._facts
         check_egress(
             host, lambda other: store.container(other).host, obstacle=facts.egress_obstacle, remapped=facts.remapped
         )

@@ -99,7 +99,8 @@ class EtcFiles:
         Raises:
             DriverError: A file cannot be read or edited.
         """
-        folders, container_id = self._folders, state.container_id
+        folders = self._folders
+        container_id = state.container_id
         wanted = self._resolv_conf(state, endpoints)
         digests = await folders.read(container_id, DIGEST_FILE)
         current = await folders.read(container_id, "resolv.conf")

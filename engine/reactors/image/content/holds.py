@@ -31,7 +31,8 @@ class Hold:
 
         This waits while a removal is discarding, so hold content first, and then look for it.
         """
-        blobs, layers = tuple(blobs), tuple(layers)
+        blobs = tuple(blobs)
+        layers = tuple(layers)
         async with self._holds.lock:
             self.blobs += blobs
             self.layers += layers

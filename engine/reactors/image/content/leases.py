@@ -63,7 +63,8 @@ def needed(store: StateStore, given_up: Collection[str] = ()) -> tuple[frozenset
     The records of removed images with the ids `given_up` are ignored.
     """
     kept = store.views.kept
-    kept_blobs, kept_layers = kept.blobs.copy(), kept.layers.copy()
+    kept_blobs = kept.blobs.copy()
+    kept_layers = kept.layers.copy()
     for record in filter(None, map(kept.get, set(given_up))):
         if (image := record.held_image) is not None:
             kept_blobs.move(image.blobs, ())
@@ -81,7 +82,8 @@ def used(store: StateStore) -> tuple[frozenset[Digest], frozenset[ChainID]]:
 
 def used_only_by(store: StateStore, image: ImageState) -> tuple[list[Digest], list[ChainID]]:
     """Return the blobs and layers, topmost first, that nothing but this existing image needs."""
-    images, containers = store.views.images, store.views.containers
+    images = store.views.images
+    containers = store.views.containers
     leased_blobs, leased_layers = content.used((), (), transfers(store))
     return (
         [digest for digest in sorted(image.blobs) if images.blobs[digest] == 1 and digest not in leased_blobs],

@@ -65,7 +65,8 @@ class NetworkController:
 
     async def run(self) -> None:
         """Run until the leader's term ends."""
-        views, log = self._views, self._log.application
+        views = self._views
+        log = self._log.application
         for network in views.networks:  # An old log may have this call without its grant.
             if network.settings.driver_record.is_plugin and not network.awaits_plugins:
                 await self._ledger.record(network.id, _allocation(network))

@@ -313,12 +313,14 @@ class NodeSessions:
         Only the time counts in which this manager could hear them. The count begins anew in each term.
         """
         self._attention = Attention()
-        began, period_s = trio.current_time(), self.period_s
+        began = trio.current_time()
+        period_s = self.period_s
         silent_s: dict[NodeID, float] = {}
         while True:
             counted_s = await self._attention.tick(min(period_s, WATCH_S))
             if period_s != self.period_s:
-                period_s, silent_s = self.period_s, {}
+                period_s = self.period_s
+                silent_s = {}
             now = trio.current_time()
             silent_s = {
                 node.id: min(max(0.0, silent_s.get(node.id, 0.0) + counted_s), now - self._heard_at.get(node.id, 0.0))

@@ -83,7 +83,8 @@ class LookupFilter:
 
 def _name_of(question: Question) -> str:
     """Return the name in lower case, with `?` for every byte that a host name cannot have, such as a dot in a label."""
-    packet, position = question.packet, _HEADER.size
+    packet = question.packet
+    position = _HEADER.size
     labels = []
     while length := packet[position]:
         labels.append(packet[position + 1 : position + 1 + length].lower().translate(_PRINTABLE))

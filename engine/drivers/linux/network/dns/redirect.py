@@ -144,7 +144,8 @@ def _match(address: bytes, port: int, protocol: int) -> list[dict[str, Any]]:
 
 def _dnat(address: bytes, port: int) -> list[dict[str, Any]]:
     """`dnat to ADDRESS:PORT`."""
-    first, second = Regs.NFT_REG_1, Regs.NFT_REG_2
+    first = Regs.NFT_REG_1
+    second = Regs.NFT_REG_2
     return [
         genex("immediate", {"dreg": first, "data": _data(address)}),
         genex("immediate", {"dreg": second, "data": _data(port.to_bytes(2))}),

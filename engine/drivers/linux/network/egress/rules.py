@@ -260,7 +260,8 @@ def _chains(container: RestrictedContainer) -> dict[NftObject, list[str]]:
 
 
 def elements_of(container: RestrictedContainer) -> Iterator[Element]:
-    key, priority = container.key, priority_of(container.key)
+    key = container.key
+    priority = priority_of(container.key)
     yield Element("inet", "resolvers", f"{priority:#x}", priority.to_bytes(4, sys.byteorder), f"grant_{key}")
     for port in container.ports.values():
         name = port.veth.encode().ljust(_INTERFACE_NAME_BYTES, b"\0")

@@ -54,7 +54,9 @@ class EgressTables:
             self._context.close()
         if self._program_fd >= 0:
             os.close(self._program_fd)
-        self._context, self._socket, self._program_fd = None, None, -1
+        self._context = None
+        self._socket = None
+        self._program_fd = -1
 
     def add(self, key: str, policy: EgressPolicy, ports: Sequence[Port]) -> None:
         earlier = self.containers[key].ports if key in self.containers else {}

@@ -290,7 +290,8 @@ def index_of(route: socket.socket, name: str) -> int:
 
 def wait_for_carrier(route: socket.socket, name: str) -> None:
     """Wait until the kernel has noticed a link's carrier, which it does in the background; at most for a second."""
-    request, deadline = struct.pack("16s24x", name.encode()), time.monotonic() + _CARRIER_WAIT_S
+    request = struct.pack("16s24x", name.encode())
+    deadline = time.monotonic() + _CARRIER_WAIT_S
     while time.monotonic() < deadline:
         if struct.unpack_from("16xH", fcntl.ioctl(route, _SIOCGIFFLAGS, request))[0] & IFF_RUNNING:
             return

@@ -133,9 +133,11 @@ class PathProbes:
         link = next((link for link in path.links if link.vni == vni), None)
         if link is None:
             return
-        source, destination = self._source, peer.address
+        source = self._source
+        destination = peer.address
         if link.is_encrypted:
-            source, destination = wire_address(path.own.number), wire_address(peer.number)
+            source = wire_address(path.own.number)
+            destination = wire_address(peer.number)
         own_mac = bytes.fromhex(mesh_mac(path.own.number).replace(":", ""))
         headers = _HEADERS.pack(_VXLAN_HAS_VNI, vni << 8, PROBE_MAC, own_mac, _ETHERTYPE)
         message = _MESSAGE.pack(is_reply, vni, path.own.number, nonce) + payload

@@ -401,7 +401,8 @@ class LinuxBuildTrees:
         return await trio.to_thread.run_sync(tuple, entries, limiter=self._limiter)
 
     async def attest(self, snapshot: SnapshotID, tree: Tree, statements: Sequence[tuple[bytes, bytes]]) -> None:
-        overlay, encoded = await self._overlay(tree), msgspec.to_builtins(statements)
+        overlay = await self._overlay(tree)
+        encoded = msgspec.to_builtins(statements)
         async with self._new_snapshot(snapshot, ()) as directory:
             await self._run(ATTEST_TREE(tree=overlay, statements=encoded, directory=_files_of(directory)))
 

@@ -144,7 +144,8 @@ class TarReader:
         Raises:
             TarError: There are more than TRAILING_BYTES_MAX.
         """
-        self._buffer, self._position = memoryview(b""), 0
+        self._buffer = memoryview(b"")
+        self._position = 0
         size = 0
         while chunk := self._source():
             size += len(chunk)
@@ -282,10 +283,12 @@ class TarReader:
             if not more:
                 if rest:
                     raise TarError("unexpected EOF")
-                self._buffer, self._position = memoryview(b""), 0
+                self._buffer = memoryview(b"")
+                self._position = 0
                 return None
             rest += more
-        self._buffer, self._position = memoryview(rest), BLOCK
+        self._buffer = memoryview(rest)
+        self._position = BLOCK
         return rest[:BLOCK]
 
     def _skip_entry(self) -> bool:
@@ -299,7 +302,8 @@ class TarReader:
         padding, self._padding = self._padding, 0
         while padding:
             if self._position == len(self._buffer):
-                self._buffer, self._position = memoryview(self._source()), 0
+                self._buffer = memoryview(self._source())
+                self._position = 0
                 if not self._buffer:
                     return False
             step = min(padding, len(self._buffer) - self._position)
@@ -311,7 +315,8 @@ class TarReader:
         chunk = self._source()
         if not chunk:
             raise TarError("unexpected EOF")
-        self._buffer, self._position = memoryview(chunk), 0
+        self._buffer = memoryview(chunk)
+        self._position = 0
 
 
 @functools.lru_cache(4096)

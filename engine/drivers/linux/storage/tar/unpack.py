@@ -221,7 +221,8 @@ class Unpacker:
             self._finish(entry, directory, base)  # as in moby, the last name's attributes apply to the file
 
     def _node(self, entry: Entry, directory: int, base: bytes, reader: TarReader) -> None:
-        kind, device = _NODES[entry.kind], os.makedev(entry.major, entry.minor)
+        kind = _NODES[entry.kind]
+        device = os.makedev(entry.major, entry.minor)
         try:
             os.mknod(base, kind | entry.mode, device, dir_fd=directory)
         except PermissionError:
@@ -447,7 +448,8 @@ def _write_sparse(fd: int, entry: Entry, reader: TarReader) -> None:
                 pending = next(chunks)
             part = pending[:size]
             _write_all(fd, part)
-            pending, size = pending[len(part) :], size - len(part)
+            pending = pending[len(part) :]
+            size = size - len(part)
     os.ftruncate(fd, entry.size)
 
 

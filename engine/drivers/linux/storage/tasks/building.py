@@ -251,8 +251,10 @@ def _owner(action: Action, target: Root, sources: list[Root]) -> tuple[int, int]
     owner = action["owner"]
     if owner is None:
         return None
-    uid, gid = 0, 0
-    user, group = owner["user"], owner["group"]
+    uid = 0
+    gid = 0
+    user = owner["user"]
+    group = owner["group"]
     if user is not None and user["by_name"] is not None:
         name = user["by_name"]["name"]
         if (number := parse_id(name)) is not None:

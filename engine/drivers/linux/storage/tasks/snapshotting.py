@@ -53,7 +53,10 @@ def copy_volumes(fields: CopyVolumesFields[str]) -> list[int]:
 
     leases = Leases([source for source, *_ in fields["trees"]])
     with ExitStack() as files:
-        mirrors, lists, needed_bytes, new_bytes = [], [], 0, 0
+        mirrors = []
+        lists = []
+        needed_bytes = 0
+        new_bytes = 0
         for source, target, folder, sharing in fields["trees"]:
             previous = None
             if folder is not None:
@@ -146,7 +149,9 @@ def archive_volumes(fields: ArchiveVolumesFields[str]) -> None:
 
 def unpack_volumes(fields: UnpackVolumeFields[str]) -> UnpackedTrees:
     """Unpack the tar on stdin, and sync the trees. The result is that of `SnapshotFiles.unpack`."""
-    trees, sizes, demoted = fields["trees"], dict[str, int](), list[str]()
+    trees = fields["trees"]
+    sizes = dict[str, int]()
+    demoted = list[str]()
     disk = next(filter(None, trees.values()))
     try:
         source = decompressed(io.FileIO(0, closefd=False))

@@ -218,10 +218,8 @@ class Copier:
             parent = self._make(directory.parent)
             base = os.path.basename(directory.target_path)
         else:
-            parent, base = (
-                self._target.directory(split(directory.target_path)[0]),
-                split(directory.target_path)[1] or b".",
-            )
+            parent = self._target.directory(split(directory.target_path)[0])
+            base = split(directory.target_path)[1] or b"."
         try:
             directory.is_new = self._make_one(parent, base, directory.target_path)
             directory.target = os.open(base, _FLAGS, dir_fd=parent)

@@ -61,7 +61,8 @@ def _walk(upper: bytes, lowers: list[bytes], path: bytes, changes: Table) -> boo
 
 def _same(attributes: os.stat_result, below: os.stat_result) -> bool:
     # A copy has the times of its original. The size of a directory has no meaning.
-    a, b = attributes, below
+    a = attributes
+    b = below
     size = stat.S_ISDIR(a.st_mode) or a.st_size == b.st_size
     kind = (a.st_mode, a.st_uid, a.st_gid, a.st_rdev) == (b.st_mode, b.st_uid, b.st_gid, b.st_rdev)
     return kind and size and a.st_mtime_ns == b.st_mtime_ns

@@ -118,7 +118,10 @@ class Mirror:
 
     def measure(self) -> tuple[int, int]:
         """Return the disk space that a copy of the source needs, and how much of that the previous copy lacks."""
-        shared, seen, total_bytes, new_bytes = Versions(self._previous_lines), Table(), 0, 0
+        shared = Versions(self._previous_lines)
+        seen = Table()
+        total_bytes = 0
+        new_bytes = 0
         with opened(self._source) as source, suppress(DirectoryMovedError):
             for path, status in entries_below(source):
                 size = _bytes_to_copy(source, path, status) if seen.get(inode_of(status)) is None else 0

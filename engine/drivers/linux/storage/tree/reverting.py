@@ -63,7 +63,8 @@ class Reversion(Mirror):
     def _change(self, walk: Walk, name: bytes) -> str:
         """Return how an entry has changed; "" if it has not. A directory that both trees have is entered."""
         snapshot, present = walk.directories
-        before, now = status_of(snapshot, name), status_of(present, name)
+        before = status_of(snapshot, name)
+        now = status_of(present, name)
         if before is None or now is None:
             return "D" if before else "A"
         if stat.S_ISDIR(before.st_mode) and stat.S_ISDIR(now.st_mode):

@@ -157,7 +157,8 @@ def _close(level: _Level) -> None:
 
 def open_below(root: int, path: bytes, flags: int) -> int:
     """Open a path of any length below a directory, without following links. The caller closes the descriptor."""
-    directory, start = root, 0
+    directory = root
+    start = 0
     while True:
         is_last = len(path) - start < PATH_MAX
         end = len(path) if is_last else path.rfind(b"/", start + 1, start + PATH_MAX)
@@ -171,7 +172,8 @@ def open_below(root: int, path: bytes, flags: int) -> int:
                 os.close(directory)
         if is_last:
             return fd
-        directory, start = fd, end
+        directory = fd
+        start = end
 
 
 def abbreviated(path: bytes) -> str:

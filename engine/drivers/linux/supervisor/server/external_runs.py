@@ -55,7 +55,8 @@ class ExternalRuns:
         verb = "run"
         options = ["--bundle", bundle.path]
         if folder := plan["checkpoint"]:
-            verb, options = "restore", options + bundle.criu_options(folder)
+            verb = "restore"
+            options = options + bundle.criu_options(folder)
 
         def begin() -> None:
             try:
