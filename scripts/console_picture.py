@@ -10,8 +10,8 @@ import subprocess
 import tempfile
 from pathlib import Path
 
-from tests.e2e.replay.test_serve import serving
 from tests.support.clients.browser import Browser
+from tests.support.commands.console import serving
 from tests.support.engine import ROOT, Engine, running_engine
 
 PICTURE = ROOT / "docs/images/console.png"

@@ -14,8 +14,8 @@ import threading
 import time
 from pathlib import Path
 
-from tests.e2e.builder.test_classic import write
 from tests.support.audit import TRASH, settled_without_leaks
+from tests.support.builds.classic import write
 from tests.support.clients.buildx import install_buildx
 from tests.support.engine import Engine, running_engine
 from tests.support.network.neighbour_host import standing_in

@@ -20,6 +20,10 @@ from tests.support.engine import ROOT, Engine
 from tests.support.servers.registry import cli_version
 
 pytest_plugins = ["tests.plugins.durations", "tests.plugins.selection", "tests.plugins.skips"]
+# A failed assertion in these helpers shows its values, as one in a test does.
+pytest.register_assert_rewrite(
+    *(f"tests.support.{name}" for name in ("builds", "commands", "parts", "security", "storage", "stories"))
+)
 
 # Machines are shared and busy: a slow example is not a failure. Only trials draw new examples.
 settings.register_profile(

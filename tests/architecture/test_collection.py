@@ -1,7 +1,8 @@
-"""`make test-all` runs every file of tests."""
+"""`make test-all` runs every file of tests, and each stands alone."""
 
 from __future__ import annotations
 
+import re
 from fnmatch import fnmatch
 from pathlib import Path
 
@@ -21,3 +22,9 @@ def test_no_setting_hides_a_test_file(pytestconfig: pytest.Config) -> None:
     unmatched = [file for file in files if not any(fnmatch(file.name, pattern) for pattern in patterns)]
     assert pytestconfig.getini("testpaths") == [TESTS.name]
     assert ignored + unmatched == []
+
+
+def test_nothing_imports_a_test_module() -> None:
+    """What tests share belongs in tests/support."""
+    pattern = re.compile(r"^\s*(from|import) tests\b.*[. ]test_\w+", re.MULTILINE)
+    assert [path for path in TESTS.rglob("*.py") if pattern.search(path.read_text())] == []

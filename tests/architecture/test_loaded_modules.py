@@ -2,15 +2,8 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
-
 from tests.architecture.imports import within
-
-
-def loaded_by(module: str) -> list[str]:
-    program = f"import sys, {module}; print(*sys.modules)"
-    return subprocess.run((sys.executable, "-c", program), capture_output=True, text=True, check=True).stdout.split()
+from tests.support.project.loaded_modules import loaded_by
 
 
 def test_the_resolver_does_not_import_netlink() -> None:

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from scripts.trial import RELEASE_PARTS, trials
-from tests.architecture.docs.test_docs import ROOT, SOURCE_PATH, pages
+from tests.support.project.pages import ROOT, SOURCE_PATH, pages
 
 
 def make(*arguments: str) -> str:

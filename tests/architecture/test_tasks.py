@@ -15,7 +15,7 @@ from engine.drivers.linux.sandbox.launcher import Task
 from engine.drivers.linux.signatures import verifier
 from engine.drivers.linux.storage import git, workers
 from tests.architecture.imports import within
-from tests.architecture.test_loaded_modules import loaded_by
+from tests.support.project.loaded_modules import loaded_by
 
 TASKS = {
     name: value

@@ -7,8 +7,8 @@ import stat
 import struct
 import subprocess
 import tempfile
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -21,9 +21,9 @@ from engine.drivers.interfaces.snapshots import Progress, TreeCopy
 from engine.drivers.linux.storage.store import LinuxStorage
 from engine.drivers.linux.volume.snapshots import LinuxSnapshotFiles
 from tests.sampling import SEED, sample_size
+from tests.support.storage.deep_trees import inside, nest
 
 pytestmark = pytest.mark.root
-USER = 1000
 NAMES = (
     b"a", b"b", b"n" * 255, "\N{SNOWMAN}".encode() * 85, b"\xff\xfe", b"line\nbreak", b"...", b"a.", b"..a", b" ", b"-",
     b".wh.a", b".wh..wh..opq", b"project.json", b"end", b"GNUSparseFile.0", b"PaxHeaders.0", b"back\\slash",
@@ -93,25 +93,6 @@ class Writer:
             partial(os.setxattr, name, random.choice(XATTRS), random.choice((b"", b"=\n\0\xff"))),
             partial(os.setxattr, name, f"system.posix_acl_{random.choice(('access', 'default'))}", ACL),
         ))()  # fmt: skip
-
-
-def nest(depth: int, name: bytes) -> None:
-    for _ in range(depth):
-        with suppress(FileExistsError):
-            os.mkdir(name)
-            os.chown(name, USER, USER)
-        os.chdir(name)
-
-
-@contextmanager
-def inside(root: Path) -> Iterator[None]:
-    before = os.open(".", os.O_PATH)
-    os.chdir(root)
-    try:
-        yield
-    finally:
-        os.fchdir(before)
-        os.close(before)
 
 
 def data_of(name: bytes, size: int) -> dict[int, bytes]:

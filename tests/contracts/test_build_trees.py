@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import io
 import os
 import shutil
 import stat
-import tarfile
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 import pytest
@@ -18,7 +16,6 @@ from engine.drivers.linux.storage.image.layers import with_content
 from engine.drivers.linux.storage.store import LinuxStorage
 from engine.formats.llb.keys import Selection
 from engine.formats.llb.operations import (
-    Copy,
     FileAction,
     MakeDirectory,
     MakeFile,
@@ -30,10 +27,9 @@ from engine.formats.llb.operations import (
 )
 from engine.lib.errors import DriverError, ErrorKind
 from engine.reactors.image.commit import EMPTY_TAR
+from tests.support.storage.build_trees import BASE, CONTEXT, NEXT, PARTS, STEP, archive, copy, names, unclaimed, where
 
 pytestmark = pytest.mark.root
-PARTS = [character * 64 for character in "0123456789abcdef"]
-CONTEXT, BASE, STEP, NEXT = PARTS[:4]
 
 
 @pytest.fixture
@@ -45,37 +41,6 @@ def storage(tmp_path: Path) -> LinuxStorage:
 @pytest.fixture
 def trees(storage: LinuxStorage) -> LinuxBuildTrees:
     return storage.build_trees
-
-
-def where(storage: LinuxStorage, part: str) -> Path:
-    return Path(storage.layout.snapshot(part)) / "diff"
-
-
-async def archive(files: dict[str, bytes | None], links: dict[str, str] | None = None) -> AsyncIterator[bytes]:
-    """Yield a tar; None means a directory."""
-    out = io.BytesIO()
-    with tarfile.open(fileobj=out, mode="w") as tar:
-        for name, body in files.items():
-            entry = tarfile.TarInfo(name)
-            entry.mtime, entry.uid, entry.mode = 1_600_000_000, 1000, 0o644
-            if body is None:
-                entry.type, entry.mode = tarfile.DIRTYPE, 0o755
-            entry.size = len(body or b"")
-            tar.addfile(entry, io.BytesIO(body or b""))
-        for name, target in (links or {}).items():
-            entry = tarfile.TarInfo(name)
-            entry.type, entry.linkname = tarfile.SYMTYPE, target
-            tar.addfile(entry)
-    yield out.getvalue()
-
-
-def copy(src: str, dest: str, **options: object) -> FileAction:
-    merged = {"mode": -1, "timestamp": -1, "create_dest": True, "dir_contents": True, "wildcard": True, **options}
-    return FileAction(input=-1, secondary_input=0, copy=Copy(src=src, dest=dest, **merged))  # type: ignore[arg-type]
-
-
-def names(directory: Path) -> list[str]:
-    return sorted(str(path.relative_to(directory)) for path in directory.rglob("*"))
 
 
 async def test_context_files_are_owned_by_root_and_can_be_copied(storage: LinuxStorage, trees: LinuxBuildTrees) -> None:
@@ -248,10 +213,6 @@ async def test_a_destination_directory_created_by_a_copy_is_owned_by_root(
     await trees.edit(STEP, (), [copy("/dir", "/made")], [(BASE,)])
     directory = where(storage, STEP) / "made"
     assert (directory.stat().st_uid, (directory / "below").stat().st_uid) == (0, 100)
-
-
-async def unclaimed(digests: Sequence[Digest]) -> None:
-    """Nothing is collected here."""
 
 
 @pytest.mark.parametrize("loss", ["prune", "power failure", "deletion by hand"])

@@ -15,11 +15,11 @@ from engine.drivers.interfaces.build_trees import BuildTrees
 from engine.drivers.linux.storage.store import LinuxStorage
 from engine.formats.llb.keys import Selection
 from engine.lib.errors import DriverError, ErrorKind
-from tests.contracts.test_build_trees import BASE, CONTEXT, NEXT, STEP, archive, copy
 from tests.simulation.drivers.build_trees import SimulatedBuildTrees
 from tests.simulation.faults import Faults, Gate
 from tests.simulation.machine import Machine
 from tests.support.images import digest
+from tests.support.storage.build_trees import BASE, CONTEXT, NEXT, STEP, archive, copy
 
 
 @pytest.fixture(params=[pytest.param("native", marks=pytest.mark.root), "simulated"])

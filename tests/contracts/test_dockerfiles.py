@@ -13,10 +13,10 @@ from engine.drivers.linux.dockerfiles import driver
 from engine.drivers.linux.sandbox.launcher import Launcher
 from engine.formats.dockerfile.interface import Question, Request
 from engine.lib.errors import DriverError, Rejected
-from tests.e2e.builder.test_costly_dockerfiles import ENDLESS
 from tests.simulation.drivers.dockerfiles import InProcessDockerfiles
+from tests.support.builds.costly import ENDLESS
+from tests.support.builds.samples import samples
 from tests.unit.formats.dockerfile.support import build_text
-from tests.unit.formats.dockerfile.test_samples import samples
 
 pytestmark = pytest.mark.root
 OTHERS = (

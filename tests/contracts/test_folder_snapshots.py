@@ -21,8 +21,8 @@ from engine.drivers.interfaces.snapshots import Progress, SnapshotFiles, TreeCop
 from engine.drivers.linux.storage.store import LinuxStorage
 from engine.drivers.linux.volume.snapshots import LinuxSnapshotFiles
 from engine.lib.errors import DriverError, ErrorKind
-from tests.contracts.test_snapshots import files, fill, freeze_after
 from tests.deadlines import DEADLINE_S
+from tests.support.storage.volume_files import files, fill, freeze_after
 from tests.support.trees import describe_tree
 
 __all__ = ["files"]

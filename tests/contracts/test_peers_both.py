@@ -17,8 +17,8 @@ from engine.lib.clock import SystemClock
 from engine.lib.errors import DriverError
 from engine.raft.peers import certificates
 from tests.simulation.drivers.peers import SimulatedPeers, Switch
-from tests.unit.raft.peers.test_certificates import IS_CA, brought
-from tests.unit.raft.peers.test_server import HOST, NOW, ROOT, keys_of
+from tests.support.parts.peer_certificates import IS_CA, brought
+from tests.support.parts.peer_server import HOST, NOW, ROOT, keys_of
 
 
 @pytest.fixture(params=["tls", "simulated"])

@@ -8,30 +8,26 @@ import mmap
 import os
 import shutil
 import socket
-import stat
 import struct
 import subprocess
 import tarfile
-import time
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from pathlib import Path
-from random import Random
 
 import pytest
 import trio
 
 from engine.aggregates.values.ids import VolumeName
-from engine.drivers.interfaces.snapshots import Freeze, Progress, SnapshotFiles, TreeCopy
+from engine.drivers.interfaces.snapshots import Progress, SnapshotFiles, TreeCopy
 from engine.drivers.linux.storage.store import LinuxStorage
 from engine.drivers.linux.volume.snapshots import RESERVE_BYTES, LinuxSnapshotFiles
 from engine.lib.errors import DriverError
-from tests.simulation.drivers.snapshots import SimulatedSnapshotFiles
-from tests.simulation.faults import Faults, Gate
-from tests.simulation.machine import Machine
+from tests.support.storage.volume_files import DB, files, fill, freeze_after
 from tests.support.trees import describe_tree
 
+__all__ = ["files"]  # fixtures
+
 pytestmark = pytest.mark.root
-DB = VolumeName("db")
 
 
 @pytest.fixture
@@ -42,42 +38,9 @@ async def linux(tmp_path: Path) -> AsyncIterator[LinuxSnapshotFiles]:
     await storage.workers.launcher.retire(idle_s=0)
 
 
-@pytest.fixture(params=["simulated", "linux"])
-async def files(request: pytest.FixtureRequest, linux: LinuxSnapshotFiles, nursery: trio.Nursery) -> SnapshotFiles:
-    machine = Machine(Random(0), nursery, time.time_ns)
-    machine.volumes[DB] = False
-    return linux if request.param == "linux" else SimulatedSnapshotFiles(machine, Gate(), Faults(Random(0)))
-
-
 @pytest.fixture
 def data(tmp_path: Path, linux: LinuxSnapshotFiles) -> Path:
     return tmp_path / "volumes/db/_data"
-
-
-def freeze_after(last_change: Callable[[], object]) -> Freeze:
-    @contextlib.asynccontextmanager
-    async def freeze() -> AsyncIterator[None]:
-        last_change()
-        yield
-
-    return freeze
-
-
-def fill(data: Path) -> None:
-    """Make one file of each kind, with unusual attributes."""
-    for folder in ("a", "b", "gone/deep"):
-        (data / folder).mkdir(parents=True)
-        (data / folder / "file").write_text(folder)
-    (data / "setuid").write_text("program")
-    os.chown(data / "setuid", 999, 998)
-    (data / "setuid").chmod(0o4750)
-    os.setxattr(data / "setuid", "user.colour", b"blue")
-    os.link(data / "setuid", data / "a/link")
-    os.symlink("/etc/shadow", data / "outside")
-    os.mkfifo(data / "fifo")
-    os.mknod(data / "null", stat.S_IFCHR | 0o600, os.makedev(1, 3))
-    os.chown(data, 70, 70)
-    data.chmod(0o700)
 
 
 async def test_the_freeze_is_entered_once_and_a_discarded_snapshot_is_gone(files: SnapshotFiles) -> None:

@@ -13,44 +13,22 @@ from collections.abc import AsyncIterator, Iterator, Sequence
 from pathlib import Path
 
 import pytest
-import trio
 
-from engine.aggregates.values.ids import ChainID, ContainerID, DiffID, Digest
-from engine.aggregates.values.image.layers import chain_ids
+from engine.aggregates.values.ids import Digest
 from engine.drivers.interfaces.runtime import RootFilesystem
-from engine.drivers.interfaces.storage import Change, FilesMount, FilesRoot
+from engine.drivers.interfaces.storage import Change, FilesMount
 from engine.drivers.linux.storage.store import LinuxStorage
 from engine.lib.errors import DriverError, ErrorKind
-from tests.contracts.test_storage_layers import mounted
-from tests.support.images import busybox_layer, digest, layer_of
+from tests.support.images import busybox_layer, layer_of
+from tests.support.storage.container_files import CONTAINER, root_of, rootfs_of, stream
+from tests.support.storage.layers import mounted
 
 pytestmark = pytest.mark.root
-CONTAINER = ContainerID("c" * 64)
-
-
-async def stream(data: bytes) -> AsyncIterator[bytes]:
-    for start in range(0, len(data), 10_000):
-        await trio.lowlevel.checkpoint()
-        yield data[start : start + 10_000]
 
 
 @pytest.fixture(params=["overlay2", "vfs"])
 def storage(tmp_path: Path, request: pytest.FixtureRequest) -> LinuxStorage:
     return LinuxStorage(str(tmp_path / "root"), driver=request.param)
-
-
-async def rootfs_of(storage: LinuxStorage, *layers: bytes) -> RootFilesystem:
-    chain = chain_ids(DiffID(digest(layer)) for layer in layers)
-    parent: ChainID | None = None
-    for layer, chain_id in zip(layers, chain, strict=True):
-        blob = await storage.blobs.ingest(stream(layer))
-        await storage.layers.unpack(blob.digest, "", DiffID(digest(layer)), parent)
-        parent = chain_id
-    return await storage.rootfs.prepare(CONTAINER, chain, volatile=False)
-
-
-def root_of(rootfs: RootFilesystem, **more: object) -> FilesRoot:
-    return FilesRoot(container_id=CONTAINER, rootfs=rootfs, **{"pid": 0, **more})  # type: ignore[arg-type]
 
 
 async def tar_of(source: AsyncIterator[bytes]) -> tarfile.TarFile:

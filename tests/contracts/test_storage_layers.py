@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import io
 import os
 import stat
 import tarfile
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
 
@@ -16,9 +15,7 @@ import pytest
 import trio
 
 from engine.aggregates.values.ids import ChainID, ContainerID, DiffID, Digest
-from engine.aggregates.values.image.layers import chain_ids
 from engine.config.daemon import ConfigError
-from engine.drivers.interfaces.runtime import RootFilesystem
 from engine.drivers.linux import libc
 from engine.drivers.linux.sandbox.launcher import PIPE
 from engine.drivers.linux.storage.driver_choice import storage_driver
@@ -28,6 +25,7 @@ from engine.lib.errors import DriverError, ErrorKind
 from tests.deadlines import PATIENCE
 from tests.support.images import compressed, digest, layer_of
 from tests.support.processes import children
+from tests.support.storage.layers import mounted, stream, unpacked
 
 pytestmark = pytest.mark.root
 CONTAINER = ContainerID("c" * 64)
@@ -37,43 +35,6 @@ OTHER = ContainerID("d" * 64)
 @pytest.fixture(params=["overlay2", "vfs"])
 def storage(tmp_path: Path, request: pytest.FixtureRequest) -> LinuxStorage:
     return LinuxStorage(str(tmp_path), driver=request.param)
-
-
-@contextlib.contextmanager
-def mounted(rootfs: RootFilesystem, place: Path) -> Iterator[Path]:
-    """Mount a root as for a container."""
-    place.mkdir(exist_ok=True)
-    if rootfs.lowers:
-        libc.mount_overlay(str(place), rootfs.lowers, rootfs.upper, rootfs.work, volatile=False)
-    else:
-        libc.mount(rootfs.upper, str(place), "", libc.MS_BIND)
-    try:
-        yield place
-    finally:
-        libc.umount(str(place))
-
-
-async def stream(data: bytes, size: int = 65536) -> AsyncIterator[bytes]:
-    for start in range(0, len(data), size):
-        await trio.lowlevel.checkpoint()
-        yield data[start : start + size]
-
-
-async def unpacked(storage: LinuxStorage, *layers: bytes, compress: str = "gzip") -> tuple[ChainID, ...]:
-    chain = chain_ids(DiffID(digest(layer)) for layer in layers)
-    async with trio.open_nursery() as nursery:
-        for number, layer in enumerate(layers):
-            blob, kind = compressed(layer, compress)
-            descriptor = await storage.blobs.ingest(stream(blob))
-            nursery.start_soon(
-                storage.layers.unpack,
-                descriptor.digest,
-                kind,
-                DiffID(digest(layer)),
-                chain[number - 1] if number else None,
-            )
-            await trio.lowlevel.checkpoint()
-    return chain
 
 
 def nothing_left(storage: LinuxStorage) -> bool:

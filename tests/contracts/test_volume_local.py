@@ -22,7 +22,7 @@ from engine.drivers.linux.storage.workers import Workers
 from engine.drivers.linux.volume.local import LocalVolumes, is_mount_point
 from engine.drivers.linux.volume.plugged import PluggedVolumes
 from engine.lib.errors import DriverError, ErrorKind
-from tests.e2e.security.test_swapped_files import repeating
+from tests.support.security.escapes import repeating
 
 pytestmark = pytest.mark.root
 NAME = VolumeName("sea")

@@ -11,12 +11,12 @@ import shutil
 import sqlite3
 import time
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
 from tests.sampling import sample_size
 from tests.support.engine import Engine, running_engine
+from tests.support.storage.damage import damage
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 
@@ -50,25 +50,6 @@ def restore(engine: Engine) -> None:
         path.unlink()
     for name in FILES:
         shutil.copy2(engine.root / "whole" / name, engine.data_root / name)
-
-
-def damage(path: Path, chance: random.Random) -> str:
-    """Truncate it, overwrite a part, or empty it. Return what was done."""
-    data = bytearray(path.read_bytes())
-    match chance.choice(("cut", "garble", "zeros", "empty")):
-        case "cut":
-            del data[chance.randrange(len(data)) :]
-            done = f"cut to {len(data)}"
-        case "empty":
-            data.clear()
-            done = "emptied"
-        case way:
-            start, length = chance.randrange(len(data)), chance.choice((1, 64, 4096, 20000))
-            length = min(length, len(data) - start)
-            data[start : start + length] = chance.randbytes(length) if way == "garble" else bytes(length)
-            done = f"{way} {length} at {start}"
-    path.write_bytes(data)
-    return f"{path.name} {done}"
 
 
 @pytest.mark.parametrize("seed", range(SEEDS))

@@ -19,9 +19,9 @@ from engine.aggregates.catalog import ALL_DECIDERS
 from engine.eventlog.archive.archiver import Archiver, Policy
 from engine.eventlog.write.application import Application
 from engine.lib.clock import SystemClock
-from tests.crash.test_damage import damage
 from tests.sampling import sample_size
 from tests.support.engine import Engine, running_engine
+from tests.support.storage.damage import damage
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(900)]
 

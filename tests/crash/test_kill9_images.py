@@ -24,8 +24,8 @@ from tests.support.audit import settled_without_leaks
 from tests.support.engine import Engine, running_engine
 from tests.support.images import TestImage, image_of, layer_of
 from tests.support.network.neighbour_host import standing_in
+from tests.support.parts.registry_client import answer, serving
 from tests.support.servers.registry import TestRegistry, running_registry
-from tests.unit.drivers.registry.test_client import answer, serving
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.timeout(3600)]
 

@@ -18,9 +18,9 @@ from typing import Any
 import pytest
 
 from replay.log.state import StateAt
-from tests.e2e.daemon.test_doctor import found
 from tests.sampling import SEED, sample_size
 from tests.support.audit import containers_of, settled_without_leaks
+from tests.support.commands.doctor import found
 from tests.support.engine import Engine, running_engine
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(3600)]

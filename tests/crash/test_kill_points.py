@@ -10,10 +10,10 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.crash.test_recovery import state_of
 from tests.crash.workload import ENDLESS, Workload
 from tests.sampling import sample_size
 from tests.support.audit import settled_without_leaks
+from tests.support.commands.containers import state_of
 from tests.support.engine import Engine, running_engine
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(1800)]

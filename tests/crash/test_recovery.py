@@ -12,7 +12,6 @@ import subprocess
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -21,6 +20,7 @@ from tests.crash.workload import ENDLESS, Workload, check_log, runs_of
 from tests.deadlines import DEADLINE_S
 from tests.e2e.conftest import clear
 from tests.support.audit import events_of, settled_without_leaks
+from tests.support.commands.containers import state_of
 from tests.support.engine import Engine, run_replay, running_engine
 from tests.support.servers.registry import tool
 
@@ -48,11 +48,6 @@ def new_engine() -> Iterator[Engine]:
     """An engine without a history."""
     with running_engine() as engine:
         yield engine
-
-
-def state_of(engine: Engine, name: str) -> dict[str, Any]:
-    state: dict[str, Any] = engine.json(f"/containers/{name}/json")["State"]
-    return state
 
 
 def log_of(engine: Engine, name: str) -> Path:

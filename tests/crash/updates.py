@@ -26,10 +26,10 @@ from engine.aggregates.deployment import (
 )
 from tests.crash.bank import POSTGRES, WAIT_S
 from tests.crash.stack import image_archive
-from tests.e2e.volume.test_project_archives import shell
 from tests.support.audit import events_of
 from tests.support.clients import compose
 from tests.support.clients.cli_plugins import install_cli_plugins
+from tests.support.commands.volumes import shell
 from tests.support.engine import Engine, running_engine
 from tests.support.network.neighbour_host import standing_in
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import http.server
 import os
 import socket
-import subprocess
 import threading
 from collections.abc import Iterator
 from functools import partial
@@ -17,20 +16,15 @@ from engine.drivers.interfaces.repositories import Checkout, Commit, Repository
 from engine.drivers.linux.sandbox.launcher import Launcher
 from engine.drivers.linux.storage.git import LinuxRepositories, _host_trees
 from engine.lib.errors import DriverError
-from tests.unit.builder.test_egress import guard_of
-from tests.unit.drivers.registry.test_client import answer, serving
+from tests.support.builds.guards import guard_of
+from tests.support.parts.registry_client import answer, serving
+from tests.support.storage.git import git
 
 pytestmark = pytest.mark.root
 
 
 async def check_out(repository: Repository, checkout: Checkout, directory: str) -> Commit:
     return await LinuxRepositories(Launcher()).check_out(repository, checkout, directory)
-
-
-def git(folder: Path, *arguments: str) -> str:
-    identity = ("-c", "user.name=a", "-c", "user.email=a@example.org", "-c", "protocol.file.allow=always")
-    done = subprocess.run(("git", *identity, *arguments), cwd=folder, capture_output=True, text=True, check=True)
-    return done.stdout.strip()
 
 
 class Server(http.server.SimpleHTTPRequestHandler):

@@ -14,32 +14,19 @@ from pathlib import Path
 import pytest
 
 from engine.drivers.linux import libc
-from tests.e2e.security.test_own_ids import BASE
-from tests.e2e.security.test_user_namespaces import copy_of_etc
-from tests.programs.test_dind import BUILD_S, base_image
 from tests.sampling import only_in_trial, sample_size
 from tests.support.clients.buildx import install_buildx
 from tests.support.engine import Engine
 from tests.support.guides import Guide, config_flag
 from tests.support.network.internet import EVIL, PUBLIC, Internet, engine_with_internet
 from tests.support.network.neighbour_host import HOST_ADDRESS
+from tests.support.security.dind import BUILD_S, base_image
+from tests.support.security.inner_engines import DOCKERD, PACKAGES
+from tests.support.security.own_ids import BASE
+from tests.support.security.user_namespaces import copy_of_etc
 from tests.support.servers.registry import tool
 
 pytestmark = [pytest.mark.root, only_in_trial("sandboxes")]
-PACKAGES = (
-    "aardvark-dns ca-certificates dbus docker-buildx docker-cli docker-compose docker.io iptables nftables podman "
-    "python3.13 systemd-sysv"
-)
-DOCKERD = """
-if [ -e /sys/fs/cgroup/cgroup.controllers ]; then
-    mkdir /sys/fs/cgroup/init
-    until sed 's/[^ ]*/+&/g' /sys/fs/cgroup/cgroup.controllers > /sys/fs/cgroup/cgroup.subtree_control; do
-        xargs -rn1 < /sys/fs/cgroup/cgroup.procs > /sys/fs/cgroup/init/cgroup.procs
-    done
-fi
-mount --make-rshared /; exec dockerd "$@"
-"""
-"""What the entry point of docker:dind does."""
 STAND_IN = """
 FROM engines
 COPY --chmod=755 dockerd-entrypoint.sh /usr/local/bin/

@@ -16,7 +16,6 @@ import pytest
 
 from scripts.vm import find_mirror
 from tests.crash.stack import image_archive
-from tests.e2e.security.test_user_namespaces import BASE, copy_of_etc
 from tests.sampling import only_in_trial, sample_size
 from tests.support.audit import settled_without_leaks
 from tests.support.clients.cli_plugins import install_cli_plugins
@@ -25,6 +24,7 @@ from tests.support.engine import ROOT, Daemon, Engine, running_engine
 from tests.support.guides import Guide, config_flag
 from tests.support.images import layer_of
 from tests.support.network.internet import engine_with_internet
+from tests.support.security.user_namespaces import BASE, copy_of_etc
 from tests.support.servers.registry import tool
 from tests.twin.twins import running_twins
 

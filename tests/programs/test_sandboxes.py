@@ -17,17 +17,17 @@ import pytest
 
 from engine.aggregates.values.container import capabilities
 from tests.e2e.conftest import clear
-from tests.e2e.sandboxes.test_boundary import IS_V2, MEMORY, MEMORY_MAX, SANDBOX, cgroups_of
-from tests.e2e.security.test_egress import why
-from tests.e2e.security.test_own_ids import BASE
-from tests.e2e.security.test_user_namespaces import copy_of_etc
-from tests.programs.test_ci_jobs import DOCKERD, PACKAGES
-from tests.programs.test_dind import BUILD_S, CACHE, base_image, build_image, job, wait_for_service
 from tests.sampling import only_in_trial
 from tests.support.clients.cli_plugins import install_cli_plugins
 from tests.support.engine import Daemon, Engine, add_namespace, running_engine
 from tests.support.guides import Guide, config_flag
 from tests.support.network.internet import EVIL, engine_with_internet
+from tests.support.security.dind import BUILD_S, CACHE, base_image, build_image, job, wait_for_service
+from tests.support.security.egress import why
+from tests.support.security.inner_engines import DOCKERD, PACKAGES
+from tests.support.security.own_ids import BASE
+from tests.support.security.sandboxes import IS_V2, MEMORY, MEMORY_MAX, SANDBOX, cgroups_of
+from tests.support.security.user_namespaces import copy_of_etc
 from tests.support.servers.dockerd import running_dockerd, version_of
 from tests.support.servers.registry import tool
 

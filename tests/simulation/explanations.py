@@ -8,7 +8,7 @@ from replay.explain.failures.host import failures, suspects
 from replay.log.reader import LogReader
 from replay.output.local_time import LocalTime
 from tests.simulation.checkers import CODEC
-from tests.simulation.test_regressions import World
+from tests.support.stories.engine import World
 
 
 def explained(world: World, name: str) -> str:

@@ -15,11 +15,11 @@ from engine.lib.rpc import grpc
 from engine.lib.rpc.http2 import Connection
 from engine.lib.rpc.messages import encode
 from engine.lib.rpc.proto import buildkit_pb2 as pb
-from tests.e2e.builder.test_protocol import CONTROL, calling, solving, step
 from tests.simulation.lives import IMAGE
-from tests.simulation.test_regressions import World, play
+from tests.support.builds.protocol import CONTROL, calling, solving, step
 from tests.support.images import layer_of
 from tests.support.served_engine import CAUSE
+from tests.support.stories.engine import World, play
 
 
 def test_a_build_keeps_its_session_open_for_other_builds_only_for_a_limited_time(tmp_path: Path) -> None:

@@ -17,7 +17,7 @@ from engine.eventlog.steady_time import SteadyTime
 from tests.simulation.faults import SimulatedClock
 from tests.simulation.lives import IMAGE, EngineGoneError
 from tests.simulation.machine import Behaviour
-from tests.simulation.test_regressions import World, play
+from tests.support.stories.engine import World, play
 
 HOUR_NS = 3600 * 10**9
 FAILS = Behaviour(after_s=0.01, code=1)

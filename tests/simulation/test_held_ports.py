@@ -12,7 +12,7 @@ from engine.aggregates.container.events import ContainerPortsHeld
 from tests.simulation.checkers import history
 from tests.simulation.lives import IMAGE
 from tests.simulation.machine import Behaviour
-from tests.simulation.test_regressions import World, play
+from tests.support.stories.engine import World, play
 
 SERVER = Behaviour(linger_s=4)
 

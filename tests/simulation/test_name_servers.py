@@ -11,7 +11,7 @@ import trio
 
 from engine.aggregates.container.events import ContainerDnsUpdated
 from tests.simulation.checkers import history
-from tests.simulation.test_regressions import World, play
+from tests.support.stories.engine import World, play
 
 OLD, NEW = "192.0.2.53", "10.8.0.1"
 

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from engine.aggregates.container.lifecycle import Status
-from tests.simulation.test_regressions import World, play
+from tests.support.stories.engine import World, play
 
 READS = ("/containers/json?all=1", "/containers/web/json", "/networks", "/volumes", "/images/json", "/info")
 

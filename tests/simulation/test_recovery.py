@@ -11,7 +11,7 @@ from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.values.ids import scratch_id
 from tests.simulation.lives import EngineGoneError
 from tests.simulation.machine import Behaviour
-from tests.simulation.test_regressions import World, play
+from tests.support.stories.engine import World, play
 
 STRANGER = "5" * 64
 

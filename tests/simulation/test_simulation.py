@@ -5,14 +5,10 @@ A failure prints its seed; `python -m tests.simulation SEED` repeats it and prin
 
 from __future__ import annotations
 
-import os
-import subprocess
-import sys
-from pathlib import Path
-
 import pytest
 
 from tests.sampling import SAMPLES, sample_size
+from tests.support.stories.seeds import simulate
 
 FOUND = {
     196: "a failure to delete one kept object, which made all others start over",
@@ -41,15 +37,6 @@ FOUND = {
 }
 """Seeds that found a fault, with its description. When the engine changes, they become ordinary seeds, but keeping them
 is cheap."""
-
-
-def simulate(*arguments: str) -> str:
-    done = subprocess.run(
-        [sys.executable, "-m", "tests.simulation", *arguments], cwd=Path(__file__).parents[2],
-        env={**os.environ, "PYTHONHASHSEED": "0"}, capture_output=True, text=True, check=False,
-    )  # fmt: skip
-    assert done.returncode == 0, done.stdout[-8000:] + done.stderr[-4000:]
-    return done.stdout
 
 
 SEEDS = sample_size(25, short=4, long=200)

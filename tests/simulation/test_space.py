@@ -16,9 +16,9 @@ from tests.simulation.drivers.storage import FREE_BYTES, REGISTRY
 from tests.simulation.explanations import explained, listed_failures
 from tests.simulation.lives import IMAGE
 from tests.simulation.space import CONFIG, KEEP_FREE_BYTES, add_rotated_file, leave_free
-from tests.simulation.test_regressions import World, play
-from tests.simulation.test_simulation import simulate
 from tests.support.images import layer_of
+from tests.support.stories.engine import World, play
+from tests.support.stories.seeds import simulate
 
 
 async def pull(world: World, *names: str) -> None:

@@ -14,13 +14,13 @@ from hypothesis import HealthCheck, Phase, seed, settings
 from hypothesis.stateful import run_state_machine_as_test
 
 from tests.support.engine import Daemon
+from tests.support.models.data_machine import DataMachine
 from tests.support.network.neighbour_host import standing_in
 from tests.support.servers.registry import running_registry
 from tests.twin import hosts
 from tests.twin.api import ApiMachine
 from tests.twin.observations import response
 from tests.twin.requests import CONTAINERS, IDLES, REMOTE
-from tests.twin.test_data import DataMachine
 from tests.twin.twins import REGISTRY_PORT, DivergedError, Twins
 
 T = TypeVar("T")

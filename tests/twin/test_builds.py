@@ -20,6 +20,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import initialize
 
 from engine.aggregates.values.image import descriptor as types
+from tests.support.builds.odd_images import load_odd_images
 from tests.support.clients.buildx import install_buildx
 from tests.support.engine import Daemon
 from tests.twin import dockerfiles
@@ -116,13 +117,6 @@ def pushed_media_types(daemon: Daemon, reference: str) -> dict[str, object]:
     if manifests := document.get("manifests"):
         return {"type": document["mediaType"], "image": pushed_media_types(daemon, manifests[0]["digest"])}
     return {"type": document["mediaType"], "top layer": document["layers"][-1]["mediaType"]}
-
-
-def load_odd_images(daemon: Daemon) -> None:
-    for name, image in dockerfiles.odd_images().items():
-        if daemon.request("GET", f"/images/{name}/json")[0] == 404:
-            status, output = daemon.request("POST", "/images/load", image.docker_archive(f"{name}:latest"))
-            assert status == 200, output
 
 
 class BuildMachine(TwinMachine):

@@ -5,16 +5,12 @@ from __future__ import annotations
 import re
 import subprocess
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 
 from scripts.outline import outline
+from tests.support.project.pages import ROOT, SOURCE_FOLDERS, SOURCE_PATH, pages
 
-ROOT = Path(__file__).parents[3]
 DECISIONS = ROOT / "docs/internals/decisions"
-SOURCE_FOLDERS = ("benchmarks", "deploy", "docs", "engine", "replay", "scripts", "tests")
-SOURCE_PATH = re.compile(rf"(?<![\w/.-])(?:{'|'.join(SOURCE_FOLDERS)})/(?!output\b)[\w./-]+(?![\w./*<-])")
-"""A path from the repository's root, without wildcards. tests/output exists only after a run."""
 OTHER_DOCKER_ROUTES = {
     "GET /containers/*/checkpoints",
     "POST /containers/*/checkpoints",
@@ -38,13 +34,6 @@ def test_the_index_of_decisions_lists_every_record_by_its_title() -> None:
     for record in DECISIONS.glob("0*.md"):
         number, title = record.read_text().splitlines()[0].removeprefix("# ").split(". ", 1)
         assert f"| {number} | [{title}]({record.name}) |" in index
-
-
-def pages() -> Iterator[tuple[str, str]]:
-    """Yield the name and text of each page but the tutorial, whose reader creates the files that it names."""
-    for page in (*ROOT.glob("*.md"), ROOT / "tests/README.md", *(ROOT / "docs").rglob("*.md")):
-        if page.name != "tutorial.md":
-            yield str(page.relative_to(ROOT)), page.read_text()
 
 
 def test_the_paths_that_pages_name_exist() -> None:

@@ -24,7 +24,6 @@ from engine.aggregates.values.network.endpoints import PublishedPort
 from engine.drivers.interfaces.drift import Ledger
 from engine.drivers.interfaces.network import NameRecord, NetworkInventory
 from engine.lib.errors import DriverError
-from tests.contracts.network.test_resolver import exchange_udp
 from tests.deadlines import PATIENCE
 from tests.simulation.drivers.network import (
     SimulatedEgressFilter,
@@ -36,6 +35,7 @@ from tests.simulation.drivers.network import (
 from tests.simulation.faults import Faults, Gate
 from tests.simulation.machine import Machine
 from tests.support.network.netns import Container, World, open_world, own_network_namespace
+from tests.support.network.packets import exchange_udp
 
 WEB = PublishedPort(host_ip="0.0.0.0", host_port=8080, container_port=80)
 DNS = PublishedPort(host_ip="0.0.0.0", host_port=5353, container_port=53, protocol="udp")

@@ -37,10 +37,10 @@ from tests.support.network.netns import (
     open_world,
     running,
 )
+from tests.support.network.packets import ALL_PROTOCOLS
 
 pytestmark = [pytest.mark.root, pytest.mark.usefixtures("namespace")]
 NETWORK = NetworkSpec(network_id=NetworkID("z" * 25), name="net", driver="overlay", internal=True)
-ALL_PROTOCOLS = 3
 UDP_SEGMENT = 103
 
 

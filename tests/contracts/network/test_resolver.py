@@ -27,6 +27,7 @@ from engine.drivers.linux.network.kernel import NetworkingOptions
 from tests.deadlines import PATIENCE
 from tests.support.cpu_time import collector_paused
 from tests.support.network.netns import Container, World, link_names, new_networking, open_world, running
+from tests.support.network.packets import exchange_udp
 from tests.support.processes import resolvers
 
 pytestmark = pytest.mark.root
@@ -82,15 +83,6 @@ async def site(world: World) -> Site:
     site = Site(world, container, first, second)
     await site.ask("db")  # Waits until the process has started.
     return site
-
-
-async def exchange_udp(world: World, netns_fd: int, server: str, packet: bytes) -> bytes:
-    opened = await world.inside(netns_fd, lambda: socket.socket(socket.AF_INET, socket.SOCK_DGRAM))
-    opened.setblocking(False)
-    with trio.socket.from_stdlib_socket(opened) as client, trio.fail_after(20 * PATIENCE):
-        await client.connect((server, 53))
-        await client.send(packet)
-        return await client.recv(65535)
 
 
 async def exchange_tcp(world: World, netns_fd: int, server: str, packet: bytes) -> bytes:

@@ -14,9 +14,9 @@ import pytest
 from hypothesis import given, note
 from hypothesis import strategies as st
 
-from tests.e2e.api.test_fuzz import Yard, bounded
 from tests.support import spec
 from tests.support.clients.raw_http import ask
+from tests.support.commands.fuzzing import Yard, bounded
 from tests.support.engine import Engine
 from tests.support.images import image_of, layer_of
 from tests.support.spec import Operation

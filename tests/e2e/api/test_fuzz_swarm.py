@@ -13,9 +13,9 @@ import pytest
 from hypothesis import given, note
 from hypothesis import strategies as st
 
-from tests.e2e.api.test_fuzz import bounded
 from tests.support import spec
 from tests.support.clients.raw_http import ask
+from tests.support.commands.fuzzing import bounded
 from tests.support.engine import Engine, running_engine
 from tests.support.spec import Operation
 

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.builder.test_buildx import build
-from tests.e2e.builder.test_classic import write
+from tests.support.builds.buildx import build
+from tests.support.builds.classic import write
+from tests.support.builds.odd_images import load_odd_images
 from tests.support.clients.buildx import install_buildx
 from tests.support.engine import Engine
 from tests.support.images import add
-from tests.twin.test_builds import load_odd_images
 
 pytestmark = pytest.mark.root
 VISIBLE = ["w", "w/closed", "w/dangling", "w/opaque"]

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.builder.test_buildx import build
-from tests.e2e.builder.test_classic import write
-from tests.e2e.builder.test_outputs import forget
 from tests.support.audit import TRASH, settled_without_leaks
+from tests.support.builds.buildx import build
+from tests.support.builds.classic import write
+from tests.support.builds.outputs import forget
 from tests.support.clients.buildx import install_buildx
 from tests.support.engine import Engine
 from tests.support.images import TestImage, busybox_layer, image_of, layer_of

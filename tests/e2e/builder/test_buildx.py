@@ -14,8 +14,9 @@ from pathlib import Path
 import pytest
 
 from tests.deadlines import DEADLINE_S
-from tests.e2e.builder.test_classic import build as classic_build
-from tests.e2e.builder.test_classic import write
+from tests.support.builds.buildx import build
+from tests.support.builds.classic import build as classic_build
+from tests.support.builds.classic import write
 from tests.support.clients.buildx import bake, install_buildx
 from tests.support.engine import Engine
 from tests.support.network.neighbour_host import standing_in
@@ -27,12 +28,6 @@ pytestmark = [pytest.mark.root, pytest.mark.core]
 @pytest.fixture(autouse=True)
 def buildx(engine: Engine) -> None:
     install_buildx(engine)
-
-
-def build(engine: Engine, folder: Path, *arguments: str, check: bool = True) -> str:
-    """Run `docker build` with plain progress, and return its output."""
-    done = engine.cli("build", "--progress=plain", *arguments, str(folder), check=check)
-    return done.stdout + done.stderr
 
 
 def test_an_image_is_built_and_then_cached(engine: Engine, tmp_path: Path) -> None:

@@ -16,8 +16,8 @@ from typing import Any
 import pytest
 
 from engine.builder.documents.cache_format import FIELD, OLD_FIELDS
-from tests.e2e.builder.test_outputs import blob, top
 from tests.sampling import SEED, sample_size
+from tests.support.builds.outputs import blob, top
 from tests.support.clients.buildx import install_buildx
 from tests.support.engine import Engine, running_engine
 from tests.support.images import digest

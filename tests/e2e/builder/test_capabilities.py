@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import itertools
 import threading
 from collections.abc import Mapping
 from functools import partial
@@ -14,39 +13,23 @@ import pytest
 import trio
 
 from engine.builder.server.bridge import FRONTEND_CAPABILITIES, GRAPH_CAPABILITIES, SERVICE, status_of
-from engine.formats.dockerfile.steps import Output, StepDraft, assemble
+from engine.formats.dockerfile.steps import Output, assemble
 from engine.formats.llb import operations as op
 from engine.formats.llb.graph import Metadata, Resources, to_definition
 from engine.lib.rpc import grpc
 from engine.lib.rpc.http2 import Connection
 from engine.lib.rpc.messages import decode, encode
 from engine.lib.rpc.proto import buildkit_pb2 as pb
-from tests.e2e.builder.test_classic import write
-from tests.e2e.builder.test_protocol import BUSYBOX, CONTROL, calling, run, step
-from tests.linux.test_git import git
+from tests.support.builds.capabilities import FILES, IMAGE, _references, check, mount, solve
+from tests.support.builds.classic import write
+from tests.support.builds.protocol import BUSYBOX, CONTROL, calling, run, step
 from tests.support.engine import Engine
 from tests.support.guides import DOCS
 from tests.support.network.neighbour_host import standing_in
+from tests.support.storage.git import git
 
 pytestmark = pytest.mark.root
-IMAGE = "docker-image://docker.io/library/busybox:latest"
-FILES = run("mkdir -p /s/d; touch /s/a.txt /s/b.txt /s/c.md /s/d/old")
 LINKED = run("mkdir -p /s/d; ln -s /s/d /l")
-_references = (f"capability-{number}" for number in itertools.count())
-
-
-def check(
-    script: str,
-    *mounts: op.Mount,
-    below: Output = BUSYBOX,
-    files: Output = FILES,
-    metadata: Metadata = Metadata(),  # noqa: B008 - it is immutable
-    **fields: Any,
-) -> Output:
-    """Return a step that fails unless the script succeeds. Its input 1 is `files`."""
-    process = op.Process(args=("/bin/sh", "-ec", script), cwd="/", **fields)
-    operation = op.Exec(process=process, mounts=(op.Mount(dest="/"), *mounts), network=op.Network.NONE)
-    return Output(StepDraft(operation=operation, sources=(below, files), metadata=metadata))
 
 
 def edited(**change: Any) -> Output:
@@ -56,10 +39,6 @@ def edited(**change: Any) -> Output:
 
 def copied(source: str, destination: str, **options: Any) -> Output:
     return edited(copy=op.Copy(src=source, dest=destination, mode=op.NONE, timestamp=op.NONE, **options))
-
-
-def mount(**fields: Any) -> op.Mount:
-    return op.Mount(**{"dest": "/m", "input": op.NONE, "output": op.NONE, **fields})
 
 
 MEMORY_LIMIT = "cat /sys/fs/cgroup/memory.max /sys/fs/cgroup/memory/memory.limit_in_bytes"
@@ -169,17 +148,6 @@ def test_each_capability_of_buildkit_is_served_or_documented_as_missing() -> Non
     announced = {*FRONTEND_CAPABILITIES, *GRAPH_CAPABILITIES}
     assert announced & missing == {"cache.s3", "cache.azblob"}, "buildx shows their refusal only if they are announced"
     assert announced | missing == set(Path(__file__).with_name("buildkit_capabilities.txt").read_text().split())
-
-
-async def solve(engine: Engine, result: Output) -> str:
-    """Return the error; "" if there is none."""
-    request = pb.SolveRequest(ref=next(_references), definition=to_definition(assemble(result)))
-    async with calling(await trio.open_unix_socket(engine.socket)) as caller:
-        try:
-            await caller.call(f"{CONTROL}/Solve", encode(request))
-        except grpc.Status as status:
-            return status.message
-    return ""
 
 
 @pytest.mark.slow

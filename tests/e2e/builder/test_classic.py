@@ -19,9 +19,9 @@ import pytest
 from docker.errors import BuildError
 
 from tests.deadlines import DEADLINE_S, PATIENCE
+from tests.support.builds.classic import build, write
 from tests.support.engine import Engine
-from tests.support.models import cache_round_trip
-from tests.support.servers.registry import old_cli, tool
+from tests.support.servers.registry import old_cli
 
 pytestmark = pytest.mark.root
 
@@ -31,26 +31,6 @@ def client(engine: Engine) -> Iterator[docker.DockerClient]:
     client = docker.DockerClient(base_url=engine.host, timeout=60)
     yield client
     client.close()
-
-
-def write(folder: Path, files: Mapping[str, str]) -> Path:
-    for name, text in files.items():
-        path = folder / name
-        path.parent.mkdir(parents=True, exist_ok=True)
-        path.write_text(text)
-    return folder
-
-
-def build(engine: Engine, folder: Path, *arguments: str, check: bool = True) -> subprocess.CompletedProcess[str]:
-    """`DOCKER_BUILDKIT=0 docker build`."""
-    done = subprocess.run(
-        [tool("docker"), "build", *arguments, str(folder)],
-        env={**engine.environment, "DOCKER_BUILDKIT": "0"}, capture_output=True, text=True, timeout=60, check=False,
-    )  # fmt: skip
-    assert done.returncode == 0 or not check, done.stdout + done.stderr
-    if cache_round_trip.IS_ENABLED and done.returncode == 0:
-        cache_round_trip.check_build(engine, [*arguments, str(folder)])
-    return done
 
 
 def context(files: Mapping[str, str]) -> bytes:

@@ -2,25 +2,23 @@
 
 from __future__ import annotations
 
-import contextlib
 import random
 import re
-import socket
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 
 import pytest
 
 from tests.sampling import SEED, sample_size
+from tests.support.builds.costly import ENDLESS, building, frontend_workers
 from tests.support.clients.buildx import install_buildx
 from tests.support.engine import Engine
 from tests.support.images import layer_of
-from tests.support.processes import descendants, memory_bytes
+from tests.support.processes import memory_bytes
 
 pytestmark = pytest.mark.root
 
-ENDLESS = "ARG a=a\n" + "ARG a=$a$a\n" * 19 + "ARG b=${a//?/}\n" * 1000 + "FROM scratch\n"
 ALL_PORTS = "EXPOSE 1-65535 1-65535/udp 1-65535/sctp\n"
 PORTS_IN_STAGES = "FROM scratch AS a\n" + ALL_PORTS + "FROM a AS a\nEXPOSE 1\n" * 300
 COSTLY = {
@@ -68,18 +66,6 @@ BUSY_S_MAX = 2.0
 """The CPU time that the engine may use while a ping or a harmless build waits."""
 
 
-@contextlib.contextmanager
-def building(engine: Engine, dockerfile: str) -> Iterator[None]:
-    """Start a build, and disconnect at the end of the block."""
-    context = layer_of({"Dockerfile": dockerfile.encode()})
-    with socket.socket(socket.AF_UNIX) as client:
-        client.connect(str(engine.socket))
-        client.sendall(
-            b"POST /build HTTP/1.1\r\nHost: localhost\r\nContent-Length: %d\r\n\r\n" % len(context) + context
-        )
-        yield
-
-
 def build(engine: Engine, dockerfile: str) -> str:
     return engine.request("POST", "/build", layer_of({"Dockerfile": dockerfile.encode()}))[1].decode()
 
@@ -88,16 +74,6 @@ def build_with_buildx(engine: Engine, dockerfile: str) -> str:
     install_buildx(engine)
     done = engine.cli("buildx", "build", "--quiet", "-", data=dockerfile, check=False)
     return done.stderr if done.returncode else "Successfully built"
-
-
-def frontend_workers(engine: Engine) -> list[int]:
-    pids = []
-    for pid in descendants(engine.process.pid):
-        with contextlib.suppress(OSError):
-            status = Path(f"/proc/{pid}/status").read_text()
-            if all(line in status for line in ("Name:\tishmael-worker", "Uid:\t65534", "Seccomp:\t2")):
-                pids.append(pid)
-    return pids
 
 
 def peak_bytes(engine: Engine) -> int:

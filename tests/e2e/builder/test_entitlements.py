@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.builder.test_classic import write
+from tests.support.builds.classic import write
 from tests.support.clients.buildx import install_buildx
 from tests.support.engine import Engine, running_engine
 from tests.support.images import layer_of

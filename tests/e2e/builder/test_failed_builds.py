@@ -16,11 +16,11 @@ from engine.formats.llb.graph import to_definition
 from engine.lib.rpc.grpc import Status
 from engine.lib.rpc.messages import encode
 from engine.lib.rpc.proto import buildkit_pb2 as pb
-from tests.e2e.builder.test_buildx import build
-from tests.e2e.builder.test_classic import write
-from tests.e2e.builder.test_outputs import fetched
-from tests.e2e.builder.test_protocol import CONTROL, calling, run, step
 from tests.support.audit import TRASH, settled_without_leaks
+from tests.support.builds.buildx import build
+from tests.support.builds.classic import write
+from tests.support.builds.outputs import fetched
+from tests.support.builds.protocol import CONTROL, calling, run, step
 from tests.support.clients.buildx import install_buildx
 from tests.support.engine import Engine
 from tests.support.network.neighbour_host import standing_in

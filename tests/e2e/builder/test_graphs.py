@@ -2,14 +2,10 @@
 
 from __future__ import annotations
 
-import gzip
 import itertools
 import json
-import threading
-from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager, suppress
-from functools import partial
-from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
 
@@ -32,11 +28,13 @@ from engine.lib.rpc import grpc
 from engine.lib.rpc.http2 import Connection
 from engine.lib.rpc.messages import decode, encode
 from engine.lib.rpc.proto import buildkit_pb2 as pb
-from tests.e2e.builder.test_capabilities import IMAGE, check, mount, solve
-from tests.e2e.builder.test_protocol import BUSYBOX, CONTROL, calling, file, run, solving, step
-from tests.linux.test_git import git
+from tests.support.builds.capabilities import IMAGE, check, mount, solve
+from tests.support.builds.graphs import _statuses, commit, server
+from tests.support.builds.protocol import BUSYBOX, CONTROL, calling, file, run, solving, step
 from tests.support.engine import Engine
-from tests.support.network.neighbour_host import standing_in
+from tests.support.storage.git import git
+
+__all__ = ["server"]  # fixtures
 
 pytestmark = pytest.mark.root
 _references = (f"graph-{number}" for number in itertools.count())
@@ -92,41 +90,6 @@ async def session(engine: Engine, name: str, method: str, handler: grpc.Method) 
         nursery.cancel_scope.cancel()
 
 
-class Downloads(SimpleHTTPRequestHandler):
-    """Serves a repository, and generated files. For those it knows no HEAD, and compresses what it sends."""
-
-    def do_GET(self) -> None:
-        if self.path not in ("/file", "/cut"):
-            super().do_GET()
-            return
-        is_unchanged = self.headers["If-None-Match"] == '"1"'
-        self.send_response(304 if is_unchanged else 200)
-        self.send_header("ETag", '"1"')
-        self.send_header("Content-Encoding", self.headers["Accept-Encoding"])
-        self.send_header("Content-Disposition", 'attachment; filename="../my file"')
-        self.end_headers()
-        body = gzip.compress(b"x" * (3 << 20)) + gzip.compress(b"y")
-        with suppress(OSError):
-            self.wfile.write(b"" if is_unchanged else body[:-4] if self.path == "/cut" else body)
-
-    def log_request(self, code: int | str = "-", size: int | str = "-") -> None:
-        _statuses.append(int(code))
-
-
-_statuses: list[int] = []
-
-
-@pytest.fixture
-def server(engine: Engine, tmp_path: Path) -> Iterator[str]:
-    _statuses.clear()
-    with standing_in(engine.name):
-        listener = ThreadingHTTPServer(("127.0.0.1", 0), partial(Downloads, directory=str(tmp_path)))
-    threading.Thread(target=listener.serve_forever, args=(0.01,), daemon=True).start()
-    with listener:
-        yield f"http://127.0.0.1:{listener.server_port}"
-        listener.shutdown()
-
-
 async def test_a_download_is_decompressed_named_by_its_server_and_revalidated(engine: Engine, server: str) -> None:
     script = f"test $(wc -c < '/m/my file') = {(3 << 20) + 1}"
     for _ in range(2):
@@ -140,13 +103,6 @@ async def test_a_download_is_decompressed_named_by_its_server_and_revalidated(en
 async def test_a_failed_download_says_why(engine: Engine, server: str) -> None:
     assert "invalid response status 404" in await solve(engine, step(op.Source(f"{server}/missing")))
     assert "gzip: unexpected EOF" in await solve(engine, step(op.Source(f"{server}/cut")))
-
-
-def commit(repository: Path, name: str) -> None:
-    (repository / name).touch()
-    git(repository, "add", "-A")
-    git(repository, "commit", "-q", "-m", name)
-    git(repository, "update-server-info")
 
 
 async def test_a_build_uses_the_commit_that_it_has_resolved(engine: Engine, server: str, tmp_path: Path) -> None:

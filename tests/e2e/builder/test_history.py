@@ -13,7 +13,7 @@ from engine.lib.rpc import grpc
 from engine.lib.rpc.http2 import Connection
 from engine.lib.rpc.messages import decode, encode
 from engine.lib.rpc.proto import buildkit_pb2 as pb
-from tests.e2e.builder.test_classic import write
+from tests.support.builds.classic import write
 from tests.support.clients.buildx import install_buildx
 from tests.support.engine import Engine
 

@@ -21,8 +21,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.builder.test_classic import write
 from tests.support.audit import TRASH, settled_without_leaks
+from tests.support.builds.classic import write
 from tests.support.clients.buildx import install_buildx
 from tests.support.engine import Engine
 from tests.support.processes import everybody

@@ -6,17 +6,15 @@ import json
 import os
 import subprocess
 import tarfile
-import urllib.request
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 
-from engine.aggregates.values.image.descriptor import INDEXES, MANIFESTS
-from tests.e2e.builder.test_buildx import build
-from tests.e2e.builder.test_classic import write
 from tests.support.audit import TRASH, settled_without_leaks
+from tests.support.builds.buildx import build
+from tests.support.builds.classic import write
+from tests.support.builds.outputs import blob, fetched, forget, top
 from tests.support.clients.buildx import install_buildx
 from tests.support.engine import Engine, running_engine
 from tests.support.images import digest, image_of, layer_of
@@ -60,29 +58,6 @@ def buildx(engine: Engine) -> None:
 def registry(engine: Engine, tmp_path: Path) -> Iterator[str]:
     with standing_in(engine.name), running_registry(tmp_path / "registry") as running:
         yield running.address
-
-
-def fetched(registry: str, path: str) -> Any:
-    request = urllib.request.Request(f"http://{registry}/v2/{path}", headers={"Accept": ",".join(INDEXES | MANIFESTS)})
-    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request) as response:
-        return json.load(response)
-
-
-def blob(layout: Path, descriptor: Any) -> Any:
-    body = (layout / "blobs" / descriptor["digest"].replace(":", "/")).read_bytes()
-    assert (digest(body), len(body)) == (descriptor["digest"], descriptor["size"])
-    return json.loads(body)
-
-
-def top(layout: Path) -> Any:
-    return blob(layout, json.loads((layout / "index.json").read_text())["manifests"][0])
-
-
-def forget(engine: Engine, name: str) -> None:
-    """Make the engine one that has never built the image."""
-    engine.cli("rmi", name)
-    engine.post("/images/prune")
-    engine.post("/build/prune?all=1")
 
 
 @pytest.mark.slow

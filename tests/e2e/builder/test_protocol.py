@@ -5,11 +5,8 @@ from __future__ import annotations
 import json
 import socket
 import subprocess
-from collections.abc import AsyncIterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Any
 
 import pytest
 import trio
@@ -20,15 +17,15 @@ from engine.builder.solver.solver import DEFINITION
 from engine.formats.dockerfile.steps import Output, StepDraft, assemble
 from engine.formats.llb import operations as op
 from engine.formats.llb.graph import to_definition
-from engine.lib.rpc.grpc import Caller, Status
-from engine.lib.rpc.http2 import Connection
+from engine.lib.rpc.grpc import Status
 from engine.lib.rpc.messages import decode, encode
 from engine.lib.rpc.proto import buildkit_pb2 as pb
 from engine.lib.rpc.proto import llb_pb2
-from tests.e2e.builder.test_buildx import build
-from tests.e2e.builder.test_classic import write
-from tests.e2e.builder.test_outputs import fetched, forget
 from tests.support.audit import TRASH, settled_without_leaks
+from tests.support.builds.buildx import build
+from tests.support.builds.classic import write
+from tests.support.builds.outputs import fetched, forget
+from tests.support.builds.protocol import BUSYBOX, CONTROL, calling, file, run, solving, step
 from tests.support.clients.buildx import bake, install_buildx
 from tests.support.engine import Engine
 from tests.support.images import layer_of
@@ -38,42 +35,12 @@ from tests.support.servers.registry import old_cli, running_registry, tool
 
 pytestmark = pytest.mark.root
 
-CONTROL = "/moby.buildkit.v1.Control"
-BUSYBOX = Output(StepDraft(operation=op.Source(identifier="docker-image://docker.io/library/busybox:latest")))
 BOTH = (op.Reference(input=0), op.Reference(input=1))
 
 
 @pytest.fixture(autouse=True)
 def buildx(engine: Engine) -> None:
     install_buildx(engine)
-
-
-def step(operation: op.Operation, *sources: Output) -> Output:
-    return Output(StepDraft(operation=operation, sources=sources))
-
-
-def run(script: str, **more: Any) -> Output:
-    process = op.Process(args=("/bin/sh", "-c", script), cwd="/")
-    return step(op.Exec(process=process, mounts=(op.Mount(dest="/"),), **more), BUSYBOX)
-
-
-def file(below: Output, path: str, data: bytes) -> Output:
-    action = op.FileAction(secondary_input=op.NONE, mkfile=op.MakeFile(path=path, mode=0o644, data=data))
-    return step(op.File(actions=(action,)), below)
-
-
-@asynccontextmanager
-async def calling(stream: Any) -> AsyncIterator[Caller]:
-    async with stream, trio.open_nursery() as nursery:
-        connection = Connection(stream)
-        await nursery.start(connection.run)
-        yield Caller(connection)
-        nursery.cancel_scope.cancel()
-
-
-def solving(name: str, result: Output | None, **fields: Any) -> pb.SolveRequest:
-    exporter = pb.Exporter(type="moby", attributes={"name": name})
-    return pb.SolveRequest(ref=name, definition=to_definition(assemble(result)), exporters=(exporter,), **fields)
 
 
 async def test_the_socket_serves_graphs_and_requests_on_one_connection(engine: Engine) -> None:

@@ -18,12 +18,12 @@ from urllib.parse import quote
 
 import pytest
 
-from tests.e2e.builder.test_classic import write
-from tests.linux.test_git import git
+from tests.support.builds.classic import write
 from tests.support.clients.buildx import install_buildx
 from tests.support.engine import Engine
 from tests.support.network.neighbour_host import standing_in
 from tests.support.servers.registry import tool
+from tests.support.storage.git import git
 
 pytestmark = pytest.mark.root
 DOCKERFILE = "FROM busybox\nCOPY f /f\n"

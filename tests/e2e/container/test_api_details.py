@@ -15,22 +15,11 @@ from urllib.parse import quote
 import pytest
 
 from tests.deadlines import DEADLINE_S
+from tests.support.commands.containers import ask, create
 from tests.support.engine import Engine
 
 pytestmark = pytest.mark.root
 ZERO_TIME = "0001-01-01T00:00:00Z"
-
-
-def ask(engine: Engine, method: str, path: str, body: Any = None, **headers: str) -> tuple[int, Any]:
-    """Return the status and the JSON of a response; for an error only its message; None without a body."""
-    status, answer = engine.request(method, path, body, **headers)
-    decoded = json.loads(answer) if answer.strip() else None
-    return status, decoded["message"] if status >= 400 and isinstance(decoded, dict) else decoded
-
-
-def create(engine: Engine, name: str = "", prefix: str = "", **config: Any) -> tuple[int, Any]:
-    body = {"Image": "busybox", "Cmd": ["sleep", "1000"], **config}
-    return ask(engine, "POST", f"{prefix}/containers/create" + (f"?name={quote(name)}" if name else ""), body)
 
 
 def listed(engine: Engine, **filters: list[str]) -> list[str]:

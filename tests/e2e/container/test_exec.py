@@ -11,6 +11,7 @@ import pytest
 
 from tests.deadlines import DEADLINE_S
 from tests.support.clients.hijacked import hijacked
+from tests.support.commands.containers import FAMILY, sleepers
 from tests.support.engine import Engine
 
 pytestmark = pytest.mark.root
@@ -258,15 +259,6 @@ def test_an_exec_exits_even_if_its_client_reads_nothing(engine: Engine, host: st
     exec_id, client = begun(engine, ["echo", "out"])
     with client:
         engine.wait_for(lambda: engine.json(f"/exec/{exec_id}/json")["ExitCode"] == 0)
-
-
-FAMILY = "sleep 101 & (sleep 102 &); setsid sh -c '(sleep 103 &); sleep 104' & while :; do sleep 105 & wait $!; done"
-"""A child, an orphan, a session with an orphan, and a child that is replaced when it ends."""
-
-
-def sleepers(engine: Engine, name: str) -> list[str]:
-    commands = (row[-1] for row in engine.json(f"/containers/{name}/top")["Processes"])
-    return sorted(command.split()[1] for command in commands if command.startswith("sleep "))
 
 
 def test_an_exec_is_killed_with_its_children(engine: Engine, host: str) -> None:

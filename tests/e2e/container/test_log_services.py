@@ -12,11 +12,11 @@ import ssl
 import subprocess
 import threading
 from collections.abc import Iterator
-from pathlib import Path
 
 import pytest
 
-from tests.e2e.plugin.test_plugins import refusal
+from tests.support.commands.containers import shippers
+from tests.support.commands.errors import refusal
 from tests.support.engine import Engine
 from tests.support.plugins.servers import Stub, socket_beside
 
@@ -38,14 +38,6 @@ class InCloud(Engine):
             **keys,
             "GOOGLE_APPLICATION_CREDENTIALS": f"{self.root}/account",
         }
-
-
-def shippers(engine: Engine) -> list[int]:
-    pids = []
-    for path in Path("/proc").glob("[0-9]*/cmdline"):
-        with contextlib.suppress(OSError):
-            pids += [int(path.parent.name)] * (f"{engine.exec_root}/logs-".encode() in path.read_bytes())
-    return pids
 
 
 @pytest.fixture(scope="module")

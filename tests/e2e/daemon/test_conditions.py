@@ -17,8 +17,8 @@ from typing import Any
 import pytest
 
 from engine.drivers.linux import libc
-from tests.e2e.volume.test_dead_share import send
 from tests.support.certificates import Authority
+from tests.support.commands.volumes import send
 from tests.support.engine import ROOT, Engine
 from tests.support.plugins.servers import Stub, connected, exchange
 from tests.support.processes import resolvers

@@ -10,39 +10,19 @@ import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from engine.aggregates.values.ids import scratch_id
 from tests.support.audit import events_of
-from tests.support.engine import Engine, run_ishmaeld, running_engine
+from tests.support.commands.doctor import doctor, found, mended
+from tests.support.engine import Engine, running_engine
 from tests.support.network.neighbour_host import fetch_locally
 
 pytestmark = [pytest.mark.root, pytest.mark.core]
 STRAY_BRIDGE = "br-0123456789ab"
 PAGE = "page of web\n"
 SERVE = f"mkdir /www; echo {PAGE.strip()} > /www/index.html; httpd -f -h /www"
-
-
-def doctor(engine: Engine, *options: str) -> tuple[int, list[dict[str, Any]]]:
-    """Return exit status and outcomes."""
-    roots = ("--data-root", str(engine.root / "data"), "--exec-root", str(engine.root / "exec"))
-    done = run_ishmaeld(
-        "doctor", "--json", *options, "-H", engine.host, *roots, prefix=("nsenter", f"--net=/run/netns/{engine.name}")
-    )
-    assert done.returncode in (0, 1), done.stderr
-    entries = json.loads(done.stdout)
-    if engine.process is None:
-        assert (done.returncode, entries.pop()["condition"]["Cause"]) == (1, "the engine is not running")
-    return done.returncode, entries
-
-
-def found(engine: Engine) -> set[tuple[str, str]]:
-    """Return (kind, deviation) of the current differences."""
-    status, outcomes = doctor(engine)
-    assert status == (1 if outcomes or engine.process is None else 0)
-    return {(outcome["difference"]["kind"], outcome["difference"]["deviation"]) for outcome in outcomes}
 
 
 def mend(engine: Engine) -> None:
@@ -52,10 +32,6 @@ def mend(engine: Engine) -> None:
     assert (status, {outcome["error"] for outcome in outcomes}) == (engine.process is None, {""}), outcomes
     assert len(mended(engine)) == before + len(outcomes)
     assert found(engine) == set()
-
-
-def mended(engine: Engine) -> list[str]:
-    return [recorded.event.difference.key for recorded in events_of(engine) if recorded.event.NAME == "drift.mended"]
 
 
 @contextmanager

@@ -16,6 +16,7 @@ from engine.aggregates.container.events import ContainerRestartScheduled
 from engine.reactors.container.health import REPORTS_BURST
 from tests.deadlines import DEADLINE_S
 from tests.support.audit import events_of
+from tests.support.commands.containers import lives
 from tests.support.engine import Engine
 from tests.support.network.neighbour_host import fetch_locally, neighbour
 
@@ -122,14 +123,6 @@ def test_a_failing_health_streak_continues_across_an_engine_restart(engine: Engi
     engine.cli("exec", "ill", "touch", "/well")
     engine.wait_for(lambda: engine.json("/containers/ill/json")["State"]["Health"]["Status"] == "healthy")
     assert streak() == 0
-
-
-def lives(pid: int) -> bool:
-    try:
-        with open(f"/proc/{pid}/stat") as stat:
-            return stat.read().rpartition(")")[2].split()[0] != "Z"
-    except OSError:
-        return False
 
 
 @pytest.mark.slow

@@ -18,8 +18,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.security.test_own_ids import BASE, OWN
-from tests.e2e.security.test_user_namespaces import copy_of_etc
 from tests.support.clients.cli_plugins import install_cli_plugins
 from tests.support.clients.compose import install_plugin
 from tests.support.clients.in_container import run_client
@@ -28,6 +26,8 @@ from tests.support.guides import config_flag
 from tests.support.network.internet import EVIL, NAME_SERVER, Internet, internet_around
 from tests.support.network.neighbour_host import HOST_ADDRESS, Neighbour, standing_in
 from tests.support.processes import content, resolvers
+from tests.support.security.own_ids import BASE, OWN
+from tests.support.security.user_namespaces import copy_of_etc
 
 FORMER = os.environ.get("ISHMAEL_FORMER", "")
 pytestmark = [

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.deadlines import DEADLINE_S
-from tests.e2e.daemon.test_engine_restarts import lives
+from tests.support.commands.containers import lives
 from tests.support.engine import Engine, running_engine
 
 pytestmark = pytest.mark.root

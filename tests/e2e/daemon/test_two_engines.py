@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.daemon.test_doctor import doctor, mended
 from tests.sampling import sample_size
+from tests.support.commands.doctor import doctor, mended
 from tests.support.engine import Engine, run_ishmaeld, running_engine
 from tests.support.network.neighbour_host import fetch_locally
 

@@ -15,7 +15,7 @@ from tests.support.images import (
     image_of,
     layer_of,
 )
-from tests.unit.drivers.registry.test_client import answer, serving
+from tests.support.parts.registry_client import answer, serving
 
 pytestmark = pytest.mark.root
 

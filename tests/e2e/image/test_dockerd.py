@@ -13,9 +13,8 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.image.test_push import pushed
-from tests.e2e.image.test_registry import registry_beside, remove_all
 from tests.support.certificates import Authority
+from tests.support.commands.registries import pushed, registry_beside, remove_all
 from tests.support.engine import Engine, running_engine
 from tests.support.images import TestImage, add, busybox_layer, image_of, layer_of
 from tests.support.network.neighbour_host import HOST_ADDRESS, neighbour

@@ -14,12 +14,12 @@ from pathlib import Path
 import pytest
 
 from engine.aggregates.values.image.descriptor import DOCKER_MANIFEST, OCI_MANIFEST
-from tests.e2e.image.test_registry import registry_beside, remove_all
-from tests.e2e.security.test_user_namespaces import copy_of_etc
 from tests.support.audit import settled_without_leaks
+from tests.support.commands.registries import pushed, registry_beside, remove_all
 from tests.support.engine import Engine, running_engine
 from tests.support.images import busybox_layer, image_of, layer_of
 from tests.support.network.neighbour_host import standing_in
+from tests.support.security.user_namespaces import copy_of_etc
 from tests.support.servers.registry import RegistryRunner, TestRegistry, tool
 
 pytestmark = [pytest.mark.root, pytest.mark.core]
@@ -42,11 +42,6 @@ def images(engine: Engine) -> Iterator[Engine]:
 def registry(images: Engine, any_registry: RegistryRunner) -> Iterator[TestRegistry]:
     with any_registry() as running:
         yield running
-
-
-def pushed(output: str) -> str:
-    """Return the digest of the last line: `tag: digest: sha256:... size: n`."""
-    return output.splitlines()[-1].partition("digest: ")[2].partition(" size")[0]
 
 
 @pytest.mark.slow

@@ -5,14 +5,13 @@ from __future__ import annotations
 import json
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
 import docker
 import pytest
 
-from tests.e2e.security.test_user_namespaces import copy_of_etc
+from tests.support.commands.registries import IMAGE, remove_all
 from tests.support.engine import Engine, running_engine
 from tests.support.images import (
     OTHER_PLATFORM,
@@ -23,25 +22,11 @@ from tests.support.images import (
     layer_of,
 )
 from tests.support.network.neighbour_host import standing_in
-from tests.support.servers.registry import RegistryRunner, TestRegistry, running_registry, tool
-from tests.unit.drivers.registry.test_client import answer, serving
+from tests.support.parts.registry_client import answer, serving
+from tests.support.security.user_namespaces import copy_of_etc
+from tests.support.servers.registry import RegistryRunner, tool
 
 pytestmark = pytest.mark.root
-IMAGE = image_of(layer_of({"hello": b"hello\n"}), layer_of({"below": None, "below/more": b"more\n"}), Cmd=["/hello"])
-
-
-@contextmanager
-def registry_beside(engine: Engine, directory: Path, **options: Any) -> Iterator[TestRegistry]:
-    with standing_in(engine.name), running_registry(directory, **options) as registry:
-        yield registry
-
-
-def remove_all(engine: Engine) -> None:
-    """Remove every image except busybox."""
-    for row in engine.json("/images/json?all=1"):
-        if "busybox:latest" not in (row["RepoTags"] or ()):
-            engine.request("DELETE", f"/images/{row['Id']}?force=1")
-    engine.forget()
 
 
 @pytest.fixture(scope="module")

@@ -12,13 +12,12 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.image.test_push import pushed
-from tests.e2e.image.test_registry import registry_beside, remove_all
-from tests.e2e.security.test_user_namespaces import copy_of_etc
 from tests.support.certificates import Authority
+from tests.support.commands.registries import pushed, registry_beside, remove_all
 from tests.support.engine import Engine, running_engine
 from tests.support.network.neighbour_host import standing_in
-from tests.unit.drivers.registry.test_client import answer, serving
+from tests.support.parts.registry_client import answer, serving
+from tests.support.security.user_namespaces import copy_of_etc
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 ADDRESS = "10.98.7.6"

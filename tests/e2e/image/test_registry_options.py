@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.image.test_registry import IMAGE, registry_beside, remove_all
 from tests.support.certificates import Authority
+from tests.support.commands.registries import IMAGE, registry_beside, remove_all
 from tests.support.engine import Engine, running_engine
 from tests.support.images import image_of, layer_of
 

@@ -9,8 +9,7 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.image.test_push import pushed
-from tests.e2e.image.test_registry import registry_beside, remove_all
+from tests.support.commands.registries import pushed, registry_beside, remove_all
 from tests.support.engine import Engine
 from tests.support.images import (
     ARCHITECTURE,

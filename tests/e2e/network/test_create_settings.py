@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 
+from tests.support.commands.name_server import NAME_SERVER
 from tests.support.engine import Engine, running_engine
 
 pytestmark = pytest.mark.root
@@ -79,21 +80,6 @@ def test_sysctls_of_eth0_are_set_for_older_clients(engine: Engine) -> None:
     sysctls = {"net.ipv4.conf.eth0.log_martians": "1"}
     inspected = create(engine, "/v1.47", HostConfig={"Sysctls": sysctls})
     assert engine.out("exec", inspected["Id"], "cat", "/proc/sys/net/ipv4/conf/eth0/log_martians") == "1"
-
-
-NAME_SERVER = """
-import dnslib, socket
-with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as serving:
-    serving.bind(("0.0.0.0", 53))
-    print("ready", flush=True)
-    while True:
-        packet, client = serving.recvfrom(1000)
-        query = dnslib.DNSRecord.parse(packet)
-        answer = query.reply()
-        if query.q.qtype == dnslib.QTYPE.A:
-            answer.add_answer(dnslib.RR(query.q.qname, rdata=dnslib.A("192.0.2.7")))
-        serving.sendto(answer.pack(), client)
-"""
 
 
 @pytest.mark.slow

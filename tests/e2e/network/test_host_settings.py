@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.e2e.network.test_networks import address, serve
+from tests.support.commands.networks import address, serve
 from tests.support.engine import Engine, running_engine
 from tests.support.network.neighbour_host import Neighbour, fetch_locally, neighbour, standing_in
 

@@ -4,21 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from tests.e2e.container.test_api_details import ask, create
+from tests.support.commands.containers import ask, create
+from tests.support.commands.links import SLEEP, address, run
 from tests.support.engine import Engine
 
 pytestmark = pytest.mark.root
-SLEEP = ("busybox", "sleep", "1000")
-
-
-def run(engine: Engine, name: str, *options: str) -> None:
-    engine.cli("run", "-d", "--name", name, *options, *SLEEP)
-
-
-def address(engine: Engine, name: str) -> str:
-    ip_address = engine.json(f"/containers/{name}/json")["NetworkSettings"]["Networks"]["bridge"]["IPAddress"]
-    assert isinstance(ip_address, str)
-    return ip_address
 
 
 def hosts(engine: Engine, name: str) -> dict[str, str]:

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from tests.e2e.network.test_links import address, run
+from tests.support.commands.links import address, run
 from tests.support.engine import Engine, running_engine
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]

@@ -8,23 +8,11 @@ import socket
 
 import pytest
 
+from tests.support.commands.networks import address, serve
 from tests.support.engine import Engine
 from tests.support.network.neighbour_host import fetch_locally, neighbour, standing_in
 
 pytestmark = pytest.mark.root
-SERVE = "mkdir -p /www; echo page of $(hostname) > /www/index.html; httpd -f -p 80 -h /www"
-
-
-def serve(engine: Engine, name: str, *options: str) -> None:
-    """Run a web server that returns `page of NAME`."""
-    engine.cli("run", "-d", "--name", name, "--hostname", name, *options, "busybox", "sh", "-c", SERVE)
-    engine.wait_for(lambda: engine.cli("exec", name, "wget", "-qO-", "http://127.0.0.1/", check=False).returncode == 0)
-
-
-def address(engine: Engine, name: str, network: str = "bridge") -> str:
-    ip_address = engine.json(f"/containers/{name}/json")["NetworkSettings"]["Networks"][network]["IPAddress"]
-    assert isinstance(ip_address, str)
-    return ip_address
 
 
 def test_a_published_port_answers_the_host_and_other_hosts(engine: Engine) -> None:

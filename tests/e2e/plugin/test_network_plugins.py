@@ -13,8 +13,7 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.conftest import clear
-from tests.e2e.plugin.test_plugins import refusal
-from tests.e2e.swarm.test_services import error_of
+from tests.support.commands.errors import error_of, refusal
 from tests.support.engine import Engine, running_engine
 from tests.support.images import layer_of
 from tests.support.plugins.network import Wire

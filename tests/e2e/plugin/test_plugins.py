@@ -19,7 +19,8 @@ import pytest
 
 from engine.drivers.linux.host.user_paths import mount_points
 from tests.e2e.conftest import clear
-from tests.e2e.image.test_registry import registry_beside
+from tests.support.commands.errors import refusal
+from tests.support.commands.registries import registry_beside
 from tests.support.engine import Engine, running_engine
 from tests.support.images import add, layer_of
 from tests.support.plugins import shelf as shelf_plugin
@@ -41,12 +42,6 @@ def module_engine(sockets: Path) -> Iterator[Engine]:
         f"--plugin-dir={sockets}", f"--cdi-spec-dir={sockets}/cdi", f"--add-runtime=oci={tool('runc')}"
     ) as engine:
         yield engine
-
-
-def refusal(engine: Engine, *arguments: str) -> str:
-    done = engine.cli(*arguments, check=False)
-    assert done.returncode
-    return done.stderr
 
 
 @pytest.fixture

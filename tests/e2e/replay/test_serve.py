@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-import contextlib
 import re
 import signal
 import ssl
-import subprocess
-import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -17,7 +14,8 @@ import pytest
 from replay.report.container_monitor import READ_TIMEOUT_S
 from tests.deadlines import DEADLINE_S
 from tests.support.clients.browser import CHROMIUM, Browser
-from tests.support.engine import ROOT, Engine
+from tests.support.commands.console import serving
+from tests.support.engine import Engine
 from tests.support.guides import Guide
 from tests.support.images import image_of, layer_of
 from tests.support.network.neighbour_host import standing_in
@@ -30,17 +28,6 @@ pytestmark = [
     pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed"),
 ]
 PHONE = 390
-
-
-@contextlib.contextmanager
-def serving(engine: Engine, *options: str) -> Iterator[str]:
-    """Yield the page's address."""
-    command = [sys.executable, "-m", "replay", "--log", str(engine.data_root), "serve", "--port=0", *options]
-    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True, env=engine.environment, cwd=ROOT) as served:
-        try:
-            yield served.stdout.readline().strip()
-        finally:
-            served.kill()
 
 
 @pytest.fixture(scope="module")

@@ -7,10 +7,10 @@ from collections.abc import Iterator
 import pytest
 
 from tests.e2e.conftest import clear
-from tests.e2e.security.test_own_ids import BASE
-from tests.e2e.security.test_user_namespaces import copy_of_etc
 from tests.support.engine import Engine
 from tests.support.network.internet import Internet, engine_with_internet
+from tests.support.security.own_ids import BASE
+from tests.support.security.user_namespaces import copy_of_etc
 
 
 @pytest.fixture(scope="module")

@@ -13,51 +13,32 @@ import platform
 import stat
 import subprocess
 import tarfile
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.e2e.security.test_egress import LIST, Box, attack, why
-from tests.e2e.security.test_own_ids import BASE, HOST_PROGRAMS, OWN, refusal, shell
-from tests.e2e.security.test_user_namespaces import copy_of_etc
+from tests.support.clients.in_container import HOST_PROGRAMS
 from tests.support.engine import ROOT, Engine, running_engine
 from tests.support.images import busybox_layer, image_of
 from tests.support.network.internet import EVIL, Internet
+from tests.support.security.egress import LIST, Box, attack, why
+from tests.support.security.own_ids import BASE, OWN, refusal, shell
+from tests.support.security.sandboxes import (
+    AS_AN_ENGINE,
+    FREEZER,
+    IS_V2,
+    MEMORY,
+    MEMORY_MAX,
+    SANDBOX,
+    add_inner_network,
+    cgroups_of,
+    inside,
+    start,
+)
+from tests.support.security.user_namespaces import copy_of_etc
 
 pytestmark = pytest.mark.root
-SANDBOX = ("--privileged", *OWN)
-IS_V2 = os.path.exists("/sys/fs/cgroup/cgroup.controllers")
-MEMORY, PIDS, FREEZER = (f"/sys/fs/cgroup{'' if IS_V2 else name}" for name in ("/memory", "/pids", "/freezer"))
-MEMORY_MAX = "memory.max" if IS_V2 else "memory.limit_in_bytes"
 LIMITS = ("--memory=64m", "--memory-swap=64m", "--pids-limit=50", "--cpus=0.5")
-AS_AN_ENGINE = """
-if [ -e /sys/fs/cgroup/cgroup.controllers ]; then
-    mkdir /sys/fs/cgroup/init
-    for pid in 1 $$; do echo $pid > /sys/fs/cgroup/init/cgroup.procs; done
-    echo +memory +pids > /sys/fs/cgroup/cgroup.subtree_control
-fi
-"""
-"""What an engine does first on cgroup v2."""
-
-
-def start(engine: Engine, name: str, *options: str) -> int:
-    """Start a sandbox, and return its pid."""
-    engine.cli("run", "-d", "--name", name, *SANDBOX, *options, "busybox", "sleep", "1000")
-    return engine.json(f"/containers/{name}/json")["State"]["Pid"]
-
-
-def inside(engine: Engine, name: str, script: str) -> list[str]:
-    """Run a script that must succeed, and return the words of its output."""
-    return engine.out("exec", name, "sh", "-ec", script).split()
-
-
-def cgroups_of(container_id: str) -> list[Path]:
-    return [path for parent in ("*/docker", "docker", "*.slice") for path in _below(f"{parent}/*{container_id}*")]
-
-
-def _below(pattern: str) -> Iterator[Path]:
-    return Path("/sys/fs/cgroup").glob(pattern)
 
 
 def test_a_sandbox_has_all_capabilities_in_its_own_namespaces(engine: Engine) -> None:
@@ -277,23 +258,6 @@ def test_forged_frames_and_macvlan_interfaces_do_not_bypass_the_egress_list(engi
     with pytest.raises(subprocess.CalledProcessError) as failure:
         box.run(escape)
     assert "not permitted" in failure.value.stderr or "Permission denied" in failure.value.stderr
-
-
-def add_inner_network(engine: Engine, box: Box, name: str) -> str:
-    """Start a process in a masqueraded network inside a sandbox, as an engine would. Return its pid in the sandbox."""
-    engine.cli("exec", "-d", name, "unshare", "-n", "sh", "-c", "echo $$ > /inner; exec sleep 1000")
-    (inner,) = engine.wait_for(lambda: inside(engine, name, "cat /inner || true"))
-    box.run("ip link add outer type veth peer name inner")
-    box.run("nft add table nat ; add chain nat out { type nat hook postrouting priority 100 ; }")
-    box.run("nft add rule nat out oifname eth0 masquerade")
-    script = f"""
-        echo 1 > /proc/sys/net/ipv4/ip_forward; ip link set inner netns {inner}
-        ip address add 10.1.0.1/24 dev outer; ip link set outer up
-        nsenter -t {inner} -n sh -ec '
-            ip address add 10.1.0.2/24 dev inner; ip link set inner up; ip route add default via 10.1.0.1'
-    """
-    inside(engine, name, script)
-    return str(inner)
 
 
 def test_the_egress_list_applies_to_nested_networks_including_dns(engine: Engine) -> None:

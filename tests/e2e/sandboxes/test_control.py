@@ -6,12 +6,12 @@ import socket
 
 import pytest
 
-from tests.e2e.container.test_exec import FAMILY, sleepers
-from tests.e2e.sandboxes.test_boundary import AS_AN_ENGINE, PIDS, SANDBOX, add_inner_network, inside, start
-from tests.e2e.security.test_egress import Box, is_cut
 from tests.support.clients.cli_plugins import install_cli_plugins
+from tests.support.commands.containers import FAMILY, sleepers
 from tests.support.engine import Engine
 from tests.support.network.internet import CDN, EVIL, GOOD, Internet, socket_of
+from tests.support.security.egress import Box, is_cut
+from tests.support.security.sandboxes import AS_AN_ENGINE, PIDS, SANDBOX, add_inner_network, inside, start
 
 pytestmark = [pytest.mark.root, pytest.mark.core]
 

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.sandboxes.test_boundary import inside, start
 from tests.support.engine import Engine
+from tests.support.security.sandboxes import inside, start
 
 KERNEL = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
 pytestmark = [

@@ -13,12 +13,13 @@ import pytest
 
 from engine.drivers.linux.host.user_paths import TIMEOUT_S
 from engine.drivers.linux.sandbox.launcher import STUCK_WORKERS_MAX
-from tests.e2e.sandboxes.test_boundary import SANDBOX, cgroups_of
-from tests.e2e.security.test_own_ids import BASE, HOST_PROGRAMS
-from tests.e2e.security.test_user_namespaces import copy_of_etc
+from tests.support.clients.in_container import HOST_PROGRAMS
 from tests.support.engine import Engine, running_engine
 from tests.support.images import link_layer
 from tests.support.processes import content, everybody
+from tests.support.security.own_ids import BASE
+from tests.support.security.sandboxes import SANDBOX, cgroups_of
+from tests.support.security.user_namespaces import copy_of_etc
 from tests.support.servers import mute_mount
 from tests.support.servers.share import mounted_share
 

@@ -13,13 +13,23 @@ from pathlib import Path
 import pytest
 
 from engine.builder.documents.provenance import Invocation, parameters_of, provenance
+from engine.formats.dockerfile.steps import assemble
 from engine.formats.llb import operations as op
-from tests.e2e.builder.test_graphs import check, commit, git, mount, server, solve  # noqa: F401 - server is a fixture
-from tests.e2e.builder.test_protocol import assemble, file, run, step
-from tests.e2e.network.test_create_settings import NAME_SERVER
-from tests.e2e.security.test_escapes import attempt, entry, layer, load
+from tests.support.builds.capabilities import (
+    check,
+    mount,
+    solve,
+)
+from tests.support.builds.graphs import (
+    commit,
+    server,  # noqa: F401 - server is a fixture
+)
+from tests.support.builds.protocol import file, run, step
+from tests.support.commands.name_server import NAME_SERVER
 from tests.support.engine import Engine
 from tests.support.images import busybox_layer, image_of, layer_of
+from tests.support.security.escapes import attempt, entry, layer, load
+from tests.support.storage.git import git
 
 pytestmark = pytest.mark.root
 

@@ -20,6 +20,7 @@ import pytest
 from tests.support.clients.in_container import HOST_PROGRAMS
 from tests.support.engine import Engine
 from tests.support.images import add, busybox_layer, image_of
+from tests.support.security.escapes import attempt, entry, layer, load, printed
 from tests.support.servers.registry import tool
 
 pytestmark = pytest.mark.root
@@ -36,56 +37,11 @@ def detached(engine: Engine, *arguments: str) -> Iterator[str]:
         engine.cli("rm", "-f", container)
 
 
-def attempt(engine: Engine, *command: str, **body: object) -> str | None:
-    """Return a container's output, or None if it was not started. Without the CLI, because races need many attempts."""
-    status, answer = engine.request("POST", "/containers/create", {"Image": "busybox", "Cmd": command, **body})
-    assert status == 201, answer
-    container = json.loads(answer)["Id"]
-    try:
-        if engine.request("POST", f"/containers/{container}/start")[0] != 204:
-            return None
-        assert engine.request("POST", f"/containers/{container}/wait")[0] == 200
-        return printed(engine.request("GET", f"/containers/{container}/logs?stdout=1")[1])
-    finally:
-        engine.request("DELETE", f"/containers/{container}?force=1")
-
-
 def attempt_exec(engine: Engine, container: str, *command: str, **body: object) -> str | None:
     request = {"Cmd": command, "AttachStdout": True, **body}
     _, answer = engine.request("POST", f"/containers/{container}/exec", request)
     status, output = engine.request("POST", f"/exec/{json.loads(answer)['Id']}/start", {})
     return printed(output) if status == 200 else None
-
-
-def printed(stream: bytes) -> str:
-    received = b""
-    while stream:
-        size = int.from_bytes(stream[4:8], "big")
-        received, stream = received + stream[8 : 8 + size], stream[8 + size :]
-    return received.decode()
-
-
-def load(engine: Engine, reference: str, layer: bytes, **config: object) -> None:
-    """Load an image with busybox and one more layer."""
-    archive = engine.root / "evil.tar"
-    archive.write_bytes(image_of(busybox_layer(), layer, **config).docker_archive(reference))
-    engine.cli("load", "-q", "-i", str(archive))
-
-
-def layer(*entries: tarfile.TarInfo) -> bytes:
-    out = io.BytesIO()
-    with tarfile.open(fileobj=out, mode="w") as tar:
-        for entry in entries:
-            tar.addfile(entry, io.BytesIO(b"x" * entry.size))
-    return out.getvalue()
-
-
-def entry(name: str, kind: bytes = tarfile.REGTYPE, link: str = "", **fields: int) -> tarfile.TarInfo:
-    member = tarfile.TarInfo(name)
-    member.type, member.linkname, member.mode = kind, link, 0o755
-    for field, value in fields.items():
-        setattr(member, field, value)
-    return member
 
 
 def test_no_descriptor_of_the_host_can_be_the_working_directory(engine: Engine) -> None:

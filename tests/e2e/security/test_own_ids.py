@@ -15,19 +15,16 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.security.test_user_namespaces import copy_of_etc
 from tests.support.clients.compose import install_plugin
 from tests.support.clients.in_container import HOST_PROGRAMS
 from tests.support.engine import Engine, running_engine
 from tests.support.guides import Guide, config_flag
 from tests.support.images import busybox_layer, image_of
+from tests.support.security.own_ids import BASE, OWN, refusal, shell
+from tests.support.security.user_namespaces import copy_of_etc
 
 pytestmark = pytest.mark.root
 SIZE = 65536
-BASE = 1_900_000_000 + (int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) + 1) * (1 << 23)
-"""The first id of the pool. Tests that run at the same time need pools of their own, because at a container's end an
-engine aborts all FUSE connections that belong to its ids. The lowest ids are left to the tests of the guides."""
-OWN = ("--security-opt", "userns=auto")
 ALL_RIGHTS = ("--cap-add", "ALL", "--security-opt", "seccomp=unconfined", "--security-opt", "apparmor=unconfined")
 with_and_without_range = pytest.mark.parametrize("userns", [OWN, ()], ids=["own range", "host's ids"])
 
@@ -67,17 +64,6 @@ def project(tmp_path: Path) -> Path:
 def set_pool(engine: Engine, ranges: int, first_id: int = BASE) -> None:
     for name in ("subuid", "subgid"):
         (engine.covers["/etc"] / name).write_text(f"ishmael:{first_id}:{ranges * SIZE}\n" if ranges else "")
-
-
-def shell(engine: Engine, script: str, *options: str) -> list[str]:
-    """Run a script in a new container, and return the words of its output. Its commands may fail."""
-    return engine.out("run", "--rm", *options, "busybox", "sh", "-c", f"{script}\ntrue").split()
-
-
-def refusal(engine: Engine, *arguments: str) -> str:
-    done = engine.cli(*arguments, check=False)
-    assert done.returncode, done.stdout
-    return done.stderr
 
 
 def sleeper(engine: Engine, name: str, *options: str) -> int:

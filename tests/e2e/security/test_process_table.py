@@ -14,8 +14,8 @@ import pytest
 
 from engine.drivers.linux.sandbox.cgroups import PREFIX
 from engine.drivers.linux.sandbox.policy import Capability
-from tests.e2e.builder.test_costly_dockerfiles import ENDLESS, building, frontend_workers
-from tests.e2e.container.test_log_services import shippers
+from tests.support.builds.costly import ENDLESS, building, frontend_workers
+from tests.support.commands.containers import shippers
 from tests.support.engine import ROOT, Engine
 from tests.support.images import image_of, layer_of
 from tests.support.network.neighbour_host import standing_in

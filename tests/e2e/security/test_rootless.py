@@ -13,9 +13,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.security.test_advisories import NAME_SERVER
 from tests.e2e.undo.conftest import ANY_DISK
 from tests.support.clients.buildx import install_buildx
+from tests.support.commands.name_server import NAME_SERVER
 from tests.support.guides import Guide
 from tests.support.network.neighbour_host import standing_in
 from tests.support.processes import everybody

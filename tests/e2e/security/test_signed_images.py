@@ -15,11 +15,11 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from tests.e2e.image.test_registry import registry_beside, remove_all
-from tests.e2e.plugin.test_plugins import refusal
 from tests.support.clients.cli_plugins import install_cli_plugins
 from tests.support.clients.compose import Project, install_plugin
 from tests.support.clients.cosign import COSIGN_ENVIRONMENT, Cosign, cosign_in_guides, major_version, set_policy
+from tests.support.commands.errors import refusal
+from tests.support.commands.registries import registry_beside, remove_all
 from tests.support.engine import Engine, running_engine
 from tests.support.guides import Guide, config_flag
 from tests.support.images import (
@@ -31,9 +31,9 @@ from tests.support.images import (
     image_of,
     layer_of,
 )
+from tests.support.parts.registry_client import answer, serving
 from tests.support.servers.registry import TestRegistry
 from tests.support.servers.sigstore import running_sigstore
-from tests.unit.drivers.registry.test_client import answer, serving
 
 pytestmark = pytest.mark.root
 OCI_MANIFEST, OCI_INDEX = "application/vnd.oci.image.manifest.v1+json", "application/vnd.oci.image.index.v1+json"

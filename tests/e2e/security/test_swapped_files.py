@@ -8,10 +8,7 @@ import os
 import stat
 import subprocess
 import tarfile
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from threading import Event
 
 import pytest
 
@@ -21,27 +18,11 @@ from engine.drivers.linux.sandbox.launcher import Launcher
 from engine.lib.errors import DriverError
 from engine.lib.removal import remove_tree
 from tests.support.engine import Engine
+from tests.support.security.escapes import repeating
 
 pytestmark = pytest.mark.root
 SECRET = b"a secret of the host"
 FILES = 200
-
-
-@contextlib.contextmanager
-def repeating(attack: Callable[[], object]) -> Iterator[None]:
-    done = Event()
-
-    def repeat() -> None:
-        while not done.is_set():
-            attack()
-
-    with ThreadPoolExecutor(1) as other:
-        attacker = other.submit(repeat)
-        try:
-            yield
-        finally:
-            done.set()
-        attacker.result()
 
 
 def root_of(engine: Engine) -> Path:

@@ -7,16 +7,16 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.image.test_registry import registry_beside
-from tests.e2e.security.test_own_ids import refusal
-from tests.e2e.security.test_user_namespaces import copy_of_etc
 from tests.support.clients.cli_plugins import install_cli_plugins
 from tests.support.clients.compose import install_plugin
 from tests.support.clients.cosign import Cosign
 from tests.support.clients.in_container import docker_cli_mounts
+from tests.support.commands.registries import registry_beside
 from tests.support.guides import Guide, config_flag
 from tests.support.images import busybox_image
 from tests.support.network.internet import engine_with_internet
+from tests.support.security.own_ids import refusal
+from tests.support.security.user_namespaces import copy_of_etc
 
 pytestmark = pytest.mark.root
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import io
 import json
 import os
-import shutil
 import subprocess
 import sys
 import tarfile
@@ -14,22 +13,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.builder.test_classic import write
+from tests.support.builds.classic import write
 from tests.support.clients.buildx import install_buildx
 from tests.support.engine import Engine, running_engine
 from tests.support.images import add
+from tests.support.security.user_namespaces import BASE, OWNER, copy_of_etc
 
 pytestmark = pytest.mark.root
-BASE = 231072
-OWNER = f"{BASE}.{BASE}"
-
-
-def copy_of_etc(place: Path, **files: str) -> Path:
-    """Create a copy of /etc, so that tests do not change the host's."""
-    shutil.copytree("/etc", place, symlinks=True)
-    for name, content in files.items():
-        (place / name).write_text(content)
-    return place
 
 
 @pytest.fixture(scope="module")

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.security.test_own_ids import BASE
-from tests.e2e.security.test_user_namespaces import copy_of_etc
 from tests.support.engine import running_engine
+from tests.support.security.own_ids import BASE
+from tests.support.security.user_namespaces import copy_of_etc
 from tests.support.services import container, remove_all, running
 
 pytestmark = pytest.mark.root

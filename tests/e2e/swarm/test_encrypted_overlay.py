@@ -8,8 +8,8 @@ import socket
 import pytest
 
 from engine.drivers.linux.network.overlay.wireguard import wireguard_family
-from tests.contracts.network.test_overlays import ALL_PROTOCOLS
 from tests.support.network.neighbour_host import standing_in
+from tests.support.network.packets import ALL_PROTOCOLS
 from tests.support.services import (
     OUTSIDE,
     OUTSIDE6,

@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.clients.cli_plugins import install_cli_plugins
+from tests.support.commands.errors import error_of
 from tests.support.engine import Engine, running_engine
 from tests.support.guides import Guide
 from tests.support.images import busybox_layer, image_of
@@ -48,10 +49,6 @@ def swarm(sockets: Path) -> Iterator[Engine]:
 def node(swarm: Engine) -> Iterator[Engine]:
     yield swarm
     remove_all(swarm, swarm)
-
-
-def error_of(node: Engine, service: str) -> str:
-    return node.wait_for(lambda: next(filter(None, (task["Status"].get("Err") for task in tasks(node, service))), ""))
 
 
 @pytest.mark.slow

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.swarm.test_tutorial import PRACTICE
+from tests.support.commands.swarm_tutorial import PRACTICE
 from tests.support.guides import Guide
 from tests.support.swarm import node_id, nodes, running_hosts
 

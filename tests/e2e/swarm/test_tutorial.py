@@ -13,11 +13,11 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.commands.swarm_tutorial import PRACTICE
 from tests.support.guides import Guide
 from tests.support.processes import everybody
 
 pytestmark = pytest.mark.root
-PRACTICE = "Practice on one machine"
 NAMESPACES = ("host1", "host2", "host3", "switch")
 
 

@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.undo.test_rollback import inspect, plugins
 from tests.support.clients import compose
+from tests.support.commands.rollbacks import inspect, plugins
 from tests.support.engine import Engine
 
 __all__ = ["plugins"]

@@ -18,11 +18,14 @@ from typing import Any
 import pytest
 
 from tests.support.clients import compose
+from tests.support.commands.rollbacks import inspect, plugins
 from tests.support.engine import COMMAND_S, Engine
 from tests.support.guides import Guide
 from tests.support.images import busybox_layer, image_of
 from tests.support.network.neighbour_host import standing_in
 from tests.support.servers.registry import tool
+
+__all__ = ["plugins"]  # fixtures
 
 SHOP = """
 services:
@@ -71,20 +74,6 @@ services:
 {more}
 """
 CACHE = "  cache: {image: busybox, stop_signal: SIGKILL, command: sleep 1000}"
-
-
-@pytest.fixture(autouse=True)
-def plugins(engine: Engine) -> Iterator[None]:
-    compose.install_plugin(engine)
-    yield
-    for name in engine.json("/deployments"):
-        engine.request("DELETE", f"/deployments/{name}")
-    for row in engine.json("/snapshots"):
-        engine.request("DELETE", f"/snapshots/{row['Volume']}@{row['Name']}")
-
-
-def inspect(engine: Engine, name: str) -> Any:
-    return engine.json(f"/containers/{name}/json")
 
 
 def run_web(engine: Engine, secret: str, **host: Any) -> None:

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.security.test_user_namespaces import BASE, OWNER, copy_of_etc
 from tests.support.engine import Engine, running_engine
+from tests.support.security.user_namespaces import BASE, OWNER, copy_of_etc
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
 SCRIPT = "mkdir -p /data/www; echo page > /data/www/page; chown -R 33:33 /data; chmod 750 /data/www"

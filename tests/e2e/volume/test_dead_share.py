@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import json
 import os
-import socket
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from tests.support.commands.volumes import send
 from tests.support.engine import Engine
 from tests.support.servers.share import mounted_share
 
@@ -22,16 +21,6 @@ COPIES = 14
 def create(engine: Engine, **host: object) -> str:
     body = {"Image": "busybox", "Cmd": ["true"], "HostConfig": {"NetworkMode": "none", **host}}
     return engine.post("/containers/create", body)["Id"]
-
-
-def send(engine: Engine, request: str, body: object = None) -> socket.socket:
-    payload = "" if body is None else json.dumps(body)
-    head = f"{request} HTTP/1.1\r\nHost: d\r\nContent-Type: application/json\r\nContent-Length: {len(payload)}\r\n\r\n"
-    sock = socket.socket(socket.AF_UNIX)
-    sock.settimeout(120)
-    sock.connect(str(engine.socket))
-    sock.sendall((head + payload).encode())
-    return sock
 
 
 def requests_for(engine: Engine, share: Path, number: int) -> Iterator[tuple[str, object]]:

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.volume.test_snapshots import COUNTING, data_of, plugins, refusal
 from tests.support.audit import TRASH, settled_without_leaks
 from tests.support.clients import compose
+from tests.support.commands.volumes import COUNTING, data_of, plugins, refusal
 from tests.support.engine import Engine
 from tests.support.trees import describe_tree
 

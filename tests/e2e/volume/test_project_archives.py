@@ -14,12 +14,12 @@ from pathlib import Path
 
 import pytest
 
-from tests.contracts.test_any_tree import inside, nest
-from tests.e2e.volume.test_snapshots import data_of, plugins, refusal
 from tests.support.audit import TRASH, settled_without_leaks
 from tests.support.clients import compose
 from tests.support.clients.cli_plugins import install_cli_plugins
-from tests.support.engine import COMMAND_S, Engine, running_engine, tool
+from tests.support.commands.volumes import data_of, plugins, refusal, shell
+from tests.support.engine import Engine, running_engine
+from tests.support.storage.deep_trees import inside, nest
 from tests.support.trees import describe_tree
 
 __all__ = ["plugins"]
@@ -36,15 +36,6 @@ volumes:
   data:
 """  # noqa: E501
 OF_SHOP = [f"--label=com.docker.compose.{key}=shop" for key in ("project", "service", "config-hash")]
-
-
-def shell(engine: Engine, folder: Path, command: str) -> subprocess.CompletedProcess[str]:
-    script = f'docker() {{ {tool("docker")} "$@"; }}; restic() {{ {tool("restic")} --no-cache "$@"; }}; {command}'
-    environment = {**engine.environment, "RESTIC_REPOSITORY": f"{folder.parent}/backups", "RESTIC_PASSWORD": "test"}
-    words = ["bash", "-o", "pipefail", "-c", script]
-    done = subprocess.run(words, env=environment, cwd=folder, capture_output=True, text=True, timeout=COMMAND_S)
-    assert done.returncode == 0, done.stderr
-    return done
 
 
 @pytest.mark.slow

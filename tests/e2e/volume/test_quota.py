@@ -13,9 +13,9 @@ from engine.aggregates.values.ids import ContainerID, VolumeName
 from engine.drivers.linux.storage import quota
 from engine.drivers.linux.storage.store import LinuxStorage
 from engine.drivers.linux.volume.local import LocalVolumes
-from tests.contracts.test_storage_layers import unpacked
 from tests.support.engine import Engine
 from tests.support.images import layer_of
+from tests.support.storage.layers import unpacked
 
 pytestmark = pytest.mark.root
 DISK_BYTES = 400 << 20

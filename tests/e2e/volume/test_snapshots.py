@@ -2,40 +2,19 @@
 
 from __future__ import annotations
 
-import json
 import time
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from tests.support.audit import TRASH, settled_without_leaks
-from tests.support.clients.cli_plugins import install_cli_plugins
+from tests.support.commands.volumes import COUNTING, data_of, plugins, refusal
 from tests.support.engine import Engine
 from tests.support.guides import Guide
 
+__all__ = ["plugins"]  # fixtures
+
 pytestmark = pytest.mark.core
-COUNTING = (
-    "i=0; while :; do i=$((i+1)); for v in a b; do echo $i > /$v/new; mv /$v/new /$v/count; done; sleep 0.01; done"
-)
-
-
-@pytest.fixture(autouse=True)
-def plugins(engine: Engine) -> Iterator[None]:
-    install_cli_plugins(engine)
-    yield
-    for row in engine.json("/snapshots"):
-        engine.request("DELETE", f"/snapshots/@{row['Name']}")
-
-
-def data_of(engine: Engine, volume: str) -> Path:
-    return engine.data_root / "volumes" / volume / "_data"
-
-
-def refusal(engine: Engine, method: str, path: str, body: object = None) -> str:
-    """Return the error of a request, which a stream has in its last line."""
-    answer = json.loads(engine.request(method, path, body)[1].splitlines()[-1])
-    return str(answer.get("message") or answer["error"])
 
 
 @pytest.mark.slow

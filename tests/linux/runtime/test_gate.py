@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-from pathlib import Path
 
 import pytest
 import trio
@@ -15,23 +14,10 @@ from engine.drivers.interfaces.runtime import Launch
 from engine.drivers.linux.supervisor.protocol.messages import HELLO
 from engine.formats.oci.spec import Shared
 from engine.lib.errors import DriverError
-from tests.linux.supervisor.test_execs import sleeper, until
 from tests.support.containers import RuntimeFixture, cgroups_of, logged
+from tests.support.parts.processes import sleeper, until, waiting
 
 pytestmark = pytest.mark.root
-
-
-def members(launch: Launch) -> set[int]:
-    groups = cgroups_of(launch.container_id)
-    return {int(pid) for group in groups for pid in Path(group, "cgroup.procs").read_text().split()}
-
-
-async def waiting(launch: Launch) -> int:
-    """Return the pid of the process when it sleeps in a call whose third argument is 1: the read of one byte."""
-    await until(lambda: members(launch))
-    (pid,) = members(launch)
-    await until(lambda: Path(f"/proc/{pid}/syscall").read_text().split()[3:4] == ["0x1"])
-    return pid
 
 
 async def test_a_process_at_the_gate_has_mounted_nothing_and_later_becomes_the_container(port: RuntimeFixture) -> None:

@@ -12,11 +12,11 @@ import pytest
 
 from engine.drivers.linux.storage.store import LinuxStorage
 from engine.lib.errors import DriverError
-from tests.contracts.test_build_trees import BASE, CONTEXT, NEXT, STEP, copy
-from tests.contracts.test_storage_files import root_of, rootfs_of, stream
 from tests.linux.sandbox.worker_imports import import_in_workers
 from tests.support.images import layer_of
-from tests.unit.drivers.storage.test_unpack import LINK, archive
+from tests.support.storage.archives import LINK, archive
+from tests.support.storage.build_trees import BASE, CONTEXT, NEXT, STEP, copy
+from tests.support.storage.container_files import root_of, rootfs_of, stream
 
 pytestmark = pytest.mark.root
 SECRET = b"of the host"

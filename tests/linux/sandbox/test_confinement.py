@@ -10,7 +10,6 @@ import socket
 import stat
 import subprocess
 import sys
-from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
 
@@ -23,24 +22,16 @@ from engine.drivers.linux.sandbox.launcher import PIPE, Launcher, Task, cgroup_h
 from engine.drivers.linux.sandbox.policy import Policy
 from engine.drivers.linux.sandbox.trees import Bind, OpenFile
 from engine.drivers.linux.storage import git
-from engine.drivers.linux.storage.workers import READ_TREES, WRITE_FILES, WRITE_LAYERS
+from engine.drivers.linux.storage.workers import READ_TREES, WRITE_FILES
 from engine.drivers.linux.supervisor.confinement import landlock
 from engine.lib.errors import DriverError
 from tests.architecture.imports import ROOT
-from tests.support.processes import children, descendants, everybody
+from tests.support.processes import children, descendants
+from tests.support.security.workers import INTRUDER, MOST_RIGHTS, NO_LANDLOCK, launcher, run_code, workers_below
+
+__all__ = ["launcher"]  # fixtures
 
 pytestmark = pytest.mark.root
-INTRUDER = "tests.linux.sandbox.intruder"
-NO_LANDLOCK = "tests.linux.sandbox.no_landlock"
-MOST_RIGHTS = replace(WRITE_LAYERS, may_fork=True)
-"""The union of the policies of all storage tasks."""
-
-
-@pytest.fixture
-async def launcher() -> AsyncIterator[Launcher]:
-    launcher = Launcher()
-    yield launcher
-    await launcher.retire(idle_s=0)
 
 
 @pytest.fixture
@@ -50,18 +41,6 @@ def tree(tmp_path: Path) -> Path:
     (tmp_path / "tree").mkdir()
     (tmp_path / "tree/own").touch()
     return tmp_path / "tree"
-
-
-def workers_below(pid: int) -> list[int]:
-    family = descendants(pid)
-    return [child for child, name in everybody("comm") if child in family and name == b"ishmael-worker\n"]
-
-
-async def run_code(launcher: Launcher, code: str, policy: Policy = MOST_RIGHTS, **fields: object) -> Any:
-    """Landlock is off, so that the first fence is tested alone."""
-    return await launcher.run(
-        Task(f"{INTRUDER}:run_code", dict, object, policy, (NO_LANDLOCK,))({**fields, "code": code})
-    )
 
 
 async def attempt(launcher: Launcher, statements: list[str], policy: Policy = MOST_RIGHTS, **fields: object) -> Any:

@@ -18,8 +18,8 @@ from engine.drivers.linux.sandbox.launcher import PIPE, Launcher, SandboxError, 
 from engine.drivers.linux.sandbox.protocol import DESCRIPTORS_MAX
 from engine.drivers.linux.sandbox.trees import Bind, OpenFile
 from engine.lib.errors import DriverError, ErrorKind
-from tests.linux.sandbox.test_confinement import INTRUDER, MOST_RIGHTS, launcher, run_code, workers_below
 from tests.support.processes import children, descendants
+from tests.support.security.workers import INTRUDER, MOST_RIGHTS, launcher, run_code, workers_below
 
 pytestmark = pytest.mark.root
 __all__ = ["launcher"]

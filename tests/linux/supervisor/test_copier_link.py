@@ -10,9 +10,8 @@ import trio
 
 from engine.drivers.linux.supervisor.protocol.messages import HELLO
 from tests.deadlines import DEADLINE_S
-from tests.linux.runtime.test_gate import waiting
-from tests.linux.supervisor.test_execs import sleeper, until
 from tests.support.containers import RuntimeFixture, logged
+from tests.support.parts.processes import sleeper, until, waiting
 
 pytestmark = pytest.mark.root
 

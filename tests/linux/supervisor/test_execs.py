@@ -5,20 +5,19 @@ from __future__ import annotations
 import contextlib
 import os
 import socket
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 
 import pytest
 import trio
 from msgspec.structs import replace
 
-from engine.aggregates.values.container.config import HostConfig
 from engine.drivers.interfaces.runtime import ExecLaunch, Launch
 from engine.lib.errors import DriverError
-from tests.deadlines import DEADLINE_S, PATIENCE
+from tests.deadlines import DEADLINE_S
 from tests.support.containers import RuntimeFixture
+from tests.support.parts.processes import sleeper, until
 
 pytestmark = pytest.mark.root
-PRIVATE = HostConfig(cgroupns_mode="private", ipc_mode="private", shm_size=64 << 20)
 
 
 @contextlib.asynccontextmanager
@@ -44,11 +43,6 @@ async def attached(port: RuntimeFixture, command: ExecLaunch) -> AsyncIterator[s
             await registered.wait()
             yield local_end
             nursery.cancel_scope.cancel()
-
-
-async def sleeper(port: RuntimeFixture, host: HostConfig = PRIVATE) -> tuple[Launch, int]:
-    launch = port.launch("sleep", "60", host=host)
-    return launch, await port.runtime.start(launch)
 
 
 async def inhabited(port: RuntimeFixture) -> tuple[Launch, int, str]:
@@ -77,12 +71,6 @@ def near(namespace: str) -> set[int]:
             if names[0] != namespace == names[1]:
                 pids.add(int(entry))
     return pids
-
-
-async def until(fact: Callable[[], object]) -> None:
-    with trio.fail_after(10 * PATIENCE):
-        while not fact():
-            await trio.sleep(0.01)
 
 
 async def test_only_the_execs_program_remains_after_its_start(port: RuntimeFixture) -> None:

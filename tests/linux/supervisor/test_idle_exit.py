@@ -17,8 +17,8 @@ from engine.drivers.linux.runtime import connection, driver
 from engine.drivers.linux.supervisor.protocol import messages
 from engine.lib.errors import DriverError
 from tests.deadlines import DEADLINE_S
-from tests.linux.supervisor.test_execs import until
 from tests.support.containers import RuntimeFixture, logged
+from tests.support.parts.processes import until
 
 pytestmark = pytest.mark.root
 

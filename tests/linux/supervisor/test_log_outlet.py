@@ -29,9 +29,8 @@ from engine.drivers.linux.supervisor.loop import Loop
 from tests.deadlines import DEADLINE_S
 from tests.linux.logs.writers import served
 from tests.support.cpu_time import collector_paused
+from tests.support.parts.hostile_peers import key_updates, showing, slow_certificate
 from tests.support.servers.log_servers import certificate
-from tests.unit.raft.peers.test_floods import key_updates
-from tests.unit.raft.peers.test_handshakes import showing, slow_certificate
 
 ONCE: dict[str, Any] = {"wait_s": 1000.0, "wait_max_s": 1000.0}
 

@@ -15,8 +15,8 @@ from engine.drivers.linux.runtime.copier_policy import copier_sandbox
 from engine.drivers.linux.supervisor.protocol import messages, wire
 from engine.drivers.linux.supervisor.server.server import Supervisor
 from engine.lib.errors import DriverError
-from tests.linux.supervisor.test_execs import sleeper
 from tests.support.containers import RuntimeFixture
+from tests.support.parts.processes import sleeper
 
 pytestmark = pytest.mark.root
 

@@ -14,8 +14,8 @@ from engine.drivers.linux.runtime.cgroup_plan import group_plan
 from engine.drivers.linux.runtime.meter import members
 from engine.drivers.linux.runtime.scope_plan import Scope
 from engine.drivers.linux.supervisor import cgroups
-from tests.linux.supervisor.test_execs import until
 from tests.support.containers import RuntimeFixture
+from tests.support.parts.processes import until
 
 FACTS = discover()
 SLICE = "holdertests.slice"

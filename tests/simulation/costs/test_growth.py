@@ -10,18 +10,15 @@ from __future__ import annotations
 
 import json
 import re
-import sys
 from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
-from types import FrameType
 from typing import Any
 
 import pytest
 import trio
 from msgspec.structs import replace
 
-import engine
 from engine.aggregates.image.image import AddImage, ImageLayer
 from engine.aggregates.values.ids import ChainID, DiffID, Digest
 from engine.aggregates.values.image.descriptor import Descriptor
@@ -29,9 +26,10 @@ from engine.config.undo import UndoConfig
 from scripts.outline import outline
 from tests.simulation.lives import CONFIG, image_of
 from tests.simulation.machine import Behaviour
-from tests.simulation.test_regressions import World, play
 from tests.support.images import digest
 from tests.support.served_engine import CAUSE
+from tests.support.stories.costs import Cost
+from tests.support.stories.engine import World, play
 
 pytestmark = pytest.mark.slow
 N = 30
@@ -41,7 +39,6 @@ STEP_LINES_PER_OBJECT_MAX = 100
 """One step may look at every object once or twice, but must not format them all."""
 STREAM_S = 3.0
 """A response that does not end is cut off after this time."""
-SOURCE = str(Path(engine.__file__).parent)
 BODY = {"Image": "busybox", "Cmd": Behaviour().words}
 
 SUBJECTS = {"containers": "subject", "images": "subject", "networks": "subject", "volumes": "subject"}
@@ -99,41 +96,6 @@ def requests() -> Iterator[tuple[str, str, Any]]:
         path = re.sub(r"<\w+>", SUBJECTS.get(rule.split("/")[1], "unknown"), rule)
         for query, body in VARIANTS.get(route, (("", None),)):
             yield method, path + query, body
-
-
-class Cost(trio.abc.Instrument):
-    """Counts the lines of the engine that run during a block, by function.
-
-    Attributes:
-        longest_step: The lines of the step that had most.
-    """
-
-    def __init__(self) -> None:
-        self.lines: Counter[str] = Counter()
-        self.longest_step: Counter[str] = Counter()
-        self._step: Counter[str] = Counter()
-
-    def __enter__(self) -> Cost:
-        trio.lowlevel.add_instrument(self)
-        self._previous = sys.gettrace()
-        sys.settrace(self._enter_function)
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        sys.settrace(self._previous)
-        trio.lowlevel.remove_instrument(self)
-
-    def _enter_function(self, frame: FrameType, *_: Any) -> Any:
-        return self._count if frame.f_code.co_filename.startswith(SOURCE) else None
-
-    def _count(self, frame: FrameType, *_: Any) -> Any:
-        self._step[frame.f_code.co_qualname] += 1
-        return self._count
-
-    def after_task_step(self, task: trio.lowlevel.Task) -> None:
-        step, self._step = self._step, Counter()
-        self.lines.update(step)
-        self.longest_step = max(self.longest_step, step, key=Counter.total)
 
 
 async def add_image(world: World, name: str) -> None:

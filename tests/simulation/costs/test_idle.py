@@ -6,8 +6,8 @@ from pathlib import Path
 
 import trio
 
-from tests.simulation.costs.test_growth import Cost
-from tests.simulation.test_regressions import World, play
+from tests.support.stories.costs import Cost
+from tests.support.stories.engine import World, play
 
 
 def files_of(world: World) -> dict[str, bytes]:

@@ -7,7 +7,7 @@ from pathlib import Path
 import trio
 
 from engine.reactors.container.files.size_limits import FULL_CHECK_S
-from tests.simulation.test_regressions import World, play
+from tests.support.stories.engine import World, play
 
 
 def test_layer_and_volumes_count_together_also_if_the_free_space_stays(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.values.container.compose import DEPENDS_ON_LABEL, SERVICE_LABEL
 from engine.aggregates.values.container.health import HealthStatus
 from tests.simulation.machine import Behaviour
-from tests.simulation.restarts.test_stories import HEALTHY, Site, tell
+from tests.support.stories.restarts import HEALTHY, Site, tell
 
 __all__ = ["tell"]
 CHANGED = {"com.docker.compose.config-hash": "2"}

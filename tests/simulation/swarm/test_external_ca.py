@@ -18,7 +18,7 @@ from engine.swarm.identity import utc
 from tests.simulation.drivers.peers import SimulatedPeers
 from tests.simulation.faults import SimulatedClock
 from tests.simulation.swarm.swarm import Refused, Swarm, must
-from tests.simulation.swarm.test_stories import given
+from tests.support.stories.swarms import given
 
 NOW, ADDRESS = utc(SimulatedClock.BEGAN_NS), "10.9.0.99"
 ROOT, NEXT = certificates.new_root(NOW), certificates.new_root(NOW)

@@ -28,8 +28,7 @@ from tests.sampling import sample_size
 from tests.simulation.swarm.hosts import Host
 from tests.simulation.swarm.services import VOLUME, database, install_storage
 from tests.simulation.swarm.swarm import Swarm, must, play
-from tests.simulation.swarm.test_hostile import identity_of
-from tests.simulation.swarm.test_volumes import until
+from tests.support.stories.swarms import identity_of, until
 
 FRAMES = sample_size(150)
 ODD = {

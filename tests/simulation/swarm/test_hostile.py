@@ -29,17 +29,12 @@ from engine.raft.peers.secure import dial
 from engine.raft.peers.server import CONNECTIONS_MAX, UNAUTHENTICATED_MAX
 from engine.raft.peers.task_frames import TO_NODE, AttachmentReply, AttachmentReport
 from engine.swarm.agent.manager_access import RemoteManagers
-from engine.swarm.identity import NodeIdentity
 from engine.swarm.manager.admission import HOST_JOIN_S, HOST_JOINS
 from engine.swarm.manager.leader.sessions import BURST
 from engine.swarm.node.joining import ask_to_join
 from tests.simulation.swarm.hosts import Host
 from tests.simulation.swarm.swarm import Refused, Swarm, addresses, must
-from tests.simulation.swarm.test_stories import given
-
-
-def identity_of(host: Host) -> NodeIdentity:
-    return host.engine._reactors.swarm.role.identity
+from tests.support.stories.swarms import given, identity_of
 
 
 @given(2, 1)

@@ -26,8 +26,8 @@ from tests.simulation.lives import IMAGE
 from tests.simulation.machine import Behaviour
 from tests.simulation.swarm.hosts import CURRENT, Host
 from tests.simulation.swarm.swarm import Swarm, must
-from tests.simulation.swarm.test_recovery import FOREVER, GLOBAL, ON_WORKER, conditions, deploy
-from tests.simulation.swarm.test_stories import create, given
+from tests.support.stories.swarm_recovery import FOREVER, GLOBAL, ON_WORKER, conditions, deploy
+from tests.support.stories.swarms import create, given
 
 
 async def share_network(manager: Host, **options: str) -> None:

@@ -15,21 +15,21 @@ from engine.aggregates.swarm.membership import AddressRequest
 from engine.aggregates.swarm.node import DISK_FULL, NO_ASSIGNMENTS, STRANDED
 from engine.lib.errors import DriverError, Rejected
 from engine.swarm.agent.manager_access import RemoteManagers
-from replay.cli.main import main as replay
 from tests.simulation.lives import IMAGE
 from tests.simulation.machine import Behaviour
 from tests.simulation.swarm.hosts import Host
 from tests.simulation.swarm.swarm import Refused, Swarm, addresses, must, play
-from tests.simulation.swarm.test_stories import configs, create, given, go_on_alone
-
-FOREVER = Behaviour(after_s=None)
-GLOBAL = {"Global": {}}
-ON_WORKER = {"Constraints": ["node.role==worker"]}
-
-
-async def deploy(host: Host, name: str, mode: dict, behaviour: Behaviour = FOREVER, **task: object) -> None:
-    template = {"ContainerSpec": {"Image": IMAGE, "Args": behaviour.words}, **task}
-    await must(host, "POST", "/services/create", {"Name": name, "Mode": mode, "TaskTemplate": template})
+from tests.support.stories.swarm_recovery import (
+    FOREVER,
+    GLOBAL,
+    ON_WORKER,
+    back_up,
+    conditions,
+    deploy,
+    listed,
+    recoveries,
+)
+from tests.support.stories.swarms import configs, create, given, go_on_alone
 
 
 async def force_update(host: Host, name: str) -> None:
@@ -39,32 +39,11 @@ async def force_update(host: Host, name: str) -> None:
     await trio.sleep(10)
 
 
-async def back_up(manager: Host, *options: str) -> Path:
-    await trio.sleep(1)
-    folder = manager.disk.with_name(f"backup{len(options)}")
-    assert replay(["--log", str(manager.disk), "backup", *options, str(folder)]) == 0
-    return folder
-
-
 async def go_back(manager: Host, restore: Callable[[], None]) -> None:
     await manager.stay_off()
     restore()
     manager.heal()
     await go_on_alone(manager)
-
-
-async def listed(host: Host) -> dict[str, str]:
-    """Return what `docker node ls` shows of each host."""
-    rows = {}
-    for node in await must(host, "GET", "/nodes"):
-        reachability = node.get("ManagerStatus", {}).get("Reachability", "")
-        rows[node["Description"]["Hostname"]] = f"{node['Status']['State']} {reachability}".strip()
-    return rows
-
-
-def recoveries(host: Host) -> list[bool]:
-    history = host.engine.store.log.history("membership:self")
-    return [recorded.event.recovering for recorded in history if recorded.event.NAME == "membership.recovery_changed"]
 
 
 @pytest.mark.slow
@@ -507,12 +486,6 @@ async def test_a_rotation_of_the_root_replaces_the_keys_of_encrypted_networks(sw
     await swarm.rotate("root", manager)
     assert len(before | await keys()) == 4
     assert len(worker.machine.begun) == 1
-
-
-async def conditions(host: Host) -> dict[str, str]:
-    return {
-        condition["Kind"]: condition["Cause"] for condition in (await host.ask("GET", "/health")).json["Conditions"]
-    }
 
 
 @pytest.mark.slow

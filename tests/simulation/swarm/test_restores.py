@@ -14,8 +14,8 @@ from engine.lib.errors import DriverError
 from tests.simulation.drivers.peers import SimulatedPeers
 from tests.simulation.swarm.hosts import Host
 from tests.simulation.swarm.swarm import Refused, Swarm, must
-from tests.simulation.swarm.test_recovery import back_up, listed, recoveries
-from tests.simulation.swarm.test_stories import configs, create, given, go_on_alone
+from tests.support.stories.swarm_recovery import back_up, listed, recoveries
+from tests.support.stories.swarms import configs, create, given, go_on_alone
 
 
 @pytest.mark.slow

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.sampling import IS_SHORT_RUN, sample_size
-from tests.simulation.test_simulation import simulate
+from tests.support.stories.seeds import simulate
 
 FOUND = {
     2: "a request that outlives the manager that got it",

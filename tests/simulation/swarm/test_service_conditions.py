@@ -11,9 +11,9 @@ from engine.daemon.monitoring.swarm_metrics import SwarmMetrics
 from tests.simulation.machine import Behaviour
 from tests.simulation.swarm.hosts import Host
 from tests.simulation.swarm.swarm import Swarm, must
-from tests.simulation.swarm.test_recovery import GLOBAL, ON_WORKER, conditions, deploy
-from tests.simulation.swarm.test_stories import given
 from tests.support.engine import ROOT
+from tests.support.stories.swarm_recovery import GLOBAL, ON_WORKER, conditions, deploy
+from tests.support.stories.swarms import given
 
 TWO = {"Replicated": {"Replicas": 2}}
 

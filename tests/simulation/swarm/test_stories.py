@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import contextlib
 import shutil
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from pathlib import Path
 from unittest.mock import AsyncMock, patch
 
 import pytest
 import trio
 
-from engine.aggregates.decider import Recorded
 from engine.aggregates.swarm.cluster import ClusterForked
 from engine.aggregates.swarm.node import NodeWentDown, ReportNodeDown
 from engine.api.serializers.swarm import local_info
@@ -28,45 +27,7 @@ from tests.simulation.lives import EngineGoneError
 from tests.simulation.swarm.clients import NOT_LINEARIZABLE, Clients
 from tests.simulation.swarm.hosts import Host
 from tests.simulation.swarm.swarm import Refused, Swarm, addresses, must, play
-
-Story = Callable[[Swarm], Awaitable[None]]
-
-
-def given(managers: int, workers: int = 0, others: int = 0) -> Callable[[Story], Callable[[Path], None]]:
-    """Make a test of a story that begins with a swarm at rest, led by the first host."""
-
-    def decorate(story: Story) -> Callable[[Path], None]:
-        async def wait_until_recovered(swarm: Swarm) -> None:
-            await swarm.init(managers, workers)
-            await swarm.wait_until_settled()
-            await story(swarm)
-
-        def test(tmp_path: Path) -> None:
-            play(tmp_path, managers + workers + others, wait_until_recovered)
-
-        return test
-
-    return decorate
-
-
-async def create(host: Host, *names: str) -> None:
-    for name in names:
-        await must(host, "POST", "/configs/create", {"Name": name, "Data": "eA=="})
-
-
-async def configs(host: Host) -> set[str]:
-    return {config["Spec"]["Name"] for config in await must(host, "GET", "/configs")}
-
-
-def events(host: Host) -> list[Recorded]:
-    log: list[Recorded] = []
-    while more := host.manager.log.application.read(len(log), 1000):
-        log += more
-    return log
-
-
-async def go_on_alone(host: Host, **options: object) -> None:
-    await must(host, "POST", "/swarm/init", {**addresses(host), "ForceNewCluster": True, **options})
+from tests.support.stories.swarms import configs, create, events, given, go_on_alone
 
 
 @given(3)

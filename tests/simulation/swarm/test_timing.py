@@ -14,8 +14,8 @@ from engine.aggregates.swarm.task import TaskWanted
 from engine.swarm.manager.leader import attention
 from tests.simulation.machine import Behaviour
 from tests.simulation.swarm.swarm import Swarm, must
-from tests.simulation.swarm.test_recovery import GLOBAL, ON_WORKER, conditions, deploy
-from tests.simulation.swarm.test_stories import create, events, given
+from tests.support.stories.swarm_recovery import GLOBAL, ON_WORKER, conditions, deploy
+from tests.support.stories.swarms import create, events, given
 
 
 @given(1, 1)

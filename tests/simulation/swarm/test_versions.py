@@ -17,8 +17,8 @@ from engine.aggregates.values.swarm.cluster import PROTOCOL
 from engine.eventlog.codec import topic_of
 from engine.lib.errors import Rejected
 from tests.simulation.swarm.swarm import Refused, Swarm, play
-from tests.simulation.swarm.test_recovery import conditions
-from tests.simulation.swarm.test_stories import create, events, given
+from tests.support.stories.swarm_recovery import conditions
+from tests.support.stories.swarms import create, events, given
 
 FIRST_EVENTS = Path(__file__).with_name("events_of_version_1.txt")
 

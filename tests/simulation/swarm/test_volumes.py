@@ -3,22 +3,14 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
 
 import pytest
-import trio
 
 from tests.simulation.drivers.csi import DiskArray
 from tests.simulation.swarm.hosts import Host
 from tests.simulation.swarm.services import VOLUME, database, install_storage
 from tests.simulation.swarm.swarm import Refused, Swarm, must
-from tests.simulation.swarm.test_stories import given
-
-
-async def until(holds: Callable[[], object]) -> None:
-    with trio.fail_after(90):
-        while not holds():
-            await trio.sleep(0.05)
+from tests.support.stories.swarms import given, until
 
 
 def errors(host: Host) -> str:

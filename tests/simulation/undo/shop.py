@@ -12,8 +12,8 @@ from engine.lib.clock import SECOND_NS
 from tests.simulation.faults import SimulatedClock
 from tests.simulation.lives import IMAGE
 from tests.simulation.machine import Behaviour, Key, Process
-from tests.simulation.test_regressions import World
 from tests.support.rollback.machine import DAMAGED, ComposeFile
+from tests.support.stories.engine import World
 
 COMPOSE = "com.docker.compose."
 VOLUME, NETWORK = "shop_data", "shop_default"

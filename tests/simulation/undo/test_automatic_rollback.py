@@ -11,39 +11,15 @@ import trio
 from engine.aggregates.deployment import RollbackRequested
 from engine.config.undo import UndoConfig
 from engine.lib.clock import SECOND_NS
-from tests.simulation.checkers import history
 from tests.simulation.explanations import project_changes
 from tests.simulation.lives import IMAGE
 from tests.simulation.machine import Behaviour
 from tests.simulation.undo.shop import Shop
-from tests.simulation.undo.test_rollback import DAY_S, ORDERS, roll_back, running, snapshot_sizes, tell
 from tests.support.rollback.machine import DAMAGED, ComposeFile
+from tests.support.stories.rollbacks import DAY_S, ORDERS, roll_back, running, snapshot_sizes, tell
+from tests.support.stories.updates import AMPLE_S, BAD, CRASHING, LABEL, events, refusal, reports, up_without_a_snapshot
 
 __all__ = ["tell"]
-
-LABEL = "ishmael.on-failed-update"
-BAD = ComposeFile(2, "failed migration", on_failure="rollback-with-data")
-CRASHING = replace(BAD, fault="crash")
-AMPLE_S = 30
-"""For the quiet time, a rollback, and the condition."""
-
-
-def events(shop: Shop, kind: type) -> list[Any]:
-    return [each for each in history(shop.world.lives.disk / "events.db") if isinstance(each.event, kind)]
-
-
-async def reports(shop: Shop) -> list[str]:
-    """Let the engine respond, and return the causes of its conditions."""
-    await trio.sleep(AMPLE_S)
-    conditions = (await shop.world.ask("GET", "/health")).json["Conditions"]
-    return [each["Cause"] for each in conditions if each["Kind"] == "rollback"]
-
-
-async def refusal(shop: Shop) -> str:
-    (cause,) = await reports(shop)
-    assert not events(shop, RollbackRequested)
-    assert [each["Severity"] for each in await shop.conditions("rollback")] == ["error"]
-    return cause.partition("It was not rolled back: ")[2]
 
 
 @pytest.mark.parametrize(("label", "data"), [("rollback", DAMAGED), ("rollback-with-data", ORDERS)])
@@ -66,13 +42,6 @@ def test_a_failed_update_is_rolled_back_and_reported_until_a_later_one_succeeds(
         assert await reports(shop) == []
 
     tell(story)
-
-
-async def up_without_a_snapshot(shop: Shop, file: ComposeFile) -> None:
-    shop.start_errors = []
-    shop.world.refuse("copy volumes")
-    await shop.up(file)
-    assert "cannot take a snapshot" in shop.start_errors[0]
 
 
 @pytest.mark.parametrize("label", ["rollback", "rollback-with-data"])

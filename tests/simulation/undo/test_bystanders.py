@@ -13,9 +13,9 @@ from engine.aggregates.deployment import RollbackRequested, Verdict
 from tests.simulation.lives import IMAGE
 from tests.simulation.machine import Behaviour
 from tests.simulation.undo.shop import COMPOSE, VOLUME, Shop, body_of
-from tests.simulation.undo.test_automatic_rollback import BAD, CRASHING, LABEL, events, refusal, reports
-from tests.simulation.undo.test_rollback import ORDERS, roll_back, running, tell
 from tests.support.rollback.machine import DAMAGED, ComposeFile
+from tests.support.stories.rollbacks import ORDERS, roll_back, running, tell
+from tests.support.stories.updates import BAD, CRASHING, LABEL, events, refusal, reports
 
 __all__ = ["tell"]
 

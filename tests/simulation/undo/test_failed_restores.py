@@ -16,9 +16,9 @@ from engine.reactors.volume.snapshots import SWAP_RETRY_DELAYS_S
 from tests.simulation.drivers.snapshots import HALF_RESTORED
 from tests.simulation.lives import EngineGoneError
 from tests.simulation.undo.shop import FOLDER, Shop
-from tests.simulation.undo.test_automatic_rollback import events
-from tests.simulation.undo.test_rollback import DAY_S, ORDERS, roll_back, running, snapshot_sizes, tell
 from tests.support.rollback.machine import DAMAGED, ComposeFile
+from tests.support.stories.rollbacks import DAY_S, ORDERS, roll_back, running, snapshot_sizes, tell
+from tests.support.stories.updates import events
 
 __all__ = ["tell"]
 

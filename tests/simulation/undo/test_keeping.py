@@ -16,8 +16,8 @@ from engine.aggregates.values.container.compose import CONFIG_HASH_LABEL, PROJEC
 from tests.simulation.drivers.storage import REGISTRY
 from tests.simulation.lives import IMAGE
 from tests.simulation.machine import Behaviour
-from tests.simulation.test_regressions import World, play
 from tests.support.images import layer_of
+from tests.support.stories.engine import World, play
 
 HOUR_NS = 3600 * 10**9
 

@@ -16,11 +16,11 @@ from tests.sampling import sample_size
 from tests.simulation.checkers import world_of
 from tests.simulation.lives import IMAGE
 from tests.simulation.machine import Behaviour
-from tests.simulation.test_regressions import World, play
 from tests.simulation.undo.shop import Shop
 from tests.support.audit import unsettled
 from tests.support.images import layer_of
 from tests.support.rollback.machine import ComposeFile
+from tests.support.stories.engine import World, play
 
 Request = tuple[str, Any]
 """A method with its path, and a body."""

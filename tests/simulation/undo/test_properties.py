@@ -16,10 +16,10 @@ from hypothesis import strategies as st
 from tests.sampling import sample_size
 from tests.simulation.machine import Behaviour
 from tests.simulation.simulation import MEMORY
-from tests.simulation.test_regressions import World, play
 from tests.simulation.undo.shop import Shop, body_of
-from tests.simulation.undo.test_rollback import roll_back
 from tests.support.rollback.machine import ComposeFile
+from tests.support.stories.engine import World, play
+from tests.support.stories.rollbacks import roll_back
 
 pytestmark = pytest.mark.slow
 SAMPLED = settings(max_examples=sample_size(15), deadline=None, suppress_health_check=list(HealthCheck))

@@ -16,7 +16,6 @@ from tests.sampling import SEED, sample_size
 from tests.simulation.checkers import history
 from tests.simulation.faults import SimulatedClock
 from tests.simulation.machine import Behaviour, Key, Process
-from tests.simulation.test_regressions import World, play
 from tests.simulation.undo.shop import COMPOSE, MIGRATED, NETWORK, VOLUME, Shop, body_of
 from tests.support.rollback.machine import DAMAGED
 from tests.support.rollback.updates import (
@@ -29,6 +28,7 @@ from tests.support.rollback.updates import (
     random_update,
     was_rolled_back,
 )
+from tests.support.stories.engine import World, play
 
 ORDERS = 5
 SETTLED_S = 200

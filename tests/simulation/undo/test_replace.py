@@ -11,7 +11,7 @@ import trio
 from engine.aggregates.container.lifecycle import Status
 from tests.simulation.drivers.storage import REGISTRY
 from tests.simulation.lives import IMAGE
-from tests.simulation.test_regressions import World, play
+from tests.support.stories.engine import World, play
 
 PORTS = {"80/tcp": [{"HostPort": "8080"}]}
 OLD_BYTES, NEW_BYTES = 5000, 10

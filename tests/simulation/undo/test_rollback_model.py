@@ -27,10 +27,10 @@ from tests.simulation.faults import SimulatedClock
 from tests.simulation.lives import EngineGoneError
 from tests.simulation.machine import Behaviour
 from tests.simulation.simulation import MEMORY
-from tests.simulation.test_regressions import World, play
 from tests.simulation.undo.shop import FOLDER, PAUSE_S, Shop, body_of
-from tests.simulation.undo.test_automatic_rollback import up_without_a_snapshot
 from tests.support.rollback.machine import ComposeFile, Histories
+from tests.support.stories.engine import World, play
+from tests.support.stories.updates import up_without_a_snapshot
 
 OBSERVATION_S = 4500
 """Longer than all commands of a history and than the retries of an update; a small part of undo's day."""

@@ -10,8 +10,8 @@ import trio
 
 from engine.aggregates import deployment
 from tests.simulation.undo.shop import Shop
-from tests.simulation.undo.test_rollback import roll_back, tell
 from tests.support.rollback.machine import ComposeFile
+from tests.support.stories.rollbacks import roll_back, tell
 
 __all__ = ["tell"]
 

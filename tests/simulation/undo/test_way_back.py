@@ -14,9 +14,9 @@ from tests.simulation.drivers.storage import FREE_BYTES, REGISTRY
 from tests.simulation.lives import IMAGE, EngineGoneError
 from tests.simulation.machine import Behaviour
 from tests.simulation.undo.shop import FOLDER, VOLUME, Shop, body_of
-from tests.simulation.undo.test_automatic_rollback import BAD, CRASHING, refusal, reports, up_without_a_snapshot
-from tests.simulation.undo.test_rollback import DAY_S, ORDERS, roll_back, running, snapshot_sizes, tell
 from tests.support.rollback.machine import DAMAGED, ComposeFile
+from tests.support.stories.rollbacks import DAY_S, ORDERS, roll_back, running, snapshot_sizes, tell
+from tests.support.stories.updates import BAD, CRASHING, refusal, reports, up_without_a_snapshot
 
 __all__ = ["tell"]
 

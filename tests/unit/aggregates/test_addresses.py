@@ -26,8 +26,8 @@ from engine.aggregates.values.network.subnet import Pool
 from engine.drivers.interfaces.drift import ExpectedContainer, Ledger
 from engine.lib.errors import Rejected
 from engine.reactors.recovery.inspectors import LeaseInspector
+from tests.support.aggregates import networks as sample_networks
 from tests.support.memory import Memory
-from tests.unit.aggregates import test_network
 
 OWNERS = [ContainerID(f"{number:064x}") for number in range(1, 9)]
 NETWORKS = {
@@ -59,7 +59,7 @@ class Host(RuleBasedStateMachine):
         self.drawn = 0
         for network_id, pools in NETWORKS.items():
             six = any(":" in pool.subnet for pool in pools)
-            created = replace(test_network.create(*pools, enable_ipv6=six), network_id=network_id)
+            created = replace(sample_networks.create(*pools, enable_ipv6=six), network_id=network_id)
             self.memory.execute(created, network.ReportNetworkReady(network_id=network_id))
 
     def states(self) -> list[NetworkState]:

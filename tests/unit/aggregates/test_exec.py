@@ -6,28 +6,17 @@ import pytest
 
 from engine.aggregates.container.exec import (
     DECIDER,
-    CreateExec,
     ExecCreated,
     ExecExited,
     ExecSpec,
     ExecStatus,
-    RemoveExec,
     ReportExecExited,
-    ReportExecStarted,
-    StartExec,
 )
 from engine.aggregates.decider import Command, Retention
-from engine.aggregates.values.encrypted import EncryptedValue
 from engine.lib.errors import Reason
+from tests.support.aggregates.execs import CONTAINER, CREATE, EXITED, ID, REMOVE, SECRET, START, STARTED
 from tests.support.memory import Story, outcome
 
-ID, CONTAINER = "ee" * 32, "4f5e" * 16
-SECRET = EncryptedValue(owner=f"container:{CONTAINER}", box=b"x")
-CREATE = CreateExec(exec_id=ID, at=1, container_id=CONTAINER, spec=ExecSpec(tty=True), secret=SECRET, entrypoint="sh")
-START = StartExec(exec_id=ID, at=2, detach=True, tty=True, height=24, width=80)
-STARTED = ReportExecStarted(exec_id=ID, at=3, pid=4711)
-EXITED = ReportExecExited(exec_id=ID, at=4, exit_code=3)
-REMOVE = RemoveExec(exec_id=ID)
 LIVES: dict[ExecStatus, tuple[Command, ...]] = {
     ExecStatus.ABSENT: (),
     ExecStatus.CREATED: (CREATE,),

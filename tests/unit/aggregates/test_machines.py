@@ -28,8 +28,12 @@ from engine.aggregates.values.container.config import RestartPolicy
 from engine.aggregates.values.network.endpoints import PortRequest
 from engine.aggregates.values.network.subnet import Pool
 from engine.lib.errors import Rejected
+from tests.support.aggregates import execs as sample_execs
+from tests.support.aggregates import images as sample_images
+from tests.support.aggregates import networks as sample_networks
+from tests.support.aggregates import transfers as sample_transfers
+from tests.support.aggregates import volumes as sample_volumes
 from tests.support.memory import Memory
-from tests.unit.aggregates import test_exec, test_image, test_network, test_transfer, test_volume
 from tests.unit.aggregates.container import lives
 
 OWNERS = [f"{number:064x}" for number in range(1, 7)]
@@ -182,11 +186,11 @@ class NetworkLife(Machine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.tell(test_network.create(*self.POOLS, enable_ipv6=True), test_network.READY)
+        self.tell(sample_networks.create(*self.POOLS, enable_ipv6=True), sample_networks.READY)
 
     @property
     def state(self) -> network.NetworkState:
-        state = self.memory.state("network", test_network.ID)
+        state = self.memory.state("network", sample_networks.ID)
         assert isinstance(state, network.NetworkState)
         return state
 
@@ -196,21 +200,21 @@ class NetworkLife(Machine):
         ipv6_address=st.sampled_from(["", "", "fd00::1", "fd00:0:0::1", "fd00::8", "fd00::9", "fd00::ff", "fe80::1"]),
     )
     def allocate(self, owner: str, address: str, ipv6_address: str) -> None:
-        command = test_network.allocate(owner, address=address, ipv6_address=ipv6_address)
+        command = sample_networks.allocate(owner, address=address, ipv6_address=ipv6_address)
         self.tell(replace(command, endpoint_id=owner[::-1]))
 
     @rule(owner=st.sampled_from(OWNERS))
     def release(self, owner: str) -> None:
-        assert self.tell(network.ReleaseEndpoint(network_id=test_network.ID, container_id=owner))
+        assert self.tell(network.ReleaseEndpoint(network_id=sample_networks.ID, container_id=owner))
 
-    @rule(command=st.sampled_from([test_network.CREATE, test_network.READY, test_network.FAILED]))
+    @rule(command=st.sampled_from([sample_networks.CREATE, sample_networks.READY, sample_networks.FAILED]))
     def repeat(self, command: Command) -> None:
         assert self.tell(command)
 
     @precondition(lambda self: self.state.endpoints)
     @rule()
     def remove_too_early(self) -> None:
-        assert not self.tell(test_network.REMOVE)
+        assert not self.tell(sample_networks.REMOVE)
 
     @invariant()
     def no_address_is_used_twice_and_none_that_is_kept(self) -> None:
@@ -228,13 +232,13 @@ class NetworkLife(Machine):
         for owner in OWNERS:
             self.release(owner)
         for owner in OWNERS[:4]:
-            assert self.tell(test_network.allocate(owner))
+            assert self.tell(sample_networks.allocate(owner))
         assert {endpoint.ipv4_address for endpoint in self.state.endpoints.values()} == {
             f"172.18.0.{n}" for n in (2, 3, 4, 5)
         }
         for owner in OWNERS:
             self.release(owner)
-        assert self.tell(test_network.REMOVE, test_network.REMOVED)
+        assert self.tell(sample_networks.REMOVE, sample_networks.REMOVED)
 
 
 class PortLedger(Machine):
@@ -354,29 +358,29 @@ class SmallLives(Machine):
     @rule(
         command=st.sampled_from(
             [
-                test_exec.START,
-                test_exec.STARTED,
-                test_exec.EXITED,
-                test_exec.REMOVE,
-                test_transfer.DONE,
-                test_transfer.FAILED,
-                test_transfer.CUT,
-                test_transfer.RELEASE,
-                test_image.ADD,
-                test_image.NAME,
-                test_image.UNNAME,
-                test_image.RECORD,
-                test_image.REQUIRE,
-                test_image.REMOVE,
-                test_image.REMOVED,
-                test_volume.CREATE,
-                test_volume.USE,
-                test_volume.USE_TOO,
-                test_volume.LEAVE,
-                test_volume.REMOVE,
-                test_volume.REMOVED,
-                test_volume.REMOVE_FAILED,
-                test_volume.OF_NFS,
+                sample_execs.START,
+                sample_execs.STARTED,
+                sample_execs.EXITED,
+                sample_execs.REMOVE,
+                sample_transfers.DONE,
+                sample_transfers.FAILED,
+                sample_transfers.CUT,
+                sample_transfers.RELEASE,
+                sample_images.ADD,
+                sample_images.NAME,
+                sample_images.UNNAME,
+                sample_images.RECORD,
+                sample_images.REQUIRE,
+                sample_images.REMOVE,
+                sample_images.REMOVED,
+                sample_volumes.CREATE,
+                sample_volumes.USE,
+                sample_volumes.USE_TOO,
+                sample_volumes.LEAVE,
+                sample_volumes.REMOVE,
+                sample_volumes.REMOVED,
+                sample_volumes.REMOVE_FAILED,
+                sample_volumes.OF_NFS,
             ]
         )
     )
@@ -384,21 +388,21 @@ class SmallLives(Machine):
         granted = self.tell(command)
         assert granted or not type(command).__name__.startswith("Report")
 
-    @precondition(lambda self: self.memory.state("exec", test_exec.ID).status is exec_.ExecStatus.ABSENT)
+    @precondition(lambda self: self.memory.state("exec", sample_execs.ID).status is exec_.ExecStatus.ABSENT)
     @rule()
     def create_exec(self) -> None:
-        assert self.tell(test_exec.CREATE)
+        assert self.tell(sample_execs.CREATE)
 
     @precondition(lambda self: not self.memory.state("transfer", "t1").kind)
     @rule()
     def begin_transfer(self) -> None:
-        assert self.tell(test_transfer.BEGIN)
+        assert self.tell(sample_transfers.BEGIN)
 
     @invariant()
     def what_is_being_removed_has_no_user_and_no_name(self) -> None:
         volume = self.memory.state("volume", "data")
         assert volume.status.value == "ready" or not volume.references
-        image = self.memory.state("image", test_image.ID)
+        image = self.memory.state("image", sample_images.ID)
         assert image.status.value == "ready" or not image.references | image.repository_digests
 
 

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import msgspec
 import pytest
 from msgspec.structs import replace
@@ -12,7 +10,6 @@ from engine.aggregates.decider import Command
 from engine.aggregates.network import grants
 from engine.aggregates.network.network import (
     DECIDER,
-    AllocateEndpoint,
     CreateNetwork,
     EndpointReleased,
     NetworkCreateFailed,
@@ -21,10 +18,6 @@ from engine.aggregates.network.network import (
     NetworkStatus,
     RedefineNetwork,
     ReleaseEndpoint,
-    RemoveNetwork,
-    ReportNetworkFailed,
-    ReportNetworkReady,
-    ReportNetworkRemoved,
     RetireNetwork,
 )
 from engine.aggregates.values.encrypted import EncryptedValue
@@ -32,25 +25,25 @@ from engine.aggregates.values.network.grants import Grant, GrantKind
 from engine.aggregates.values.network.secrets import masked
 from engine.aggregates.values.network.subnet import Pool
 from engine.lib.errors import Reason
+from tests.support.aggregates.networks import (
+    CREATE,
+    FAILED,
+    ID,
+    ONE,
+    OTHER,
+    READY,
+    REMOVE,
+    REMOVED,
+    V4,
+    allocate,
+    create,
+)
 from tests.support.memory import Memory, Story, outcome
 
-ID, ONE, OTHER = "d1" * 32, "4f5e" * 16, "77aa" * 16
-V4 = Pool(subnet="172.18.0.0/29", gateway="172.18.0.1")
 V6 = Pool(subnet="fd00::/64", gateway="fd00::1")
 
 
-def create(*pools: Pool, driver: str = "bridge", predefined: bool = False, **settings: Any) -> CreateNetwork:
-    named = NetworkSettings(name="back", driver=driver, pools=pools or (V4,), **settings)
-    return CreateNetwork(network_id=ID, at=1, settings=named, predefined=predefined)
-
-
-def allocate(owner: str = ONE, **fields: Any) -> AllocateEndpoint:
-    return AllocateEndpoint(network_id=ID, endpoint_id="e1" * 32, container_id=owner, seed=b"\1\2\3\4\5\6", **fields)
-
-
-CREATE, READY, FAILED = create(), ReportNetworkReady(network_id=ID), ReportNetworkFailed(network_id=ID, error="EPERM")
 RELEASE = ReleaseEndpoint(network_id=ID, container_id=ONE)
-REMOVE, REMOVED = RemoveNetwork(network_id=ID, at=2), ReportNetworkRemoved(network_id=ID)
 LIVES: dict[NetworkStatus, tuple[Command, ...]] = {
     NetworkStatus.ABSENT: (),
     NetworkStatus.CREATING: (CREATE,),

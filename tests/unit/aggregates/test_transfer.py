@@ -6,30 +6,21 @@ import pytest
 
 from engine.aggregates.image.transfer import (
     DECIDER,
-    BeginTransfer,
     ContentLeased,
     LeaseContent,
     LeaseReleased,
-    ReleaseLease,
-    ReportTransferDone,
-    ReportTransferFailed,
     TransferBegun,
     TransferDone,
     TransferFailed,
     TransferInterrupted,
     TransferStatus,
 )
+from tests.support.aggregates.transfers import BEGIN, CUT, DONE, FAILED, IMAGE, RELEASE
 from tests.support.memory import Story, outcome
 
-IMAGE = "sha256:" + "e5" * 32
-BEGIN = BeginTransfer(transfer_id="t1", at=1, kind="pull", reference="alpine")
-DONE = ReportTransferDone(transfer_id="t1", images=(IMAGE,))
-FAILED = ReportTransferFailed(transfer_id="t1", error="no route to host")
 BLOB, LAYER = "sha256:" + "b1" * 32, "sha256:" + "1a" * 32
 LEASE = LeaseContent(transfer_id="t1", blobs=(BLOB, BLOB), layers=(LAYER,))
 LEASED = ContentLeased(blobs=(BLOB,), layers=(LAYER,))
-CUT = ReportTransferFailed(transfer_id="t1", error="cut", kept_until=5)
-RELEASE = ReleaseLease(transfer_id="t1", reason="the transfer was not retried")
 
 
 def test_a_transfer_is_recorded_before_its_first_byte() -> None:

@@ -7,12 +7,6 @@ import pytest
 from engine.aggregates.decider import Command
 from engine.aggregates.volume import (
     DECIDER,
-    CreateVolume,
-    ReferenceVolume,
-    ReleaseVolume,
-    RemoveVolume,
-    ReportVolumeRemoved,
-    ReportVolumeRemoveFailed,
     RestoreVolume,
     VolumeCreated,
     VolumeReferenced,
@@ -23,17 +17,21 @@ from engine.aggregates.volume import (
     VolumeStatus,
 )
 from engine.lib.errors import Reason
+from tests.support.aggregates.volumes import (
+    CREATE,
+    LEAVE,
+    NAMED,
+    OF_NFS,
+    ONE,
+    OTHER,
+    REMOVE,
+    REMOVE_FAILED,
+    REMOVED,
+    USE,
+    USE_TOO,
+)
 from tests.support.memory import Story, outcome
 
-ONE, OTHER = "4f5e" * 16, "77aa" * 16
-NAMED = {"name": "data"}
-CREATE = CreateVolume(**NAMED, at=1, driver="local", options={"type": "nfs"}, labels={"a": "b"}, anonymous=False)
-OF_NFS = CreateVolume(**NAMED, at=1, driver="nfs", options={}, labels={}, anonymous=False)
-USE, USE_TOO = ReferenceVolume(**NAMED, container_id=ONE), ReferenceVolume(**NAMED, container_id=OTHER)
-LEAVE = ReleaseVolume(**NAMED, container_id=ONE)
-REMOVE = RemoveVolume(**NAMED, at=2)
-REMOVED = ReportVolumeRemoved(**NAMED)
-REMOVE_FAILED = ReportVolumeRemoveFailed(**NAMED, error="busy")
 LIVES: dict[VolumeStatus, tuple[Command, ...]] = {
     VolumeStatus.ABSENT: (),
     VolumeStatus.READY: (CREATE,),

@@ -14,8 +14,8 @@ from engine.aggregates.container.commands import StartContainer
 from engine.aggregates.values.ids import ContainerID, VolumeName
 from engine.operations.disk_usage import Sizes
 from tests.support.images import image_of, layer_of
+from tests.support.parts.image_api import container, pulled
 from tests.support.served_engine import TestEngine, running_engine
-from tests.unit.api.test_images import container, pulled
 
 pytestmark = pytest.mark.root
 

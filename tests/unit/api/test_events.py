@@ -19,9 +19,9 @@ from engine.aggregates.container import events as container
 from engine.lib.clock import SystemClock
 from engine.projections.events.feed import EventsFeed
 from tests.deadlines import DEADLINE_S
+from tests.support.parts.events_feed import CID, SECOND, Story, created
 from tests.support.servers.registry import tool
 from tests.unit.api.harness import connected, in_thread, served, store
-from tests.unit.projections.test_events_feed import CID, SECOND, Story, created
 
 
 def with_feed(feed: EventsFeed) -> Any:

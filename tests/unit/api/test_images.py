@@ -12,24 +12,20 @@ from typing import Any
 import pytest
 
 from engine.aggregates.container.commands import (
-    CreateContainer,
     RemoveContainer,
     ReportRemoved,
-    ReportStarted,
-    StartContainer,
 )
 from engine.aggregates.image.image import RemoveImage, RequireImage
-from engine.aggregates.values.container.config import ContainerConfig, HostConfig
-from engine.aggregates.values.ids import ContainerID, short
+from engine.aggregates.values.ids import short
 from engine.lib.errors import Rejected
 from tests.support.images import (
     OTHER_ARCHITECTURE,
-    TestImage,
     add,
     image_of,
     layer_of,
 )
-from tests.support.served_engine import TestEngine, running_engine
+from tests.support.parts.image_api import container, pulled
+from tests.support.served_engine import running_engine
 
 pytestmark = pytest.mark.root
 
@@ -39,30 +35,6 @@ TOP = layer_of({"etc": None, "etc/motd": b"hello\n"})
 
 def query(**filters: Any) -> str:
     return urllib.parse.urlencode({"filters": json.dumps(filters)})
-
-
-async def pulled(engine: TestEngine, name: str, image: TestImage) -> str:
-    """Add an image with a name of Docker Hub. Return its manifest's digest."""
-    repository, _, tag = name.partition(":")
-    manifest_digest = engine.registry.push(f"docker.io/library/{repository}", tag or "latest", image)
-    await engine.lines("POST", f"/images/create?fromImage={repository}&tag={tag or 'latest'}")
-    return str(manifest_digest)
-
-
-async def container(engine: TestEngine, image_name: str, *, running: bool = False) -> ContainerID:
-    image = engine.store.views.images.find(image_name)
-    container_id = ContainerID(engine.store.entropy.hex_id())
-    await engine.execute(
-        CreateContainer(
-            container_id=container_id, at=1, name=short(container_id), image_id=image.image_id, layers=image.chain,
-            config=ContainerConfig(image=image_name), env=None, host=HostConfig(), networks=(), mounts=(),
-            platform="linux", runtime="native",
-        )
-    )  # fmt: skip
-    if running:
-        await engine.execute(StartContainer(container_id=container_id, at=2))
-        await engine.execute(ReportStarted(container_id=container_id, run=1, at=3, pid=4711, endpoints=(), ports=()))
-    return container_id
 
 
 async def test_a_list_shows_names_sizes_and_users(tmp_path: Path) -> None:

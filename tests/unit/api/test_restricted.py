@@ -26,8 +26,8 @@ from engine.config.daemon import ConfigError, DaemonConfig
 from engine.config.sockets import SocketConfig
 from engine.daemon.listeners import restricted_listeners
 from engine.projections.events.feed import EventsFeed
+from tests.support.parts.events_feed import CID, Story, created
 from tests.unit.api.harness import small_app, store
-from tests.unit.projections.test_events_feed import CID, Story, created
 
 
 @pytest.mark.parametrize(

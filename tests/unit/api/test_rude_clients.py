@@ -18,8 +18,8 @@ from engine.api.http.hijack import hijack
 from engine.api.http.request import current_request
 from engine.lib.concurrency.bulkhead import Bulkhead
 from tests.deadlines import PATIENCE
+from tests.support.parts.routes import Bodies, Endless, errors_routes, hijack_routes
 from tests.unit.api.harness import connected, in_thread, served
-from tests.unit.api.test_server import Bodies, Endless, errors_routes, hijack_routes
 
 HEAD = b" HTTP/1.1\r\nHost: d\r\n"
 UPGRADE = b"Upgrade: tcp\r\nConnection: Upgrade\r\n"

@@ -21,11 +21,10 @@ from engine.api.http.app import EngineApp
 from engine.api.http.hijack import HIJACKED, hijack
 from engine.api.http.request import current_request, request
 from engine.api.http.responses import empty, json_response
-from engine.api.http.streaming import Emit, json_stream, progress_stream
 from engine.api.params import Query, cause_of
 from engine.drivers.linux.diagnostics.facts import LinuxHost
-from engine.lib.errors import DriverError, ErrorKind, Reason, Rejected
 from tests.deadlines import DEADLINE_S, PATIENCE
+from tests.support.parts.routes import Bodies, Endless, errors_routes, hijack_routes, read_all
 from tests.support.servers.registry import tool
 from tests.unit.api.harness import Client, Served, connected, in_thread, served
 
@@ -79,27 +78,6 @@ async def test_what_is_missing_says_501_and_its_name() -> None:
             "POST", "/containers/a/checkpoints", headers={"Upgrade": "h2c", "Connection": "Upgrade"}
         )
         assert status == 501
-
-
-def errors_routes(app: EngineApp) -> None:
-    @app.route("/raise/<path:what>", methods=["GET"])
-    async def fail(what: str) -> Response:
-        match what:
-            case "conflict":
-                raise Rejected(Reason.CONFLICT, "it is taken")
-            case "not/modified":
-                raise Rejected(Reason.NOT_MODIFIED, "")
-            case "disk":
-                raise DriverError("write", "no space left on device", kind=ErrorKind.DISK_FULL)
-            case "group":
-                async with trio.open_nursery() as nursery:
-                    nursery.start_soon(refuse)
-                raise AssertionError
-            case _:
-                raise KeyError("a bug")
-
-    async def refuse() -> None:
-        raise Rejected(Reason.NOT_FOUND, "from a nursery")
 
 
 async def test_errors_carry_their_status_and_message() -> None:
@@ -206,32 +184,6 @@ async def test_garbage_ends_only_its_own_connection(noise: bytes) -> None:
         assert (await engine.ask("GET", "/_ping"))[0] == 200
 
 
-class Bodies:
-    """Routes that read a body slowly, immediately, or never."""
-
-    def __init__(self) -> None:
-        self.go_on = trio.Event()
-        self.first_chunk = trio.Event()
-
-    def register(self, app: EngineApp) -> None:
-        @app.route("/slow", methods=["PUT"])
-        async def slow() -> Response:
-            total = 0
-            async for chunk in request.body:
-                total += len(chunk)
-                self.first_chunk.set()
-                await self.go_on.wait()
-            return json_response({"bytes": total})
-
-        @app.route("/refuse", methods=["PUT"])
-        async def refuse() -> Response:
-            raise Rejected(Reason.CONFLICT, "not now")
-
-        @app.route("/whole", methods=["PUT"])
-        async def respond() -> Response:
-            return json_response({"bytes": len(await request.body)})
-
-
 async def test_a_body_is_not_read_until_its_route_asks_for_it() -> None:
     bodies = Bodies()
     size = 64 << 20
@@ -308,37 +260,6 @@ async def test_a_body_that_comes_in_small_parts_is_read_whole_and_in_order() -> 
         assert [int(answer.rpartition(b"\r\n")[2]) for answer in answers] == [zlib.crc32(body)] * 2
 
 
-class Endless:
-    """An endless stream, and work that must be completed."""
-
-    def __init__(self) -> None:
-        self.cancelled = trio.Event()
-        self.started = trio.Event()
-
-    def register(self, app: EngineApp) -> None:
-        @app.route("/endless", methods=["GET"])
-        async def endless() -> Response:
-            async def messages():  # type: ignore[no-untyped-def]
-                try:
-                    yield {"n": 1}
-                    self.started.set()
-                    await trio.sleep_forever()
-                finally:
-                    self.cancelled.set()
-
-            return json_stream(messages())
-
-        @app.route("/progress/<how>", methods=["POST"])
-        async def progress(how: str) -> Response:
-            async def produce(emit: Emit) -> None:
-                if how == "early":
-                    raise Rejected(Reason.NOT_FOUND, "no such image")
-                await emit({"status": "half"})
-                raise DriverError("pull", "connection lost", kind=ErrorKind.UNAVAILABLE)
-
-            return await progress_stream(produce)
-
-
 async def test_an_abort_cancels_the_stream() -> None:
     endless = Endless()
 
@@ -402,27 +323,6 @@ async def test_a_progress_stream_fails_with_a_status_before_its_first_message_an
             {"status": "half"},
             {"errorDetail": {"message": "connection lost"}, "error": "connection lost"},
         ]
-
-
-def hijack_routes(app: EngineApp) -> None:
-    @app.route("/echo", methods=["POST"])
-    async def echo() -> Response:
-        body = await request.body
-        async with hijack(current_request(), multiplexed=Query.of(request).text("tty") != "1") as client:
-            duplicate = os.dup(client.fd)
-            early = client.early_input
-            await trio.to_thread.run_sync(lambda: echo_over(duplicate, body, early))
-        return HIJACKED
-
-
-def echo_over(fd: int, body: bytes, early: bytes) -> None:
-    """Use the descriptor like another process: blocking, without any other reader."""
-    with socket.socket(fileno=fd) as sock:
-        sock.setblocking(True)
-        sock.sendall(b"body=" + body + b";early=" + early + b";")
-        while data := sock.recv(65536):
-            sock.sendall(data)
-        sock.sendall(b"end")
 
 
 @pytest.mark.parametrize("upgrade", [True, False])
@@ -584,13 +484,6 @@ async def test_the_docker_cli_negotiates_and_prints_versions() -> None:
     async with served() as engine:
         assert await in_thread(lambda: run(engine, "version", "--format", "{{.Server.MinAPIVersion}}")) == "1.24\n"
         assert "Storage Driver: overlay2" in await in_thread(lambda: run(engine, "info"))
-
-
-def read_all(sock: socket.socket) -> bytes:
-    seen = b""
-    while data := sock.recv(65536):
-        seen += data
-    return seen
 
 
 async def test_a_client_that_reads_until_eof_is_not_delayed(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,8 +16,8 @@ from engine.api.http.app import EngineApp
 from engine.api.http.request import current_request
 from engine.api.http.responses import json_response
 from engine.lib.errors import Reason, Rejected
+from tests.support.parts.routes import read_all
 from tests.unit.api.harness import Served, connected, in_thread, served
-from tests.unit.api.test_server import read_all
 
 PING = b"GET /_ping HTTP/1.1\r\nHost: d\r\n\r\n"
 

@@ -10,7 +10,7 @@ from engine.lib.rpc import grpc
 from engine.lib.rpc.grpc import Call, Status
 from engine.lib.rpc.messages import ELEMENTS_MAX
 from engine.lib.rpc.proto import buildkit_pb2 as pb
-from tests.unit.lib.rpc.test_grpc import joined
+from tests.support.parts.grpc import joined
 
 
 async def solve(call: Call) -> bytes:

@@ -21,14 +21,10 @@ from engine.daemon.pidfile import pidfile
 from engine.daemon.systemd import READY, notify
 from scripts.reference.config import config_page
 from tests.deadlines import DEADLINE_S
+from tests.support.parts.config import load
 from tests.unit.api.harness import small_app, store
 
 ROOT = Path(__file__).parents[3]
-
-
-def load(*flags: str, text: str = "") -> DaemonConfig:
-    arguments = options.parser().parse_args(list(flags))
-    return options.merge({k: v for k, v in vars(arguments).items() if k in {o.flag for o in OPTIONS}}, text)
 
 
 def test_an_empty_configuration_gives_the_defaults() -> None:

@@ -16,7 +16,7 @@ from engine.config.option_table import LEGACY_KEYS, OPTIONS
 from scripts.reference.config import config_page
 from tests.deadlines import PATIENCE
 from tests.support.engine import Engine, running_engine
-from tests.unit.config.test_config import load
+from tests.support.parts.config import load
 
 DOCKERD: dict[str, Any] = json.loads((Path(__file__).parent / "dockerd-options.json").read_text())
 

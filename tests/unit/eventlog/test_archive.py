@@ -14,9 +14,8 @@ import msgspec
 import pytest
 import trio
 
-from engine.eventlog.archive import retention, states, worker
+from engine.eventlog.archive import retention, states
 from engine.eventlog.archive.archiver import Archiver, Policy
-from engine.eventlog.archive.retention import Level
 from engine.eventlog.archive.segment import SegmentFile, encode
 from engine.eventlog.archive.store import FOLDER, SegmentEntry
 from engine.eventlog.codec import EventCodec, LogError
@@ -25,28 +24,7 @@ from engine.eventlog.write import recorder
 from replay.log.reader import LogReader
 from replay.verify.hash_chain import verify
 from tests.support.models.counter import CAUSE, COUNTER, Add, CounterState, End, SteppingClock, Totals, counters
-
-POLICY = Policy(kept_events=50, segment_events=100, low_days=0)
-
-
-async def work(arguments: list[str]) -> SegmentEntry | None:
-    """Run the worker's program in this process, with the test's counters."""
-    log = Path(arguments[0])
-    if arguments[1] == "--states":
-        return worker.restate(log, [COUNTER])
-    if arguments[1] == "--thin":
-        return worker.thin(log, int(arguments[2]), Level(int(arguments[4])), [COUNTER])
-    return worker.archive_next(log, int(arguments[2]), [COUNTER])
-
-
-async def fill(application: Any, calls: int = 100) -> None:
-    for number in range(calls):
-        await application.execute(Add(name=f"c{number % 7}", amount=4), cause=CAUSE)
-        await application.execute(Add(name=f"once{number}"), End(name=f"once{number}"), cause=CAUSE)
-
-
-def archiver(application: Any, directory: Path, policy: Policy = POLICY) -> Archiver:
-    return Archiver(application, directory / "events.db", policy, SteppingClock(), work, [COUNTER])
+from tests.support.storage.event_logs import archiver, fill, rows_in_file, segments, work
 
 
 def everything(application: Any, page_events: int = 77) -> list[Any]:
@@ -55,13 +33,6 @@ def everything(application: Any, page_events: int = 77) -> list[Any]:
     while page := application.read(events[-1].position if events else 0, page_events):
         events += page
     return [recorded for recorded in events if recorded.kind == "counter"]
-
-
-def rows_in_file(directory: Path) -> int:
-    with sqlite3.connect(directory / "events.db") as database:
-        count = database.execute("SELECT COUNT(*) FROM stored_events").fetchone()[0]
-    database.close()
-    return count
 
 
 def told(directory: Path) -> list[tuple[int, str, int]]:
@@ -363,10 +334,6 @@ async def sealed(tmp_path: Path) -> Path:
         await fill(application)
         await archiver(application, tmp_path).run_once()
     return tmp_path
-
-
-def segments(directory: Path) -> list[Path]:
-    return sorted((directory / FOLDER).glob("*.segment"))
 
 
 async def test_verify_names_a_missing_segment_and_continues_after_it(sealed: Path) -> None:

@@ -26,7 +26,7 @@ from engine.eventlog.write.recorder import LogRecorder
 from engine.lib.entropy import SystemEntropy
 from engine.lib.errors import DriverError, ErrorKind, LogDamaged
 from tests.support.models.counter import CAUSE, COUNTER, Add, Added, SteppingClock, Totals, counters
-from tests.unit.eventlog.test_archive import POLICY, archiver, fill, rows_in_file, segments, work
+from tests.support.storage.event_logs import POLICY, archiver, fill, rows_in_file, segments, work
 
 LAST_POSITION = 605
 """Of the fixture `archived`: 600 events of counters, and the records of five segments."""

@@ -18,6 +18,7 @@ from engine.eventlog.write.application import Application, LogOptions
 from engine.lib.errors import DriverError, Rejected
 from replay.verify.hash_chain import verify
 from tests.support.models.counter import CAUSE, COUNTER, Add, CounterState, End, Totals, counters
+from tests.support.storage.event_logs import limit_pages
 
 NAMES = ("a", "b", "c")
 
@@ -116,13 +117,6 @@ async def run(application: Application, group: Group, model: dict[str, CounterSt
         assert application.position == before, "nothing was acknowledged, so nothing is there"
     if group.then == "checkpoint":
         await application.save_snapshots()
-
-
-def limit_pages(application: Application, *, full: bool) -> None:
-    writer = application._recorder._writer
-    assert writer is not None
-    writer.execute("PRAGMA page_count")
-    writer.execute(f"PRAGMA max_page_count={writer.fetchone()[0] if full else 1 << 30}")
 
 
 def agree(application: Application, totals: Totals, model: dict[str, CounterState]) -> None:

@@ -21,7 +21,7 @@ from engine.eventlog.notifications import ReadOnlyRecorder
 from engine.eventlog.write.recorder import LogRecorder
 from engine.eventlog.write.store import LogStore
 from tests.support.models.counter import counters
-from tests.unit.eventlog.test_archive import archiver, fill
+from tests.support.storage.event_logs import archiver, fill
 
 
 def open_recorder(test: unittest.TestCase, recorder_type: type[LogRecorder]) -> LogRecorder:

@@ -20,9 +20,11 @@ from engine.drivers.interfaces.storage import DiskSpace, OutputFiles, RotatedFil
 from engine.operations.disk.watch import interval_s
 from engine.planning import disk
 from engine.planning.image.removal import RemovalPlans
-from engine.projections.events.feed import EventsFeed
 from engine.projections.image_uses import ImageUse
 from engine.projections.views import Views
+from tests.support.parts.views import views
+
+__all__ = ["views"]  # fixtures
 
 NOW = 100
 
@@ -46,11 +48,6 @@ def add_image(views: Views, name: str, *chain: str, use: ImageUse | None = None,
 
 def collectable(views: Views, *held: str) -> list[str]:
     return [state.image_id for state in disk.collectable_images(views, held, NOW)]
-
-
-@pytest.fixture
-def views() -> Views:
-    return Views.empty(EventsFeed())
 
 
 def test_only_pulled_images_without_own_tags_or_recent_use_are_collected_oldest_first(views: Views) -> None:

@@ -26,7 +26,7 @@ from engine.planning.rollback import steps, targets
 from engine.planning.rollback.choice import choose_target
 from engine.planning.rollback.members import member_of
 from engine.projections.views import Views
-from tests.unit.planning.test_disk import views
+from tests.support.parts.views import views
 
 __all__ = ["views"]
 APP = Member(container_id="app", name="app", role="app", images=("image",))

@@ -14,7 +14,7 @@ from engine.aggregates.values.container.config import ContainerConfig
 from engine.aggregates.values.network.endpoints import NetworkAttachment
 from engine.aggregates.values.network.subnet import Pool
 from engine.planning import transactions
-from tests.unit.aggregates.test_network import ID, READY, create
+from tests.support.aggregates.networks import ID, READY, create
 
 ATTACHMENT = NetworkAttachment(name="front", network_id=ID)
 

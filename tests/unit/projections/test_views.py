@@ -20,9 +20,11 @@ from engine.projections.execs import Execs
 from engine.projections.images import Images
 from engine.projections.networks import Networks
 from engine.projections.volumes import Volumes
+from tests.support.aggregates import execs as sample_execs
+from tests.support.aggregates import images as sample_images
+from tests.support.aggregates import networks as sample_networks
 from tests.support.memory import Memory
 from tests.support.models.world import World, histories, steps
-from tests.unit.aggregates import test_exec, test_image, test_network
 from tests.unit.aggregates.container import lives
 
 VIEWS = (Containers, Images, Networks, Volumes, Execs)
@@ -133,7 +135,7 @@ def test_the_newest_container_is_listed_first() -> None:
 
 def images(*commands) -> Images:
     memory = Memory()
-    memory.execute(test_image.ADD, *commands)
+    memory.execute(sample_images.ADD, *commands)
     view = Images()
     told(view, memory)
     return view
@@ -142,30 +144,30 @@ def images(*commands) -> Images:
 @pytest.mark.parametrize(
     "reference",
     [
-        test_image.ID,
-        test_image.ID.removeprefix("sha256:"),
+        sample_images.ID,
+        sample_images.ID.removeprefix("sha256:"),
         "alpine:3.20",
         "library/alpine:3.20",
         "docker.io/library/alpine:3.20",
-        "alpine@" + test_image.DIGEST.partition("@")[2],
-        "alpine:other@" + test_image.DIGEST.partition("@")[2],
+        "alpine@" + sample_images.DIGEST.partition("@")[2],
+        "alpine:other@" + sample_images.DIGEST.partition("@")[2],
         "e5e5",
         "sha256:e5e5",
     ],
 )
 def test_an_image_is_found_by_id_name_digest_and_prefix(reference: str) -> None:
-    assert images(test_image.NAME, test_image.RECORD).find(reference).image_id == test_image.ID
+    assert images(sample_images.NAME, sample_images.RECORD).find(reference).image_id == sample_images.ID
 
 
 def test_a_name_that_looks_like_an_id_prefix_wins() -> None:
     memory = Memory()
     other = "sha256:" + "77" * 32
     tag = image.TagImage(image_id=other, at=1, reference="docker.io/library/e5e5:latest")
-    memory.execute(test_image.ADD, msgspec.structs.replace(test_image.ADD, image_id=other), tag)
+    memory.execute(sample_images.ADD, msgspec.structs.replace(sample_images.ADD, image_id=other), tag)
     view = Images()
     told(view, memory)
     assert view.find("e5e5").image_id == other
-    assert view.find("e5e5e").image_id == test_image.ID
+    assert view.find("e5e5e").image_id == sample_images.ID
 
 
 @pytest.mark.parametrize(
@@ -177,9 +179,9 @@ def test_a_missing_image_has_the_message_that_makes_the_cli_pull(reference: str,
 
 
 def test_the_owner_of_a_tag_can_be_looked_up() -> None:
-    assert images(test_image.NAME).owner(test_image.TAG) == test_image.ID
-    assert images(test_image.NAME, test_image.UNNAME).owner(test_image.TAG) == ""
-    assert images(test_image.NAME, test_image.REMOVE, test_image.REMOVED).owner(test_image.TAG) == ""
+    assert images(sample_images.NAME).owner(sample_images.TAG) == sample_images.ID
+    assert images(sample_images.NAME, sample_images.UNNAME).owner(sample_images.TAG) == ""
+    assert images(sample_images.NAME, sample_images.REMOVE, sample_images.REMOVED).owner(sample_images.TAG) == ""
 
 
 # -- networks, volumes, execs --------------------------------------------------------------------------------------
@@ -188,7 +190,7 @@ def test_the_owner_of_a_tag_can_be_looked_up() -> None:
 def networks(*named: tuple[str, str], ready: bool = True) -> Networks:
     memory = Memory()
     for network_id, name in named:
-        command = test_network.create()
+        command = sample_networks.create()
         told_name = msgspec.structs.replace(command.settings, name=name)
         memory.execute(
             msgspec.structs.replace(command, network_id=network_id, settings=told_name),
@@ -229,14 +231,14 @@ def test_a_volume_is_found_by_its_full_name() -> None:
 
 def test_execs_are_listed_by_their_container_until_they_are_swept() -> None:
     memory, view = Memory(), Execs()
-    memory.execute(test_exec.CREATE, test_exec.START, test_exec.EXITED)
+    memory.execute(sample_execs.CREATE, sample_execs.START, sample_execs.EXITED)
     told(view, memory)
-    assert [state.exec_id for state in view.of(test_exec.CONTAINER)] == [test_exec.ID]
-    assert view.find(test_exec.ID[:10]).exec_id == test_exec.ID
-    memory.execute(test_exec.REMOVE)
+    assert [state.exec_id for state in view.of(sample_execs.CONTAINER)] == [sample_execs.ID]
+    assert view.find(sample_execs.ID[:10]).exec_id == sample_execs.ID
+    memory.execute(sample_execs.REMOVE)
     view.apply(memory.log[-1])
-    assert view.of(test_exec.CONTAINER) == []
-    assert refusal(view.find, test_exec.ID) == (Reason.NOT_FOUND, f"No such exec instance: {test_exec.ID}")
+    assert view.of(sample_execs.CONTAINER) == []
+    assert refusal(view.find, sample_execs.ID) == (Reason.NOT_FOUND, f"No such exec instance: {sample_execs.ID}")
 
 
 # -- rebuilding ----------------------------------------------------------------------------------------------------

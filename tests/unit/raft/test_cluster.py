@@ -23,7 +23,7 @@ from replay.verify.hash_chain import verify
 from tests.sampling import sample_size
 from tests.simulation.simulation import determined
 from tests.support.models.counter import CAUSE, COUNTER, Add, End
-from tests.unit.eventlog.test_model import limit_pages
+from tests.support.storage.event_logs import limit_pages
 from tests.unit.raft.cluster import network
 
 SEEDS = sample_size(5, long=20)

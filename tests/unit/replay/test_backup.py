@@ -16,7 +16,7 @@ from engine.lib.entropy import SystemEntropy
 from replay.cli.main import main
 from replay.verify.hash_chain import verify
 from tests.support.models.counter import CAUSE, COUNTER, Add, SteppingClock, Totals, counters
-from tests.unit.eventlog.test_archive import POLICY, fill, work
+from tests.support.storage.event_logs import POLICY, fill, work
 
 
 async def grow(application: Any, calls: int) -> None:

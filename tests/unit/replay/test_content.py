@@ -9,8 +9,8 @@ import pytest
 
 from replay.cli.main import main
 from tests.support.images import digest, image_of
+from tests.support.parts.transfers import BASE, TOP, history, once, pull
 from tests.support.served_engine import MemoryRegistry, TestEngine, running_engine
-from tests.unit.reactors.image.test_pull import BASE, TOP, history, once, pull
 
 pytestmark = pytest.mark.root
 

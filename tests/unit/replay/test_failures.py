@@ -7,15 +7,8 @@ import pytest
 from engine.aggregates.system.conditions import ReportConditions
 from engine.aggregates.values.condition import Condition
 from replay.explain.failures.conditions import condition_failures
-from replay.explain.failures.host import failures
-from tests.support.models.incidents import NETWORKS, Incident, MemoryLog
-
-NAMES = {network_id: name for name, network_id in NETWORKS.items()}
-
-
-def told(incident: Incident, first: int = 1) -> list[str]:
-    log = MemoryLog(incident.memory.log)
-    return [failure.text for failure in failures(log, incident.memory.log[first - 1 :], lambda key: NAMES[key])]
+from tests.support.models.incidents import Incident, MemoryLog
+from tests.support.parts.explanations import told
 
 
 def test_a_requested_end_is_not_a_failure() -> None:

@@ -14,8 +14,8 @@ from replay.log.state import AmbiguousNameError
 from replay.output.local_time import LocalTime
 from tests.support.models import story
 from tests.support.models.incidents import Incident, MemoryLog
+from tests.support.parts.explanations import told
 from tests.unit.replay.conftest import Replay
-from tests.unit.replay.test_failures import told
 
 CRI = "uid=0 gid=0 pid=500 user=root exe=/usr/bin/cri-dockerd"
 ALLOCATION = "5f3a9c1e-77b2-4c1d-9e0a-0123456789ab"

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 
 from engine.lib.errors import DriverError, ErrorKind
+from tests.support.parts.registry_client import answer, impatient, serving
 from tests.support.servers.registry import free_port
-from tests.unit.drivers.registry.test_client import answer, impatient, serving
 
 
 async def read(client: Any, url: str) -> tuple[int, bytes]:

@@ -12,7 +12,7 @@ from engine.aggregates.values.image.reference import parse
 from engine.drivers.registry.hosts_file import read_hosts_file
 from engine.drivers.registry.policy import RegistryPolicy
 from engine.lib.errors import DriverError
-from tests.unit.drivers.registry.test_client import (
+from tests.support.parts.registry_client import (
     AHAB,
     BLOB,
     BLOB_DIGEST,

@@ -11,7 +11,7 @@ import pytest
 from engine.drivers.registry import http
 from engine.drivers.registry.http import Transport
 from engine.drivers.registry.policy import RegistryPolicy
-from tests.unit.drivers.registry.test_client import answer, serving
+from tests.support.parts.registry_client import answer, serving
 
 
 async def test_a_session_cookie_is_not_sent_with_the_next_request() -> None:

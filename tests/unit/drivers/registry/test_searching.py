@@ -9,8 +9,8 @@ import pytest
 
 from engine.drivers.interfaces.registry import SearchResult
 from engine.lib.errors import DriverError, ErrorKind
+from tests.support.parts.registry_client import AHAB, answer, impatient, serving
 from tests.support.servers.registry import free_port
-from tests.unit.drivers.registry.test_client import AHAB, answer, impatient, serving
 
 FOUND = {"name": "white/whale", "description": "big", "star_count": 7, "is_official": False, "is_automated": True}
 

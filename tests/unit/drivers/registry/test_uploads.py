@@ -12,7 +12,7 @@ import pytest
 from engine.aggregates.values.ids import Digest
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.lib.errors import DriverError
-from tests.unit.drivers.registry.test_client import answer, image_on, impatient, serving
+from tests.support.parts.registry_client import answer, image_on, impatient, serving
 
 LARGE = random.Random(3).randbytes(9_000_000)
 

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import os
 import random
-import stat
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
@@ -14,26 +12,12 @@ import trio
 from engine.drivers.linux.storage.builder.build_trees import LinuxBuildTrees
 from engine.drivers.linux.storage.store import LinuxStorage
 from engine.drivers.linux.storage.tree import packets
-from engine.drivers.linux.storage.tree.packets import Entry
 from engine.lib.errors import DriverError
 from tests.deadlines import DEADLINE_S
+from tests.support.storage.hostile_senders import FOLDER, LINK, Sender, entry
 
 pytestmark = pytest.mark.root
 PART, NEXT = "a" * 64, "b" * 64
-
-
-class Sender:
-    """A client that sends the given messages and reads the requests."""
-
-    def __init__(self, messages: Iterable[bytes]) -> None:
-        self._messages = list(messages)
-
-    async def receive(self) -> bytes:
-        await trio.lowlevel.checkpoint()
-        return self._messages.pop(0) if self._messages else b""
-
-    async def send(self, data: bytes) -> None:
-        await trio.lowlevel.checkpoint()
 
 
 @pytest.fixture
@@ -42,21 +26,10 @@ async def trees(tmp_path: Path) -> AsyncIterator[LinuxBuildTrees]:
     return storage.build_trees
 
 
-def entry(path: str, mode: int = stat.S_IFREG | 0o644, link: str = "", **fields: object) -> bytes:
-    built = Entry()
-    built.path, built.mode, built.link = os.fsencode(path), mode, os.fsencode(link)
-    for name, value in fields.items():
-        setattr(built, name, value)
-    return packets.framed(packets.STAT, entry=packets.encoded(built))
-
-
 def context(*stats: bytes, files: int = 1) -> list[bytes]:
     """A complete transfer: entries, then the contents of the first files."""
     contents = [packets.framed(packets.DATA, number, data) for number in range(files) for data in (b"text", b"")]
     return [*stats, packets.framed(packets.STAT), *contents, packets.framed(packets.END)]
-
-
-LINK, FOLDER = stat.S_IFLNK | 0o777, stat.S_IFDIR | 0o755
 
 
 async def test_no_name_leads_out_of_the_context(trees: LinuxBuildTrees, tmp_path: Path) -> None:

@@ -18,9 +18,9 @@ from engine.drivers.linux.storage.tree import packets
 from engine.drivers.linux.storage.tree.walking import Walk
 from engine.formats.llb.keys import Selection
 from engine.lib.errors import DriverError
-from tests.contracts.test_build_trees import CONTEXT, PARTS, STEP, archive, copy, names, where
-from tests.unit.drivers.storage.test_hostile_senders import Sender
-from tests.unit.reactors.image.test_pull import once
+from tests.support.parts.transfers import once
+from tests.support.storage.build_trees import CONTEXT, PARTS, STEP, archive, copy, names, where
+from tests.support.storage.hostile_senders import Sender
 
 pytestmark = pytest.mark.root
 

@@ -18,9 +18,9 @@ from engine.drivers.linux.storage.tree import packets, spilling
 from engine.drivers.linux.storage.tree.spilling import Table, sorted_names
 from engine.formats.llb.keys import Selection
 from engine.lib.errors import DriverError
-from tests.contracts.test_build_trees import BASE, CONTEXT, NEXT, STEP, copy, unclaimed
 from tests.linux.sandbox.worker_imports import import_in_workers
-from tests.unit.drivers.storage.test_hostile_senders import FOLDER, LINK, Sender, entry
+from tests.support.storage.build_trees import BASE, CONTEXT, NEXT, STEP, copy, unclaimed
+from tests.support.storage.hostile_senders import FOLDER, LINK, Sender, entry
 
 
 @pytest.mark.parametrize("limit", [0, 5000, 1 << 30])

@@ -16,23 +16,9 @@ import pytest
 
 from engine.drivers.linux.storage.tar.reader import TarError, TarReader
 from engine.drivers.linux.storage.tar.unpack import Rules, Unpacker, UnpackError
+from tests.support.storage.archives import LINK, archive
 
 pytestmark = pytest.mark.root
-
-
-def archive(*entries: tuple[str, dict[str, object]], data: bytes = b"", format: int = tarfile.PAX_FORMAT) -> bytes:
-    """Return a tar of (name, TarInfo attributes); regular files have `data` or their own `data`."""
-    out = io.BytesIO()
-    with tarfile.open(fileobj=out, mode="w", format=format) as tar:
-        for name, attributes in entries:
-            entry = tarfile.TarInfo(name)
-            content = attributes.pop("data", data)
-            for key, value in attributes.items():
-                setattr(entry, key, value)
-            if entry.isreg():
-                entry.size = len(content)  # type: ignore[arg-type]
-            tar.addfile(entry, io.BytesIO(content))  # type: ignore[arg-type]
-    return out.getvalue()
 
 
 def reader_of(data: bytes, step: int = 65_536) -> TarReader:
@@ -53,7 +39,6 @@ def unpack(data: bytes, root: Path, rules: Rules | None = None, step: int = 65_5
         os.close(fd)
 
 
-LINK: dict[str, object] = {"type": tarfile.SYMTYPE}
 DIR: dict[str, object] = {"type": tarfile.DIRTYPE, "mode": 0o755}
 
 

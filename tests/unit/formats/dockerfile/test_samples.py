@@ -1,27 +1,15 @@
 """Whole Dockerfiles give the same graph as BuildKit's own frontend, byte for byte.
 
-samples.txt contains Dockerfiles with the digest of the last vertex of BuildKit's frontend (73ed6825c). A vertex's
-digest covers all vertices below it, so it identifies the whole graph.
+tests/support/builds/samples.txt contains Dockerfiles, each with the digest of the last vertex of BuildKit's frontend
+(73ed6825c). A vertex's digest covers all vertices below it, so it identifies the whole graph.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from pathlib import Path
-
 import pytest
 
+from tests.support.builds.samples import samples
 from tests.unit.formats.dockerfile.support import build_text
-
-SAMPLES = Path(__file__).with_name("samples.txt").read_text()
-
-
-def samples() -> Iterator[tuple[str, str, dict[str, str], str]]:
-    """(title, digest, options, Dockerfile)."""
-    for part in SAMPLES.split("=== ")[1:]:
-        head, _, text = part.partition("---\n")
-        title, digest, *options = head.splitlines()
-        yield title, digest, dict(option.split("=", 1) for option in options), text
 
 
 @pytest.mark.parametrize(

@@ -7,7 +7,7 @@ import hashlib
 import pytest
 
 from engine.formats.llb import graph, operations
-from engine.formats.llb.graph import CUSTOM_NAME, Graph, Metadata, encode_op, from_definition, to_definition, vertex
+from engine.formats.llb.graph import Graph, encode_op, from_definition, to_definition, vertex
 from engine.formats.llb.operations import (
     Copy,
     Exec,
@@ -27,19 +27,7 @@ from engine.formats.llb.operations import (
 from engine.lib.errors import Rejected
 from engine.lib.rpc.messages import encode, to_message
 from engine.lib.rpc.proto import llb_pb2
-
-
-def image_and_run() -> Graph:
-    image = vertex(Source(identifier="docker-image://docker.io/library/busybox:latest"), platform=Platform(os="linux"))
-    process = Process(args=("true",), cwd="/")
-    run = vertex(Exec(process=process, mounts=(Mount(dest="/"),)), inputs=(Input(digest=image.digest),))
-    return Graph(
-        vertices={image.digest: image, run.digest: run},
-        result=Input(digest=run.digest),
-        metadata={
-            run.digest: Metadata(description={CUSTOM_NAME: "[2/2] RUN true"}, capabilities={"exec.meta.base": True})
-        },
-    )
+from tests.support.builds.samples import image_and_run
 
 
 def test_the_encoding_matches_protobufs() -> None:

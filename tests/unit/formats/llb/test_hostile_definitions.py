@@ -12,7 +12,7 @@ from engine.formats.llb.graph import Graph, from_definition, to_definition, vert
 from engine.lib.errors import Rejected
 from engine.lib.rpc.messages import ELEMENTS_MAX, decode, encode
 from engine.lib.rpc.proto import buildkit_pb2 as pb
-from tests.unit.formats.llb.test_graph import image_and_run
+from tests.support.builds.samples import image_and_run
 
 TRIES = 3_000
 

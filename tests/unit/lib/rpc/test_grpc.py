@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
-
 import pytest
 import trio
 import trio.testing
 
 from engine.lib.rpc import grpc
-from engine.lib.rpc.grpc import Call, Caller, Method, Status
+from engine.lib.rpc.grpc import Call, Caller, Status
 from engine.lib.rpc.http2 import (
     CONNECTION_WINDOW_BYTES,
     HELD_BYTES_MAX,
@@ -20,20 +17,7 @@ from engine.lib.rpc.http2 import (
     StreamClosedError,
 )
 from tests.deadlines import DEADLINE_S, PATIENCE
-
-
-@asynccontextmanager
-async def joined(**methods: Method) -> AsyncIterator[Caller]:
-    """Yield a client of a server with these methods."""
-    local_end, remote_end = trio.testing.memory_stream_pair()
-    table = {f"/{name}": method for name, method in methods.items()}
-    server = Connection(remote_end, grpc.server(table, lambda error: Status(grpc.INTERNAL, repr(error))))
-    client = Connection(local_end)
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(server.run)
-        await nursery.start(client.run)
-        yield Caller(client)
-        nursery.cancel_scope.cancel()
+from tests.support.parts.grpc import joined
 
 
 async def echo(call: Call) -> bytes:

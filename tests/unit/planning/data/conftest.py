@@ -1,3 +1,3 @@
-from tests.unit.planning.test_disk import views
+from tests.support.parts.views import views
 
 __all__ = ["views"]

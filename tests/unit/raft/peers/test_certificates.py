@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 import pytest
 from cryptography import x509
-from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from hypothesis import given
 from hypothesis import strategies as st
@@ -18,21 +18,9 @@ from engine.aggregates.values.swarm.cluster import Role
 from engine.raft.peers import certificates
 from engine.raft.peers.certificates import InvalidCertificateError
 from tests.support.cpu_time import cpu_time_s
+from tests.support.parts.peer_certificates import ECDSA, IS_CA, NO_NAME, NOW, brought, der
 
-NOW = datetime.datetime(2026, 1, 1, tzinfo=datetime.UTC)
 ROOT = certificates.new_root(NOW)
-IS_CA = x509.BasicConstraints(ca=True, path_length=None)
-
-
-def brought(*extensions, key=None, issuer: str = "own", now=NOW, begins_in_days: int = -1) -> certificates.Root:
-    """A root that another tool has made."""
-    key, day = key or ec.generate_private_key(ec.SECP256R1()), datetime.timedelta(days=1)
-    names = (x509.Name.from_rfc4514_string(f"CN={name}") for name in (issuer, "own"))
-    builder = x509.CertificateBuilder(*names, key.public_key(), 1, now + begins_in_days * day, now + 900 * day)
-    for extension in extensions:
-        builder = builder.add_extension(extension, critical=not isinstance(extension, x509.SubjectKeyIdentifier))
-    pem = builder.sign(key, hashes.SHA256()).public_bytes(serialization.Encoding.PEM)
-    return certificates.root_of(pem.decode(), certificates._pem(key).decode(), now)
 
 
 def signed(root: certificates.Root = ROOT, role: Role = Role.WORKER) -> bytes:
@@ -110,12 +98,6 @@ def _sign(request: bytes) -> None:
     certificates.sign(ROOT, request, node_id="n", role=Role.WORKER, cluster_id="c", now=NOW, expiry_s=3600)
 
 
-def der(tag: int, *parts: bytes) -> bytes:
-    data = b"".join(parts)
-    size = len(data).to_bytes(1 + (len(data) > 255), "big")
-    return bytes((tag,)) + (bytes((0x80 + len(size),)) if len(data) > 127 else b"") + size + data
-
-
 def with_slow_key(kind: str, before: bytes, after: bytes = b"") -> bytes:
     """Return PEM with a Diffie-Hellman key. Loading it tests a prime: this one for seconds, a longer for minutes."""
     prime = der(2, (2**4423 - 1).to_bytes(553, "big"))
@@ -123,9 +105,6 @@ def with_slow_key(kind: str, before: bytes, after: bytes = b"") -> bytes:
     key = der(0x30, algorithm, der(3, b"\0", der(2, b"\5")))
     encoded = base64.encodebytes(der(0x30, der(0x30, before, key, after), ECDSA, der(3, b"\0x"))).decode()
     return f"-----BEGIN {kind}-----\n{encoded}-----END {kind}-----\n".encode()
-
-
-ECDSA, NO_NAME = der(0x30, der(6, bytes.fromhex("2a8648ce3d040302"))), der(0x30)
 
 
 def check_quick_refusal(read: Callable[[], object], message: str) -> None:

@@ -18,7 +18,7 @@ from engine.raft.peers.frames import CALL, RAFT_MESSAGES, CallReply, CallsHello,
 from engine.raft.peers.secure import SecureStream, dial
 from engine.raft.peers.server import PeerServer
 from tests.deadlines import DEADLINE_S
-from tests.unit.raft.peers.test_server import HOST, keys_of
+from tests.support.parts.peer_server import HOST, keys_of
 
 KEYS = keys_of(Role.MANAGER)
 OTHER = PeerID(2)

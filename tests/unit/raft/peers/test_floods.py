@@ -3,49 +3,19 @@
 from __future__ import annotations
 
 import contextlib
-import hmac
 import socket
 import ssl
-import time
 from pathlib import Path
 
 import msgspec
 import trio
 import trio.testing
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from engine.aggregates.values.swarm.cluster import NodeDescription, Role
 from engine.raft.peers.frames import REPORT, Frames, Report
 from tests.support.cpu_time import collector_paused
-from tests.unit.raft.peers.test_server import keys_of, served
-
-KEY_UPDATE = b"\x18\0\0\1\0\x16"
-"""The message, and the type of its record (RFC 8446, 4.6.3 and 5.2)."""
-
-
-class LongestStep(trio.abc.Instrument):
-    """Measures the processor's time, so a busy machine changes nothing."""
-
-    longest_s = began = 0.0
-
-    def before_task_step(self, task: trio.lowlevel.Task) -> None:
-        self.began = time.thread_time()
-
-    def after_task_step(self, task: trio.lowlevel.Task) -> None:
-        self.longest_s = max(self.longest_s, time.thread_time() - (self.began or time.thread_time()))
-
-
-def key_updates(secret: bytes, count: int) -> bytes:
-    """Return records of TLS_AES_256_GCM_SHA384, each of which announces the next key."""
-
-    def derived(label: bytes, size: int) -> bytes:
-        return hmac.digest(secret, bytes((0, size, 6 + len(label))) + b"tls13 " + label + b"\0\1", "sha384")[:size]
-
-    head, records = b"\x17\3\3\0" + bytes((len(KEY_UPDATE) + 16,)), []
-    for _ in range(count):
-        records.append(head + AESGCM(derived(b"key", 32)).encrypt(derived(b"iv", 12), KEY_UPDATE, head))
-        secret = derived(b"traffic upd", 48)
-    return b"".join(records)
+from tests.support.parts.hostile_peers import LongestStep, key_updates
+from tests.support.parts.peer_server import keys_of, served
 
 
 async def test_an_unauthenticated_peer_that_only_changes_its_keys_does_not_hold_up_the_loop(tmp_path: Path) -> None:

@@ -17,34 +17,8 @@ from engine.aggregates.values.swarm.cluster import Role
 from engine.lib.sockets.http_transport import HttpTransport
 from engine.lib.tls.handshakes import THREADS_MAX, Handshake
 from tests.deadlines import DEADLINE_S
-from tests.unit.raft.peers.test_certificates import ECDSA, NO_NAME, der
-from tests.unit.raft.peers.test_floods import LongestStep
-from tests.unit.raft.peers.test_server import HOST, echoes, keys_of, served
-
-
-def slow_certificate() -> str:
-    """Its key is a compressed point on a curve of its own. Square roots modulo k * 2**640 + 1 are slow."""
-
-    def integer(value: int) -> bytes:
-        return der(2, value.to_bytes(value.bit_length() // 8 + 1))
-
-    prime = next(p for k in range(1025, 9999, 2) if pow(3, (p := k * 2**640 + 1) - 1, p) == 1)
-    x = next(x for x in range(2, 99) if pow(x**3 + x + 1, prime // 2, prime) == 1)
-    point, unit = b"\2" + x.to_bytes((prime.bit_length() + 7) // 8), der(4, b"\1")
-    field = der(0x30, der(6, bytes.fromhex("2a8648ce3d0101")), integer(prime))
-    curve = der(0x30, integer(1), field, der(0x30, unit, unit), der(4, point), integer(prime), integer(1))
-    key = der(0x30, der(0x30, der(6, bytes.fromhex("2a8648ce3d0201")), curve), der(3, b"\0", point))
-    times = der(0x30, 2 * der(0x17, b"260101000000Z"))
-    signed = der(0x30, integer(1), ECDSA, NO_NAME, times, NO_NAME, key)
-    return ssl.DER_cert_to_PEM_cert(der(0x30, signed, ECDSA, der(3, b"\0")))
-
-
-def showing(folder: Path, chain: str, protocol: ssl._SSLMethod) -> ssl.SSLContext:
-    keys, context = keys_of(Role.WORKER), ssl.SSLContext(protocol)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
-    (folder / "chain").write_bytes(keys.key + keys.certificate + chain.encode())
-    context.load_cert_chain(folder / "chain")
-    return context
+from tests.support.parts.hostile_peers import LongestStep, showing, slow_certificate
+from tests.support.parts.peer_server import HOST, echoes, keys_of, served
 
 
 @contextlib.contextmanager

@@ -11,7 +11,7 @@ import trio.testing
 
 from engine.lib.sockets.proxy_rules import proxy_for
 from engine.lib.tls.stream import TlsStream
-from tests.unit.raft.peers.test_handshakes import showing
+from tests.support.parts.hostile_peers import showing
 
 
 async def connected(folder: Path, *, https_compatible: bool = False) -> tuple[TlsStream, trio.SSLStream]:

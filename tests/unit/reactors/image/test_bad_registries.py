@@ -25,9 +25,9 @@ from tests.support.images import (
     image_of,
     layer_of,
 )
+from tests.support.parts.registry_client import answer, serving
+from tests.support.parts.transfers import pull
 from tests.support.served_engine import TestEngine, running_engine
-from tests.unit.drivers.registry.test_client import answer, serving
-from tests.unit.reactors.image.test_pull import pull
 
 pytestmark = pytest.mark.root
 

@@ -27,9 +27,9 @@ from engine.planning.image.requests import ImportRequest, LoadRequest, PullReque
 from engine.reactors.image.content.leases import transfers, used
 from tests.support.cancelling import cancel_everywhere
 from tests.support.images import image_of, layer_of
+from tests.support.parts.image_api import container
+from tests.support.parts.transfers import ignore, once
 from tests.support.served_engine import CAUSE, HOST, TestEngine, running_engine
-from tests.unit.api.test_images import container
-from tests.unit.reactors.image.test_pull import once
 
 pytestmark = pytest.mark.root
 
@@ -37,10 +37,6 @@ NAME = parse("made:1")
 LAYER = layer_of({"f": b"text"})
 IMAGE = image_of(LAYER, layer_of({"g": b"more"}))
 Operation = Callable[[], Awaitable[object]]
-
-
-async def ignore(_message: object) -> None:
-    await trio.lowlevel.checkpoint()
 
 
 async def build(engine: TestEngine, nursery: trio.Nursery) -> Operation:

@@ -13,7 +13,7 @@ from engine.aggregates.values.ids import Digest
 from engine.drivers.linux.storage.store import LinuxStorage
 from engine.lib.errors import DriverError, ErrorKind
 from engine.reactors.image.content.discards import Discarder
-from tests.unit.reactors.image.test_pull import once
+from tests.support.parts.transfers import once
 
 pytestmark = pytest.mark.root
 

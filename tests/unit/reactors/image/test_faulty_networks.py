@@ -21,9 +21,9 @@ from engine.drivers.registry.policy import RegistryPolicy
 from tests.sampling import SEED, sample_size
 from tests.support.images import TestImage, image_of, layer_of
 from tests.support.network.faulty_proxy import faulty_proxy
+from tests.support.parts.transfers import pull
 from tests.support.served_engine import TestEngine, running_engine
 from tests.support.servers.registry import TestRegistry, running_registry
-from tests.unit.reactors.image.test_pull import pull
 
 pytestmark = [pytest.mark.root, pytest.mark.timeout(3600)]
 

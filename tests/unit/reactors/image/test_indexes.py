@@ -24,9 +24,8 @@ from tests.support.images import (
     image_of,
     layer_of,
 )
+from tests.support.parts.transfers import BASE, REPOSITORY, TOP, pull, push
 from tests.support.served_engine import MemoryRegistry, TestEngine, running_engine
-from tests.unit.reactors.image.test_pull import BASE, TOP, pull
-from tests.unit.reactors.image.test_push import REPOSITORY, push
 
 pytestmark = pytest.mark.root
 

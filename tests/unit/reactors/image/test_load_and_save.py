@@ -23,10 +23,10 @@ from engine.aggregates.values.image.descriptor import DOCKER_LAYER
 from engine.aggregates.values.image.layers import chain_ids
 from engine.planning.disk import collectable_images
 from tests.support.images import PLATFORM, digest, image_of, layer_of
+from tests.support.parts.routes import read_all
+from tests.support.parts.transfers import once, pull
 from tests.support.served_engine import MemoryRegistry, TestEngine, running_engine
 from tests.unit.api.harness import connected, in_thread
-from tests.unit.api.test_server import read_all
-from tests.unit.reactors.image.test_pull import once, pull
 
 pytestmark = pytest.mark.root
 

@@ -11,7 +11,6 @@ import pytest
 import trio
 
 from engine.aggregates.catalog import IMAGE, TRANSFER
-from engine.aggregates.decider import Recorded
 from engine.aggregates.image.image import ImageStatus
 from engine.aggregates.image.transfer import LeaseReleased, TransferDone, TransferFailed, TransferInterrupted
 from engine.aggregates.values.ids import Digest
@@ -19,28 +18,11 @@ from engine.aggregates.values.image.reference import parse
 from engine.planning.image.requests import PullRequest
 from tests.deadlines import DEADLINE_S
 from tests.support.images import OTHER_ARCHITECTURE, OTHER_PLATFORM, PLATFORM, digest, image_of, layer_of
+from tests.support.parts.transfers import BASE, TOP, history, once, pull, words
 from tests.support.served_engine import CAUSE, MemoryRegistry, TestEngine, running_engine
 from tests.unit.api.harness import Client, in_thread
 
 pytestmark = pytest.mark.root
-
-BASE = layer_of({"bin": None, "bin/sh": b"#!" + bytes(300_000)})
-TOP = layer_of({"etc": None, "etc/motd": b"hello\n"})
-
-
-def pull(name: str, tag: str = "latest", **query: str) -> str:
-    rest = "".join(f"&{key}={value}" for key, value in query.items())
-    return f"/images/create?fromImage={name}" + (f"&tag={tag}" if tag else "") + rest
-
-
-def words(lines: list[dict[str, Any]]) -> list[tuple[str, str]]:
-    """Return (id, status), each once, in order."""
-    return list(dict.fromkeys((line.get("id", ""), line["status"]) for line in lines if "status" in line))
-
-
-def history(engine: TestEngine, kind: str) -> list[Recorded]:
-    application = engine.store.log
-    return [recorded for recorded in application.read(0, 10_000) if recorded.kind == kind]
 
 
 async def test_a_pull_reports_each_layer_and_tags_the_image(tmp_path: Path) -> None:
@@ -410,10 +392,6 @@ async def test_an_expired_lease_is_released_with_its_content(tmp_path: Path) -> 
             await engine.images.expire(moment)
             assert len((await engine.storage.layers.inventory()).blobs) == remaining
         assert engine.store.log.live(TRANSFER) == ()
-
-
-async def once(data: bytes) -> Any:
-    yield data
 
 
 def _digest_of(image: Any) -> str:

@@ -16,17 +16,11 @@ from engine.aggregates.image.transfer import TransferDone, TransferFailed
 from engine.aggregates.values.ids import Digest, short
 from tests.deadlines import DEADLINE_S
 from tests.support.images import TestImage, digest, image_of, layer_of
+from tests.support.parts.transfers import BASE, REPOSITORY, TOP, history, pull, push, words
 from tests.support.served_engine import MemoryRegistry, TestEngine, running_engine
 from tests.unit.api.harness import Client, in_thread
-from tests.unit.reactors.image.test_pull import BASE, TOP, history, pull, words
 
 pytestmark = pytest.mark.root
-
-REPOSITORY = "127.0.0.1:5000/app"
-
-
-async def push(engine: TestEngine, name: str = REPOSITORY, tag: str = "latest") -> list[dict[str, Any]]:
-    return await engine.lines("POST", f"/images/{name}/push" + (f"?tag={tag}" if tag else ""))
 
 
 async def load(engine: TestEngine, image: TestImage, *tags: str) -> None:

@@ -12,7 +12,7 @@ import trio
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.drivers.linux.storage.store import LinuxStorage
 from engine.reactors.image.content import downloads, ranges
-from tests.unit.drivers.registry.test_client import BLOB, BLOB_DIGEST, answer, image_on, impatient, serving
+from tests.support.parts.registry_client import BLOB, BLOB_DIGEST, answer, image_on, impatient, serving
 
 RANGE_BYTES = 70_000
 ALL_RANGES = {

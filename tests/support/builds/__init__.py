@@ -1,0 +1,1 @@
+"""Builds, their inputs and their outputs."""

@@ -1,0 +1,1 @@
+"""Commands and requests for a real engine."""

@@ -1,0 +1,1 @@
+"""Single parts of the engine, set up for a test."""

@@ -1,0 +1,1 @@
+"""Confined containers and workers, and attacks on them."""

@@ -1,0 +1,1 @@
+"""Files, layers and logs on disk."""

@@ -1,0 +1,1 @@
+"""Stories on simulated engines and swarms."""
