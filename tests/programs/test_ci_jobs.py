@@ -126,7 +126,7 @@ def run_hostile_jobs(engine: Engine, folder: Path) -> None:
         os.killpg(runner.pid, signal.SIGKILL)
     assert outcomes == ["hello", "refused", "refused", "bounded", "bounded"]
     os.close(libc.inotify_init())
-    engine.cli("run", "--rm", "-t", "busybox", "true")
+    engine.cli("run", "--rm", "-t", "--entrypoint=true", "docker:dind")
     details = engine.json("/containers/greedy/json")
     assert sum(path.stat().st_size for path in Path(details["LogPath"]).parent.iterdir()) < 22 << 20
     engine.cli("wait", "greedy", timeout_s=BUILD_S)
