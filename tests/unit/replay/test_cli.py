@@ -11,6 +11,8 @@ import signal
 import sqlite3
 import subprocess
 import sys
+import tempfile
+from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
 
@@ -186,8 +188,18 @@ def test_errors_are_reported_in_one_line(replay: Replay, tmp_path: Path, capsys)
     assert replay.code == 2
 
 
-def test_nothing_is_left_beside_the_log_and_a_read_only_directory_is_enough(replay: Replay, tmp_path: Path) -> None:
-    path = tmp_path / "shelf" / "events.db"
+@pytest.fixture
+def public_folder() -> Iterator[Path]:
+    """A folder that any user can enter. Each pytest that starts closes the parent of `tmp_path` again."""
+    with tempfile.TemporaryDirectory() as folder:
+        os.chmod(folder, 0o755)
+        yield Path(folder)
+
+
+def test_nothing_is_left_beside_the_log_and_a_read_only_directory_is_enough(
+    replay: Replay, public_folder: Path
+) -> None:
+    path = public_folder / "shelf" / "events.db"
     path.parent.mkdir()
     shutil.copyfile(replay.path, path)
     path.chmod(0o444)
@@ -195,9 +207,6 @@ def test_nothing_is_left_beside_the_log_and_a_read_only_directory_is_enough(repl
     environment = {**os.environ, "COLUMNS": "200"}
     python = python_as_nobody() if os.getuid() == 0 else [sys.executable]
     command = [*python, "-m", "replay", "--log", str(path), "at", "now", "ps"]
-    for parent in (tmp_path, *tmp_path.parents):
-        if os.getuid() == 0 and str(parent).startswith("/tmp/pytest"):
-            parent.chmod(0o755)
     result = subprocess.run(command, cwd=ROOT, env=environment, capture_output=True, text=True)
     assert (result.returncode, result.stderr.count("\n")) == (0, 1)
     assert "the log ends on 14 November 2023" in result.stderr
