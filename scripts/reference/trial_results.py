@@ -145,7 +145,12 @@ def page(root: Path) -> str:
         if missing := [_what(table, results.get(part)) for part, table in trial["parts"].items() if part not in ran]:
             left_out.append(f"- `{name}`: {'; '.join(missing)}")
     if left_out:
-        lines += ["", "These did not run on that commit:", "", *left_out]
+        lines += [
+            "",
+            "These long runs did not take place on that commit. The suite has smaller forms of many:",
+            "",
+            *left_out,
+        ]
     before, _, rest = (root / PAGE).read_text().partition(BEGIN)
     return "".join((before, BEGIN, "\n".join(lines), "\n\n", END, rest.partition(END)[2]))
 

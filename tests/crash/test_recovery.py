@@ -74,7 +74,7 @@ def kill_process(pid: int) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("end", ["stop", "kill"])
+@pytest.mark.parametrize("end", ["kill", "stop"])
 def test_containers_keep_running_while_the_engine_is_down(engine: Engine, end: str) -> None:
     run(engine, "worker", Workload(lines=ENDLESS), "-p", "80")
     pid = state_of(engine, "worker")["Pid"]

@@ -58,7 +58,7 @@ def test_the_guide(unstarted: Engine, layout: Layout, tmp_path: Path) -> None:
         guide.run(started(unstarted))
 
 
-@pytest.mark.parametrize("place", ["db", "db/_data", "db/_data/wal"])
+@pytest.mark.parametrize("place", ["db/_data", "db", "db/_data/wal"])
 def test_a_disk_on_a_volume_survives_restarts_removals_and_prunes(
     unstarted: Engine, layout: Layout, place: str
 ) -> None:
@@ -236,6 +236,7 @@ def test_a_mount_in_a_removed_container_is_reported_and_not_emptied(unstarted: E
 @pytest.mark.parametrize(
     ("place", "kind"), [("db/_data", "bind"), ("db/_data", "link"), ("db", "bind"), ("db", "link")]
 )
+@pytest.mark.core
 def test_a_mount_or_link_is_restored_in_place(unstarted: Engine, layout: Layout, place: str, kind: str) -> None:
     engine = unstarted
     engine.start()
@@ -260,6 +261,7 @@ def test_a_mount_or_link_is_restored_in_place(unstarted: Engine, layout: Layout,
     assert (data.stat().st_ino, (data / "file").read_text()) == (inode, "new")
 
 
+@pytest.mark.core
 def test_a_restore_takes_neither_an_inner_mount_nor_an_unknown_folder(unstarted: Engine, layout: Layout) -> None:
     engine = unstarted
     engine.start()

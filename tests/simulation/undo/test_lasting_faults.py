@@ -148,6 +148,7 @@ def run(folder: Path, history: str, fault: LastingFault) -> None:
     ("history", "verb"),
     [("container", "discard rootfs"), ("undo", "restore volume"), ("rollback of a volume", "leave")],
 )
+@pytest.mark.core
 def test_a_step_that_cannot_be_undone_is_reported_and_completed_later(tmp_path: Path, history: str, verb: str) -> None:
     run(tmp_path / "engine", history, LastingFault(verb))
 

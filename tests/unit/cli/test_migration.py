@@ -36,6 +36,7 @@ from engine.cli.migration.docker_root import DockerRoot
 from engine.cli.migration.docker_settings import DockerSettings
 from engine.cli.migration.places import Places
 from engine.cli.migration.reading import fingerprint
+from engine.cli.migration.source import DockerObjects
 from engine.config import options
 from engine.config.daemon import ConfigError, DaemonConfig
 from engine.drivers.linux import mountinfo
@@ -545,3 +546,13 @@ def test_default_ulimits_are_no_change_of_a_container() -> None:
     created = {"Config": {}, "HostConfig": {"Ulimits": [{"Name": "nofile", "Soft": 9}]}}
     assert not list(records.changed_settings({"HostConfig": {"Ulimits": None}}, created))
     assert list(records.changed_settings({"HostConfig": {"Ulimits": [{"Name": "nofile", "Soft": 1}]}}, created))
+
+
+async def test_a_container_that_docker_lists_and_the_reader_misses_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+    web = {"Id": "c" * 64, "Names": ["/web"], "Labels": {}, "State": "running"}
+    answers = {"/containers/json": [web], "/volumes": {"Volumes": []}}
+    monkeypatch.setattr(DockerObjects, "read", AsyncMock(return_value=Mock(objects=[], parents={})))
+    transport = httpx.MockTransport(lambda request: httpx.Response(200, json=answers.get(request.url.path, [])))
+    async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as docker:
+        with pytest.raises(ConfigError, match="Docker has container web, which this command did not find"):
+            await DockerObjects.read_confirmed(Mock(), Mock(), docker)
