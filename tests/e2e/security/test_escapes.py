@@ -72,10 +72,14 @@ def test_the_interpreter_of_the_supervisor_can_not_be_written(engine: Engine) ->
     script = (
         "import errno, os\ntry:\n os.utime('/proc/self/exe')\nexcept OSError as e:\n print(errno.errorcode[e.errno])"
     )
-    arguments = ("-S", "-E", "-I", "-c", script)
-    output = engine.out("run", "--rm", *HOST_PROGRAMS, "busybox", "/proc/self/exe", *arguments)
+    arguments = ("-S", "-c", script)
+    libraries = list(HOST_PROGRAMS)
+    if sys.base_prefix != "/usr":  # This Python is not the distribution's.
+        libraries.append(f"--volume={sys.base_prefix}:{sys.base_prefix}:ro")
+        libraries.append(f"--env=PYTHONHOME={sys.base_prefix}")
+    output = engine.out("run", "--rm", *libraries, "busybox", "/proc/self/exe", *arguments)
     assert output == "EROFS"
-    with detached(engine, "--privileged", *HOST_PROGRAMS, "busybox", "sleep", "1000") as container:
+    with detached(engine, "--privileged", *libraries, "busybox", "sleep", "1000") as container:
         assert engine.out("exec", container, "/proc/self/exe", *arguments) == "EROFS"
 
 
