@@ -50,7 +50,6 @@ def create_backends(
 ) -> Backends:
     """Return what the API uses. The sampler of `docker stats` is started in the nursery."""
     parts = reactors.parts
-    containers = reactors.containers
     retention = reactors.retention
     sizes = reactors.sizes
     stats = StatsSampler(drivers.meter, drivers.host, store.views.containers, render_stats)
@@ -58,10 +57,8 @@ def create_backends(
     swarm = SwarmAccess(store, retention, None if read_only else _swarm_backend(drivers, reactors))
     networks = NetworkOperations(store, swarm, reactors.network_planning, retention, reactors.dry_runs)
     snapshots = reactors.snapshot_operations
-    undo = reactors.undo_operations
     volumes = VolumeOperations(store, settings, reactors.volumes, snapshots, retention, sizes, reactors.dry_runs)
     consoles = Consoles(drivers.streams)
-    trees = ContainerTrees(store, parts.storage, parts.specs, drivers.folders, drivers.files)
     return Backends(
         store=store,
         settings=settings,
@@ -72,20 +69,20 @@ def create_backends(
         client_identifier=drivers.client_identifier,
         creation=CreateOperations(store, reactors.creator, swarm, reactors.deployments, drivers.networks),
         containers=reactors.container_operations,
-        checkpoints=CheckpointOperations(store, settings, containers.checkpoints, retention),
+        checkpoints=CheckpointOperations(store, settings, reactors.containers.checkpoints, retention),
         connections=ContainerConnections(store, networks, swarm),
         console=ContainerConsole(store, consoles, drivers.meter, drivers.process_table),
         execs=ExecOperations(store, consoles, parts.network.legacy_links, parts.specs),
-        files=ContainerFiles(store, trees, drivers.files, drivers.rootfs, sizes),
+        files=_container_files(store, drivers, reactors),
         logs=_container_logs(store, drivers, reactors),
         stats=stats,
-        recent_health=containers.health.recent,
+        recent_health=reactors.containers.health.recent,
         images=reactors.images,
         image_removals=ImageRemovals(store, reactors.images, retention, reactors.dry_runs),
         networks=networks,
         volumes=volumes,
         snapshots=snapshots,
-        undo=undo,
+        undo=reactors.undo_operations,
         successors=SuccessorRemover(store, reactors.container_operations, networks, volumes, retention, sizes),
         deployments=reactors.deployments,
         upgrades=UpgradeOperations(store, reactors.deployments, snapshots, can_pause=settings.config.can_pause),
@@ -101,6 +98,11 @@ def create_backends(
         conditions=conditions,
         undo_warnings=reactors.volume_sizes.warnings,
     )
+
+
+def _container_files(store: StateStore, drivers: Drivers, reactors: Reactors) -> ContainerFiles:
+    trees = ContainerTrees(store, reactors.parts.storage, reactors.parts.specs, drivers.folders, drivers.files)
+    return ContainerFiles(store, trees, drivers.files, drivers.rootfs, reactors.sizes)
 
 
 def _container_logs(store: StateStore, drivers: Drivers, reactors: Reactors) -> ContainerLogs:

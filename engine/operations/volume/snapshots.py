@@ -238,7 +238,6 @@ class SnapshotOperations:
         Returns:
             For each volume whose former data was saved, the reference of that snapshot.
         """
-        store = self._store
         data = [snapshot.data for snapshot in snapshots]
         existing = await self._check_restorable(snapshots, must_be_unused=stop_users is None and not may_pause)
         keep_as = keep_as or self.new_name("before-restore-", [each.name for each in data])
@@ -267,13 +266,13 @@ class SnapshotOperations:
                 # 4. Commit. Volumes are not held before that, so a container may have started on one during step 3.
                 # Nothing is awaited between this check and the decision, which lets no other start.
                 self._check_unused(data, paused)
-                first = (*swaps.commands(store.clock.now_ns()), *terms.commands())
+                first = (*swaps.commands(self._store.clock.now_ns()), *terms.commands())
                 await self._swap(requests, sizes, cause, *first, keep=not terms.discards_present)
             # 5. The reactor swaps the volumes and overwrites the folders, also after a crash.
             if stop_users is None and not in_place.requests:  # A rollback takes its restore back itself.
                 await self._undo_failed_swaps([request.reference for request in requests], cause)
             await self._wait_for_swaps(request.reference for request in requests)
-        return {volume_of(r.reference): r.reference for r in requests if store.views.snapshots.ready(r.reference)}
+        return {volume_of(r.reference): r.reference for r in requests if self._store.views.snapshots.ready(r.reference)}
 
     async def _restore_request(
         self, snapshot: SnapshotState, keep_as: str, volume: VolumeState | None, terms: SnapshotTerms
