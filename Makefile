@@ -105,6 +105,7 @@ $(SETUP): requirements.lock pyproject.toml | $(SYSTEM)
 	@touch $@
 
 core-tools: $(SYSTEM)
+	scripts/install-packages.sh xz-utils
 	scripts/fetch-tools.sh core
 
 # Programs for all tests. Packages that would start services are not installed but fetched. Ubuntu has chromium only as a
