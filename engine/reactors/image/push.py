@@ -135,7 +135,7 @@ class ImagePusher:
         else:
             body = await self._blobs.read(top.digest)
             await self._uploads.registry.push_manifest(reference, top, body, upload.credentials)
-        await self._record(target.named.image_id, replace(reference, tag="", digest=top.digest), upload.cause)
+        await self._record(target.digest_owner, replace(reference, tag="", digest=top.digest), upload.cause)
         if target.instead_of is not None:
             index, chosen = map(descriptor, (target.instead_of, top))
             note = {"manifestPushedInsteadOfIndex": True, "originalIndex": index, "selectedManifest": chosen}

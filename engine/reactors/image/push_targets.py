@@ -12,7 +12,7 @@ from collections.abc import Sequence
 import msgspec
 
 from engine.aggregates.image.image import ImageState, ImageStatus
-from engine.aggregates.values.ids import Digest
+from engine.aggregates.values.ids import Digest, ImageID
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.manifest import render_manifest
 from engine.aggregates.values.image.platform import Platform, fallbacks
@@ -40,6 +40,12 @@ class Target(msgspec.Struct, frozen=True, kw_only=True):
     index: Descriptor | None = None
     instead_of: Descriptor | None = None
     attestations: tuple[tuple[Descriptor, ...], ...] = ()
+
+    @property
+    def digest_owner(self) -> ImageID:
+        """The image that the pushed digest refers to. For a single platform, that may not be the one with the name."""
+        image, _ = self.images[0]
+        return image.image_id if self.index is None else self.named.image_id
 
 
 class TargetResolver:

@@ -197,6 +197,17 @@ async def test_an_incomplete_index_pushes_one_image_with_a_notice(tmp_path: Path
         assert "multiple matching manifests found" in (await push(engine))[-1]["error"]
 
 
+async def test_the_digest_of_a_pushed_platform_refers_to_that_platform(tmp_path: Path) -> None:
+    registry = MemoryRegistry()
+    multi(registry)
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        await both(engine)
+        await engine.ask("POST", f"/images/multi/tag?repo={REPOSITORY}")
+        lines = await engine.lines("POST", f"/images/{REPOSITORY}/push?tag=latest&platform={FOREIGN_QUERY}")
+        _, inspected = await engine.ask("GET", f"/images/{REPOSITORY}@{lines[-1]['aux']['Digest']}/json")
+        assert inspected["Id"] == FOREIGN.image_id
+
+
 async def test_an_existing_image_joins_an_index_that_arrives_later(tmp_path: Path) -> None:
     """Existing content is not pulled again."""
     registry = MemoryRegistry()
