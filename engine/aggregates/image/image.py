@@ -326,8 +326,10 @@ class Membership(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         manifest: The image's manifest in that index.
-        layers: The blobs that this manifest names, lowest first. Only for an index that was built or loaded here.
-        attestations: The manifest of the attestations, followed by the blobs in it. Also only for such an index.
+        layers: The blobs that this manifest names, lowest first. They may be missing if the image had this manifest
+            before the index arrived, or if version 0.4.0 or earlier has pulled the index.
+        attestations: The manifest of the attestations, followed by the blobs in it. Only for an index that was built
+            or loaded here.
     """
 
     index: Descriptor
@@ -393,8 +395,12 @@ class ImageState(msgspec.Struct, frozen=True, kw_only=True):
         """ChainIDs of the layers, lowest first."""
         return tuple(layer.chain_id for layer in self.layers)
 
+    def has_manifest(self, digest: Digest) -> bool:
+        """Return whether `manifest` has this digest. The image may have other manifests in indexes: see `as_in`."""
+        return self.manifest is not None and self.manifest.digest == digest
+
     def as_in(self, index: Digest) -> ImageState:
-        """Return the image with the manifest and the blobs that it has in an index that was built or loaded here."""
+        """Return the image with the manifest and the blobs that it has in an index, if those were recorded."""
         member = self.indexes[index]
         if len(member.layers) != len(self.layers):
             return self
@@ -532,12 +538,7 @@ def decide(state: ImageState, command: ImageCommands) -> tuple[Event, ...]:
         case RecordSignature():
             return (SignatureVerified(signature=command.signature),)
         case RecordIndex():
-            member = state.indexes.get(command.index.digest)
-            is_recorded = member is not None and bool(member.attestations or not command.attestations)
-            indexed = ImageIndexed(
-                index=command.index, manifest=command.manifest, layers=command.layers, attestations=command.attestations
-            )
-            return () if is_recorded else (indexed,)
+            return _record_index(state, command)
         case RecordCompressedLayer():
             is_recorded = command.layer in state.compressed
             return () if is_recorded else (LayerCompressed(layer=command.layer, blob=command.blob),)
@@ -556,6 +557,19 @@ def decide(state: ImageState, command: ImageCommands) -> tuple[Event, ...]:
             return (ImageRemoved(layers=command.layers, blobs=command.blobs),) if is_removing else ()
         case _:
             assert_never(command)
+
+
+def _record_index(state: ImageState, command: RecordIndex) -> tuple[Event, ...]:
+    member = state.indexes.get(command.index.digest)
+    if member is not None:
+        adds_layers = command.layers and not member.layers
+        adds_attestations = command.attestations and not member.attestations
+        if not adds_layers and not adds_attestations:
+            return ()
+    indexed = ImageIndexed(
+        index=command.index, manifest=command.manifest, layers=command.layers, attestations=command.attestations
+    )
+    return (indexed,)
 
 
 def _add(state: ImageState, command: AddImage) -> tuple[Event, ...]:

@@ -74,14 +74,15 @@ class Resolved(msgspec.Struct, frozen=True, kw_only=True):
         """The digests of `top` and of `remote`."""
         return self.top.descriptor.digest, self.remote.descriptor.digest
 
-    @property
-    def source_index(self) -> SourceIndex | None:
+    def source_index(self, image: AddImage) -> SourceIndex | None:
+        """Return the index, if there is one, for the image that was fetched from `remote`."""
         if self.index is None:
             return None
         return SourceIndex(
             index=replace(self.top.descriptor, media_type=self.index.media_type),
             manifest=replace(self.remote.descriptor, media_type=self.manifest.media_type),
             manifests={entry.descriptor.digest: entry.descriptor for entry in self.index.entries},
+            layers=tuple(layer.blob for layer in image.layers),
         )
 
 
@@ -199,7 +200,7 @@ class ImagePuller:
                 names=() if request.is_base or reference.digest else (reference,),
                 repository_digests=() if request.is_base else (replace(repository, digest=digest),),
                 also=also,
-                source_index=resolved.source_index,
+                source_index=resolved.source_index(image),
             )
             if lease_releases:
                 self._holds.request_collection()  # an earlier attempt may have fetched other content
@@ -247,7 +248,9 @@ class ImagePuller:
         specs = layer_specs(manifest.layers, config.diff_ids)
         await hold.add(layers=(layer.chain_id for layer in specs))
         existing = await self._find_complete(ImageID(manifest.config.digest), hold)
-        if existing is None:
+        # An index names its images by their manifests, so it can be saved or pushed only with the blobs of these.
+        has_this_manifest = existing is not None and existing.has_manifest(body.digest)
+        if existing is None or (resolved.index is not None and not has_this_manifest):
             await transfer.lease(self._holds, hold.blobs, hold.layers)
             fetch = LayerFetch(
                 self._downloads,

@@ -96,7 +96,7 @@ class ImageReactor:
         self._pusher = ImagePusher(store, self._uploads, targets, self.compression, self.staging, self.recorded_layers)
         self._loader = ImageLoader(store, drivers, self.registrar, self.holds, self.staging)
         self._committer = ImageCommitter(store, drivers, self.registrar, self.staging)
-        self._saver = ImageSaver(store, drivers.archives, self.holds, self.recorded_layers)
+        self._saver = ImageSaver(store, drivers.archives, self.holds, self.recorded_layers, self.configs)
         self._remover = ImageRemover(store, blobs, layers, self.holds)
         self._collector = ContentCollector(store, layers, self.holds, discarder)
 

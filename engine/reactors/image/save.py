@@ -6,6 +6,7 @@ If a name refers to an index and several of its images are present, the index is
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 
 from engine.aggregates.decider import Cause
@@ -20,49 +21,72 @@ from engine.lib.concurrency.keyed_tasks import log_failure
 from engine.lib.errors import Reason, Rejected
 from engine.reactors.image.content.holds import Hold, Holds
 from engine.reactors.image.content.recorded_layers import RecordedLayers, has_same_blobs
+from engine.reactors.image.image_configs import ImageConfigs
+
+
+@dataclass
+class _SelectedImage:
+    """An image with one of its manifests.
+
+    Attributes:
+        is_requested: False if it is included only as a part of an index.
+        is_in_index: An index in the archive names its manifest, so its blobs cannot be replaced.
+    """
+
+    state: ImageState
+    names: list[str] = field(default_factory=list)
+    is_requested: bool = False
+    is_in_index: bool = False
 
 
 class _Selection:
     """The images for an archive, with the names by which they were requested."""
 
     def __init__(self) -> None:
-        self.states: dict[ImageID, ImageState] = {}
-        self._names: dict[ImageID, list[str]] = {}
-        self._requested: set[ImageID] = set()
+        self._images: dict[tuple[ImageID, Digest | None], _SelectedImage] = {}
         self._indexes: dict[Digest, tuple[Descriptor, list[str]]] = {}
 
+    @property
+    def states(self) -> list[ImageState]:
+        """An image is listed once for each of its manifests in the archive."""
+        return [image.state for image in self._images.values()]
+
     def add(self, state: ImageState, reference: str) -> None:
-        self.states.setdefault(state.image_id, state)
-        self._requested.add(state.image_id)
-        names = self._names.setdefault(state.image_id, [])
-        if reference and reference not in names:
-            names.append(reference)
+        image = self._include(state)
+        image.is_requested = True
+        if reference and reference not in image.names:
+            image.names.append(reference)
 
     def add_index(self, index: Descriptor, reference: str, parts: Sequence[ImageState]) -> None:
         for part in parts:
-            self.states[part.image_id] = part.as_in(index.digest)
+            self._include(part).is_in_index = True
         _, names = self._indexes.setdefault(index.digest, (index, []))
         if reference not in names:
             names.append(reference)
 
+    def _include(self, state: ImageState) -> _SelectedImage:
+        manifest = state.manifest.digest if state.manifest else None
+        return self._images.setdefault((state.image_id, manifest), _SelectedImage(state))
+
     async def images(self, recorded: RecordedLayers, hold: Hold) -> list[SavedImage]:
         """Return the images with verified layers. Raises DriverError."""
         images = []
-        for image_id, state in self.states.items():
+        for selected in self._images.values():
+            state = selected.state
             assert state.config is not None, "an image that is there has a configuration"
-            layers = await recorded.of_image(state, hold, may_replace=self._indexes.keys().isdisjoint(state.indexes))
+            layers = await recorded.of_image(state, hold, may_replace=not selected.is_in_index)
             image = SavedImage(
                 config=state.config,
                 manifest=state.manifest if has_same_blobs(state, layers) else None,
                 layers=tuple(layer.content for layer in layers),
-                references=tuple(self._names.get(image_id, ())),
-                part=image_id not in self._requested,
+                references=tuple(selected.names),
+                part=not selected.is_requested,
             )
             images.append(image)
         return images
 
     def indexes(self) -> tuple[SavedIndex, ...]:
-        members = [member for state in self.states.values() for member in state.indexes.values()]
+        members = [member for state in self.states for member in state.indexes.values()]
         return tuple(
             SavedIndex(
                 index=index,
@@ -76,7 +100,10 @@ class _Selection:
 class ImageSaver:
     """Selects images by name, and streams their archive."""
 
-    def __init__(self, store: StateStore, archives: ImageArchives, holds: Holds, recorded: RecordedLayers) -> None:
+    def __init__(
+        self, store: StateStore, archives: ImageArchives, holds: Holds, recorded: RecordedLayers, configs: ImageConfigs
+    ) -> None:
+        self._configs = configs
         self._recorded = recorded
         self._store = store
         self._archives = archives
@@ -93,18 +120,19 @@ class ImageSaver:
             platforms: Save only these images of an index; empty for all.
 
         Raises:
-            Rejected: An image is not found; raised before the first chunk.
+            Rejected: An image is not found, or lacks the content that its index names; raised before the first chunk.
             DriverError: A blob is not the layer that its image says; also before the first chunk.
         """
         selection = _Selection()
         for name in self._checked(names):
-            self._select(name, platforms, selection)
+            await self._select(name, platforms, selection)
         async with self._holds.hold() as hold:
-            for state in selection.states.values():
+            for state in selection.states:
                 await hold.add(state.blobs, state.chain)
             async for chunk in self._archives.save(await selection.images(self._recorded, hold), selection.indexes()):
                 yield chunk
-            notes = [NoteImage(image_id=state.image_id, action="save") for state in selection.states.values()]
+            image_ids = dict.fromkeys(state.image_id for state in selection.states)
+            notes = [NoteImage(image_id=image_id, action="save") for image_id in image_ids]
             # The archive is complete, so an image that was removed in the meantime, or a full disk, must not cause an
             # error.
             record = partial(self._store.log.execute, *notes, cause=cause)
@@ -116,7 +144,7 @@ class ImageSaver:
             raise Rejected(Reason.INVALID, "no images were named")
         return names
 
-    def _select(self, name: str, platforms: Sequence[Platform], selection: _Selection) -> None:
+    async def _select(self, name: str, platforms: Sequence[Platform], selection: _Selection) -> None:
         """Add the images of a name to the selection. A name without a tag selects all its tags."""
         images = self._store.views.images
         tagged = self._matching_tags(name)
@@ -134,9 +162,25 @@ class ImageSaver:
                 }
                 parts = [part for part in parts if part.image_id in by_id]
                 state = state if state.image_id in by_id else next(iter(by_id.values()))
-            selection.add(state, reference)
             if index is not None and (len(parts) > 1 or state.indexes[index].attestations):
-                selection.add_index(state.indexes[index].index, reference, parts)
+                selection.add(state.as_in(index), reference)
+                selection.add_index(state.indexes[index].index, reference, await self._as_in(index, parts, reference))
+            else:
+                selection.add(state, reference)
+
+    async def _as_in(self, index: Digest, parts: Sequence[ImageState], reference: str) -> list[ImageState]:
+        """Return images with the manifests that an index names. With others, the archive could not be loaded."""
+        manifests = [Digest(entry["digest"]) for entry in await self._configs.entries(index)]
+        states = [part.as_in(index) for part in parts]
+        for state in states:
+            if not any(map(state.has_manifest, manifests)):
+                name = parse(reference).familiar
+                raise Rejected(
+                    Reason.CONFLICT,
+                    f"cannot save {name}: its image for {state.platform} is stored with other blobs than its index "
+                    f"names; pull it again with `docker pull --platform {state.platform} {name}`",
+                )
+        return states
 
     def _matching_tags(self, name: str) -> list[tuple[ImageState, str]]:
         try:

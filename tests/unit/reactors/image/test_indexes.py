@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import dataclasses
 import io
+import itertools
 import json
 import tarfile
 import urllib.parse
@@ -274,6 +276,25 @@ async def test_an_index_is_saved_loaded_and_pushed_with_the_digest_it_had(tmp_pa
         await engine.lines("POST", pull("multi", platform="linux/s390x"))
         await engine.ask("POST", f"/images/multi/tag?repo={REPOSITORY}")
         assert (await push(engine))[-1]["aux"]["Digest"] == index
+
+
+async def test_two_indexes_with_the_same_images_in_other_compressions_keep_their_own_blobs(tmp_path: Path) -> None:
+    registry = MemoryRegistry()
+    recompressed = {
+        platform: dataclasses.replace(image, compress="zstd", blobs={}).build()
+        for platform, image in {PLATFORM: NATIVE, OTHER_PLATFORM: FOREIGN}.items()
+    }
+    indexes = {"latest": multi(registry), "zstd": registry.push_index(NAME, "zstd", recompressed)}
+    async with running_engine(tmp_path / "one", registry_port=registry) as engine:
+        for tag, platform in itertools.product(indexes, recompressed):
+            await engine.lines("POST", pull("multi", tag, platform=platform))
+        archive = await saved(engine, "names=multi")
+    async with running_engine(tmp_path / "two", registry_port=registry) as engine:
+        lines = await engine.lines("POST", "/images/load", archive)
+        assert [line.get("stream") for line in lines] == [f"Loaded image: multi:{tag}\n" for tag in indexes]
+        for tag, index in indexes.items():
+            await engine.ask("POST", f"/images/multi:{tag}/tag?repo={REPOSITORY}")
+            assert (await push(engine))[-1]["aux"]["Digest"] == index
 
 
 async def test_single_platforms_are_saved_and_loaded(tmp_path: Path) -> None:
