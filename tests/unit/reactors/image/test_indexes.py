@@ -297,6 +297,21 @@ async def test_two_indexes_with_the_same_images_in_other_compressions_keep_their
             assert (await push(engine))[-1]["aux"]["Digest"] == index
 
 
+async def test_each_loaded_name_keeps_its_own_index_if_two_indexes_share_their_images(tmp_path: Path) -> None:
+    registry = MemoryRegistry()
+    reordered = registry.push_index(NAME, "reordered", {OTHER_PLATFORM: FOREIGN, PLATFORM: NATIVE})
+    indexes = {"latest": multi(registry), "reordered": reordered}
+    async with running_engine(tmp_path / "one", registry_port=registry) as engine:
+        for tag, platform in itertools.product(indexes, (PLATFORM, OTHER_PLATFORM)):
+            await engine.lines("POST", pull("multi", tag, platform=platform))
+        archive = await saved(engine, "names=multi")
+    async with running_engine(tmp_path / "two", registry_port=registry) as engine:
+        await engine.lines("POST", "/images/load", archive)
+        for tag, index in indexes.items():
+            await engine.ask("POST", f"/images/multi:{tag}/tag?repo={REPOSITORY}")
+            assert (await push(engine))[-1]["aux"]["Digest"] == index
+
+
 async def test_single_platforms_are_saved_and_loaded(tmp_path: Path) -> None:
     """One as a single image, several as the index; missing ones are refused."""
     registry = MemoryRegistry()

@@ -116,7 +116,10 @@ class Archive:
 
 
 def find_images(archive: Archive, platforms: Sequence[Platform] = ()) -> tuple[FoundImage, ...]:
-    """Return the images in the archive's order, each once. Of an index, take those of `platforms`, or else all."""
+    """Return the images in the archive's order, once for each index that contains them.
+
+    Of an index, take the images of `platforms`, or else all.
+    """
     docker = archive.member("manifest.json")
     layout = archive.member("index.json")
     named = _docker_images(archive, archive.read(docker)) if docker is not None else ()
@@ -125,7 +128,12 @@ def find_images(archive: Archive, platforms: Sequence[Platform] = ()) -> tuple[F
             raise _invalid("invalid archive: does not contain a manifest.json")
         return named
     images = _layout_images(archive, archive.read(layout), platforms)
-    references = {image.config.digest: image.references for image in named}
+    # manifest.json names only a configuration, which several indexes can share, so it only adds names.
+    in_layout = {reference for image in images for reference in image.references}
+    references = {
+        image.config.digest: [reference for reference in image.references if reference not in in_layout]
+        for image in named
+    }
     _check_names([len(image.references) + len(references.get(image.config.digest, ())) for image in images])
     return tuple(
         msgspec.structs.replace(
@@ -139,8 +147,7 @@ def _layout_images(archive: Archive, body: bytes, platforms: Sequence[Platform])
     index = parse_manifest(body)
     if not isinstance(index, ImageIndex):
         raise _invalid("index.json is not an image index")
-    names: dict[Digest, list[str]] = {}
-    manifests: dict[Digest, tuple[Descriptor, Descriptor | None]] = {}
+    names: dict[tuple[Descriptor, Descriptor | None], list[str]] = {}  # by manifest and index
     images: dict[Descriptor, list[Descriptor]] = {}
     for entry in index.entries:
         if ATTESTATION in entry.annotations:
@@ -151,15 +158,14 @@ def _layout_images(archive: Archive, body: bytes, platforms: Sequence[Platform])
         entry_names = _names(entry)
         for chosen in images[entry.descriptor]:
             archive.spend()
-            manifests.setdefault(chosen.digest, (chosen, inner))
-            names.setdefault(chosen.digest, []).extend(entry_names)
-    attested = {inner: _attestations(archive, inner) for inner in {inner for _, inner in manifests.values()} if inner}
+            names.setdefault((chosen, inner), []).extend(entry_names)
+    attested = {inner: _attestations(archive, inner) for inner in {inner for _, inner in names} if inner}
     return tuple(
         msgspec.structs.replace(
-            _image_by_manifest(archive, descriptor, tuple(dict.fromkeys(names[digest])), inner),
-            attestations=attested[inner].get(digest, ()) if inner else (),
+            _image_by_manifest(archive, manifest, tuple(dict.fromkeys(references)), inner),
+            attestations=attested[inner].get(manifest.digest, ()) if inner else (),
         )
-        for digest, (descriptor, inner) in manifests.items()
+        for (manifest, inner), references in names.items()
     )
 
 
