@@ -173,6 +173,31 @@ def test_nothing_is_changed_after_the_disk_of_the_data_root_has(unstarted: Engin
     assert engine.out("start", "-a", "db") == "/mark"
 
 
+def test_running_containers_are_not_adopted_from_a_copy_of_the_data_root(unstarted: Engine, layout: Layout) -> None:
+    root = unstarted.data_root
+
+    def move_to_new_disk() -> None:
+        copy = layout.new_folder()
+        subprocess.run(["cp", "-aT", root, copy], check=True)
+        layout.mount(copy, root)
+
+    layout.mount(layout.new_folder(), root)
+    engine = started(unstarted)
+    engine.cli("run", "-d", "--name=db", "--stop-timeout=0", "-v", "db:/v", "busybox", "sleep", "infinity")
+    engine.stop()
+    move_to_new_disk()
+    with pytest.raises(AssertionError, match="was replaced while containers were running"):
+        engine.start()
+    layout.unmount(root)
+    engine.start()
+    engine.cli("exec", "db", "touch", "/v/row")
+    engine.cli("stop", "db")
+    engine.stop()
+    move_to_new_disk()
+    engine.start()
+    assert in_volume(engine, "ls") == "row"
+
+
 @pytest.mark.parametrize("is_running", [True, pytest.param(False, marks=pytest.mark.slow)])
 def test_unknown_data_is_deleted_only_when_it_is_named(unstarted: Engine, is_running: bool) -> None:
     engine = unstarted

@@ -294,7 +294,8 @@ class Connection:
                 raise DriverError(
                     "start supervisor",
                     f"{self._exec_root} is the exec root of the engine with the data root {_data_root_of(sock)}, which "
-                    f"has left {len(claims)} containers running: choose another one with --exec-root",
+                    f"has left {len(claims)} containers running. If you are moving that data root, stop them "
+                    "with `ishmaeld teardown` before you copy it. For a second engine, choose another --exec-root",
                     kind=ErrorKind.CONFLICT,
                 )
             await _send_last(sock, SHUTDOWN)
