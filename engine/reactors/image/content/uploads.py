@@ -65,15 +65,15 @@ class LayerPush:
             DriverError: A layer cannot be pushed. It may be in an exception group.
         """
         # The topmost first, as in Docker, because it is usually the new one. An image may contain a layer twice.
-        distinct = {layer.diff_id: layer for layer in reversed(layers)}
-        for diff_id in distinct:
-            await self._emit(messages.update(short(diff_id), "Preparing"))
-        pushed: dict[DiffID, Descriptor] = {}
+        distinct = {layer.blob.digest: layer for layer in reversed(layers)}
+        for layer in distinct.values():
+            await self._emit(messages.update(short(layer.diff_id), "Preparing"))
+        pushed: dict[Digest, Descriptor] = {}
         async with trio.open_nursery() as nursery:
             for layer in distinct.values():
                 work = partial(self._push_layer, layer, choose, pushed)
                 nursery.start_soon(work, name=f"push layer {short(layer.diff_id)}")
-        return tuple(pushed[layer.diff_id] for layer in layers)
+        return tuple(pushed[layer.blob.digest] for layer in layers)
 
     async def send(self, blob: Descriptor) -> None:
         """Push a small blob (the configuration), without progress messages."""
@@ -82,7 +82,7 @@ class LayerPush:
                 source = partial(self._uploads.blobs.stream, blob.digest)
                 await self._registry.push_blob(self._repository, blob, source, self._credentials)
 
-    async def _push_layer(self, layer: VerifiedLayer, choose: Choose, pushed: dict[DiffID, Descriptor]) -> None:
+    async def _push_layer(self, layer: VerifiedLayer, choose: Choose, pushed: dict[Digest, Descriptor]) -> None:
         identifier = short(layer.diff_id)
         uploads = self._uploads
         lock_key = (self._repository, layer.blob.digest)
@@ -94,7 +94,7 @@ class LayerPush:
             if limiter.available_tokens == 0:
                 await self._emit(messages.update(identifier, "Waiting"))
             async with limiter:
-                blob = pushed[layer.diff_id] = (await choose(layer)).blob
+                blob = pushed[layer.blob.digest] = (await choose(layer)).blob
                 is_pushed = (layer.diff_id, blob.digest) in self._pushed
                 status = "Layer already exists" if is_pushed else await self._mount_or_upload(layer, blob)
         self._pushed.add((layer.diff_id, blob.digest))

@@ -15,7 +15,7 @@ from engine.aggregates.catalog import TRANSFER
 from engine.aggregates.image.transfer import TransferDone, TransferFailed
 from engine.aggregates.values.ids import Digest, short
 from tests.deadlines import DEADLINE_S
-from tests.support.images import TestImage, digest, image_of, layer_of
+from tests.support.images import TestImage, compressed, digest, image_of, layer_of
 from tests.support.parts.transfers import BASE, REPOSITORY, TOP, history, pull, push, words
 from tests.support.served_engine import MemoryRegistry, TestEngine, running_engine
 from tests.unit.api.harness import Client, in_thread
@@ -289,3 +289,19 @@ class _FirstGate(_EveryGate):
         opened = trio.Event()
         opened.set()
         return opened
+
+
+async def test_a_layer_that_an_image_has_in_two_compressed_forms_is_pushed_in_both(tmp_path: Path) -> None:
+    image = image_of(TOP, BASE, TOP, oci=True)
+    blob, media_type = compressed(TOP, "zstd", oci=True)
+    manifest = json.loads(image.manifest)
+    manifest["layers"][2] = {"mediaType": media_type, "size": len(blob), "digest": digest(blob)}
+    image.manifest = json.dumps(manifest).encode()
+    image.blobs[digest(blob)] = blob
+    registry = MemoryRegistry()
+    registry.push("docker.io/library/twice", "latest", image)
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        await engine.lines("POST", pull("twice"))
+        await engine.ask("POST", f"/images/twice/tag?repo={REPOSITORY}")
+        await push(engine)
+        assert registry.holdings[REPOSITORY] == set(image.blobs)
