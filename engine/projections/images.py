@@ -172,6 +172,13 @@ class Images(States[ImageState]):
             f"platform ({platform})",
         )
 
+    def for_exact_platform(self, text: str, platform: Platform) -> ImageState:
+        """Like `for_platform`, without the fallbacks."""
+        state = self.for_platform(text, platform)
+        if state.platform is None or state.platform.normalized != platform.normalized:
+            raise Rejected(Reason.NOT_FOUND, f"no image of {text} is for {platform}, only for {state.platform}")
+        return state
+
     def last_base(self, reference: Reference, platform: Platform) -> tuple[ImageState, BaseImage] | None:
         """Return the image that a build last fetched for a reference and a platform, if it still exists."""
         name = f"{reference.repository}@{reference.digest}" if reference.digest else str(reference)

@@ -70,11 +70,7 @@ class ImageRemovals:
         images = self._store.views.images
         records: list[Record] = []
         for platform in platforms:
-            state = images.for_platform(reference, platform)
-            if state.platform is None or state.platform.normalized != platform:
-                raise Rejected(
-                    Reason.NOT_FOUND, f"no image of {reference} is for {platform}, only for {state.platform}"
-                )
+            state = images.for_exact_platform(reference, platform)
             conflict = self._plans.conflict(state, references=(), force=True)
             if conflict is not None:
                 raise conflict.refusal()

@@ -66,7 +66,7 @@ class TargetResolver:
         named = await self._hold_image(reference, hold)
         member = named.indexes.get(named.tagged_indexes.get(str(reference), Digest("")))
         if platform is not None:
-            chosen = self._views.for_platform(reference.familiar, platform)
+            chosen = self._views.for_exact_platform(reference.familiar, platform)
             await hold.add(blobs=chosen.blobs)
             return Target(named=named, images=((chosen, await self._received_manifest(chosen)),))
         single = (named, await self._received_manifest(named))

@@ -210,6 +210,18 @@ async def test_the_digest_of_a_pushed_platform_refers_to_that_platform(tmp_path:
         assert inspected["Id"] == FOREIGN.image_id
 
 
+async def test_a_push_for_a_platform_does_not_take_an_older_variant(tmp_path: Path) -> None:
+    registry = MemoryRegistry()
+    multi(registry, arm=on("arm", BASE))
+    arm64 = urllib.parse.quote('{"os":"linux","architecture":"arm64"}')
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        await engine.lines("POST", pull("multi", platform="linux/arm"))
+        await engine.ask("POST", f"/images/multi/tag?repo={REPOSITORY}")
+        lines = await engine.lines("POST", f"/images/{REPOSITORY}/push?tag=latest&platform={arm64}")
+        assert f"{REPOSITORY}:latest" not in registry.manifests
+        assert "is for linux/arm64, only for linux/arm" in lines[-1]["error"]
+
+
 async def test_an_existing_image_joins_an_index_that_arrives_later(tmp_path: Path) -> None:
     """Existing content is not pulled again."""
     registry = MemoryRegistry()
