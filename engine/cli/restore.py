@@ -7,6 +7,7 @@ repeated.
 
 from __future__ import annotations
 
+import hashlib
 import shutil
 import subprocess
 import tempfile
@@ -28,6 +29,7 @@ from engine.lib.files import exists, is_directory, is_file, sync_path
 from engine.lib.removal import temporary_folder
 from engine.projections.containers import Containers
 from engine.projections.images import Images
+from engine.projections.kept import KeptObjects
 
 _LOG = ("events.db*", "archive/*.segment", "archive/*.states", "views.db*", "views-events.db*")
 
@@ -53,14 +55,10 @@ def restore(backup: Path, root: Path, *, force: bool) -> Iterator[str]:
         staged = Path(shutil.copytree(backup, Path(scratch, "log")))
         containers = Containers()
         images = Images()
-        if problem := salvage(staged, [containers, images], "").problem:
+        kept = KeptObjects()
+        if problem := salvage(staged, [containers, images, kept], "").problem:
             raise ConfigError(f"the backup cannot be used: {problem}")
-        newer = [
-            path
-            for kind in ("containers", "rootfs")
-            for path in matching(root, f"{kind}/*")
-            if HEX_ID.fullmatch(path.name) and not containers.get(path.name)
-        ]
+        newer = _newer_folders(root, containers, kept)
         ids = ", ".join(sorted({path.name[:12] for path in newer}))
         if newer and not force:
             raise ConfigError(
@@ -68,6 +66,9 @@ def restore(backup: Path, root: Path, *, force: bool) -> Iterator[str]:
                 "delete newer images. With --force, the containers' files stay in the data root"
             )
         trio.run(_record_stop, staged)
+        for path in newer:
+            if kept.of_container(path.name):
+                _disown(path)
         set_aside = Path(tempfile.mkdtemp(prefix="before-restore-", dir=root))
         keys = matching(root, "keys.db*")
         for path in keys:
@@ -91,6 +92,28 @@ def restore(backup: Path, root: Path, *, force: bool) -> Iterator[str]:
         yield "The backup also has a swarm, which is not restored yet. `ishmaeld restore-swarm` does that."
     yield "The next start deletes images and networks that are newer than the backup. It keeps newer volumes."
     yield from _lost_files(root, containers, images)
+
+
+def _newer_folders(root: Path, containers: Containers, kept: KeptObjects) -> list[Path]:
+    """Return the folders of the containers that were created since the backup, or that `docker undo` has restored."""
+    folders = [
+        path for kind in ("containers", "rootfs") for path in matching(root, f"{kind}/*") if HEX_ID.fullmatch(path.name)
+    ]
+    unknown = [path for path in folders if not containers.get(path.name) and not kept.of_container(path.name)]
+    removed = [path for path in folders if kept.of_container(path.name)]
+    present = Containers()
+    # A damaged log cannot show that a container has stayed removed.
+    if removed and not salvage(root, [present], "").problem:
+        removed = [path for path in removed if present.get(path.name)]
+    return unknown + removed
+
+
+def _disown(folder: Path) -> None:
+    """Give a container's folder an id that no log has, with the same short form.
+
+    The engine deletes the files of a container that its log has as removed, but leaves unknown ones alone.
+    """
+    folder.rename(folder.with_name(folder.name[:12] + hashlib.sha256(folder.name.encode()).hexdigest()[12:]))
 
 
 def _lost_files(root: Path, containers: Containers, images: Images) -> Iterator[str]:

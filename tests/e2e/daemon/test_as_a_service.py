@@ -302,6 +302,24 @@ def test_a_restore_keeps_the_files_of_newer_containers(engine: Activated, tmp_pa
 
 
 @pytest.mark.slow
+def test_a_restore_keeps_the_files_of_a_container_whose_removal_was_undone(engine: Activated, tmp_path: Path) -> None:
+    for name in ("undone", "removed"):
+        engine.cli("run", "--name", name, "busybox", "touch", f"/{name}")
+        engine.cli("rm", name)
+    assert engine.replay("backup", str(tmp_path)).returncode == 0
+    engine.post("/undo/restore?name=undone")
+    engine.stop()
+    done = run(engine.command("restore", str(tmp_path), "--force"))
+    engine.start()
+    assert done.returncode == 0, done.stderr
+    engine.post("/undo/restore?name=removed")
+    engine.forget()  # as when the time of the backup's records is over
+    (precious,) = engine.data_root.glob("rootfs/*/upper/undone")
+    assert f"The files of {precious.parts[-3][:12]} stay" in done.stdout
+    assert {outcome["error"] for outcome in engine.post(f"/drift/repair?confirm={precious.parts[-3]}")} == {""}
+
+
+@pytest.mark.slow
 def test_the_supervisor_does_not_hold_up_a_shutdown_and_loses_nothing() -> None:
     """The last step of a shutdown sends SIGTERM to all processes, and waits 90 seconds for them."""
     script = "trap 'echo bye; exit 3' TERM; echo ready; while :; do sleep 1000 & wait; done"
