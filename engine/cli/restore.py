@@ -30,6 +30,7 @@ from engine.lib.removal import temporary_folder
 from engine.projections.containers import Containers
 from engine.projections.images import Images
 from engine.projections.kept import KeptObjects
+from engine.projections.volumes import Volumes
 
 _LOG = ("events.db*", "archive/*.segment", "archive/*.states", "views.db*", "views-events.db*")
 
@@ -56,7 +57,8 @@ def restore(backup: Path, root: Path, *, force: bool) -> Iterator[str]:
         containers = Containers()
         images = Images()
         kept = KeptObjects()
-        if problem := salvage(staged, [containers, images, kept], "").problem:
+        volumes = Volumes()
+        if problem := salvage(staged, [containers, images, kept, volumes], "").problem:
             raise ConfigError(f"the backup cannot be used: {problem}")
         newer = _newer_folders(root, containers, kept)
         ids = ", ".join(sorted({path.name[:12] for path in newer}))
@@ -91,7 +93,7 @@ def restore(backup: Path, root: Path, *, force: bool) -> Iterator[str]:
     if is_directory(backup / "cluster"):
         yield "The backup also has a swarm, which is not restored yet. `ishmaeld restore-swarm` does that."
     yield "The next start deletes images and networks that are newer than the backup. It keeps newer volumes."
-    yield from _lost_files(root, containers, images)
+    yield from _lost_files(root, containers, images, volumes)
 
 
 def _newer_folders(root: Path, containers: Containers, kept: KeptObjects) -> list[Path]:
@@ -116,12 +118,18 @@ def _disown(folder: Path) -> None:
     folder.rename(folder.with_name(folder.name[:12] + hashlib.sha256(folder.name.encode()).hexdigest()[12:]))
 
 
-def _lost_files(root: Path, containers: Containers, images: Images) -> Iterator[str]:
+def _lost_files(root: Path, containers: Containers, images: Images, volumes: Volumes) -> Iterator[str]:
     """Yield advice about the objects of the backup that have been removed since it was made."""
     if names := sorted(
         state.name for state in containers if state.run and not exists(root / "rootfs" / state.container_id)
     ):
         yield f"These containers have lost their files; remove them and create them again: {', '.join(names)}"
+    local = (state.name for state in volumes if state.driver == "local" and not state.options.get("device"))
+    if lost_volumes := sorted(name for name in local if not exists(root / "volumes" / name)):
+        yield (
+            f"These volumes have no files, and will be empty: {', '.join(lost_volumes)}. What `docker undo` had kept "
+            "of them stays in the folder kept, or in volumes/.kept"
+        )
     blobs = {path.name for path in matching(root, "content/sha256/*")}
     lost_images = (state for state in images if state.image_id.partition(":")[2] not in blobs)
     if names := sorted(name for state in lost_images for name in state.references or (state.image_id,)):

@@ -282,7 +282,10 @@ def test_a_process_keeps_its_build_through_upgrades(tmp_path: Path) -> None:
 def test_a_restore_keeps_the_files_of_newer_containers(engine: Activated, tmp_path: Path) -> None:
     engine.cli("run", "--name", "early", "-e", "KEY=1", "busybox", "env")
     blob = engine.data_root / "content" / engine.out("commit", "early", "gone").replace(":", "/")
+    for name in ("dropped", "unused"):
+        engine.cli("volume", "create", name)
     assert engine.replay("backup", str(tmp_path)).returncode == 0
+    engine.cli("volume", "rm", "dropped")
     engine.cli("rmi", "gone")
     engine.forget()
     engine.wait_for(lambda: not blob.exists())
@@ -292,6 +295,7 @@ def test_a_restore_keeps_the_files_of_newer_containers(engine: Activated, tmp_pa
     engine.start()
     assert (refused.returncode, done.returncode) == (1, 0), done.stderr
     assert "does not contain the containers" in refused.stderr
+    assert "and will be empty: dropped. " in done.stdout
     assert done.stdout.endswith("build them again: docker.io/library/gone:latest\n")
     engine.cli("rmi", "gone")
     assert engine.out("ps", "-a", "--format", "{{.Names}}") == "early"
