@@ -33,8 +33,7 @@ def is_protected_without(volume: VolumeState, users: Iterable[ContainerState]) -
 
 def is_prunable_image(state: ImageState, images: Images, *, only_dangling: bool) -> bool:
     """Return whether a prune considers an image, before it looks at filters and at the image's users."""
-    is_named = state.references or images.is_part(state)
-    return state.status is ImageStatus.READY and not (only_dangling and is_named)
+    return state.status is ImageStatus.READY and (not only_dangling or images.is_dangling(state))
 
 
 class ImagePrune:

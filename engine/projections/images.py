@@ -212,6 +212,13 @@ class Images(States[ImageState]):
         )
         return sorted({source.partition("@")[0] for source in (*state.sources, *index_sources)})
 
+    def is_dangling(self, state: ImageState) -> bool:
+        """Whether no tag leads to the image, also not through an index, and it is no part of an index with a digest."""
+        in_tagged_index = any(
+            index in other.tagged_indexes.values() for index in state.indexes for other in self.of_index(index)
+        )
+        return not (state.references or in_tagged_index or self.is_part(state))
+
     def is_part(self, state: ImageState) -> bool:
         """Whether the image has no name of its own and belongs to an index that has one."""
         return not (state.references or state.repository_digests) and any(

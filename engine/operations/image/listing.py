@@ -43,7 +43,7 @@ async def select_images(images: Images, filters: Filters, now_ns: int, *, includ
         and (before is None or state.created_at < before)
         and (since is None or state.created_at > since)
         and matches_label_filters(filters, state.labels)
-        and (dangling is None or dangling == (not state.references and not images.is_part(state)))
+        and (dangling is None or dangling == images.is_dangling(state))
         and (include_all or _is_listed_by_default(state, images, wants_dangling=bool(dangling)))
     ]
     if "reference" in filters:

@@ -208,6 +208,8 @@ async def test_the_digest_of_a_pushed_platform_refers_to_that_platform(tmp_path:
         lines = await engine.lines("POST", f"/images/{REPOSITORY}/push?tag=latest&platform={FOREIGN_QUERY}")
         _, inspected = await engine.ask("GET", f"/images/{REPOSITORY}@{lines[-1]['aux']['Digest']}/json")
         assert inspected["Id"] == FOREIGN.image_id
+        _, pruned = await engine.ask("POST", "/images/prune")
+        assert not pruned["ImagesDeleted"], "it is still a part of a tagged index"
 
 
 async def test_a_push_for_a_platform_does_not_take_an_older_variant(tmp_path: Path) -> None:
