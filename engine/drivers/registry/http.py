@@ -1,7 +1,7 @@
 """HTTP for registries: one client per host and trust, redirects that do not leak secrets, limited response bodies.
 
 Redirects are followed here and not by httpx, for two reasons: a registry redirects readers of blobs to storage hosts,
-which must not receive its Authorization header; and only reads may be redirected.
+which must not receive its Authorization header; and a form with a password must never be redirected.
 
 The requests of all users share these clients, so a client remembers nothing that a server sends: no cookies.
 """
@@ -40,6 +40,8 @@ from engine.lib.sockets.proxy_rules import proxy_for
 ERROR_BYTES_MAX = 64 << 10
 _REDIRECTS_MAX = 10
 _REDIRECTS = frozenset({301, 302, 303, 307, 308})
+_REDIRECTS_OF_WRITES = frozenset({307, 308})
+"""These keep the method and the body. Go's client, which Docker uses, follows them if it can send the body again."""
 SILENCE_S = 60.0
 """A read without data for this long counts as broken and is repeated (moby waits without limit)."""
 _CONNECT_S = 30.0
@@ -107,6 +109,8 @@ class Transport:
         """
         target = url_of(url)
         request_headers = dict(headers)
+        can_repeat = data is None and isinstance(content, bytes | None)
+        followed = _REDIRECTS if method in ("GET", "HEAD") else _REDIRECTS_OF_WRITES if can_repeat else frozenset()
         for _ in range(_REDIRECTS_MAX):
             _check_host(target)
             key = self._key(target, endpoint)
@@ -120,7 +124,7 @@ class Transport:
                 ) as response,
             ):
                 location = response.headers.get("location")
-                if response.status_code not in _REDIRECTS or not location or method not in ("GET", "HEAD"):
+                if response.status_code not in followed or not location:
                     yield response
                     return
                 next_url = url_of(location, target)

@@ -19,7 +19,7 @@ import trio
 import trio.testing
 
 from engine.aggregates.values.ids import Digest
-from engine.aggregates.values.image.descriptor import Descriptor
+from engine.aggregates.values.image.descriptor import OCI_MANIFEST, Descriptor, descriptor_of
 from engine.aggregates.values.image.reference import parse
 from engine.drivers.interfaces.registry import Credentials
 from engine.drivers.registry import policy as policies
@@ -188,6 +188,20 @@ async def test_another_host_never_sees_the_authorization() -> None:
     assert [path for path, _ in other.seen] == ["/somewhere?signature=1"]
     assert all("Authorization" not in headers for _, headers in other.seen)
     assert all("Authorization" in headers for _, headers in server.seen[1:])
+
+
+async def test_a_push_follows_a_redirect_that_keeps_its_method() -> None:
+    def store(request: Any) -> None:
+        answer(request, 201 if request.command == "PUT" else 405)
+
+    with (
+        serving(store) as other,
+        serving(lambda request: answer(request, 307, Location=f"http://{other.address}{request.path}")) as front,
+    ):
+        async with impatient() as client:
+            manifest = descriptor_of(b"{}", OCI_MANIFEST)
+            await client.push_manifest(parse(f"{front.address}/app:1"), manifest, b"{}", None)
+    assert [path for path, _ in other.seen] == ["/v2/app/manifests/1"]
 
 
 async def test_a_redirect_loop_is_given_up() -> None:
