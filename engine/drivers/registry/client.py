@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
 from contextlib import AbstractAsyncContextManager, AsyncExitStack
+from functools import partial
 
 import httpx
 import msgspec
@@ -62,17 +63,9 @@ class RegistryClient:
         self, reference: Reference, credentials: Credentials | None, *, to_pull: bool = True
     ) -> RemoteManifest:
         request = _manifest_request(reference, credentials, "GET", to_pull=to_pull)
+        request = msgspec.structs.replace(request, check=partial(_check_manifest, reference))
         response, body = await self._session.read_with_retries(request, MANIFEST_BYTES_MAX)
-        media_type = response.headers.get("content-type", "").partition(";")[0].strip()
-        descriptor = descriptor_of(body, media_type)
-        promised = reference.digest or response.headers.get("docker-content-digest", "")
-        if (promised.startswith("sha256:") and promised != descriptor.digest) or (
-            reference.digest and promised != descriptor.digest
-        ):
-            raise DriverError(
-                "pull manifest", f"manifest verification failed for digest {promised}", kind=ErrorKind.INVALID
-            )
-        return RemoteManifest(descriptor=descriptor, body=body)
+        return RemoteManifest(descriptor=descriptor_of(body, _media_type(response)), body=body)
 
     async def manifest_digest(self, reference: Reference, credentials: Credentials | None) -> str:
         response, _ = await self._session.read_with_retries(
@@ -241,6 +234,24 @@ class RegistryClient:
         self, reference: Reference, descriptor: Descriptor, body: bytes, credentials: Credentials | None
     ) -> None:
         await self._uploads.push_manifest(reference, descriptor, body, credentials)
+
+
+def _media_type(response: httpx.Response) -> str:
+    return str(response.headers.get("content-type", "")).partition(";")[0].strip()
+
+
+def _check_manifest(reference: Reference, response: httpx.Response, body: bytes) -> None:
+    """Raise DriverError unless a response can be the manifest of a reference."""
+    actual = descriptor_of(body, "").digest
+    announced = response.headers.get("docker-content-digest", "")
+    promised = reference.digest or (announced if announced.startswith("sha256:") else actual)
+    if promised != actual:
+        raise DriverError(
+            "pull manifest", f"manifest verification failed for digest {promised}", kind=ErrorKind.INVALID
+        )
+    if _media_type(response) == "text/html":
+        message = f"{response.url.host} has answered with a web page instead of a manifest"
+        raise DriverError("pull manifest", message, kind=ErrorKind.INVALID)
 
 
 def _manifest_request(

@@ -6,9 +6,10 @@ are added to a request.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack, aclosing
 from functools import partial
+from typing import TypeVar
 
 import httpx
 import msgspec
@@ -32,6 +33,7 @@ from engine.lib.errors import DriverError, ErrorKind
 from engine.lib.retries import WAIT_S_MAX, retried
 
 READ, WRITE = "pull", "pull,push"
+T = TypeVar("T")
 
 
 class RegistryRequest(msgspec.Struct, frozen=True, kw_only=True):
@@ -43,6 +45,7 @@ class RegistryRequest(msgspec.Struct, frozen=True, kw_only=True):
         content: The body, or a function that returns it for each attempt.
         also: The scopes of other repositories, from which a mount reads.
         to_pull: Use the error messages of a pull.
+        check: Raises DriverError for a response, read with its body, that is not what was asked for.
     """
 
     reference: Reference
@@ -57,6 +60,7 @@ class RegistryRequest(msgspec.Struct, frozen=True, kw_only=True):
     to_pull: bool = True
     by_tag: bool = False
     expected: frozenset[int] = frozenset({200, 201, 202, 206})
+    check: Callable[[httpx.Response, bytes], None] | None = None
 
 
 class Session:
@@ -79,7 +83,11 @@ class Session:
         await self.transport.aclose()
 
     async def open(self, stack: AsyncExitStack, request: RegistryRequest) -> httpx.Response:
-        """Return the response of the first endpoint that succeeds, with its body unread.
+        """Return the response of the first endpoint that succeeds, with its body unread. Raises as `_ask_in_turn`."""
+        return await self._ask_in_turn(request, partial(self._send, stack, request=request))
+
+    async def _ask_in_turn(self, request: RegistryRequest, ask: Callable[[Endpoint], Awaitable[T]]) -> T:
+        """Return the result of the first endpoint that succeeds.
 
         As in moby, a mirror's error never hides the registry's.
 
@@ -100,7 +108,7 @@ class Session:
         was_working = False
         for endpoint in candidates:
             try:
-                response = await self._send(stack, endpoint, request)
+                result = await ask(endpoint)
             except (httpx.TransportError, DriverError) as error:
                 has_answered = isinstance(error, DriverError) or not endpoint.serves(error.request.url)
                 if (has_answered or refuses_login(error)) and not endpoint.mirror:
@@ -111,16 +119,23 @@ class Session:
                 continue
             if not endpoint.mirror:
                 self._working.add(domain, endpoint)
-            return response
+            return result
         assert failure is not None
         raise failure
 
     async def read(self, request: RegistryRequest, limit: int = ERROR_BYTES_MAX) -> tuple[httpx.Response, bytes]:
         """Send a request once, and return the response with its body of at most `limit` bytes. Raises DriverError."""
-        try:
+
+        async def ask(endpoint: Endpoint) -> tuple[httpx.Response, bytes]:
             async with AsyncExitStack() as stack:
-                response = await self.open(stack, request)
-                return response, await bounded(response, limit)
+                response = await self._send(stack, endpoint, request)
+                body = await bounded(response, limit)
+            if request.check is not None:
+                request.check(response, body)
+            return response, body
+
+        try:
+            return await self._ask_in_turn(request, ask)
         except httpx.TransportError as error:
             raise self.translated(error, request) from error
 

@@ -279,6 +279,19 @@ async def test_a_404_from_a_mirror_falls_back_to_docker_hub(monkeypatch: pytest.
                     await client.manifest(parse("alpine"), None)
 
 
+@pytest.mark.parametrize("headers", [{"Content_Type": "text/html"}, {"Docker_Content_Digest": "sha256:" + "0" * 64}])
+async def test_a_mirror_that_answers_with_something_else_is_passed_over(
+    monkeypatch: pytest.MonkeyPatch, headers: dict[str, str]
+) -> None:
+    with (
+        serving(lambda request: answer(request, 200, b"<h1>Maintenance</h1>", **headers)) as mirror,
+        serving(lambda request: answer(request, 200, b"{}")) as hub,
+    ):
+        monkeypatch.setattr(policies, "HUB_HOST", hub.address)
+        async with impatient(RegistryPolicy(mirrors=(f"http://{mirror.address}",))) as client:
+            assert (await client.manifest(parse("alpine"), None)).body == b"{}"
+
+
 async def test_a_registry_that_went_down_is_reported_as_unreachable() -> None:
     def handle(request: Any) -> None:
         answer(request, 200, b'{"tags":["a"]}', Connection="close")
