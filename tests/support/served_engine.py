@@ -116,13 +116,12 @@ class MemoryRegistry:
         entries = []
         for platform, image in pushed.items():
             manifest_digest = self.push(name, digest(image.manifest), image)
-            os_name, architecture = platform.split("/")
             entries.append(
                 {
                     "mediaType": image.media_type,
                     "digest": manifest_digest,
                     "size": len(image.manifest),
-                    "platform": {"os": os_name, "architecture": architecture},
+                    "platform": dict(zip(("os", "architecture", "variant"), platform.split("/"), strict=False)),
                 }
             )
         kind = "application/vnd.oci.image.index.v1+json"

@@ -62,12 +62,14 @@ class Resolved(msgspec.Struct, frozen=True, kw_only=True):
         index: The parsed `top`, if it is an index.
         remote: The manifest of the selected image.
         manifest: The parsed `remote`.
+        platform: The platform that the index states for it.
     """
 
     top: RemoteManifest
     index: ImageIndex | None
     remote: RemoteManifest
     manifest: Manifest
+    platform: Platform | None = None
 
     @property
     def digests(self) -> tuple[Digest, Digest]:
@@ -156,7 +158,7 @@ class ImagePuller:
         resolved = await self._resolve(request)
         await self._enforcer.verify(request.reference, resolved.digests, request.credentials, cause)
         await hold.add(blobs=(resolved.manifest.config.digest,))
-        config = await self._fetch_config(request, resolved.manifest)
+        config = await self._fetch_config(request, resolved)
         self._check(request, resolved.manifest, config)
         return RemoteImage(request=request, resolved=resolved, chain=chain_ids(config.diff_ids))
 
@@ -221,16 +223,18 @@ class ImagePuller:
         """Fetch the manifest; for an index, the one for the platform."""
         top = remote = await self._registry.manifest(request.reference, request.credentials)
         index = None
+        platform = None
         parsed = parse_manifest(remote.body, remote.descriptor.media_type)
         if isinstance(parsed, ImageIndex):
             index = parsed
             chosen = choose(parsed, request.platform or self._host)
+            platform = chosen.platform
             inner = replace(request.reference, tag="", digest=chosen.descriptor.digest)
             remote = await self._registry.manifest(inner, request.credentials)
             parsed = parse_manifest(remote.body, remote.descriptor.media_type)
             if isinstance(parsed, ImageIndex):
                 raise Rejected(Reason.INVALID, "an image index inside an image index is not supported")
-        return Resolved(top=top, index=index, remote=remote, manifest=parsed)
+        return Resolved(top=top, index=index, remote=remote, manifest=parsed, platform=platform)
 
     async def _fetch_image(
         self, request: PullRequest, resolved: Resolved, hold: Hold, transfer: Transfer, emit: Emit
@@ -243,7 +247,7 @@ class ImagePuller:
         exists = self._store.views.images.get(ImageID(manifest.config.digest)) is not None
         if not exists:
             await transfer.lease(self._holds, blobs=hold.blobs)
-        config = await self._fetch_config(request, manifest)
+        config = await self._fetch_config(request, resolved)
         self._check(request, manifest, config)
         specs = layer_specs(manifest.layers, config.diff_ids)
         await hold.add(layers=(layer.chain_id for layer in specs))
@@ -272,12 +276,17 @@ class ImagePuller:
                 await self._blobs.ingest(chunks_of(document.body), document.descriptor.digest)
         return add_image(config, manifest.config, layers, at=self._store.clock.now_ns(), origin="pull", manifest=body)
 
-    async def _fetch_config(self, request: PullRequest, manifest: Manifest) -> ImageConfig:
+    async def _fetch_config(self, request: PullRequest, resolved: Resolved) -> ImageConfig:
+        manifest = resolved.manifest
         if not await self._blobs.has(manifest.config.digest):
             fetching = self._downloads.fetching(request.reference, manifest.config, request.credentials, is_layer=False)
             async with fetching as download:
                 await download.wait()
-        return parse_image_config(await self._blobs.read(manifest.config.digest))
+        config = parse_image_config(await self._blobs.read(manifest.config.digest))
+        stated = resolved.platform
+        if stated is not None and stated.architecture == config.architecture == "arm" and not config.variant:
+            return replace(config, variant=stated.variant)  # Often only the index tells arm/v6 from arm/v7.
+        return config
 
     def _check(self, request: PullRequest, manifest: Manifest, config: ImageConfig) -> None:
         check_config(config, len(manifest.layers))

@@ -224,6 +224,17 @@ async def test_a_push_for_a_platform_does_not_take_an_older_variant(tmp_path: Pa
         assert "is for linux/arm64, only for linux/arm" in lines[-1]["error"]
 
 
+async def test_a_variant_that_only_the_index_states_can_be_pulled(tmp_path: Path) -> None:
+    registry = MemoryRegistry()
+    image = on("arm", BASE)
+    multi(registry, **{"arm/v6": image})
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        assert "error" not in (await engine.lines("POST", pull("multi", platform="linux/arm/v6")))[-1]
+        query = urllib.parse.quote(json.dumps({"os": "linux", "architecture": "arm", "variant": "v6"}))
+        _, inspected = await engine.ask("GET", f"/images/multi/json?platform={query}")
+        assert inspected["Id"] == image.image_id
+
+
 async def test_an_existing_image_joins_an_index_that_arrives_later(tmp_path: Path) -> None:
     """Existing content is not pulled again."""
     registry = MemoryRegistry()
