@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any
 
@@ -93,9 +94,27 @@ def selection_of(chosen: Sequence[KeptState], views: Views, new_name: str = "") 
             if (kind, key) not in present and (needed := _needed(record, kind, key, later)) is not None:
                 records[needed.kept_id] = needed
                 present.update((kind, key) for key in _keys(needed))
+    for part in _other_platforms(list(records.values()), views):
+        records.setdefault(part.kept_id, part)
     notes += _newer_volumes(list(records.values()), views)
     notes += _stopped_namespace_owners(list(records.values()), views)
     return Selection(records=tuple(records.values()), lost=tuple(lost), notes=tuple(notes))
+
+
+def _other_platforms(records: Sequence[KeptState], views: Views) -> list[KeptState]:
+    """Return the images without a name that were deleted with a tag of their index, each from its first removal."""
+    images = [(record.at, record.removed.image) for record in records if record.removed.image is not None]
+    untagged_at = {index: at for at, image in images for index in image.tags.values() if index}
+    restored = {record.removed.key for record in records}
+    parts: dict[str, KeptState] = {}
+    for record in views.kept.listed() if untagged_at else ():
+        image = record.removed.image
+        key = record.removed.key
+        if image is None or image.tags or not record.is_restorable or key in restored or views.images.get(key):
+            continue
+        if any(untagged_at.get(member.index.digest, math.inf) <= record.at for member in image.indexes):
+            parts.setdefault(key, record)
+    return list(parts.values())
 
 
 def _newer_volumes(records: Sequence[KeptState], views: Views) -> Iterator[str]:

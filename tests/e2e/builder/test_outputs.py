@@ -6,6 +6,7 @@ import json
 import os
 import subprocess
 import tarfile
+import urllib.parse
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -340,3 +341,13 @@ def test_cache_mounts_are_exported_and_imported_on_request(
     assert "has 6." in build(engine, folder, "--build-arg=N=6", f"--cache-from={cache}", "--no-cache")
     engine.post("/build/prune?all=1")
     settled_without_leaks(engine, besides=TRASH)
+
+
+def test_an_undo_by_name_restores_all_platforms(engine: Engine, tmp_path: Path) -> None:
+    folder = write(tmp_path, {"Dockerfile": "FROM scratch\nCOPY Dockerfile /undone\n"})
+    build(engine, folder, "--platform", "linux/arm64,linux/amd64", "-t", "undone")
+    engine.cli("rmi", "undone")
+    engine.post("/undo/restore?name=undone")
+    for architecture in ("amd64", "arm64"):
+        platform = urllib.parse.quote(json.dumps({"os": "linux", "architecture": architecture}))
+        assert engine.json(f"/images/undone/json?platform={platform}")["Architecture"] == architecture
