@@ -162,7 +162,10 @@ class Uploads:
             operation="push", credentials=credentials, actions=WRITE, headers={"Content-Type": descriptor.media_type},
             content=body,
         )  # fmt: skip
-        await self._session.read_with_retries(request)
+        response, _ = await self._session.read_with_retries(request)
+        stored = response.headers.get("docker-content-digest", "")
+        if stored.startswith("sha256:") and stored != descriptor.digest:
+            raise DriverError("push", f"the registry has stored the manifest {descriptor.digest} as {stored}")
 
     async def _send(self, request: RegistryRequest) -> httpx.Response:
         """Send one request and return the response; its small body is read and dropped. Raises DriverError."""

@@ -204,6 +204,14 @@ async def test_a_push_follows_a_redirect_that_keeps_its_method() -> None:
     assert [path for path, _ in other.seen] == ["/v2/app/manifests/1"]
 
 
+async def test_a_push_fails_if_the_registry_has_stored_another_manifest() -> None:
+    with serving(lambda request: answer(request, 201, Docker_Content_Digest="sha256:" + "0" * 64)) as server:
+        async with impatient() as client:
+            manifest = descriptor_of(b"{}", OCI_MANIFEST)
+            with pytest.raises(DriverError, match="has stored the manifest"):
+                await client.push_manifest(parse(f"{server.address}/app:1"), manifest, b"{}", None)
+
+
 async def test_a_redirect_loop_is_given_up() -> None:
     def handle(request: Any) -> None:
         answer(request, 302, b"", Location=request.path)
