@@ -68,6 +68,8 @@ class TargetResolver:
         if platform is not None:
             chosen = self._views.for_exact_platform(reference.familiar, platform)
             await hold.add(blobs=chosen.blobs)
+            if member is not None and member.index.digest in chosen.indexes:
+                chosen = chosen.as_in(member.index.digest)
             return Target(named=named, images=((chosen, await self._received_manifest(chosen)),))
         single = (named, await self._received_manifest(named))
         if member is None:

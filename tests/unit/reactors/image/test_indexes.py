@@ -314,6 +314,9 @@ async def test_two_indexes_with_the_same_images_in_other_compressions_keep_their
         for tag, platform in itertools.product(indexes, recompressed):
             await engine.lines("POST", pull("multi", tag, platform=platform))
         archive = await saved(engine, "names=multi")
+        await engine.ask("POST", f"/images/multi:zstd/tag?repo={REPOSITORY}")
+        lines = await engine.lines("POST", f"/images/{REPOSITORY}/push?tag=latest&platform={FOREIGN_QUERY}")
+        assert lines[-1]["aux"]["Digest"] == digest(recompressed[OTHER_PLATFORM].manifest)
     async with running_engine(tmp_path / "two", registry_port=registry) as engine:
         lines = await engine.lines("POST", "/images/load", archive)
         assert [line.get("stream") for line in lines] == [f"Loaded image: multi:{tag}\n" for tag in indexes]
