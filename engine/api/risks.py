@@ -29,6 +29,13 @@ class ActionGroup(NamedTuple):
     reason: str
 
 
+DELETING = ActionGroup(
+    Risk.PLAIN,
+    "container.remove container.prune image.remove image.prune volume.remove volume.prune network.remove "
+    "network.prune build.prune config.remove secret.remove service.remove node.remove plugin.remove cursor.remove "
+    "snapshot.remove undo.forget deployment.remove",
+    "They delete data.",
+)
 GROUPS = (
     ActionGroup(Risk.ROOT, "container.create service.create service.update", "A container can mount the host."),
     ActionGroup(
@@ -108,13 +115,7 @@ GROUPS = (
         "exec.kill drift.check deployment.check deployment.report swarm.leave swarm.unlock",
         "They change or interrupt what others run.",
     ),
-    ActionGroup(
-        Risk.PLAIN,
-        "container.remove container.prune image.remove image.prune volume.remove volume.prune network.remove "
-        "network.prune build.prune config.remove secret.remove service.remove node.remove plugin.remove cursor.remove "
-        "snapshot.remove undo.forget deployment.remove",
-        "They delete data.",
-    ),
+    DELETING,
 )
 RISKS = {action: group.risk for group in GROUPS for action in group.actions.split()}
 

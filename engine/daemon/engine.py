@@ -29,6 +29,7 @@ from engine.aggregates.values.swarm.cluster import NodeDescription
 from engine.api.app import create_app
 from engine.api.authorization.gate import Gate
 from engine.api.http.app import EngineApp, Middleware
+from engine.api.risks import DELETING
 from engine.config.daemon import DaemonConfig, offered_resources
 from engine.config.reload import attributes, reloaded
 from engine.daemon.backends import create_backends
@@ -81,6 +82,8 @@ if TYPE_CHECKING:
 logger = logging.getLogger("ishmael")
 BOOT_S_MAX = 10.0
 """After this time the API answers, although containers are still being started by their restart policies."""
+FREEING_ACTIONS = frozenset((*DELETING.actions.split(), "container.stop", "container.kill"))
+"""The requests by which a user frees space. `docker compose down` stops containers before it removes them."""
 HISTORY_AFTER_S = 5.0
 """The delay after a start before old events are archived."""
 
@@ -203,12 +206,18 @@ class Engine:
         await self._configure_nri()
         self.app = create_app(self._backends)
         self.app.check_root = self._drivers.disks.check_root
+        self.app.before_change = self._make_room
         if self._loaders.tracer is not None:
             self._tracing = start_tracing(
                 self.store, nursery, os.environ, self._loaders.tracer, self._reactors.builds.span_readers
             )
         self.app.middleware = self._tracing + await self._authorization(self.config)
         self.metrics_app = cache(partial(self._begin_metrics, nursery, trio.current_time() - self._began))
+
+    async def _make_room(self, action: str) -> None:
+        """Spend the reserve only on requests that free space, because any other traffic would use it up first."""
+        if action in FREEING_ACTIONS:
+            await self._application.make_room_for_removal()
 
     async def _authorization(self, config: DaemonConfig) -> tuple[Middleware, ...]:
         """Return the gate that a configuration asks for, if any.

@@ -4,7 +4,7 @@ SQLite maps the index of a write-ahead log (`-shm`) into memory, after writing o
 file system's blocks are smaller than a page, the rest is allocated on first use, and on a full disk that kills the
 process with SIGBUS. So a database is opened only if there is room.
 
-A reserve lets an engine start on a full disk, so that its user can remove what has filled it.
+A reserve lets an engine start on a full disk, and record removals there, so that its user can free the space.
 """
 
 from __future__ import annotations
@@ -22,6 +22,8 @@ RESERVE = "reserve"
 RESERVE_BYTES = 2 << 20
 _OPENING_BYTES = 512 << 10
 """The space for the indexes of all databases in a folder, and their first commits."""
+REMOVAL_BYTES = 128 << 10
+"""The space that the few commits of one removal take in a write-ahead log."""
 
 
 def require_room(database: Path) -> None:
@@ -49,6 +51,20 @@ def keep_reserve(folder: Path) -> None:
     ):
         if os.fstat(file.fileno()).st_size < RESERVE_BYTES and _can_allocate(folder, 4 * RESERVE_BYTES):
             os.posix_fallocate(file.fileno(), 0, RESERVE_BYTES)
+
+
+def release_reserve(folder: Path, size: int) -> bool:
+    """Give up `size` bytes of the reserve, and return True. If a start needs some of them, give up nothing."""
+    try:
+        with (folder / RESERVE).open("r+b") as reserve:
+            rest = os.fstat(reserve.fileno()).st_size - size
+            if rest < _OPENING_BYTES + REMOVAL_BYTES:
+                return False
+            reserve.truncate(rest)
+            os.fsync(reserve.fileno())
+    except OSError:
+        return False
+    return True
 
 
 def is_full(folder: Path) -> bool:

@@ -89,6 +89,8 @@ class EngineApp(QuartTrio):
     """Why changes are refused; "" if they are allowed."""
     check_root: Callable[[], None] | None = None
     """Called before each change; see `Disks.check_root`."""
+    before_change: Callable[[str], Awaitable[None]] | None = None
+    """Called after `check_root`, with the request's action."""
     oldest = API_VERSION_MIN
     """The oldest supported API version."""
     middleware: tuple[Middleware, ...] = ()
@@ -170,6 +172,8 @@ class EngineApp(QuartTrio):
                 raise Rejected(Reason.UNAVAILABLE, self.refusal)
             if self.check_root is not None:
                 self.check_root()
+            if self.before_change is not None:
+                await self.before_change(request.action)
         if request.query_string and "at" in request.args:  # A question about the past must not get the present.
             raise Rejected(Reason.INVALID, "the parameter `at` is no longer supported: use `replay at`")
         return None

@@ -29,7 +29,7 @@ from engine.eventlog.codec import EventCodec
 from engine.eventlog.derived.folds import Folds, key_of, kind_of
 from engine.eventlog.derived.snapshots import DerivedState
 from engine.eventlog.derived.view_store import Head, SavedState
-from engine.eventlog.disk_space import require_room
+from engine.eventlog.disk_space import is_full, require_room
 from engine.eventlog.mapper import EventMapper, Stored, to_notifications
 from engine.eventlog.pump import Pump
 from engine.eventlog.sqlite import create_private
@@ -267,6 +267,12 @@ class Application:
         """Return when every call that has been decided so far is in the projections, or has failed."""
         if (group := self._writer.latest) is not None:
             await group.done.wait()
+
+    async def make_room_for_removal(self) -> None:
+        """Let the next commits succeed on a full disk, as far as the reserve allows. They report what still fails."""
+        with contextlib.suppress(DriverError, OSError):
+            if is_full(self._path.parent):
+                await self._file.run(self._recorder.make_room_for_removal)
 
     async def _refusal_stands(self, commands: Sequence[Command]) -> bool:
         """Wait until the events on which a refusal depends are durable. Return False if they were not appended."""

@@ -25,7 +25,7 @@ from uuid import UUID
 from eventsourcing.persistence import IntegrityError, Notification, StoredEvent
 from eventsourcing.sqlite import SQLiteDatastore, SQLiteFactory
 
-from engine.eventlog import chain
+from engine.eventlog import chain, disk_space
 from engine.eventlog.archive import store
 from engine.eventlog.archive.segment import SegmentError
 from engine.eventlog.archive.store import Archive, SegmentEntry
@@ -343,6 +343,25 @@ class LogRecorder(ArchiveAwareRecorder):
                 return not cursor.fetchone()[0]
             finally:
                 cursor.execute(f"PRAGMA busy_timeout={BUSY_TIMEOUT_MS}")
+
+    def make_room_for_removal(self) -> None:
+        """Take from the reserve what the next commits need. Called by the writer between two groups.
+
+        Other commits may have used up the write-ahead log. It can be written from its beginning again once the main
+        file has room for the new pages. If the reserve is too small for those, the write-ahead log grows instead.
+        """
+        if self._try_restart_wal():  # Root may have room that others lack.
+            return
+        path = Path(self._path)
+        ((needed_bytes,),) = self._rows("SELECT page_count * page_size FROM pragma_page_count, pragma_page_size")
+        missing_bytes = max(0, needed_bytes - path.stat().st_size)
+        if not (disk_space.release_reserve(path.parent, missing_bytes) and self._try_restart_wal()):
+            disk_space.release_reserve(path.parent, disk_space.REMOVAL_BYTES)
+
+    def _try_restart_wal(self) -> bool:
+        with contextlib.suppress(DriverError):
+            return self.restart_wal()
+        return False
 
     def _lookup(self, statement: str, *parameters: Any) -> list[Any]:
         """Like `_rows`, but on the dedicated connection: taking one from the pool costs several times the query."""

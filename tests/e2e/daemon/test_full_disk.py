@@ -129,6 +129,19 @@ def test_operations_that_only_need_the_log_work_on_a_full_disk(small: tuple[Engi
     assert engine.json("/containers/ends/json")["State"]["Status"] == "exited"
 
 
+def test_a_prune_frees_space_after_other_requests_have_used_up_the_log(small: tuple[Engine, Disk]) -> None:
+    engine, disk = small
+    engine.cli("run", "-d", "--init", "--name", "app", "busybox", "sleep", "1000")
+    engine.cli("run", "--rm", "-v", "big:/big", "busybox", "sh", "-c", "head -c 20000000 /dev/zero > /big/file")
+    disk.fill()
+    assert "no space left on device" in engine.cli("rename", "app", "web", check=False).stderr
+    engine.cli("stop", "app")
+    engine.cli("system", "prune", "-f")
+    engine.cli("volume", "prune", "-af")
+    engine.wait_for(lambda: free_bytes(disk.root) > 16 << 20)
+    assert engine.replay("verify").returncode == 0
+
+
 def test_a_disk_that_is_full_at_a_restart_is_reported_and_survived(small: tuple[Engine, Disk]) -> None:
     """The engine is killed while the disk is full. When there is space again, it works completely."""
     engine, disk = small
