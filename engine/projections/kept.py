@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from engine.aggregates.kept import DECIDER, KeptState
+from engine.aggregates.kept import DECIDER, KeptState, KeptStatus
 from engine.aggregates.network.network import NetworkSettings
 from engine.aggregates.values.container.compose import scope_of
 from engine.aggregates.values.ids import ChainID, Digest
@@ -25,6 +25,8 @@ class KeptObjects(States[KeptState]):
         super().__init__(DECIDER, KeptState)
         self._containers: dict[str, KeptState] = {}
         self._scopes: dict[str, Records] = {}
+        self._restoring: dict[str, str] = {}
+        """The key of each object that is being restored, by the id of its record."""
         self.layers: Uses[ChainID] = Uses()
         self.blobs: Uses[Digest] = Uses()
 
@@ -36,6 +38,7 @@ class KeptObjects(States[KeptState]):
         super().reset()
         self._containers.clear()
         self._scopes.clear()
+        self._restoring.clear()
         self.layers.clear()
         self.blobs.clear()
 
@@ -43,6 +46,9 @@ class KeptObjects(States[KeptState]):
         old, new = (state.held_image if state else None for state in (before, after))
         self.layers.move(old.chain if old else (), new.chain if new else ())
         self.blobs.move(old.blobs if old else (), new.blobs if new else ())
+        self._restoring.pop(key, None)
+        if after is not None and after.status is KeptStatus.RESTORING:
+            self._restoring[key] = after.removed.key
         intact = after if after is not None and after.is_intact else None
         record = intact or before
         if record is None or not record.is_intact:
@@ -68,6 +74,10 @@ class KeptObjects(States[KeptState]):
     def of_container(self, container_id: str) -> KeptState | None:
         """Return the record that keeps a container's files."""
         return self._containers.get(container_id)
+
+    def is_restoring(self, container_id: str) -> bool:
+        """Return whether an undo has brought a container back, and is not finished with it."""
+        return container_id in self._restoring.values()
 
     def listed(self) -> list[KeptState]:
         return [state for state in self if state.is_listed]

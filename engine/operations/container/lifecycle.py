@@ -451,6 +451,8 @@ class ContainerOperations:
                     continue
                 if not passes_protection(filters, state.name, is_protected=state.is_protected):
                     continue
+                if self._store.views.kept.is_restoring(state.container_id):
+                    continue  # An undo starts it when its dependencies are ready.
                 size = await self._sizes.writable_layer(state)
                 try:
                     if not dry_run:

@@ -41,6 +41,22 @@ def test_an_undo_starts_containers_when_their_dependencies_are_ready(tell: Any) 
     tell(story)
 
 
+def test_a_prune_leaves_a_container_that_an_undo_is_going_to_start(tell: Any) -> None:
+    async def story(site: Site) -> None:
+        await site.run("db", policy="no")
+        await site.run("app", f"db:{HEALTHY}:false", policy="no")
+        await trio.sleep(5)
+        await remove(site, "app", "db")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(site.world.ask, "POST", "/undo/restore")
+            await trio.sleep(0.5)
+            assert site.status("app") == {Status.EXITED}
+            assert not (await site.world.ask("POST", "/containers/prune", status=200)).json["ContainersDeleted"]
+        assert site.status("db", "app") == {Status.RUNNING}
+
+    tell(story)
+
+
 @pytest.mark.parametrize("retries", [1, 1000], ids=["unhealthy", "late"])
 def test_an_undo_starts_what_ran_although_a_dependency_fails(tell: Any, retries: int) -> None:
     async def story(site: Site) -> None:
