@@ -293,7 +293,7 @@ async def teardown(config: DaemonConfig) -> None:
 
 @asynccontextmanager
 async def unserved(config: DaemonConfig) -> AsyncIterator[Engine]:
-    """Run an engine without sockets, for a command that works on its data.
+    """Run an engine without sockets, for a command that works on its data. Restart policies start nothing.
 
     Raises:
         ConfigError: The engine cannot start, or its log is damaged.
@@ -302,7 +302,7 @@ async def unserved(config: DaemonConfig) -> AsyncIterator[Engine]:
     with explained(), _lock_roots(config, id_map):
         driver = await storage_driver(config.data_root, config.storage_driver)
         config = replace(config, storage_driver=driver, authorization_plugins=(), authorization_rules=None)
-        async with _running_engine(config, id_map) as engine:
+        async with _running_engine(config, id_map, is_served=False) as engine:
             if engine.damage:
                 raise ConfigError(engine.damage)
             yield engine
@@ -310,7 +310,7 @@ async def unserved(config: DaemonConfig) -> AsyncIterator[Engine]:
 
 @asynccontextmanager
 async def _running_engine(
-    config: DaemonConfig, id_map: IdMap | None, listener_fds: tuple[int, ...] | None = None
+    config: DaemonConfig, id_map: IdMap | None, listener_fds: tuple[int, ...] | None = None, *, is_served: bool = True
 ) -> AsyncIterator[Engine]:
     """Run an engine on this machine's kernel, whose supervisor keeps `listener_fds` open for the next one.
 
@@ -319,7 +319,10 @@ async def _running_engine(
     """
     started = False
     with explained(lambda: not started):
-        async with _open_engine(config, id_map, listener_fds=listener_fds) as unstarted, unstarted.running() as engine:
+        async with (
+            _open_engine(config, id_map, listener_fds=listener_fds) as unstarted,
+            unstarted.running(applies_restart_policies=is_served) as engine,
+        ):
             started = True
             yield engine
 

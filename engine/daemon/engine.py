@@ -135,8 +135,9 @@ class Engine:
         self.leave_clients_attached = drivers.leave_clients_attached
 
     @asynccontextmanager
-    async def running(self) -> AsyncIterator[Engine]:
+    async def running(self, *, applies_restart_policies: bool = True) -> AsyncIterator[Engine]:
         """Start all parts, and stop them in reverse order. Containers continue."""
+        self._settings.applies_restart_policies = applies_restart_policies
         self._began = trio.current_time()
         async with AsyncExitStack() as stack:
             try:

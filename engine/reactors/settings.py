@@ -16,6 +16,7 @@ class LiveSettings:
     Attributes:
         facts: The facts against which new containers and volumes are checked, including the configured runtimes.
         reloads: Notified whenever `config` is replaced.
+        applies_restart_policies: False for an engine that runs only for a command, such as `ishmaeld teardown`.
     """
 
     def __init__(self, config: DaemonConfig, host: HostProfile) -> None:
@@ -23,6 +24,7 @@ class LiveSettings:
         self.host = host
         self.facts: RuleFacts = host.rules
         self.reloads = Notifier()
+        self.applies_restart_policies = True
 
     def reload(self, config: DaemonConfig) -> None:
         self.config = config

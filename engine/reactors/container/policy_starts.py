@@ -58,6 +58,7 @@ class PolicyStarts:
 
     async def start_at_boot(self, container_id: ContainerID) -> None:
         """Start a container if its policy requires it after a start of the engine. Does not wait for dependencies."""
+        await self._wait_until_allowed()
         await retry_until_done(partial(self._start_at_boot, container_id), f"{container_id} is not started yet")
         if (handled := self._upcoming.pop(container_id, None)) is not None:
             handled.set()
@@ -91,6 +92,7 @@ class PolicyStarts:
 
     async def restart(self, effect: effects.Restart) -> None:
         """Wait until the start is due and its dependencies are ready, and request it unless it was cancelled."""
+        await self._wait_until_allowed()
         store = self._store
         delay_ms = store.container(effect.container_id).restart_delay_ms
         # With trio's clock, because the host's clock may be changed in the meantime. Rounded up, as it is a float.
@@ -102,6 +104,10 @@ class PolicyStarts:
                 container_id=state.container_id, at=store.clock.now_ns(), dependencies=for_the_record(dependencies)
             )
             await self._request_start(state, start)
+
+    async def _wait_until_allowed(self) -> None:
+        if not self._settings.applies_restart_policies:
+            await trio.sleep_forever()  # The next engine finds the start still due.
 
     async def _wait_for_dependencies(self, effect: effects.Restart) -> tuple[Dependency, ...]:
         """Return the dependencies when nothing is left to wait for, or nothing if the start was cancelled."""

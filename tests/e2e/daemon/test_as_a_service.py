@@ -141,6 +141,20 @@ def test_a_teardown_leaves_only_data(engine: Activated) -> None:
 
 
 @pytest.mark.slow
+def test_a_teardown_does_not_start_a_stopped_container(engine: Activated) -> None:
+    engine.cli("run", "-d", "--init", "--name", "halted", "--restart=always", "busybox", "sleep", "1000")
+    engine.cli("stop", "halted")
+    engine.stop()
+    try:
+        for _ in range(2):
+            assert run(engine.command("teardown")).returncode == 0
+        assert engine.replay("log", "--name", "container.start_requested").stdout.count("halted") == 1
+    finally:
+        engine.start()
+    engine.wait_for(lambda: "halted" in engine.out("ps", "--format", "{{.Names}}"))
+
+
+@pytest.mark.slow
 def test_an_installation_has_every_file_and_its_removal_leaves_none(tmp_path: Path) -> None:
     sources = [path for home in ("engine", "replay") for path in (ROOT / home).rglob("*.*") if path.suffix != ".pyc"]
     with zipfile.ZipFile(package.build_wheel(tmp_path)) as wheel:
