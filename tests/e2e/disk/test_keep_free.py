@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import os
+import subprocess
 import time
 from collections import Counter
 from pathlib import Path
@@ -100,6 +102,17 @@ def test_the_largest_users_are_named_when_nothing_is_left_to_free() -> None:
         assert cause.endswith("nothing left to free; most is taken by volume hog (60MB)")
         file.unlink()
         engine.wait_for(lambda: not causes())
+
+
+@pytest.mark.slow
+def test_undo_gives_up_the_container_that_has_used_up_the_inodes() -> None:
+    with engine_on_small_disk(100 * MB, {}) as engine:
+        subprocess.run(["mount", "-o", "remount,nr_inodes=4000", engine.data_root], check=True)
+        engine.load_busybox()
+        script = "i=0; while touch /tmp/$i; do i=$((i + 1)); done; rm /tmp/1?"
+        engine.cli("run", "busybox", "sh", "-c", script)
+        engine.cli("container", "prune", "-f")
+        engine.wait_for(lambda: os.statvfs(engine.data_root).f_ffree > 3000)
 
 
 @pytest.mark.slow

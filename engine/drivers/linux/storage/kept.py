@@ -23,6 +23,9 @@ from engine.lib.concurrency.disk_thread import on_disk
 from engine.lib.errors import DriverError, ErrorKind
 from engine.lib.files import has_entry, is_directory, is_link, sync_path
 
+_SPARE_INODES_MAX = 1000
+"""With fewer free inodes, or 2 % if that is less, a disk counts as out of them. The stop of a container frees a few."""
+
 
 class LinuxKeptFiles:
     """Implements `KeptFiles` by renaming folders within the data root."""
@@ -120,7 +123,7 @@ class LinuxKeptFiles:
             file_system=file_system,
             total=(usage.f_blocks - usage.f_bfree + usage.f_bavail) * usage.f_frsize,
             free=usage.f_bavail * usage.f_frsize,
-            is_out_of_inodes=usage.f_files > 0 and usage.f_ffree == 0,
+            is_out_of_inodes=usage.f_ffree < min(usage.f_files // 50, _SPARE_INODES_MAX),
         )
 
 
