@@ -96,6 +96,7 @@ class DiskAlarm:
         data_root = Path(self._config.data_root)
         is_recorded = False
         measured_at = pause_s = 0.0
+        measured_targets: dict[str, int] = {}
         await trio.to_thread.run_sync(keep_reserve, data_root)
         while True:
             disk = await self._watch.next_reading()
@@ -108,10 +109,13 @@ class DiskAlarm:
                 self._largest = None
                 continue
             began = trio.current_time()
-            is_new = self._largest is None or (is_low and not is_recorded)
+            # The replacement of a container moves its files to a rollback target, for which the remedy is another.
+            targets = protected_sizes(self._store.views)
+            is_new = self._largest is None or (is_low and not is_recorded) or targets != measured_targets
             if began - measured_at < (pause_s if is_new else SIZES_VALID_S):
                 continue
             self._largest = await self._measure(disk)
+            measured_targets = targets
             measured_at = trio.current_time()
             pause_s = max(PAUSE_S_MIN, PAUSE_FACTOR * (measured_at - began))
             if is_low and not is_recorded:

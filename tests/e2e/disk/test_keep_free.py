@@ -24,6 +24,7 @@ from tests.support.servers.registry import running_registry
 
 pytestmark = pytest.mark.root
 IMAGES, DISK_BYTES, KEEP_FREE = (1000, 1000 * MB, "10%") if IS_FULL_TRIAL else (20, 160 * MB, "50%")
+CONFIG_HASH = "com.docker.compose.config-hash"
 FLOOD = "line=$(printf %08000d 0); while :; do yes $line | head -c 2000000; sleep 0.1; done"
 """Writes up to 20 MB a second."""
 
@@ -102,6 +103,25 @@ def test_the_largest_users_are_named_when_nothing_is_left_to_free() -> None:
         assert cause.endswith("nothing left to free; most is taken by volume hog (60MB)")
         file.unlink()
         engine.wait_for(lambda: not causes())
+
+
+@pytest.mark.slow
+def test_a_replaced_container_that_fills_the_disk_is_named_as_a_rollback_target() -> None:
+    with engine_on_small_disk(100 * MB, {"disk": {"keep-free": "50%"}}) as engine:
+        engine.load_busybox()
+        labels = ("project=shop", "service=app", "container-number=1", "oneoff=False")
+        service = ["-d", "--init", *(f"--label=com.docker.compose.{label}" for label in labels)]
+        engine.cli("run", *service, "--name", "old", "-l", f"{CONFIG_HASH}=1", "busybox", "sleep", "1000")
+        engine.cli("exec", "old", "sh", "-c", f"head -c {60 * MB} /dev/zero > /junk")
+
+        def causes() -> str:
+            return " ".join(row["Cause"] for row in engine.json("/health")["Conditions"])
+
+        engine.wait_for(lambda: "the files of container old" in causes())
+        engine.cli("create", *service[1:], "--name", "new", "-l", f"{CONFIG_HASH}=2", "busybox", "sleep", "1000")
+        engine.cli("rm", "-f", "old")
+        engine.cli("start", "new")
+        engine.wait_for(lambda: "`docker rollback --forget shop` deletes" in causes(), timeout_s=60)
 
 
 @pytest.mark.slow
