@@ -120,3 +120,12 @@ def test_a_power_loss_loses_no_acknowledged_object(machine: Machine) -> None:
         assert {f"mine:{name}" for name in names} <= tags
         assert engine.cli("run", "--rm", "busybox", "echo", "on").stdout.strip() == "on"
     assert verify(engine.data_root / "events.db", expect=heads).whole
+
+
+def test_a_volume_that_was_filled_from_an_image_keeps_its_files(machine: Machine) -> None:
+    engine = machine.engine
+    engine.cli("create", "--name", "app", "-v", "seeded:/bin", "busybox")
+    program = engine.data_root / "volumes/seeded/_data/busybox"
+    content = program.read_bytes()
+    machine.lose_power()
+    assert program.read_bytes() == content

@@ -30,7 +30,7 @@ def fill(fields: FillFields[str]) -> None:
         except (FileNotFoundError, NotADirectoryError):
             continue
         target = os.open(volume, _DIRECTORY)
-        _fill_one(source, target, Copy(fields["id_map"]))
+        _fill_one(source, target, volume, Copy(fields["id_map"]))
         os.close(source)
         os.close(target)
 
@@ -41,16 +41,20 @@ def discard_fill(fields: DiscardFillFields[str]) -> None:
         _remove_staging(os.open(fields["volume"], _DIRECTORY))
 
 
-def _fill_one(source: int, target: int, copy: Copy) -> None:
+def _fill_one(source: int, target: int, volume: str, copy: Copy) -> None:
     _remove_staging(target)
     os.mkdir(STAGING, 0o700, dir_fd=target)
     staging = os.open(STAGING, _DIRECTORY, dir_fd=target)
     copy_entries(source, staging, copy)
-    for name in os.listdir(staging):
+    if names := os.listdir(staging):
+        libc.syncfs(volume)  # A repeated fill keeps what was moved, so that must be complete.
+    for name in names:
         libc.move_if_missing(staging, target, os.fsencode(name))
     os.close(staging)
     _remove_staging(target)
     copy_directory_attributes(source, target, copy)
+    if names:
+        libc.syncfs(volume)  # The log will say that the volume is filled, and nothing fills it again.
 
 
 def _remove_staging(directory: int) -> None:
