@@ -18,6 +18,7 @@ import trio
 
 from engine.aggregates.values.volume.folders import Folder
 from engine.drivers.interfaces.snapshots import Progress, SnapshotFiles, TreeCopy
+from engine.drivers.linux.storage.image.layers import boot_id
 from engine.drivers.linux.storage.store import LinuxStorage
 from engine.drivers.linux.volume.snapshots import LinuxSnapshotFiles
 from engine.lib.errors import DriverError, ErrorKind
@@ -157,6 +158,26 @@ async def test_a_restore_reverts_every_change_and_touches_nothing_else(linux: Sn
     assert [(path.lstat().st_ino, path.lstat().st_ctime_ns) for path in untouched] == versions
     assert (config.parent / "elsewhere").read_text() == "new"
     assert await linux.find_folder(str(config)) == folder
+
+
+async def test_times_from_before_a_boot_do_not_prove_that_a_file_is_unchanged(
+    linux: SnapshotFiles, config: Path
+) -> None:
+    """After a power cut, a file can have what `fdatasync` wrote and its old times. Here the copy is changed instead."""
+    for name in ("database", "same"):
+        (config / name).write_text("new")
+    await trio.sleep(1.1)  # Younger files are never taken for unchanged.
+    folder = await take(linux, config, "one")
+    rewrite(stored(config, "one") / "database", "old")
+    versions = stored(config, "one").parent / "versions"
+    versions.write_text(versions.read_text().replace(boot_id(), "earlier"))
+
+    await take(linux, config, "two", previous="one")
+    assert (stored(config, "two") / "database").read_text() == "new"
+    assert (stored(config, "two") / "same").samefile(stored(config, "one") / "same")
+    assert await changes(linux, "one", folder) == ["C /database"]
+    await linux.restore_folder("one", folder)
+    assert (config / "database").read_text() == "old"
 
 
 async def test_snapshots_share_only_unchanged_files(linux: SnapshotFiles, config: Path) -> None:

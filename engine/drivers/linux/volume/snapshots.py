@@ -34,6 +34,7 @@ from engine.drivers.linux.sandbox.launcher import PIPE, Call, checked
 from engine.drivers.linux.sandbox.trees import Bind, Mounted, encode_id_map
 from engine.drivers.linux.storage.disks import mounts_in
 from engine.drivers.linux.storage.errors import as_driver_error
+from engine.drivers.linux.storage.image.layers import boot_id
 from engine.drivers.linux.storage.measuring import tree_sizes
 from engine.drivers.linux.storage.paths import DataRootLayout, can_rename, stored_ids
 from engine.drivers.linux.storage.tasks.fields import FolderFields, RevertFields, SharingFields
@@ -80,6 +81,7 @@ class LinuxSnapshotFiles:
     ) -> None:
         self._roots = (layout.data_root, *other_roots, *(f"{layout.data_root}/{folder}" for folder in DataFolder))
         self._folder_bytes_max = folder_bytes_max
+        self._boot_id = boot_id()
         self._layout = layout
         self._workers = workers
         self._id_map = id_map
@@ -149,6 +151,7 @@ class LinuxSnapshotFiles:
                     is_live=freeze is not None,
                     room_bytes=max(0, disk.f_bavail * disk.f_frsize - RESERVE_BYTES),
                     has_reflinks=await on_disk(_has_reflinks, place),
+                    boot_id=self._boot_id,
                 )
             async with self._workers.limiter, self._workers.start(call, stdin=PIPE) as worker:
                 if freeze is not None:
@@ -269,6 +272,7 @@ class LinuxSnapshotFiles:
             "versions": self._versions(snapshot_id),
             "present": self._tree(present, writable=writable),
             "identity": present.identity if isinstance(present, Folder) else "",
+            "boot_id": self._boot_id,
         }
 
     def _tree(self, source: VolumeName | Folder, *, writable: bool = False) -> Bind:

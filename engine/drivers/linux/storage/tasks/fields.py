@@ -488,12 +488,14 @@ class CopyVolumesFields(TypedDict, Generic[Tree]):
         is_live: Containers may be changing the sources.
         room_bytes: The disk space that the copies may take.
         has_reflinks: Copies within the targets' file system take no space.
+        boot_id: The present boot. The times of files prove nothing across a power cut.
     """
 
     trees: list[tuple[Tree, Tree, FolderFields | None, SharingFields[Tree] | None]]
     is_live: bool
     room_bytes: int
     has_reflinks: bool
+    boot_id: str
 
 
 class RevertFields(TypedDict, Generic[Tree]):
@@ -503,6 +505,7 @@ class RevertFields(TypedDict, Generic[Tree]):
     versions: Tree
     present: Tree
     identity: str
+    boot_id: str
 
 
 class ArchiveVolumesFields(TypedDict, Generic[Tree]):

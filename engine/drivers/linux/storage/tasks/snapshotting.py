@@ -27,7 +27,7 @@ from engine.drivers.linux.storage.tasks.fields import (
     UnpackVolumeFields,
 )
 from engine.drivers.linux.storage.tree.leases import Leases
-from engine.drivers.linux.storage.tree.mirroring import SIZE_BYTES_MAX, Mirror, opened
+from engine.drivers.linux.storage.tree.mirroring import SIZE_BYTES_MAX, Mirror, PreviousCopy, opened
 from engine.drivers.linux.storage.tree.rehearsing import rehearse
 from engine.drivers.linux.storage.tree.reverting import Reversion
 from engine.lib.files import exists
@@ -62,12 +62,12 @@ def copy_volumes(fields: CopyVolumesFields[str]) -> list[int]:
             if folder is not None:
                 _check_identity(source, folder["identity"])
             if sharing and sharing["previous"] and (lines := _read_versions(files, sharing["previous"][1])):
-                previous = (sharing["previous"][0], lines)
+                previous = PreviousCopy(sharing["previous"][0], lines, _is_of_boot(lines, fields["boot_id"]))
             takes_room = not fields["has_reflinks"] or os.stat(source).st_dev != os.stat(target).st_dev
             reserve_bytes = _free_bytes(target) - fields["room_bytes"] if takes_room else None
             check = partial(_check_limits, folder, target, reserve_bytes)
             mirrors.append(Mirror(source, target, on_copied, previous, check, leases))
-            lists.append(files.enter_context(open(sharing["versions"], "wb")) if sharing else None)
+            lists.append(_begin_versions(files, sharing["versions"], fields["boot_id"]) if sharing else None)
             total_bytes, unshared_bytes = mirrors[-1].measure()
             _check_limits(folder, target, None, total_bytes)
             new_bytes += unshared_bytes
@@ -107,7 +107,7 @@ def restore_folder(fields: RevertFields[str]) -> None:
     if fields["identity"]:  # A volume has none.
         _check_identity(fields["present"], fields["identity"])
     with ExitStack() as files:
-        reversion = Reversion(fields["snapshot"], fields["present"], _read_versions(files, fields["versions"]))
+        reversion = _reversion(files, fields)
         reversion.make_room()
         reversion.final_pass()
     libc.syncfs(fields["present"])
@@ -123,7 +123,7 @@ def rehearse_restore(fields: RevertFields[str]) -> None:
 def list_changes(fields: RevertFields[str]) -> None:
     """Write a line of JSON to stdout for each entry that has changed since a snapshot."""
     with ExitStack() as files, open(1, "w", closefd=False) as output:
-        reversion = Reversion(fields["snapshot"], fields["present"], _read_versions(files, fields["versions"]))
+        reversion = _reversion(files, fields)
         for kind, path in reversion.changes():
             print(json.dumps({"Kind": kind, "Path": path.decode(errors="backslashreplace")}), file=output)
 
@@ -136,6 +136,27 @@ def _check_identity(path: str, expected: str) -> None:
 def _read_versions(files: ExitStack, path: str) -> BinaryIO | None:
     """Open a snapshot's `Versions`. Only those that may share files have them."""
     return files.enter_context(open(path, "rb")) if exists(path) else None
+
+
+def _begin_versions(files: ExitStack, path: str, boot_id: str) -> BinaryIO:
+    lines = files.enter_context(open(path, "wb"))  # noqa: SIM115 - the stack closes it
+    lines.write(_heading(boot_id))
+    return lines
+
+
+def _is_of_boot(lines: BinaryIO, boot_id: str) -> bool:
+    return lines.readline() == _heading(boot_id)
+
+
+def _heading(boot_id: str) -> bytes:
+    """Return the first line of a snapshot's `Versions`. It sorts before all others."""
+    return f"# {boot_id}\n".encode()
+
+
+def _reversion(files: ExitStack, fields: RevertFields[str]) -> Reversion:
+    lines = _read_versions(files, fields["versions"])
+    is_trusted = lines is not None and _is_of_boot(lines, fields["boot_id"])
+    return Reversion(fields["snapshot"], fields["present"], lines if is_trusted else None)
 
 
 def archive_volumes(fields: ArchiveVolumesFields[str]) -> None:

@@ -19,6 +19,7 @@ from engine.lib.files import closing_fd
 from engine.lib.removal import remove_tree
 
 _COPY_BYTES = 1 << 24
+_COMPARE_BYTES = 1 << 20
 _SMALL_BYTES = 32 << 10
 """A smaller file is read and written: two system calls instead of four, and few blocks that could be shared."""
 
@@ -189,6 +190,16 @@ def next_data(fd: int, offset: int, size: int) -> int:
         if error.errno != errno.ENXIO:
             raise
         return size
+
+
+def has_same_data(first: int, second: int, size: int) -> bool:
+    """Compare two open files of this size. Holes are skipped, because reading a huge one would take hours."""
+    offset = 0
+    while (offset := min(next_data(fd, offset, size) for fd in (first, second))) < size:
+        if os.pread(first, _COMPARE_BYTES, offset) != os.pread(second, _COMPARE_BYTES, offset):
+            return False
+        offset += _COMPARE_BYTES
+    return True
 
 
 def _copy_range(reader: int, writer: int, offset: int, size: int) -> int:

@@ -7,6 +7,9 @@ Writes through `mmap` update the change time only when they dirty a clean page. 
 at that moment, and why a file that has changed since then is never taken for unchanged. Where a flush does not
 clean pages, as on tmpfs, or where the times come from a server or a cache, no file is: the first pass copies nothing.
 
+Times are evidence only within one boot. `fdatasync` writes a file's data without them, so after a power cut a database
+can have new data and old times. A file is shared with a copy of an earlier boot only if their contents are equal.
+
 Nothing is changed by its name after it was created, only through a descriptor, and no existing file is written to. So
 whoever swaps entries meanwhile cannot direct a write, an owner or a mode to another file.
 """
@@ -19,10 +22,10 @@ import stat
 import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import BinaryIO
+from typing import BinaryIO, NamedTuple
 
 from engine.drivers.linux import libc
-from engine.drivers.linux.storage.tree.copying import Copy, copy_attributes, copy_extents, next_data
+from engine.drivers.linux.storage.tree.copying import Copy, copy_attributes, copy_extents, has_same_data, next_data
 from engine.drivers.linux.storage.tree.leases import Leases
 from engine.drivers.linux.storage.tree.spilling import Table, inode_of
 from engine.drivers.linux.storage.tree.walking import (
@@ -67,6 +70,14 @@ class Versions:
         return self._line == version
 
 
+class PreviousCopy(NamedTuple):
+    """An earlier copy on the target's mount, with its `Versions`."""
+
+    directory: str
+    lines: BinaryIO
+    is_of_this_boot: bool
+
+
 def version_of(path: bytes | None, status: os.stat_result) -> bytes | None:
     """Return a line that changes with the file. The lines of a tree sort in the order of its walk.
 
@@ -85,7 +96,7 @@ class Mirror:
         source: The directory to copy, on a mount that follows no symlinks.
         target: The directory to fill.
         on_copied: Called with each number of bytes that were copied.
-        previous: An earlier copy on the target's mount, with its versions. Unchanged files become hard links to it.
+        previous: Unchanged files become hard links to this copy.
         check: Called after each entry and each 16 MiB with the bytes that the tree takes so far. It raises to stop.
         leases: The leases of all trees that are copied together.
     """
@@ -95,7 +106,7 @@ class Mirror:
         source: str,
         target: str,
         on_copied: Callable[[int], None],
-        previous: tuple[str, BinaryIO] | None = None,
+        previous: PreviousCopy | None = None,
         check: Callable[[int], None] = lambda _: None,
         leases: Leases | None = None,
     ) -> None:
@@ -104,8 +115,9 @@ class Mirror:
         self._on_copied = on_copied
         self._check = check
         self._leases = leases or Leases([source])
-        self._previous = previous[0] if previous else ""
-        self._previous_lines = previous[1] if previous else None
+        self._previous = previous.directory if previous else ""
+        self._previous_lines = previous.lines if previous else None
+        self._trusts_previous = previous is not None and previous.is_of_this_boot
         self._shared = self._copied = Versions()
         """The versions that the previous copy has, and those that the first pass has copied."""
         self._lines: BinaryIO | None = None
@@ -205,17 +217,19 @@ class Mirror:
         version = version_of(path, status)
         is_known = version in self._copied
         if not is_known and path is not None and version in self._shared:
-            is_known = self._share(os.fsencode(self._previous) + path, target, name, status)
+            is_known = self._share(os.fsencode(self._previous) + path, source, target, name, status)
         if not is_known:
             copied = self._copy(source, target, name, status)
             is_known = self._quiet_since_ns is not None and version_of(path, copied) == version
         if is_known and version is not None and self._lines is not None:
             self._lines.write(version)
 
-    def _share(self, previous: bytes, target: int, name: bytes, status: os.stat_result) -> bool:
+    def _share(self, previous: bytes, source: int, target: int, name: bytes, status: os.stat_result) -> bool:
         """Link to the previous copy of a file, if that has room for all of its names. Return whether it was done."""
         try:
             if status.st_nlink > 1 and os.lstat(previous).st_nlink + status.st_nlink > LINKS_MAX:
+                return False
+            if not self._trusts_previous and not self._has_data_of(previous, source, name, status):
                 return False
             _link(previous, None, target, name)
         except OSError as error:
@@ -223,6 +237,13 @@ class Mirror:
                 raise
             return False
         return True
+
+    def _has_data_of(self, previous: bytes, source: int, name: bytes, listed: os.stat_result) -> bool:
+        if not stat.S_ISREG(listed.st_mode):
+            return True
+        with closing_fd(self._open(source, name, listed)) as original, opened(previous, None, FILE) as copy:
+            _same_kind(original, listed, name)
+            return has_same_data(original, copy, listed.st_size)
 
     def _copy(self, source: int, target: int, name: bytes, listed: os.stat_result) -> os.stat_result:
         """Replace an entry of the target. Return the status of the original, which may be newer than the listed one."""

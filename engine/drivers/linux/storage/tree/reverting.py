@@ -7,7 +7,7 @@ import stat
 from collections.abc import Iterator
 from typing import BinaryIO
 
-from engine.drivers.linux.storage.tree.copying import copy_xattrs, next_data
+from engine.drivers.linux.storage.tree.copying import copy_xattrs, has_same_data
 from engine.drivers.linux.storage.tree.mirroring import (
     LINKS_MAX,
     Mirror,
@@ -20,8 +20,6 @@ from engine.drivers.linux.storage.tree.mirroring import (
 from engine.drivers.linux.storage.tree.spilling import Table, inode_of
 from engine.drivers.linux.storage.tree.walking import CHANGED_MEANWHILE, ENTRY, FILE, Walk
 from engine.drivers.linux.storage.tree.xattrs import is_data, list_xattrs
-
-_CHUNK_BYTES = 1 << 20
 
 
 class Reversion(Mirror):
@@ -124,12 +122,7 @@ def _are_equal(snapshot: int, present: int, name: bytes) -> bool:
     if not stat.S_ISREG(status.st_mode):
         return True
     with opened(name, snapshot, FILE) as before, opened(name, present, FILE) as now:
-        offset = 0  # Holes are skipped, because reading those of a huge sparse file would take hours.
-        while (offset := min(next_data(fd, offset, status.st_size) for fd in (before, now))) < status.st_size:
-            if os.pread(before, _CHUNK_BYTES, offset) != os.pread(now, _CHUNK_BYTES, offset):
-                return False
-            offset += _CHUNK_BYTES
-    return True
+        return has_same_data(before, now, status.st_size)
 
 
 def _has_other_attributes(snapshot: int, present: int) -> bool:
