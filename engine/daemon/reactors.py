@@ -197,7 +197,7 @@ class Reactors:
         self.container_operations = ContainerOperations(
             store, settings, parts.removal_delay, self.deployments, self.retention, self.sizes, self.dry_runs
         )
-        self.host_checks = HostChecks(store, parts.storage, parts.devices, drivers.process_table)
+        self.host_checks = HostChecks(store, parts.storage, parts.devices, drivers.process_table, drivers.snapshots)
         files = FileChecks(store, drivers.blobs, drivers.layers, drivers.volumes, drivers.kept_files, self.placements)
         self.undo_operations = UndoOperations(
             store, settings, self.images, self.network_planning, self._kept_files.files_lock, files, self.host_checks

@@ -5,22 +5,29 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import islice
 
+from msgspec.structs import replace
+
 from engine.aggregates.catalog import PORTS
 from engine.aggregates.container.events import ContainerCreated
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.kept import KeptState
 from engine.aggregates.values.ids import ChainID, short
+from engine.aggregates.values.volume.folders import Data, Folder
 from engine.drivers.interfaces.host import ProcessTable
 from engine.drivers.interfaces.kept import KeptReader
+from engine.drivers.interfaces.snapshots import SnapshotReader
 from engine.drivers.interfaces.storage import BlobReader, LayerReader
 from engine.drivers.interfaces.volume import VolumeReader
 from engine.eventlog.store import StateStore
 from engine.lib.errors import DriverError, Reason, Rejected
 from engine.lib.gocompat.units import human_size
+from engine.planning.container.status import is_stopped
+from engine.planning.snapshot import source_of, sources_of
 from engine.planning.undo import limits
 from engine.planning.undo.removals import removals_of, volume_histories
 from engine.planning.undo.restore import (
     Rehearsal,
+    Selection,
 )
 from engine.reactors.container.devices import ContainerDevices
 from engine.reactors.container.files.storage import ContainerStorage
@@ -122,12 +129,18 @@ class HostChecks:
     """Looks for the ports, devices and bind sources that containers need. Methods raise Rejected."""
 
     def __init__(
-        self, store: StateStore, storage: ContainerStorage, devices: ContainerDevices, process_table: ProcessTable
+        self,
+        store: StateStore,
+        storage: ContainerStorage,
+        devices: ContainerDevices,
+        process_table: ProcessTable,
+        folders: SnapshotReader,
     ) -> None:
         self._store = store
         self._storage = storage
         self._devices = devices
         self._process_table = process_table
+        self._folders = folders
 
     async def check_ports(self, records: Sequence[KeptState], rehearsal: Rehearsal) -> None:
         """Check that no program of the host listens on a port that a container publishes."""
@@ -154,6 +167,42 @@ class HostChecks:
                         outcome = "a start creates it empty" if point.create_source else "bind mounts are not kept"
                         warnings.append(f"container {container.name} binds {point.source}, which is gone; {outcome}")
         return warnings
+
+    async def without_second_writers(self, selection: Selection, leaving: Collection[str]) -> Selection:
+        """Let a container stay stopped if one that was created after its removal runs on its data.
+
+        The two have never run together, and a database's lock file does not protect it across containers.
+        `leaving` has the ids of the containers that the undo removes.
+        """
+        records = []
+        notes = list(selection.notes)
+        for record in selection.records:
+            removed = record.removed
+            if removed.was_running and (rival := await self._newer_writer(record, leaving)):
+                remedy = f"`docker start {removed.name}` starts it"
+                notes.append(f"{removed} is not started, because {rival}; {remedy}")
+                removed = replace(removed, was_running=False)
+            records.append(replace(record, removed=removed))
+        return replace(selection, records=tuple(records), notes=tuple(notes))
+
+    async def _newer_writer(self, record: KeptState, leaving: Collection[str]) -> str:
+        """Return a clause that names a newer container which can write to a removed one's data, or ""."""
+        views = self._store.views
+        others = [each for each in views.containers if each.container_id not in leaving and not is_stopped(each)]
+        newer = [each for each in others if each.created_at > record.at]
+        for point in record.removed.container.mounts if record.removed.container else ():
+            data = source_of(point, views) if point.rw else None
+            other = next((each for each in newer if data in sources_of(each, views, writable=True)), None)
+            if data is not None and other is not None and not await self._is_file(data):
+                return f"the newer container {other.name} runs on {data.kind} {data.name}"
+        return ""
+
+    async def _is_file(self, data: Data) -> bool:
+        """Return whether a bind is known to be a single file, such as a socket that many containers share."""
+        try:
+            return isinstance(data, Folder) and await self._folders.is_file(data.name)
+        except DriverError:
+            return False
 
     async def check_binds_and_devices(self, starting: Sequence[ContainerState]) -> None:
         """Check that disks, devices and the sources of binds exist. The start creates the sources of `--volume`."""

@@ -135,6 +135,8 @@ class UndoOperations:
         selection = selection_of(removal.records, self._store.views, new_name)
         if new_subnets:
             selection = await self._with_free_subnets(selection)
+        leaving = successors_of(selection.records, self._store.views).containers if remover else ()
+        selection = await self._host.without_second_writers(selection, {state.container_id for state in leaving})
         warnings = [
             *selection.notes,
             *self._limit_warnings(removal),

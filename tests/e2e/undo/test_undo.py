@@ -174,6 +174,25 @@ def test_a_successor_is_replaced_although_it_has_the_port(engine: Engine) -> Non
     assert [row["Id"] for row in engine.json("/containers/json")] == [old]
 
 
+@pytest.mark.parametrize("kind", ["volume", "folder"])
+def test_a_container_is_not_started_on_data_that_a_newer_one_runs_on(engine: Engine, tmp_path: Path, kind: str) -> None:
+    source = "data" if kind == "volume" else tmp_path
+    binds = [f"{source}:/data"]
+    for name, mounts in (("db", binds), ("backup", binds), ("agent", ["/dev/null:/socket"])):
+        create(engine, name, Binds=mounts)
+        engine.post(f"/containers/{name}/start")
+    remove(engine, "1.1", "/containers/db?force=1")
+    assert engine.post("/undo/restore?dry-run=1")["Warnings"] == []  # It has run beside `backup`.
+    remove(engine, "1.1", "/containers/agent?force=1")
+    create(engine, "db2", Binds=[*binds, "/dev/null:/socket"])
+    engine.post("/containers/db2/start")
+
+    undone = engine.cli("undo")
+    assert f"container db is not started, because the newer container db2 runs on {kind} {source}" in undone.stderr
+    states = {row["Names"][0]: row["State"] for row in engine.json("/containers/json?all=1")}
+    assert states == {"/db": "exited", "/db2": "running", "/backup": "running", "/agent": "running"}
+
+
 def test_an_ambiguous_name_needs_a_type(engine: Engine) -> None:
     for name in ("cloud", "db"):
         create(engine, name, labels={"com.docker.compose.project": "cloud", "com.docker.compose.config-hash": "1"})
