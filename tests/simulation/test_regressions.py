@@ -456,3 +456,23 @@ def test_a_container_whose_commit_finds_the_disk_full_runs_again_when_there_is_r
         assert inspected.json["State"]["Status"] == "running"
 
     play(tmp_path, story)
+
+
+def test_a_commit_during_a_snapshot_reads_a_paused_container(tmp_path: Path) -> None:
+    async def story(world: World) -> None:
+        await world.create("db", Binds=["data:/data"])
+        await world.ask("POST", "/containers/db/start", status=204)
+        world.refuse("prepare rootfs")  # The simulation has no layers to commit.
+        end_snapshot, end_commit = world.hold("copy changes"), world.hold("prepare rootfs")
+        async with trio.open_nursery() as nursery:
+            for path in ("/snapshots/create?of=db&name=one", "/commit?container=db"):
+                nursery.start_soon(world.ask, "POST", path)
+                await trio.sleep(2)
+            end_snapshot.set()
+            await trio.sleep(2)
+            status_during_commit = world.state("db").status
+            end_commit.set()
+        await world.wait_until_settled()
+        assert (status_during_commit, world.state("db").status) == (Status.PAUSED, Status.RUNNING)
+
+    play(tmp_path, story)

@@ -39,6 +39,7 @@ from engine.reactors.image.content.transfers import NAME
 from engine.reactors.image.drivers import ImageDrivers
 from engine.reactors.image.pull import add_image, check_config
 from engine.reactors.image.registrar import ImageRegistrar
+from engine.reactors.volume.freezing import wait_until_released
 
 EMPTY_TAR = DiffID("sha256:5f70bf18a086007016e948b04aed3b82103a36bea41755b6cddfaf10ace3c6ef")
 """1,024 zeros: a container without changes adds a step to the history, but no layer."""
@@ -79,6 +80,8 @@ class ImageCommitter:
         if request.changes:
             config = await self._dockerfiles().apply_changes(config, request.changes)
         config = inherit(config, container_config)
+        if request.pause:
+            await wait_until_released(self._store, state.container_id)
         commit_id = self._store.entropy.hex_id()
         begin = c.CommitContainer(
             container_id=state.container_id,

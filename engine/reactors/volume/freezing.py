@@ -136,6 +136,20 @@ def _is_busy(state: ContainerState) -> bool:
     return state.starting or state.status in _CHANGING or (state.alive and state.status is Status.REMOVING)
 
 
+async def wait_until_released(store: StateStore, container_id: ContainerID) -> None:
+    """Wait until a container is not paused by a snapshot, nor being paused or unpaused.
+
+    A snapshot ends its pause without regard to others. Whoever needs one decides right after this, without awaiting.
+    """
+    while True:
+        if store.newest(container_id).status in _CHANGING:
+            await store.pump.outcome(CONTAINER, container_id, lambda now: now.status not in _CHANGING)
+        elif snapshot := next((each for each in store.views.snapshots if container_id in each.paused), None):
+            await store.pump.outcome(SNAPSHOT, snapshot.reference, lambda now: not now.paused)
+        else:
+            return
+
+
 async def wait_for_snapshots(store: StateStore, data: Collection[Data], *, with_stuck: bool = True) -> None:
     """Wait until none of the volumes or folders is in the last step of a snapshot, or is being given the files of one.
 
