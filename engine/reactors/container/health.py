@@ -136,6 +136,11 @@ def _in_start_period(started_at: float, timing: Schedule) -> bool:
     return trio.current_time() - started_at < timing.start_period_s
 
 
+def _was_paused(before: ContainerState, now: ContainerState) -> bool:
+    """Return whether a container was paused at any time between two states that no health report separates."""
+    return now.status in (Status.PAUSING, Status.PAUSED, Status.UNPAUSING) or now.recovered_at != before.recovered_at
+
+
 def probe_command(state: ContainerState) -> tuple[str, ...]:
     """Return the command of the probe, or () if the container has no health check."""
     config = state.config.healthcheck
@@ -268,9 +273,11 @@ class HealthReactor:
         assert state.config.healthcheck is not None, "only containers with a health check are followed"
         timing = schedule(state.config.healthcheck)
         result = await self._run_probe(state, timing.timeout_s)
+        before, state = state, self._store.container(state.container_id)
+        if result.exit_code != 0 and _was_paused(before, state):
+            return  # The probe was frozen too, so its failure says nothing about the program.
         self.probes += 1
         self.failed_probes += result.exit_code != 0
-        state = self._store.container(state.container_id)
         health = history.current(state.health)
         status, streak = judge(
             health, result, in_start_period=_in_start_period(started_at, timing), retries=timing.retries

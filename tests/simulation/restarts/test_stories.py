@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.container import events as c
 from engine.aggregates.container.lifecycle import Status
+from engine.aggregates.values.container.health import HealthStatus
 from engine.lib.clock import SECOND_NS
 from engine.planning.container.start_order import RECORDED_MAX
 from tests.simulation.explanations import listed_failures, project_changes
@@ -501,5 +502,22 @@ def test_a_restart_for_a_lost_network_waits_if_the_owner_stops_again(tell: Any) 
         await site.world.ask("POST", "/containers/vpn/start", status=204)
         await trio.sleep(5)
         assert (site.world.state("client").alive, site.world.state("client").run) == (True, 2)
+
+    tell(story)
+
+
+@pytest.mark.parametrize("verbs", [["pause"], ["pause", "unpause"]], ids=["paused", "unpaused"])
+def test_a_probe_that_a_pause_has_interrupted_does_not_count(tell: Any, verbs: list[str]) -> None:
+    async def story(site: Site) -> None:
+        await site.run("db", retries=1, interval_s=20)
+        await trio.sleep(25)
+        go_on = site.world.hold("execute")
+        await trio.sleep(20)
+        site.failing.add("db")
+        for verb in verbs:
+            await site.world.ask("POST", f"/containers/db/{verb}", status=204)
+        go_on.set()
+        await trio.sleep(15)
+        assert site.world.state("db").health.status is HealthStatus.HEALTHY
 
     tell(story)
