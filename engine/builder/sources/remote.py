@@ -162,11 +162,12 @@ class RemoteSources:
         name = source.identifier.removeprefix("git://")
         attributes = source.attributes
         reference, _, folder = name.partition("#")[2].partition(":")
-        if attributes.get("git.fetchbycommit") == "true":  # the reference may have moved since the client has seen it
-            reference = attributes.get("git.checksum") or reference
+        # The reference may have moved since the client has seen it.
+        pinned_commit = attributes.get("git.checksum", "") if attributes.get("git.fetchbycommit") == "true" else ""
         url = _checked_url(attributes.get("git.fullurl") or f"https://{name.partition('#')[0]}")
         checkout = Checkout(
-            reference=reference,
+            reference=pinned_commit or reference,
+            pinned_reference=reference if pinned_commit not in ("", reference) else "",
             checksum=attributes.get("git.checksum", ""),
             keep_git=attributes.get("git.keepgitdir") == "true",
             submodules=attributes.get("git.skipsubmodules") != "true",

@@ -35,12 +35,14 @@ class Checkout(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         reference: A branch, a tag or a commit; "" for the default branch.
+        pinned_reference: The branch or tag that a commit in `reference` stands for. Only `.git` gets this name.
         checksum: The expected commit id, or a prefix of it.
         keep_git: Keep the directory `.git`.
         commit_times: Set the files' times to the time of the commit.
     """
 
     reference: str = ""
+    pinned_reference: str = ""
     checksum: str = ""
     keep_git: bool = False
     submodules: bool = True

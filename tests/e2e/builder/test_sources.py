@@ -113,6 +113,23 @@ def repository(folder: Path) -> Path:
 
 
 @pytest.mark.slow
+def test_a_kept_git_directory_has_the_tag_or_branch_that_was_built(engine: Engine, server: str, tmp_path: Path) -> None:
+    """Builds take their version from `git describe`."""
+    origin = repository(tmp_path / "app")
+    git(origin, "tag", "-a", "-m", "release", "v1")
+    git(origin, "tag", "light")
+    git(origin, "update-server-info")
+    pinned = f"?ref=refs/tags/light&checksum={git(origin, 'rev-parse', 'HEAD')}&fetch-by-commit"
+    names = {"#v1": "tags/v1", "#refs/tags/light": "tags/light", "": "heads/main", pinned: "tags/light"}
+    for number, (suffix, name) in enumerate(names.items()):
+        write(tmp_path, {"context/Dockerfile": f"FROM scratch\nADD --keep-git-dir {server}/app/.git{suffix} /\n"})
+        output = tmp_path / f"out{number}"
+        engine.cli("build", "-o", str(output), str(tmp_path / "context"))
+        assert git(output, "describe", "--all", "--always", "--dirty") == name
+    assert git(tmp_path / "out0", "describe") == "v1"
+
+
+@pytest.mark.slow
 def test_a_git_server_gets_the_token_of_the_client(engine: Engine, tmp_path: Path) -> None:
     class Private(SimpleHTTPRequestHandler):
         def do_GET(self) -> None:

@@ -310,6 +310,7 @@ class CheckoutFields(DirectoryFields[Tree], Generic[Tree, Fd]):
     environment: dict[str, str]
     is_restricted: bool
     reference: str
+    pinned_reference: str
     checksum: str
     keep_git: bool
     submodules: bool

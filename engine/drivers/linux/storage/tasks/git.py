@@ -48,6 +48,9 @@ def check_out(fields: CheckoutFields[str, int]) -> CommitInfo:
     if not commit.startswith(checksum) and not fetched_id.startswith(checksum):
         raise TaskError("invalid", f"expected checksum to match {checksum}, got {commit}")
     git.run("-c", "advice.detachedHead=false", "checkout", "--quiet", commit)
+    if name := fields["pinned_reference"] or (reference if reference.startswith("refs/") else ""):
+        # Builds take their version from `git describe`, and a fetch stores the reference only in FETCH_HEAD.
+        git.run("update-ref", name if name.startswith("refs/") else f"refs/heads/{name}", fetched_id)
     if fields["submodules"]:
         git.update_submodules()
     text = git.run("cat-file", "commit", commit)
