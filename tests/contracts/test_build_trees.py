@@ -138,6 +138,15 @@ async def test_copy_unpacks_an_archive_on_request(storage: LinuxStorage, trees: 
     assert names(where(storage, STEP)) == ["in", "in/side", "p"]
 
 
+async def test_an_archive_is_unpacked_with_its_destination_as_the_root(trees: LinuxBuildTrees) -> None:
+    packed = b"".join([chunk async for chunk in archive({"config/passwd": b"new"})])
+    await trees.receive(CONTEXT, archive({"x.tar": packed}))
+    await trees.receive(BASE, archive({"etc/passwd": b"image", "rootfs/etc/passwd": b"old"}, {"rootfs/config": "/etc"}))
+    await trees.edit(STEP, (BASE,), [copy("x.tar", "/rootfs", unpack=True)], [(CONTEXT,)])
+    expected = {"/etc/passwd": b"image", "/rootfs/etc/passwd": b"new"}
+    assert await trees.read((BASE, STEP), list(expected)) == expected
+
+
 async def test_digests_cover_contents_and_not_times(trees: LinuxBuildTrees) -> None:
     readings = [Selection(path="/d"), Selection(path="/f"), Selection(path="*", wildcard=True), Selection(path="/none")]
     await trees.receive(CONTEXT, archive({"d/": None, "d/x": b"1", "f": b"2"}))

@@ -156,10 +156,14 @@ def _unpacked(
         return False
     directory = target.resolve(destination)
     copier.make_directories(directory)
-    with open(source.open(resolved, os.O_RDONLY), "rb", buffering=0) as file:
+    with (
+        open(source.open(resolved, os.O_RDONLY), "rb", buffering=0) as file,
+        closing_fd(target.directory(directory)) as root_fd,
+    ):
         reader = TarReader(decompressed(file))
         try:
-            Unpacker(target.fd, Rules(layer=False, owner=attributes.owner), directory).apply(reader)
+            # BuildKit unpacks after a chroot, so no link leads out of the destination.
+            Unpacker(root_fd, Rules(layer=False, owner=attributes.owner)).apply(reader)
             reader.drain()
         except (TarError, UnpackError, CompressionError) as error:
             raise TaskError("invalid", f"failed to unpack {os.fsdecode(path)}: {error}") from error
