@@ -270,7 +270,7 @@ class StepExecutor:
         match mount.type:
             case MountType.TMPFS:
                 size = [f"size={mount.tmpfs.size}"] if mount.tmpfs is not None and mount.tmpfs.size else []
-                options = ["nosuid", "nodev", "noexec", *(["ro"] if mount.readonly else []), *size]
+                options = ["nosuid", "nodev", *(["ro"] if mount.readonly else []), *size]
                 return {"destination": mount.dest, "type": "tmpfs", "source": "tmpfs", "options": options}
             case MountType.SECRET:
                 assert secrets is not None

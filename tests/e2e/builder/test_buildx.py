@@ -216,6 +216,15 @@ RUN --mount=type=bind,target=/context --mount=from=scratch,target=/empty cat /co
 
 
 @pytest.mark.slow
+def test_a_step_can_run_programs_in_a_tmpfs_mount(engine: Engine, tmp_path: Path) -> None:
+    """Installers and `go test` run what they have written to /tmp."""
+    step = "RUN --mount=type=tmpfs,target=/tmp cp /bin/busybox /tmp/echo && /tmp/echo ran > /seen"
+    write(tmp_path, {"Dockerfile": f"FROM busybox\n{step}\n"})
+    build(engine, tmp_path, "-t", "mounts")
+    assert engine.out("run", "--rm", "mounts", "cat", "/seen") == "ran"
+
+
+@pytest.mark.slow
 def test_build_results_can_be_exported_to_the_client(engine: Engine, tmp_path: Path) -> None:
     """Files, a tar, and the image's id."""
     context = write(tmp_path / "context", {"Dockerfile": """FROM busybox AS make
