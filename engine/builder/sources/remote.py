@@ -112,10 +112,10 @@ class RemoteSources:
     async def _save(self, build: Build, source: Source, content: WebContent) -> CachedSource:
         attributes = source.attributes
         snapshot = build.temporary_snapshot(self._entropy.hex_id())
-        named_path = attributes.get("http.filename") or urlsplit(source.identifier).path
+        named_path = attributes.get("http.filename") or unquote(urlsplit(source.identifier).path)
         is_suggested = not attributes.get("http.filename") and content.filename and not content.filename.endswith("/")
         file = NewFile(
-            name=_file_name(content.filename if is_suggested else unquote(named_path)),
+            name=_file_name(content.filename if is_suggested else named_path),
             mode=_number(attributes, "http.perm") or _DEFAULT_MODE,
             uid=_number(attributes, "http.uid"),
             gid=_number(attributes, "http.gid"),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from urllib.parse import urlsplit
+from urllib.parse import unquote, urlsplit
 
 import msgspec
 
@@ -190,7 +190,7 @@ def _repository(instruction: Transfer, git: GitReference, common: Copy, name: st
 
 def _download(instruction: Transfer, source: str, common: Copy, name: str) -> _Piece:
     try:
-        last = clean(urlsplit(source).path).rpartition("/")[2]
+        last = clean(unquote(urlsplit(source).path)).rpartition("/")[2]
     except ValueError:
         last = ""
     last = last if last not in ("", ".") else "__unnamed__"

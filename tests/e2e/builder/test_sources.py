@@ -186,6 +186,15 @@ def test_add_downloads_files_from_urls(engine: Engine, server: str, tmp_path: Pa
     assert "404" in engine.cli("build", context, check=False).stderr
 
 
+@pytest.mark.slow
+def test_a_download_is_named_without_the_escapes_of_its_url(engine: Engine, server: str, tmp_path: Path) -> None:
+    names = ["100%25", "a b[1].txt", "tool_1+deb12.deb"]
+    urls = " ".join(f"{server}/{quote(name)}" for name in names)
+    write(tmp_path, {**dict.fromkeys(names, "text"), "Dockerfile": f"FROM scratch\nADD {urls} /\n"})
+    engine.cli("build", "-o", str(tmp_path / "out"), str(tmp_path))
+    assert sorted(path.name for path in (tmp_path / "out").iterdir()) == names
+
+
 def test_a_download_with_a_checksum_is_kept(engine: Engine, server: str, tmp_path: Path) -> None:
     """Until the cache is pruned."""
     checksum = hashlib.sha256(b"text").hexdigest()
