@@ -288,7 +288,7 @@ class StepExecutor:
         """Return a mount of a tree; what the process writes there is a separate snapshot."""
         below = _tree(request.inputs, mount.input)
         entry = _bind_entry(mount, "")
-        entry["subpath"] = mount.selector.strip("/")
+        entry["subpath"] = await self._trees.resolve(below, mount.selector)
         if mount.readonly:
             if mount.has_output:
                 outputs[mount.output] = below

@@ -249,6 +249,10 @@ class BuildTrees(Protocol):
         """Return the contents of the files that exist, by path. A `length` of 0 reads to the end, up to 64 MiB."""
         ...
 
+    async def resolve(self, tree: Tree, path: str) -> str:
+        """Return a path without links and without a leading slash, as a process with this root would resolve it."""
+        ...
+
     async def entries(self, tree: Tree, path: str, *, inside: bool, pattern: str = "") -> tuple[Stat, ...]:
         """Return the attributes of a file, or with `inside` those of a directory's entries that match `pattern`.
 

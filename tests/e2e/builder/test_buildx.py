@@ -216,6 +216,17 @@ RUN --mount=type=bind,target=/context --mount=from=scratch,target=/empty cat /co
 
 
 @pytest.mark.slow
+def test_absolute_links_in_the_source_of_a_mount_lead_into_its_stage(engine: Engine, tmp_path: Path) -> None:
+    write(tmp_path, {"Dockerfile": """FROM busybox AS other
+RUN mkdir /v1 && echo 1 > /v1/f && ln -s /v1 /current
+FROM busybox
+RUN --mount=from=other,source=/current,target=/d,rw --mount=from=other,source=/current/f,target=/f cat /d/f /f > /seen
+"""})  # fmt: skip
+    build(engine, tmp_path, "-t", "mounts")
+    assert engine.out("run", "--rm", "mounts", "cat", "/seen") == "1\n1"
+
+
+@pytest.mark.slow
 def test_a_step_can_run_programs_in_a_tmpfs_mount(engine: Engine, tmp_path: Path) -> None:
     """Installers and `go test` run what they have written to /tmp."""
     step = "RUN --mount=type=tmpfs,target=/tmp cp /bin/busybox /tmp/echo && /tmp/echo ran > /seen"

@@ -134,6 +134,9 @@ class SimulatedBuildTrees(Port):
         selected = {path: files[path.strip("/")] for path in paths if path.strip("/") in files}
         return {path: body[offset : offset + length if length else None] for path, body in selected.items()}
 
+    async def resolve(self, tree: Tree, path: str) -> str:
+        return path.strip("/")
+
     async def entries(self, tree: Tree, path: str, *, inside: bool, pattern: str = "") -> tuple[Stat, ...]:
         files = self._selected(tree, path)
         if not files:

@@ -86,6 +86,7 @@ RECEIVE_FILES = _task(
 )
 SEND_FILES = _task("synchronizing:send_files", f.TreeFields[Mounted], NoneType, READ_TREES, *_SPILLING)
 LIST_ENTRIES = _task("inspecting:list_entries", f.ListEntriesFields[Mounted], list[str], READ_TREES, *_SPILLING)
+RESOLVE_PATH = _task("inspecting:resolve_path", f.ResolveFields[Mounted], str, READ_TREES, *_SPILLING)
 ATTEST_TREE = _task("inspecting:attest_tree", f.AttestFields[Mounted], NoneType, READ_TREES, *_SPILLING)
 COMMON_FILE = _task("inspecting:common_file", f.CommonFileFields[Mounted], str, READ_TREES, *_SPILLING)
 FIND_OPAQUE = _task("inspecting:find_opaque", f.FindOpaqueFields[Mounted], list[bool], READ_LAYERS, *_SPILLING)

@@ -73,6 +73,7 @@ from engine.drivers.linux.storage.workers import (
     RECEIVE_FILES,
     RECEIVE_TREE,
     REMOVE_STUBS,
+    RESOLVE_PATH,
     SEND_FILES,
     SUBTRACT_TREE,
     Workers,
@@ -394,6 +395,12 @@ class LinuxBuildTrees:
         finally:
             await on_disk(self._layout.discard, directory)
 
+    async def resolve(self, tree: Tree, path: str) -> str:
+        overlay = await self._overlay(tree)
+        if not _may_have_link(path, overlay.lowers):
+            return path.strip("/")
+        return await self._run(RESOLVE_PATH(tree=overlay, path=path))
+
     async def entries(self, tree: Tree, path: str, *, inside: bool, pattern: str = "") -> tuple[operations.Stat, ...]:
         call = LIST_ENTRIES(tree=await self._overlay(tree), path=path, inside=inside, pattern=pattern)
         encoded = await self._run(call)
@@ -620,12 +627,17 @@ def _files_of(directory: str) -> Bind:
 
 def _may_be_stub(path: str, upper: str, lowers: Sequence[str]) -> bool:
     """Return whether a mount may have created its target, which only a worker can tell. No link is followed."""
+    return _may_have_link(path, (upper, *lowers)) or os.path.lexists(upper + os.path.normpath(f"/{path}"))
+
+
+def _may_have_link(path: str, layers: Sequence[str]) -> bool:
+    """Return whether a part of a path is a link in any of the layers. No link is followed."""
     prefix = ""
     for name in filter(None, os.path.normpath(f"/{path}").split("/")):
         prefix += f"/{name}"
-        if any(os.path.islink(layer + prefix) for layer in (upper, *lowers)):
+        if any(os.path.islink(layer + prefix) for layer in layers):
             return True
-    return os.path.lexists(upper + prefix)
+    return False
 
 
 def _root_of(lowers: Sequence[str]) -> tuple[int, int, int]:

@@ -251,6 +251,12 @@ class ListEntriesFields(TreeFields[Tree]):
     pattern: str
 
 
+class ResolveFields(TreeFields[Tree]):
+    """`path` is in the tree, and need not exist."""
+
+    path: str
+
+
 class AttestFields(TreeFields[Tree], DirectoryFields[Tree]):
     """Each statement is the text before and the text after its subjects, in base64. `directory` is empty."""
 

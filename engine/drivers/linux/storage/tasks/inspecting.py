@@ -25,6 +25,7 @@ from engine.drivers.linux.storage.tasks.fields import (
     DirectoryFields,
     FindOpaqueFields,
     ListEntriesFields,
+    ResolveFields,
     SubtractFields,
 )
 from engine.drivers.linux.storage.tasks.synchronizing import described
@@ -56,6 +57,11 @@ def list_entries(fields: ListEntriesFields[str]) -> list[str]:
     for entry in entries:  # the message has UTF-8
         entry.path, entry.link = (text.decode(errors="replace").encode() for text in (entry.path, entry.link))
     return [base64.b64encode(packets.encoded(entry)).decode() for entry in entries]
+
+
+def resolve_path(fields: ResolveFields[str]) -> str:
+    """Return a path of a tree without links."""
+    return os.fsdecode(LayerRoot(fields["tree"]).resolve(os.fsencode(fields["path"])))
 
 
 def attest_tree(fields: AttestFields[str]) -> None:
