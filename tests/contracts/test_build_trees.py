@@ -94,6 +94,19 @@ async def test_copy_supports_wildcards_directories_owners_and_modes(
     assert [(docs.parent / name).stat().st_mode & 0o7777 for name in ("symbolic", "numeric")] == [0o755, 0o711]
 
 
+@pytest.mark.parametrize(
+    ("text", "before", "after"),
+    [("g=u", 0o644, 0o664), ("g=u", 0o2750, 0o2770), ("go+u,o-w", 0o700, 0o775), ("a-x,a+X", 0o744, 0o755)],
+)
+async def test_a_symbolic_mode_can_depend_on_the_mode_of_the_source(
+    storage: LinuxStorage, trees: LinuxBuildTrees, text: str, before: int, after: int
+) -> None:
+    await trees.write(CONTEXT, {"f": b""})
+    (where(storage, CONTEXT) / "f").chmod(before)
+    await trees.edit(STEP, (), [copy("f", "/", mode_text=text)], [(CONTEXT,)])
+    assert (where(storage, STEP) / "f").stat().st_mode & 0o7777 == after
+
+
 async def test_symlinks_cannot_lead_out_of_the_tree(
     storage: LinuxStorage, trees: LinuxBuildTrees, tmp_path: Path
 ) -> None:

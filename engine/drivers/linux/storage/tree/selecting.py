@@ -18,8 +18,8 @@ from engine.lib.files import closing_fd
 from engine.lib.gocompat.path_match import PatternError, name_matches
 
 _WILD = re.compile(rb"[*?\[\\]")
-_CLAUSE = re.compile(r"([ugoa]*)((?:[-+=][rwxXst]*)+)")
-_CHANGE = re.compile(r"([-+=])([rwxXst]*)")
+_CLAUSE = re.compile(r"([ugoa]*)((?:[-+=][rwxXstugo]*)+)")
+_CHANGE = re.compile(r"([-+=])([rwxXstugo]*)")
 _SHIFTS = {"u": 6, "g": 3, "o": 0}
 _SPECIAL = {"u": stat.S_ISUID, "g": stat.S_ISGID, "o": 0}
 
@@ -80,22 +80,30 @@ def new_mode(text: str, mode: int) -> NewMode | None:
     return None if mode == UNCHANGED else lambda _old, _directory: mode & 0o7777
 
 
-def _symbolic(clauses: list[str], old: int, *, directory: bool) -> int:
+def _symbolic(clauses: list[str], original: int, *, directory: bool) -> int:
+    """Apply clauses as BSD's chmod does: `X` depends on the original mode, and `g=u` on the current one."""
+    is_executable = directory or bool(original & 0o111)
+    mode = original
     for clause in clauses:
         matched = _CLAUSE.fullmatch(clause)
         assert matched is not None, "checked before"
         who = matched[1].replace("a", "ugo") or "ugo"
         for sign, letters in _CHANGE.findall(matched[2]):
-            bits = _bits(who, letters, old, directory=directory)
+            bits = _bits(who, letters, mode, is_executable=is_executable)
             if sign == "=":
-                old &= ~sum(0o7 << _SHIFTS[category] | _SPECIAL[category] for category in set(who))
-            old = old & ~bits if sign == "-" else old | bits
-    return old
+                is_copy = not _SHIFTS.keys().isdisjoint(letters)  # `g=u` keeps the set-group-id bit
+                for category in who:
+                    mode &= ~(0o7 << _SHIFTS[category] | (0 if is_copy else _SPECIAL[category]))
+            mode = mode & ~bits if sign == "-" else mode | bits
+    return mode
 
 
-def _bits(who: str, letters: str, old: int, *, directory: bool) -> int:
-    values = {"r": 4, "w": 2, "x": 1, "X": 1 if directory or old & 0o111 else 0}
-    permissions = sum({values[letter] for letter in letters if letter in values})
+def _bits(who: str, letters: str, mode: int, *, is_executable: bool) -> int:
+    values = {"r": 4, "w": 2, "x": 1, "X": 1 if is_executable else 0}
+    values |= {category: mode >> shift & 0o7 for category, shift in _SHIFTS.items()}
+    permissions = 0
+    for letter in letters:
+        permissions |= values.get(letter, 0)
     bits = 0
     for category in set(who):
         bits |= permissions << _SHIFTS[category]
