@@ -107,6 +107,18 @@ async def test_a_symbolic_mode_can_depend_on_the_mode_of_the_source(
     assert (where(storage, STEP) / "f").stat().st_mode & 0o7777 == after
 
 
+async def test_new_directories_inherit_from_a_set_group_id_parent(
+    storage: LinuxStorage, trees: LinuxBuildTrees
+) -> None:
+    await trees.write(CONTEXT, {"f": b""})
+    await trees.receive(BASE, archive({"shared/": None}))
+    os.chown(where(storage, BASE) / "shared", 5, 6)
+    (where(storage, BASE) / "shared").chmod(0o2775)
+    await trees.edit(STEP, (BASE,), [copy("f", "/shared/a/b/")], [(CONTEXT,)])
+    status = (where(storage, STEP) / "shared/a/b").stat()
+    assert (status.st_uid, status.st_gid, status.st_mode & 0o7777) == (0, 6, 0o2755)
+
+
 async def test_symlinks_cannot_lead_out_of_the_tree(
     storage: LinuxStorage, trees: LinuxBuildTrees, tmp_path: Path
 ) -> None:

@@ -64,9 +64,10 @@ class Attributes:
         os.utime(target, ns=times, follow_symlinks=isinstance(target, int))
 
     def apply_to_new(self, target: str, mode: int) -> None:
-        """Set the attributes of a directory that has no source."""
-        os.chown(target, *(self.owner or (0, 0)))
-        os.chmod(target, mode)
+        """Set the attributes of a directory that has no source. It inherits from a set-group-id parent."""
+        inherited = os.stat(target).st_mode & stat.S_ISGID
+        os.chown(target, *(self.owner or (0, UNCHANGED if inherited else 0)))
+        os.chmod(target, mode | inherited)
         if self.time != UNCHANGED:
             os.utime(target, ns=(self.time, self.time))
 
