@@ -51,6 +51,7 @@ from engine.drivers.linux.diagnostics import requirements
 from engine.drivers.linux.diagnostics.facts import LinuxHost
 from engine.drivers.linux.diagnostics.mounts import LinuxMountInspector
 from engine.drivers.linux.host import apparmor, user_namespaces
+from engine.drivers.linux.host.boot import boot_id
 from engine.drivers.linux.host.cgroups import HostFacts as CgroupFacts
 from engine.drivers.linux.host.cgroups import discover
 from engine.drivers.linux.host.devices import LinuxHostDevices
@@ -622,6 +623,7 @@ def _lock_roots(config: DaemonConfig, id_map: IdMap | None) -> Iterator[None]:
         *(entry.path for entry in config.sockets),
     )
     with roots.locked(config.data_root, config.exec_root, remapped_group=group, others=others):
+        roots.check_not_replaced(config.data_root, config.exec_root, boot_id())
         if id_map is not None:
             major, minor = os.uname().release.split(".")[:2]
             user_namespaces.check_host(config.data_root, id_map, (int(major), int(minor)))

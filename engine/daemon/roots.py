@@ -81,8 +81,7 @@ def locked(data_root: str, exec_root: str, *, remapped_group: int = 0, others: S
         others: Other configured paths that may be inside a root (pidfile, sockets).
 
     Raises:
-        ConfigError: A root is not an engine's, in which case nothing was changed, or another engine has locked one. Or
-            the data root was replaced by a copy while its containers ran.
+        ConfigError: A root is not an engine's, in which case nothing was changed, or another engine has locked one.
     """
     group = remapped_group
     outer = (os.path.dirname(data_root), os.path.dirname(exec_root)) if group else ()
@@ -96,7 +95,6 @@ def locked(data_root: str, exec_root: str, *, remapped_group: int = 0, others: S
             _create_root(runtime)
         stack.callback(os.close, _lock(data_root, "lock"))
         stack.callback(os.close, _lock(exec_root, "engine.lock"))
-        _check_not_replaced(data_root, exec_root)
         for name, mode in FOLDER_MODES.items():
             if os.path.isdir(f"{data_root}/{name}"):  # One failed disk must not keep the engine from starting.
                 close_to_others(f"{data_root}/{name}", mode)
@@ -136,6 +134,33 @@ def check_exec_root(path: str, configured: Sequence[str] = ()) -> None:
     ]
     if foreign:
         raise _not_a_root_error("exec", path, foreign)
+
+
+def check_not_replaced(data_root: str, exec_root: str, boot_id: str) -> None:
+    """Raise ConfigError if containers run on another folder than the one that is at the data root's path now.
+
+    Containers outlive the engine, and keep their mounts. If the engine adopted them from a copy of the data root, they
+    would go on writing to the original, and lose all that at their next start. The exec root therefore records which
+    folder the last engine of this boot has used.
+    """
+    record = Path(exec_root, "data-root.inode")
+    status = os.stat(data_root)
+    place = f"{boot_id} {data_root}"
+    inode = f"{status.st_dev}:{status.st_ino}"
+    recorded = record.read_text(errors="replace") if exists(record) else ""
+    recorded_place, _, recorded_inode = recorded.rpartition("\n")
+    if recorded_place == place and recorded_inode != inode:
+        running = [
+            name[:12] for name in _list_folder(f"{exec_root}/groups") if exists(f"{data_root}/containers/{name}")
+        ]
+        if running:
+            raise ConfigError(
+                f"{data_root} was replaced while containers were running ({_some_of(running)}), and they still write "
+                "to the former folder. Put that folder back, stop them with `ishmaeld teardown`, and copy it again. "
+                "If the folder is gone, restart the host"
+            )
+    with contextlib.suppress(OSError):  # The engine must start on a full disk too.
+        record.write_text(f"{place}\n{inode}")
 
 
 def close_to_others(path: str, mode: int, group: int = 0) -> None:
@@ -196,33 +221,6 @@ def _lock(root: str, name: str) -> int:
         time.sleep(0.01)
     os.close(fd)
     raise ConfigError(f"another engine is running on {root}")
-
-
-def _check_not_replaced(data_root: str, exec_root: str) -> None:
-    """Raise ConfigError if containers run on another folder than the one that is at the data root's path now.
-
-    Containers outlive the engine, and keep their mounts. If the engine adopted them from a copy of the data root, they
-    would go on writing to the original, and lose all that at their next start. The exec root therefore records which
-    folder the last engine of this boot has used.
-    """
-    record = Path(exec_root, "data-root.inode")
-    status = os.stat(data_root)
-    place = f"{Path('/proc/sys/kernel/random/boot_id').read_text()}{data_root}"
-    inode = f"{status.st_dev}:{status.st_ino}"
-    recorded = record.read_text(errors="replace") if exists(record) else ""
-    recorded_place, _, recorded_inode = recorded.rpartition("\n")
-    if recorded_place == place and recorded_inode != inode:
-        running = [
-            name[:12] for name in _list_folder(f"{exec_root}/groups") if exists(f"{data_root}/containers/{name}")
-        ]
-        if running:
-            raise ConfigError(
-                f"{data_root} was replaced while containers were running ({_some_of(running)}), and they still write "
-                "to the former folder. Put that folder back, stop them with `ishmaeld teardown`, and copy it again. "
-                "If the folder is gone, restart the host"
-            )
-    with contextlib.suppress(OSError):  # The engine must start on a full disk too.
-        record.write_text(f"{place}\n{inode}")
 
 
 def _some_of(names: Sequence[str]) -> str:

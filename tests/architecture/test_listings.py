@@ -18,7 +18,6 @@ EXCEPTIONS = {
     f"{LINUX}.host.devices": (1, "it lists CDI's specifications"),
     f"{LINUX}.runtime.connection": (1, "it lists a folder of the exec root"),
     f"{LINUX}.runtime.users": (1, "it lists a layer"),
-    f"{LINUX}.storage.image.layers": (1, "it lists layers"),
 }
 """The number of listings in a module, and why they are safe."""
 

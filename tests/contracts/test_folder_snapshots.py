@@ -18,7 +18,7 @@ import trio
 
 from engine.aggregates.values.volume.folders import Folder
 from engine.drivers.interfaces.snapshots import Progress, SnapshotFiles, TreeCopy
-from engine.drivers.linux.storage.image.layers import boot_id
+from engine.drivers.linux.host.boot import boot_id
 from engine.drivers.linux.storage.store import LinuxStorage
 from engine.drivers.linux.volume.snapshots import LinuxSnapshotFiles
 from engine.lib.errors import DriverError, ErrorKind

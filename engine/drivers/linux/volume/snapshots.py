@@ -30,11 +30,11 @@ from engine.config.daemon import FOLDER_SNAPSHOT_BYTES_MAX
 from engine.drivers.interfaces.snapshots import Freeze, Progress, TreeCopy
 from engine.drivers.linux import libc
 from engine.drivers.linux.host import user_paths
+from engine.drivers.linux.host.boot import boot_id
 from engine.drivers.linux.sandbox.launcher import PIPE, Call, checked
 from engine.drivers.linux.sandbox.trees import Bind, Mounted, encode_id_map
 from engine.drivers.linux.storage.disks import mounts_in
 from engine.drivers.linux.storage.errors import as_driver_error
-from engine.drivers.linux.storage.image.layers import boot_id
 from engine.drivers.linux.storage.measuring import tree_sizes
 from engine.drivers.linux.storage.paths import DataRootLayout, can_rename, stored_ids
 from engine.drivers.linux.storage.tasks.fields import FolderFields, RevertFields, SharingFields

@@ -36,6 +36,7 @@ from engine.drivers.interfaces.build_trees import (
 )
 from engine.drivers.interfaces.runtime import RootFilesystem
 from engine.drivers.interfaces.storage import Claim, DiskSpace, LoadedLayer, Progress, StoredLayer, VerifiedLayer
+from engine.drivers.linux.host.boot import boot_id
 from engine.drivers.linux.sandbox.launcher import PIPE, Call
 from engine.drivers.linux.sandbox.trees import Bind, Mounted, Overlay
 from engine.drivers.linux.storage.builder.durability import recover_snapshots, sync_snapshots
@@ -47,7 +48,7 @@ from engine.drivers.linux.storage.container.rootfs import make_init_layer
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.image.blobs import adopt
 from engine.drivers.linux.storage.image.incoming import exchange, feed, save
-from engine.drivers.linux.storage.image.layers import LayerMeta, LinuxLayerStore, boot_id, with_content
+from engine.drivers.linux.storage.image.layers import LayerMeta, LinuxLayerStore, with_content
 from engine.drivers.linux.storage.image.trees import LAYER_ROOT_MODE
 from engine.drivers.linux.storage.image.verification import written_layer
 from engine.drivers.linux.storage.measuring import tree_sizes

@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import contextlib
 
+from engine.drivers.linux.host.boot import boot_id
 from engine.drivers.linux.storage.builder.lent_snapshots import discard_snapshot
-from engine.drivers.linux.storage.image.layers import boot_id
 from engine.drivers.linux.storage.paths import DataRootLayout, create_top_directory, mark_durable
 from engine.lib.files import exists, names_in
 

@@ -29,6 +29,7 @@ from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.layers import chain_id as chain_id_of
 from engine.drivers.interfaces.storage import Layer, Progress, StorageInventory, StoredLayer, VerifiedLayer
 from engine.drivers.linux import libc
+from engine.drivers.linux.host.boot import boot_id
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.image.blobs import link_or_copy
 from engine.drivers.linux.storage.image.growing_blobs import GrowingBlobs
@@ -388,9 +389,3 @@ def _depth(layout: DataRootLayout, meta: LayerMeta | None) -> int:
         depth += 1
         meta = _read_meta(layout.layer(meta.parent))
     return depth
-
-
-def boot_id() -> str:
-    """Return the id of this boot. What an earlier boot did not sync may be lost."""
-    with open("/proc/sys/kernel/random/boot_id") as file:
-        return file.read().strip()
