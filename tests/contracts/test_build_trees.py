@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import stat
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 import pytest
@@ -33,9 +33,10 @@ pytestmark = pytest.mark.root
 
 
 @pytest.fixture
-def storage(tmp_path: Path) -> LinuxStorage:
-    os.umask(0)
-    return LinuxStorage(str(tmp_path / "data"))
+def storage(tmp_path: Path) -> Iterator[LinuxStorage]:
+    previous_umask = os.umask(0)
+    yield LinuxStorage(str(tmp_path / "data"))
+    os.umask(previous_umask)
 
 
 @pytest.fixture
