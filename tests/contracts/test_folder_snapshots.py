@@ -334,11 +334,11 @@ async def test_symlinks_swapped_in_during_a_restore_are_not_followed(linux: Snap
 
 
 @contextmanager
-def as_share(path: Path, *options: str) -> Iterator[None]:
-    """Cover a folder with a view of itself that has fewer abilities."""
+def as_share(path: Path, *options: str, source: Path | None = None) -> Iterator[None]:
+    """Cover a folder with a view of itself, or of `source`, that has fewer abilities."""
     if shutil.which("bindfs") is None:
         pytest.skip("needs bindfs")
-    subprocess.run(["bindfs", *options, path, path], check=True)
+    subprocess.run(["bindfs", *options, source or path, path], check=True)
     try:
         yield
     finally:
@@ -376,6 +376,24 @@ async def test_a_rehearsal_names_the_file_that_a_share_would_refuse(
         with pytest.raises(DriverError, match="/page: cannot set its owner or mode"):
             await linux.rehearse_restore("one", folder)
     assert {path.name: path.read_text() for path in config.iterdir()} == {"page": "newer"}
+
+
+async def test_files_with_one_inode_number_on_two_disks_of_a_share_keep_their_contents(
+    linux: SnapshotFiles, config: Path, tmp_path: Path
+) -> None:
+    with ExitStack() as stack:
+        for name in ("first", "second"):
+            (disk := tmp_path / "pool" / name).mkdir(parents=True)
+            stack.enter_context(mounted("tmpfs", "tmpfs", disk))
+            (disk / "film").write_text(name)
+            os.link(disk / "film", disk / "seed")
+        stack.enter_context(as_share(config, source=tmp_path / "pool"))
+        assert (config / "first/film").samefile(config / "second/film")
+        folder = await take(linux, config, "one")
+        (config / "second/film").unlink()
+        await linux.restore_folder("one", folder)
+        assert [(config / name / "film").read_text() for name in ("first", "second")] == ["first", "second"]
+        assert (config / "second/film").stat().st_nlink == 2
 
 
 @contextmanager

@@ -15,7 +15,7 @@ from collections.abc import Collection, Mapping
 
 from engine.drivers.linux.storage.tar.reader import EXACT_MAP_BYTES_MAX, EXTENDED_BYTES_MAX, SOCKET_RECORD
 from engine.drivers.linux.storage.tree.copying import next_data
-from engine.drivers.linux.storage.tree.spilling import Table, inode_of
+from engine.drivers.linux.storage.tree.spilling import Table, file_of, inode_of
 from engine.drivers.linux.storage.tree.vanishing import skip_if_vanished
 from engine.drivers.linux.storage.tree.walking import Walk
 from engine.drivers.linux.storage.tree.xattrs import is_data, is_private
@@ -135,7 +135,7 @@ class TreeWriter:
             return  # tar has no format for sockets
         if kind == b"5":
             name = name.rstrip(b"/") + b"/"
-        first = self._links.get(inode_of(status)) if status.st_nlink > 1 and kind != b"5" else None
+        first = self._links.get(file_of(status)) if status.st_nlink > 1 and kind != b"5" else None
         size = status.st_size if kind == b"0" and first is None else 0
         if self._emptied and inode_of(status) in self._emptied:
             size = 0
@@ -157,7 +157,7 @@ class TreeWriter:
                 )
             )
             if first is None and status.st_nlink > 1 and kind != b"5":
-                self._links[inode_of(status)] = name
+                self._links[file_of(status)] = name
             if size:
                 self._content(fd, size)
         finally:
@@ -260,10 +260,10 @@ class ExactWriter(TreeWriter):
 
     def entry(self, source: bytes, name: bytes, status: os.stat_result) -> None:
         is_sparse = stat.S_ISREG(status.st_mode) and status.st_blocks * 512 < status.st_size
-        if not is_sparse or self._links.get(inode_of(status)) is not None:
+        if not is_sparse or self._links.get(file_of(status)) is not None:
             super().entry(source, name, status)
             return
-        self._links[inode_of(status)] = name
+        self._links[file_of(status)] = name
         with open(source, "rb", buffering=0) as file:
             segments = _segments(file.fileno(), status.st_size)
             numbers = b"%d\n" % len(segments) + b"".join(b"%d\n%d\n" % segment for segment in segments)

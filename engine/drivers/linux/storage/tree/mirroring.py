@@ -27,7 +27,7 @@ from typing import BinaryIO, NamedTuple
 from engine.drivers.linux import libc
 from engine.drivers.linux.storage.tree.copying import Copy, copy_attributes, copy_extents, has_same_data, next_data
 from engine.drivers.linux.storage.tree.leases import Leases
-from engine.drivers.linux.storage.tree.spilling import Table, inode_of
+from engine.drivers.linux.storage.tree.spilling import Table, file_of
 from engine.drivers.linux.storage.tree.walking import (
     CHANGED_MEANWHILE,
     DIRECTORY,
@@ -123,7 +123,7 @@ class Mirror:
         self._lines: BinaryIO | None = None
         """Where the latest pass lists its versions."""
         self._first_names = Table()
-        """The path of each file with several names, by inode."""
+        """The path of each file with several names, by `file_of`."""
         self._quiet_since_ns: int | None = None
         """During the first pass: files that have changed since are left to the final one."""
         self._size_bytes = self._disk_bytes = 0
@@ -136,9 +136,9 @@ class Mirror:
         new_bytes = 0
         with opened(self._source) as source, suppress(DirectoryMovedError):
             for path, status in entries_below(source):
-                size = _bytes_to_copy(source, path, status) if seen.get(inode_of(status)) is None else 0
+                size = _bytes_to_copy(source, path, status) if seen.get(file_of(status)) is None else 0
                 if status.st_nlink > 1 and not stat.S_ISDIR(status.st_mode):
-                    seen[inode_of(status)] = b""
+                    seen[file_of(status)] = b""
                 total_bytes += size
                 new_bytes += 0 if version_of(path, status) in shared else size
         return total_bytes, new_bytes
@@ -197,7 +197,7 @@ class Mirror:
 
     def _file(self, walk: Walk, name: bytes, status: os.stat_result) -> None:
         source, target = walk.directories
-        if status.st_nlink > 1 and (first_path := self._first_names.get(inode_of(status))) is not None:
+        if status.st_nlink > 1 and (first_path := self._first_names.get(file_of(status))) is not None:
             parent, _, first_name = first_path.rpartition(b"/")
             directory = open_below(walk.roots[1], parent, os.O_PATH | os.O_DIRECTORY)
             try:
@@ -211,7 +211,7 @@ class Mirror:
         self._check(self._disk_bytes)
         self._size_bytes += status.st_size
         if status.st_nlink > 1:
-            self._first_names[inode_of(status)] = walk.path
+            self._first_names[file_of(status)] = walk.path
 
     def _update(self, source: int, target: int, name: bytes, path: bytes | None, status: os.stat_result) -> None:
         version = version_of(path, status)
@@ -307,7 +307,7 @@ def _same_kind(fd: int, expected: os.stat_result, name: bytes) -> os.stat_result
 
 def _link(existing: bytes, existing_directory: int | None, directory: int, name: bytes) -> None:
     if (status := status_of(directory, name)) is not None:
-        if os.path.samestat(status, os.lstat(existing, dir_fd=existing_directory)):
+        if file_of(status) == file_of(os.lstat(existing, dir_fd=existing_directory)):
             return
         remove_entry(directory, name)
     os.link(existing, name, src_dir_fd=existing_directory, dst_dir_fd=directory, follow_symlinks=False)

@@ -88,6 +88,11 @@ def inode_of(status: os.stat_result) -> bytes:
     return (status.st_dev << 64 | status.st_ino).to_bytes(16)
 
 
+def file_of(status: os.stat_result) -> bytes:
+    """Return a key for hard links. A pool or a share that spans disks can give one inode number to different files."""
+    return b"%s %d %d" % (inode_of(status), status.st_size, status.st_mtime_ns)
+
+
 class _Database:
     """One transaction that is never committed. The file goes with the connection."""
 
