@@ -23,6 +23,7 @@ from engine.drivers.linux.volume.local import LocalVolumes, is_mount_point
 from engine.drivers.linux.volume.plugged import PluggedVolumes
 from engine.lib.errors import DriverError, ErrorKind
 from tests.support.security.escapes import repeating
+from tests.support.servers.share import mounted_share
 
 pytestmark = pytest.mark.root
 NAME = VolumeName("sea")
@@ -227,3 +228,20 @@ async def test_a_plugin_that_swaps_its_mount_point_gets_no_folder_of_the_host(tm
                 seen.update(os.listdir(await volumes.mount(NAME, {PLUGIN: "shelf"})))
             await volumes.unmount(NAME, {PLUGIN: "shelf"})
     assert not seen
+
+
+async def test_a_volume_in_use_is_mounted_again_after_its_plugin_has_restarted(tmp_path: Path) -> None:
+    (tmp_path / "plugin").mkdir()
+    volumes = PluggedVolumes(DataRootLayout(str(tmp_path)), Workers(), None, OnePlugin(tmp_path / "plugin"), "engine")
+    options = {PLUGIN: "shelf"}
+    try:
+        with mounted_share(tmp_path / "plugin/volume") as share:
+            data = await volumes.mount(NAME, options)
+            share.disconnect()
+            with pytest.raises(DriverError, match="not connected"):
+                await volumes.mount(NAME, options)
+        (share.path / "file").touch()
+        assert os.listdir(await volumes.mount(NAME, options)) == ["file"]
+    finally:
+        await volumes.unmount(NAME, options)
+    assert not is_mount_point(data)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import os
+import signal
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -84,3 +85,19 @@ def test_a_process_that_cannot_be_killed_fails_stop_and_removal_with_the_reason(
             assert "did not receive an exit event" in engine.cli(verb, "stopped", check=False).stderr
         assert "(state D)" in engine.replay("why", "stopped").stdout
     engine.wait_for(lambda: engine.request("GET", "/containers/removed/json")[0] == 404)
+
+
+def test_a_restart_policy_outlasts_a_volume_whose_share_has_died(engine: Engine, tmp_path: Path) -> None:
+    with mounted_share(tmp_path / "nas") as share:
+        engine.cli("volume", "create", "-o", "type=none", "-o", "o=bind", "-o", f"device={share.path}", "nas")
+        for name in ("idle", "app"):
+            engine.cli(
+                "run", "-d", "--name", name, "--restart=always", "-v", "nas:/m:nocopy", "busybox", "sleep", "1000"
+            )
+        share.disconnect()
+    (share.path / "file").touch()
+    os.kill(engine.json("/containers/app/json")["State"]["Pid"], signal.SIGKILL)
+    engine.wait_for(lambda: "is disconnected" in engine.json("/containers/app/json")["State"]["Error"])
+    engine.cli("rm", "-f", "idle")
+    engine.wait_for(lambda: engine.json("/containers/app/json")["State"]["Status"] == "running")
+    assert engine.out("exec", "app", "ls", "/m") == "file"

@@ -32,12 +32,20 @@ class Share:
         """Take requests and never answer them. Their callers cannot even be killed."""
         self.dropped = 0
         self._fd = fd
+        self.server = threading.Thread(target=self.serve, daemon=True)
 
     def serve(self) -> None:
         while not self.is_closed:
             if select.select([self._fd], [], [], 0.05)[0] and self.answering.wait(0.05):
                 with contextlib.suppress(OSError):  # the caller was killed
                     self._answer(os.read(self._fd, 1 << 17))
+
+    def disconnect(self) -> None:
+        """End the connection, as when the server's process dies. The mount stays."""
+        self.is_closed = True
+        self.server.join()
+        with open(os.devnull, "rb") as null:
+            os.dup2(null.fileno(), self._fd, inheritable=False)
 
     def _answer(self, request: bytes) -> None:
         _, opcode, unique = struct.unpack_from("2IQ", request)
@@ -56,12 +64,11 @@ def mounted_share(path: Path) -> Iterator[Share]:
     fd = os.open("/dev/fuse", os.O_RDWR | os.O_NONBLOCK | os.O_CLOEXEC)
     libc.mount("share", str(path), "fuse", 0, f"fd={fd},rootmode=40000,user_id=0,group_id=0,allow_other")
     share = Share(path, fd)
-    server = threading.Thread(target=share.serve, daemon=True)
-    server.start()
+    share.server.start()
     try:
         yield share
     finally:
         share.is_closed = True
-        server.join()
+        share.server.join()
         os.close(fd)
         libc.umount(str(path), libc.MNT_DETACH)

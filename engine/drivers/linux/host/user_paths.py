@@ -27,6 +27,7 @@ T = TypeVar("T")
 
 TIMEOUT_S = 30.0
 """Long enough for a disk to spin up, or for an automount."""
+_PROBE_S = 2.0
 _LINKS_MAX = 40
 _PATH_MAX = 4096
 _REMOTE_TYPES = ("9p", "afs", "ceph", "cifs", "fuse", "lustre", "nfs", "nfs4", "smb3", "virtiofs")
@@ -105,6 +106,16 @@ async def unresponsive_mounts(paths: Collection[str], timeout_s: float) -> list[
             for mount in suspects:
                 nursery.start_soon(ask, mount)
     return sorted(silent)
+
+
+async def is_disconnected(path: str) -> bool:
+    """Whether a path is on a FUSE mount whose server has ended. Unlike a silent one, it never works again."""
+    with trio.move_on_after(_PROBE_S):  # The kernel reports this at once.
+        try:
+            await access(path, partial(os.statvfs, path))
+        except OSError as error:
+            return error.errno == errno.ENOTCONN
+    return False
 
 
 def mount_points() -> list[str]:

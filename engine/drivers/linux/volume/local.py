@@ -8,6 +8,7 @@ Options are passed with each call. Source: moby daemon/volume/local/{local,local
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import socket
 import stat
@@ -98,6 +99,12 @@ class LocalVolumes:
         if request is not None:
             async with self._lock(name):
                 await user_paths.run_apart(data, partial(_mount_device, request, data), MOUNT_TIMEOUT_S)
+            if await user_paths.is_disconnected(data):
+                message = (
+                    f"the file system of volume {name} is disconnected: mount it again on the host, and stop the "
+                    "containers that still use the volume"
+                )
+                raise DriverError("mount volume", message, errno=errno.ENOTCONN)
         return data
 
     async def unmount(
@@ -299,21 +306,22 @@ def make_directories(data_root: str, folder: str, owner: tuple[int, int], size_b
             os.chown(path, uid, gid)
 
 
-def mount_once(request: MountRequest, target: str) -> None:
-    """Mount, unless something is mounted on the target already. Blocking. Raises DriverError."""
-    if is_mount_point(target):
-        return
+def mount_on_top(request: MountRequest, target: str) -> None:
+    """Mount, and cover what may be mounted on the target. Blocking. Raises DriverError."""
+    is_mounted = False
     try:
         request = with_addresses(request)
         # Propagation needs a separate call, and a bind takes other flags only with a remount.
         libc.mount(request.device, target, request.kind, request.flags & ~PROPAGATION, request.data)
+        is_mounted = True
         if request.flags & libc.MS_BIND and request.flags & BIND_CHANGES:
             libc.mount("", target, "", request.flags & ~PROPAGATION | libc.MS_REMOUNT)
         if request.flags & PROPAGATION:
             libc.mount("", target, "", request.flags & (PROPAGATION | libc.MS_REC))
     except OSError as error:
-        with contextlib.suppress(OSError):
-            libc.umount(target)
+        if is_mounted:
+            with contextlib.suppress(OSError):
+                libc.umount(target)
         reason = (error.strerror or str(error)).lower()
         device = without_password(request.device)  # the message enters the log
         message = f"failed to mount local volume: mount {device}:{target}, flags: {request.flags:#x}: {reason}"
@@ -359,7 +367,7 @@ def _mount_device(request: MountRequest, data: str) -> None:
         return
     with as_driver_error("mount volume"):
         Path(data).with_name(_UNMOUNTED).unlink(missing_ok=True)
-    mount_once(request, data)
+    mount_on_top(request, data)
     with as_driver_error("mount volume"):  # If the caller has given up waiting, `create` may have written it again.
         Path(data).with_name(_UNMOUNTED).unlink(missing_ok=True)
 

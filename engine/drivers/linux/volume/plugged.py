@@ -25,7 +25,7 @@ from engine.drivers.linux.host import user_paths
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.paths import DataRootLayout
 from engine.drivers.linux.storage.workers import Workers
-from engine.drivers.linux.volume.local import MOUNT_TIMEOUT_S, LocalVolumes, is_mount_point, mount_once, unmount_all
+from engine.drivers.linux.volume.local import MOUNT_TIMEOUT_S, LocalVolumes, is_mount_point, mount_on_top, unmount_all
 from engine.drivers.linux.volume.options import mount_request
 from engine.lib.concurrency.disk_thread import on_disk
 from engine.lib.errors import DriverError, ErrorKind
@@ -61,9 +61,13 @@ class PluggedVolumes(LocalVolumes):
             return await super().mount(name, options)
         async with self._plugin_locks.setdefault(name, trio.Lock()):
             data = await self.create(name, options)
-            if is_mount_point(data):
+            is_mounted = is_mount_point(data)
+            if is_mounted and not await user_paths.is_disconnected(data):
                 return data
             plugin = await self._plugins.find(options[PLUGIN], VOLUME, patient=True)
+            if is_mounted:
+                with contextlib.suppress(PluginRefused):  # A plugin that has restarted may have forgotten the mount.
+                    await self._plugins.call(plugin.name, "VolumeDriver.Unmount", self._request(name), Answer)
             with as_driver_error("mount volume"):
                 had_marker = exists(self._marker(name))
                 await on_disk(self._marker(name).touch)
@@ -73,7 +77,7 @@ class PluggedVolumes(LocalVolumes):
                 if not had_marker:  # Plugins count mounts: an `Unmount` would take another user's.
                     await on_disk(self._marker(name).unlink, missing_ok=True)
                 raise
-            bind = partial(_bind_mountpoint, plugin, answer.mountpoint, data)
+            bind = partial(_bind_mountpoint, plugin, answer.mountpoint, data, replaces=is_mounted)
             await user_paths.run_apart(data, bind, MOUNT_TIMEOUT_S)
             return data
 
@@ -111,11 +115,16 @@ def _bind(source: str) -> dict[str, str]:
     return {"type": "none", "device": source, "o": "rbind,rprivate"}
 
 
-def _bind_mountpoint(plugin: Plugin, path: str, data: str) -> None:
+def _bind_mountpoint(plugin: Plugin, path: str, data: str, *, replaces: bool) -> None:
+    """Bind the folder. A dead mount stays below, or a container that starts meanwhile could get the empty `_data`."""
     with opened_on_host(plugin, path) as source:
         request = mount_request(_bind(f"/proc/self/fd/{source}"))
         assert request is not None, "a bind has a device"
-        mount_once(request, data)
+        if replaces:
+            with as_driver_error(f"plugin {plugin.name}: mount volume"):
+                os.statvfs(source)  # If it is dead too, each attempt would add a mount.
+        if replaces or not is_mount_point(data):
+            mount_on_top(request, data)
 
 
 @contextlib.contextmanager
