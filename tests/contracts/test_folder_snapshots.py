@@ -20,6 +20,7 @@ from engine.aggregates.values.volume.folders import Folder
 from engine.drivers.interfaces.snapshots import Progress, SnapshotFiles, TreeCopy
 from engine.drivers.linux.host.boot import boot_id
 from engine.drivers.linux.storage.store import LinuxStorage
+from engine.drivers.linux.storage.tree.reverting import Reversion
 from engine.drivers.linux.volume.snapshots import LinuxSnapshotFiles
 from engine.lib.errors import DriverError, ErrorKind
 from tests.deadlines import DEADLINE_S
@@ -361,6 +362,26 @@ async def test_a_folder_on_a_share_with_few_abilities_is_restored(
         assert await changes(linux, "one", folder) == ["D /pages"]
         await linux.restore_folder("one", folder)
     assert describe_tree(config) == before
+
+
+def test_links_are_restored_on_a_share_that_sets_the_times_of_their_targets(
+    config: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (snapshot := tmp_path / "snapshot").mkdir()
+    (snapshot / "file").touch()
+    os.utime(snapshot / "file", (1, 1))
+    for name, target in (("dangling", "nowhere"), ("link", "file")):
+        (snapshot / name).symlink_to(target)
+        os.utime(snapshot / name, (2, 2), follow_symlinks=False)
+    utime = os.utime
+
+    def as_sftp(path: str, *, dir_fd: int | None = None, ns: tuple[int, int] = (0, 0), **_: object) -> None:
+        utime(os.path.realpath(path if dir_fd is None else f"/proc/self/fd/{dir_fd}/{path}"), ns=ns)
+
+    monkeypatch.setattr(os, "utime", as_sftp)
+    Reversion(str(snapshot), str(config), None).final_pass()
+    assert sorted(os.listdir(config)) == ["dangling", "file", "link"]
+    assert (config / "file").stat().st_mtime == 1
 
 
 @pytest.mark.parametrize("option", ["--chown-deny", "--chmod-deny"])
