@@ -78,6 +78,8 @@ class Images(States[ImageState]):
             return state
         if (state := self.get(f"sha256:{text}")) is not None:
             return state
+        if _ID.fullmatch(text):  # An archive can bring a name that looks like an id.
+            return None
         reference = self._parsed(text)
         if reference is not None:
             key = self._by_reference.get(str(reference.with_default_tag()))

@@ -77,3 +77,10 @@ async def test_a_false_blob_of_an_earlier_version_is_replaced_or_stays_in_the_en
         advice = f"docker rmi --force {forged.image_id[7:19]}"
         assert advice in (await engine.lines("POST", f"/images/{REPOSITORY}/push?tag=latest"))[-1]["error"]
         assert advice in (await engine.ask("GET", f"/images/{REPOSITORY}/get"))[1]["message"]
+
+
+async def test_a_loaded_name_does_not_answer_for_the_id_of_a_missing_image(tmp_path: Path) -> None:
+    missing_id = image_of(BASE).image_id
+    async with running_engine(tmp_path) as engine:
+        await engine.lines("POST", "/images/load", image_of(OTHER).oci_archive(f"docker.io/library/{missing_id}"))
+        assert (await engine.ask("GET", f"/images/{missing_id}/json"))[0] == 404
