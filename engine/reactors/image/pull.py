@@ -266,6 +266,8 @@ class ImagePuller:
                 stays_packed=request.stays_packed,
             )
             layers = await fetch.run(specs)
+            for stated, layer in zip(manifest.layers, layers, strict=True):
+                _check_size(stated, layer.content.blob.size)
         else:
             layers = await self._recorded.of_image(existing, hold, may_replace=False)
             body = existing.manifest or body
@@ -282,7 +284,9 @@ class ImagePuller:
             fetching = self._downloads.fetching(request.reference, manifest.config, request.credentials, is_layer=False)
             async with fetching as download:
                 await download.wait()
-        config = parse_image_config(await self._blobs.read(manifest.config.digest))
+        body = await self._blobs.read(manifest.config.digest)
+        _check_size(manifest.config, len(body))
+        config = parse_image_config(body)
         stated = resolved.platform
         if stated is not None and stated.architecture == config.architecture == "arm" and not config.variant:
             return replace(config, variant=stated.variant)  # Often only the index tells arm/v6 from arm/v7.
@@ -317,6 +321,16 @@ class ImagePuller:
             if await self._layers.lookup(chain_id) is None:
                 return None
         return state
+
+
+def _check_size(descriptor: Descriptor, size: int) -> None:
+    """Raise Rejected unless a descriptor states its blob's size.
+
+    An image keeps the first manifest with which it arrives, so a false size would break the pushes of its other names.
+    """
+    if descriptor.size != size:
+        message = f"invalid manifest: {descriptor.digest} has {size} bytes, not {descriptor.size}"
+        raise Rejected(Reason.INVALID, message)
 
 
 def check_config(config: ImageConfig, layers: int) -> None:

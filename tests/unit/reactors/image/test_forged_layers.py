@@ -84,3 +84,22 @@ async def test_a_loaded_name_does_not_answer_for_the_id_of_a_missing_image(tmp_p
     async with running_engine(tmp_path) as engine:
         await engine.lines("POST", "/images/load", image_of(OTHER).oci_archive(f"docker.io/library/{missing_id}"))
         assert (await engine.ask("GET", f"/images/{missing_id}/json"))[0] == 404
+
+
+@pytest.mark.parametrize("part", ["config", "layer"])
+async def test_a_manifest_with_a_false_size_does_not_become_that_of_an_image(tmp_path: Path, part: str) -> None:
+    forged = image_of(BASE, Cmd=["other"])
+    manifest = json.loads(forged.manifest)
+    (manifest["config"] if part == "config" else manifest["layers"][0])["size"] += 1
+    forged.manifest = json.dumps(manifest).encode()
+    registry = MemoryRegistry()
+    registry.push(REPOSITORY, "latest", forged)
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        await load(engine, image_of(BASE))
+        assert "error" in (await engine.lines("POST", f"/images/create?fromImage={REPOSITORY}&tag=latest"))[-1]
+        await load(engine, forged)
+        await engine.ask("POST", f"/images/{forged.image_id}/tag?repo={REPOSITORY}")
+        await engine.lines("POST", f"/images/{REPOSITORY}/push?tag=latest")
+        pushed = json.loads(registry.manifests[f"{REPOSITORY}:latest"][1])
+        for blob in (pushed["config"], *pushed["layers"]):
+            assert blob["size"] == len(registry.blobs[blob["digest"]])

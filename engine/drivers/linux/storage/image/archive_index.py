@@ -101,6 +101,10 @@ class Archive:
     def has(self, digest: str) -> bool:
         return digest in self._by_digest
 
+    def with_true_size(self, descriptor: Descriptor) -> Descriptor:
+        member = self._by_digest.get(descriptor.digest)
+        return descriptor if member is None else msgspec.structs.replace(descriptor, size=member["size"])
+
     def file_of(self, digest: str) -> str:
         member = self._by_digest.get(digest)
         if member is None:
@@ -224,16 +228,19 @@ def _image_by_manifest(
     manifest = parse_manifest(body, descriptor.media_type)
     if not isinstance(manifest, Manifest):
         raise _invalid(f"{descriptor.digest} is not an image manifest")
+    config, *blobs = (archive.with_true_size(blob) for blob in (manifest.config, *manifest.layers))
+    # An image keeps its first manifest, also for other names. In place of a false one, the engine writes its own.
+    is_true = config == manifest.config and blobs == list(manifest.layers)
     diff_ids = _diff_ids(archive, manifest.config.digest)
     if len(diff_ids) != len(manifest.layers):
         raise _invalid(f"{descriptor.digest} has {len(manifest.layers)} layers, its config has {len(diff_ids)}")
     return FoundImage(
-        config=manifest.config,
+        config=config,
         layers=tuple(
             FoundLayer(diff_id=diff_id, blob=blob if archive.has(blob.digest) else None)
-            for diff_id, blob in zip(diff_ids, manifest.layers, strict=True)
+            for diff_id, blob in zip(diff_ids, blobs, strict=True)
         ),
-        manifest_body=body,
+        manifest_body=body if is_true else b"",
         manifest_media_type=manifest.media_type,
         references=references,
         index=index,
