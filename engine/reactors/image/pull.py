@@ -281,9 +281,7 @@ class ImagePuller:
     async def _fetch_config(self, request: PullRequest, resolved: Resolved) -> ImageConfig:
         manifest = resolved.manifest
         if not await self._blobs.has(manifest.config.digest):
-            fetching = self._downloads.fetching(request.reference, manifest.config, request.credentials, is_layer=False)
-            async with fetching as download:
-                await download.wait()
+            await self._downloads.fetch(request.reference, manifest.config, request.credentials, is_layer=False)
         body = await self._blobs.read(manifest.config.digest)
         _check_size(manifest.config, len(body))
         config = parse_image_config(body)

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import enum
 import logging
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager, nullcontext
 from functools import partial
 from typing import Any, cast
@@ -126,6 +126,29 @@ class Downloads:
             self._nursery = nursery
             task_status.started()
             await Bulkhead("downloads").supervise(trio.sleep_forever)
+
+    async def fetch(
+        self,
+        reference: Reference,
+        descriptor: Descriptor,
+        credentials: Credentials | None,
+        watch: Callable[[Download], Awaitable[None]] = Download.wait,
+        *,
+        is_layer: bool = True,
+    ) -> None:
+        """Return when a blob is stored. `watch` waits for a download, and raises its error.
+
+        Raises:
+            DriverError: The download with these arguments has failed. That of another pull says nothing about them.
+        """
+        while True:
+            async with self.fetching(reference, descriptor, credentials, is_layer=is_layer) as download:
+                try:
+                    return await watch(download)
+                except DriverError:
+                    source = (download.reference, download.descriptor, download.credentials)
+                    if download.error is None or source == (reference, descriptor, credentials):
+                        raise
 
     @asynccontextmanager
     async def fetching(

@@ -107,8 +107,8 @@ class LayerFetch:
             if not self._stays_packed and await self._layers.lookup(layer.chain_id) is None:
                 await stack.enter_async_context(self._layers.unpacking_ahead(layer.blob, layer.diff_id))
             if not quiet:
-                async with self._downloads.fetching(self._reference, layer.blob, self._credentials) as download:
-                    await self._report_download(identifier, download)
+                report = partial(self._report_download, identifier)
+                await self._downloads.fetch(self._reference, layer.blob, self._credentials, report)
             if parent_requested is not None:
                 await parent_requested.wait()
             unpacked[layer.chain_id] = await self._store(layer, requested, quiet=quiet)

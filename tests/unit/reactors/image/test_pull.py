@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from collections.abc import AsyncIterator
 from contextlib import aclosing
 from pathlib import Path
 from typing import Any
@@ -14,7 +15,9 @@ from engine.aggregates.catalog import IMAGE, TRANSFER
 from engine.aggregates.image.image import ImageStatus
 from engine.aggregates.image.transfer import LeaseReleased, TransferDone, TransferFailed, TransferInterrupted
 from engine.aggregates.values.ids import Digest
-from engine.aggregates.values.image.reference import parse
+from engine.aggregates.values.image.reference import Reference, parse
+from engine.drivers.interfaces.registry import Credentials
+from engine.lib.errors import DriverError, ErrorKind
 from engine.planning.image.requests import PullRequest
 from tests.deadlines import DEADLINE_S
 from tests.support.images import OTHER_ARCHITECTURE, OTHER_PLATFORM, PLATFORM, digest, image_of, layer_of
@@ -221,6 +224,36 @@ async def test_a_client_that_leaves_ends_its_download_but_not_one_that_another_w
         assert [type(event) for event in outcomes].count(TransferDone) == 1
         interrupted = [event for event in outcomes if isinstance(event, TransferInterrupted)]
         assert "cancelled by the client" in {event.error for event in interrupted}
+
+
+async def test_a_pull_does_not_fail_with_the_download_of_another_repository(tmp_path: Path) -> None:
+    class RefusingRegistry(MemoryRegistry):
+        async def blob(
+            self, reference: Reference, blob_digest: Digest, credentials: Credentials | None, offset: int = 0
+        ) -> AsyncIterator[bytes]:
+            async for chunk in super().blob(reference, blob_digest, credentials, offset):
+                if blob_digest == layer and reference.familiar_name == "refusing":
+                    raise DriverError("pull blob", "blob unknown", kind=ErrorKind.NOT_FOUND)
+                yield chunk
+
+    registry = RefusingRegistry()
+    image = image_of(BASE)
+    layer = digest(_layer_blobs(image)[0])
+    gate = registry.gates[layer] = trio.Event()
+    last_lines = {}
+
+    async def pull_from(name: str) -> None:
+        registry.push(f"docker.io/library/{name}", "latest", image)
+        last_lines[name] = (await engine.lines("POST", pull(name)))[-1]
+
+    async with running_engine(tmp_path, registry_port=registry) as engine, trio.open_nursery() as nursery:
+        nursery.start_soon(pull_from, "refusing")
+        await engine.until(lambda: engine.images.downloads.watchers(layer) == 1)
+        nursery.start_soon(pull_from, "honest")
+        await engine.until(lambda: engine.images.downloads.watchers(layer) == 2)
+        gate.set()
+    assert "error" in last_lines["refusing"]
+    assert "error" not in last_lines["honest"]
 
 
 async def test_a_download_without_watchers_is_cancelled(tmp_path: Path) -> None:
