@@ -108,12 +108,14 @@ class Version(msgspec.Struct, frozen=True, kw_only=True):
         service: The service's name in the Compose file.
         config_hash: Compose's digest of its settings, which include `image`; "" if it depends on a container's id.
         image: The name by which the settings refer to the image.
+        mounted_image_ids: The images of its mounts of the type `image`, sorted.
     """
 
     service: str
     config_hash: str
     image: str
     image_id: ImageID
+    mounted_image_ids: tuple[ImageID, ...] = ()
 
 
 class Hook(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

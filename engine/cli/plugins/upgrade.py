@@ -123,8 +123,10 @@ def _services(model: Mapping[str, Any], hashes: Mapping[str, str]) -> dict[str, 
     """Return what the engine needs to know of the services that get containers."""
     return {
         name: {
-            "Hash": hashes.get(name, ""),
+            # For `use_api_socket`, Compose adds settings at `up`, which its command `config` does not hash.
+            "Hash": "" if service.get("use_api_socket") else hashes.get(name, ""),
             "Image": service.get("image", ""),
+            "MountedImages": [mount["source"] for mount in service.get("volumes", ()) if mount.get("type") == "image"],
             "DependsOn": list(service.get("depends_on", ())),
             "Labels": {key: value for key, value in service.get("labels", {}).items() if key.startswith("ishmael.")},
         }

@@ -39,7 +39,13 @@ def version_of(state: ContainerState) -> Version | None:
     # Compose replaces the name of another service with its container's id before it computes the hash.
     config_hash = "" if namespace_owners(state.host) or state.host.volumes_from else labels.get(CONFIG_HASH_LABEL, "")
     service = labels.get(SERVICE_LABEL, "")
-    return Version(service=service, config_hash=config_hash, image=state.config.image, image_id=state.image_id)
+    return Version(
+        service=service,
+        config_hash=config_hash,
+        image=state.config.image,
+        image_id=state.image_id,
+        mounted_image_ids=tuple(sorted(point.image_id for point in state.mounts if point.image_id)),
+    )
 
 
 def member_of(state: ContainerState, views: Views, activity: Activity = Activity.SERVICE) -> Member:

@@ -31,12 +31,14 @@ class WantedService(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     """A service as the Compose file has it.
 
     Attributes:
-        hash: Its line of `docker compose config --hash`.
+        hash: Its line of `docker compose config --hash`; "" if its containers would get another hash.
+        mounted_images: The sources of its mounts of the type `image`.
         labels: Its labels that begin with `ishmael.`.
     """
 
     hash: str = ""
     image: str = ""
+    mounted_images: tuple[str, ...] = ()
     depends_on: tuple[str, ...] = ()
     labels: dict[str, str] = {}
 
@@ -67,7 +69,9 @@ class Upgrade:
             return ""  # It was an interrupted update that has stopped containers.
         if not any(_is_meant_to_run(state, now) for state in self._containers):
             return f"{self._history.name} is down"
-        essential = self._services.essential(self.changed)
+        # The verdict also waits for a labelled service that `up` leaves alone, such as one of an inactive profile.
+        labelled = {each.service for each in self._history.current.members if each.is_labelled}
+        essential = self._services.essential(self.changed) | labelled
         for state in self._containers:
             if service_of(state.config.labels) in essential and state.manually_stopped:
                 return f"{state.name} was stopped"
@@ -77,17 +81,23 @@ class Upgrade:
         """Return the changed services if the update would repeat one that a rollback has taken back; else none."""
         deciding = _deciding(self._services, self.changed)
         for versions in self._history.taken_back:
-            services = {f"{self._history.name}/{version.service}" for version in versions}
-            if deciding <= services and all(map(self._would_get, versions)):
+            by_service = {f"{self._history.name}/{version.service}": version for version in versions}
+            in_file = [version for service, version in by_service.items() if service in self._wanted]
+            if deciding <= by_service.keys() and all(map(self._would_get, in_file)):
                 return sorted(name.partition("/")[2] for name in deciding & self.changed)
         return []
 
     def _would_get(self, version: Version) -> bool:
         wanted = self._wanted.get(f"{self._history.name}/{version.service}")
-        if wanted is None or version.config_hash not in ("", wanted.hash):
+        if wanted is None or (wanted.hash and version.config_hash not in ("", wanted.hash)):
             return False
-        image = self._views.images.lookup(wanted.image or version.image)  # A service that is built needs no name.
-        return image is not None and image.image_id == version.image_id
+        if sorted(map(self._image_id, wanted.mounted_images)) != list(version.mounted_image_ids):
+            return False
+        return self._image_id(wanted.image or version.image) == version.image_id  # A built service needs no name.
+
+    def _image_id(self, name: str) -> str:
+        image = self._views.images.lookup(name)
+        return "" if image is None else image.image_id
 
 
 def _has_label(labels: Mapping[str, str] | None) -> bool:

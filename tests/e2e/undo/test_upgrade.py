@@ -26,7 +26,7 @@ from tests.support.audit import events_of
 from tests.support.clients import compose
 from tests.support.clients.cli_plugins import install_cli_plugins
 from tests.support.engine import COMMAND_S, Engine
-from tests.support.images import busybox_layer, image_of
+from tests.support.images import busybox_layer, image_of, layer_of
 from tests.support.rollback import updates
 from tests.support.servers.registry import tool
 from tests.support.servers.stepping_engine import OFFSET_VARIABLE, mapped_offset
@@ -384,3 +384,25 @@ def test_the_properties_hold_for_a_random_update(deploy: Deploy, number: int) ->
             site.engine.wait_for(lambda: site.engine.request("GET", "/health")[0] == 503, COMMAND_S)
         site.engine.cli("rollback", "--with-data", "shop")
     site.check_first_version()
+
+
+def test_a_mounted_image_that_was_rolled_back_is_not_deployed_again(deploy: Deploy) -> None:
+    site = deploy(immich(), timeout_s=SHORT_S)
+    site.engine.cli("tag", "busybox", "code")
+    site.app["command"] = shell(f"test -e /code/bin/sh || exit 1; {SERVE}")
+    site.app["volumes"].append({"type": "image", "source": "code", "target": "/code"})
+    site.app["restart"] = "no"
+    site.upgrade(0)
+    site.engine.request("POST", "/images/load", image_of(layer_of({"empty": b""})).docker_archive("code:latest"))
+    assert "Updating app" in site.upgrade(1)
+    site.engine.request("POST", "/images/load", image_of(layer_of({"empty": b""})).docker_archive("code:latest"))
+    assert "It was not updated" in site.upgrade(1)
+
+
+def test_a_project_is_left_alone_while_a_labelled_service_of_another_profile_is_stopped(deploy: Deploy) -> None:
+    site = deploy(immich())
+    site.services["extra"] = service(labels={"ishmael.on-failed-update": "rollback"}, profiles=["extra"])
+    site.upgrade(0, "--profile=extra")
+    site.engine.cli("stop", "shop-extra-1")
+    site.app["environment"] = {"VERSION": "2"}
+    assert "Nothing was done, because shop-extra-1 was stopped" in site.upgrade(0)
