@@ -161,7 +161,7 @@ class AllocateEndpoint(NetworkCommand, frozen=True, kw_only=True):
     Attributes:
         address: The IPv4 address that the user has requested, or "".
         ipv6_address: The IPv6 address that the user has requested, or "".
-        seed: Random bytes for the MAC address, used if there is no address.
+        seed: Random bytes for the MAC address, used if none can be derived from an address.
         ipv6: Whether the container has IPv6.
         preferred: Addresses that it gets if they are free and the user has requested none.
         roles: The container's roles (`ContainerState.roles`). The addresses of earlier containers with these roles are
@@ -478,8 +478,26 @@ def _allocate(state: NetworkState, command: AllocateEndpoint) -> tuple[Event, ..
     if state.settings.driver_record.own_mac:
         only_ipv6_is_fixed = command.ipv6_address and not command.address
         stable_address = endpoint.ipv6_address if only_ipv6_is_fixed else endpoint.ipv4_address or endpoint.ipv6_address
-        endpoint = replace(endpoint, mac_address=command.mac_address or mac_address(stable_address, command.seed))
+        endpoint = replace(endpoint, mac_address=_free_mac_address(state, command, stable_address))
     return (EndpointAllocated(endpoint=endpoint),)
+
+
+def _free_mac_address(state: NetworkState, command: AllocateEndpoint, address: str) -> str:
+    """Return the requested MAC address, or else one that no other endpoint has.
+
+    Watchtower and Portainer request the derived address of the container that they replace. The next owner of its IP
+    address would have the same one, so whichever of the two comes first keeps it.
+    """
+    others = state.endpoints.values()
+    is_derived_for_another = any(
+        other.mac_address == command.mac_address == mac_address(each, b"")
+        for other in others
+        for each in other.addresses
+    )
+    if command.mac_address and not is_derived_for_another:
+        return command.mac_address
+    derived = mac_address(address, command.seed)
+    return mac_address("", command.seed) if any(other.mac_address == derived for other in others) else derived
 
 
 def _vacated_by(state: NetworkState, roles: Iterable[str]) -> list[str]:

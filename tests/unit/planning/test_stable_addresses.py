@@ -11,7 +11,7 @@ from engine.aggregates.decider import Command
 from engine.aggregates.network import network
 from engine.aggregates.values.container import compose
 from engine.aggregates.values.container.config import ContainerConfig
-from engine.aggregates.values.network.endpoints import NetworkAttachment
+from engine.aggregates.values.network.endpoints import EndpointConfig, NetworkAttachment
 from engine.aggregates.values.network.subnet import Pool
 from engine.planning import transactions
 from tests.support.aggregates.networks import ID, READY, create
@@ -46,11 +46,12 @@ class Host:
             container_id=f"{self._created:064x}", status=Status.CREATED, name=name, config=config
         )
 
-    def start(self, name: str) -> int:
+    def start(self, name: str, mac_address: str = "") -> int:
         """Return the last digit of the container's address."""
         state = self.containers[name]
         seed = self._created.to_bytes(6, "little")
-        self._execute(transactions.allocate(state, ATTACHMENT, ID, state.container_id, seed, self.containers.values()))
+        attachment = replace(ATTACHMENT, config=EndpointConfig(mac_address=mac_address))
+        self._execute(transactions.allocate(state, attachment, ID, state.container_id, seed, self.containers.values()))
         endpoint = self.network.endpoints[state.container_id]
         self.containers[name] = replace(state, status=Status.RUNNING, endpoints=(endpoint,))
         return int(endpoint.addresses[0][-1])
@@ -119,3 +120,33 @@ def test_an_address_keeps_its_mac_address(subnet: str, gateway: str) -> None:
         mac_addresses.add(host.containers[name].endpoints[0].mac_address)
         host.remove(name)
     assert len(mac_addresses) == 1
+
+
+@pytest.mark.parametrize(("subnet", "gateway"), [("10.0.0.0/29", "10.0.0.1"), ("fd00::/64", "fd00::1")])
+@pytest.mark.parametrize("is_other_first", [True, False])
+def test_a_copied_mac_address_is_not_shared_with_the_next_owner_of_its_ip_address(
+    subnet: str, gateway: str, is_other_first: bool
+) -> None:
+    """Watchtower and Portainer ask for the MAC address that the old container had."""
+    host = Host(subnet, gateway)
+    assert host.run("app") == 2
+    copied = host.containers["app"].endpoints[0].mac_address
+    host.remove("app")
+    assert host.run("other") == 2
+    if not is_other_first:
+        host.stop("other")
+    host.create("app")
+    assert host.start("app", copied) == 3
+    if not is_other_first:
+        assert host.start("other") == 2
+    first, second = ("other", "app") if is_other_first else ("app", "other")
+    assert host.containers[first].endpoints[0].mac_address == copied
+    assert host.containers[second].endpoints[0].mac_address != copied
+
+
+def test_containers_can_share_a_mac_address_that_the_user_has_chosen() -> None:
+    host = Host()
+    for name in "ab":
+        host.create(name)
+        host.start(name, "02:00:00:00:00:01")
+        assert host.containers[name].endpoints[0].mac_address == "02:00:00:00:00:01"
