@@ -65,11 +65,14 @@ class Observation(NamedTuple):
 
 
 def observe(deployment: Deployment, views: Views, now: Now) -> list[Observation]:
-    """Return an observation of each essential container."""
+    """Return an observation of each essential container, except stopped ones that have a replacement."""
     services = Services.of(deployment.members, views)
     essential = services.essential(deployment.changed)
     members = (member for member in deployment.members if member.service in essential)
-    return [_observation(member, views, now, is_awaited=member.service in services.awaited) for member in members]
+    observed = [_observation(member, views, now, is_awaited=member.service in services.awaited) for member in members]
+    # Portainer removes the old container only after the start of its replacement, so both are members.
+    newest = {each.member.role: each for each in sorted(observed, key=lambda each: each.member.created_at)}
+    return [each for each in observed if each is newest[each.member.role] or not is_stopped(each.state)]
 
 
 def _observation(member: Member, views: Views, now: Now, *, is_awaited: bool) -> Observation:

@@ -44,6 +44,30 @@ def test_a_failed_update_is_rolled_back_and_reported_until_a_later_one_succeeds(
     tell(story)
 
 
+def test_an_update_that_removes_the_old_container_last_is_rolled_back(tell: Any) -> None:
+    """These are the requests of Portainer's "Recreate"."""
+
+    async def story(shop: Shop) -> None:
+        ask = shop.world.ask
+        await shop.up(replace(CRASHING, fault=""))
+        await shop.skip_time(300)
+        old = (await ask("GET", "/containers/shop-app-1/json")).json
+        await ask("POST", "/containers/shop-app-1/stop", status=204)
+        await ask("POST", "/containers/shop-app-1/rename?name=shop-app-1-old", status=204)
+        host = {key: old["HostConfig"][key] for key in ("Binds", "NetworkMode", "RestartPolicy")}
+        body = old["Config"] | {"HostConfig": host, "Cmd": Behaviour(after_s=0.01, code=1).words}
+        await ask("POST", "/containers/create?name=shop-app-1", body, status=201)
+        await ask("POST", "/containers/shop-app-1/start", status=204)
+        await ask("DELETE", "/containers/shop-app-1-old", status=204)
+        shop.write(DAMAGED)
+        (cause,) = await reports(shop)
+        assert "It was rolled back" in cause
+        assert shop.world.state("shop-app-1").container_id == old["Id"]
+        assert running(shop) == (2, ORDERS)
+
+    tell(story)
+
+
 @pytest.mark.parametrize("label", ["rollback", "rollback-with-data"])
 def test_an_update_whose_snapshot_fails_is_rolled_back_to_the_previous_containers(tell: Any, label: str) -> None:
     async def story(shop: Shop) -> None:
