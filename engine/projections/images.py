@@ -144,8 +144,11 @@ class Images(States[ImageState]):
     def index_of(self, state: ImageState, text: str) -> Digest:
         """Return the index that a user's reference to an image stands for, or "".
 
-        An id stands for the image's index if there is exactly one.
+        Anybody can write an index that lists an image. So an id stands for an index only if the image is in no other,
+        and all its names refer to this one.
         """
+        if text in state.indexes:
+            return Digest(text)
         reference = self._parsed(text)
         if reference is not None:
             name = str(reference.with_default_tag())
@@ -154,7 +157,9 @@ class Images(States[ImageState]):
             if f"{reference.repository}@{reference.digest}" in state.repository_digests:
                 digest = Digest(reference.digest)
                 return digest if digest in state.indexes else NO_DIGEST
-        return next(iter(state.indexes)) if len(state.indexes) == 1 else NO_DIGEST
+        named = {state.tagged_indexes.get(name, NO_DIGEST) for name in state.references}
+        named |= {Digest(name.partition("@")[2]) for name in state.repository_digests}
+        return named.pop() if len(named) == 1 and named == set(state.indexes) else NO_DIGEST
 
     def for_platform(self, text: str, platform: Platform) -> ImageState:
         """Like `find`, but choose the index's local image for the platform, or for one of its fallbacks."""

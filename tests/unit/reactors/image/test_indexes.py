@@ -251,6 +251,33 @@ async def test_an_existing_image_joins_an_index_that_arrives_later(tmp_path: Pat
         assert inspected["Id"] == NATIVE.image_id
 
 
+async def test_an_id_does_not_lead_into_a_foreign_index_that_lists_its_image(tmp_path: Path) -> None:
+    registry = MemoryRegistry()
+    registry.push("docker.io/library/mine", "latest", NATIVE)
+    multi(registry)
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        await engine.lines("POST", pull("mine"))
+        await both(engine)
+        assert (await engine.ask("GET", f"/images/{NATIVE.image_id}/json?platform={FOREIGN_QUERY}"))[0] == 404
+        await engine.ask("POST", f"/images/{NATIVE.image_id}/tag?repo={REPOSITORY}")
+        assert (await push(engine))[-1]["aux"]["Digest"] == digest(NATIVE.manifest)
+
+
+@pytest.mark.parametrize("by_digest", [False, True])
+async def test_an_id_stands_for_the_index_of_all_its_names_and_a_digest_for_its_own(
+    tmp_path: Path, by_digest: bool
+) -> None:
+    registry = MemoryRegistry()
+    registry.push("docker.io/library/mine", "latest", NATIVE)
+    index = multi(registry)
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        await both(engine)
+        if by_digest:
+            await engine.lines("POST", pull("mine"))
+        await engine.ask("POST", f"/images/{index if by_digest else NATIVE.image_id}/tag?repo={REPOSITORY}")
+        assert (await push(engine))[-1]["aux"]["Digest"] == index
+
+
 async def test_a_tag_that_moves_to_a_newer_index_leaves_the_old_platforms_dangling(tmp_path: Path) -> None:
     registry = MemoryRegistry()
     multi(registry)
