@@ -11,7 +11,6 @@ from engine.aggregates.image.image import ImageState
 from engine.aggregates.values.ids import Digest
 from engine.drivers.interfaces.storage import BlobStore
 from engine.lib.errors import Reason, Rejected
-from engine.projections.images import Images
 
 PREDICATE_TYPE = "in-toto.io/predicate-type"
 STATEMENT_BYTES_MAX = 80 << 20
@@ -30,17 +29,17 @@ class _Manifest(msgspec.Struct, frozen=True):
 
 
 async def read_statements(
-    images: Images, blobs: BlobStore, state: ImageState, predicate_types: Collection[str], *, with_bodies: bool
+    blobs: BlobStore, state: ImageState, index: Digest, predicate_types: Collection[str], *, with_bodies: bool
 ) -> list[dict[str, object]]:
     """Return an image's `AttestationStatement`s of the given predicate types, or all if none is given.
+
+    Only those in `index` count, because any other index that lists the image can state anything about it.
 
     Raises:
         Rejected: A statement is invalid, or they are too large together.
         DriverError: A blob cannot be read.
     """
-    index = images.main_index(state)
-    index = index or next(reversed([*state.indexes]), index)  # only one platform has the name
-    if not index or not state.indexes[index].attestations:
+    if index not in state.indexes or not state.indexes[index].attestations:
         return []
     manifest = _decode(await blobs.read(state.indexes[index].attestations[0].digest), _Manifest)
     statements: list[dict[str, object]] = []

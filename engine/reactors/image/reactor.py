@@ -158,12 +158,10 @@ class ImageReactor:
             yield
 
     async def statements(
-        self, image: ImageState, predicate_types: Collection[str], *, with_bodies: bool
+        self, image: ImageState, index: Digest, predicate_types: Collection[str], *, with_bodies: bool
     ) -> list[dict[str, object]]:
         """See `read_statements`."""
-        return await read_statements(
-            self._store.views.images, self._drivers.blobs, image, predicate_types, with_bodies=with_bodies
-        )
+        return await read_statements(self._drivers.blobs, image, index, predicate_types, with_bodies=with_bodies)
 
     async def pull(self, request: PullRequest, emit: Emit, cause: Cause) -> ImageID:
         async with self._collecting_on_failure():

@@ -107,6 +107,10 @@ def test_several_platforms_are_one_index_with_provenance(engine: Engine, tmp_pat
     )
     assert (attested["Statement"], attested["PredicateType"]) == (statement, statement["predicateType"])
     assert engine.json(f"/images/{name}/attestations?type=other") == engine.json("/images/busybox/attestations") == []
+    native = f"{registry}/app@{index['manifests'][1]['digest']}"
+    engine.cli("pull", native)
+    assert engine.json(f"/images/{native}/attestations") == [], "they belong to the index, which anybody can write"
+    engine.cli("rmi", native)
     engine.cli("tag", name, f"{registry}/later:1")
     engine.cli("push", f"{registry}/later:1")
     assert fetched(registry, "later/manifests/1") == index

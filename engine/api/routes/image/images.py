@@ -71,7 +71,8 @@ def blueprint(store: StateStore, images: ImageReactor, removals: ImageRemovals, 
         if len(platforms) > 1:
             raise Rejected(Reason.INVALID, "only one platform value is supported")
         state = find(name, platforms[0] if platforms else None)
-        statements = await images.statements(state, query.all("type"), with_bodies=query.flag("statement"))
+        index = views.images.index_of(views.images.find(name), name)
+        statements = await images.statements(state, index, query.all("type"), with_bodies=query.flag("statement"))
         return json_response(statements)
 
     @routes.get("/images/<path:name>/history")
