@@ -57,6 +57,8 @@ _OCI_NAMES = {
 }
 _OCI_ONLY = frozenset({*_OCI_NAMES.values(), DOCKER_LAYER_ZSTD})
 
+_CONTENT_FIELDS = frozenset({"config", "layers", "manifests", "digest"})
+
 _RFC3339 = regexp.compile(
     r"(?P<seconds>\d{4}-\d{2}-\d{2}[Tt]\d{2}:\d{2}:\d{2})(?:\.(?P<fraction>\d{1,9}))?(?P<zone>[Zz]|[+-]\d{2}:\d{2})"
 )
@@ -133,6 +135,7 @@ def parse_manifest(body: bytes, media_type: str = "") -> Manifest | ImageIndex:
     if len(body) > MANIFEST_BYTES_MAX:
         raise Rejected(Reason.INVALID, f"manifest is larger than {MANIFEST_BYTES_MAX} bytes")
     document = _json_object(body, "manifest")
+    _check_spelling(document)
     kind = _kind(document, media_type)
     if kind in INDEXES:
         return ImageIndex(media_type=kind, entries=tuple(_entry(item) for item in _list(document, "manifests")))
@@ -257,6 +260,13 @@ def _kind(document: Mapping[str, object], media_type: str) -> str:
     return kind
 
 
+def _check_spelling(fields: Mapping[str, object]) -> None:
+    """Go ignores the case of a field's name, so Docker would find other content in `Layers` than is checked here."""
+    for name in fields:
+        if name not in _CONTENT_FIELDS and name.casefold() in _CONTENT_FIELDS:
+            raise Rejected(Reason.INVALID, f"ambiguous manifest: its field {name} can be read as {name.casefold()}")
+
+
 def _container_config(raw: Any) -> ContainerConfig:
     if raw is None:
         return ContainerConfig()
@@ -311,6 +321,7 @@ def _list(document: Mapping[str, object], name: str) -> Sequence[Any]:
 def _descriptor(raw: object) -> Descriptor:
     if not isinstance(raw, dict):
         raise Rejected(Reason.INVALID, "invalid manifest: a descriptor is missing")
+    _check_spelling(raw)
     size = raw.get("size")
     if type(size) is not int or not 0 <= size <= INT64_MAX:
         raise Rejected(Reason.INVALID, "invalid manifest: a descriptor has no size")

@@ -133,6 +133,16 @@ def test_an_invalid_manifest_is_refused(body: bytes) -> None:
     assert refused.value.reason is Reason.INVALID
 
 
+@pytest.mark.parametrize("field", ["Config", "LAYERS", "layer\u017f", "Manifests", "Digest"])
+def test_a_manifest_in_which_go_would_find_another_image_is_refused(field: str) -> None:
+    config = {"digest": "sha256:" + "a" * 64, "size": 1}
+    document: dict[str, Any] = {"schemaVersion": 2, "config": config, "layers": [], "annotations": {field: ""}}
+    parse_manifest(json.dumps(document).encode())
+    (config if field == "Digest" else document)[field] = "other"
+    with pytest.raises(Rejected, match="ambiguous manifest"):
+        parse_manifest(json.dumps(document).encode())
+
+
 @pytest.mark.parametrize(
     "settings",
     [{"Healthcheck": {"Interval": 2**70}}, {"Healthcheck": {"Retries": -(2**64)}}, {"StopTimeout": 10**400}],
