@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -78,6 +79,37 @@ async def test_a_storage_host_cannot_ask_for_the_password(registry: CompanyRegis
         with pytest.raises(DriverError, match="unauthorized"):
             await pull(client, registry)
     assert not registry.storage.secrets
+
+
+@pytest.mark.parametrize("setting", ["certs.d", "hosts.toml"])
+async def test_no_other_registry_or_url_gets_the_use_of_a_client_certificate(
+    registry: CompanyRegistry, tmp_path: Path, setting: str
+) -> None:
+    folder = tmp_path / registry.address
+    if setting == "hosts.toml":
+        for suffix in ("cert", "key"):
+            (folder / f"client.{suffix}").rename(folder / f"{suffix}.pem")
+        (folder / "hosts.toml").write_text('client = [["cert.pem", "key.pem"]]')
+    url = f"https://{registry.address}/v2/app/tags/list"
+    async with client_of(tmp_path, registry.storage.address) as client:
+        await pull(client, registry)
+        assert "certificate" in registry.front.secrets
+        registry.front.secrets.clear()
+        registry.storage.respond = lambda request: request.answer(307, [("Location", url)])
+        with pytest.raises(DriverError):
+            await client.tags(parse(f"{registry.storage.address}/app"), None)
+        with pytest.raises(DriverError, match="400"):
+            async with client.download(url):
+                pass
+    assert not registry.front.secrets
+
+
+async def test_a_host_with_a_copy_of_the_client_certificate_gets_it(registry: CompanyRegistry, tmp_path: Path) -> None:
+    shutil.copytree(tmp_path / registry.address, tmp_path / registry.tokens.address)
+    async with client_of(tmp_path) as client:
+        await pull(client, registry)
+    assert "certificate" in registry.tokens.secrets
+    registry.tokens.secrets.clear()
 
 
 async def test_a_storage_host_without_tls_must_be_listed(registry: CompanyRegistry, tmp_path: Path) -> None:

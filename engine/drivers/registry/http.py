@@ -26,6 +26,7 @@ from engine.drivers.registry.policy import (
     RegistryPolicy,
     TlsSettings,
     apply_settings,
+    has_copied_clients,
     insecure_ranges,
     is_insecure,
     load_certificates,
@@ -168,7 +169,8 @@ class Transport:
         is_registry = endpoint.serves(url)
         own = self.hosts.tls_settings(endpoint.host if is_registry else host)
         inherited = self.hosts.tls_settings(endpoint.host)
-        settings = TlsSettings(authorities=(*own.authorities, *inherited.authorities), clients=own.clients)
+        clients = tuple(client for client in own.clients if client in inherited.clients)
+        settings = TlsSettings(authorities=(*own.authorities, *inherited.authorities), clients=clients)
         if is_registry:  # Its reason not to verify may be an earlier lookup, which has been replaced since.
             is_confined = not (endpoint.verify or is_insecure(policy, endpoint.host))
         else:
@@ -201,9 +203,12 @@ class Transport:
                     await unused.aclose()
 
     def _new_client(self, key: _ClientKey) -> httpx.AsyncClient:
-        tls = tls_context(self.hosts.policy, key.host, verify=key.verify)
+        policy = self.hosts.policy
+        # A registry or a Dockerfile can name any host, and must not act there with another registry's certificate.
+        with_clients = key.is_registry or (bool(key.registry) and has_copied_clients(policy, key.host, key.registry))
+        tls = tls_context(policy, key.host, verify=key.verify, with_clients=with_clients)
         if key.registry not in ("", key.host):
-            load_certificates(tls, self.hosts.policy, key.registry, with_clients=key.is_registry)
+            load_certificates(tls, policy, key.registry, with_clients=key.is_registry)
         apply_settings(tls, key.settings)
         return httpx.AsyncClient(
             transport=HttpTransport(tls, key.subnets, key.addresses),

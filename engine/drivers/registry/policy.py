@@ -11,6 +11,7 @@ import os
 import ssl
 from collections.abc import Callable
 from functools import partial
+from pathlib import Path
 from typing import Literal
 
 import httpx
@@ -130,14 +131,26 @@ def trust_state(policy: RegistryPolicy, host: str) -> tuple[tuple[str, int], ...
         return ()
 
 
-def tls_context(policy: RegistryPolicy, host: str, *, verify: bool) -> ssl.SSLContext:
+def tls_context(policy: RegistryPolicy, host: str, *, verify: bool, with_clients: bool) -> ssl.SSLContext:
     """Return the TLS context for one host, with its certificates. Raises DriverError for inconsistent files."""
     context = client_context()
     if not verify:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
-    load_certificates(context, policy, host, with_clients=True)
+    load_certificates(context, policy, host, with_clients=with_clients)
     return context
+
+
+def has_copied_clients(policy: RegistryPolicy, host: str, registry: str) -> bool:
+    """Return whether the client certificates in a host's folder are all copies of a registry's. Raises DriverError."""
+
+    def certificates(folder: str) -> set[bytes]:
+        return {path.read_bytes() for path in Path(policy.certs_dir, folder).glob("*.cert")}
+
+    try:
+        return certificates(host) <= certificates(registry)
+    except OSError as error:
+        raise _bad_certificates(str(error)) from error
 
 
 def load_certificates(context: ssl.SSLContext, policy: RegistryPolicy, host: str, *, with_clients: bool) -> None:

@@ -376,7 +376,7 @@ def test_a_client_certificate_without_its_key_is_reported(tmp_path: Path) -> Non
     (tmp_path / "reg:5000").mkdir()
     (tmp_path / "reg:5000/client.cert").write_text("")
     with pytest.raises(DriverError, match=r"missing key client.key for client certificate client.cert"):
-        tls_context(RegistryPolicy(certs_dir=str(tmp_path)), "reg:5000", verify=True)
+        tls_context(RegistryPolicy(certs_dir=str(tmp_path)), "reg:5000", verify=True, with_clients=True)
 
 
 async def test_tls_trusts_the_authority_in_the_registrys_certs_d_folder_and_no_other(tmp_path: Path) -> None:
