@@ -30,6 +30,7 @@ from engine.aggregates.values.image.manifest import (
     ImageConfig,
     ImageIndex,
     Manifest,
+    check_layer_types,
     choose,
     parse_image_config,
     parse_manifest,
@@ -292,6 +293,7 @@ class ImagePuller:
 
     def _check(self, request: PullRequest, manifest: Manifest, config: ImageConfig) -> None:
         check_config(config, len(manifest.layers))
+        check_layer_types(manifest)
         requested = request.platform
         if (
             requested is not None

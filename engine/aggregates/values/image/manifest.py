@@ -57,6 +57,7 @@ _OCI_NAMES = {
 }
 _OCI_ONLY = frozenset({*_OCI_NAMES.values(), DOCKER_LAYER_ZSTD})
 
+_LAYER_TYPE_PREFIXES = ("application/vnd.oci.image.layer.", "application/vnd.docker.image.rootfs.")
 _CONTENT_FIELDS = frozenset({"config", "layers", "manifests", "digest"})
 
 _RFC3339 = regexp.compile(
@@ -258,6 +259,13 @@ def _kind(document: Mapping[str, object], media_type: str) -> str:
     if (kind in INDEXES) != ("manifests" in document):
         raise Rejected(Reason.INVALID, f"manifest's media type {kind} and its content do not agree")
     return kind
+
+
+def check_layer_types(manifest: Manifest) -> None:
+    """Raise Rejected unless Docker would unpack every layer of an image. It skips those of other media types."""
+    for layer in manifest.layers:
+        if not layer.media_type.startswith(_LAYER_TYPE_PREFIXES):
+            raise Rejected(Reason.INVALID, f"unsupported media type {layer.media_type} of layer {layer.digest}")
 
 
 def _check_spelling(fields: Mapping[str, object]) -> None:

@@ -103,3 +103,15 @@ async def test_a_manifest_with_a_false_size_does_not_become_that_of_an_image(tmp
         pushed = json.loads(registry.manifests[f"{REPOSITORY}:latest"][1])
         for blob in (pushed["config"], *pushed["layers"]):
             assert blob["size"] == len(registry.blobs[blob["digest"]])
+
+
+async def test_a_manifest_with_a_layer_that_docker_would_skip_is_neither_pulled_nor_loaded(tmp_path: Path) -> None:
+    forged = image_of(BASE)
+    forged.manifest = forged.manifest.replace(DOCKER_LAYER_GZIP.encode(), b"application/vnd.other+gzip")
+    registry = MemoryRegistry()
+    registry.push(REPOSITORY, "latest", forged)
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        lines = await engine.lines("POST", f"/images/create?fromImage={REPOSITORY}&tag=latest")
+        assert "unsupported media type" in lines[-1]["error"]
+        await engine.ask("POST", "/images/load", forged.oci_archive())
+        assert (await engine.ask("GET", f"/images/{forged.image_id}/json"))[0] == 404

@@ -21,6 +21,7 @@ from engine.aggregates.values.image.manifest import (
     ImageIndex,
     IndexEntry,
     Manifest,
+    check_layer_types,
     choose,
     parse_image_config,
     parse_manifest,
@@ -234,6 +235,7 @@ def _image_by_manifest(
     diff_ids = _diff_ids(archive, manifest.config.digest)
     if len(diff_ids) != len(manifest.layers):
         raise _invalid(f"{descriptor.digest} has {len(manifest.layers)} layers, its config has {len(diff_ids)}")
+    check_layer_types(manifest)
     return FoundImage(
         config=config,
         layers=tuple(
