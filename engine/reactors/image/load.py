@@ -150,12 +150,19 @@ class ImageLoader:
         )
         names: set[str] = set()
         images = []
+        platforms_of_indexes: set[tuple[Descriptor, Platform]] = set()
         for image in staged:
             add = await self._unpack_layers(
                 image, hold, transfer, ignore_progress if request.quiet else emit, origin="load"
             )
             _check_platform(add, request.platforms)
-            await self._add(image, add, names, emit, transfer.cause)
+            # Of several images for one platform, an index stands for the first, as in a pull.
+            is_shadowed = (image.index, add.platform.normalized) in platforms_of_indexes
+            if image.index is not None:
+                platforms_of_indexes.add((image.index, add.platform.normalized))
+            await self._add(
+                msgspec.structs.replace(image, names=()) if is_shadowed else image, add, names, emit, transfer.cause
+            )
             images.append(add.image_id)
         return tuple(images)
 

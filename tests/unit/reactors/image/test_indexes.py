@@ -407,3 +407,17 @@ def test_an_archive_whose_indexes_multiply_each_other_is_refused(tmp_path: Path)
         collected.append({"name": name, "file": tmp_path / name, "digest": digest(body), "size": len(body)})
     with pytest.raises(Rejected, match="too often"):
         find_images(Archive(collected))
+
+
+async def test_a_loaded_index_with_two_images_for_one_platform_stands_for_the_first(tmp_path: Path) -> None:
+    registry = MemoryRegistry()
+    second = image_of(BASE, oci=True)
+    registry.push_index(NAME, "latest", {PLATFORM: NATIVE, OTHER_PLATFORM: FOREIGN, f"{PLATFORM}/": second})
+    registry.push(NAME, "second", second)
+    async with running_engine(tmp_path / "one", registry_port=registry) as engine:
+        await engine.lines("POST", pull("multi", "second"))
+        await both(engine)
+        archive = await saved(engine, "names=multi:latest")
+    async with running_engine(tmp_path / "two") as engine:
+        await engine.lines("POST", "/images/load", archive)
+        assert (await engine.ask("GET", "/images/multi/json"))[1]["Id"] == NATIVE.image_id
