@@ -84,11 +84,11 @@ def show(unit: str, name: str) -> str:
 
 def attached_to_docker() -> list[str]:
     """Return the units that cannot outlast Docker: they have a process that needs it, or are bound to it."""
-    requiring = {name for unit in DOCKER for name in show(unit, "RequiredBy").split()}
+    needing = {name for unit in DOCKER for kind in ("RequiredBy", "WantedBy") for name in show(unit, kind).split()}
     bound = {name for unit in DOCKER for name in show(unit, "BoundBy").split()}
-    attached = {name for name in requiring if show(name, "SubState") == "running"}
+    attached = {name for name in needing if show(name, "SubState") == "running"}
     attached |= {name for name in bound if show(name, "ActiveState") == "active"}
-    return sorted(attached - set(DOCKER))
+    return sorted(attached - {*DOCKER, *ISHMAEL})
 
 
 def changes_to_docker() -> list[str]:

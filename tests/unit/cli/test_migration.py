@@ -556,3 +556,14 @@ async def test_a_container_that_docker_lists_and_the_reader_misses_is_refused(mo
     async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as docker:
         with pytest.raises(ConfigError, match="Docker has container web, which this command did not find"):
             await DockerObjects.read_confirmed(Mock(), Mock(), docker)
+
+
+def test_a_running_unit_that_only_wants_docker_is_stopped_and_started_with_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise its restarts would start an engine in the middle of the migration."""
+    properties = {
+        ("docker.service", "WantedBy"): "multi-user.target worker.service",
+        ("multi-user.target", "SubState"): "active",
+        ("worker.service", "SubState"): "running",
+    }
+    monkeypatch.setattr(units, "show", lambda unit, name: properties.get((unit, name), ""))
+    assert units.attached_to_docker() == ["worker.service"]
