@@ -7,7 +7,7 @@ import io
 import os
 import stat
 import tarfile
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -17,6 +17,7 @@ import trio
 from engine.aggregates.values.ids import ChainID, ContainerID, DiffID, Digest
 from engine.config.daemon import ConfigError
 from engine.drivers.linux import libc
+from engine.drivers.linux.host.boot import boot_id
 from engine.drivers.linux.sandbox.launcher import PIPE
 from engine.drivers.linux.storage.driver_choice import storage_driver
 from engine.drivers.linux.storage.store import LinuxStorage
@@ -284,6 +285,28 @@ async def test_a_layer_from_an_earlier_boot_is_unpacked_again_unless_it_was_sync
     await storage.layers.sync()
     meta.write_text(meta.read_text().replace(current.boot, "another-boot"))
     assert await storage.layers.possibly_damaged() == ()
+
+
+async def damaged_by_a_power_cut(storage: LinuxStorage) -> tuple[Sequence[ChainID], list[Path]]:
+    """Return a chain that an earlier boot has not synced, and its files, which have lost their content `x`."""
+    chain = await unpacked(storage, layer_of({"f": b"x"}), layer_of({"f": b"x", "g": b""}))
+    for chain_id in chain:
+        meta = Path(storage.layout.layer(chain_id), "meta.json")
+        meta.write_text(meta.read_text().replace(boot_id(), "another-boot"))
+    files = [Path(lower, "f") for lower in storage.layers.lowers(chain)]
+    for file in files:
+        file.write_bytes(b"")
+    return chain, files
+
+
+async def test_damaged_layers_on_a_late_disk_are_unpacked_again_before_they_are_used(storage: LinuxStorage) -> None:
+    chain, files = await damaged_by_a_power_cut(storage)
+    away = Path(storage.layout.layers).rename(f"{storage.layout.layers}.away")
+    await storage.layers.repair()
+    away.rename(storage.layout.layers)
+    await storage.sweep_once()
+    await storage.rootfs.prepare(CONTAINER, chain, volatile=False)
+    assert {file.read_bytes() for file in files} == {b"x"}
 
 
 async def test_the_sweeper_deletes_only_temporary_files_of_earlier_runs(tmp_path: Path) -> None:

@@ -31,6 +31,7 @@ class VfsRootFilesystems(Roots):
     async def prepare(
         self, container_id: ContainerID, chain: Sequence[ChainID], *, volatile: bool, limit_bytes: int = 0
     ) -> RootFilesystem:
+        await self.unpack_lowers(chain)
         # A quota for `limit_bytes` would also count the image's files.
         directory = self._layout.container(container_id)
         if not self._has_root(container_id):

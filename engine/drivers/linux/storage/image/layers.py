@@ -9,7 +9,8 @@ A *packed* layer has its blob in the place of its files, until they are needed. 
 files too.
 
 Durability: see docs/internals/design/storage.md. `sync` makes new layers durable. `possibly_damaged` returns those that
-a crash may have damaged, and `repair` unpacks them again.
+a crash may have damaged, and `repair` unpacks them again. Their disk may arrive after that,
+so `ensure_files` does too.
 """
 
 from __future__ import annotations
@@ -137,10 +138,11 @@ class LinuxLayerStore:
                 await on_disk(self._layout.discard, directory)
 
     async def ensure_files(self, chain_id: ChainID | None) -> None:
-        """Unpack a layer and those below it, if they are packed. Raises DriverError."""
+        """Unpack a layer and those below it, if they are packed or may be damaged. Raises DriverError."""
         packed: list[LayerMeta] = []
-        while meta := await self.packed(chain_id):
-            packed.append(meta)
+        while chain_id and (meta := await self.meta(chain_id)):
+            if _needs_unpacking(self._layout.layer(chain_id), meta):
+                packed.append(meta)
             chain_id = meta.parent
         for meta in reversed(packed):
             async with self._unpacking(meta.chain_id):
@@ -154,9 +156,9 @@ class LinuxLayerStore:
                     raise DriverError("unpack", message, kind=kind, retriable=error.retriable) from error
 
     async def packed(self, chain_id: ChainID | None) -> LayerMeta | None:
-        """Return the metadata of a layer if it is packed."""
+        """Return the metadata of a layer if it must be unpacked before its files are used."""
         meta = await self.meta(chain_id) if chain_id else None
-        return meta if meta is not None and meta.is_packed else None
+        return meta if meta is not None and _needs_unpacking(self._layout.layer(meta.chain_id), meta) else None
 
     async def verify(self, blob: Descriptor, diff_id: DiffID) -> VerifiedLayer:
         return await self.verifier.verify(blob.digest, blob.media_type, diff_id)
@@ -183,7 +185,7 @@ class LinuxLayerStore:
     async def install(self, directory: str, meta: LayerMeta) -> Layer:
         """Rename a directory with the layer's files in `diff` to its final path.
 
-        An existing layer stays, unless it is packed. The caller discards what is then at `directory`.
+        An existing layer stays, unless it must be unpacked. The caller discards what is then at `directory`.
         """
         async with self._installing.hold(meta.chain_id):
             with as_driver_error("store layer"):
@@ -326,13 +328,18 @@ def _install(layout: DataRootLayout, directory: str, meta: LayerMeta) -> None:
     except OSError as error:
         if error.errno not in (errno.EEXIST, errno.ENOTEMPTY):
             raise  # Otherwise the layer exists already. It is the same one, because layers are addressed by content.
-        if _is_packed(layout.layer(meta.chain_id)) and not meta.is_packed:
+        if not meta.is_packed and not _has_usable_files(layout.layer(meta.chain_id)):
             libc.exchange(directory, layout.layer(meta.chain_id))
 
 
-def _is_packed(layer: str) -> bool:
+def _needs_unpacking(layer: str, meta: LayerMeta) -> bool:
+    """Return whether a layer has no files, or only those that an earlier boot has not synced."""
+    return meta.is_packed or (not exists(f"{layer}/{_DURABLE}") and meta.boot != boot_id())
+
+
+def _has_usable_files(layer: str) -> bool:
     meta = _read_meta(layer)
-    return meta is not None and meta.is_packed
+    return meta is not None and not _needs_unpacking(layer, meta)
 
 
 def _read_meta(layer: str) -> LayerMeta | None:
@@ -362,8 +369,8 @@ def _names(path: str) -> list[str]:
 def _sync(layout: DataRootLayout) -> None:
     layers = (f"{layout.layers}/{name}" for name in _names(layout.layers))
     unsynced = [layer for layer in layers if not exists(f"{layer}/{_DURABLE}")]
-    # A packed layer may get its files between the flush and the mark.
-    mark_durable(layout.layers, [layer for layer in unsynced if not _is_packed(layer)], _DURABLE)
+    # A packed layer may get its files between the flush and the mark. No flush restores what a power cut has lost.
+    mark_durable(layout.layers, [layer for layer in unsynced if _has_usable_files(layer)], _DURABLE)
 
 
 def _possibly_damaged(layout: DataRootLayout) -> tuple[ChainID, ...]:
