@@ -309,6 +309,18 @@ async def test_damaged_layers_on_a_late_disk_are_unpacked_again_before_they_are_
     assert {file.read_bytes() for file in files} == {b"x"}
 
 
+async def test_damaged_layers_wait_for_the_late_disk_of_their_blobs(storage: LinuxStorage) -> None:
+    chain, files = await damaged_by_a_power_cut(storage)
+    away = Path(storage.layout.content).rename(f"{storage.layout.content}.away")
+    await storage.layers.repair()
+    with pytest.raises(DriverError) as refused:
+        await storage.rootfs.prepare(CONTAINER, chain, volatile=False)
+    away.rename(storage.layout.content)
+    await storage.rootfs.prepare(CONTAINER, chain, volatile=False)
+    assert {file.read_bytes() for file in files} == {b"x"}
+    assert refused.value.retriable
+
+
 async def test_the_sweeper_deletes_only_temporary_files_of_earlier_runs(tmp_path: Path) -> None:
     def create(storage: LinuxStorage) -> str:
         path = storage.layout.new_temporary("layer")

@@ -153,7 +153,8 @@ class LinuxLayerStore:
                     message = f"cannot unpack layer {meta.diff_id}: {error.message}"
                     # For NOT_FOUND, a client would pull the image again.
                     kind = ErrorKind.INVALID if error.kind is ErrorKind.NOT_FOUND else error.kind
-                    raise DriverError("unpack", message, kind=kind, retriable=error.retriable) from error
+                    may_be_late = error.kind is ErrorKind.NOT_FOUND and not meta.is_packed  # the disk of its blob
+                    raise DriverError("unpack", message, kind=kind, retriable=error.retriable or may_be_late) from error
 
     async def packed(self, chain_id: ChainID | None) -> LayerMeta | None:
         """Return the metadata of a layer if it must be unpacked before its files are used."""
@@ -226,7 +227,10 @@ class LinuxLayerStore:
             The layers that had to be discarded, because they have no blob.
         """
         lost: list[ChainID] = []
+        has_blobs = bool((await self.inventory()).blobs)
         for chain_id in await self.possibly_damaged():
+            if not has_blobs and await self.packed(chain_id):
+                continue  # The disk of the blobs may be late, and only the layer knows which one it needs.
             meta = await self.meta(chain_id)
             await self.discard_layer(chain_id)
             try:
