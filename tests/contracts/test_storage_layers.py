@@ -309,6 +309,12 @@ async def test_damaged_layers_on_a_late_disk_are_unpacked_again_before_they_are_
     assert {file.read_bytes() for file in files} == {b"x"}
 
 
+async def test_a_build_does_not_read_damaged_layers(tmp_path: Path) -> None:
+    storage = LinuxStorage(str(tmp_path))
+    chain, _ = await damaged_by_a_power_cut(storage)
+    assert await storage.build_trees.read(tuple(chain), ["f"]) == {"f": b"x"}
+
+
 async def test_damaged_layers_wait_for_the_late_disk_of_their_blobs(storage: LinuxStorage) -> None:
     chain, files = await damaged_by_a_power_cut(storage)
     away = Path(storage.layout.content).rename(f"{storage.layout.content}.away")

@@ -593,6 +593,8 @@ class LinuxBuildTrees:
     async def _unpack(self, tree: Tree) -> None:
         """Create the files of the layers and snapshots that are still packed."""
         paths = tuple(self._paths(tree))
+        if layers := [snapshot for snapshot in tree if is_layer(snapshot)]:
+            await self._layers.ensure_files(ChainID(layers[-1]))  # Files that exist may be damaged.
         for index, snapshot in enumerate(tree):
             if os.path.isdir(paths[index]):
                 continue
