@@ -98,7 +98,8 @@ class BuilderLoader:
             task_status.started()
 
     async def load(self) -> Builder:
-        """Return the builder, which the first call imports and creates."""
+        """Return the builder, which the first call imports and creates. Raises DriverError."""
+        await self._drivers.trees.recover()  # The cache's disk may have arrived since the start.
         if self._builder is None:
             builder_class = await trio.to_thread.run_sync(self._load_builder)
             if self._builder is None:  # another request may have been faster

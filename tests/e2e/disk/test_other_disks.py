@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.audit import settled_without_leaks
+from tests.support.clients.buildx import install_buildx
 from tests.support.engine import Engine, run_ishmaeld
 from tests.support.guides import Guide
 from tests.support.images import image_of, layer_of
@@ -383,3 +384,28 @@ def test_no_image_is_added_while_its_disk_is_missing(unstarted: Engine, layout: 
     assert b"is missing" in engine.request("POST", "/images/load", archive)[1]
     layout.mount(disk, engine.data_root / folder)
     assert engine.request("GET", "/images/new:1/json")[0] == 404
+
+
+@pytest.mark.slow
+def test_a_build_cache_that_arrives_late_after_a_power_cut_is_not_used(
+    unstarted: Engine, layout: Layout, tmp_path: Path
+) -> None:
+    builds = unstarted.data_root / "builds"
+    disk = layout.new_folder()
+    layout.mount(disk, builds)
+    engine = started(unstarted)
+    install_buildx(engine)
+    (tmp_path / "Dockerfile").write_text(
+        "FROM busybox AS step\nRUN echo whole > /f\nFROM scratch\nCOPY --from=step /f /"
+    )
+    engine.cli("build", f"--output={tmp_path}/first", str(tmp_path))
+    engine.stop()
+    layout.unmount(builds)
+    (disk / "boot").write_text("an earlier boot")
+    for file in disk.glob("*/diff/f"):
+        file.write_text("")
+        (file.parents[1] / "synced").unlink(missing_ok=True)
+    engine.start()
+    layout.mount(disk, builds)
+    engine.cli("build", f"--output={tmp_path}/second", str(tmp_path))
+    assert (tmp_path / "second/f").read_text() == "whole\n"

@@ -19,24 +19,29 @@ _BOOT, _SYNCED = "boot", "synced"
 
 def recover_snapshots(layout: DataRootLayout) -> None:
     create_top_directory(layout.builds)
-    boot_file = f"{layout.builds}/{_BOOT}"
-    boot = boot_id()
-    with contextlib.suppress(FileNotFoundError), open(boot_file) as file:
-        if file.read() == boot:
-            return
+    if _recovered_boot(layout) == boot_id():
+        return
     for name in names_in(layout.builds):
         if len(name) == 64 and _has_unsynced_files(f"{layout.builds}/{name}"):
             discard_snapshot(layout, name)
-    with open(boot_file, "w") as file:
-        file.write(boot)
+    with open(f"{layout.builds}/{_BOOT}", "w") as file:
+        file.write(boot_id())
 
 
 def sync_snapshots(layout: DataRootLayout) -> None:
+    if _recovered_boot(layout) not in (None, boot_id()):
+        return  # The disk has arrived after the engine's start, and no flush restores what a power cut has lost.
     directories = (f"{layout.builds}/{name}" for name in names_in(layout.builds) if len(name) == 64)
     unsynced = [
         directory for directory in directories if _has_unsynced_files(directory) and not exists(f"{directory}/work")
     ]
     mark_durable(layout.builds, unsynced, _SYNCED)
+
+
+def _recovered_boot(layout: DataRootLayout) -> str | None:
+    with contextlib.suppress(FileNotFoundError), open(f"{layout.builds}/{_BOOT}") as file:
+        return file.read()
+    return None
 
 
 def _has_unsynced_files(directory: str) -> bool:
