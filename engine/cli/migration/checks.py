@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import posixpath
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from pathlib import Path
@@ -16,6 +17,7 @@ from engine.cli.migration.client import get, parse_response, texts
 from engine.cli.migration.containers import Containers, inspect_all, running, volume_mounts
 from engine.cli.migration.docker_root import Document
 from engine.cli.migration.places import Mounts, Places
+from engine.cli.migration.records import DockerObject
 from engine.cli.migration.source import DockerObjects
 from engine.cli.migration.trees import real_path
 from engine.config.daemon import ConfigError
@@ -118,12 +120,26 @@ def deleted_by_stop(containers: Containers) -> list[str]:
 
 
 def left_in_ishmael(containers: Containers, imported: Mapping[str, str]) -> Iterator[str]:
-    """Yield the running containers that Docker cannot continue. `imported` has the images' ids by container name."""
+    """Yield the containers that Docker cannot continue. `imported` has the images' ids by container name."""
+    for name, container in containers.items():
+        if name in imported and container["Image"] != imported[name]:  # A restart policy starts a stopped one too.
+            yield f"container {name} has another image by now, and Docker starts the former one on the newer data"
     for name in running(containers):
         if name not in imported:
             yield f"container {name} does not exist in Docker, so it is only stopped"
-        elif containers[name]["Image"] != imported[name]:
-            yield f"container {name} has another image by now, and Docker starts the former one on the newer data"
+
+
+def other_binds(containers: Containers, dockers: Iterable[DockerObject]) -> Iterator[str]:
+    """Yield a sentence for each folder that a container binds by now, and the one of its name in Docker does not."""
+    for each in dockers:
+        if each.kind is not ObjectKind.CONTAINER or each.name not in containers:
+            continue
+        points = each.record.get("MountPoints") or {}
+        for mount in containers[each.name].get("Mounts") or ():
+            point = points.get(mount["Destination"], {})
+            former = (point.get("Spec") or {}).get("Source") or point.get("Source") or ""
+            if mount["Type"] == "bind" and posixpath.normpath(mount["Source"]) != posixpath.normpath(former):
+                yield f"container {each.name} binds {mount['Source']} by now, and Docker starts it without that"
 
 
 def match_volumes(containers: Containers, imported: Mapping[str, Document]) -> tuple[dict[str, str], list[str]]:

@@ -384,7 +384,8 @@ class _Back(_Migration):
                 status = await read_status(ishmael)
                 own = await containers.inspect_all(ishmael)
                 losses = [*await checks.losses(ishmael, progress.units), *checks.left_in_ishmael(own, progress.images)]
-                losses += await checks.other_devices(ishmael, await DockerObjects.read(progress.root, self._launcher))
+                source = await DockerObjects.read(progress.root, self._launcher)
+                losses += [*await checks.other_devices(ishmael, source), *checks.other_binds(own, source.objects)]
         except httpx.TransportError:
             status = ImportStatus()
             own = {}

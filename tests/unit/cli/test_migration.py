@@ -567,3 +567,16 @@ def test_a_running_unit_that_only_wants_docker_is_stopped_and_started_with_it(mo
     }
     monkeypatch.setattr(units, "show", lambda unit, name: properties.get((unit, name), ""))
     assert units.attached_to_docker() == ["worker.service"]
+
+
+def test_the_way_back_warns_of_a_stopped_container_with_another_image() -> None:
+    (warning,) = checks.left_in_ishmael(by_name(container("db", runs=False)), {"db": "older"})
+    assert "db has another image" in warning
+
+
+def test_the_way_back_warns_of_a_container_with_another_bind() -> None:
+    mounts = [{"Type": "bind", "Source": f"/srv/{name}", "Destination": f"/{name}"} for name in ("same", "new")]
+    points = {"/same": {"Source": "/srv/same/"}, "/new": {"Source": "/srv/old"}}
+    in_docker = records.DockerObject(ObjectKind.CONTAINER, "app", {"MountPoints": points})
+    (warning,) = checks.other_binds(by_name(container("app") | {"Mounts": mounts}), [in_docker])
+    assert "app binds /srv/new by now" in warning
