@@ -42,10 +42,12 @@ class DockerRoot:
         path: The data root.
         containerd: containerd's root. By default that of the containerd which dockerd starts itself, or else the folder
             next to `path`.
+        driver: The storage driver that `docker info` names; "" if it is unknown. The disk does not say which is in use.
     """
 
-    def __init__(self, path: Path, containerd: Path | None = None) -> None:
+    def __init__(self, path: Path, containerd: Path | None = None, driver: str = "") -> None:
         self.path = path
+        self.driver = driver
         self._images = path / "image/overlay2"
         self._containerd_candidates = (
             [containerd] if containerd else [path / "containerd/daemon", path.parent / "containerd"]

@@ -213,6 +213,7 @@ class _Forward(_Migration):
                 step=Step.STOP_DOCKER, docker_root="", containerd_root="", bridges=[], units=[]
             )
             progress.docker_root = info["DockerRootDir"]
+            progress.driver = info["Driver"]
             progress.containerd_root = self._arguments.containerd_root or progress.containerd_root
             progress.units = sorted({*progress.units, *units.attached_to_docker()})
             progress.root.check_store()

@@ -40,6 +40,7 @@ class Progress(msgspec.Struct, kw_only=True):
 
     Attributes:
         containerd_root: "" for the default.
+        driver: Docker's storage driver; "" if it is unknown.
         bridges: The bridges that Docker has created.
         units: The units to start at the end.
         containers: The names of the containers to start at the end.
@@ -57,6 +58,7 @@ class Progress(msgspec.Struct, kw_only=True):
     containerd_root: str
     bridges: list[str]
     units: list[str]
+    driver: str = ""
     containers: set[str] = set()
     images: dict[str, str] = {}
     mounts: dict[str, dict[str, str]] = {}
@@ -69,7 +71,7 @@ class Progress(msgspec.Struct, kw_only=True):
     @property
     def root(self) -> DockerRoot:
         containerd = Path(self.containerd_root).resolve() if self.containerd_root else None
-        return DockerRoot(Path(self.docker_root).resolve(), containerd)
+        return DockerRoot(Path(self.docker_root).resolve(), containerd, self.driver)
 
 
 def save(file: Path, progress: Progress) -> None:

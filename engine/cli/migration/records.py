@@ -69,8 +69,9 @@ class DockerObject(NamedTuple):
         return self.kind is ObjectKind.VOLUME and not self.volume_plugin and not has_device
 
 
-def objects_of(root: Document) -> list[DockerObject]:
-    """Return the objects of `describe_root`, each after those that it needs."""
+def objects_of(root: Document, driver: str = "") -> list[DockerObject]:
+    """Return the objects of `describe_root`, each after those that it needs. See `DockerRoot` for `driver`."""
+    root = {**root, "containers": list(_with_unique_names(root["containers"], driver))}
     images = {image.record["Id"]: image for image in _images(root["images"], root["parents"])}
     volumes = [DockerObject(ObjectKind.VOLUME, record["Name"], record) for record in root["volumes"]]
     networks = [DockerObject(ObjectKind.NETWORK, each["name"], each) for each in root["networks"]]
@@ -83,6 +84,28 @@ def objects_of(root: Document) -> list[DockerObject]:
         for each in sorted(root["containers"], key=lambda each: time_ns(each.get("Created")))
     ]
     return [*images.values(), *volumes, *(each for each in networks if each.name not in BUILT_IN_NETWORKS), *containers]
+
+
+def _with_unique_names(containers: list[Document], driver: str) -> Iterator[Document]:
+    """Yield the records. One loses its name and gets an `Error` if the name may be that of another.
+
+    dockerd hides the containers of its former store, and gives their names to new ones.
+    """
+    by_name: dict[str, list[Document]] = {}
+    for each in containers:
+        by_name.setdefault(each.get("Name") or each["ID"], []).append(each)
+    for name, namesakes in by_name.items():
+        usable = [each for each in namesakes if "Error" not in each and driver in ("", each["Driver"])]
+        for each in namesakes:
+            if len(namesakes) == 1 or usable == [each]:
+                yield each
+                continue
+            reason = (
+                f"Docker's data root has several containers named {name[1:]}, as after a change of the image store, "
+                f"and this one has the driver {each['Driver']}. Move the folders of those that Docker does not list "
+                "out of `containers`"
+            )
+            yield {"Error": reason, **each, "Name": ""}
 
 
 def _images(names: Mapping[str, list[str]], parents: Mapping[str, str]) -> Iterator[DockerObject]:

@@ -51,7 +51,8 @@ class DockerObjects:
         try:
             found = await launcher.run(DESCRIBE_ROOT(**_fields(root)), trees=_trees(root))
             default = (records.network_body(each) for each in found["networks"] if each["name"] == "bridge")
-            return cls(root, launcher, records.objects_of(found), next(default, {}), set(found["parents"].values()))
+            objects = records.objects_of(found, root.driver)
+            return cls(root, launcher, objects, next(default, {}), set(found["parents"].values()))
         except FAILURES as error:
             raise ConfigError(f"cannot read {root.path}: {error}") from error
 

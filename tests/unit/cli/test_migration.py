@@ -286,6 +286,16 @@ def test_an_image_comes_after_its_nearest_imported_ancestor_and_keeps_it_as_pare
     ]
 
 
+@pytest.mark.parametrize(("driver", "owners"), [("overlayfs", [NEW]), ("overlay2", [OLD]), ("", [])])
+def test_a_name_in_both_stores_goes_only_to_the_container_that_docker_lists(driver: str, owners: list[str]) -> None:
+    web = {"Name": "/web", "Image": "app", "HostConfig": {"NetworkMode": "none"}, "NetworkSettings": {}}
+    namesakes = [web | {"ID": OLD, "Driver": "overlay2"}, web | {"ID": NEW, "Driver": "overlayfs"}]
+    root = {"images": {}, "parents": {}, "volumes": [], "networks": [], "containers": namesakes}
+    found = records.objects_of(root, driver)
+    assert [each.id for each in found if each.name == "web"] == owners
+    assert {each.name for each in found if "several" in each.record.get("Error", "")} == {OLD, NEW} - {*owners}
+
+
 def test_an_upgrade_completes_the_stand_in_that_version_0_3_0_wrote(tmp_path: Path) -> None:
     script = (Path(__file__).parents[3] / "deploy/lifecycle").read_text()
     script = script.replace("/etc/systemd/system", str(tmp_path)).replace("/run/systemd/system", f"{tmp_path}/none")
