@@ -85,12 +85,31 @@ class DockerRoot:
     def images(self) -> dict[str, list[str]]:
         """Return each image's tags and repository digests by its id. After a change of the store, both have images.
 
-        Untagged build steps that no container uses are left out.
+        Untagged build steps that no container uses are left out. Of `contested_tags`, an image keeps its own only if it
+        is in the store that Docker uses.
         """
-        has_classic = is_file(self._images / "repositories.json")
-        names_by_id = self._containerd.images() | (self._classic_images() if has_classic else {})
+        names_by_id = self._containerd.images() | self._classic_images()
+        for tag, by_driver in self.contested_tags().items():
+            for image_id in (each for driver, each in by_driver.items() if driver != self.driver):
+                names_by_id[image_id] = [name for name in names_by_id[image_id] if _familiar(name) != tag]
         steps = {*self.parents().values()} - {container.get("Image") for container in self.containers()}
         return {image_id: names for image_id, names in names_by_id.items() if names or image_id not in steps}
+
+    def contested_tags(self) -> dict[str, dict[str, str]]:
+        """Return the tags that mean another image in each store, with the ids by storage driver."""
+        classic = {name: image_id for image_id, names in self._classic_images().items() for name in names}
+        return {
+            tag: {"overlay2": classic[tag], "overlayfs": image_id}
+            for image_id, names in self._containerd.images().items()
+            for tag in map(_familiar, names)
+            if "@" not in tag and tag in classic and not self._is_same_image(classic[tag], image_id)
+        }
+
+    def _is_same_image(self, classic_id: str, containerd_id: str) -> bool:
+        try:
+            return bool(json.loads(self._classic_config(classic_id)) == self._containerd.config(containerd_id))
+        except UNREADABLE:  # The import of that image reports it.
+            return False
 
     def parents(self) -> dict[str, str]:
         """Return the id of each image's parent, if it has one."""
@@ -99,6 +118,8 @@ class DockerRoot:
         return self._containerd.parents() | {f"sha256:{file.parent.name}": file.read_text() for file in files}
 
     def _classic_images(self) -> dict[str, list[str]]:
+        if not is_file(self._images / "repositories.json"):
+            return {}
         names_by_id: dict[str, list[str]] = {
             f"sha256:{name}": [] for name in sorted(os.listdir(self._images / "imagedb/content/sha256"))
         }
@@ -211,6 +232,12 @@ class DockerRoot:
         if container["Driver"] == "overlayfs":
             return self._containerd.upper_dir(container["ID"])
         return self._diff(self._images / "layerdb/mounts" / container["ID"] / "mount-id")
+
+
+def _familiar(name: str) -> str:
+    """Return a name from containerd's store as the classic store spells it."""
+    short = name.removeprefix("docker.io/library/")
+    return name.removeprefix("docker.io/") if "/" in short else short
 
 
 def _mount_options(file: Path) -> dict[str, str] | None:

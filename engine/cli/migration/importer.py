@@ -83,6 +83,10 @@ async def _import_docker(root: DockerRoot, socket: str) -> None:
         await remove(client, importer.failed.keys() & (await read_status(client)).reserved, forget=True)
         await report(client, ReportImport())
         await importer.compare_default_network()
+        for tag, by_driver in importer.source.contested_tags.items():
+            if not await inspect(client, ObjectRef.image(tag)):
+                choices = " and ".join(f"{image_id} with {driver}" for driver, image_id in by_driver.items())
+                importer.warnings.append(f"the tag {tag} was not imported, because it is {choices}: tag the right one")
     await launcher.retire(idle_s=0)
     say(*(f"Note: {line}" for line in importer.notes), *(f"Warning: {line}" for line in importer.warnings))
     if importer.failed:

@@ -26,6 +26,7 @@ class RootFields(TypedDict):
 
     root: str
     containerd: str
+    driver: str
 
 
 class ImageFields(RootFields):
@@ -47,6 +48,7 @@ def describe_root(fields: RootFields) -> Document:
                 container.setdefault("Error", f"its files are missing: {error}")
         return {
             "images": root.images(),
+            "contested_tags": root.contested_tags(),
             "parents": root.parents(),
             "volumes": root.volumes(),
             "networks": root.networks(),
@@ -97,6 +99,6 @@ def measure(fields: DirectoryFields[str]) -> tuple[int, int]:
 @contextlib.contextmanager
 def _opened(fields: RootFields) -> Iterator[DockerRoot]:
     try:
-        yield DockerRoot(Path(fields["root"]), Path(fields["containerd"]))
+        yield DockerRoot(Path(fields["root"]), Path(fields["containerd"]), fields["driver"])
     except UNREADABLE as error:
         raise TaskError("invalid", repr(error)) from error

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-from collections.abc import AsyncIterator, Collection
+from collections.abc import AsyncIterator, Collection, Mapping
 from pathlib import Path
 from types import NoneType
 
@@ -37,6 +37,7 @@ class DockerObjects:
     Attributes:
         default_network: The request that would create Docker's network `bridge`; {} if it has none.
         parents: The ids of the images that have children. Without a name or a container, they are only build cache.
+        contested_tags: See `DockerRoot.contested_tags`.
     """
 
     root: DockerRoot
@@ -44,6 +45,7 @@ class DockerObjects:
     objects: list[DockerObject]
     default_network: Document
     parents: Collection[str] = ()
+    contested_tags: Mapping[str, Mapping[str, str]] = dataclasses.field(default_factory=dict)
 
     @classmethod
     async def read(cls, root: DockerRoot, launcher: Launcher) -> DockerObjects:
@@ -52,7 +54,9 @@ class DockerObjects:
             found = await launcher.run(DESCRIBE_ROOT(**_fields(root)), trees=_trees(root))
             default = (records.network_body(each) for each in found["networks"] if each["name"] == "bridge")
             objects = records.objects_of(found, root.driver)
-            return cls(root, launcher, objects, next(default, {}), set(found["parents"].values()))
+            return cls(
+                root, launcher, objects, next(default, {}), set(found["parents"].values()), found["contested_tags"]
+            )
         except FAILURES as error:
             raise ConfigError(f"cannot read {root.path}: {error}") from error
 
@@ -129,7 +133,7 @@ async def _listed(docker: httpx.AsyncClient) -> dict[ObjectRef, ObjectRef]:
 
 
 def _fields(root: DockerRoot) -> RootFields:
-    return {"root": str(root.path), "containerd": str(root.containerd_path)}
+    return {"root": str(root.path), "containerd": str(root.containerd_path), "driver": root.driver}
 
 
 def _trees(root: DockerRoot) -> list[Bind]:

@@ -32,6 +32,7 @@ from engine.cli.migration import (
     volumes,
 )
 from engine.cli.migration.client import remove
+from engine.cli.migration.containerd_root import ContainerdRoot
 from engine.cli.migration.docker_root import DockerRoot
 from engine.cli.migration.docker_settings import DockerSettings
 from engine.cli.migration.places import Places
@@ -294,6 +295,25 @@ def test_a_name_in_both_stores_goes_only_to_the_container_that_docker_lists(driv
     found = records.objects_of(root, driver)
     assert [each.id for each in found if each.name == "web"] == owners
     assert {each.name for each in found if "several" in each.record.get("Error", "")} == {OLD, NEW} - {*owners}
+
+
+@pytest.mark.parametrize(("driver", "owners"), [("overlayfs", [NEW]), ("overlay2", [OLD]), ("", [])])
+def test_a_tag_in_both_stores_goes_only_to_the_image_that_docker_lists(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, driver: str, owners: list[str]
+) -> None:
+    configs = tmp_path / "image/overlay2/imagedb/content/sha256"
+    configs.mkdir(parents=True)
+    (tmp_path / "containers").mkdir()
+    for digest in (OLD, THIRD):
+        (configs / digest).write_text(json.dumps({"of": digest}))
+    tags = {"app": {"app:1": f"sha256:{OLD}"}, "same": {"same:1": f"sha256:{THIRD}"}}
+    (tmp_path / "image/overlay2/repositories.json").write_text(json.dumps({"Repositories": tags}))
+    newer = {f"sha256:{NEW}": ["docker.io/library/app:1"], "same": ["docker.io/library/same:1"]}
+    monkeypatch.setattr(ContainerdRoot, "images", lambda _: newer)
+    monkeypatch.setattr(ContainerdRoot, "config", lambda _, image_id: {"of": THIRD if image_id == "same" else NEW})
+    images = DockerRoot(tmp_path, driver=driver).images()
+    assert [digest for digest in (OLD, NEW) if images[f"sha256:{digest}"]] == owners
+    assert images[f"sha256:{THIRD}"] == ["same:1"]
 
 
 def test_an_upgrade_completes_the_stand_in_that_version_0_3_0_wrote(tmp_path: Path) -> None:
