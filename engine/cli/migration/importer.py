@@ -46,6 +46,10 @@ from engine.drivers.linux.sandbox.launcher import Launcher
 
 IMPORTED = "imported"
 EXISTS = "exists already"
+_OUTDATED = (
+    "it has changed in Docker since it was imported, and is not replaced. To get Docker's, save what you need of "
+    "Ishmael's, and remove it there"
+)
 _ALWAYS = (
     "containers get new IDs, and so do images from containerd's store; the old ID of an image still finds it",
     "the build cache, the results of health checks and earlier events are not imported",
@@ -136,22 +140,32 @@ class Importer:
         client = self._client
         new = [each.ref for each in objects if not await inspect(client, each.ref)]
         await report(client, ReportImport(unfinished=command, reserved=texts(new)))
-        reserved = (await read_status(client)).reserved
+        status = await read_status(client)
         for each in objects:
+            version = await self._version(each)  # before the copy, so that a write during it counts as a change
             outcome = await self.add(each)
-            say(f"{each.ref}: {outcome}")
             # What exists already may only have the same name. But an image is found by its digest, and only an
             # interrupted attempt can have created an object whose name is reserved.
-            is_dockers = outcome != EXISTS or each.kind is ObjectKind.IMAGE or each.ref in reserved
+            is_dockers = outcome != EXISTS or each.kind is ObjectKind.IMAGE or each.ref in status.reserved
+            if not is_dockers and (earlier := status.imported_version(each.ref)) and earlier != version:
+                self.failed[each.ref] = _OUTDATED
+                outcome = f"failed: {_OUTDATED}"
+            say(f"{each.ref}: {outcome}")
             if is_dockers and each.ref not in self.failed:
-                await self._record(each, command)
+                await self._record(each, version, command)
 
-    async def _record(self, each: DockerObject, command: str) -> None:
+    async def _version(self, each: DockerObject) -> str:
+        try:
+            return await self.source.version(each)
+        except FAILURES:  # Its import reports the cause.
+            return ""
+
+    async def _record(self, each: DockerObject, version: str, command: str) -> None:
         fingerprints = {}
         if each.is_plain_volume:
             data = Path((await inspect(self._client, each.ref))["Mountpoint"])
             fingerprints[each.name] = await trees.fingerprint(self.source.launcher, data)
-        imported = {str(each.ref): await self.source.version(each)}
+        imported = {str(each.ref): version}
         done = ReportImport(unfinished=command, released=tuple(imported), imported=imported, fingerprints=fingerprints)
         await report(self._client, done)
 

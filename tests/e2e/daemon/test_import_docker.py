@@ -101,6 +101,9 @@ def test_everything_arrives_and_starts_and_the_old_root_is_unchanged() -> None:
         engine.cli("rm", "side")  # What the user has removed since is no loss.
         assert checked() == (0, f"Everything in {home}/data was imported, and no container uses it.\n")
         (home / "data/volumes/data/_data/late").touch()
+        done = imported()
+        assert (done.returncode, "volume data: failed: it has changed in Docker" in done.stdout) == (1, True)
+        assert engine.out("exec", "web", "cat", "/data/file") == "named"
         for folder in ("data", "data/volumes", "data/volumes/data"):
             (home / folder / "dump").touch()
         with contextlib.closing(Layout(home)) as layout:
