@@ -65,7 +65,8 @@ class DockerRoot:
         """Raise ConfigError if this is not a supported data root."""
         stores = self.path / "image"
         drivers = {name for name in names_in(stores) if is_file(stores / name / "repositories.json")}
-        has_store = "overlay2" in drivers if drivers else self._containerd.has_database()
+        is_classic = self.driver != "overlayfs" if self.driver else bool(drivers)  # A former driver leaves its folder.
+        has_store = "overlay2" in drivers if is_classic else self._containerd.has_database()
         if not has_store or not is_file(self.path / "volumes/metadata.db"):
             raise ConfigError(
                 f"{self.path} is not a data root of dockerd with overlay2 or with containerd's image store "

@@ -254,7 +254,9 @@ class Importer:
         image_id = self._images.get(record["Image"]) or (record.get("ImageManifest") or {}).get("digest")
         image = await inspect(client, ObjectRef.image(image_id or record["Image"]))
         if not image:
-            raise ValueError("its image was removed")
+            raise ValueError(
+                "Docker no longer has its image, which was removed or built again. Create the container again in Docker"
+            )
         networks = {each["Name"]: each["Id"] for each in (await client.get("/networks")).raise_for_status().json()}
         body = records.container_body(record, image, networks, self._addresses.get(container.name, {}))
         staged = IMPORT_PREFIX + record["ID"]

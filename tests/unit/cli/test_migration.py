@@ -610,3 +610,15 @@ def test_the_way_back_warns_of_a_container_with_another_bind() -> None:
     in_docker = records.DockerObject(ObjectKind.CONTAINER, "app", {"MountPoints": points})
     (warning,) = checks.other_binds(by_name(container("app") | {"Mounts": mounts}), [in_docker])
     assert "app binds /srv/new by now" in warning
+
+
+def test_the_folder_of_a_former_storage_driver_is_no_reason_to_refuse(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for path in (tmp_path / "image/vfs/repositories.json", tmp_path / "volumes/metadata.db"):
+        path.parent.mkdir(parents=True)
+        path.touch()
+    monkeypatch.setattr(ContainerdRoot, "has_database", lambda _: True)
+    DockerRoot(tmp_path, driver="overlayfs").check_store()
+    with pytest.raises(ConfigError, match="With other storage drivers"):
+        DockerRoot(tmp_path, driver="vfs").check_store()
