@@ -76,6 +76,19 @@ def test_rotation_keeps_the_asked_number_of_files_and_compresses(tmp_path: Path)
     assert sorted(p.name for p in tmp_path.iterdir()) == ["c.log", "c.log.1.gz", "c.log.2.gz"]
 
 
+def test_a_rotation_keeps_a_file_whose_compression_was_interrupted(tmp_path: Path) -> None:
+    loop = Loop()
+    (tmp_path / "c.log").write_text("full\n" * 200)
+    (tmp_path / "c.log.1").write_text("older\n")
+    log = file_writer(spec(tmp_path / "c.log", max_size=1000, max_files=9, compress=True), loop, lambda: None)
+    log.feed("stdout", b"next\n", NOW)
+    while log.full or (tmp_path / "c.log.1").exists():
+        loop.run_once(10)
+    log.leave(lambda: None)
+    assert (tmp_path / "c.log.2").read_text() == "older\n"
+    assert (tmp_path / "c.log.1.gz").stat().st_mode & 0o777 == 0o640
+
+
 def test_nothing_is_lost_when_output_outruns_the_compression(tmp_path: Path) -> None:
     """While a rotated file is being compressed, a full one waits, so that no file replaces another."""
     path, loop, room = tmp_path / "c.log", Loop(), []

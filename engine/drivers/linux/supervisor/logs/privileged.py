@@ -74,24 +74,32 @@ def perform(loop: Loop, log: LogPlan, action: str, done: Done) -> None:
 
 def _rotate(file: LogPlan) -> tuple[str, list[int]]:
     path = file["path"]
-    suffix = ".gz" if file["compress"] else ""
     last = 1
     folder, name = os.path.split(path)
     try:
         present = set(os.listdir(folder))
-        while last < file["max_files"] - 1 and f"{name}.{last}{suffix}" in present:
+        while last < file["max_files"] - 1 and _suffixes(f"{name}.{last}", present):
             last += 1
-        for number in range(last, 1, -1):
-            os.rename(f"{path}.{number - 1}{suffix}", f"{path}.{number}{suffix}")
+        for suffix in _suffixes(f"{name}.{last}", present):
+            os.unlink(f"{path}.{last}{suffix}")
+        for number in range(last - 1, 0, -1):
+            for suffix in _suffixes(f"{name}.{number}", present):
+                os.rename(f"{path}.{number}{suffix}", f"{path}.{number + 1}{suffix}")
         os.rename(path, f"{path}.1")
         return "", [os.open(path, FLAGS, MODE)]
     except OSError as error:
         return str(error), []
 
 
+def _suffixes(name: str, present: set[str]) -> list[str]:
+    """Return the forms in which a rotated file exists. Its compression may have been interrupted."""
+    return [suffix for suffix in ("", ".gz") if name + suffix in present]
+
+
 def _compress(path: str) -> tuple[str, tuple[int, ...]]:
     compressor = zlib.compressobj(wbits=31)
     with open(path, "rb") as source, open(path + ".gz.new", "wb") as target:
+        os.fchmod(target.fileno(), MODE)
         while chunk := source.read(1 << 18):
             target.write(compressor.compress(chunk))
         target.write(compressor.flush())
