@@ -162,6 +162,24 @@ def configured(engine: Engine, namespace: str, *additions: str) -> Iterator[None
         yield
 
 
+@pytest.mark.parametrize("entries", ["none", "public"])
+def test_other_machines_in_the_subnet_of_its_network_are_not_neighbours(engine: Engine, entries: str) -> None:
+    """The host routes a part of the subnet elsewhere, as a VPN does, and the container sends there by its gateway."""
+    engine.cli("network", "create", "--ipv6", "--subnet=203.0.113.0/24", "--subnet=2001:db8:1::/64", "wide")
+    free, box = Box(engine, "free", "", "wide"), Box(engine, "box", entries, "wide")
+    router6 = engine.in_namespace("ip", "-6", "route", "show", "default").stdout.split()[2]
+    with configured(engine, engine.name, f"route add {EVIL} via {NAME_SERVER}", f"route add {EVIL6} via {router6}"):
+        for container in (free, box):
+            container.run(f"ip route add {EVIL} via {box.gateway}")
+            container.run(f"ip route add {EVIL6} via {box.gateway6}")
+        assert [free.reaches(address, 80) for address in (EVIL, EVIL6)] == [True, True]
+        assert [box.reaches(address, 80) for address in (EVIL, EVIL6)] == [False, False]
+    assert box.reaches(free.address, 80)
+    assert box.reaches(free.address6, 80)
+    engine.cli("kill", "box")
+    assert f"{EVIL}:80 once" in why(engine, "box")
+
+
 def test_public_allows_every_name_but_only_addresses_of_the_internet(engine: Engine, internet: Internet) -> None:
     """Private addresses behind a name, and mapped or translated into IPv6. Further entries add to it."""
     engine.cli("network", "create", "--ipv6", "dual")

@@ -21,6 +21,7 @@ from engine.aggregates.values.network import public_addresses
 from engine.aggregates.values.network.egress import METADATA_SUBNETS, Action, Address, Attempt, EgressPolicy
 from engine.drivers.interfaces.drift import Ledger
 from engine.drivers.interfaces.network import Join
+from engine.drivers.linux.network.bridge import bridge_name
 from engine.drivers.linux.network.egress import attached, journal, rules
 from engine.drivers.linux.network.kernel import Kernel
 from engine.drivers.linux.network.monitor import BATCH_S
@@ -224,6 +225,7 @@ def _port(join: Join) -> rules.Port:
     endpoint = join.endpoint
     return rules.Port(
         veth=veth_name(endpoint.endpoint_id),
+        bridge=bridge_name(join.network),
         mac_address=endpoint.mac_address,
         addresses=tuple(filter(None, (endpoint.ipv4_address, endpoint.ipv6_address))),
         subnets=tuple(str(ipaddress.ip_network(subnet, strict=False)) for subnet in join.network.subnets),

@@ -11,6 +11,7 @@ The objects of a container are named `<kind>_<key>`, some with a further suffix.
 
     from, to  bridge chains of one veth: they check the source of a frame, and its destination among the neighbours
     judge     the chain that accepts a packet, or passes it to `count`
+    route     the chain that counts a packet for one of its subnets which the host routes away from that bridge
     claim     the chain that gives a flow the container's labels
     count     the chain that counts a packet in `total` and `tried`, and then refuses it, unless the policy only records
     grant     the chain that adds the destination of the resolver's datagram to `granted`
@@ -60,16 +61,20 @@ add map inet {table} sources_ip {{ type ipv4_addr : verdict; }}
 add map inet {table} sources_ip6 {{ type ipv6_addr : verdict; }}
 add map inet {table} targets_ip {{ type ipv4_addr : verdict; }}
 add map inet {table} targets_ip6 {{ type ipv6_addr : verdict; }}
+add map inet {table} routed_ip {{ type ipv4_addr : verdict; }}
+add map inet {table} routed_ip6 {{ type ipv6_addr : verdict; }}
 add map inet {table} resolvers {{ type classid : verdict; }}
 add set inet {table} transports {{ type inet_proto; elements = {{ tcp, udp }}; }}
 add chain inet {table} prerouting {{ type filter hook prerouting priority -150; policy accept; }}
 add chain inet {table} translated {{ type filter hook prerouting priority -50; policy accept; }}
+add chain inet {table} forward {{ type filter hook forward priority -150; policy accept; }}
 add chain inet {table} output {{ type filter hook output priority -300; policy accept; }}
 add chain inet {table} postrouting {{ type filter hook postrouting priority 0; policy accept; }}
 add chain inet {table} refuse
 add chain inet {table} public
 flush chain inet {table} prerouting
 flush chain inet {table} translated
+flush chain inet {table} forward
 flush chain inet {table} output
 flush chain inet {table} postrouting
 flush chain inet {table} refuse
@@ -77,6 +82,8 @@ add rule inet {table} prerouting ip saddr vmap @sources_ip
 add rule inet {table} prerouting ip6 saddr vmap @sources_ip6
 add rule inet {table} translated ct status dnat ct label {public_label} ip saddr vmap @sources_ip
 add rule inet {table} translated ct status dnat ct label {public_label} ip6 saddr vmap @sources_ip6
+add rule inet {table} forward ip saddr vmap @routed_ip
+add rule inet {table} forward ip6 saddr vmap @routed_ip6
 add rule inet {table} output meta l4proto udp meta priority vmap @resolvers
 add rule inet {table} postrouting ct state new ip daddr vmap @targets_ip
 add rule inet {table} postrouting ct state new ip6 daddr vmap @targets_ip6
@@ -87,9 +94,9 @@ add rule inet {table} refuse reject
 """
 _MAPS = {
     "bridge": ("sources", "neighbours"),
-    "inet": ("sources_ip", "sources_ip6", "targets_ip", "targets_ip6", "resolvers"),
+    "inet": ("sources_ip", "sources_ip6", "targets_ip", "targets_ip6", "routed_ip", "routed_ip6", "resolvers"),
 }
-_KINDS = ("from", "to", "judge", "claim", "count", "grant", "granted", "tried", "total")
+_KINDS = ("from", "to", "judge", "route", "claim", "count", "grant", "granted", "tried", "total")
 _LINK_LOCAL = ("ff02::1:ff00:0/104", "fe80::/10")
 _DISCOVERY = "icmpv6 type 135-136"
 """Neighbour solicitations and advertisements."""
@@ -99,6 +106,7 @@ class Port(msgspec.Struct, frozen=True, kw_only=True):
     """An endpoint as a port of its bridge, with the subnets of its network in CIDR notation."""
 
     veth: str
+    bridge: str
     mac_address: str
     addresses: tuple[str, ...]
     subnets: tuple[str, ...]
@@ -251,6 +259,7 @@ def _chains(container: RestrictedContainer) -> dict[NftObject, list[str]]:
         NftObject("chain", "inet", f"count_{key}"): list(_count_rules(container)),
         NftObject("chain", "inet", f"claim_{key}"): [" ".join(f"ct label set {bit}" for bit in _labels_of(key))],
         NftObject("chain", "inet", f"judge_{key}"): list(_judge_rules(container)),
+        NftObject("chain", "inet", f"route_{key}"): list(_route_rules(container)),
         NftObject("chain", "inet", f"grant_{key}"): list(_grant_rules(container)),
     }
     for port in container.ports.values():
@@ -270,6 +279,7 @@ def elements_of(container: RestrictedContainer) -> Iterator[Element]:
         for address in port.addresses:
             packed = ipaddress.ip_address(address).packed
             yield Element("inet", f"sources_{_family(address)}", address, packed, f"judge_{key}")
+            yield Element("inet", f"routed_{_family(address)}", address, packed, f"route_{key}")
             yield Element("inet", f"targets_{_family(address)}", address, packed, f"claim_{key}")
 
 
@@ -353,6 +363,18 @@ def _judge_rules(container: RestrictedContainer) -> Iterator[str]:
     if policy.allows_public:
         yield "jump public"
     yield count
+
+
+def _route_rules(container: RestrictedContainer) -> Iterator[str]:
+    """Count what `judge` has taken for a packet to a neighbour, if it leaves by another interface than their bridge.
+
+    The host may route a part of the subnet elsewhere, such as into a VPN.
+    """
+    count = f"goto count_{container.key}"
+    statement = f"ct status & confirmed == 0 {count}" if container.policy.records else count
+    for port in container.ports.values():
+        for subnet in port.subnets:
+            yield f'{_family(subnet)} daddr {subnet} oifname != "{port.bridge}" {statement}'
 
 
 def _count_rules(container: RestrictedContainer) -> Iterator[str]:
