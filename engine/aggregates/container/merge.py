@@ -32,7 +32,8 @@ def merge(user: ContainerConfig, image: ContainerConfig) -> ContainerConfig:
         for name, value in (image.labels or {}).items()
         if name not in _NOT_INHERITED and not name.startswith(PREFIX)
     }
-    merged = inherit(user, replace(image, labels=image_labels))
+    # An image that chose the stop timeout could outlast every stop, also that of its time limit.
+    merged = inherit(user, replace(image, labels=image_labels, stop_timeout=None))
     if not merged.entrypoint and not merged.cmd:
         raise Rejected(Reason.INVALID, "no command specified")
     return replace(merged, on_build=None)

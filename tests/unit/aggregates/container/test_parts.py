@@ -54,13 +54,13 @@ def test_a_container_without_any_command_is_refused(user: ContainerConfig, image
 
 def test_unset_fields_come_from_the_image() -> None:
     merged = merge(ContainerConfig(), IMAGE)
-    assert (merged.user, merged.working_dir, merged.stop_signal, merged.stop_timeout) == (
-        "daemon",
-        "/srv",
-        "SIGQUIT",
-        3,
-    )
+    assert (merged.user, merged.working_dir, merged.stop_signal) == ("daemon", "/srv", "SIGQUIT")
     assert (merged.exposed_ports, merged.volumes, merged.on_build) == ({"80/tcp": {}}, {"/data": {}}, None)
+
+
+def test_an_image_cannot_choose_how_long_a_stop_waits() -> None:
+    """With -1 it would outlast `docker stop` and its time limit. dockerd ignores the field too."""
+    assert merge(ContainerConfig(), IMAGE).stop_timeout is None
 
 
 def test_the_users_values_override_the_images_and_maps_are_merged() -> None:
