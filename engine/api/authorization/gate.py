@@ -21,7 +21,7 @@ from engine.api.create_request import CreateBody
 from engine.api.http.app import Route
 from engine.api.http.hijack import HIJACKED
 from engine.api.http.json_bodies import decode_body
-from engine.api.http.peer import Origin, Peer, user_name
+from engine.api.http.peer import Peer, user_name
 from engine.api.http.request import EngineRequest
 from engine.api.params import cause_of
 from engine.api.risks import RISKS, warnings_of
@@ -110,9 +110,7 @@ class Gate:
         peer = request.peer
         if self._rules is None or request.action == PING:
             return
-        container_id, error = peer.origin if self._has_container_rules else Origin()
-        if error:
-            raise Rejected(Reason.FORBIDDEN, f"{DENIED}the client cannot be identified: {error}")
+        container_id = peer.identify() if self._has_container_rules else ""
         if peer.uid == 0 and not container_id:
             return
         client = Client(container=peer.container_name) if container_id else _client(peer)

@@ -14,12 +14,13 @@ from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
+from engine.aggregates.system.refusal import DENIED
 from engine.aggregates.values.actor import Actor, ActorKind, format_actor
 from engine.aggregates.values.ids import short
 from engine.aggregates.values.traceparent import traceparent
 from engine.config import rootless
 from engine.drivers.interfaces.host import ClientIdentifier
-from engine.lib.errors import DriverError
+from engine.lib.errors import DriverError, Reason, Rejected
 from engine.lib.files import closing_fd
 from engine.lib.gocompat import regexp
 from engine.lib.printable import printable
@@ -108,6 +109,17 @@ class Peer:
             return Origin(container_id=self._lookup.identifier.container_of(self._socket, self.pid))
         except DriverError as error:
             return Origin(error=error.message)
+
+    def identify(self) -> str:
+        """Return the id of the client's container, or "" for a process of the host, to decide what it may do.
+
+        Raises:
+            Rejected: The engine cannot tell. A container can cause that, by connecting from a process that then ends.
+        """
+        container_id, error = self.origin
+        if error:
+            raise Rejected(Reason.FORBIDDEN, f"{DENIED}the client cannot be identified: {error}")
+        return container_id
 
     @property
     def container_name(self) -> str:

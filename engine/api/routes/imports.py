@@ -63,7 +63,7 @@ def blueprint(
     @routes.before_request
     async def only_root() -> None:
         """Refuse others: authorization plugins, and rules that deny `container.create`, do not know these routes."""
-        if request.peer.uid != os.geteuid() or request.peer.origin.container_id:
+        if request.peer.uid != os.geteuid() or request.peer.identify():
             raise Rejected(Reason.FORBIDDEN, "only root on the engine's host can import from Docker")
 
     @routes.get("/imports/status")

@@ -112,3 +112,11 @@ def test_a_container_changes_egress_lists_only_with_permission_and_never_its_own
     ask("harness", widen.format("other"))
     engine.request("POST", "/containers/other/update", {"SecurityOpt": ["egress=example.org:80"], "CpuShares": 512})
     assert engine.json("/containers/other/egress") == {"Entries": ["example.com:80"]}
+
+
+@pytest.mark.parametrize("request_line", ["PUT /containers/job/egress?list=example.com:80", "GET /imports/status"])
+def test_without_rules_a_container_that_hides_is_not_taken_for_the_host(request_line: str) -> None:
+    with running_engine() as engine:
+        answer = run_client(engine, engine.socket, f"exited {request_line}", "--name=job", "--security-opt=egress=none")
+        assert UNIDENTIFIED in answer
+        assert engine.json("/containers/job/egress") == {"Entries": ["none"]}

@@ -54,7 +54,7 @@ def blueprint(containers: ContainerOperations, settings: LiveSettings) -> Bluepr
         if not (entries := Query.of(request).text("list")):
             raise Rejected(Reason.INVALID, "the list is missing; `none` allows nothing")
         state = containers.find(name)
-        if containers.network_owner(request.peer.origin.container_id) == state.container_id:
+        if containers.network_owner(request.peer.identify()) == state.container_id:
             raise Rejected(Reason.FORBIDDEN, "a container cannot change its own egress list")
         await containers.update(state, None, None, cause_of(request), egress=entries)
         return empty(204)
