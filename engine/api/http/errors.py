@@ -44,6 +44,7 @@ STATUS_OF_ERROR_KIND = {
     ErrorKind.DISK_FULL: 500,  # Docker's clients do not know 507
 }
 
+HIDDEN_REASON = "this socket does not show the reason"
 PAGE_NOT_FOUND = "page not found"
 TOO_MANY_CONNECTIONS = "this client has too many connections"
 TOO_MUCH_MEMORY = "the total size of this client's requests in progress is too large"

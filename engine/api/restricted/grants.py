@@ -68,7 +68,7 @@ GRANTS = {
     "container.kill": Grant(None, "signal"),
     "container.pause": Grant(),
     "container.unpause": Grant(),
-    "container.wait": Grant(None, "condition"),
+    "container.wait": Grant(None, "condition"),  # The route hides the error, because its response is a stream.
 }
 
 

@@ -13,7 +13,7 @@ from werkzeug.exceptions import TooManyRequests
 from engine.aggregates.system.refusal import DENIED, Refusal
 from engine.api.actions import UNKNOWN
 from engine.api.http.app import Route
-from engine.api.http.errors import PAGE_NOT_FOUND, TOO_MUCH_MEMORY
+from engine.api.http.errors import HIDDEN_REASON, PAGE_NOT_FOUND, TOO_MUCH_MEMORY
 from engine.api.http.protocols import memory_of
 from engine.api.http.request import EngineRequest
 from engine.api.http.responses import json_body
@@ -45,7 +45,6 @@ HIGH_COST_S = 0.05
 CHEAP_HEAD_BYTES_MAX = 1 << 14
 INLINE_BYTES_MAX = 1 << 16
 """A larger response is filtered in a thread."""
-HIDDEN_REASON = "this socket does not show the reason"
 _filtering = trio.CapacityLimiter(1)
 
 

@@ -33,7 +33,7 @@ def folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
 def module_engine(folder: Path) -> Iterator[Engine]:
     sockets = [
         {"path": f"{folder}/ro.sock", "mode": "0666"},
-        {"path": f"{folder}/ops.sock", "allow": ["container.logs", "container.start", "container.stop"]},
+        {"path": f"{folder}/ops.sock", "allow": ["container.logs", "container.start", "container.stop", "*.wait"]},
     ]
     config = {"sockets": sockets, "live-restore": True, "proxies": {"no-proxy": f"{SECRET}.example"}}
     (folder / "daemon.json").write_text(json.dumps(config))
@@ -127,6 +127,9 @@ def test_no_route_shows_a_secret_or_changes_anything(engine: Engine, read_only: 
     operator = through(engine, folder / "ops.sock")
     status, body = operator.request("POST", "/containers/failed/start")
     assert (status, SECRET.encode() in body) == (400, False)
+    assert SECRET.encode() in engine.request("POST", "/containers/failed/wait")[1]
+    status, body = operator.request("POST", "/containers/failed/wait")
+    assert (status, json.loads(body)["StatusCode"], SECRET.encode() in body) == (200, 127, False)
     assert operator.request("GET", "/containers/vault/logs?stdout=1")[1].endswith(b"hi\n")
     assert operator.request("GET", "/containers/vault/logs?stdout=1&details=1")[0] == 403
     assert operator.request("GET", "/containers/vault/json")[0] == 403

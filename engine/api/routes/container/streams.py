@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 from quart import Blueprint, Response
 
 from engine.aggregates.values.container.console import CELLS_MAX
+from engine.api.http.errors import HIDDEN_REASON
 from engine.api.http.request import request
 from engine.api.http.responses import JSON, empty, json_response
 from engine.api.http.streaming import json_stream
@@ -30,10 +31,13 @@ def blueprint(containers: ContainerOperations, console: ContainerConsole, sample
         if condition not in WAIT_CONDITIONS:
             raise Rejected(Reason.INVALID, f'invalid condition: "{condition}"')
 
+        is_restricted = request.state.get("restriction") is not None
+
         async def result() -> AsyncIterator[dict[str, object]]:
             after = await containers.wait(state, condition)
             shows_error = after.error and condition in ("", "not-running")  # In dockerd, a run or a removal clears it.
-            yield {"StatusCode": after.exit_code, **({"Error": {"Message": after.error}} if shows_error else {})}
+            message = HIDDEN_REASON if is_restricted else after.error  # It can quote a command or an option.
+            yield {"StatusCode": after.exit_code, **({"Error": {"Message": message}} if shows_error else {})}
 
         return json_stream(result())  # a stream, so that the headers are sent at once
 
