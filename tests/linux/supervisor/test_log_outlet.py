@@ -23,7 +23,7 @@ from engine.drivers.linux.logging import connect
 from engine.drivers.linux.logging.servers import queue, server
 from engine.drivers.linux.supervisor.logs import secure
 from engine.drivers.linux.supervisor.logs.journald import send_as_file
-from engine.drivers.linux.supervisor.logs.outlet import Outlet
+from engine.drivers.linux.supervisor.logs.outlet import LEAVE_S, Outlet
 from engine.drivers.linux.supervisor.logs.spool import Spool
 from engine.drivers.linux.supervisor.loop import Loop
 from tests.deadlines import DEADLINE_S
@@ -181,6 +181,31 @@ def test_an_exited_process_does_not_wait_for_its_log_server_for_ever(
     done: list[int] = []
     sender.leave(lambda: done.append(1))
     turn_until(loop, lambda: done)
+
+
+def test_a_slow_server_gets_all_the_output_of_an_exited_process(
+    loop: Loop, listening: Listening, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    now = [time.monotonic()]
+    monkeypatch.setattr(time, "monotonic", lambda: now[0])
+    entries = [b"%024d" % number for number in range(5)]
+    sender = outlet(loop, listening.server, acks=True, limit=10)
+    sender.enqueue(entries)
+    turn_until(loop, lambda: sender._unacked)
+    done: list[int] = []
+    with listening.accept() as connection:
+        for number, entry in enumerate(entries, 1):
+            assert sender.full
+            assert not done
+            connection.sendall(entry)
+            turn_until(loop, lambda number=number: len(sender._unacked) == len(entries) - number)  # type: ignore[misc]
+            if number == 1:
+                sender.hurry()
+                sender.leave(lambda: done.append(1))
+            now[0] += LEAVE_S * 0.6
+            loop.run_once(0)
+    assert done
+    assert sender.lost == 0
 
 
 def test_unacknowledged_entries_are_sent_again(loop: Loop, listening: Listening) -> None:

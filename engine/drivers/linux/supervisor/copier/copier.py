@@ -55,7 +55,7 @@ HUNG_TERMINAL_S = 0.1
 HEADERS_POLL_S = 0.001
 """How often the copier checks a client that has not read the response headers, while there is output for it."""
 LOG_GRACE_S = 10.0
-"""How long the log of an ended process may delay its last output (moby's loggerCloseTimeout)."""
+"""How long a stalled log may delay the last output of an ended process (moby's loggerCloseTimeout)."""
 NO_SUPERVISOR = "the supervisor has ended"
 
 

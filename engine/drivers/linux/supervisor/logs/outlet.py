@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 PIECE_SIZE = 65536
 LEAVE_S = 10.0
-"""The maximum time for sending the rest after the output has ended."""
+"""After the process has ended, a server that takes no entry for this long is given up."""
 ACK_SIZE = 24
 DROPPED = b"\0dropped\0"
 """The shipper sends this before the ids of entries that it has given up."""
@@ -75,7 +75,7 @@ class Outlet:
         self._unacked: collections.deque[bytes] = collections.deque()
         self._ack_buffer = self._marker = b""
         self._size = self._failures = 0
-        self._dialled_at = float("-inf")
+        self._dialled_at = self._progress_at = float("-inf")
         self._done: Callable[[], None] | None = None
         self._ended = False
         self.lost = 0
@@ -121,6 +121,7 @@ class Outlet:
 
     def _remove_entries(self, entries: list[bytes]) -> None:
         """Remove the oldest entries, which were sent or dropped."""
+        self._progress_at = time.monotonic()
         self._size -= sum(map(len, entries))
         if self._spool is not None and self._spool:
             self._spool.drop(len(entries))
@@ -135,12 +136,26 @@ class Outlet:
             self._spool.replace([*self._unacked, *self._in_flight, *self._queue])
 
     def hurry(self) -> None:
-        """From now on, drop entries instead of being full."""
+        """Drop entries instead of being full, as soon as the server has stopped taking them."""
+        self._when_stalled("hurry", self._become_lossy)
+
+    def _when_stalled(self, timer: str, give_up: Callable[[], None]) -> None:
+        """Call `give_up` when the server has taken no entry for LEAVE_S."""
+        self._flush()  # A socket has room long before epoll reports it.
+        if self._ended:
+            return
+        remaining_s = self._progress_at + LEAVE_S - time.monotonic()
+        if remaining_s > 0:
+            self._loop.call_later(remaining_s, (self, timer), lambda: self._when_stalled(timer, give_up))
+        else:
+            give_up()
+
+    def _become_lossy(self) -> None:
         self._policy = {**self._policy, "lossy": True}
         self._after_change()
 
     def leave(self, done: Callable[[], None], marker: bytes = b"") -> None:
-        """Call `done` when everything is sent, or after LEAVE_S.
+        """Call `done` when everything is sent, or when the server has taken nothing for LEAVE_S.
 
         A `marker` tells the server that no more entries come.
         """
@@ -148,7 +163,7 @@ class Outlet:
             self._marker = marker
             self.enqueue([marker])
         self._done = done
-        self._loop.call_later(LEAVE_S, (self, "leave"), self._end)
+        self._loop.call_later(LEAVE_S, (self, "leave"), lambda: self._when_stalled("leave", self._end))
         self._flush()
 
     def _end(self) -> None:
@@ -159,7 +174,7 @@ class Outlet:
         self.lost += sum(entry is not self._marker for entry in (*self._queue, *self._in_flight, *self._unacked))
         if self.lost:
             self._log(f"{self.lost} entries were lost")
-        for timer in ("leave", "dial", "stall"):
+        for timer in ("hurry", "leave", "dial", "stall"):
             self._loop.cancel((self, timer))
         self._close_gracefully()
         if self._spool is not None:

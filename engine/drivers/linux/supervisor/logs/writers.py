@@ -6,7 +6,7 @@ methods, which never wait:
 - `finish(stream, now_ns)`: the stream has ended
 - `full`: whether reading output should pause; `on_room` is called when that may have changed
 - `lost`: a number that grows whenever output is dropped
-- `hurry()`: the process ended some time ago; drop output instead of being full
+- `hurry()`: the process ended some time ago; drop output instead of being full, unless the server still takes it
 - `leave(done)`: no more output comes; call `done` when everything is written
 
 The supervisor passes it the plan that `drivers/linux/logging` made from the options. The copier adds the
