@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import gzip
 import json
+import os
 from collections.abc import Callable
 from contextlib import aclosing
 from pathlib import Path
@@ -152,6 +153,31 @@ async def test_following_gives_every_line_through_rotations_and_ends_with_the_co
         writer.write(3)
         ended.set()
     assert seen == [f"line {n}" for n in range(1, writer.count + 1)]
+
+
+async def test_a_run_that_starts_during_a_compression_loses_no_file(tmp_path: Path) -> None:
+    path = tmp_path / "x-json.log"
+    runs = []
+    for number in range(4):
+        runs.append(run := Writer(path, max_size=1, max_files=9, compress=True))
+        run.writer.feed("stdout", f"{number} {os.urandom(4000).hex()}\n".encode() * 100, START)
+        while run.writer._file._rotating:
+            run.loop.run_once(PATIENCE)
+    for run in runs:
+        while run.writer._file._compressing:
+            run.loop.run_once(PATIENCE)
+    assert [text[0] for text in await read(path, LogQuery())] == sorted("0123" * 100)
+
+
+async def test_a_file_whose_compression_was_interrupted_is_kept(tmp_path: Path) -> None:
+    path = tmp_path / "x-json.log"
+    (tmp_path / "x-json.log.2.gz").write_bytes(gzip.compress(line(-2)))
+    (tmp_path / "x-json.log.1").write_bytes(line(-1))
+    path.write_bytes(line(0))
+    writer = Writer(path, max_size=1, max_files=9, compress=True)
+    writer.write(1)
+    writer.loop.run_once(10 * PATIENCE)
+    assert await read(path, LogQuery()) == [f"line {number}" for number in range(-2, 2)]
 
 
 async def test_following_goes_on_after_a_truncation(tmp_path: Path) -> None:

@@ -5,6 +5,7 @@ Steps that can take long run in a child process (helper_process.py).
 
 from __future__ import annotations
 
+import fcntl
 import os
 import zlib
 
@@ -25,6 +26,8 @@ TLS_FILES = ("ca", "cert", "key")
 TLS_FILE_BYTES_MAX = 4 << 20
 FLAGS = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC
 MODE = 0o640
+SUFFIXES = ("", ".gz")
+LOCK_RETRY_S = 0.02
 
 
 def open_log(path: str) -> int:
@@ -61,7 +64,7 @@ def perform(loop: Loop, log: LogPlan, action: str, done: Done) -> None:
 
     match action:
         case "rotate":
-            done(*_rotate(file))
+            _rotate(loop, file, done)
         case "compress":
             in_helper_process(loop, lambda: _compress(file["path"] + ".1"), on_result)
         case "connect":
@@ -72,31 +75,57 @@ def perform(loop: Loop, log: LogPlan, action: str, done: Done) -> None:
             done("the action is not known", [])
 
 
-def _rotate(file: LogPlan) -> tuple[str, list[int]]:
-    path = file["path"]
-    last = 1
-    folder, name = os.path.split(path)
+def _lock_folder(path: str, flags: int = 0) -> int:
+    """Return a descriptor that holds the lock on the names of a log's files. Raises OSError.
+
+    A compression can outlast the run that asked for it, so the next run's writer does not know of it.
+    """
+    fd = os.open(os.path.dirname(path), os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
-        present = set(os.listdir(folder))
-        while last < file["max_files"] - 1 and _suffixes(f"{name}.{last}", present):
-            last += 1
-        for suffix in _suffixes(f"{name}.{last}", present):
-            os.unlink(f"{path}.{last}{suffix}")
-        for number in range(last - 1, 0, -1):
-            for suffix in _suffixes(f"{name}.{number}", present):
-                os.rename(f"{path}.{number}{suffix}", f"{path}.{number + 1}{suffix}")
-        os.rename(path, f"{path}.1")
-        return "", [os.open(path, FLAGS, MODE)]
+        fcntl.flock(fd, fcntl.LOCK_EX | flags)
+    except OSError:
+        os.close(fd)
+        raise
+    return fd
+
+
+def _rotate(loop: Loop, file: LogPlan, done: Done) -> None:
+    try:
+        lock = _lock_folder(file["path"], fcntl.LOCK_NB)
+        try:
+            _shift_files(file["path"], file["max_files"])
+            fd = os.open(file["path"], FLAGS, MODE)
+        finally:
+            os.close(lock)
+    except BlockingIOError:
+        loop.call_later(LOCK_RETRY_S, done, lambda: _rotate(loop, file, done))
     except OSError as error:
-        return str(error), []
+        done(str(error), [])
+    else:
+        done("", [fd])
 
 
-def _suffixes(name: str, present: set[str]) -> list[str]:
-    """Return the forms in which a rotated file exists. Its compression may have been interrupted."""
-    return [suffix for suffix in ("", ".gz") if name + suffix in present]
+def _shift_files(path: str, max_files: int) -> None:
+    """Give each file the next number. Any of them may be uncompressed, because a compression can fail."""
+    folder, name = os.path.split(path)
+    present = set(os.listdir(folder))
+
+    def suffixes(number: int) -> list[str]:
+        return [suffix for suffix in SUFFIXES if f"{name}.{number}{suffix}" in present]
+
+    last = 1
+    while last < max_files - 1 and suffixes(last):
+        last += 1
+    for suffix in suffixes(last):
+        os.unlink(f"{path}.{last}{suffix}")
+    for number in range(last - 1, 0, -1):
+        for suffix in suffixes(number):
+            os.rename(f"{path}.{number}{suffix}", f"{path}.{number + 1}{suffix}")
+    os.rename(path, f"{path}.1")
 
 
 def _compress(path: str) -> tuple[str, tuple[int, ...]]:
+    _lock_folder(path)  # until this helper process exits
     compressor = zlib.compressobj(wbits=31)
     with open(path, "rb") as source, open(path + ".gz.new", "wb") as target:
         os.fchmod(target.fileno(), MODE)
