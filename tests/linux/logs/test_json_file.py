@@ -180,6 +180,15 @@ async def test_a_file_whose_compression_was_interrupted_is_kept(tmp_path: Path) 
     assert await read(path, LogQuery()) == [f"line {number}" for number in range(-2, 2)]
 
 
+async def test_a_deleted_log_file_is_replaced_at_the_next_rotation(tmp_path: Path) -> None:
+    path = tmp_path / "x-json.log"
+    writer = Writer(path, max_size=1, max_files=9)
+    writer.write(2)
+    path.unlink()
+    writer.write(2)
+    assert await read(path, LogQuery()) == ["line 1", "line 3", "line 4"]
+
+
 async def test_following_goes_on_after_a_truncation(tmp_path: Path) -> None:
     path = tmp_path / "x-json.log"
     path.write_bytes(line(1) * 5)

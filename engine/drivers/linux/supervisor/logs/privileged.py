@@ -109,6 +109,8 @@ def _shift_files(path: str, max_files: int) -> None:
     """Give each file the next number. Any of them may be uncompressed, because a compression can fail."""
     folder, name = os.path.split(path)
     present = set(os.listdir(folder))
+    if name not in present:
+        return  # Somebody has deleted it, to free space.
 
     def suffixes(number: int) -> list[str]:
         return [suffix for suffix in SUFFIXES if f"{name}.{number}{suffix}" in present]
