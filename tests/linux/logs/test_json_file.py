@@ -189,6 +189,29 @@ async def test_a_deleted_log_file_is_replaced_at_the_next_rotation(tmp_path: Pat
     assert await read(path, LogQuery()) == ["line 1", "line 3", "line 4"]
 
 
+@pytest.mark.parametrize("suffix", ["", ".gz"])
+@pytest.mark.parametrize("numbers", [(3, 2, 1), (4, 3, 1)], ids=["rotated", "during the next rotation"])
+async def test_following_skips_no_file_that_starts_at_the_same_time(
+    tmp_path: Path, suffix: str, numbers: tuple[int, ...]
+) -> None:
+    path = tmp_path / "x-json.log"
+    path.write_bytes(line(0, at=0))
+    ended = trio.Event()
+    async with watches() as instance:
+        logs = FileLogs(instance, clock=SystemClock(), limiter=trio.CapacityLimiter(2))
+        async with aclosing(logs.read(log_at(path), LogQuery(follow=True), render=texts, ended=ended.wait)) as batches:
+            await anext(batches)
+            for index, number in enumerate(numbers):
+                path.write_bytes(line(index, at=0))
+                rotated = path.rename(f"{path}.{number}")
+                if suffix:
+                    Path(f"{rotated}{suffix}").write_bytes(gzip.compress(rotated.read_bytes()))
+                    rotated.unlink()
+            path.write_bytes(line(3, at=0))
+            ended.set()
+            assert [text async for batch in batches for text in batch] == [f"line {number}" for number in range(4)]
+
+
 async def test_following_goes_on_after_a_truncation(tmp_path: Path) -> None:
     path = tmp_path / "x-json.log"
     path.write_bytes(line(1) * 5)

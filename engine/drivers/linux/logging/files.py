@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from typing import IO, Protocol, cast
 
 from engine.drivers.interfaces.logs import LogEntry
+from engine.lib.gocompat.rfc3339 import fixed_time
 
 FIRST_BYTES = 1 << 18
 """Large enough for a first entry: a line of 16 KiB with every byte escaped, and its attributes."""
@@ -90,12 +91,21 @@ class LogSource:
     def first_time(self) -> str:
         """Return the time of the first entry as stored; "" for an empty file."""
         if not self._first_time:
-            position = self.file.tell()
-            self.file.seek(0)
-            head = self.file.read(FIRST_BYTES)
-            self.file.seek(position)
-            self._first_time = self._format.first_time(head)
+            self._first_time = self._format.first_time(self._head())
         return self._first_time
+
+    def is_same_as(self, other: LogSource) -> bool:
+        """Return whether this is the other's file, or the compressed copy that has replaced it."""
+        if self.compressed and not other.compressed:
+            return self._head() == other._head()
+        return self.identity == other.identity
+
+    def _head(self) -> bytes:
+        position = self.file.tell()
+        self.file.seek(0)
+        head = self.file.read(FIRST_BYTES)
+        self.file.seek(position)
+        return head
 
     def close(self) -> None:
         self.file.close()
@@ -116,13 +126,12 @@ def open_sources(path: str, entry_format: Format, *, since_ns: int) -> list[LogS
 def next_source(path: str, entry_format: Format, current: LogSource) -> LogSource | None:
     """Return the file written after `current`; None while `current` is the newest.
 
-    Files are recognised by inode. A file that was compressed meanwhile has a new inode; then the next file is the
-    oldest one that starts later than ours.
+    Equal times do not identify a file, because one read of output can fill several. If `current` was deleted, the next
+    file is the oldest one that does not start earlier.
     """
     newer: LogSource | None = None
-    first_time = current.first_time()
     for source in _newest_first(path, entry_format):
-        if source.identity == current.identity or (newer is not None and source.first_time() <= first_time):
+        if source.is_same_as(current) or (newer is not None and _starts_before(source, current)):
             source.close()
             return newer
         if newer is not None:
@@ -131,16 +140,20 @@ def next_source(path: str, entry_format: Format, current: LogSource) -> LogSourc
     return newer
 
 
+def _starts_before(source: LogSource, other: LogSource) -> bool:
+    first, second = source.first_time(), other.first_time()
+    return bool(first and second) and fixed_time(first) < fixed_time(second)
+
+
 def _newest_first(path: str, entry_format: Format) -> Iterator[LogSource]:
-    """Open `x`, `x.1`, ... until one does not exist. `x` itself may be missing for a moment during a rotation."""
-    number = 0
-    while True:
+    """Open `x`, `x.1`, ... until two in a row do not exist. During a rotation, each name is missing for a moment."""
+    number = missing = 0
+    while missing < 2:
         names = (path,) if number == 0 else (f"{path}.{number}", f"{path}.{number}.gz")
         source = next(filter(None, (_open(name, entry_format) for name in names)), None)
+        missing = missing + 1 if source is None else 0
         if source is not None:
             yield source
-        elif number:
-            return
         number += 1
 
 
