@@ -23,6 +23,7 @@ from engine.drivers.linux.logging.json_file import JsonFileFormat
 from engine.drivers.linux.logging.reading import FileLogs
 from engine.drivers.linux.supervisor.loop import Loop
 from engine.lib.clock import SystemClock
+from engine.lib.errors import DriverError
 from engine.lib.gocompat.rfc3339 import fixed_time
 from tests.deadlines import PATIENCE
 from tests.linux.logs.writers import file_writer
@@ -322,3 +323,12 @@ async def test_a_waiting_reader_keeps_no_decompressed_copy(rotated: Path) -> Non
             await anext(batches)
             assert unnamed_files() <= before
             assert await anext(batches) == [f"line {number}" for number in range(5, 10)]
+
+
+@pytest.mark.parametrize("content", [b"not gzip", gzip.compress(bytes(1000))[:-12]], ids=["no header", "cut off"])
+async def test_a_damaged_compressed_file_is_named_as_the_cause(rotated: Path, content: bytes) -> None:
+    next(rotated.parent.glob("*.gz")).write_bytes(content)
+    async with watches() as instance:
+        logs = FileLogs(instance, clock=SystemClock(), limiter=trio.CapacityLimiter(2))
+        with pytest.raises(DriverError, match="a compressed file is damaged"):
+            _ = [batch async for batch in logs.read(log_at(rotated), LogQuery(), render=texts)]

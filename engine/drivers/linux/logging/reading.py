@@ -10,8 +10,10 @@ that a follower finds in the page cache are read on the event loop, because a tr
 
 from __future__ import annotations
 
+import gzip
 import math
 import os
+import zlib
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import aclosing
 from typing import TypeVar
@@ -171,6 +173,9 @@ class FileLogs:
                 async with aclosing(self._follow(history, query, render, watch, ended)) as batches:
                     async for batch in batches:
                         yield batch
+        except (gzip.BadGzipFile, EOFError, zlib.error) as error:
+            message = f"error reading logs: a compressed file is damaged ({error}); --tail shows the lines after it"
+            raise DriverError("read log", message) from error
         except OSError as error:
             raise DriverError("read log", f"error reading logs: {error.strerror}", errno=error.errno or 0) from error
         finally:
