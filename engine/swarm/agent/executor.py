@@ -38,6 +38,7 @@ from engine.operations.container.create import CreateOptions
 from engine.planning.image.requests import PullRequest
 from engine.planning.swarm.assignment.containers import (
     container_request,
+    has_data_of_slot,
     has_other_addresses,
     observe,
     task_endpoints,
@@ -244,6 +245,8 @@ class Executor:
         templates = TaskTemplates(spec, task, self._support.describe())
         if not exists:
             await self._pull(task, item)
+        if task.desired is Phase.RUNNING:
+            await self._wait_for_predecessors(task.name_in(spec.name), assigned)
         await self._router.ready(spec.network_ids, [port.place for port in published.ports] if published else ())
         mounted = [await self._volumes.mount(volume.id) for volume in task.volumes]
         async with self._prepare_slots:
@@ -264,6 +267,18 @@ class Executor:
                 )
             if task.desired is Phase.RUNNING:
                 await self._start(task.id)
+
+    async def _wait_for_predecessors(self, task_name: str, assigned: Assigned) -> None:
+        """Return when the unwanted tasks of a task's slot that can write to its data have stopped on this node.
+
+        The leader waits only for tasks that it knows to run. It has given up those of a node that was down, and does
+        not know those of a removed service or from before a restore.
+        """
+        containers = self._store.views.containers
+        for container in [other for other in containers if other.alive and has_data_of_slot(other, task_name)]:
+            item = assigned.get(TaskItem, task_of(container))
+            if item is None or item.task.has_ended or not item.task.is_wanted:
+                await self._store.pump.until(CONTAINER, container.container_id, lambda state: not state.alive)
 
     async def _start(self, task_id: TaskID) -> None:
         store = self._store

@@ -525,3 +525,45 @@ async def test_a_task_is_not_stopped_while_a_node_fails_to_remove_its_rule(swarm
         assert len(worker.machine.processes) == 1
     await trio.sleep(15)
     assert not worker.machine.processes
+
+
+async def deploy_database(manager: Host) -> None:
+    """Create a service on the worker that needs 8 s to close its volume."""
+    mount = {"Type": "volume", "Source": "data", "Target": "/data"}
+    container = {"Image": IMAGE, "Args": Behaviour(linger_s=8).words, "Mounts": [mount]}
+    await deploy(manager, "db", {"Replicated": {"Replicas": 1}}, ContainerSpec=container, Placement=ON_WORKER)
+
+
+async def expect_replacement_without_overlap(worker: Host) -> None:
+    processes = worker.machine.processes
+    assert len(processes) == 1
+    [former] = processes.values()
+    for _ in range(300):
+        await trio.sleep(0.1)
+        assert len(processes) <= 1
+    [successor] = processes.values()
+    assert successor.key != former.key
+
+
+@pytest.mark.slow
+@given(1, 1)
+async def test_a_database_that_was_updated_while_its_node_was_down_never_runs_twice(swarm: Swarm) -> None:
+    manager, worker = swarm.hosts
+    await deploy_database(manager)
+    await trio.sleep(5)
+    swarm.isolate(worker)
+    await trio.sleep(20)
+    await force_update(manager, "db")
+    swarm.heal()
+    await expect_replacement_without_overlap(worker)
+
+
+@pytest.mark.slow
+@given(1, 1)
+async def test_a_database_that_is_removed_and_deployed_again_never_runs_twice(swarm: Swarm) -> None:
+    manager, worker = swarm.hosts
+    await deploy_database(manager)
+    await trio.sleep(5)
+    await must(manager, "DELETE", "/services/db")
+    await deploy_database(manager)
+    await expect_replacement_without_overlap(worker)

@@ -49,6 +49,7 @@ from engine.planning.swarm.networks import NODE_NETWORKS
 from engine.planning.swarm.templates import TaskTemplates
 
 SERVICE_LABEL = "com.docker.swarm.service.id"
+TASK_NAME_LABEL = "com.docker.swarm.task.name"
 NODE_LABEL = "com.docker.swarm.node.id"
 
 
@@ -56,6 +57,17 @@ def task_of(container: ContainerState) -> TaskID:
     """Return a container's task, or "" for a standalone container, whatever labels it or its image has."""
     task_id = TaskID((container.config.labels or {}).get(TASK_LABEL, ""))
     return task_id if task_id and container_of(task_id) == container.container_id else TaskID("")
+
+
+def has_data_of_slot(container: ContainerState, task_name: str) -> bool:
+    """Whether a container is a task of the named task's slot, and can write to a named volume or a bind mount.
+
+    Slots are compared by name, such as `db.1`, because a service that is created again has a new id but the same data.
+    """
+    name = (container.config.labels or {}).get(TASK_NAME_LABEL, "") if task_of(container) else ""
+    return name.rpartition(".")[0] == task_name.rpartition(".")[0] and any(
+        mount.rw and mount.type in ("volume", "bind") and not mount.anonymous for mount in container.mounts
+    )
 
 
 def task_files(
@@ -164,7 +176,7 @@ def container_request(
             TASK_LABEL: task.id,
             "com.docker.swarm.service.name": spec.name,
             "com.docker.swarm.task": "",
-            "com.docker.swarm.task.name": task.name_in(spec.name),
+            TASK_NAME_LABEL: task.name_in(spec.name),
         },
     )
     binds = (Mount(type="bind", source=source, target=target, read_only=True) for target, source in files.items())
