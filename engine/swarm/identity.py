@@ -84,15 +84,17 @@ class NodeIdentity:
 
     @property
     def needs_renewal(self) -> bool:
-        """Whether the certificate is old, has another root than the one that signs now, or names another role."""
+        """Whether the certificate is old or not yet valid, has another root than the signing one, or another role."""
         identity = certificates.identity_of(self.keys.certificate)
         now = utc(self._store.clock.now_ns())
         issued = identity.not_before + certificates.BACKDATED
-        # By a clock that is ahead, even a new certificate is old.
-        is_old = now > max(
-            issued + (identity.not_after - issued) * RENEW_AT, (self._renewed_at or issued) + RENEWAL_PAUSE
-        )
-        return is_old or identity.peer != self.peer or self.trust.certificate != self.keys.roots[0]
+        is_old = now > issued + (identity.not_after - issued) * RENEW_AT
+        # A clock that was ahead has dated it, and other nodes would refuse it until then.
+        is_early = now < identity.not_before
+        # By a wrong clock, even a new certificate is old or early.
+        has_paused = abs(now - (self._renewed_at or issued)) > RENEWAL_PAUSE
+        is_due = (is_old or is_early) and has_paused
+        return is_due or identity.peer != self.peer or self.trust.certificate != self.keys.roots[0]
 
     def renewal_request(self) -> bytes:
         """Return a signing request for a new key, the same until its certificate arrives.
@@ -126,7 +128,8 @@ class NodeIdentity:
 
         Args:
             roots: The certificates to trust, the signing one first.
-            certificate: The reply to `renewal_request`. Anything else, such as b"", keeps the current one.
+            certificate: The reply to `renewal_request`. Anything else, such as b"", keeps the current one. So does a
+                reply that is not valid yet, because the leader's clock is ahead.
             retired: The Raft ids of former managers. Empty keeps the stored ones.
 
         Raises:
@@ -134,11 +137,14 @@ class NodeIdentity:
         """
         async with self._lock:
             keys = replace(self.keys, roots=roots, retired=retired or self.keys.retired)
-            if certificate and certificates.is_for_key(certificate, self._next_key):
+            if certificate and certificates.is_for_key(certificate, self._next_key) and self._has_begun(certificate):
                 keys = replace(keys, node=self._next_key, certificate=certificate, tunnel=b"")
             await self._write(keys, self.unlock_key)
         if certificate:
             self._renewed_at = utc(self._store.clock.now_ns())
+
+    def _has_begun(self, certificate: bytes) -> bool:
+        return certificates.identity_of(certificate).not_before <= utc(self._store.clock.now_ns())
 
     async def lock_with(self, unlock_key: bytes) -> None:
         """Encrypt the file with a key; b"" leaves it unlocked. Raises DriverError."""

@@ -14,7 +14,7 @@ from engine.aggregates.swarm.task import TaskWanted
 from engine.swarm.manager.leader import attention
 from tests.simulation.machine import Behaviour
 from tests.simulation.swarm.swarm import Swarm, must
-from tests.support.stories.swarm_recovery import GLOBAL, ON_WORKER, conditions, deploy
+from tests.support.stories.swarm_recovery import GLOBAL, ON_WORKER, conditions, deploy, listed
 from tests.support.stories.swarms import create, events, given
 
 
@@ -43,6 +43,22 @@ async def test_a_jump_of_the_leaders_clock_leaves_no_trace_in_later_times(swarm:
         await trio.sleep(2)
         await create(leader, name)
         assert 0 <= leader.clock.now_ns() - events(leader)[-1].time_ns < 10**9
+
+
+@pytest.mark.slow
+@given(1, 1)
+async def test_certificates_that_were_issued_while_the_clock_was_ahead_are_replaced(swarm: Swarm) -> None:
+    leader, worker = swarm.hosts
+    for skew_days in (60, 0):
+        for host in swarm.hosts:
+            host.clock.set_by_ns = skew_days * 86400 * 10**9
+        await trio.sleep(40)
+    await worker.stay_off()
+    await trio.sleep(20)
+    worker.heal()
+    await trio.sleep(10)
+    assert worker.status.error == ""
+    assert (await listed(leader))[worker.name].startswith("ready")
 
 
 @given(1, 1)

@@ -101,3 +101,14 @@ async def test_a_renewal_replaces_the_key_and_a_late_reply_changes_nothing(tmp_p
         assert identity.keys.tunnel_key != old.tunnel_key
         assert certificates.is_for_key(certificate, identity.keys.node)
     assert not certificates.is_for_key(certificate, old.node)
+
+
+async def test_a_certificate_from_a_leader_whose_clock_is_ahead_does_not_replace_a_valid_one(tmp_path: Path) -> None:
+    identity, _, root = made(tmp_path)
+    valid = identity.keys
+    early = certificates.sign(
+        root, identity.renewal_request(), node_id=NodeID("n"), cluster_id=SwarmID("c"),
+        role=Role.MANAGER, now=utc(BEGIN_NS + DAY_NS), expiry_s=86400.0,
+    )  # fmt: skip
+    await identity.update(valid.roots, early)
+    assert identity.keys == valid
