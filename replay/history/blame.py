@@ -55,28 +55,25 @@ def blame(versions: Iterable[Version], field: str = "") -> list[Blamed]:
     If the length of a list changes, the whole list is attributed to that event.
     """
     before: dict[str, Any] = {}
-    blamed: dict[str, Recorded] = {}
+    blamed: dict[str, tuple[Recorded, str]] = {}
     people: dict[str, str] = {}
-    """The actors by correlation: the outcome of a request is recorded by the engine."""
+    """The latest person of each correlation: the engine records a request's outcome, and clients can share a trace."""
     for version in versions:
-        if is_person(version.recorded.cause.actor):
-            people.setdefault(version.recorded.cause.correlation, version.recorded.cause.actor)
+        cause = version.recorded.cause
+        if is_person(cause.actor):
+            people[cause.correlation] = cause.actor
         for change in fields_between(before, version.state):
             for path in [path for path in blamed if path.startswith(f"{change.path}.")]:
                 del blamed[path]  # the earlier fields below it are gone
             for path, _ in _leaves(change.path, change.after):
-                blamed[path] = version.recorded
+                blamed[path] = (version.recorded, people.get(cause.correlation, cause.actor))
         before = version.state
-    return [
-        Blamed(
-            path=path,
-            value=value,
-            recorded=blamed[path],
-            actor=people.get(blamed[path].cause.correlation, blamed[path].cause.actor),
-        )
-        for path, value in _leaves("", before)
-        if path in blamed and value not in (None, "", [], {}) and _is_below(path, field)
-    ]
+    fields = []
+    for path, value in _leaves("", before):
+        if path in blamed and value not in (None, "", [], {}) and _is_below(path, field):
+            recorded, actor = blamed[path]
+            fields.append(Blamed(path=path, value=value, recorded=recorded, actor=actor))
+    return fields
 
 
 def _leaves(path: str, value: Any) -> Iterator[tuple[str, Any]]:
