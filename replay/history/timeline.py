@@ -25,7 +25,7 @@ class Filter(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         stream: The object that they concern.
-        actor: A part of the actor's text.
+        actor: Whole words of the actor's text.
         correlation: The request that led to them.
         name: A shell pattern for the stored name, such as `container.*`.
         brief: Only notable events.
@@ -43,12 +43,21 @@ class Filter(msgspec.Struct, frozen=True, kw_only=True):
 
     def matches(self, recorded: Recorded) -> bool:
         return (
-            (not self.actor or self.actor in recorded.cause.actor)
+            (not self.actor or _has_words(recorded.cause.actor, self.actor))
             and (not self.correlation or recorded.cause.correlation == self.correlation)
             and (not self.name or fnmatch.fnmatchcase(name_of(recorded.event), self.name))
             and (not self.brief or is_notable(recorded))
             and (not self.stream or concerns(recorded, self.stream))
         )
+
+
+def _has_words(text: str, words: str) -> bool:
+    """Return whether a text has these words. `uid=1500` is not found in `uid=15001`."""
+    return f" {_spaced(words)} " in f" {_spaced(text)} "
+
+
+def _spaced(text: str) -> str:
+    return " ".join("".join(character if character.isalnum() else " " for character in text).split())
 
 
 def concerns(recorded: Recorded, stream: str) -> bool:

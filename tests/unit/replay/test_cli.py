@@ -62,6 +62,8 @@ def test_log_filters_by_object_actor_name_time_and_number(replay: Replay) -> Non
     }
     assert not any(JOB in json.dumps(event) for event in replay.lines("log", "--object", "web"))
     assert {event["actor"] for event in replay.lines("log", "--actor", "reactor:networking")} == {"reactor:networking"}
+    assert replay.lines("log", "--actor", "uid=1000")
+    assert not replay.lines("log", "--actor", "uid=100")
     assert len(replay.lines("log", "--name", "container.exited")) == 2
     assert [event["position"] for event in replay.lines("log", "-n", "3")][-1] == replay.marks["end"]
     assert len(replay.lines("log", "-n", "3")) == 3
