@@ -33,9 +33,15 @@ class Line(msgspec.Struct, frozen=True):
 
 
 def last_output(
-    data_root: Path, state: ContainerState, *, until_ns: int, count: int, next_start_ns: int | None = None
+    data_root: Path,
+    state: ContainerState,
+    *,
+    since_ns: int = 0,
+    until_ns: int,
+    count: int,
+    next_start_ns: int | None = None,
 ) -> tuple[str, ...]:
-    """Return the last `count` lines until a time, oldest first, without empty ones.
+    """Return the last `count` lines between two times, oldest first, without empty ones.
 
     A repeated line, as in a restart loop, is returned once. Lines after `next_start_ns` belong to the next run,
     and are left out even within the margin.
@@ -47,9 +53,12 @@ def last_output(
         return ()
     decode = _json_lines if file.format == "json-file" else _local_lines
     latest = fixed_time_of(until_ns + MARGIN_NS if next_start_ns is None else min(until_ns + MARGIN_NS, next_start_ns))
+    earliest = fixed_time_of(since_ns)
     lines: list[str] = []
     for path in (f"{file.path}.1", file.path):
-        lines += [line.log.rstrip() for line in decode(_tail(path)) if line.time <= latest and line.log.strip()]
+        lines += [
+            line.log.rstrip() for line in decode(_tail(path)) if earliest <= line.time <= latest and line.log.strip()
+        ]
     newest = list(dict.fromkeys(text[:LENGTH_MAX] for text in reversed(lines)))[:count]
     return tuple(reversed(newest))
 

@@ -58,11 +58,22 @@ class _LogProgress:
         state = self.engine_state.states.get(recorded.stream)
         if not with_output or state is None or isinstance(recorded.event, ContainerStartFailed):
             return replace(entry, container_id=recorded.key)
-        later_events = (later for later in reader.history(recorded.stream) if later.position > failure.position)
-        starts = (later.time_ns for later in later_events if isinstance(later.event, ContainerStartRequested))
+        since_ns = 0
+        next_start_ns = None
+        for each in reader.history(recorded.stream):
+            if isinstance(each.event, ContainerStartRequested):
+                if each.position > failure.position:
+                    next_start_ns = each.time_ns
+                    break
+                since_ns = each.time_ns
         until_ns = int(failure.time_ms * 1e6)
         lines = last_output(
-            reader.path.parent, state, until_ns=until_ns, count=OUTPUT_LINES, next_start_ns=next(starts, None)
+            reader.path.parent,
+            state,
+            since_ns=since_ns,
+            until_ns=until_ns,
+            count=OUTPUT_LINES,
+            next_start_ns=next_start_ns,
         )
         # What was read earlier is kept when the container is removed, or its later output has displaced the lines.
         earlier = next((known.output for known in self.failures if known.position == failure.position), ())

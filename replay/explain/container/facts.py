@@ -85,7 +85,10 @@ def _output(history: ContainerHistory, data_root: Path | None) -> tuple[str, ...
         return ()
     end = history.runs[-1].exited
     newest = history.events[-1].time_ns if end is None else end.at
-    return last_output(data_root, history.state, until_ns=newest if end else 1 << 62, count=OUTPUT_LINES)
+    since_ns = history.runs[-1].request.time_ns
+    return last_output(
+        data_root, history.state, since_ns=since_ns, until_ns=newest if end else 1 << 62, count=OUTPUT_LINES
+    )
 
 
 def _instead_of_output(history: ContainerHistory) -> Iterator[tuple[str, str]]:

@@ -145,3 +145,10 @@ def test_a_renamed_container_is_found_by_its_old_name(engine: Engine) -> None:
     output = engine.replay("why", "shop").stdout
     assert "No container is on it." in output
     assert "root disconnected web" in output
+
+
+def test_the_output_of_an_earlier_run_is_not_shown_as_the_last(engine: Engine) -> None:
+    script = "test -e /ran && exit 9; touch /ran; echo first run"
+    engine.cli("run", "--name=silent", "busybox", "sh", "-c", script)
+    assert engine.cli("start", "--attach", "silent", check=False).returncode == 9
+    assert "last output" not in engine.replay("why", "silent").stdout
