@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import contextlib
+import select
+import signal
 import socket
 import subprocess
 from collections.abc import Iterator
@@ -67,12 +69,17 @@ class Site:
         assert (result.returncode, result.stderr) == (0, "")
 
 
-def connects(namespace: str, address: str, port: int) -> bool:
-    """The kernels answer, so the time limit does not depend on the machine's load."""
+def socket_in(namespace: str, kind: int = socket.SOCK_STREAM) -> socket.socket:
     with open(namespace) as inside, open("/proc/thread-self/ns/net") as home:
         with namespaces.entered(inside.fileno(), home.fileno()):
-            client = socket.socket()
-    with client:
+            sock = socket.socket(type=kind)
+    sock.settimeout(DEADLINE_S)
+    return sock
+
+
+def connects(namespace: str, address: str, port: int) -> bool:
+    """The kernels answer, so the time limit does not depend on the machine's load."""
+    with socket_in(namespace) as client:
         client.settimeout(0.2)
         return client.connect_ex((address, port)) == 0
 
@@ -152,6 +159,46 @@ def test_firewalld(site: Site) -> None:
         assert (site.host.maintain("doctor").returncode, site.firewall_warnings()) == (0, [])
         site.tear_down()
         assert "ishmael" not in site.run("nft list ruleset; ls -R /etc/firewalld | grep -v '.old$'").lower()
+
+
+@pytest.mark.parametrize("is_engine_down", [False, True])
+def test_flows_that_began_without_the_rules_are_judged_when_they_are_back(site: Site, is_engine_down: bool) -> None:
+    start(site)
+    site.wait_until_working()
+    process = site.host.process
+    assert process is not None
+    with contextlib.ExitStack() as stack:
+        allowed = stack.enter_context(socket_in(site.outside))
+        allowed.connect((HOST_ADDRESS, 8080))
+        intruders = [stack.enter_context(socket_in(place)) for place in (site.outside, site.namespace_of("other"))]
+        sender = stack.enter_context(socket_in(site.namespace_of("web"), socket.SOCK_DGRAM))
+        receiver = stack.enter_context(socket_in(site.outside, socket.SOCK_DGRAM))
+        receiver.bind((OUTSIDE_ADDRESS, 9000))
+
+        def source_of_datagram() -> str:
+            sender.sendto(b"alive", (OUTSIDE_ADDRESS, 9000))
+            return str(receiver.recvfrom(16)[1][0])
+
+        if is_engine_down:
+            site.host.stop()
+        process.send_signal(signal.SIGSTOP)
+        try:
+            site.run(
+                "nft 'flush ruleset; table inet own { chain in { type filter hook input priority 0; ct state new; }; }'"
+            )
+            for intruder in intruders:
+                intruder.connect(("172.30.0.80", 81))
+            assert source_of_datagram() == "172.30.0.80"
+        finally:
+            process.send_signal(signal.SIGCONT)
+        if is_engine_down:
+            site.host.start()
+        site.host.wait_for(lambda: source_of_datagram() == HOST_ADDRESS)
+        site.wait_until_working()
+        for connection in (*intruders, allowed):
+            connection.sendall(b"GET / HTTP/1.0\r\n\r\n")
+        assert allowed.recv(4) == b"HTTP"
+        assert select.select(intruders, [], [], 0.2)[0] == []
 
 
 def test_the_firewall_copes_with_flushes_dockers_rules_and_hand_written_chains(site: Site) -> None:

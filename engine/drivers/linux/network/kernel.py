@@ -162,7 +162,7 @@ class Kernel:
         for thread in (self.links, self._pool_thread, self.names, self.host, self._flows_thread):
             thread.start(self.uplink.open() if self.uplink else -1)
         try:
-            self._stale_flows = StaleFlows(self._flows_thread)
+            self._stale_flows = StaleFlows(self._flows_thread, self.options.policy)
             await self.links.call(self._open)
             options = self.options
             if options.prepared:
@@ -200,7 +200,7 @@ class Kernel:
         options = self.options
         policy = msgspec.structs.replace(options.policy, ipv6=self.ipv6 and options.policy.ipv6)
         self._firewall = (
-            NftablesFirewall(policy, options.engine_id, self.stale_flows.port_changed)
+            NftablesFirewall(policy, options.engine_id, self.stale_flows.port_changed, self.stale_flows.rules_restored)
             if options.firewall
             else DisabledFirewall()
         )

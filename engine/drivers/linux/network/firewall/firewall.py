@@ -16,7 +16,7 @@ from typing import Any, Protocol
 
 from msgspec.structs import replace
 
-from engine.aggregates.values.drift import Difference
+from engine.aggregates.values.drift import Deviation, Difference
 from engine.aggregates.values.network.endpoints import PublishedPort
 from engine.drivers.linux.network.firewall import drift, held_ports, link_rules, published_ports, ruleset
 from engine.drivers.linux.network.firewall.libnftables import Nftables
@@ -97,7 +97,8 @@ class NftablesFirewall:
     """The tables `ip ishmael` and `ip6 ishmael` of the calling thread's namespace.
 
     The table `bridge ishmael` is created for the first legacy link, so that other hosts have no hook on their bridges.
-    `port_changed` is called after ports were published (True) or withdrawn (False).
+    `port_changed` is called after ports were published (True) or withdrawn (False), and `rules_restored` with
+    networks that have been without their rules.
     """
 
     def __init__(
@@ -105,7 +106,10 @@ class NftablesFirewall:
         policy: ruleset.Policy,
         engine_id: str = "",
         port_changed: Callable[[Sequence[Publication], bool], None] = lambda *_: None,
+        rules_restored: Callable[[Sequence[BridgeRules]], None] = lambda _: None,
     ) -> None:
+        self._rules_restored = rules_restored
+        self._were_tables_missing = False
         self._port_changed = port_changed
         self._engine_id = engine_id
         self._refused: set[str] = set()
@@ -124,7 +128,12 @@ class NftablesFirewall:
         self._netfilter.close()
 
     def prepare(self) -> None:
+        self._were_tables_missing |= not self._has_tables()
         self._nft.apply(self._base())
+
+    def _has_tables(self) -> bool:
+        tables = self._nft.tables()
+        return all((family, ruleset.TABLE) in tables for family in self._families)
 
     def _base(self) -> str:
         """Return the static rules, with the policies that the forward chains have, or had before they were deleted."""
@@ -142,8 +151,7 @@ class NftablesFirewall:
         try:
             change()
         except (transport.NetlinkError, DriverError):
-            tables = self._nft.tables()
-            if all((family, ruleset.TABLE) in tables for family in self._families):
+            if self._has_tables():
                 raise
             self.prepare()
             change()
@@ -151,6 +159,8 @@ class NftablesFirewall:
     def add_network(self, rules: BridgeRules) -> None:
         elements = ruleset.network_elements("add", self._marked([rules])[0], self._families)
         self._restore_and_retry(partial(self._nft.apply, elements))
+        if self._were_tables_missing:
+            self._rules_restored([rules])
 
     def _marked(self, networks: Sequence[BridgeRules]) -> list[BridgeRules]:
         return [replace(rules, engine_id=self._engine_id) for rules in networks]
@@ -302,6 +312,8 @@ class NftablesFirewall:
 
     def repair(self, difference: Difference, networks: Sequence[BridgeRules]) -> None:
         drift.repair(self._nft, self._base(), self._policy, self._marked(networks), difference)
+        if difference.deviation is Deviation.MISSING:
+            self._rules_restored(networks)
 
 
 class DisabledFirewall:

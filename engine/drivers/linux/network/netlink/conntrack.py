@@ -28,6 +28,7 @@ _QUERIES_MAX = 2
 _FLUSHES_MAX = 8
 """For more addresses, one query is quicker than two flushes for each."""
 _SEEN_REPLY = 1 << 1
+_TRANSLATED = 1 << 4 | 1 << 5
 _COUNT = Path("/proc/sys/net/netfilter/nf_conntrack_count")
 _FLOWS_MAX = 10_000
 """Anybody can fill the table with flows, and each one that is read costs time and memory."""
@@ -81,6 +82,25 @@ def forget_unanswered(version: int, is_wrong: Callable[[str, int, str], bool]) -
         with transport.open_socket(transport.NETFILTER) as deletions:
             for entry in entries:
                 if not entry.get_attr("CTA_STATUS") & _SEEN_REPLY and is_wrong(*_destination(entry, family)):
+                    _delete(deletions, family, entry)
+
+
+def forget_untranslated(prefixes: Collection[bytes], is_wrong: Callable[[str, str], bool]) -> None:
+    """Delete the flows without NAT for whose source and destination `is_wrong` is true, in the thread's namespace.
+
+    Only flows with an address that begins with one of the `prefixes` need to be looked at.
+    """
+    request = _message(socket.AF_UNSPEC)
+    request["attrs"] = [("CTA_STATUS", 0), ("CTA_STATUS_MASK", _TRANSLATED)]
+    with contextlib.suppress(OSError), transport.open_socket(transport.NETFILTER) as netfilter:
+        kind = _SUBSYSTEM | nfctsocket.IPCTNL_MSG_CT_GET
+        entries = transport.query(netfilter, request, kind, dump=True, limit=_FLOWS_MAX, containing=prefixes)
+        with transport.open_socket(transport.NETFILTER) as deletions:
+            for entry in entries:
+                family = entry["nfgen_family"]
+                prefix = "CTA_IP_V4" if family == socket.AF_INET else "CTA_IP_V6"
+                ends = (entry.get_nested("CTA_TUPLE_ORIG", "CTA_TUPLE_IP", f"{prefix}_{end}") for end in ("SRC", "DST"))
+                if not entry.get_attr("CTA_STATUS") & _TRANSLATED and is_wrong(*ends):
                     _delete(deletions, family, entry)
 
 
