@@ -492,6 +492,22 @@ def set_list(engine: Engine, name: str, entries: str) -> None:
     assert engine.request("PUT", f"/containers/{name}/egress?list={entries}")[0] == 204
 
 
+def save_ruleset(engine: Engine, path: Path) -> Path:
+    path.write_text("flush ruleset\n" + engine.in_namespace("nft", "list", "ruleset").stdout)
+    return path
+
+
+def test_a_saved_ruleset_does_not_reopen_the_addresses_of_a_former_list(engine: Engine, tmp_path: Path) -> None:
+    box = Box(engine, "box", "example.com:80")
+    assert box.resolve("example.com")
+    saved = save_ruleset(engine, tmp_path / "nftables.conf")
+    set_list(engine, "box", "www.example.net:80")
+    engine.in_namespace("nft", "-f", str(saved))
+    engine.wait_for(lambda: not box.reaches(GOOD, 80))
+    assert box.resolve("www.example.net")
+    assert box.reaches(CDN, 80)
+
+
 def connected(box: Box, address: str, port: int) -> socket.socket:
     connection = box.socket(address, socket.SOCK_STREAM)
     connection.connect((address, port))

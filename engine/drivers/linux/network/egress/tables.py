@@ -110,8 +110,13 @@ class EgressTables:
         self._public = ()
 
     def rewrite(self) -> None:
-        """Write all rules again. Grants and counts that still exist are kept."""
-        self._nft.apply(self._everything())
+        """Write all rules again. Counts that still exist are kept.
+
+        Grants are not: another program may have loaded those of a former list, with a ruleset that it had saved.
+        """
+        objects = (item for container in self.containers.values() for item in rules.objects_of(container))
+        grants = (f"flush set inet {self.name} {item.name}\n" for item in objects if item.name.startswith("granted_"))
+        self._nft.apply(self._everything() + "".join(grants))
 
     def _everything(self) -> str:
         containers = (rules.install(self.name, container) for container in self.containers.values())
