@@ -508,6 +508,16 @@ def test_a_saved_ruleset_does_not_reopen_the_addresses_of_a_former_list(engine: 
     assert box.reaches(CDN, 80)
 
 
+def test_a_saved_ruleset_does_not_restrict_the_next_container_with_the_address(engine: Engine, tmp_path: Path) -> None:
+    engine.cli("network", "create", "--subnet", "172.30.0.0/24", "yard")
+    Box(engine, "box", "none", "yard", "--ip", "172.30.0.9")
+    saved = save_ruleset(engine, tmp_path / "nftables.conf")
+    engine.cli("rm", "-f", "box")
+    plain = Box(engine, "plain", "", "yard", "--ip", "172.30.0.9")
+    engine.in_namespace("nft", "-f", str(saved))
+    engine.wait_for(lambda: plain.reaches(EVIL, 80))
+
+
 def connected(box: Box, address: str, port: int) -> socket.socket:
     connection = box.socket(address, socket.SOCK_STREAM)
     connection.connect((address, port))

@@ -110,8 +110,9 @@ class LinuxEgressFilter:
     def inspect(self, ledger: Ledger) -> list[Difference]:
         """On the link thread: return rules that are missing, changed, or left by a container that has ended."""
         tables = self._tables
-        if not tables.containers and not (ledger.recovering and self._folder.exists()):
+        if not self._kernel.options.firewall and not self._folder.exists():
             return []
+        # Even if no container has a list: a ruleset that the host has saved brings back the rules of earlier ones.
         existing = tables.objects()
         differences = []
         is_changed = any(name == tables.name for _, name in self._kernel.monitor.changed_tables.copy())
