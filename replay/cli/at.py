@@ -6,6 +6,7 @@ import sys
 from collections.abc import Sequence
 
 from engine.aggregates.swarm_catalog import EVERY_DECIDER
+from engine.aggregates.system.daemon import DaemonStarted
 from replay.cli import render
 from replay.cli.arguments import Commands
 from replay.cli.invocation import Invocation, UsageError
@@ -31,6 +32,7 @@ def _at(invocation: Invocation) -> int:
     if invocation.moment(arguments.moment).is_now and invocation.log_end and not arguments.json:
         times = LocalTime(invocation.clock.now_ns())
         sys.stderr.write(f"replay: the log ends {times.at(invocation.log_end)}; this is the state then\n")
+    _note_absent_engine(invocation)
     if arguments.view in swarm_tables.VIEWS:
         _list_swarm_objects(invocation.for_swarm)
     elif arguments.view in KINDS:
@@ -40,6 +42,19 @@ def _at(invocation: Invocation) -> int:
     else:
         raise UsageError("inspect needs an object")
     return 0
+
+
+def _note_absent_engine(invocation: Invocation) -> None:
+    """Say so if no engine may have run at the moment. What happened then was recorded only at the next start."""
+    moment = invocation.moment(invocation.arguments.moment)
+    following = invocation.reader.event(moment.position + 1)
+    started = following.event if following is not None else None
+    if isinstance(started, DaemonStarted) and 0 < started.seen_at < moment.time_ns:
+        times = LocalTime(invocation.clock.now_ns())
+        sys.stderr.write(
+            f"replay: the engine was last seen {times.at(started.seen_at)}, and started again {times.at(started.at)}; "
+            "containers that ended in between are shown as running\n"
+        )
 
 
 def _inspect(invocation: Invocation) -> None:

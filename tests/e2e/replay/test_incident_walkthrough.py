@@ -8,6 +8,7 @@ import platform
 import re
 import subprocess
 import sys
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -152,3 +153,11 @@ def test_the_output_of_an_earlier_run_is_not_shown_as_the_last(engine: Engine) -
     engine.cli("run", "--name=silent", "busybox", "sh", "-c", script)
     assert engine.cli("start", "--attach", "silent", check=False).returncode == 9
     assert "last output" not in engine.replay("why", "silent").stdout
+
+
+def test_the_state_at_a_moment_without_an_engine_comes_with_a_note(engine: Engine) -> None:
+    engine.stop()
+    moment = datetime.now(UTC).isoformat()
+    engine.start()
+    assert "containers that ended in between" in engine.replay("at", moment, "ps").stderr
+    assert "in between" not in engine.replay("at", "now", "ps").stderr
