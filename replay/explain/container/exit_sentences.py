@@ -17,6 +17,7 @@ from engine.lib.clock import SECOND_NS
 from replay.explain.container.host_events import HostEvents
 from replay.explain.container.runs import (
     Run,
+    asks_to_end,
     deciding_health_check,
     end_request,
     is_restarted_for_network,
@@ -99,21 +100,30 @@ def ending(run: Run, host_events: HostEvents, formatter: Formatter) -> Ending:
     request = end_request(run)
     if request is not None and (not exited.lost or isinstance(request.event, c.ContainerRemoveRequested)):
         requested = _requested_ending(run, exited, request, host_events, formatter)
-        if not _failed_while_stopping(run, exited, request):
+        if not _failed_after(request, run, exited):
             return requested
         who = person(request.cause.actor)
         when = formatter.times.at(request.time_ns)
         crash = _spontaneous_ending(run, exited, formatter)
-        text = f"{crash.text} {who} had asked it to stop {when}."
+        event = request.event
+        action = f"sent it {signal_name(event.signal)}" if isinstance(event, c.ContainerKillRequested) else ""
+        text = f"{crash.text} {who} had {action or 'asked it to stop'} {when}."
         return Ending(text=text, at=requested.at, failure=True, mentions=crash.mentions)
     if exited.lost:
         return _unobserved_ending(run, exited, host_events, formatter)
     return _spontaneous_ending(run, exited, formatter)
 
 
-def _failed_while_stopping(run: Run, exited: c.ContainerExited, request: Recorded) -> bool:
-    if not isinstance(request.event, c.ContainerStopRequested) or exited.signal == request.event.signal:
+def _failed_after(request: Recorded, run: Run, exited: c.ContainerExited) -> bool:
+    """Return whether the process ended in a way that the request had not asked for."""
+    event = request.event
+    if not isinstance(event, c.ContainerStopRequested | c.ContainerKillRequested) or exited.signal == event.signal:
         return False
+    if isinstance(event, c.ContainerKillRequested):
+        if event.ends or exited.exit_code in (0, 128 + event.signal):
+            return False
+        if not asks_to_end(event):
+            return True
     shortage = run.last(c.ContainerOutOfMemory)
     ran_out_of_memory = _short_of_memory(run, exited) and (shortage is None or shortage.position > request.position)
     return ran_out_of_memory or exited.signal in CRASHES

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from signal import SIGINT, SIGQUIT, SIGTERM
 
 import msgspec
 
@@ -186,9 +187,14 @@ def end_request(run: Run) -> Recorded | None:
             case c.ContainerCheckpointFailed() if request and isinstance(request.event, c.ContainerCheckpointRequested):
                 request = None
             case c.ContainerKillRequested() as event if is_person(recorded.cause.actor):
-                if event.ends or _ended_by(event, recorded, exited):
+                if event.ends or (_ended_by(event, recorded, exited) and (request is None or asks_to_end(event))):
                     request = recorded
     return request
+
+
+def asks_to_end(kill: c.ContainerKillRequested) -> bool:
+    """Return whether a signal is meant to end a program, unlike SIGHUP for a reload."""
+    return kill.by_user or kill.signal in (SIGINT, SIGQUIT, SIGTERM)
 
 
 STOP_SIGNAL_NS = 30 * SECOND_NS

@@ -58,6 +58,30 @@ def test_a_loop_that_goes_on_is_listed_once() -> None:
     assert len(told(incident)) == 1
 
 
+@pytest.mark.parametrize(
+    ("sent", "code", "signal", "cause"),
+    [(1, 1, 0, "exit code 1"), (1, 139, 11, "segmentation fault"), (15, 137, 9, "ran out of memory")],
+)
+def test_an_error_after_a_signal_is_a_failure(sent: int, code: int, signal: int, cause: str) -> None:
+    incident = Incident()
+    incident.run(memory=64 << 20)
+    incident.kill(signal=sent)
+    incident.exit(code, signal=signal, oom=signal == 9)
+    (failure,) = told(incident)
+    assert cause in failure
+    assert "carol (as root) had sent it SIG" in failure
+
+
+@pytest.mark.parametrize(("signals", "code"), [((1,), 0), ((1,), 129), ((2,), 1), ((2, 18), 130), ((1, 15), 1)])
+def test_an_end_that_a_signal_asked_for_is_not_a_failure(signals: tuple[int, ...], code: int) -> None:
+    incident = Incident()
+    incident.run()
+    for signal in signals:
+        incident.kill(signal=signal)
+    incident.exit(code)
+    assert told(incident) == []
+
+
 def test_containers_that_ended_with_the_host_are_named_in_one_sentence() -> None:
     incident = Incident()
     for name in ("web", "db"):
