@@ -195,22 +195,36 @@ def _is_bad(recorded: Recorded) -> bool:
 def _episodes(events: Sequence[Recorded], first: int) -> Iterator[ContainerHistory]:
     """Yield the parts of a container's history, from a position on, that have a verdict of their own.
 
-    A part ends with a restart loop, with a run that was not restarted, or with the last event.
+    A part ends with a restart loop, with a run that was not restarted, or with the last event. If a loop ends well, its
+    last failure ends a part too.
     """
     runs = history_of(events).runs
+    last_failure: tuple[Run, Run] | None = None
     for run, following in zip(runs, (*runs[1:], None), strict=True):
+        if run.end is not None and run.end.position < first:
+            continue
+        has_failed = run.end is not None and _is_bad(run.end)
+        if following is not None and _is_loop(run, following):
+            last_failure = (run, following) if has_failed else last_failure
+            continue
+        if last_failure is not None and not has_failed and unhealthy_restart(run) is None:
+            yield _history_until(events, *last_failure)
+        last_failure = None
         if following is None:
-            if run.end is None or run.end.position >= first:
-                yield history_of(events)
-        elif run.end is not None and run.end.position >= first and not _is_loop(run, following):
-            # With the start that ended a loop, but without the events of that run.
-            started = following.last(c.ContainerStarted) if run.restart is not None else None
-            limit = following.request.position - 1 if started is None else started.position
-            yield history_of([recorded for recorded in events if recorded.position <= limit])
+            yield history_of(events)
+        elif run.end is not None:
+            yield _history_until(events, run, following)
+
+
+def _history_until(events: Sequence[Recorded], run: Run, following: Run) -> ContainerHistory:
+    """Return the history up to the end of a run, and the start by its restart policy, if there was one."""
+    started = following.last(c.ContainerStarted) if run.restart is not None else None
+    limit = following.request.position - 1 if started is None else started.position
+    return history_of([recorded for recorded in events if recorded.position <= limit])
 
 
 def _is_loop(run: Run, following: Run) -> bool:
-    """Return whether the restart policy started a run that soon failed as well."""
+    """Return whether the restart policy started a run that soon ended by itself as well."""
     if (restart := unhealthy_restart(following)) and isinstance(restart.event, c.ContainerStopRequested):
         return restart.event.unhealthy_restart > 1 and following.end is not None
     failed = following.end is not None and end_request(following) is None

@@ -82,6 +82,18 @@ def test_an_end_that_a_signal_asked_for_is_not_a_failure(signals: tuple[int, ...
     assert told(incident) == []
 
 
+@pytest.mark.parametrize(("policy", "codes"), [("on-failure", (3, 3)), ("always", (3, 0, 3, 0))])
+def test_a_crash_is_listed_although_the_next_run_succeeds(policy: str, codes: tuple[int, ...]) -> None:
+    incident = Incident()
+    incident.run(policy=policy)
+    for code in codes:
+        incident.exit(code)
+        incident.restarted_by_policy()
+    incident.exit(0)
+    (failure,) = told(incident)
+    assert "ended with exit code 3" in failure
+
+
 def test_containers_that_ended_with_the_host_are_named_in_one_sentence() -> None:
     incident = Incident()
     for name in ("web", "db"):
