@@ -17,10 +17,18 @@ from engine.aggregates.image import transfer
 from engine.aggregates.system import daemon
 from engine.lib.gocompat.units import human_size
 from engine.lib.printable import abridged
-from replay.explain.container.exit_sentences import Formatter, went_down
+from replay.explain.container.exit_sentences import Formatter, last_health_check, went_down
 from replay.explain.container.host_events import host_events_among
 from replay.explain.container.orchestrated import name_in_sentences, orchestrated_group
-from replay.explain.container.runs import LONG_RUN_NS, ContainerHistory, Run, end_request, history_of, unhealthy_restart
+from replay.explain.container.runs import (
+    LONG_RUN_NS,
+    ContainerHistory,
+    Run,
+    end_request,
+    history_of,
+    unhealthy_restart,
+    unhealthy_since,
+)
 from replay.explain.container.state_sentences import Verdict, earlier_restarts, verdict
 from replay.explain.disk import shortage
 from replay.explain.explanation import FAILURES_MAX, Failure
@@ -87,11 +95,15 @@ def failures(
     for stream in sorted(streams, key=streams.__getitem__, reverse=True):
         if len(by_position) >= FAILURES_MAX and streams[stream] < sorted(by_position)[-FAILURES_MAX]:
             break  # The list is full of newer failures.
-        for history in _episodes(list(log.history(stream, upto=last)), first):
+        own_events = list(log.history(stream, upto=last))
+        explained: set[int] = set()
+        for history in _episodes(own_events, first):
             name = name_in_sentences(history.state)
             formatter = Formatter(name, LocalTime(history.events[-1].time_ns, yesterday=False), log_end)
             result = verdict(history, events_around, network_name, formatter)
             cause = max((position for position in host if position < result.position), default=0)
+            if result.failure:
+                explained.add(result.position)
             if result.with_host and cause:
                 ended_with_host.setdefault(cause, []).append(formatter.name)
             elif result.failure and result.position >= first:
@@ -100,6 +112,7 @@ def failures(
                     if len(series[name]) > 1:
                         continue
                 by_position[result.position] = _container_failure(history, result, formatter)
+        by_position.update((failure.position, failure) for failure in _past_troubles(own_events, first, explained))
     for results in series.values():
         by_position[results[0].position] = _with_earlier(by_position[results[0].position], results)
     for position, failure in host.items():
@@ -115,6 +128,37 @@ def _container_failure(history: ContainerHistory, result: Verdict, formatter: Fo
     if since := _most_relevant_error(history, result):
         text += f" Its first failure was {formatter.times.at(since)}."
     return Failure(position=result.position, time_ms=result.at / 1e6, since_ms=(since or result.at) / 1e6, text=text)
+
+
+def _past_troubles(events: Sequence[Recorded], first: int, explained: set[int]) -> Iterator[Failure]:
+    """Yield the latest unhealthy period and the latest lack of memory of the runs that have no other failure.
+
+    Args:
+        events: All events of a container.
+        first: The first position that counts.
+        explained: The positions of its failures that have a verdict.
+    """
+    history = history_of(events)
+    name = name_in_sentences(history.state)
+    latest: dict[type, tuple[Run, Recorded]] = {}
+    for run in history.runs:
+        is_crash = run.end is not None and _is_bad(run.end) and end_request(run) is None
+        if is_crash or unhealthy_restart(run) or any(recorded.position in explained for recorded in run.events):
+            continue
+        for recorded in run.before_end:
+            is_trouble = isinstance(recorded.event, c.ContainerHealthReported | c.ContainerOutOfMemory)
+            if is_trouble and _is_bad(recorded) and recorded.position >= first:
+                latest[type(recorded.event)] = run, recorded
+    for run, recorded in latest.values():
+        times = LocalTime(recorded.time_ns, yesterday=False)
+        if isinstance(recorded.event, c.ContainerOutOfMemory):
+            since = recorded
+            text = f"The kernel killed a process in {name} for lack of memory {times.at(since.time_ns)}."
+        else:
+            until_then = replace(run, events=run.events[: run.events.index(recorded) + 1])
+            since = unhealthy_since(until_then) or recorded
+            text = f"{name} became unhealthy {times.at(since.time_ns)}: {last_health_check(until_then)}."
+        yield Failure(position=recorded.position, time_ms=since.time_ns / 1e6, since_ms=since.time_ns / 1e6, text=text)
 
 
 def _with_earlier(newest: Failure, results: Sequence[Verdict]) -> Failure:

@@ -94,6 +94,32 @@ def test_a_crash_is_listed_although_the_next_run_succeeds(policy: str, codes: tu
     assert "ended with exit code 3" in failure
 
 
+@pytest.mark.parametrize("is_stopped", [False, True])
+def test_an_unhealthy_period_stays_listed_when_it_is_over(is_stopped: bool) -> None:
+    incident = Incident()
+    incident.run()
+    incident.health(fails=3, said="no database")
+    assert len(told(incident)) == 1
+    incident.wait(600)
+    if is_stopped:
+        incident.stop()
+        incident.exit(0)
+    else:
+        incident.health()
+    assert told(incident) == [
+        "web became unhealthy at 03:01:10 UTC: 3 health checks in a row failed, the last said 'no database'."
+    ]
+
+
+def test_a_process_killed_for_lack_of_memory_is_listed_although_the_container_ends_well() -> None:
+    incident = Incident()
+    incident.run(memory=64 << 20)
+    incident.short_of_memory()
+    assert len(told(incident)) == 1
+    incident.exit(0, oom=True)
+    assert told(incident) == ["The kernel killed a process in web for lack of memory at 03:01:10 UTC."]
+
+
 def test_containers_that_ended_with_the_host_are_named_in_one_sentence() -> None:
     incident = Incident()
     for name in ("web", "db"):
