@@ -5,6 +5,8 @@ from __future__ import annotations
 import contextlib
 import os
 import stat
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -245,3 +247,15 @@ async def test_a_volume_in_use_is_mounted_again_after_its_plugin_has_restarted(t
     finally:
         await volumes.unmount(NAME, options)
     assert not is_mount_point(data)
+
+
+def test_a_rootless_engine_binds_a_folder_of_a_nosuid_file_system_read_only(tmp_path: Path) -> None:
+    mount = (
+        "from engine.drivers.linux.volume import local, options\n"
+        "request = options.mount_request({'type': 'none', 'o': 'bind,ro', 'device': 'usb'})\n"
+        "local.mount_on_top(request, 'data')"
+    )
+    script = """mkdir usb data; mount -t tmpfs -o nosuid,nodev none usb
+        unshare --map-root-user --mount sh -ec '"$0" -c "$1"; findmnt -no VFS-OPTIONS data' "$0" "$1" """
+    command = ["unshare", "--mount", "sh", "-ec", script, sys.executable, mount]
+    assert subprocess.check_output(command, cwd=tmp_path, text=True).startswith("ro,nosuid,nodev")

@@ -315,7 +315,7 @@ def mount_on_top(request: MountRequest, target: str) -> None:
         libc.mount(request.device, target, request.kind, request.flags & ~PROPAGATION, request.data)
         is_mounted = True
         if request.flags & libc.MS_BIND and request.flags & BIND_CHANGES:
-            libc.mount("", target, "", request.flags & ~PROPAGATION | libc.MS_REMOUNT)
+            _remount_bind(target, request.flags & ~PROPAGATION)
         if request.flags & PROPAGATION:
             libc.mount("", target, "", request.flags & (PROPAGATION | libc.MS_REC))
     except OSError as error:
@@ -326,6 +326,14 @@ def mount_on_top(request: MountRequest, target: str) -> None:
         device = without_password(request.device)  # the message enters the log
         message = f"failed to mount local volume: mount {device}:{target}, flags: {request.flags:#x}: {reason}"
         raise DriverError("mount volume", message, errno=error.errno or 0) from error
+
+
+def _remount_bind(target: str, flags: int) -> None:
+    try:
+        libc.mount("", target, "", flags | libc.MS_REMOUNT)
+    except PermissionError:  # A user namespace may not clear these flags. They have the same numbers for mount(2).
+        locked = os.statvfs(target).f_flag & (os.ST_NOSUID | os.ST_NODEV | os.ST_NOEXEC)
+        libc.mount("", target, "", flags | locked | libc.MS_REMOUNT)
 
 
 def with_addresses(request: MountRequest) -> MountRequest:
