@@ -276,7 +276,9 @@ def _short_of_memory(run: Run, exited: c.ContainerExited) -> bool:
     if not exited.oom_killed or exited.exit_code == 0:
         return False
     shortage = run.last(c.ContainerOutOfMemory)
-    if exited.exit_code == 128 + SIGKILL or shortage is None:
+    # While no engine runs, a further kill for lack of memory has no event.
+    was_unseen = run.exit is not None and run.exit.time_ns - exited.at > SECOND_NS
+    if shortage is None or (was_unseen and exited.exit_code == 128 + SIGKILL):
         return True
     return exited.at - shortage.time_ns <= OOM_WINDOW_NS
 

@@ -120,6 +120,17 @@ def test_a_process_killed_for_lack_of_memory_is_listed_although_the_container_en
     assert told(incident) == ["The kernel killed a process in web for lack of memory at 03:01:10 UTC."]
 
 
+def test_an_old_lack_of_memory_is_not_blamed_for_a_later_kill() -> None:
+    incident = Incident()
+    incident.run(memory=64 << 20)
+    incident.short_of_memory()
+    incident.wait(600)
+    incident.exit(137, signal=9, oom=True)
+    (failure,) = told(incident)
+    assert "SIGKILL" in failure
+    assert "ran out of memory" not in failure
+
+
 def test_containers_that_ended_with_the_host_are_named_in_one_sentence() -> None:
     incident = Incident()
     for name in ("web", "db"):
