@@ -168,6 +168,20 @@ def test_containers_of_an_engine_that_stopped_keep_their_exec_root(engine: Engin
     assert engine.out("inspect", "-f", "{{.State.Running}}", "first") == "true"
 
 
+def test_running_containers_are_not_started_again_from_another_exec_root() -> None:
+    """An engine that finds no supervisor would take them for ended, and start a second server on each volume."""
+    with running_engine() as engine:
+        engine.cli("run", "-d", "--name", "db", "--restart", "always", "busybox", "sleep", "1000")
+        before = engine.json("/containers/db/json")["State"]
+        engine.stop()
+        paths = {"host": engine.host, "data_root": engine.data_root, "pidfile": engine.root / "other.pid"}
+        refusal = refused(engine, exec_root=engine.root / "other", **paths)
+        assert "former exec root" in refusal
+        assert "Traceback" not in refusal
+        engine.start()
+        assert engine.json("/containers/db/json")["State"] == before
+
+
 def test_a_socket_that_is_taken_is_refused_before_anything_changes(engine: Engine, tmp_path: Path) -> None:
     """The bridges and rules of the engine that uses the socket are not changed."""
     engine.cli("network", "create", "mine")

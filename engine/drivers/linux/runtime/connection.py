@@ -21,7 +21,7 @@ from typing import Any
 import trio
 
 from engine.drivers.linux.runtime.copier_policy import copier_sandbox
-from engine.drivers.linux.supervisor import kernel
+from engine.drivers.linux.supervisor import kernel, occupancy
 from engine.drivers.linux.supervisor.protocol import wire
 from engine.drivers.linux.supervisor.protocol.messages import (
     HELLO,
@@ -239,6 +239,7 @@ class Connection:
                     await sock.connect(self.path)
                 except OSError:
                     sock.close()
+                    self._check_unoccupied()
                     await self._start()
                     continue
                 if not self._is_own(sock):
@@ -299,6 +300,19 @@ class Connection:
                     kind=ErrorKind.CONFLICT,
                 )
             await _send_last(sock, SHUTDOWN)
+
+    def _check_unoccupied(self) -> None:
+        """Raise DriverError if a supervisor that is out of reach has containers. A new one would start them again."""
+        pid = occupancy.occupant(self._data_root)
+        if pid is not None:
+            raise DriverError(
+                "start supervisor",
+                f"containers of {self._data_root} still run under a supervisor (pid {pid}) that does not listen in "
+                f"{self._exec_root}. Start the engine with its former exec root, which for a rootless engine is in "
+                "XDG_RUNTIME_DIR. To change it, run `ishmaeld teardown` with the former one first. If that folder "
+                "was deleted, restart the host",
+                kind=ErrorKind.CONFLICT,
+            )
 
     async def _start(self) -> None:
         """Start a supervisor, and return when it listens.

@@ -18,6 +18,7 @@ from .. import kernel
 from ..init import pre_exec
 from ..init.child import Settings
 from ..loop import Loop
+from ..occupancy import Occupancy
 from ..protocol.wire import EXTENSIONS, PROTOCOL_VERSION
 from . import launch
 from .container_cgroups import ContainerCgroups
@@ -66,6 +67,7 @@ class Supervisor:
         self._null = kernel.open_null()
         self._external = ExternalRuns(exec_root, self._settings, self._null, self._groups, self._table)
         self._native = NativeRuns(self._settings, self._null, self._groups, self._table)
+        self._occupancy = Occupancy(data_root)
         self._placeholders: set[int] = set()
         self._kept_listeners: tuple[int, ...] = ()
         self._idle_since = time.monotonic()
@@ -118,6 +120,7 @@ class Supervisor:
         swept = True
         while not self._stopping and not self._is_abandoned():
             self._loop.run_once(IDLE_S if swept else SWEEP_S)
+            self._occupancy.update(has_containers=bool(self._table.starting or self._table.by_pid))
             # Call both each time, because they wait for different things: the disk and the kernel.
             written = self._journal.write()
             swept = self._groups.sweep() and written
