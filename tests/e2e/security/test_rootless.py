@@ -202,6 +202,33 @@ def test_a_folder_is_restored_with_the_owners_of_its_files(own: RootlessEngine) 
         own.request("DELETE", f"/snapshots/@{row['Name']}")
 
 
+@pytest.mark.parametrize(
+    ("owner", "is_restored"),
+    [((USER, 2000), False), ((2001, USER), False), ((FIRST_SUBORDINATE + 65533, FIRST_SUBORDINATE + 65533), True)],
+    ids=["another-group", "another-user", "nobody-of-a-container"],
+)
+def test_a_restore_does_not_give_the_files_of_others_to_nobody(
+    own: RootlessEngine, owner: tuple[int, int], is_restored: bool
+) -> None:
+    """In the engine's user namespace, all three appear as 65534."""
+    folder = own.home / f"team-{owner[0]}-{owner[1]}"
+    own.cli("run", "--name", "team", "-v", f"{folder}:/team", "busybox", "true")
+    report = folder / "report"
+    report.write_text("old")
+    os.chown(report, *owner)
+    try:
+        assert b'"aux"' in own.request("POST", f"/snapshots/create?of={folder}&name=one")[1]
+        report.write_text("newer")
+        _, answer = own.request("POST", "/snapshots/restore?snapshot=@one")
+        assert (report.stat().st_uid, report.stat().st_gid) == owner
+        assert report.read_text() == ("old" if is_restored else "newer")
+        assert is_restored or b"outside the engine's user namespace" in answer
+    finally:
+        own.request("DELETE", "/containers/team")
+        for row in own.json("/snapshots"):
+            own.request("DELETE", f"/snapshots/@{row['Name']}")
+
+
 def test_a_rollback_changes_nothing_if_a_hidden_program_has_its_port(own: RootlessEngine) -> None:
     """The engine sees the socket, but may not look into the process that has it."""
     for ports in (("-p", "8090:80"), ()):

@@ -39,6 +39,7 @@ WRITE_TREES = replace(
 )
 WRITE_LAYERS = replace(WRITE_TREES, capabilities=WRITE_TREES.capabilities | Capability.SYS_ADMIN)
 _REVERT_TREES = replace(WRITE_LAYERS, syscalls=WRITE_LAYERS.syscalls | {"removexattr"})
+_REHEARSE_TREES = replace(WRITE_TREES, syscalls=WRITE_TREES.syscalls | {"removexattr"})
 _EDIT_TREES = replace(WRITE_TREES, may_fork=True)
 _DELETE_IN_LAYERS = replace(DELETE_TREES, capabilities=DELETE_TREES.capabilities | Capability.SYS_ADMIN)
 
@@ -115,7 +116,9 @@ COPY_ROOT = _task("copying_root:copy_root", f.CopyRootFields[Mounted], NoneType,
 IMPORT_TREE = _task("copying_root:import_tree", f.ImportTreeFields[Mounted], NoneType, WRITE_LAYERS)
 COPY_VOLUMES = _task("snapshotting:copy_volumes", f.CopyVolumesFields[Mounted], list[int], WRITE_LAYERS, *_SPILLING)
 RESTORE_FOLDER = _task("snapshotting:restore_folder", f.RevertFields[Mounted], NoneType, _REVERT_TREES, *_SPILLING)
-REHEARSE_RESTORE = _task("snapshotting:rehearse_restore", f.RevertFields[Mounted], NoneType, WRITE_TREES, *_SPILLING)
+REHEARSE_RESTORE = _task(
+    "snapshotting:rehearse_restore", f.RevertFields[Mounted], NoneType, _REHEARSE_TREES, *_SPILLING
+)
 COMPARE_SNAPSHOT = _task("snapshotting:list_changes", f.RevertFields[Mounted], NoneType, READ_LAYERS, *_SPILLING)
 ARCHIVE_VOLUME = _task(
     "snapshotting:archive_volumes", f.ArchiveVolumesFields[Mounted], NoneType, READ_LAYERS, *_SPILLING

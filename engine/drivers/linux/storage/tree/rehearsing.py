@@ -16,10 +16,14 @@ from typing import NamedTuple
 from engine.drivers.linux.storage.tree.mirroring import opened, status_of
 from engine.drivers.linux.storage.tree.reverting import owner_of, set_owner_and_mode
 from engine.drivers.linux.storage.tree.spilling import Table
-from engine.drivers.linux.storage.tree.walking import CHANGED_MEANWHILE, DirectoryMovedError, Walk, entries_below
+from engine.drivers.linux.storage.tree.walking import CHANGED_MEANWHILE, ENTRY, DirectoryMovedError, Walk, entries_below
+from engine.drivers.linux.storage.tree.xattrs import UNPRIVILEGED, list_xattrs
 
 _NO_REFUSAL = (*CHANGED_MEANWHILE, errno.ENOSPC, errno.EDQUOT)
 """Containers still run during a rehearsal, and the restore may free the space that it needs."""
+_OVERFLOW_ID = 65534
+"""How a user namespace shows an id that it does not have. It is also the id of its own `nobody`."""
+_CAPABILITY = "security.capability"
 
 
 class _Write(NamedTuple):
@@ -27,6 +31,8 @@ class _Write(NamedTuple):
 
     owner: tuple[int, int] | None = None
     mode: int | None = None
+    has_unmapped_owner: bool = False
+    """Whether the user or the group is one that the engine's user namespace does not have."""
 
 
 def rehearse(snapshot: str, present: str) -> None:
@@ -52,8 +58,12 @@ def _writes_for_entry(walk: Walk, name: bytes) -> Iterator[_Write]:
     if before is None:
         yield _Write()
     elif not stat.S_ISDIR(before.st_mode):
-        if now is None or _summary(now) != _summary(before):
+        if now is None:
             yield _creation(before)
+        elif _summary(now) != _summary(before):
+            with opened(name, walk.directories[1], ENTRY) as present:
+                is_unmapped = _OVERFLOW_ID in owner_of(before) and _has_unmapped_owner(present)
+            yield _creation(before)._replace(has_unmapped_owner=is_unmapped)
     elif now is not None and stat.S_ISDIR(now.st_mode):
         walk.enter()
     else:
@@ -85,6 +95,24 @@ def _try(write: _Write, directory: int) -> None:
             set_owner_and_mode(fd, write.owner, write.mode)
         except OSError as error:
             raise OSError(error.errno, f"cannot set its owner or mode: {error.strerror}") from error
+        # A new file can only inherit such an owner, as from a directory with the setgid bit.
+        if write.has_unmapped_owner and not _has_unmapped_owner(fd):
+            raise OSError(errno.EPERM, "cannot keep its owner or group, which is outside the engine's user namespace")
+
+
+def _has_unmapped_owner(fd: int) -> bool:
+    """Tell a user or group that the user namespace does not have from its `nobody`, which `stat` cannot.
+
+    The kernel refuses to remove the capabilities of such a file, before it finds that there are none.
+    """
+    path = f"/proc/self/fd/{fd}"
+    if not UNPRIVILEGED or _OVERFLOW_ID not in owner_of(os.fstat(fd)) or _CAPABILITY in list_xattrs(path):
+        return False
+    try:
+        os.removexattr(path, _CAPABILITY)
+    except OSError as error:
+        return error.errno == errno.EPERM
+    return False
 
 
 @contextmanager
