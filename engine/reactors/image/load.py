@@ -18,7 +18,13 @@ from engine.aggregates.image.transfer import ReportTransferDone
 from engine.aggregates.values.container.config import ContainerConfig
 from engine.aggregates.values.ids import ChainID, DiffID, ImageID, short
 from engine.aggregates.values.image.descriptor import DOCKER_CONFIG, Descriptor, descriptor_of
-from engine.aggregates.values.image.manifest import ImageIndex, parse_image_config, parse_manifest
+from engine.aggregates.values.image.manifest import (
+    ImageIndex,
+    IndexEntry,
+    parse_image_config,
+    parse_manifest,
+    with_stated_variant,
+)
 from engine.aggregates.values.image.platform import Platform, fallbacks
 from engine.aggregates.values.image.reference import Reference, parse
 from engine.drivers.interfaces.storage import LoadedImage, LoadedLayer, StoredLayer, chunks_of
@@ -187,15 +193,25 @@ class ImageLoader:
     async def _source_index(self, image: _StagedImage) -> SourceIndex | None:
         if image.index is None or image.manifest is None:
             return None
-        parsed = parse_manifest(await self._blobs.read(image.index.digest), image.index.media_type)
-        assert isinstance(parsed, ImageIndex), "the archive's driver found images in it"
         return SourceIndex(
             index=image.index,
             manifest=image.manifest,
-            manifests={entry.descriptor.digest: entry.descriptor for entry in parsed.entries},
+            manifests={entry.descriptor.digest: entry.descriptor for entry in await self._entries(image.index)},
             layers=tuple(layer.blob for layer in image.layers),
             attestations=image.attestations,
         )
+
+    async def _entries(self, index: Descriptor) -> tuple[IndexEntry, ...]:
+        parsed = parse_manifest(await self._blobs.read(index.digest), index.media_type)
+        assert isinstance(parsed, ImageIndex), "the archive's driver found images in it"
+        return parsed.entries
+
+    async def _stated_platform(self, image: _StagedImage) -> Platform | None:
+        """Return the platform for which the image's index lists it first."""
+        if image.index is None or image.manifest is None:
+            return None
+        entries = await self._entries(image.index)
+        return next((entry.platform for entry in entries if entry.descriptor.digest == image.manifest.digest), None)
 
     async def _unpack_layers(
         self, image: _StagedImage, hold: Hold, transfer: Transfer, emit: Emit, *, origin: str
@@ -206,6 +222,7 @@ class ImageLoader:
         not leased, because the next load brings them again.
         """
         config = parse_image_config(await self._blobs.read(image.config.digest))
+        config = with_stated_variant(config, await self._stated_platform(image))
         check_config(config, len(image.layers))
         specs = layer_specs([layer.blob for layer in image.layers], config.diff_ids)
         chain = [layer.chain_id for layer in specs]

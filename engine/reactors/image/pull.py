@@ -34,6 +34,7 @@ from engine.aggregates.values.image.manifest import (
     choose,
     parse_image_config,
     parse_manifest,
+    with_stated_variant,
 )
 from engine.aggregates.values.image.platform import Platform, fallbacks
 from engine.aggregates.values.image.reference import Reference
@@ -285,11 +286,7 @@ class ImagePuller:
             await self._downloads.fetch(request.reference, manifest.config, request.credentials, is_layer=False)
         body = await self._blobs.read(manifest.config.digest)
         _check_size(manifest.config, len(body))
-        config = parse_image_config(body)
-        stated = resolved.platform
-        if stated is not None and stated.architecture == config.architecture == "arm" and not config.variant:
-            return replace(config, variant=stated.variant)  # Often only the index tells arm/v6 from arm/v7.
-        return config
+        return with_stated_variant(parse_image_config(body), resolved.platform)
 
     def _check(self, request: PullRequest, manifest: Manifest, config: ImageConfig) -> None:
         check_config(config, len(manifest.layers))

@@ -421,3 +421,22 @@ async def test_a_loaded_index_with_two_images_for_one_platform_stands_for_the_fi
     async with running_engine(tmp_path / "two") as engine:
         await engine.lines("POST", "/images/load", archive)
         assert (await engine.ask("GET", "/images/multi/json"))[1]["Id"] == NATIVE.image_id
+
+
+@pytest.mark.parametrize(("architecture", "variants"), [("arm", ("v6", "v7")), ("amd64", ("v3", "v1"))])
+async def test_variants_that_only_the_index_states_are_told_apart_after_a_load(
+    tmp_path: Path, architecture: str, variants: tuple[str, str]
+) -> None:
+    registry = MemoryRegistry()
+    images = dict(zip(variants, (on(architecture, BASE), on(architecture, TOP)), strict=True))
+    registry.push_index(NAME, "latest", {f"linux/{architecture}/{variant}": image for variant, image in images.items()})
+    async with running_engine(tmp_path / "one", registry_port=registry) as engine:
+        for variant in variants:
+            await engine.lines("POST", pull("multi", platform=f"linux/{architecture}/{variant}"))
+        archive = await saved(engine, "names=multi")
+    async with running_engine(tmp_path / "two") as engine:
+        await engine.lines("POST", "/images/load", archive)
+        for variant, image in images.items():
+            query = urllib.parse.quote(json.dumps({"os": "linux", "architecture": architecture, "variant": variant}))
+            _, inspected = await engine.ask("GET", f"/images/multi/json?platform={query}")
+            assert inspected.get("Id") == image.image_id
