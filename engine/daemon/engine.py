@@ -176,7 +176,7 @@ class Engine:
         root = Path(self.config.data_root)
         views = Views(
             containers=Containers(),
-            images=Images(),
+            images=Images(self._host_profile.platform),
             networks=Networks(),
             volumes=Volumes(),
             execs=Execs(),
@@ -343,7 +343,7 @@ class Engine:
             feed = FeedStore(root / "views-events.db")
             await trio.to_thread.run_sync(feed.open)
             stack.callback(feed.close)
-            views = Views.empty(EventsFeed(feed))
+            views = Views.empty(EventsFeed(feed), self._host_profile.platform)
             vault = await stack.enter_async_context(Vault(root / "keys.db", self._entropy).running())
             self._application = await stack.enter_async_context(
                 Application(root, deciders=catalog.ALL_DECIDERS, clock=self._clock, projections=views.all()).running()

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from engine.aggregates.image.image import DECIDER, BaseImage, ImageState, ImageStatus
 from engine.aggregates.values.ids import ChainID, Digest
-from engine.aggregates.values.image.platform import Platform, fallbacks
+from engine.aggregates.values.image.platform import Platform, fallbacks, rank
 from engine.aggregates.values.image.reference import Reference, parse
 from engine.lib.errors import Reason, Rejected
 from engine.lib.gocompat import regexp
@@ -22,14 +22,18 @@ _HEX_PREFIX = regexp.compile(r"(?:sha256:)?[0-9a-f]{1,64}")
 class Images(States[ImageState]):
     """The images by id, with indexes of their references and of the OCI indexes that they belong to.
 
+    Args:
+        host: Decides which image the digest of an index means. None where no client looks images up.
+
     Attributes:
         layers: How many images have each layer.
         blobs: How many images have each blob.
         parents: How many ready images have each image as their parent.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, host: Platform | None = None) -> None:
         super().__init__(DECIDER, ImageState)
+        self._host = host
         self._by_reference: dict[str, str] = {}
         self._by_index: dict[str, set[str]] = {}
         self.layers: Uses[ChainID] = Uses()
@@ -46,7 +50,7 @@ class Images(States[ImageState]):
 
     def copy(self) -> Images:
         """Return a projection with the same images, which can be changed without changing this one."""
-        other = Images()
+        other = Images(self._host)
         other._states, other._by_reference = dict(self._states), dict(self._by_reference)
         other._by_index = {index: set(keys) for index, keys in self._by_index.items()}
         other.layers, other.blobs, other.parents = self.layers.copy(), self.blobs.copy(), self.parents.copy()
@@ -99,7 +103,10 @@ class Images(States[ImageState]):
             if (state.manifest is not None and state.manifest.digest == digest)
             or any(name.endswith(f"@{digest}") for name in state.repository_digests)
         ]
-        return max(matches, key=lambda state: bool(state.references), default=None)
+        return min(matches, key=lambda state: (self._rank(state), not state.references), default=None)
+
+    def _rank(self, state: ImageState) -> int:
+        return 0 if self._host is None else rank(state.platform, self._host)
 
     def find(self, text: str) -> ImageState:
         """Like `lookup`, for an image that must exist.

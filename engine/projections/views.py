@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import msgspec
 
+from engine.aggregates.values.image.platform import Platform
 from engine.projections.base import Projection
 from engine.projections.builds import Builds
 from engine.projections.containers import Containers
@@ -36,11 +37,11 @@ class Views(msgspec.Struct, frozen=True, kw_only=True):
     builds: Builds = msgspec.field(default_factory=Builds)
 
     @classmethod
-    def empty(cls, events: EventsFeed) -> Views:
-        """Return empty projections."""
+    def empty(cls, events: EventsFeed, host: Platform | None = None) -> Views:
+        """Return empty projections. See `Images` for `host`."""
         return cls(
             containers=Containers(),
-            images=Images(),
+            images=Images(host),
             networks=Networks(),
             volumes=Volumes(),
             execs=Execs(),

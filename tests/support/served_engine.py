@@ -350,7 +350,7 @@ class TestEngine:
 def empty_views() -> Views:
     return Views(
         containers=Containers(),
-        images=Images(),
+        images=Images(HOST),
         networks=NetworksView(),
         volumes=VolumesView(),
         execs=Execs(),

@@ -25,7 +25,7 @@ from engine.aggregates.image.image import (
 from engine.aggregates.values.data_root import DataFolder
 from engine.aggregates.values.ids import Digest, ImageID
 from engine.aggregates.values.image.descriptor import Descriptor
-from engine.aggregates.values.image.platform import Platform, fallbacks
+from engine.aggregates.values.image.platform import Platform, rank
 from engine.aggregates.values.image.reference import Reference, parse
 from engine.eventlog.store import StateStore
 from engine.lib.errors import Reason, Rejected
@@ -57,7 +57,7 @@ class ImageRegistrar:
     def __init__(self, store: StateStore, host: Platform, placements: Placements) -> None:
         self._store = store
         self._placements = placements
-        self._ranks = {platform: rank for rank, platform in enumerate(fallbacks(host))}
+        self._host = host
         self.names_lock = trio.Lock()
 
     async def add(
@@ -186,7 +186,7 @@ class ImageRegistrar:
 
     def rank(self, platform: Platform | None) -> int:
         """Return 0 for the host's own platform. Platforms that cannot run here share the last rank."""
-        return self._ranks.get(platform.normalized, len(self._ranks)) if platform is not None else len(self._ranks)
+        return rank(platform, self._host)
 
     async def _until_not_removing(self, image_id: ImageID) -> None:
         """Wait for a removal to end. The images reactor completes every removal, so there is no deadline."""

@@ -94,6 +94,14 @@ def fallbacks(platform: Platform) -> tuple[Platform, ...]:
     return tuple(candidates)
 
 
+def rank(platform: Platform | None, host: Platform) -> int:
+    """Return 0 for the host's own platform. Platforms that cannot run on the host share the last rank."""
+    runnable = fallbacks(host)
+    if platform is None or platform.normalized not in runnable:
+        return len(runnable)
+    return runnable.index(platform.normalized)
+
+
 def _level(variant: str) -> int:
     """Return 7 for `v7`, and 0 without a level.
 

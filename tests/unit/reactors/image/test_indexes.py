@@ -440,3 +440,14 @@ async def test_variants_that_only_the_index_states_are_told_apart_after_a_load(
             query = urllib.parse.quote(json.dumps({"os": "linux", "architecture": architecture, "variant": variant}))
             _, inspected = await engine.ask("GET", f"/images/multi/json?platform={query}")
             assert inspected.get("Id") == image.image_id
+
+
+async def test_the_digest_of_an_index_as_an_id_means_the_native_image(tmp_path: Path) -> None:
+    """Also if another platform came first, as in `docker build -q --platform linux/arm64,linux/amd64`."""
+    registry = MemoryRegistry()
+    index = multi(registry)
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        for platform in (OTHER_PLATFORM, PLATFORM):
+            await engine.lines("POST", pull("multi", index, platform=platform))
+        await engine.ask("POST", f"/images/{index}/tag?repo=other")
+        assert (await engine.ask("GET", "/images/other/json"))[1]["Id"] == NATIVE.image_id
