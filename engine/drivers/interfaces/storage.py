@@ -409,12 +409,14 @@ class SavedIndex(msgspec.Struct, frozen=True, kw_only=True):
 
     Attributes:
         references: The names that stand for it.
+        manifests: The manifests of its images, which need no entry of their own in `index.json`.
         blobs: The blobs of its attestations.
         annotations: The annotations for its entries in `index.json`.
     """
 
     index: Descriptor
     references: tuple[str, ...]
+    manifests: tuple[Digest, ...] = ()
     blobs: tuple[Descriptor, ...] = ()
     annotations: Mapping[str, str] = {}
 

@@ -19,6 +19,7 @@ from engine.drivers.interfaces.storage import ImageArchives, SavedImage, SavedIn
 from engine.eventlog.store import StateStore
 from engine.lib.concurrency.keyed_tasks import log_failure
 from engine.lib.errors import Reason, Rejected
+from engine.projections.images import NO_DIGEST
 from engine.reactors.image.content.holds import Hold, Holds
 from engine.reactors.image.content.recorded_layers import RecordedLayers, has_same_blobs
 from engine.reactors.image.image_configs import ImageConfigs
@@ -61,7 +62,7 @@ class _Selection:
         for part in parts:
             self._include(part).is_in_index = True
         _, names = self._indexes.setdefault(index.digest, (index, []))
-        if reference not in names:
+        if reference and reference not in names:
             names.append(reference)
 
     def _include(self, state: ImageState) -> _SelectedImage:
@@ -91,6 +92,7 @@ class _Selection:
             SavedIndex(
                 index=index,
                 references=tuple(names),
+                manifests=tuple(member.manifest.digest for member in members if member.index == index),
                 blobs=tuple(blob for member in members if member.index == index for blob in member.attestations),
             )
             for index, names in self._indexes.values()
@@ -146,27 +148,31 @@ class ImageSaver:
 
     async def _select(self, name: str, platforms: Sequence[Platform], selection: _Selection) -> None:
         """Add the images of a name to the selection. A name without a tag selects all its tags."""
-        images = self._store.views.images
         tagged = self._matching_tags(name)
+        for state, tag in tagged:
+            await self._select_one(state, tag, tag, platforms, selection)
         if not tagged:
-            states = [images.for_platform(name, platform) for platform in platforms] or [images.find(name)]
-            for state in states:
-                selection.add(state, "")
-        for state, reference in tagged:
-            index = state.tagged_indexes.get(reference)
-            parts = [part for part in images.of_index(index) if part.status is ImageStatus.READY] if index else []
-            if platforms:
-                by_id = {
-                    image.image_id: image
-                    for image in (images.for_platform(reference, platform) for platform in platforms)
-                }
-                parts = [part for part in parts if part.image_id in by_id]
-                state = state if state.image_id in by_id else next(iter(by_id.values()))
-            if index is not None and (len(parts) > 1 or state.indexes[index].attestations):
-                selection.add(state.as_in(index), reference)
-                selection.add_index(state.indexes[index].index, reference, await self._as_in(index, parts, reference))
-            else:
-                selection.add(state, reference)
+            await self._select_one(self._store.views.images.find(name), name, "", platforms, selection)
+
+    async def _select_one(
+        self, state: ImageState, reference: str, tag: str, platforms: Sequence[Platform], selection: _Selection
+    ) -> None:
+        """Add the image or the index of a tag, a digest or an id. `tag` is its name in the archive, if any."""
+        images = self._store.views.images
+        # The id of a configuration means that image alone.
+        is_image_id = not tag and state.image_id.removeprefix("sha256:").startswith(reference.removeprefix("sha256:"))
+        index = NO_DIGEST if is_image_id else images.index_of(state, reference)
+        parts = [part for part in images.of_index(index) if part.status is ImageStatus.READY]
+        chosen = {image.image_id: image for image in (images.for_platform(reference, each) for each in platforms)}
+        if chosen:
+            parts = [part for part in parts if part.image_id in chosen]
+            state = state if state.image_id in chosen else next(iter(chosen.values()))
+        if index and (len(parts) > 1 or state.indexes[index].attestations):
+            selection.add(state.as_in(index), tag)
+            selection.add_index(state.indexes[index].index, tag, await self._as_in(index, parts, reference))
+        else:
+            for image in chosen.values() or (state,):
+                selection.add(image, tag)
 
     async def _as_in(self, index: Digest, parts: Sequence[ImageState], reference: str) -> list[ImageState]:
         """Return images with the manifests that an index names. With others, the archive could not be loaded."""

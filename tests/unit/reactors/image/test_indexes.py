@@ -451,3 +451,17 @@ async def test_the_digest_of_an_index_as_an_id_means_the_native_image(tmp_path: 
             await engine.lines("POST", pull("multi", index, platform=platform))
         await engine.ask("POST", f"/images/{index}/tag?repo=other")
         assert (await engine.ask("GET", "/images/other/json"))[1]["Id"] == NATIVE.image_id
+
+
+@pytest.mark.parametrize("prefix", ["multi@", "multi:latest@", ""])
+async def test_an_index_that_is_saved_by_its_digest_keeps_all_its_platforms(tmp_path: Path, prefix: str) -> None:
+    registry = MemoryRegistry()
+    index = multi(registry)
+    async with running_engine(tmp_path / "one", registry_port=registry) as engine:
+        await both(engine)
+        archive = await saved(engine, f"names={prefix}{index}")
+    async with running_engine(tmp_path / "two", registry_port=registry) as engine:
+        await engine.lines("POST", "/images/load", archive)
+        assert {row["Id"] for row in await listed(engine, "all=1")} == {NATIVE.image_id, FOREIGN.image_id}
+        await engine.ask("POST", f"/images/{index}/tag?repo={REPOSITORY}")
+        assert (await push(engine))[-1]["aux"]["Digest"] == index

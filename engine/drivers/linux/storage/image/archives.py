@@ -153,6 +153,7 @@ class LinuxImageArchives:
         written: set[Digest] = set()
         entries: list[dict[str, Any]] = []
         by_index = {reference for saved_index in indexes for reference in saved_index.references}
+        in_indexes = {manifest for saved_index in indexes for manifest in saved_index.manifests}
         for image in images:
             manifest_body = await self._manifest_body(image)
             manifest = _manifest_descriptor(manifest_body, image.manifest)
@@ -164,7 +165,7 @@ class LinuxImageArchives:
                     async for chunk in self._blob(blob.digest):
                         yield chunk
             direct_names = [reference for reference in image.references if reference not in by_index]
-            if direct_names or not (image.references or image.part):
+            if direct_names or not (image.references or image.part or manifest.digest in in_indexes):
                 entries += _index_entries(manifest, direct_names, image.annotations)
         for saved_index in indexes:
             for blob in dict.fromkeys((*saved_index.blobs, saved_index.index)):
