@@ -61,7 +61,8 @@ class RemovalPlans:
         state = self._images.find(text)
         if state.status is ImageStatus.REMOVING:
             raise Rejected(Reason.NOT_FOUND, f"No such image: {text}")
-        return state, self._by_id(state, force) if is_id(state, text) else self._by_name(state, text, force)
+        by_id = is_id(state, text) or text in state.indexes  # buildx prints the digest of an index as the id.
+        return state, self._by_id(state, force) if by_id else self._by_name(state, text, force)
 
     def _by_name(self, state: ImageState, text: str, force: bool) -> Removal:
         """Remove one name, and the repository's digests if this was its last tag.

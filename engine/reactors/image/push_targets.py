@@ -71,7 +71,8 @@ class TargetResolver:
             if member is not None and member.index.digest in chosen.indexes:
                 chosen = chosen.as_in(member.index.digest)
             return Target(named=named, images=((chosen, await self._received_manifest(chosen)),))
-        single = (named, await self._received_manifest(named))
+        as_named = named if member is None else named.as_in(member.index.digest)
+        single = (as_named, await self._received_manifest(as_named))
         if member is None:
             return Target(named=named, images=(single,))
         members = self._views.of_index(member.index.digest)

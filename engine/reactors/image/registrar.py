@@ -166,7 +166,9 @@ class ImageRegistrar:
         images = self._store.views.images
         now = self._store.clock.now_ns()
         index = source_index.index.digest if source_index is not None else NO_DIGEST
-        for reference in dict.fromkeys(map(str, names)):
+        outranked = (other for other in images.of_index(index) if self.rank(image.platform) < self.rank(other.platform))
+        other_tags = [name for other in outranked for name, named in other.tagged_indexes.items() if named == index]
+        for reference in dict.fromkeys((*map(str, names), *other_tags)):
             owner = images.get(images.owner(reference))
             takes_name = owner is None or source_index is None or not self._fits_better(owner, image, source_index)
             image_id = image.image_id if owner is None or takes_name else owner.image_id

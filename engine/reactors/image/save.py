@@ -172,7 +172,7 @@ class ImageSaver:
             selection.add_index(state.indexes[index].index, tag, await self._as_in(index, parts, reference))
         else:
             for image in chosen.values() or (state,):
-                selection.add(image, tag)
+                selection.add(image.as_in(index) if index else image, tag)
 
     async def _as_in(self, index: Digest, parts: Sequence[ImageState], reference: str) -> list[ImageState]:
         """Return images with the manifests that an index names. With others, the archive could not be loaded."""

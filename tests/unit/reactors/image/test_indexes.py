@@ -465,3 +465,35 @@ async def test_an_index_that_is_saved_by_its_digest_keeps_all_its_platforms(tmp_
         assert {row["Id"] for row in await listed(engine, "all=1")} == {NATIVE.image_id, FOREIGN.image_id}
         await engine.ask("POST", f"/images/{index}/tag?repo={REPOSITORY}")
         assert (await push(engine))[-1]["aux"]["Digest"] == index
+
+
+async def test_an_index_is_removed_by_its_digest(tmp_path: Path) -> None:
+    registry = MemoryRegistry()
+    index = multi(registry)
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        await both(engine)
+        assert (await engine.ask("DELETE", f"/images/{index}"))[0] == 200
+        assert await listed(engine, "all=1") == []
+
+
+async def test_all_tags_of_an_index_move_to_the_native_platform_when_it_is_pulled(tmp_path: Path) -> None:
+    registry = MemoryRegistry()
+    multi(registry)
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        await engine.lines("POST", pull("multi", platform=OTHER_PLATFORM))
+        await engine.ask("POST", "/images/multi/tag?repo=second")
+        await engine.lines("POST", pull("multi"))
+        assert (await engine.ask("GET", "/images/second/json"))[1]["Id"] == NATIVE.image_id
+
+
+async def test_one_image_of_an_index_is_pushed_and_saved_with_its_manifest_in_that_index(tmp_path: Path) -> None:
+    registry = MemoryRegistry()
+    registry.push(NAME, "zstd", dataclasses.replace(NATIVE, compress="zstd", blobs={}).build())
+    multi(registry)
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        for tag in ("zstd", "latest"):
+            await engine.lines("POST", pull("multi", tag))
+        await engine.ask("POST", f"/images/multi/tag?repo={REPOSITORY}")
+        assert (await push(engine))[-1]["aux"]["Digest"] == digest(NATIVE.manifest)
+        (entry,) = json.loads(members(await saved(engine, "names=multi:latest"))["index.json"])["manifests"]
+        assert entry["digest"] == digest(NATIVE.manifest)
