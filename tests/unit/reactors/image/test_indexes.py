@@ -497,3 +497,23 @@ async def test_one_image_of_an_index_is_pushed_and_saved_with_its_manifest_in_th
         assert (await push(engine))[-1]["aux"]["Digest"] == digest(NATIVE.manifest)
         (entry,) = json.loads(members(await saved(engine, "names=multi:latest"))["index.json"])["manifests"]
         assert entry["digest"] == digest(NATIVE.manifest)
+
+
+async def test_a_load_passes_over_the_images_of_an_index_for_other_systems(tmp_path: Path) -> None:
+    windows = image_of(BASE, oci=True)
+    windows.config = json.dumps(json.loads(windows.config) | {"os": "windows"}).encode()
+    registry = MemoryRegistry()
+    index = registry.push_index(NAME, "latest", {"windows/amd64": windows.build(), PLATFORM: NATIVE})
+    _, body = registry.manifests[f"{NAME}:latest"]
+    entry = {"mediaType": OCI_INDEX, "digest": index, "size": len(body)}
+    blobs = (body, windows.manifest, NATIVE.manifest, *registry.blobs.values())
+    archive = layer_of(
+        {
+            "oci-layout": b'{"imageLayoutVersion":"1.0.0"}',
+            "index.json": json.dumps({"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": [entry]}).encode(),
+            **{f"blobs/sha256/{digest(blob)[7:]}": blob for blob in blobs},
+        }
+    )
+    async with running_engine(tmp_path) as engine:
+        lines = await engine.lines("POST", "/images/load", archive)
+        assert lines == [{"stream": f"Loaded image ID: {NATIVE.image_id}\n"}]

@@ -14,7 +14,7 @@ import msgspec
 
 from engine.aggregates.values import bounded_json
 from engine.aggregates.values.ids import DiffID, Digest
-from engine.aggregates.values.image.descriptor import DOCKER_CONFIG, INDEXES, Descriptor
+from engine.aggregates.values.image.descriptor import DOCKER_CONFIG, INDEXES, OCI_CONFIG, Descriptor
 from engine.aggregates.values.image.manifest import (
     ATTESTATION,
     ATTESTATION_OF,
@@ -203,15 +203,21 @@ def _images_of(archive: Archive, entry: IndexEntry, platforms: Sequence[Platform
         raise _invalid(f"{entry.descriptor.digest} is not an image index")
     if len(inner.entries) > _ENTRIES_MAX:
         raise _invalid(f"the index {entry.descriptor.digest} has more than {_ENTRIES_MAX} entries")
-    present = tuple(
-        image for image in inner.entries if ATTESTATION not in image.annotations and _blobs_of(archive, image)
-    )
+    present = tuple(image for image in inner.entries if _is_linux_image(archive, image))
     if platforms:
         available = msgspec.structs.replace(inner, entries=present)
         return [choose(available, platform).descriptor for platform in platforms]
     if not present:
         raise _invalid(f"no image of the index {entry.descriptor.digest} is in the archive")
     return [image.descriptor for image in present]
+
+
+def _is_linux_image(archive: Archive, entry: IndexEntry) -> bool:
+    """Return whether an entry is a complete image for Linux. An index may also list artifacts and other systems."""
+    if ATTESTATION in entry.annotations or (entry.platform is not None and entry.platform.normalized.os != "linux"):
+        return False
+    blobs = _blobs_of(archive, entry)
+    return bool(blobs) and blobs[0].media_type in (DOCKER_CONFIG, OCI_CONFIG)
 
 
 def _blobs_of(archive: Archive, entry: IndexEntry) -> tuple[Descriptor, ...]:
