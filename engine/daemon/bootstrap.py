@@ -13,8 +13,8 @@ import os
 import resource
 import signal
 import socket
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
 from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
@@ -142,11 +142,10 @@ async def run(config: DaemonConfig, reread: Callable[[], DaemonConfig]) -> None:
     if config.cgroup_driver != "none":
         _check_cgroups(discover())
     # Roots and sockets come first: if another engine has them, nothing may have been changed before.
-    with (
-        trio.open_signal_receiver(*SIGNALS) as signals,
-        _lock_roots(config, id_map),
-        metrics_listeners(config) as metrics,
-    ):
+    async with AsyncExitStack() as stack:
+        signals = stack.enter_context(trio.open_signal_receiver(*SIGNALS))
+        await stack.enter_async_context(_lock_roots(config, id_map))
+        metrics = stack.enter_context(metrics_listeners(config))
         if config.cgroup_driver == "cgroupfs" and (cgroups := discover()).version == 2:
             with explained():
                 vacate(cgroups.unified)
@@ -275,8 +274,8 @@ async def examine(config: DaemonConfig, repair: bool, confirmed: Sequence[str] =
         ConfigError: The data root cannot be opened.
     """
     config, id_map = _prepare(config)
-    with explained(), _lock_roots(config, id_map):
-        async with _open_engine(config, id_map, read_only=not repair) as engine:
+    with explained():
+        async with _lock_roots(config, id_map), _open_engine(config, id_map, read_only=not repair) as engine:
             return await (engine.recover(confirmed) if repair else engine.examine())
 
 
@@ -300,13 +299,14 @@ async def unserved(config: DaemonConfig) -> AsyncIterator[Engine]:
         ConfigError: The engine cannot start, or its log is damaged.
     """
     config, id_map = _prepare(config)
-    with explained(), _lock_roots(config, id_map):
-        driver = await storage_driver(config.data_root, config.storage_driver)
-        config = replace(config, storage_driver=driver, authorization_plugins=(), authorization_rules=None)
-        async with _running_engine(config, id_map, is_served=False) as engine:
-            if engine.damage:
-                raise ConfigError(engine.damage)
-            yield engine
+    with explained():
+        async with _lock_roots(config, id_map):
+            driver = await storage_driver(config.data_root, config.storage_driver)
+            config = replace(config, storage_driver=driver, authorization_plugins=(), authorization_rules=None)
+            async with _running_engine(config, id_map, is_served=False) as engine:
+                if engine.damage:
+                    raise ConfigError(engine.damage)
+                yield engine
 
 
 @asynccontextmanager
@@ -613,8 +613,8 @@ def remapped(config: DaemonConfig) -> tuple[DaemonConfig, IdMap | None]:
     return config, id_map
 
 
-@contextmanager
-def _lock_roots(config: DaemonConfig, id_map: IdMap | None) -> Iterator[None]:
+@asynccontextmanager
+async def _lock_roots(config: DaemonConfig, id_map: IdMap | None) -> AsyncIterator[None]:
     """Lock both roots during the block; see `roots.locked`."""
     group = id_map.root[1] if id_map is not None else 0
     others = (
@@ -622,9 +622,14 @@ def _lock_roots(config: DaemonConfig, id_map: IdMap | None) -> Iterator[None]:
         *(split_host(host)[1] for host in config.hosts),
         *(entry.path for entry in config.sockets),
     )
-    with roots.locked(config.data_root, config.exec_root, remapped_group=group, others=others):
+    locks = ExitStack()
+    locks.enter_context(roots.locked(config.data_root, config.exec_root, remapped_group=group, others=others))
+    try:
         roots.check_not_replaced(config.data_root, config.exec_root, boot_id())
         if id_map is not None:
             major, minor = os.uname().release.split(".")[:2]
             user_namespaces.check_host(config.data_root, id_map, (int(major), int(minor)))
         yield
+    finally:
+        with trio.CancelScope(shield=True):
+            await trio.to_thread.run_sync(locks.close)  # It writes to the data root.

@@ -95,10 +95,23 @@ def locked(data_root: str, exec_root: str, *, remapped_group: int = 0, others: S
             _create_root(runtime)
         stack.callback(os.close, _lock(data_root, "lock"))
         stack.callback(os.close, _lock(exec_root, "engine.lock"))
+        stack.callback(_leave_empty_wals, data_root)
         for name, mode in FOLDER_MODES.items():
             if os.path.isdir(f"{data_root}/{name}"):  # One failed disk must not keep the engine from starting.
                 close_to_others(f"{data_root}/{name}", mode)
         yield
+
+
+def _leave_empty_wals(data_root: str) -> None:
+    """Put an empty write-ahead log beside each closed database, in place of the one that SQLite has deleted.
+
+    A copy of the data root then replaces the write-ahead logs of an earlier copy, such as those of a first pass of
+    `rsync` while the engine ran. Otherwise SQLite would apply their old pages to the newer databases.
+    """
+    with contextlib.suppress(OSError):  # The engine must stop on a full or failed disk too.
+        for database in (*matching(Path(data_root), "*.db"), *matching(Path(data_root), "cluster/*.db")):
+            with contextlib.suppress(FileExistsError):
+                Path(f"{database}-wal").touch(0o600, exist_ok=False)
 
 
 def check_data_root(path: str, configured: Sequence[str] = ()) -> None:

@@ -199,6 +199,26 @@ def test_running_containers_are_not_adopted_from_a_copy_of_the_data_root(unstart
     assert in_volume(engine, "ls") == "row"
 
 
+def test_a_data_root_can_be_copied_over_an_earlier_copy_of_the_running_engine(
+    unstarted: Engine, layout: Layout
+) -> None:
+    """That is how `rsync` is used to keep the downtime short. Without `--delete`, it leaves the first pass's files."""
+    root = unstarted.data_root
+    copy = layout.new_folder()
+    layout.mount(layout.new_folder(), root)
+    engine = started(unstarted)
+    for path in root.glob("*.db*"):
+        shutil.copy(path, copy)
+    engine.cli("run", "--name=late", "--network=none", "-e", "WORD=secret", "busybox", "touch", "/mark")
+    engine.cli("commit", "late", "committed")
+    engine.stop()
+    subprocess.run(["cp", "-aT", root, copy], check=True)
+    layout.mount(copy, root)
+    engine.start()
+    assert "WORD=secret" in engine.json("/containers/late/json")["Config"]["Env"]
+    assert engine.out("run", "--rm", "--network=none", "committed", "ls", "/mark") == "/mark"
+
+
 @pytest.mark.parametrize("is_running", [True, pytest.param(False, marks=pytest.mark.slow)])
 def test_unknown_data_is_deleted_only_when_it_is_named(unstarted: Engine, is_running: bool) -> None:
     engine = unstarted
