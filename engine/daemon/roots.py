@@ -58,6 +58,7 @@ _FILES = (
     "restoring-",
     "storage-driver",
     "views.db",
+    "views.key",
     "views-events.db",
 )
 _EXEC_ROOT_MARKS = frozenset({"engine.lock", "groups", "supervisor.lock"})

@@ -219,6 +219,19 @@ def test_a_data_root_can_be_copied_over_an_earlier_copy_of_the_running_engine(
     assert engine.out("run", "--rm", "--network=none", "committed", "ls", "/mark") == "/mark"
 
 
+def test_a_log_that_is_lost_can_be_restored(unstarted: Engine, tmp_path: Path) -> None:
+    engine = started(unstarted)
+    engine.cli("run", "--name=db", "--network=none", "busybox", "sh", "-c", "ls /mark; touch /mark")
+    engine.stop()
+    backup = tmp_path / "backup"
+    backup.mkdir()
+    shutil.move(engine.data_root / "events.db", backup)
+    restored = run_ishmaeld("restore", *engine.arguments, str(backup))
+    assert restored.returncode == 0, restored.stderr
+    engine.start()
+    assert engine.out("start", "-a", "db") == "/mark"
+
+
 @pytest.mark.parametrize("is_running", [True, pytest.param(False, marks=pytest.mark.slow)])
 def test_unknown_data_is_deleted_only_when_it_is_named(unstarted: Engine, is_running: bool) -> None:
     engine = unstarted
