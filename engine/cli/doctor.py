@@ -179,6 +179,8 @@ def _query_engine(socket_path: str, *, repair: bool, confirmed: Sequence[str] = 
     conditions = _conditions(socket_path)
     if any(condition.kind in ("root", "supervisor") for condition in conditions):
         return (), conditions  # The comparison would look at the wrong disk, or wait for the supervisor.
+    if any((condition.kind, condition.subject) == ("damage", "log") for condition in conditions):
+        return (), conditions  # Such an engine starts no supervisor, and knows only a part of its objects.
     query = urlencode({"confirm": confirmed}, doseq=True)
     method, path = ("POST", f"/drift/repair?{query}") if repair else ("GET", "/drift")
     outcomes = msgspec.json.decode(_request(socket_path, method, path), type=tuple[Outcome, ...])

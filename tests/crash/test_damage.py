@@ -15,7 +15,7 @@ from collections.abc import Iterator
 import pytest
 
 from tests.sampling import sample_size
-from tests.support.engine import Engine, running_engine
+from tests.support.engine import Engine, run_ishmaeld, running_engine
 from tests.support.storage.damage import damage
 
 pytestmark = [pytest.mark.root, pytest.mark.slow]
@@ -121,4 +121,8 @@ def test_an_emptied_log_does_not_begin_a_new_history(engine: Engine) -> None:
     status, body = engine.request("POST", "/volumes/create", {"Name": "new"})
     assert status == 503
     assert "it is empty" in json.loads(body)["message"]
+    engine.end_supervisor()
+    doctor = run_ishmaeld("doctor", *engine.arguments)
+    assert doctor.returncode == 1
+    assert "`ishmaeld restore`" in doctor.stdout
     engine.stop()
