@@ -11,6 +11,7 @@ from engine.aggregates.catalog import PORTS
 from engine.aggregates.container.events import ContainerCreated
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.kept import KeptState
+from engine.aggregates.values.container.compose import replica_of
 from engine.aggregates.values.ids import ChainID, short
 from engine.aggregates.values.volume.folders import Data, Folder
 from engine.drivers.interfaces.host import ProcessTable
@@ -169,7 +170,7 @@ class HostChecks:
         return warnings
 
     async def without_second_writers(self, selection: Selection, leaving: Collection[str]) -> Selection:
-        """Let a container stay stopped if one that was created after its removal runs on its data.
+        """Let a container stay stopped if one that has come after it runs on its data.
 
         The two have never run together, and a database's lock file does not protect it across containers.
         `leaving` has the ids of the containers that the undo removes.
@@ -189,8 +190,11 @@ class HostChecks:
         """Return a clause that names a newer container which can write to a removed one's data, or ""."""
         views = self._store.views
         others = [each for each in views.containers if each.container_id not in leaving and not is_stopped(each)]
-        newer = [each for each in others if each.created_at > record.at]
-        for point in record.removed.container.mounts if record.removed.container else ():
+        created = record.removed.container
+        if created is None:
+            return ""
+        newer = [each for each in others if _has_come_after(each, created)]
+        for point in created.mounts:
             data = source_of(point, views) if point.rw else None
             other = next((each for each in newer if data in sources_of(each, views, writable=True)), None)
             if data is not None and other is not None and not await self._is_file(data):
@@ -246,3 +250,13 @@ def _is_fixed(record: KeptState, number: int) -> bool:
     """Return whether the user has asked for this host port. In place of another, a start takes a free one."""
     bindings = (record.removed.container and record.removed.container.host.port_bindings) or {}
     return any(binding.host_port == str(number) for port in bindings.values() for binding in port or ())
+
+
+def _has_come_after(other: ContainerState, removed: ContainerCreated) -> bool:
+    """Return whether a container first started after the last run of a removed one, or has its place in a project.
+
+    The time of creation says nothing: Compose creates a replacement before it stops the old container.
+    """
+    first_started_at = other.track_record.first_started_at or other.start_requested_at
+    finished_at = removed.earlier.finished_at if removed.earlier else 0
+    return first_started_at >= finished_at or replica_of(removed.config.labels) in other.roles

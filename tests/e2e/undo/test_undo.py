@@ -193,6 +193,33 @@ def test_a_container_is_not_started_on_data_that_a_newer_one_runs_on(engine: Eng
     assert states == {"/db": "exited", "/db2": "running", "/backup": "running", "/agent": "running"}
 
 
+def test_a_container_is_not_started_beside_a_replacement_that_was_created_before_its_removal(engine: Engine) -> None:
+    """That is the order of Compose."""
+    for name in ("db", "next"):
+        create(engine, name, Binds=["data:/data"])
+    engine.post("/containers/db/start")
+    remove(engine, "1.1", "/containers/db?force=1")
+    engine.post("/containers/next/start")
+
+    assert "container old is not started" in engine.cli("undo", "db", "--as", "old").stderr
+    assert engine.cli("ps", "--format", "{{.Names}}").stdout.split() == ["next"]
+
+
+def test_a_container_is_not_started_beside_an_earlier_one_that_is_back_in_its_place(engine: Engine) -> None:
+    """As after a rollback."""
+    labels = {f"com.docker.compose.{key}": "1" for key in ("project", "service", "container-number", "config-hash")}
+    for name in ("first", "second"):
+        create(engine, name, labels=labels, Binds=["data:/data"])
+    engine.cli("start", "first")
+    engine.cli("kill", "first")
+    engine.cli("start", "second")
+    remove(engine, "1.1", "/containers/second?force=1")
+    engine.cli("start", "first")
+
+    assert "container second is not started" in engine.cli("undo", "second").stderr
+    assert engine.cli("ps", "--format", "{{.Names}}").stdout.split() == ["first"]
+
+
 def test_an_ambiguous_name_needs_a_type(engine: Engine) -> None:
     for name in ("cloud", "db"):
         create(engine, name, labels={"com.docker.compose.project": "cloud", "com.docker.compose.config-hash": "1"})
