@@ -372,7 +372,7 @@ def restarts_at_boot(state: ContainerState) -> bool:
     policy: RestartPolicy = state.host.restart_policy
     if not state.run:  # It may have run in Docker, but its import may be incomplete, and Docker may run it again.
         return False
-    if state.has_timed_out:
+    if state.has_timed_out or state.is_superseded:
         return False
     if policy.name == "always":
         return state.has_been_started

@@ -44,6 +44,7 @@ class EarlierRuns(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True)
     has_timed_out: bool = False
     was_interrupted: bool = False
     track_record: TrackRecord = TrackRecord()
+    is_superseded: bool = False
 
 
 class ContainerCreated(Event, frozen=True, kw_only=True):

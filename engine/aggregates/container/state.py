@@ -164,6 +164,8 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     manually_stopped: bool = False
     has_timed_out: bool = False
     """The latest run has reached its time limit. Only a client starts the container again."""
+    is_superseded: bool = False
+    """An undo has restored it while a newer container ran on its data. Only a client starts it again."""
     kill_signal: int = 0
     """SIGKILL while a kill is in progress: repeated until the process has ended."""
     unkillable: str = ""
@@ -444,6 +446,7 @@ def _with_earlier_runs(state: ContainerState, earlier: e.EarlierRuns) -> Contain
         restart_count=earlier.restart_count,
         manually_stopped=earlier.manually_stopped,
         has_timed_out=earlier.has_timed_out,
+        is_superseded=earlier.is_superseded,
         last_addresses=earlier.addresses,
         checkpoints=earlier.checkpoints,
         was_interrupted=was_interrupted,
@@ -535,6 +538,7 @@ def _start_requested(state: ContainerState, event: e.ContainerStartRequested, *,
         stop=None,
         manually_stopped=False,
         has_timed_out=False,
+        is_superseded=False,
         networks=networks,
         restored_from=event.checkpoint,
         egress=(),

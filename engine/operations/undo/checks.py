@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from engine.aggregates.catalog import PORTS
 from engine.aggregates.container.events import ContainerCreated
+from engine.aggregates.container.restart import has_policy
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.kept import KeptState
 from engine.aggregates.values.container.compose import replica_of
@@ -170,7 +171,7 @@ class HostChecks:
         return warnings
 
     async def without_second_writers(self, selection: Selection, leaving: Collection[str]) -> Selection:
-        """Let a container stay stopped if one that has come after it runs on its data.
+        """Let a container stay stopped, also at a boot, if one that has come after it runs on its data.
 
         The two have never run together, and a database's lock file does not protect it across containers.
         `leaving` has the ids of the containers that the undo removes.
@@ -179,20 +180,20 @@ class HostChecks:
         notes = list(selection.notes)
         for record in selection.records:
             removed = record.removed
-            if removed.was_running and (rival := await self._newer_writer(record, leaving)):
-                remedy = f"`docker start {removed.name}` starts it"
-                notes.append(f"{removed} is not started, because {rival}; {remedy}")
-                removed = replace(removed, was_running=False)
+            if (created := removed.container) and (earlier := created.earlier):
+                may_start = removed.was_running or (earlier.started_at and has_policy(created.host.restart_policy))
+                if may_start and (rival := await self._newer_writer(created, leaving)):
+                    remedy = f"`docker start {removed.name}` starts it"
+                    notes.append(f"{removed} is not started, because {rival}; {remedy}")
+                    created = replace(created, earlier=replace(earlier, is_superseded=True))
+                    removed = replace(removed, was_running=False, container=created)
             records.append(replace(record, removed=removed))
         return replace(selection, records=tuple(records), notes=tuple(notes))
 
-    async def _newer_writer(self, record: KeptState, leaving: Collection[str]) -> str:
+    async def _newer_writer(self, created: ContainerCreated, leaving: Collection[str]) -> str:
         """Return a clause that names a newer container which can write to a removed one's data, or ""."""
         views = self._store.views
         others = [each for each in views.containers if each.container_id not in leaving and not is_stopped(each)]
-        created = record.removed.container
-        if created is None:
-            return ""
         newer = [each for each in others if _has_come_after(each, created)]
         for point in created.mounts:
             data = source_of(point, views) if point.rw else None

@@ -91,6 +91,7 @@ def _creation(state: ContainerState, removed_at: int) -> ContainerCreated:
         restart_count=state.restart_count,
         manually_stopped=state.manually_stopped or state.alive,
         has_timed_out=state.has_timed_out,
+        is_superseded=state.is_superseded,
         addresses=state.addresses if state.alive else state.last_addresses,
         checkpoints=state.checkpoints,
         was_interrupted=state.was_interrupted or not is_stopped(state),

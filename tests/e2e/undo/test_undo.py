@@ -220,6 +220,28 @@ def test_a_container_is_not_started_beside_an_earlier_one_that_is_back_in_its_pl
     assert engine.cli("ps", "--format", "{{.Names}}").stdout.split() == ["first"]
 
 
+@pytest.mark.parametrize("is_stopped_first", [False, True])
+def test_a_restart_policy_does_not_start_what_undo_has_left_stopped(engine: Engine, is_stopped_first: bool) -> None:
+    def running_after_a_restart() -> list[str]:
+        engine.restart()
+        return sorted(engine.cli("ps", "--format", "{{.Names}}").stdout.split())
+
+    for name in ("old", "new"):
+        create(engine, name, Binds=["data:/data"], RestartPolicy={"Name": "always"})
+    engine.cli("start", "old")
+    if is_stopped_first:
+        engine.cli("kill", "old")
+    remove(engine, "1.1", "/containers/old?force=1")
+    engine.cli("start", "new")
+    undone = engine.cli("undo")
+    assert running_after_a_restart() == ["new"]
+    assert "container old is not started" in undone.stderr
+
+    engine.cli("start", "old")
+    engine.cli("kill", "old")
+    assert running_after_a_restart() == ["new", "old"]
+
+
 def test_an_ambiguous_name_needs_a_type(engine: Engine) -> None:
     for name in ("cloud", "db"):
         create(engine, name, labels={"com.docker.compose.project": "cloud", "com.docker.compose.config-hash": "1"})
