@@ -108,8 +108,14 @@ def kill(engine: Engine) -> None:
     engine.cli("kill", "web")
 
 
-@told(rf"{WHO} sent web SIGHUP {WHEN}, and it ended \(exit code 4\)\.")
+@told(rf"{WHO} sent web SIGHUP {WHEN}, and it ended \(exit code 129\)\.")
 def signal_that_ends_it(engine: Engine) -> None:
+    run(engine, "trap 'exit 129' HUP; echo ready; while :; do sleep 0.05; done")
+    engine.cli("kill", "-s", "HUP", "web")
+
+
+@told(rf"web failed {WHEN}: its own program ended with exit code 4\. {WHO} had sent it SIGHUP {WHEN}\.")
+def error_after_a_signal_to_reload(engine: Engine) -> None:
     run(engine, "trap 'exit 4' HUP; echo ready; while :; do sleep 0.05; done")
     engine.cli("kill", "-s", "HUP", "web")
 
