@@ -584,7 +584,8 @@ class Solver:
             raise
         ended = self._store.clock.now_ns()
         completed = replace(step, parts=tuple(snapshots.issued), outputs=outputs, duration_ns=ended - started_at)
-        completed = replace(completed, made_at=step.made_at or ended)  # what was deferred keeps its time
+        # What was deferred keeps its time, except one in the future, with which it would outlast a refresh.
+        completed = replace(completed, made_at=min(step.made_at or ended, ended))
         if not step.is_imported:
             run = self._store.entropy.hex_id()[:RUN_LENGTH] if has_runs(vertex) else ""
             completed = replace(completed, run=run, is_provisional=True)

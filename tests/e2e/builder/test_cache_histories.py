@@ -6,6 +6,7 @@ ISHMAEL_SAMPLES sets the number of random histories, and ISHMAEL_SEED the seed o
 from __future__ import annotations
 
 import json
+import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack
 from dataclasses import replace
@@ -16,6 +17,7 @@ from typing import Any
 import pytest
 
 from engine.builder.documents.cache_format import FIELD, OLD_FIELDS
+from engine.lib.clock import SECOND_NS
 from tests.sampling import SEED, sample_size
 from tests.support.builds.outputs import blob, top
 from tests.support.clients.buildx import install_buildx
@@ -225,6 +227,22 @@ def test_a_cache_entry_dated_in_the_future_does_not_override_the_local_result(
     edit_cache(tmp_path / "cache", postdate)
     assert history.build(Build(0, one_stage, imports=("local",))).facts == local.facts
     assert history.build(Build(2, one_stage, imports=("local",))).facts == exported.facts, "there is no other"
+
+
+def test_a_refresh_outdates_an_imported_result_that_was_dated_in_the_future(
+    history: History, one_stage: Project, tmp_path: Path
+) -> None:
+    def postdate(config: dict[str, Any]) -> None:
+        for step in config[FIELD]:
+            step["made_at"] = due_ns
+
+    history.build(Build(1, one_stage, export="local"))
+    due_ns = time.time_ns() + 8 * SECOND_NS
+    edit_cache(tmp_path / "cache", postdate)
+    history.build(Build(0, one_stage, imports=("local",)))
+    refreshed = history.build(Build(0, one_stage, option="--no-cache"))
+    time.sleep(max(due_ns - time.time_ns(), 0) / SECOND_NS)  # until the date is no longer in the future
+    assert history.build(Build(0, one_stage)).facts == refreshed.facts
 
 
 def test_a_damaged_layer_invalidates_the_layers_above_it(history: History, one_stage: Project, tmp_path: Path) -> None:
