@@ -38,6 +38,7 @@ from engine.aggregates.values.image.descriptor import (
 from engine.aggregates.values.image.platform import Platform, fallbacks
 from engine.lib.errors import Reason, Rejected
 from engine.lib.gocompat import regexp
+from engine.lib.gocompat.json_matching import fold
 
 CONFIG_BYTES_MAX = 8 << 20
 MANIFEST_BYTES_MAX = 4 << 20
@@ -234,7 +235,7 @@ def parse_image_config(body: bytes) -> ImageConfig:
             created=_text(document, "created"),
             author=_text(document, "author"),
             docker_version=_text(document, "docker_version"),
-            config=_container_config(document.get("config")),
+            config=_container_config(document),
             diff_ids=diff_ids,
             history=msgspec.convert([_without_nulls(step) for step in history], type=tuple[HistoryEntry, ...]),
         )
@@ -286,14 +287,15 @@ def _check_spelling(fields: Mapping[str, object]) -> None:
             raise Rejected(Reason.INVALID, f"ambiguous manifest: its field {name} can be read as {name.casefold()}")
 
 
-def _container_config(raw: Any) -> ContainerConfig:
-    if raw is None:
-        return ContainerConfig()
-    config = _without_nulls(raw)
-    for name in ("Cmd", "Entrypoint", "Shell"):
-        if isinstance(config.get(name), str):
-            config[name] = [config[name]]  # Docker's strslice accepts a single string as a list of one.
-    _check_numbers(config)
+def _container_config(document: Mapping[str, Any]) -> ContainerConfig:
+    """Read the field `config` as Go does: names in any case, and later values on top of earlier ones."""
+    config: dict[str, Any] = {}
+    for name, raw in document.items():
+        if name.lower() == "config" and raw is not None:
+            _check_numbers(raw)
+            config |= fold(_without_nulls(raw), ContainerConfig)
+    if isinstance(config.get("Shell"), str):
+        config["Shell"] = [config["Shell"]]  # Docker's strslice accepts a single string as a list of one.
     return msgspec.convert(config, type=ContainerConfig)
 
 

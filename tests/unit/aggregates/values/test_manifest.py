@@ -178,6 +178,19 @@ def test_an_image_configuration_is_read_with_all_its_nulls() -> None:
     assert parse_image_config(b'{"os":"linux","rootfs":{"diff_ids":null},"config":null}').diff_ids == ()
 
 
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"config": {"user": "1000", "cmd": "serve"}},
+        {"config": {"User": "0", "user": "1000", "Cmd": ["serve"]}},
+        {"config": {"User": "0", "Cmd": ["serve"]}, "Config": {"User": "1000"}},
+    ],
+)
+def test_the_settings_of_an_image_are_read_in_any_case_and_the_last_one_counts(fields: dict[str, Any]) -> None:
+    config = parse_image_config(json.dumps({"rootfs": {}, **fields}).encode()).config
+    assert (config.user, config.cmd) == ("1000", ("serve",))
+
+
 @pytest.mark.parametrize("body", [b"{}", b'{"os":"linux"}', b'{"os":"linux","rootfs":{"diff_ids":["x"]}}', b'{"os":1}'])
 def test_an_invalid_image_configuration_is_refused(body: bytes) -> None:
     with pytest.raises(Rejected):
