@@ -111,8 +111,8 @@ def a_reader_that_drops_an_object_is_noticed(docker: Dockerd, engine: Engine) ->
     complete = records.objects_of
     for kind, name in (("container", "failed"), ("volume", "pages"), ("network", "auto"), ("image", "job:latest")):
 
-        def incomplete(root: dict[str, object], name: str = name) -> list[records.DockerObject]:
-            return [each for each in complete(root) if each.name.rpartition("/")[2] != name]
+        def incomplete(root: dict[str, object], driver: str, name: str = name) -> list[records.DockerObject]:
+            return [each for each in complete(root, driver) if each.name.rpartition("/")[2] != name]
 
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(records, "objects_of", incomplete)
