@@ -33,6 +33,8 @@ class Disk:
         """Fill every block. Unless `reserve`, this includes the free blocks at the end of the write-ahead logs."""
         if not reserve:
             for log in self.root.glob("*.db-wal"):
+                if not log.stat().st_size:  # A stopped engine leaves an empty one, without an index.
+                    continue
                 frames = struct.unpack_from("I", log.with_name(log.name[:-3] + "shm").read_bytes(), 16)[0]
                 os.truncate(log, 32 + frames * (24 + 4096))  # the shared index has the number of valid frames
         with self._ballast.open("ab", buffering=0) as file:
