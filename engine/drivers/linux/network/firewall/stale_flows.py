@@ -16,7 +16,7 @@ from __future__ import annotations
 
 import ipaddress
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from functools import partial
+from functools import cache, partial
 
 import trio
 
@@ -102,7 +102,7 @@ def _local_addresses() -> set[str]:
 
 def _forget_unjudged(policy: Policy, networks: Sequence[BridgeRules]) -> None:
     """Delete the flows that enter or leave one of the networks without NAT, unless its rules allow such flows."""
-    local = _local_addresses()
+    local_addresses = cache(_local_addresses)  # Listing them grows with the networks, and a new one has no flows.
     subnets = {
         subnet: rules
         for rules in networks
@@ -116,7 +116,7 @@ def _forget_unjudged(policy: Policy, networks: Sequence[BridgeRules]) -> None:
 
     def is_unjudged(source: str, destination: str) -> bool:
         left, entered = network_of(source), network_of(destination)
-        if left is entered or not local.isdisjoint((source, destination)):
+        if left is entered or not local_addresses().isdisjoint((source, destination)):
             return False
         version = ipaddress.ip_address(source).version
         if left is not None and (left.internal or (left.masquerade and version not in left.routed)):
