@@ -68,7 +68,8 @@ class Host(Lives):
         self.peers = SimulatedPeers(switch, self.address, self.clock)
         self.down_s = self.disk_s = 0.0
         self._down = trio.CancelScope()
-        self.frozen: list[trio.lowlevel.Task] | None = None
+        self.frozen: dict[trio.lowlevel.Task, tuple[float, int]] | None = None
+        """The tasks that are held back, each with the time at which it became runnable, and its serial number."""
         self.dies_at = ""
         """`before` or `after` the next commit of the cluster's log."""
 
@@ -172,7 +173,7 @@ class Host(Lives):
         runner = _runner()
         if not isinstance(runner.runq, _RunQueue):
             runner.runq = _RunQueue(runner.runq)
-        self.frozen = self.frozen or []
+        self.frozen = self.frozen or {}
 
     def thaw(self) -> None:
         waiting, self.frozen = self.frozen, None
@@ -185,7 +186,9 @@ class Host(Lives):
             while True:
                 await trio.sleep(self._random.expovariate(1 / step_s))
                 if self.frozen:
-                    deque.append(_runner().runq, self.frozen.pop(0))
+                    task = min(self.frozen, key=self.frozen.__getitem__)
+                    del self.frozen[task]
+                    deque.append(_runner().runq, task)
         finally:
             self.thaw()
 
@@ -225,7 +228,8 @@ class _RunQueue(deque[trio.lowlevel.Task]):
     def append(self, task: trio.lowlevel.Task) -> None:
         host = task.context.get(CURRENT)
         if host is not None and host.frozen is not None:
-            host.frozen.append(task)
+            # trio wakes the waiters of an event in the order of a set, which no seed determines.
+            host.frozen[task] = (trio.current_time(), task._counter)
         else:
             super().append(task)
 

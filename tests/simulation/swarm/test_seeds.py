@@ -28,8 +28,9 @@ def test_the_swarm_is_linearizable_and_converges_under_random_faults(part: int) 
 
 
 @pytest.mark.slow
-def test_a_seed_is_repeatable() -> None:
-    lines = simulate("--swarm", "7", "7").splitlines()[:-1]
+@pytest.mark.parametrize(("kind", "seed"), [("--swarm", "7"), ("--timing", "2")])
+def test_a_seed_is_repeatable(kind: str, seed: str) -> None:
+    lines = simulate(kind, seed, seed).splitlines()[:-1]
     assert lines[: len(lines) // 2] == lines[len(lines) // 2 :]
 
 
