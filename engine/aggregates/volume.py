@@ -71,6 +71,12 @@ class RestoreVolume(VolumeCommand, frozen=True, kw_only=True):
     kept_id: KeptID
 
 
+class ReportVolumePrepared(VolumeCommand, frozen=True, kw_only=True):
+    """See `VolumePrepared`. `created_at` tells the volume from a later one with the same name."""
+
+    created_at: int
+
+
 class ReportVolumeRestored(VolumeCommand, frozen=True, kw_only=True):
     pass
 
@@ -84,7 +90,7 @@ class ReportVolumeRemoveFailed(VolumeCommand, frozen=True, kw_only=True):
 
 
 class VolumeCreated(Event, frozen=True, kw_only=True):
-    """A volume exists. No outcome follows, because each use creates its directory if that is missing."""
+    """A volume exists. Until `volume.prepared`, each use creates its directory if that is missing."""
 
     NAME: ClassVar[str] = "volume.created"
     at: int
@@ -94,6 +100,12 @@ class VolumeCreated(Event, frozen=True, kw_only=True):
     anonymous: bool = False
     mount_options: Mapping[str, str] | None = None
     secrets: EncryptedValue | None = None
+
+
+class VolumePrepared(Event, frozen=True, kw_only=True):
+    """The volume's directory is on the disk. If it is missing later, its data is lost."""
+
+    NAME: ClassVar[str] = "volume.prepared"
 
 
 class VolumeReferenced(Event, frozen=True, kw_only=True):
@@ -137,6 +149,7 @@ class VolumeRemoveFailed(Event, frozen=True, kw_only=True):
 
 VolumeEvent = (
     VolumeCreated
+    | VolumePrepared
     | VolumeReferenced
     | VolumeReleased
     | VolumeRemoveRequested
@@ -156,6 +169,7 @@ class VolumeStatus(enum.Enum):
 
 TRANSITIONS: dict[tuple[VolumeStatus, type[Event]], tuple[VolumeStatus, str]] = {
     (VolumeStatus.ABSENT, VolumeCreated): (VolumeStatus.READY, "user"),
+    (VolumeStatus.READY, VolumePrepared): (VolumeStatus.READY, "volumes reactor"),
     (VolumeStatus.READY, VolumeReferenced): (VolumeStatus.READY, "user"),
     (VolumeStatus.READY, VolumeReleased): (VolumeStatus.READY, "lifecycle reactor"),
     (VolumeStatus.READY, VolumeRemoveRequested): (VolumeStatus.REMOVING, "user"),
@@ -176,6 +190,7 @@ class VolumeState(msgspec.Struct, frozen=True, kw_only=True):
         secrets: `options` and `mount_options` in full, if they have placeholders (values/volume/secrets.py).
         kept_id: The record to which its folder moves in a removal, or from which it returns.
         protected_by: See `VolumeReleased`.
+        is_prepared: See `VolumePrepared`.
     """
 
     name: VolumeName
@@ -191,6 +206,7 @@ class VolumeState(msgspec.Struct, frozen=True, kw_only=True):
     mount_options: Mapping[str, str] | None = None
     secrets: EncryptedValue | None = None
     protected_by: tuple[str, ...] = ()
+    is_prepared: bool = False
 
     @property
     def is_protected(self) -> bool:
@@ -231,6 +247,8 @@ def evolve(state: VolumeState, event: VolumeEvent) -> VolumeState:
                 mount_options=event.mount_options,
                 secrets=event.secrets,
             )
+        case VolumePrepared():
+            return replace(state, is_prepared=True)
         case VolumeReferenced():
             return replace(state, references=state.references | {event.container_id})
         case VolumeReleased():
@@ -254,6 +272,7 @@ VolumeCommands = (
     | ReferenceVolume
     | ReleaseVolume
     | RemoveVolume
+    | ReportVolumePrepared
     | ReportVolumeRemoved
     | ReportVolumeRemoveFailed
     | RestoreVolume
@@ -285,6 +304,9 @@ def decide(state: VolumeState, command: VolumeCommands) -> tuple[Event, ...]:
             if state.status is not VolumeStatus.READY:
                 raise _missing(state)
             return (VolumeRestoreRequested(kept_id=command.kept_id),)
+        case ReportVolumePrepared():
+            is_current = state.status is VolumeStatus.READY and state.created_at == command.created_at
+            return (VolumePrepared(),) if is_current and not state.is_prepared else ()
         case ReportVolumeRestored():
             return (VolumeRestored(),) if state.status is VolumeStatus.RESTORING else ()
         case ReportVolumeRemoved():

@@ -60,7 +60,7 @@ class _Condition(msgspec.Struct, frozen=True, rename="pascal"):
 
     @property
     def is_difference(self) -> bool:
-        return self.kind in ("mount", "network") and bool(self.subject)
+        return self.kind in ("mount", "network", "volume") and bool(self.subject)
 
     @property
     def line(self) -> str:
@@ -193,7 +193,7 @@ def _query_engine(socket_path: str, *, repair: bool, confirmed: Sequence[str] = 
 
 
 def _conditions(socket_path: str) -> tuple[_Condition, ...]:
-    """Return the engine's conditions, except those of the network and of missing disks, which are differences."""
+    """Return the engine's conditions, except those that are differences: of the network, disks and volumes."""
     health = msgspec.json.decode(_request(socket_path, "GET", "/health", accepted=(200, 503)), type=_Health)
     return tuple(condition for condition in health.conditions if not condition.is_difference)
 

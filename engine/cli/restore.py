@@ -127,8 +127,8 @@ def _lost_files(root: Path, containers: Containers, images: Images, volumes: Vol
     local = (state.name for state in volumes if state.driver == "local" and not state.options.get("device"))
     if lost_volumes := sorted(name for name in local if not exists(root / "volumes" / name)):
         yield (
-            f"These volumes have no files, and will be empty: {', '.join(lost_volumes)}. What `docker undo` had kept "
-            "of them stays in the folder kept, or in volumes/.kept"
+            f"These volumes have no files: {', '.join(lost_volumes)}. What `docker undo` had kept of them stays in the "
+            "folder kept, or in volumes/.kept. `ishmaeld doctor --repair NAME` goes on with an empty volume"
         )
     blobs = {path.name for path in matching(root, "content/sha256/*")}
     lost_images = (state for state in images if state.image_id.partition(":")[2] not in blobs)

@@ -47,8 +47,8 @@ def _add_doctor(add_parser: AddParser) -> None:
         "--repair",
         nargs="*",
         metavar="NAME",
-        help="change the host to match the log; data that the log does not know is deleted, and a missing disk is "
-        "given up, only if it is named",
+        help="change the host to match the log; data that the log does not know is deleted, and a missing disk or "
+        "volume is given up, only if it is named",
     )
     command.add_argument("--json", action="store_true", help="print a JSON array instead of text")
 

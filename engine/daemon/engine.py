@@ -296,6 +296,7 @@ class Engine:
         probes: dict[str, Probe] = {
             "data_root": partial(checks.data_root, drivers.host, config.data_root),
             "disks": self._reactors.placements.probe,
+            "volumes": self._reactors.volumes.mounts.directories.probe,
             "exec_root": partial(checks.exec_root, drivers.host, config.exec_root),
             "descriptors": partial(checks.descriptors, drivers.host),
             "supervisor": partial(checks.supervisor, drivers.runtime, config.exec_root),

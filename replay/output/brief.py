@@ -21,7 +21,7 @@ _BOOKKEEPING = (
     c.ContainerVolumesFilled, c.ContainerStopped, network.EndpointAllocated, network.EndpointReleased,
     volume.VolumeReferenced, volume.VolumeReleased, transfer.ContentLeased, transfer.LeaseReleased,
     transfer.TransferDone, network.NetworkCreated, TaskRemoved, *BOOKKEEPING,
-    network.EndpointAssigned, network.PoolsAssigned,
+    network.EndpointAssigned, network.PoolsAssigned, volume.VolumePrepared,
 )  # fmt: skip
 
 

@@ -237,6 +237,8 @@ def _own_sentence(event: Event) -> str:
             return f"lease released: {event.reason}"
         case volume.VolumeCreated():
             return "made" + (", without a name of its own" if event.anonymous else "")
+        case volume.VolumePrepared():
+            return "its folder is on the disk"
         case volume.VolumeReferenced():
             return f"used by container {short(event.container_id)}"
         case volume.VolumeReleased():

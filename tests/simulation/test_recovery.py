@@ -134,7 +134,7 @@ def test_lost_data_is_reported_and_unknown_data_is_kept(tmp_path: Path, caplog: 
         world.machine.rootfs.clear()
         world.machine.volumes = {"unknown": False}
         await restart(world)
-        assert world.machine.volumes.keys() == {"lost", "unknown"}
+        assert world.machine.volumes.keys() == {"unknown"}
         assert world.state("web").status is Status.RUNNING
         for warning in ("its data is lost", "may contain user data", "it cannot be restored"):
             assert caplog.text.count(warning) == 1

@@ -273,6 +273,12 @@ class DirectoryVolumes:
             path.mkdir(parents=True, exist_ok=True)
         return str(path)
 
+    async def sync(self, name: VolumeName) -> None:
+        await trio.lowlevel.checkpoint()
+
+    async def missing(self, names: Sequence[VolumeName]) -> list[VolumeName]:
+        return [name for name in names if not (self.root / name / "_data").exists()]
+
     async def remove(self, name: VolumeName) -> None:
         if self.refuse:
             message, self.refuse = self.refuse, ""

@@ -47,6 +47,14 @@ class Volumes(VolumeReader, Protocol):
         """
         ...
 
+    async def sync(self, name: VolumeName) -> None:
+        """Make the volume's directory survive a power cut. Raises DriverError, also if it does not exist."""
+        ...
+
+    async def missing(self, names: Sequence[VolumeName]) -> Sequence[VolumeName]:
+        """Return those of the volumes that have no data directory. Raises DriverError."""
+        ...
+
     async def remove(self, name: VolumeName) -> None: ...
 
     async def mount(self, name: VolumeName, options: Mapping[str, str]) -> str:

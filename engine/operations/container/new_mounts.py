@@ -100,7 +100,7 @@ class NewMounts:
             volume = store.views.volumes.get(name)
             if volume is not None:
                 with suppress(DriverError):  # the start creates it again, and reports an error
-                    await self._storage.mounts.create_directory(volume)
+                    await self._storage.mounts.directories.create(volume)
 
 
 def _with_writable_submounts(point: MountPoint) -> MountPoint:

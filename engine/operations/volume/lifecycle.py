@@ -155,7 +155,7 @@ class VolumeOperations:
         async with with_encrypted_options(store, [command]) as commands:
             await store.log.execute(*commands, cause=cause)
         state = self.find(name)
-        await self._reactor.mounts.create_directory(state)
+        await self._reactor.mounts.directories.create(state)
         return state
 
     async def _clone(self, source: str, command: CreateVolume, cause: Cause) -> VolumeState:

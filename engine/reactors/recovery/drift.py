@@ -152,7 +152,7 @@ class Drift:
             findings, ledger = await self._find_persistent()
             subjects = {finding.difference.subject for finding in findings if finding.difference.needs_consent}
             if unknown := ", ".join(sorted(set(confirmed) - subjects)):
-                raise Rejected(Reason.INVALID, f"neither unknown data nor a missing disk has the name {unknown}")
+                raise Rejected(Reason.INVALID, f"no unknown data, missing disk or lost volume has the name {unknown}")
             self._unrepaired.clear()
             await self._record_differences([finding.difference for finding in findings])
             return tuple([await self._repair_one(finding, ledger, confirmed) for finding in findings])

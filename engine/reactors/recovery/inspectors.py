@@ -27,6 +27,7 @@ from engine.drivers.interfaces.volume import Volumes
 from engine.eventlog.store import StateStore
 from engine.lib.errors import DriverError, ErrorKind
 from engine.reactors.placements import Placements, paths_of_volume
+from engine.reactors.volume.directories import must_have_directory
 
 NAME = "drift"
 ADDRESS_LEASE = "address lease"
@@ -246,8 +247,15 @@ class StorageInspector:
             *(_stray(LAYER, chain_id) for chain_id in stored.layers if chain_id not in used_layers),
             *(_missing(LAYER, chain_id) for chain_id in sorted(ledger.layers - set(stored.layers)) if has_layers),
             *(_unknown(VOLUME, name) for name in unknown),
-            *(_missing(VOLUME, name, name, "its data is lost") for name in missing),
+            *(self._missing_volume(name) for name in missing),
         ]
+
+    def _missing_volume(self, name: VolumeName) -> Difference:
+        is_lost = must_have_directory(self._store.log.newest(catalog.VOLUME, name))
+        details = "its data is lost" if is_lost else ""
+        return Difference(
+            kind=VOLUME, deviation=Deviation.MISSING, subject=name, details=details, needs_consent=is_lost
+        )
 
     async def _ownerless(self, kind: str, name: str) -> Difference:
         """Tell the engine's leftovers from unknown data: they are scratch, or the log has had their container."""

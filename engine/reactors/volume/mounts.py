@@ -28,6 +28,7 @@ from engine.lib.errors import DriverError
 from engine.planning import transactions
 from engine.planning.snapshot import has_own_files, sources_of
 from engine.reactors.placements import Placements, paths_of_volume
+from engine.reactors.volume.directories import VolumeDirectories
 from engine.reactors.volume.freezing import wait_for_snapshots
 
 logger = logging.getLogger("ishmael.volumes")
@@ -48,16 +49,11 @@ class VolumeMounts:
 
     def __init__(self, store: StateStore, volumes: Volumes, files: SnapshotReader, placements: Placements) -> None:
         self.placements = placements
+        self.directories = VolumeDirectories(store, volumes, placements)
         self._store = store
         self._files = files
         self._volumes = volumes
         self._temporary_users: Counter[VolumeName] = Counter()
-
-    async def create_directory(self, volume: VolumeState) -> None:
-        """Create the directory of a volume, unless it exists or the volume was removed. Raises DriverError."""
-        await self.placements.require(paths_of_volume(volume.name))
-        is_gone = partial(self._store.views.volumes.is_gone, volume.name)
-        await self._volumes.create(volume.name, volume.local_options, unless=is_gone)
 
     async def check_removable(self, volume: VolumeState) -> None:
         """Raise DriverError if the volume's disk is missing, or if somebody has mounted a file system in it."""
@@ -113,7 +109,7 @@ class VolumeMounts:
         """Wait until no snapshot, restore or undo holds a container's volumes and folders.
 
         Raises:
-            DriverError: A restore has failed, or the disk of a volume is missing.
+            DriverError: A restore has failed, or the disk or the directory of a volume is missing.
         """
         sources = sources_of(state, self._store.views)
         # A restore that holds its folder later finds this container.
@@ -124,6 +120,7 @@ class VolumeMounts:
         if names := transactions.volume_names(state.mounts):
             await self.placements.observe(filter(None, map(self._store.views.volumes.get, names)))
         await self.placements.require_data(state)
+        await self.directories.require(names)
 
     @asynccontextmanager
     async def mounted(self, state: ContainerState) -> AsyncIterator[None]:

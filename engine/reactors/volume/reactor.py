@@ -1,6 +1,6 @@
 """Creates and removes volume directories according to the log.
 
-Mounting a volume also creates its directory if it is missing (engine/reactors/volume/mounts.py), so this
+The first use of a volume also creates its directory (engine/reactors/volume/directories.py), so this
 reactor mainly removes volumes and unmounts unused ones.
 """
 
@@ -33,6 +33,7 @@ from engine.eventlog.store import StateStore, follow_log, follow_states
 from engine.lib.concurrency.bulkhead import run_forever
 from engine.lib.concurrency.keyed_tasks import KeyedTasks
 from engine.lib.errors import DriverError, ErrorKind, MissingDiskError
+from engine.planning.snapshot import has_own_files
 from engine.reactors.placements import paths_of_volume
 from engine.reactors.volume.freezing import wait_for_snapshots
 from engine.reactors.volume.mounts import VolumeMounts
@@ -84,7 +85,7 @@ class VolumeReactor:
             )
 
         match state.status:
-            case VolumeStatus.READY if not state.references:
+            case VolumeStatus.READY if not state.is_prepared and (has_own_files(state) or not state.references):
                 tasks.start(("make", state.name, state.created_at), partial(self._make, state), is_unchanged)
             case VolumeStatus.REMOVING:
                 tasks.start(
@@ -97,7 +98,7 @@ class VolumeReactor:
 
     async def _make(self, state: VolumeState) -> None:
         with suppress(MissingDiskError):  # The directory is on that disk, or is created at its first use.
-            await self.mounts.create_directory(state)
+            await self.mounts.directories.create(state)
 
     async def forget(self, name: VolumeName, cause: Cause) -> None:
         """Remove a volume from the log and delete its directory, without asking its plugin. Raises DriverError."""
@@ -119,12 +120,20 @@ class VolumeReactor:
             if PLUGIN in state.local_options:
                 await self.plugins.remove(state)
             discards = await self._keep(state) if state.kept_id else ()
-            await self._volumes.remove(name)
+            await self._delete(name)
         except DriverError as error:
             await self._fail_removal(state, error, correlation)
             return
         placements = self._placements.moved(f"volumes/{name}", f"kept/{state.kept_id}" if state.kept_id else None)
         await self._store.report(NAME, correlation, ReportVolumeRemoved(name=name), *discards, *placements)
+
+    async def _delete(self, name: VolumeName) -> None:
+        """Raise DriverError only if the data is still there. Otherwise the volume would stay as a lost one."""
+        try:
+            await self._volumes.remove(name)
+        except DriverError:
+            if not await self._volumes.missing([name]):
+                raise
 
     async def _require_disks(self, state: VolumeState) -> None:
         """Raise DriverError if the volume's disk is missing, unless an earlier try has taken its folder away."""

@@ -76,7 +76,7 @@ class SnapshotReactor:
             if isinstance(source, VolumeState):
                 await wait_for_snapshots(self._store, [Volume(source.name)])
                 # A volume's directory is created at its first use.
-                await self._mounts.create_directory(source)
+                await self._mounts.directories.create(source)
                 previous = "" if is_for_swap else self._previous(Volume(source.name))
                 copies.append(copy._replace(source=source.name, from_snapshot_id=previous))
             elif isinstance(source, Folder):
@@ -202,7 +202,7 @@ class SnapshotReactor:
                 source = log.state(SNAPSHOT, state.spec.source)
                 async with self._on_disks([state.data]):
                     if volume := self._store.views.volumes.get(state.volume):  # It may not have been used yet.
-                        await self._mounts.create_directory(volume)
+                        await self._mounts.directories.create(volume)
                     await self._files.restore_folder(source.spec.snapshot_id, _tree_of(state.data))
             except DriverError as error:
                 error_text = error.message

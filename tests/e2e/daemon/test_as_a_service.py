@@ -309,7 +309,7 @@ def test_a_restore_keeps_the_files_of_newer_containers(engine: Activated, tmp_pa
     engine.start()
     assert (refused.returncode, done.returncode) == (1, 0), done.stderr
     assert "does not contain the containers" in refused.stderr
-    assert "and will be empty: dropped. " in done.stdout
+    assert "have no files: dropped. " in done.stdout
     assert done.stdout.endswith("build them again: docker.io/library/gone:latest\n")
     engine.cli("rmi", "gone")
     assert engine.out("ps", "-a", "--format", "{{.Names}}") == "early"

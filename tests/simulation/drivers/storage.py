@@ -178,6 +178,13 @@ class SimulatedVolumes(Part):
         await self.perform("create volume", make, writes=True)
         return f"/volumes/{name}/_data"
 
+    async def sync(self, name: VolumeName) -> None:
+        if await self.missing([name]):
+            raise DriverError("create volume", f"{name}: no such file or directory")
+
+    async def missing(self, names: Sequence[VolumeName]) -> Sequence[VolumeName]:
+        return [name for name in names if name not in self.machine.volumes]
+
     async def remove(self, name: VolumeName) -> None:
         def delete() -> None:
             self.machine.volumes.pop(name, None)

@@ -43,7 +43,7 @@ from engine.drivers.linux.volume.options import (
 )
 from engine.lib.concurrency.disk_thread import on_disk
 from engine.lib.errors import DriverError, ErrorKind
-from engine.lib.files import closing_fd, has_entry
+from engine.lib.files import closing_fd, has_entry, sync_path
 from engine.lib.printable import without_password
 
 MOUNT_TIMEOUT_S = 200.0
@@ -58,6 +58,7 @@ It has this sense because versions up to 0.4 wrote no marker, and their mounts o
 """
 _BATCH_MAX = 200
 """The volumes that one worker fills."""
+_SYNCS_MAX = 8
 
 
 class LocalVolumes:
@@ -69,6 +70,7 @@ class LocalVolumes:
         self._workers = workers
         self._root = layout.volumes
         self._locks: dict[VolumeName, trio.Lock] = {}
+        self._syncing = trio.CapacityLimiter(_SYNCS_MAX)
 
     async def create(
         self, name: VolumeName, options: Mapping[str, str], *, unless: Callable[[], bool] = lambda: False
@@ -83,6 +85,21 @@ class LocalVolumes:
                 async with self._lock(name):
                     await on_disk(_mark_if_unmounted, self._data(name))
         return self._data(name)
+
+    async def sync(self, name: VolumeName) -> None:
+        with as_driver_error("create volume"):
+            for directory in (self._folder(name), self._root):
+                await trio.to_thread.run_sync(sync_path, directory, limiter=self._syncing)
+
+    async def missing(self, names: Sequence[VolumeName]) -> Sequence[VolumeName]:
+        def find() -> Sequence[VolumeName]:
+            return [name for name in names if not has_entry(self._data(name))]
+
+        if not names:
+            return ()
+        subject = self._data(names[0]) if len(names) == 1 else self._root
+        with as_driver_error("examine"):
+            return await user_paths.run_apart(subject, find, user_paths.TIMEOUT_S)
 
     async def remove(self, name: VolumeName) -> None:
         with as_driver_error("remove volume"):

@@ -109,7 +109,7 @@ class ContainerStorage:
         for point in state.mounts:
             volume = self._store.views.volumes.get(point.name) if point.type == "volume" else None
             if volume is not None:
-                await self._volumes.create(volume.name, volume.local_options)
+                await self.mounts.directories.create(volume)
             elif point.create_source:
                 await self._paths.ensure(point.source, create=True)
             elif point.layers:
@@ -136,7 +136,7 @@ class ContainerStorage:
         for point in state.mounts:
             volume = self._store.views.volumes.get(VolumeName(point.name)) if point.copy_up else None
             if volume is not None:
-                await self._volumes.create(volume.name, volume.local_options)
+                await self.mounts.directories.create(volume)
                 fills.append(Fill(volume.name, point.destination, point.subpath))
         await self._volumes.fill(fills, rootfs.image)
 

@@ -1,0 +1,89 @@
+"""Creates the directories of volumes, and keeps the engine from replacing a lost one by an empty one.
+
+A directory is created after its volume is in the log, so it may be missing because of a crash. Only once the log has
+`volume.prepared` does a missing directory mean that data is lost, for example in an incomplete copy of the data root.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from functools import partial
+
+from engine.aggregates.catalog import VOLUME
+from engine.aggregates.values.condition import Condition
+from engine.aggregates.values.data_root import DataFolder
+from engine.aggregates.values.ids import VolumeName
+from engine.aggregates.volume import ReportVolumePrepared, VolumeState, VolumeStatus
+from engine.drivers.interfaces.volume import Volumes
+from engine.eventlog.store import StateStore
+from engine.lib.concurrency.keyed_tasks import log_failure
+from engine.lib.errors import DriverError, ErrorKind
+from engine.planning.snapshot import has_own_files
+from engine.reactors.placements import Placements, paths_of_volume
+
+NAME = "volumes"
+
+
+def must_have_directory(volume: VolumeState) -> bool:
+    """Return whether a volume has lost its data if its directory is missing."""
+    return volume.status is VolumeStatus.READY and volume.is_prepared and has_own_files(volume)
+
+
+class VolumeDirectories:
+    """Compares the directories of volumes with the log."""
+
+    def __init__(self, store: StateStore, volumes: Volumes, placements: Placements) -> None:
+        self._store = store
+        self._volumes = volumes
+        self._placements = placements
+
+    async def create(self, volume: VolumeState) -> None:
+        """Create the directory of a volume, unless it exists or the volume was removed.
+
+        Raises:
+            DriverError: That has failed, the directory is lost, or its disk is missing.
+        """
+        await self._placements.require(paths_of_volume(volume.name))
+        await self.require([volume.name])
+        is_gone = partial(self._store.views.volumes.is_gone, volume.name)
+        await self._volumes.create(volume.name, volume.local_options, unless=is_gone)
+        if has_own_files(volume) and not volume.is_prepared and not is_gone():
+            await log_failure(partial(self._record, volume), f"cannot record the directory of volume {volume.name}")
+
+    async def _record(self, volume: VolumeState) -> None:
+        await self._volumes.sync(volume.name)
+        await self._store.report(NAME, NAME, ReportVolumePrepared(name=volume.name, created_at=volume.created_at))
+
+    async def require(self, names: Iterable[VolumeName]) -> None:
+        """Raise DriverError if one of the volumes has lost its directory. It is retriable: the files may return."""
+        for name in names:
+            if await self._lost([name]):
+                condition = _condition(name)
+                message = f"{condition.cause}. {condition.remedy}"
+                raise DriverError("use volume", message, kind=ErrorKind.CONFLICT, retriable=True)
+
+    async def probe(self) -> list[Condition]:
+        """Return a condition for each volume that has lost its directory."""
+        try:
+            await self._placements.require([DataFolder.VOLUMES])
+            lost = await self._lost(volume.name for volume in self._store.views.volumes)
+        except DriverError:
+            return []  # `Placements` reports a missing or failed disk.
+        return [_condition(name) for name in lost]
+
+    async def _lost(self, names: Iterable[VolumeName]) -> list[VolumeName]:
+        missing = await self._volumes.missing([name for name in names if self._is_expected(name)])
+        return [name for name in missing if self._is_expected(name)]  # A removal may have begun meanwhile.
+
+    def _is_expected(self, name: VolumeName) -> bool:
+        """Leave mounts and links to `Placements`, which does not touch the file systems behind them."""
+        return must_have_directory(self._store.log.newest(VOLUME, name)) and not self._placements.is_elsewhere(name)
+
+
+def _condition(name: VolumeName) -> Condition:
+    return Condition(
+        kind="volume",
+        subject=name,
+        cause=f"the files of volume {name} are missing: the data root has no volumes/{name}/_data",
+        remedy=f"Put that folder back, or go on with an empty volume: `ishmaeld doctor --repair {name}`.",
+    )

@@ -1,0 +1,52 @@
+"""A volume whose folder was deleted, or left out of a copy of the data root, does not pass for an empty one."""
+
+from __future__ import annotations
+
+import shutil
+
+import pytest
+
+from tests.support.engine import Engine
+
+MISSING = "the files of volume db are missing"
+RUN = ("run", "--rm", "--network=none", "-v", "db:/data", "busybox")
+
+
+@pytest.mark.core
+@pytest.mark.parametrize("folder", ["db", "db/_data"])
+def test_a_lost_volume_is_not_used_until_a_person_accepts_the_loss(unstarted: Engine, folder: str) -> None:
+    engine = unstarted
+    engine.start()
+    engine.load_busybox()
+    engine.cli(*RUN, "touch", "/data/rows")
+    engine.cli("create", "--name=app", "-v", "db:/data", "busybox", "true")
+    engine.stop()
+    shutil.rmtree(engine.data_root / "volumes" / folder)
+    engine.start()
+    engine.post("/drift/repair")
+
+    for command in (
+        ("start", "app"),
+        ("cp", "app:/data", "-"),
+        ("create", "-v", "db:/bin", "busybox", "true"),
+        ("volume", "create", "--opt", "from=db", "clone"),
+        ("snapshot", "create", "db"),
+    ):
+        assert MISSING in engine.cli(*command, check=False).stderr, command
+    engine.wait_for(lambda: MISSING in engine.request("GET", "/health")[1].decode())
+
+    engine.post("/drift/repair?confirm=db")
+    assert engine.out(*RUN, "ls", "/data") == ""
+    engine.wait_for(lambda: MISSING not in engine.request("GET", "/health")[1].decode())
+
+
+def test_a_snapshot_restores_a_volume_that_was_lost_while_the_engine_ran(unstarted: Engine) -> None:
+    engine = unstarted
+    engine.start()
+    engine.load_busybox()
+    engine.cli(*RUN, "touch", "/data/rows")
+    engine.cli("snapshot", "create", "db", "--name", "one")
+    shutil.rmtree(engine.data_root / "volumes/db")
+    assert MISSING in engine.cli(*RUN, "true", check=False).stderr
+    engine.cli("snapshot", "restore", "db@one")
+    assert engine.out(*RUN, "ls", "/data") == "rows"
