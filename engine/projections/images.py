@@ -206,8 +206,14 @@ class Images(States[ImageState]):
         )
         return max(candidates, key=lambda candidate: candidate[1].fetched_at, default=None)
 
-    def main_index(self, state: ImageState) -> Digest:
-        """Return the index that the image's names stand for, or "". If there are several, the first name decides."""
+    def main_index(self, state: ImageState, text: str = "") -> Digest:
+        """Return the index that the image's names stand for, or "".
+
+        If there are several, `text` decides if it is one of the names, and otherwise the first name does.
+        """
+        reference = self._parsed(text) if text else None
+        if reference is not None and self.owner(str(reference.with_default_tag())) == state.image_id:
+            return self.index_of(state, text)
         named = (state.tagged_indexes.get(name, NO_DIGEST) for name in sorted(state.references))
         by_digest = (Digest(name.partition("@")[2]) for name in sorted(state.repository_digests))
         for index in (*named, *by_digest):

@@ -324,6 +324,9 @@ TRANSITIONS: dict[tuple[ImageStatus, type[Event]], tuple[ImageStatus, str]] = {
 class Membership(msgspec.Struct, frozen=True, kw_only=True):
     """An index that contains the image.
 
+    A further manifest with which the image arrives alone, as in another compression, counts as an index with one entry:
+    names refer to it in the same way. See `is_single_manifest`.
+
     Attributes:
         manifest: The image's manifest in that index.
         layers: The blobs that this manifest names, lowest first. They may be missing if the image had this manifest
@@ -336,6 +339,11 @@ class Membership(msgspec.Struct, frozen=True, kw_only=True):
     manifest: Descriptor
     layers: tuple[Descriptor, ...] = ()
     attestations: tuple[Descriptor, ...] = ()
+
+    @property
+    def is_single_manifest(self) -> bool:
+        """Whether `index` is the manifest itself."""
+        return self.index.digest == self.manifest.digest
 
 
 class ImageState(msgspec.Struct, frozen=True, kw_only=True):
@@ -398,6 +406,10 @@ class ImageState(msgspec.Struct, frozen=True, kw_only=True):
     def has_manifest(self, digest: Digest) -> bool:
         """Return whether `manifest` has this digest. The image may have other manifests in indexes: see `as_in`."""
         return self.manifest is not None and self.manifest.digest == digest
+
+    def had_digest(self, digest: Digest) -> bool:
+        """Return whether the image was ever pulled or pushed with this digest."""
+        return any(source.endswith(f"@{digest}") for source in self.sources)
 
     def as_in(self, index: Digest) -> ImageState:
         """Return the image with the manifest and the blobs that it has in an index, if those were recorded."""

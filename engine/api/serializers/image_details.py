@@ -43,34 +43,35 @@ class ImageSerializer:
         target = await self._target(state, version, manifests=manifests, identity=identity)
         return serializers.summary(state, facts, version) | target
 
-    async def inspection(self, state: ImageState, version: ApiVersion, *, manifests: bool) -> dict[str, Any]:
+    async def inspection(self, state: ImageState, name: str, version: ApiVersion, *, manifests: bool) -> dict[str, Any]:
         document = serializers.inspect(state, await self._images.configs.read(state), self._config, version)
         document["Metadata"]["LastUsedTime"] = rfc3339_nano(self._views.image_uses.get(state.image_id).used_at)
         if version >= (1, 53):
             document |= self._identity(state)
-        return document | await self._target(state, version, manifests=manifests, identity=False)
+        return document | await self._target(state, version, manifests=manifests, identity=False, name=name)
 
     async def _target(
-        self, state: ImageState, version: ApiVersion, *, manifests: bool, identity: bool
+        self, state: ImageState, version: ApiVersion, *, manifests: bool, identity: bool, name: str = ""
     ) -> dict[str, Any]:
         """Return `Descriptor`, what the image's name stands for (possibly an index), and `Manifests` if requested."""
         if self._config.classic_store:
             return {}
         images = self._views.images
-        index = images.main_index(state)
+        index = images.main_index(state, name)
         fields: dict[str, Any] = {}
         target = state.indexes[index].index if index else state.manifest
         if target is not None and version >= (1, 48):
             fields["Descriptor"] = descriptor(target)
-        if manifests and index:
+        if manifests and index and not state.indexes[index].is_single_manifest:
             local = {
                 image.indexes[index].manifest.digest: self._local_image(image, identity=identity)
                 for image in images.of_index(index)
             }
             entries = await self._images.configs.entries(index)
             fields["Manifests"] = [image_manifests.of_entry(entry, local, index) for entry in entries]
-        elif manifests and state.manifest is not None:
-            fields["Manifests"] = [image_manifests.of_image(self._local_image(state, identity=identity))]
+        elif manifests and target is not None:
+            as_named = state.as_in(index) if index else state
+            fields["Manifests"] = [image_manifests.of_image(self._local_image(as_named, identity=identity))]
         elif manifests:
             fields["Manifests"] = []
         return fields

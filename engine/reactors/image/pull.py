@@ -254,9 +254,12 @@ class ImagePuller:
         specs = layer_specs(manifest.layers, config.diff_ids)
         await hold.add(layers=(layer.chain_id for layer in specs))
         existing = await self._find_complete(ImageID(manifest.config.digest), hold)
-        # An index names its images by their manifests, so it can be saved or pushed only with the blobs of these.
-        has_this_manifest = existing is not None and existing.has_manifest(body.digest)
-        if existing is None or (resolved.index is not None and not has_this_manifest):
+        if existing is not None and top in existing.indexes:
+            existing = existing.as_in(top)
+        stored_manifest: Descriptor | None = body
+        # A manifest can be saved or pushed only with the blobs that it names. An image that was pushed from here, or
+        # imported from Docker, has its digest without those blobs, and is up to date all the same.
+        if existing is None or not (existing.has_manifest(body.digest) or _is_known_alone(existing, resolved)):
             await transfer.lease(self._holds, hold.blobs, hold.layers)
             fetch = LayerFetch(
                 self._downloads,
@@ -272,13 +275,14 @@ class ImagePuller:
                 _check_size(stated, layer.content.blob.size)
         else:
             layers = await self._recorded.of_image(existing, hold, may_replace=False)
-            body = existing.manifest or body
+            stored_manifest = existing.manifest
         if not request.stays_packed:  # A build may have left some of the layers packed.
             await self._rootfs.unpack_lowers([layer.chain_id for layer in layers])
-        for document in (resolved.remote, resolved.top) if existing is None or resolved.index is not None else ():
+        for document in (resolved.remote, resolved.top) if stored_manifest == body or resolved.index else ():
             if not await self._blobs.has(document.descriptor.digest):
                 await self._blobs.ingest(chunks_of(document.body), document.descriptor.digest)
-        return add_image(config, manifest.config, layers, at=self._store.clock.now_ns(), origin="pull", manifest=body)
+        at = self._store.clock.now_ns()
+        return add_image(config, manifest.config, layers, at=at, origin="pull", manifest=stored_manifest)
 
     async def _fetch_config(self, request: PullRequest, resolved: Resolved) -> ImageConfig:
         manifest = resolved.manifest
@@ -320,11 +324,13 @@ class ImagePuller:
         return state
 
 
-def _check_size(descriptor: Descriptor, size: int) -> None:
-    """Raise Rejected unless a descriptor states its blob's size.
+def _is_known_alone(image: ImageState, resolved: Resolved) -> bool:
+    """Return whether a name refers to a single manifest, whose digest the image has had before."""
+    return resolved.index is None and image.had_digest(resolved.top.descriptor.digest)
 
-    An image keeps the first manifest with which it arrives, so a false size would break the pushes of its other names.
-    """
+
+def _check_size(descriptor: Descriptor, size: int) -> None:
+    """Raise Rejected unless a descriptor states its blob's size. A manifest with a false one could not be pushed."""
     if descriptor.size != size:
         message = f"invalid manifest: {descriptor.digest} has {size} bytes, not {descriptor.size}"
         raise Rejected(Reason.INVALID, message)

@@ -73,7 +73,7 @@ class TargetResolver:
             return Target(named=named, images=((chosen, await self._received_manifest(chosen)),))
         as_named = named if member is None else named.as_in(member.index.digest)
         single = (as_named, await self._received_manifest(as_named))
-        if member is None:
+        if member is None or member.is_single_manifest:
             return Target(named=named, images=(single,))
         members = self._views.of_index(member.index.digest)
         for image in members:

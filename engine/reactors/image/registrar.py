@@ -83,8 +83,9 @@ class ImageRegistrar:
             await self._until_not_removing(image.image_id)
             try:
                 async with self.names_lock:
-                    commands = (*first, image, *self._memberships(image, source_index))
-                    moves = self._moves(image, (*names, *repository_digests), source_index)
+                    source = source_index or self._further_manifest(image)
+                    commands = (*first, image, *self._memberships(image, source))
+                    moves = self._moves(image, (*names, *repository_digests), source)
                     await self._append((*commands, *moves, *also), cause)
             except Rejected as error:
                 if error.reason is not Reason.CONFLICT:
@@ -142,6 +143,14 @@ class ImageRegistrar:
     async def _append(self, commands: Sequence[Command], cause: Cause) -> None:
         with trio.CancelScope(shield=True):  # the next move must see this commit
             await self._store.log.execute(*commands, cause=cause)
+
+    def _further_manifest(self, image: AddImage) -> SourceIndex | None:
+        """Return the manifest of an arriving image that exists with another one. The new names must refer to it."""
+        existing = self._store.views.images.get(image.image_id)
+        if existing is None or image.manifest is None or existing.has_manifest(image.manifest.digest):
+            return None
+        blobs = tuple(layer.blob for layer in image.layers)
+        return SourceIndex(index=image.manifest, manifest=image.manifest, manifests={}, layers=blobs)
 
     def _memberships(self, image: AddImage, source_index: SourceIndex | None) -> Iterator[Command]:
         """Record that the image belongs to the index, as do images that existed before the index was known."""

@@ -83,6 +83,15 @@ def test_a_layout_in_a_folder_is_the_base_of_another_build(engine: Engine, tmp_p
     assert engine.out("run", "--rm", "based", "cat", "/f") == "base\nmore"
 
 
+def test_a_cached_build_is_pushed_with_its_own_annotations(engine: Engine, tmp_path: Path, registry: str) -> None:
+    folder = write(tmp_path / "context", {"Dockerfile": "FROM busybox\nRUN touch /annotated\n"})
+    for version in ("1", "2"):
+        name = f"{registry}/annotated:{version}"
+        build(engine, folder, "-t", name, "--provenance=false", "-o", f"type=image,annotation.version={version}")
+        engine.cli("push", name)
+        assert fetched(registry, f"annotated/manifests/{version}")["annotations"] == {"version": version}
+
+
 @pytest.mark.slow
 def test_several_platforms_are_one_index_with_provenance(engine: Engine, tmp_path: Path, registry: str) -> None:
     """Pushed with the build or later, saved, or as folders."""

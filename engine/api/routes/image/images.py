@@ -57,7 +57,7 @@ def blueprint(store: StateStore, images: ImageReactor, removals: ImageRemovals, 
         if manifests and platform:
             raise Rejected(Reason.INVALID, "conflicting options: manifests and platform options cannot both be set")
         state = find(name, platform or None)
-        document = await serializer.inspection(state, version, manifests=manifests)
+        document = await serializer.inspection(state, name, version, manifests=manifests)
         if platform and "Descriptor" in document:
             document["Descriptor"] = manifest_descriptor(views.images, state.image_id, name) or document["Descriptor"]
         return json_response(document)

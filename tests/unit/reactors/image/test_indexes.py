@@ -517,3 +517,27 @@ async def test_a_load_passes_over_the_images_of_an_index_for_other_systems(tmp_p
     async with running_engine(tmp_path) as engine:
         lines = await engine.lines("POST", "/images/load", archive)
         assert lines == [{"stream": f"Loaded image ID: {NATIVE.image_id}\n"}]
+
+
+async def test_each_name_of_an_image_keeps_the_manifest_with_which_it_came(tmp_path: Path) -> None:
+    registry = MemoryRegistry()
+    images = {"gzip": NATIVE, "zstd": dataclasses.replace(NATIVE, compress="zstd", blobs={}).build()}
+
+    async def check_names(engine: TestEngine) -> None:
+        for tag, image in images.items():
+            _, inspected = await engine.ask("GET", f"/images/multi:{tag}/json?manifests=1")
+            assert inspected["Descriptor"]["digest"] == digest(image.manifest)
+            assert [(row["ID"], row["Available"]) for row in inspected["Manifests"]] == [(digest(image.manifest), True)]
+            await engine.ask("POST", f"/images/multi:{tag}/tag?repo={REPOSITORY}")
+            assert (await push(engine))[-1]["aux"]["Digest"] == digest(image.manifest)
+
+    async with running_engine(tmp_path / "one", registry_port=registry) as engine:
+        for tag, image in images.items():
+            registry.push(NAME, tag, image)
+            await engine.lines("POST", pull("multi", tag))
+            assert "up to date" in (await engine.lines("POST", pull("multi", tag)))[-1]["status"]
+        await check_names(engine)
+        archive = await saved(engine, "names=multi")
+    async with running_engine(tmp_path / "two", registry_port=registry) as engine:
+        await engine.lines("POST", "/images/load", archive)
+        await check_names(engine)
