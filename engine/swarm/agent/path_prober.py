@@ -50,8 +50,13 @@ class PathProber:
 
     async def run(self) -> None:
         """Probe until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._watch_lateness)
+            await self._probe_in_rounds()
+
+    async def _probe_in_rounds(self) -> None:
         while True:
-            await self._pause()
+            await trio.sleep(INTERVAL_S)
             if (path := self._applied_path()) is not self._path:
                 self._path, self._links = path, _widest_links(path)
             # Nodes that are down must not take up the places of those to which the path is broken.
@@ -65,14 +70,18 @@ class PathProber:
                     nursery.start_soon(self._check, target)
             self._condition.path_faults = tuple(self._faults.values())
 
-    async def _pause(self) -> None:
-        """Wait for the next round, and note if this node is too slow to send or answer a probe in time."""
-        due_at = trio.current_time() + INTERVAL_S
-        await trio.sleep_until(due_at)
-        for _ in range(TURNS):
-            await trio.lowlevel.checkpoint()
-            if trio.current_time() - due_at > TIMEOUT_S:
-                self._condition.late_at = trio.current_time()
+    async def _watch_lateness(self) -> None:
+        """Note when this node is too slow to send or answer a probe in time.
+
+        This has its own task, because on such a node one round takes longer than the leader waits.
+        """
+        while True:
+            due_at = trio.current_time() + INTERVAL_S
+            await trio.sleep_until(due_at)
+            for _ in range(TURNS):
+                await trio.lowlevel.checkpoint()
+                if trio.current_time() - due_at > TIMEOUT_S:
+                    self._condition.late_at = trio.current_time()
 
     def _next_targets(self) -> list[_Target]:
         if not self._queue:

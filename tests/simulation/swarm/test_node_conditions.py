@@ -328,6 +328,31 @@ async def test_a_node_among_a_thousand_probes_few_at_a_time_and_is_not_held_up_b
     assert 1000 in {fault.peer for fault in condition.path_faults}
 
 
+@given(1)
+async def test_a_slow_node_reports_that_it_is_late_also_during_a_long_round_of_probes(swarm: Swarm) -> None:
+    """Otherwise the leader would blame the network for the probes that this node answers too late."""
+    (host,) = swarm.hosts
+    mesh = Mesh(vni=4096, mtu=1450, bridge="", subnet="", ports=())
+    path = DataPath(own=DataPeer(1, "10.9.0.1"), peers=(DataPeer(2, "10.9.0.2"),), port=4789, mesh=mesh)
+    overlays, condition = SimulatedOverlays(), NodeCondition(lambda: None)
+
+    async def probe_slowly(*_: object) -> None:
+        await trio.sleep(60)
+
+    async def run_on_host() -> None:
+        CURRENT.set(host)
+        await PathProber(overlays, lambda: path, condition).run()
+
+    with patch.object(overlays, "probe", probe_slowly):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(run_on_host)
+            await trio.sleep(5)
+            with trio.move_on_after(30):
+                await host.starve(0.2)
+            nursery.cancel_scope.cancel()
+    assert condition.was_late
+
+
 def test_a_worker_cannot_report_long_texts_or_what_the_leader_decides() -> None:
     forged = Condition(kind="data_path", cause="", remedy="")
     long = [Condition(kind="disk", subject=str(number), cause="\x1b\n" * 999, remedy="") for number in range(9)]
