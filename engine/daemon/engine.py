@@ -284,6 +284,7 @@ class Engine:
             self._reactors.disk_alarm.conditions,
             partial(checks.migration, store),
             partial(checks.unkillable, views),
+            partial(checks.lost_keys, store),
             partial(checks.lost_networks, views),
             partial(checks.stuck_steps, store),
             partial(updates, store, self._reactors.deployments),

@@ -119,7 +119,11 @@ class Vault:
 
     def decrypt_if_possible(self, encrypted: EncryptedValue) -> bytes | None:
         """Like `decrypt`, but return None if the key was erased or lost. For values that are only displayed."""
-        return self.decrypt(encrypted) if encrypted.owner in self._keys else None
+        return self.decrypt(encrypted) if self.has_key(encrypted) else None
+
+    def has_key(self, encrypted: EncryptedValue) -> bool:
+        """Return whether the value's owner has a key."""
+        return encrypted.owner in self._keys
 
     async def erase(self, *owners: str) -> None:
         """Destroy the owners' keys, also in the file. Idempotent; concurrent callers share one write."""

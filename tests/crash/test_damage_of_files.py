@@ -133,3 +133,20 @@ def in_words(engine: Engine, done: str, method: str, path: str, body: object = N
     status, answer = engine.request(method, path, body)
     assert status < 400 or "message" in json.loads(answer), (done, path, status, answer)
     assert b"internal error" not in answer and b"Traceback" not in answer, (done, path, status, answer)
+
+
+def test_containers_whose_keys_were_left_out_of_a_copy_are_reported(engine: Engine) -> None:
+    restore(engine)
+    for path in engine.data_root.glob("keys.db*"):
+        path.unlink()
+    engine.start()
+    try:
+        assert b"keys.db lacks the keys of these containers, which cannot start: done" in health(engine)
+        engine.cli("rm", "done", "late")
+        assert b"keys.db" not in health(engine)
+    finally:
+        engine.stop()
+
+
+def health(engine: Engine) -> bytes:
+    return engine.request("GET", "/health")[1]

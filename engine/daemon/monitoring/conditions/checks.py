@@ -77,6 +77,14 @@ def unkillable(views: Views) -> Iterator[Condition]:
             yield Condition(kind="unkillable", subject=state.name, cause=cause, remedy=remedy)
 
 
+def lost_keys(store: StateStore) -> Iterator[Condition]:
+    """Report the containers whose environment cannot be decrypted, as after a copy of the data root without keys.db."""
+    if names := [state.name for state in store.views.containers if state.env and not store.vault.has_key(state.env)]:
+        cause = f"keys.db lacks the keys of these containers, which cannot start: {listed(names)}"
+        remedy = "Stop the engine and put the right keys.db back, or remove the containers and create them again."
+        yield Condition(kind="damage", subject="containers", cause=cause, remedy=remedy)
+
+
 def lost_networks(views: Views) -> Iterator[Condition]:
     """Report the running containers whose shared network has ended with its owner's run."""
     for state in views.containers:
