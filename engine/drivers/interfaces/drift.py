@@ -68,6 +68,7 @@ class Ledger(msgspec.Struct, frozen=True, kw_only=True):
         in_use: Volumes that may be mounted.
         moving: Volumes whose folder may exist, because it is being removed or restored.
         kept: The records of removed objects, whose files may exist.
+        is_in_swarm: The firewall tables of a swarm may exist.
         recovering: No operation is in progress, except those that an earlier engine left unfinished.
     """
 
@@ -86,6 +87,7 @@ class Ledger(msgspec.Struct, frozen=True, kw_only=True):
     leased_layers: frozenset[str] = frozenset()
     moving: frozenset[VolumeName] = frozenset()
     kept: tuple[KeptFolder, ...] = ()
+    is_in_swarm: bool = True
     recovering: bool = False
 
 

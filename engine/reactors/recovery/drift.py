@@ -13,11 +13,12 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 import msgspec
 import trio
 
-from engine.aggregates.catalog import PORTS
+from engine.aggregates.catalog import MEMBERSHIP, PORTS
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.kept import KeptStatus
 from engine.aggregates.network.network import NetworkStatus
+from engine.aggregates.swarm.membership import SELF, MembershipStatus
 from engine.aggregates.system.drift import ReportDrift, ReportRepaired, ReportUnmended
 from engine.aggregates.values.drift import Deviation, Difference, Outcome
 from engine.aggregates.values.ids import ContainerID, VolumeName
@@ -282,6 +283,7 @@ class Drift:
             leased_layers=needed(self._store)[1],
             moving=frozenset(state.name for state in views.volumes if state.status is not VolumeStatus.READY),
             kept=tuple(self._kept_folders()),
+            is_in_swarm=self._store.log.newest(MEMBERSHIP, SELF).status is not MembershipStatus.NONE,
             recovering=recovering,
         )
 

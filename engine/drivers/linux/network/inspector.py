@@ -31,6 +31,7 @@ from engine.drivers.linux.network.firewall.ruleset import BridgeRules, Policy
 from engine.drivers.linux.network.kernel import Kernel
 from engine.drivers.linux.network.netlink import links, transport
 from engine.drivers.linux.network.netlink.links import Link
+from engine.drivers.linux.network.overlay.rules import GUARD_TABLE, MESH_TABLE
 from engine.drivers.linux.network.sandbox.joining import is_bridged, publications_of, reattach_requests, veth_name
 from engine.drivers.linux.network.sandbox.sandboxes import LinuxSandboxes
 from engine.lib.errors import DriverError, ErrorKind
@@ -73,6 +74,7 @@ class LinuxNetworkInspector:
             *(self._ports(ledger) if self._kernel.options.firewall else ()),
             *self._egress.inspect(ledger),
             *self._swarm_tables(),
+            *self._stray_swarm_tables(ledger),
         ]
 
     def _swarm_tables(self) -> list[Difference]:
@@ -85,11 +87,24 @@ class LinuxNetworkInspector:
             _difference(SWARM_TABLE, Deviation.WRONG, " ".join(table), message=message) for table in sorted(changed)
         ]
 
+    def _stray_swarm_tables(self, ledger: Ledger) -> list[Difference]:
+        """Find those that a saved ruleset has brought back after the node left. They divert the former ports."""
+        if ledger.is_in_swarm or not self._kernel.options.firewall:
+            return []
+        with contextlib.closing(Nftables()) as nft:
+            unknown = set(nft.tables()) - self._kernel.swarm_tables.keys()
+        return [
+            _difference(SWARM_TABLE, Deviation.STRAY, f"{family} {name}")
+            for family, name in sorted(unknown)
+            if name in (GUARD_TABLE, MESH_TABLE)
+        ]
+
     def _restore_swarm_table(self, subject: str) -> None:
+        """Write a table as the driver last did, or delete it if the driver has none."""
         family, name = subject.split()
-        if text := self._kernel.swarm_tables.get((family, name)):
-            with contextlib.closing(Nftables()) as nft:
-                nft.apply(text)
+        removal = f"add table {subject}\ndelete table {subject}\n"
+        with contextlib.closing(Nftables()) as nft:
+            nft.apply(self._kernel.swarm_tables.get((family, name), removal))
         self._kernel.monitor.changed_tables.discard((family, name))
 
     def _bridges(self, ledger: Ledger, by_name: dict[str, Link]) -> list[Difference]:
