@@ -13,7 +13,7 @@ from engine.aggregates.values.swarm.data_path import PathFault
 from engine.lib.printable import printable
 from engine.projections.swarm.stopwatch import Stopwatch
 
-LEADER_KINDS = frozenset({"data_path", "mtu", "lag", "tasks"})
+LEADER_KINDS = frozenset({"data_path", "mtu", "identity", "lag", "tasks"})
 """The kinds of conditions that the leader detects, as opposed to those that a node reports itself."""
 STUCK_AFTER_NS = 5 * 60 * 10**9
 STUCK_REMEDY = "`docker service ps --no-trunc SERVICE` and `docker why SERVICE` show what they are waiting for."
@@ -57,6 +57,13 @@ def path_condition(fault: PathFault, node_name: str, peer_name: str) -> Conditio
         remedy = "Open this port in both directions, on both hosts and in every firewall between them."
     subject = f"{peer_name}:{fault.port}"
     return Condition(kind=kind, subject=subject, severity=Severity.WARNING, cause=cause, remedy=remedy)
+
+
+def identity_condition(node_name: str, addresses: Iterable[str]) -> Condition:
+    """Describe a node whose heartbeats come from two IP addresses in turn."""
+    cause = f"{' and '.join(sorted(addresses))} both claim to be node {node_name}, so its tasks may run twice"
+    remedy = "If one machine is a clone of the other, run `docker swarm leave --force` on it, and join it again."
+    return Condition(kind="identity", severity=Severity.WARNING, cause=cause, remedy=remedy)
 
 
 def lag_condition(node_name: str, lag_s: int) -> Condition:

@@ -353,6 +353,29 @@ async def test_a_slow_node_reports_that_it_is_late_also_during_a_long_round_of_p
     assert condition.was_late
 
 
+@pytest.mark.slow
+@given(1, 1)
+async def test_a_cloned_node_is_reported_but_one_that_has_moved_is_not(swarm: Swarm) -> None:
+    manager, worker = swarm.hosts
+    sessions = manager.manager.sessions
+    record_heartbeat = sessions.record_heartbeat
+    senders: tuple[str, ...] = ()
+
+    async def from_senders(node_id: Any, report: Any, _remote: str) -> bool:
+        return any([await record_heartbeat(node_id, report, sender) for sender in senders])
+
+    with patch.object(sessions, "record_heartbeat", from_senders):
+        senders = ("192.0.2.7",)
+        await trio.sleep(12)
+        assert await message(manager, worker) == ""
+        senders = ("192.0.2.7", "192.0.2.8")
+        await trio.sleep(12)
+        assert "192.0.2.7 and 192.0.2.8 both claim to be node host2" in await message(manager, worker)
+        senders = ("192.0.2.7",)
+        await trio.sleep(30)
+        assert await message(manager, worker) == ""
+
+
 def test_a_worker_cannot_report_long_texts_or_what_the_leader_decides() -> None:
     forged = Condition(kind="data_path", cause="", remedy="")
     long = [Condition(kind="disk", subject=str(number), cause="\x1b\n" * 999, remedy="") for number in range(9)]

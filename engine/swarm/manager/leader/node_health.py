@@ -1,9 +1,10 @@
-"""The leader's record of the nodes' conditions: what their hosts report, broken data paths, lag, and stuck tasks."""
+"""The leader's record of the nodes' conditions: what their hosts report, broken paths, clones, lag and stuck tasks."""
 
 from __future__ import annotations
 
 import contextlib
 import itertools
+import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from typing import NamedTuple
@@ -15,7 +16,14 @@ from engine.aggregates.values.condition import Condition, same_conditions
 from engine.aggregates.values.swarm.cluster import NodeID
 from engine.aggregates.values.swarm.data_path import PATH_FAULTS_MAX, PathFault
 from engine.lib.errors import DriverError, Rejected
-from engine.planning.swarm.node_conditions import is_stuck, lag_condition, path_condition, reportable, stuck_condition
+from engine.planning.swarm.node_conditions import (
+    identity_condition,
+    is_stuck,
+    lag_condition,
+    path_condition,
+    reportable,
+    stuck_condition,
+)
 from engine.projections.swarm.views import SwarmViews
 from engine.raft.core.messages import PeerID
 from engine.raft.node import Node as RaftNode
@@ -31,6 +39,8 @@ LAG_CHECKS = 10
 """A manager lags if it lacks an entry that was committed this many checks ago."""
 STUCK_CHECKS = 10
 """All tasks are looked at once in this many checks."""
+CLONE_PERIODS = 3
+"""A node has a clone if its heartbeats return to an address that they have left within this many periods."""
 BURST, REFILL_S = 10, 30.0
 """A node may cause this many events at once, and then one in this time."""
 
@@ -49,11 +59,26 @@ class _LastReport(NamedTuple):
     faults: Mapping[PathFault, float]
 
 
+class _Senders(NamedTuple):
+    """The last two IP addresses from which a node's heartbeats came.
+
+    Attributes:
+        until: The time up to which `previous` counts as recent.
+        take_turns: Whether `current` was recent when it replaced `previous`.
+    """
+
+    current: str = ""
+    previous: str = ""
+    until: float = -math.inf
+    take_turns: bool = False
+
+
 class NodeHealth:
     """Collects the health reports of heartbeats, and derives each node's conditions from them."""
 
     def __init__(self) -> None:
         self._reports: dict[NodeID, _LastReport] = {}
+        self._senders: dict[NodeID, _Senders] = {}
         self._running_nodes: Mapping[int, NodeState] = {}
         """The nodes whose tasks run, by number."""
         self._allowance = RateLimit(BURST, REFILL_S)
@@ -74,6 +99,14 @@ class NodeHealth:
             last = _LastReport(now, now, (), {})
         faults = {fault: last.faults.get(fault, now) for fault in report.path_faults[:PATH_FAULTS_MAX]}
         self._reports[node_id] = _LastReport(now, last.alive_since, reportable(report.conditions), faults)
+
+    def note_sender(self, node_id: NodeID, address: str, period_s: float) -> None:
+        """Store the IP address from which a heartbeat came. `period_s` is the time between two heartbeats."""
+        last = self._senders.get(node_id, _Senders())
+        if address != last.current:
+            now = trio.current_time()
+            has_returned = address == last.previous and now < last.until
+            self._senders[node_id] = _Senders(address, last.current, now + CLONE_PERIODS * period_s, has_returned)
 
     def down_peers(self, node_id: NodeID) -> tuple[int, ...]:
         """Return the numbers of the nodes that a node need not keep probing, because they are down."""
@@ -100,6 +133,7 @@ class NodeHealth:
             execute: Commits commands to the swarm's log.
         """
         self._reports.clear()
+        self._senders.clear()
         committed: deque[int] = deque([0], maxlen=LAG_CHECKS + 1)
         with_stuck_tasks: set[NodeID] = set()
         for check in itertools.count():
@@ -115,6 +149,9 @@ class NodeHealth:
                 if node.status is not NodeStatus.READY or node.id not in self._reports:
                     continue
                 conditions = [*self._reports[node.id].conditions, *self._path_conditions(node)]
+                senders = self._senders.get(node.id, _Senders())
+                if senders.take_turns and trio.current_time() < senders.until:
+                    conditions.append(identity_condition(node.name, (senders.current, senders.previous)))
                 if _lags(node, raft, committed[0]):
                     conditions.append(lag_condition(node.name, round(LAG_CHECKS * CHECK_S)))
                 if node.id in with_stuck_tasks:

@@ -201,6 +201,7 @@ class NodeSessions:
         self._known_managers[node_id] = tuple(address for address in self._manager_ids() if address in report.managers)
         self._withdrawn[node_id] = frozenset(report.withdrawn)
         self._health.note_heartbeat(node_id, None if report.leaving else report.health, self.period_s)
+        self._health.note_sender(node_id, remote, self.period_s)
         if report.withdrawn:
             self._local_condition.withdrawals.notify()
         at = self._clock.now_ns()
