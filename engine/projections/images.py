@@ -172,7 +172,7 @@ class Images(States[ImageState]):
         """Like `find`, but choose the index's local image for the platform, or for one of its fallbacks."""
         state = self.find(text)
         index = self.index_of(state, text)
-        local_images = [state, *(self.of_index(index) if index else ())]
+        local_images = [local.with_platform_in(index) for local in (state, *self.of_index(index))]
         platforms: dict[Platform, ImageState] = {
             local.platform.normalized: local for local in reversed(local_images) if local.platform is not None
         }

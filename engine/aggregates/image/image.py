@@ -139,6 +139,7 @@ class RecordIndex(ImageCommand, frozen=True, kw_only=True):
     manifest: Descriptor
     layers: tuple[Descriptor, ...] = ()
     attestations: tuple[Descriptor, ...] = ()
+    platform: Platform | None = None
 
 
 class RecordCompressedLayer(ImageCommand, frozen=True, kw_only=True):
@@ -249,6 +250,7 @@ class ImageIndexed(Event, frozen=True, kw_only=True):
     manifest: Descriptor
     layers: tuple[Descriptor, ...] = ()
     attestations: tuple[Descriptor, ...] = ()
+    platform: Platform | None = None
 
 
 class LayerCompressed(Event, frozen=True, kw_only=True):
@@ -333,12 +335,14 @@ class Membership(msgspec.Struct, frozen=True, kw_only=True):
             before the index arrived, or if version 0.4.0 or earlier has pulled the index.
         attestations: The manifest of the attestations, followed by the blobs in it. Only for an index that was built
             or loaded here.
+        platform: The image's platform with the variant that this index states, if that differs from its own.
     """
 
     index: Descriptor
     manifest: Descriptor
     layers: tuple[Descriptor, ...] = ()
     attestations: tuple[Descriptor, ...] = ()
+    platform: Platform | None = None
 
     @property
     def is_single_manifest(self) -> bool:
@@ -411,6 +415,11 @@ class ImageState(msgspec.Struct, frozen=True, kw_only=True):
         """Return whether the image was ever pulled or pushed with this digest."""
         return any(source.endswith(f"@{digest}") for source in self.sources)
 
+    def with_platform_in(self, index: Digest) -> ImageState:
+        """Return the image with the platform that it has in an index, which may be "" or not contain it."""
+        member = self.indexes.get(index)
+        return self if member is None or member.platform is None else replace(self, platform=member.platform)
+
     def as_in(self, index: Digest) -> ImageState:
         """Return the image with the manifest and the blobs that it has in an index, if those were recorded."""
         member = self.indexes[index]
@@ -477,7 +486,11 @@ def evolve(state: ImageState, event: ImageEvent) -> ImageState:
             return replace(state, signatures=_with_signature(state.signatures, event.signature))
         case ImageIndexed():
             member = Membership(
-                index=event.index, manifest=event.manifest, layers=event.layers, attestations=event.attestations
+                index=event.index,
+                manifest=event.manifest,
+                layers=event.layers,
+                attestations=event.attestations,
+                platform=event.platform,
             )
             return replace(state, indexes={**state.indexes, event.index.digest: member})
         case LayerCompressed():
@@ -573,13 +586,18 @@ def decide(state: ImageState, command: ImageCommands) -> tuple[Event, ...]:
 
 def _record_index(state: ImageState, command: RecordIndex) -> tuple[Event, ...]:
     member = state.indexes.get(command.index.digest)
+    platform = None if command.platform == state.platform else command.platform
     if member is not None:
         adds_layers = command.layers and not member.layers
         adds_attestations = command.attestations and not member.attestations
         if not adds_layers and not adds_attestations:
             return ()
     indexed = ImageIndexed(
-        index=command.index, manifest=command.manifest, layers=command.layers, attestations=command.attestations
+        index=command.index,
+        manifest=command.manifest,
+        layers=command.layers,
+        attestations=command.attestations,
+        platform=platform,
     )
     return (indexed,)
 

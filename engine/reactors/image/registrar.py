@@ -162,6 +162,7 @@ class ImageRegistrar:
             manifest=source_index.manifest,
             layers=source_index.layers,
             attestations=source_index.attestations,
+            platform=image.platform,
         )
         for other in self._store.views.images:
             manifest = source_index.manifests.get(other.manifest.digest) if other.manifest else None

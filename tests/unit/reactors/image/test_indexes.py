@@ -541,3 +541,18 @@ async def test_each_name_of_an_image_keeps_the_manifest_with_which_it_came(tmp_p
     async with running_engine(tmp_path / "two", registry_port=registry) as engine:
         await engine.lines("POST", "/images/load", archive)
         await check_names(engine)
+
+
+async def test_the_variant_that_an_index_states_counts_for_an_image_that_came_earlier(tmp_path: Path) -> None:
+    registry = MemoryRegistry()
+    images = {"v7": on("arm", TOP), "v6": on("arm", BASE)}
+    registry.push(NAME, "alone", images["v6"])
+    registry.push_index(NAME, "latest", {f"linux/arm/{variant}": image for variant, image in images.items()})
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        await engine.lines("POST", pull("multi", "alone"))
+        for variant in images:
+            await engine.lines("POST", pull("multi", platform=f"linux/arm/{variant}"))
+        for variant, image in images.items():
+            query = urllib.parse.quote(json.dumps({"os": "linux", "architecture": "arm", "variant": variant}))
+            _, inspected = await engine.ask("GET", f"/images/multi/json?platform={query}")
+            assert inspected.get("Id") == image.image_id
