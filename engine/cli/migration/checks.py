@@ -108,7 +108,7 @@ async def losses(client: httpx.AsyncClient, attached_units: Iterable[str]) -> li
     lines += [
         f"{unit} must be stopped and started again, and its ExecStop may remove containers"
         for unit in attached_units
-        if units.show(unit, "ExecStop")
+        if units.show(unit, "ExecStop") or units.show(unit, "ExecStopPost")
     ]
     if parse_response(await client.get("/info"))["Swarm"]["LocalNodeState"] != "inactive":
         lines.append("this node drops out of its swarm, and its services do not move")

@@ -6,19 +6,24 @@ units, and so their containers, whenever the engine restarts. deploy/lifecycle k
 
 from __future__ import annotations
 
+import contextlib
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from engine.config.daemon import ConfigError
 from engine.drivers.linux import libc
-from engine.lib.files import exists, has_entry, is_file
+from engine.lib.files import exists, has_entry, is_file, names_in
+from engine.lib.gocompat import regexp
 
 FOLDER = Path("/etc/systemd/system")
+PROCESSES = Path("/proc")
 DOCKER = ("docker.socket", "docker.service")
 ISHMAEL = ("ishmael.socket", "ishmael.service")
 DOCKER_SOCKET = "/run/docker.sock"
 SOCKET_BESIDE_DOCKER = "/run/ishmael.sock"
+_CLIENTS = (b"docker", b"docker-compose")
+_SERVICE_OF_CGROUP = regexp.compile(r":(?:name=systemd)?:(?:/[^/\n]+\.slice)*/([^/\n]+\.service)[/\n]")
 _SOCKET_DROP_IN = "ishmael.socket.d/beside-docker.conf"
 _SERVICE_DROP_IN = "ishmael.service.d/beside-docker.conf"
 _DOCKER_FILES = (*DOCKER, *(f"{unit}.d" for unit in DOCKER), _SERVICE_DROP_IN)
@@ -84,11 +89,26 @@ def show(unit: str, name: str) -> str:
 
 def attached_to_docker() -> list[str]:
     """Return the units that cannot outlast Docker: they have a process that needs it, or are bound to it."""
-    needing = {name for unit in DOCKER for kind in ("RequiredBy", "WantedBy") for name in show(unit, kind).split()}
-    bound = {name for unit in DOCKER for name in show(unit, "BoundBy").split()}
+    needing = _related("RequiredBy", "WantedBy", "RequisiteOf", "ConsistsOf")
+    # An order alone proves no need, and neither does a client in a job of cron, or in a session of sshd.
+    later = _related("Before")
+    needing |= {name for pid, name in _clients() if name in later or show(name, "MainPID") == pid}
     attached = {name for name in needing if show(name, "SubState") == "running"}
-    attached |= {name for name in bound if show(name, "ActiveState") == "active"}
+    attached |= {name for name in _related("BoundBy") if show(name, "ActiveState") == "active"}
     return sorted(attached - {*DOCKER, *ISHMAEL})
+
+
+def _related(*kinds: str) -> set[str]:
+    return {name for unit in DOCKER for kind in kinds for name in show(unit, kind).split()}
+
+
+def _clients() -> Iterator[tuple[str, str]]:
+    """Yield the pid and the service of each client of Docker that runs in a service of the host."""
+    for pid in filter(str.isdigit, names_in(PROCESSES)):
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # It has exited.
+            is_client = (PROCESSES / pid / "comm").read_bytes().strip() in _CLIENTS
+            if is_client and (found := _SERVICE_OF_CGROUP.search((PROCESSES / pid / "cgroup").read_text())):
+                yield pid, found[1]
 
 
 def changes_to_docker() -> list[str]:

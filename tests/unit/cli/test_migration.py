@@ -622,3 +622,31 @@ def test_the_folder_of_a_former_storage_driver_is_no_reason_to_refuse(
     DockerRoot(tmp_path, driver="overlayfs").check_store()
     with pytest.raises(ConfigError, match="With other storage drivers"):
         DockerRoot(tmp_path, driver="vfs").check_store()
+
+
+def test_a_service_that_runs_a_client_of_docker_is_stopped_with_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    processes = {
+        "1": ("docker", "main.service"),
+        "2": ("docker-compose", "system-script.slice/script@shop.service"),
+        "3": ("docker", "cron.service"),
+        "4": ("sshd", "ssh.service"),
+        "5": ("docker", "docker-1.scope/system.slice/ssh.service"),
+    }
+    for pid, (program, cgroup) in processes.items():
+        (tmp_path / pid).mkdir()
+        (tmp_path / pid / "comm").write_text(f"{program}\n")
+        (tmp_path / pid / "cgroup").write_text(f"0::/system.slice/{cgroup}\n")
+    properties = {
+        ("docker.service", "ConsistsOf"): "part.service",
+        ("docker.service", "Before"): "script@shop.service ssh.service",
+        ("main.service", "MainPID"): "1",
+    }
+
+    def show(unit: str, name: str) -> str:
+        return "running" if name == "SubState" else properties.get((unit, name), "")
+
+    monkeypatch.setattr(units, "PROCESSES", tmp_path)
+    monkeypatch.setattr(units, "show", show)
+    assert units.attached_to_docker() == ["main.service", "part.service", "script@shop.service"]
