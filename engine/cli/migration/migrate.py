@@ -52,7 +52,7 @@ from engine.drivers.linux.host.user_paths import mount_points
 from engine.drivers.linux.network.netlink import links, transport
 from engine.drivers.linux.sandbox.launcher import Launcher
 from engine.lib.errors import Rejected, first_of
-from engine.lib.files import exists, is_directory, names_in
+from engine.lib.files import exists, has_entry, is_directory, names_in
 from engine.planning.imports import ImportStatus, import_status
 
 _ERRORS = (ConfigError, Rejected, KeyboardInterrupt, *FAILURES)
@@ -416,24 +416,39 @@ class _Back(_Migration):
             )
             ref = ObjectRef.volume(each.data.parent.name)
             warnings += (f"{path} shows the newer {ref} only after you mount it again" for path in each.stale_mounts())
+        replaced = {each.data for each in due.values()}
+        for name in sorted({*status.volumes, *(data.parent.name for data in replaced)}):
+            ref = ObjectRef.volume(name)
+            data = progress.root.volume_data(name)
             version = status.imported_version(ref)
-            if version and version != await trees.fingerprint(self._launcher, each.data):
+            if not version or version == await trees.fingerprint(self._launcher, data):
+                continue
+            if data in replaced:
                 warnings.append(f"{ref} has changed in Docker too, or its disk is missing; those files are set aside")
+            elif progress.step is not Step.STOP_ISHMAEL:  # An earlier attempt may have copied it.
+                warnings.append(f"{ref} has changed only in Docker, which starts on those files and not on Ishmael's")
         if due:
             say(*copies.table(planned), f"Volumes to copy back, which get a new date in Docker: {', '.join(due)}")
         copies.check_room(planned)
         return warnings
 
     async def _due_copies(self, progress: Progress, status: ImportStatus) -> dict[str, volumes.CopyBack]:
-        """Return the copies of the volumes that are newer than Docker's, by their names in Ishmael."""
+        """Return the copies of the volumes that are newer than Docker's or that it lacks, by their names in Ishmael."""
         due = {}
-        for name in await volumes.changed(self._launcher, self._data_root, status):
+        changed = await volumes.changed(self._launcher, self._data_root, status)
+        for name in status.volumes:
+            if name not in changed and status.imported_version(ObjectRef.volume(name)) is None:
+                continue  # Ishmael had it before the migration.
             source = volumes.data_of(self._data_root, name)
             data = progress.root.volume_data(progress.targets.get(name, name))
             # A volume whose import is incomplete is empty, and must replace nothing.
             was_imported = name in status.recorded.fingerprints and exists(data.parent)
+            has_files = bool(names_in(source))
+            is_newer = name in changed and (was_imported or has_files)
+            # It is new, or Docker's files were deleted to make room.
+            is_lacking = not names_in(data) if has_files else exists(source) and not has_entry(data)
             is_shared = exists(source) and exists(data) and source.samefile(data)
-            if (was_imported or names_in(source)) and not is_shared and name not in progress.targets.values():
+            if (is_newer or is_lacking) and not is_shared and name not in progress.targets.values():
                 due[name] = volumes.CopyBack(self._launcher, source, data)
         volumes.check_separate(due.values())
         return due

@@ -650,3 +650,30 @@ def test_a_service_that_runs_a_client_of_docker_is_stopped_with_it(
     monkeypatch.setattr(units, "PROCESSES", tmp_path)
     monkeypatch.setattr(units, "show", show)
     assert units.attached_to_docker() == ["main.service", "part.service", "script@shop.service"]
+
+
+async def test_the_way_back_copies_each_volume_that_docker_lacks(host: Host) -> None:
+    unchanged = ("deleted", "emptied", "intact", "own")
+    for name in unchanged:
+        host.fill(name)
+    for folder in ("volumes/new/_data", "docker/volumes/emptied/_data", "docker/volumes/intact/_data/table"):
+        (host.root / folder).mkdir(parents=True)
+    recorded = ImportState(
+        fingerprints=dict.fromkeys(unchanged, "changed"),  # which every tree has here
+        imported={f"volume {name}": "" for name in unchanged if name != "own"},
+    )
+    host.status = ImportStatus(recorded=recorded, volumes=(*unchanged, "new"))
+    await host.go_back(migrate.Step.DONE)
+    assert [name for name, _ in host.copied_back] == ["deleted", "emptied", "new"]
+
+
+async def test_the_way_back_warns_of_a_volume_that_has_changed_only_in_docker(
+    host: Host, capsys: pytest.CaptureFixture[str]
+) -> None:
+    host.fill("data")
+    (host.root / "docker/volumes/data/_data/rest").mkdir(parents=True)
+    recorded = ImportState(fingerprints={"data": "changed"}, imported={"volume data": "complete"})
+    host.status = ImportStatus(recorded=recorded, volumes=("data",))
+    with pytest.raises(ConfigError, match="Deal with the warnings"):
+        await host.go_back(migrate.Step.DONE)
+    assert "volume data has changed only in Docker" in capsys.readouterr().out
