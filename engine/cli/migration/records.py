@@ -83,7 +83,22 @@ def objects_of(root: Document, driver: str = "") -> list[DockerObject]:
         else _container(each, names, images)
         for each in sorted(root["containers"], key=lambda each: time_ns(each.get("Created")))
     ]
-    return [*images.values(), *volumes, *(each for each in networks if each.name not in BUILT_IN_NETWORKS), *containers]
+    networks = [each for each in networks if each.name not in BUILT_IN_NETWORKS]
+    return [*images.values(), *volumes, *networks, *_needed_first(containers)]
+
+
+def _needed_first(containers: list[DockerObject]) -> Iterator[DockerObject]:
+    """Yield each container after those that it needs. They may be younger, such as a link's replaced target."""
+    pending = {each.ref: each for each in containers}
+
+    def with_needs(ref: ObjectRef) -> Iterator[DockerObject]:
+        if container := pending.pop(ref, None):
+            for other in container.needs:
+                yield from with_needs(other)
+            yield container
+
+    for each in containers:
+        yield from with_needs(each.ref)
 
 
 def _with_unique_names(containers: list[Document], driver: str) -> Iterator[Document]:

@@ -677,3 +677,12 @@ async def test_the_way_back_warns_of_a_volume_that_has_changed_only_in_docker(
     with pytest.raises(ConfigError, match="Deal with the warnings"):
         await host.go_back(migrate.Step.DONE)
     assert "volume data has changed only in Docker" in capsys.readouterr().out
+
+
+def test_a_container_comes_after_the_younger_one_that_it_links_to() -> None:
+    common = {"Image": "app", "Driver": "overlay2", "NetworkSettings": {}, "HostConfig": {"NetworkMode": "default"}}
+    web = common | {"ID": OLD, "Name": "/web", "Created": "2020-01-01T00:00:00Z"}
+    web["HostConfig"] = {"NetworkMode": "default", "Links": ["db:sql"]}
+    db = common | {"ID": NEW, "Name": "/db", "Created": "2021-01-01T00:00:00Z"}
+    root = {"images": {}, "parents": {}, "volumes": [], "networks": [], "containers": [web, db]}
+    assert [each.name for each in records.objects_of(root)] == ["db", "web"]
