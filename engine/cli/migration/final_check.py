@@ -18,7 +18,7 @@ from engine.cli.migration.places import Mounts, Places
 from engine.cli.migration.progress import upgrade_records
 from engine.cli.migration.records import DockerObject
 from engine.cli.migration.source import DockerObjects
-from engine.cli.migration.trees import mounts_below
+from engine.cli.migration.trees import is_elsewhere, mounts_below
 from engine.config.daemon import ConfigError, DaemonConfig
 from engine.drivers.linux.sandbox.launcher import Launcher
 from engine.lib.files import is_directory, names_in
@@ -64,6 +64,7 @@ async def _problems(root: DockerRoot, socket: str, config: DaemonConfig) -> list
             status = await read_status(ishmael)
             source = await DockerObjects.read(root, launcher)
             problems = [await _problem_of(each, source, status, ishmael, config) for each in source.objects]
+            problems += _files_below_devices(source)
             problems += await checks.binds_into(ishmael, source)
     finally:
         with trio.CancelScope(shield=True):
@@ -106,6 +107,15 @@ async def _change_of_volume(
     if own := await inspect(ishmael, volume.ref):
         problem += f": compare it with `diff -rq {data} {own['Mountpoint']}`"
     return problem
+
+
+def _files_below_devices(source: DockerObjects) -> Iterator[str]:
+    """Yield a sentence for each volume whose `_data` was written to while its device was not mounted there."""
+    for each in source.objects:
+        if each.kind is ObjectKind.VOLUME and not each.is_plain_volume:
+            data = source.root.volume_data(each.name)
+            if not is_elsewhere(data) and names_in(data):
+                yield f"{data} has files that are not on the device of {each.ref}, and were not copied"
 
 
 def _unknown_files(root: Path) -> Iterator[str]:

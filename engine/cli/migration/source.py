@@ -102,7 +102,9 @@ class DockerObjects:
         if each.is_plain_volume:
             return await trees.fingerprint(self.launcher, self.files_of(each))
         if "State" in each.record:
-            return f"{each.id} {each.record['State']['StartedAt']}"
+            # `docker cp` writes without a start.
+            files = "" if "Error" in each.record else await trees.fingerprint(self.launcher, self.files_of(each))
+            return f"{each.id} {each.record['State']['StartedAt']} {files}"
         return each.id
 
     @contextlib.asynccontextmanager

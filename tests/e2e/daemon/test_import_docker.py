@@ -6,16 +6,17 @@ import contextlib
 import json
 import random
 import subprocess
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from engine.cli.migration import bolt
 from engine.cli.migration.containerd_root import ContainerdRoot
-from tests.support.engine import Engine, run_ishmaeld
+from tests.support.engine import Engine, add_namespace, run_ishmaeld, running_engine
 from tests.support.images import busybox_layer, image_of, write_docker_archive
 from tests.support.layouts import Layout
-from tests.support.servers.dockerd import running_dockerd
+from tests.support.servers.dockerd import Dockerd, running_dockerd
 from tests.support.servers.registry import tool
 
 pytestmark = pytest.mark.root
@@ -123,3 +124,46 @@ def damaged_databases_are_refused(database: bytes) -> None:
             damaged[chance.randrange(0, len(database), 4096) + chance.randrange(64)] = chance.choice((0, 1, 3, 255))
         with contextlib.suppress(ValueError):
             bolt.bucket(bytes(damaged), b"libnetwork")
+
+
+class Move:
+    """A running Docker that has busybox, and a running engine."""
+
+    def __init__(self, docker: Dockerd, engine: Engine) -> None:
+        self.docker = docker
+        self.engine = engine
+        self.root = docker.root / "data"
+
+    def run(self, command: str, status: int = 0) -> str:
+        """Stop Docker, and return the output of `import-docker` or `check-import`."""
+        if self.docker.process is not None:
+            self.docker.stop()
+        done = run_ishmaeld(command, str(self.root), "-H", self.engine.host)
+        assert done.returncode == status, done.stdout + done.stderr
+        return done.stdout + done.stderr
+
+
+@pytest.fixture
+def move() -> Iterator[Move]:
+    with contextlib.ExitStack() as stack:
+        engine = stack.enter_context(running_engine("--bip=10.99.0.1/24"))
+        add_namespace(namespace := f"{engine.name}-d")
+        stack.callback(subprocess.run, ["ip", "netns", "delete", namespace], check=True)
+        docker = stack.enter_context(running_dockerd(namespace, engine.root / "d", "--storage-driver=overlay2"))
+        docker.load_busybox()
+        yield Move(docker, engine)
+
+
+def test_the_check_finds_files_in_a_stopped_container_and_below_a_device(move: Move) -> None:
+    docker = move.docker
+    for name in ("edited", "untouched"):
+        docker.cli("create", f"--name={name}", "--net=none", "busybox")
+    docker.cli("volume", "create", "-otype=nfs", "-odevice=:/share", "-oo=addr=192.0.2.1", "nas")
+    move.run("import-docker")
+    move.run("check-import")
+    docker.start()
+    docker.cli("cp", __file__, "edited:/late")
+    (move.root / "volumes/nas/_data/dump").touch()
+    problems = move.run("check-import", 1)
+    named = [text in problems for text in ("container edited has changed", "nas/_data has files", "untouched")]
+    assert named == [True, True, False]
