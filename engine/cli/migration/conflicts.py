@@ -77,7 +77,9 @@ async def outdated(source: DockerObjects, ishmael: httpx.AsyncClient, data_root:
             f"Ishmael already has {', '.join(texts(blocking))}, so Docker's would not be imported. Free each name as "
             "described above"
         )
-    return set(taken)
+    # An unused volume has only unused copies of containers. Docker may have removed their originals since.
+    holders = [await users_of(ishmael, ref.name) for ref in taken if ref.kind is ObjectKind.VOLUME]
+    return set(taken).union(*map(unused.intersection, holders))
 
 
 def _is_replaceable(ref: ObjectRef, own: Document) -> bool:

@@ -81,7 +81,7 @@ async def make_plan(
     plan.notes.append(f"programs on the host that read {source.root.path}, such as backups, go on reading old files")
     plan.warnings += [
         *(f"{ref} cannot be imported, and stays behind: {reason}" for ref, reason in plan.failed.items()),
-        *(f"{ref} is left in Ishmael from an earlier migration, and is replaced" for ref in texts(plan.outdated)),
+        *(f"{ref} is left in Ishmael from an earlier migration, and is removed" for ref in texts(plan.outdated)),
         *tried.warnings,
         *await checks.binds_into(docker, source),
         *await checks.shared_files(docker, source),

@@ -686,3 +686,17 @@ def test_a_container_comes_after_the_younger_one_that_it_links_to() -> None:
     db = common | {"ID": NEW, "Name": "/db", "Created": "2021-01-01T00:00:00Z"}
     root = {"images": {}, "parents": {}, "volumes": [], "networks": [], "containers": [web, db]}
     assert [each.name for each in records.objects_of(root)] == ["db", "web"]
+
+
+async def test_a_further_migration_frees_a_volume_from_a_container_that_docker_has_removed(tmp_path: Path) -> None:
+    answers = {
+        "/volumes/data": {"Name": "data", "Driver": "local", "Mountpoint": f"{tmp_path}/data/_data"},
+        "/imports/status": {"recorded": {"added": ["volume data", "container db"]}, "runs": {"db": 0}},
+        "/containers/json": [{"Id": "db", "Names": ["/db"]}],
+        "/containers/db/json": with_volume("db", "data"),
+    }
+    source = Mock(objects=[records.DockerObject(ObjectKind.VOLUME, "data", {"Name": "data"})])
+    transport = httpx.MockTransport(lambda request: httpx.Response(200, json=answers[request.url.path]))
+    async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as client:
+        outdated = await conflicts.outdated(source, client, tmp_path)
+    assert outdated == {ObjectRef.volume("data"), ObjectRef.container("db")}
