@@ -49,9 +49,9 @@ from engine.config import options
 from engine.config.daemon import ConfigError, DaemonConfig
 from engine.daemon import bootstrap
 from engine.drivers.linux.host.user_paths import mount_points
-from engine.drivers.linux.network.netlink import links, transport
+from engine.drivers.linux.network import docker_leftovers
 from engine.drivers.linux.sandbox.launcher import Launcher
-from engine.lib.errors import Rejected, first_of
+from engine.lib.errors import DriverError, Rejected, first_of
 from engine.lib.files import exists, has_entry, is_directory, names_in
 from engine.planning.imports import ImportStatus, import_status
 
@@ -270,7 +270,11 @@ class _Forward(_Migration):
             raise ConfigError(f"{', '.join(sorted(unmounted))} was mounted when the migration began: mount it again")
         progress.root.check()
         if units.is_beside_docker():
-            _delete_bridges(progress.bridges)
+            docker_leftovers.delete_bridges(progress.bridges)
+            try:
+                docker_leftovers.disable_firewall()
+            except DriverError as error:  # The containers must not stay down for that.
+                say(f"Warning: Docker's firewall rules may block published ports until the next boot: {error}")
             settings.apply(self._settings_file, progress.settings)
             units.restart_ishmael()
         source = await DockerObjects.read(progress.root, self._launcher)
@@ -542,11 +546,3 @@ def _check_movable(running: Sequence[str], failed: Mapping[ObjectRef, str], own_
             f"Ishmael's default network gets the addresses of Docker's: first disconnect {names} from it, with "
             f"`docker -H unix://{units.SOCKET_BESIDE_DOCKER} network disconnect bridge NAME`"
         )
-
-
-def _delete_bridges(names: Sequence[str]) -> None:
-    """Delete Docker's bridges, whose routes would take the packets of imported networks. dockerd creates them again."""
-    with transport.open_socket(transport.ROUTE) as route:
-        for link in links.bridges(route):
-            if link.name in names and not link.alias:  # Ishmael's have a mark.
-                transport.transact(route, [links.delete_link_at(link.index)])

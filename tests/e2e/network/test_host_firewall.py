@@ -7,6 +7,7 @@ import select
 import signal
 import socket
 import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -125,6 +126,22 @@ def test_ufw_and_the_chain_docker_user(site: Site) -> None:
     site.tear_down()
     rules = site.run("nft list ruleset").lower()
     assert ("ishmael" in rules, "docker" in rules, "ufw-before-forward" in rules) == (False, False, True)
+
+
+def test_a_migration_disables_the_rules_that_a_stopped_docker_has_left(site: Site) -> None:
+    start(site)
+    site.run("""
+        iptables -N DOCKER-FORWARD; iptables -A DOCKER-FORWARD -i cable0 -m conntrack --ctstate NEW -j DROP
+        iptables -I FORWARD 2 -j DOCKER-FORWARD
+        iptables -A DOCKER-USER -p tcp --dport 9000 -j DROP
+        nft 'table ip docker-bridges {
+            chain forward { type filter hook forward priority 0; iifname cable0 ct state new drop; }
+        }'
+    """)
+    assert site.paths() == {**WORKING, "outgoing": False, "published": False}
+    script = "from engine.drivers.linux.network.docker_leftovers import disable_firewall; disable_firewall()"
+    site.host.in_namespace(sys.executable, "-c", script)
+    assert site.paths() == {**WORKING, "outgoing": False}
 
 
 def test_published_ports_can_be_left_to_ufw(site: Site) -> None:
