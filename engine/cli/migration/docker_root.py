@@ -24,6 +24,7 @@ from typing import Any
 from engine.cli.migration import bolt
 from engine.cli.migration.containerd_root import ContainerdRoot
 from engine.config.daemon import ConfigError
+from engine.drivers.linux.storage.tree.overlay_view import is_metacopy, path_below
 from engine.lib.files import is_directory, is_file, is_link, names_in
 
 Document = dict[str, Any]
@@ -144,8 +145,8 @@ class DockerRoot:
             config = self._containerd.config(image_id)
         else:
             config = json.loads(self._classic_config(image_id))
-            for layer in self._layers(config):
-                list(self._parts(layer))
+            for layer, trees in self._layers(config):
+                list(_parts(layer, trees))
         config |= {"rootfs": {"type": "layers", "diff_ids": []}, "history": [], "comment": image_id}
         yield from _config_and_manifest(json.dumps(config).encode(), tags, [])
         yield bytes(2 * tarfile.BLOCKSIZE)
@@ -155,29 +156,20 @@ class DockerRoot:
 
     def _classic_archive(self, image_id: str, tags: list[str]) -> Iterator[bytes]:
         config = self._classic_config(image_id)
-        layers = {f"{layer.name}/layer.tar": layer for layer in self._layers(json.loads(config))}
-        for name, layer in layers.items():
-            yield from _tar_member(name, list(self._parts(layer)))
+        layers = {f"{layer.name}/layer.tar": _parts(layer, trees) for layer, trees in self._layers(json.loads(config))}
+        for name, parts in layers.items():
+            yield from _tar_member(name, list(parts))
         yield from _config_and_manifest(config, tags, list(layers))
 
-    def _layers(self, config: Document) -> Iterator[Path]:
+    def _layers(self, config: Document) -> Iterator[tuple[Path, list[Path]]]:
+        """Yield the folder of each layer's records, with its tree and then those of the layers below it."""
         chain = ""
+        trees: list[Path] = []
         for diff_id in config["rootfs"].get("diff_ids") or ():
             chain = f"sha256:{hashlib.sha256(f'{chain} {diff_id}'.encode()).hexdigest()}" if chain else diff_id
-            yield self._images / "layerdb" / chain.replace(":", "/")
-
-    def _parts(self, layer: Path) -> Iterator[bytes | Path]:
-        files = self._diff(layer / "cache-id").resolve()
-        with gzip.open(layer / "tar-split.json.gz") as lines:
-            for entry in map(json.loads, lines):
-                if entry["type"] != _FILE:
-                    yield base64.b64decode(entry["payload"] or "")
-                elif entry.get("size"):
-                    name = entry.get("name") or os.fsdecode(base64.b64decode(entry["name_raw"]))
-                    path = Path(os.path.realpath(f"{files}/{name}"))
-                    if not path.is_relative_to(files) or not is_file(path):  # an image chose the name
-                        raise ValueError(f"{name} is not a file of its layer")
-                    yield path
+            layer = self._images / "layerdb" / chain.replace(":", "/")
+            trees = [self._diff(layer / "cache-id").resolve(), *trees]
+            yield layer, trees
 
     def _diff(self, id_file: Path) -> Path:
         return self.path / "overlay2" / id_file.read_text() / "diff"
@@ -233,6 +225,31 @@ class DockerRoot:
         if container["Driver"] == "overlayfs":
             return self._containerd.upper_dir(container["ID"])
         return self._diff(self._images / "layerdb/mounts" / container["ID"] / "mount-id")
+
+
+def _parts(layer: Path, trees: Sequence[Path]) -> Iterator[bytes | Path]:
+    with gzip.open(layer / "tar-split.json.gz") as lines:
+        for entry in map(json.loads, lines):
+            if entry["type"] != _FILE:
+                yield base64.b64decode(entry["payload"] or "")
+            elif entry.get("size"):
+                name = entry.get("name") or os.fsdecode(base64.b64decode(entry["name_raw"]))
+                file = _content_of(os.fsencode(name), trees)
+                if file is None or file.lstat().st_size != entry["size"]:
+                    raise ValueError(f"{name} is missing in its layer, or was changed there")
+                yield file
+
+
+def _content_of(name: bytes, trees: Sequence[Path]) -> Path | None:
+    """Find a file's content. With metacopy or redirect_dir, a build step may have left it in a lower layer."""
+    for tree in trees:
+        path = Path(os.path.realpath(f"{tree}/{os.fsdecode(name)}"))
+        if not path.is_relative_to(tree):  # an image chose the name
+            break
+        if is_file(path) and not is_metacopy(bytes(path)):
+            return path
+        name = path_below(bytes(tree), name)
+    return None
 
 
 def _familiar(name: str) -> str:

@@ -43,6 +43,7 @@ from engine.cli.migration.source import DockerObjects
 from engine.config.daemon import ConfigError
 from engine.drivers.linux import libc
 from engine.drivers.linux.sandbox.launcher import Launcher
+from engine.drivers.linux.sandbox.trees import Overlay
 
 IMPORTED = "imported"
 EXISTS = "exists already"
@@ -291,7 +292,8 @@ class Importer:
 
     async def _copy_container(self, container: DockerObject, created: Document) -> None:
         upper = Path(created["GraphDriver"]["Data"]["UpperDir"])
-        await trees.copy_files(self.source.launcher, self.source.files_of(container), upper)
+        image = Overlay(tuple(created["GraphDriver"]["Data"]["LowerDir"].split(":")))
+        await trees.copy_files(self.source.launcher, self.source.files_of(container), upper, image=image)
         source = self.source.root.path / "containers" / container.id
         target = await self._data_root() / "containers" / created["Id"]
         copies = {

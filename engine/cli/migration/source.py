@@ -20,11 +20,11 @@ from engine.cli.migration.records import BUILT_IN_NETWORKS, DockerObject
 from engine.config.daemon import ConfigError
 from engine.drivers.linux.sandbox.launcher import PIPE, Launcher, Task, Worker
 from engine.drivers.linux.sandbox.trees import Bind
-from engine.drivers.linux.storage.workers import READ_TREES
+from engine.drivers.linux.storage.workers import READ_LAYERS, READ_TREES
 
 DESCRIBE_ROOT = Task("engine.cli.migration.reading:describe_root", RootFields, Document, READ_TREES)
 ARCHIVE_IMAGE = Task(
-    "engine.cli.migration.reading:archive_image", ImageFields, NoneType, READ_TREES, imports=("encodings.ascii",)
+    "engine.cli.migration.reading:archive_image", ImageFields, NoneType, READ_LAYERS, imports=("encodings.ascii",)
 )
 _DIRECTORIES = ("containers", "image", "network", "overlay2", "volumes")
 """What is read of Docker's data root. Each may be a link to another disk."""

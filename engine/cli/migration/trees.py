@@ -12,10 +12,10 @@ from pathlib import Path
 import trio
 
 from engine.drivers.linux.sandbox.launcher import Launcher, Task
-from engine.drivers.linux.sandbox.trees import Bind, Mounted
+from engine.drivers.linux.sandbox.trees import Bind, Mounted, Overlay
 from engine.drivers.linux.storage.disks import mounts_in
 from engine.drivers.linux.storage.tasks.fields import DirectoryFields
-from engine.drivers.linux.storage.workers import EMPTY_DIRECTORY, IMPORT_TREE, READ_TREES
+from engine.drivers.linux.storage.workers import COMPLETE_LAYER, EMPTY_DIRECTORY, IMPORT_TREE, READ_TREES
 from engine.lib.errors import DriverError
 from engine.lib.files import exists, is_link, names_in
 
@@ -60,14 +60,19 @@ async def fingerprint(launcher: Launcher, tree: Path) -> str:
         return ""
 
 
-async def copy_files(launcher: Launcher, tree: Path, target: Path) -> None:
+async def copy_files(launcher: Launcher, tree: Path, target: Path, *, image: Overlay | None = None) -> None:
     """Copy a tree with owners, links, holes and extended attributes, and so with overlay whiteouts.
+
+    For a read-write layer, `image` has the layers below it.
 
     Raises:
         DriverError: The copy has failed, and `target` was emptied. So it must have no other files.
     """
+    writable = Bind(str(target), writable=True)
     try:
-        await launcher.run(IMPORT_TREE(source=_source(tree), target=Bind(str(target), writable=True)))
+        await launcher.run(IMPORT_TREE(source=_source(tree), target=writable))
+        if image is not None:
+            await launcher.run(COMPLETE_LAYER(source=_source(tree), target=writable, image=image))
     except DriverError:
         await empty(launcher, target)  # The disk may be full, and neither engine works without room.
         raise

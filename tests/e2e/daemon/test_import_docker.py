@@ -167,3 +167,33 @@ def test_the_check_finds_files_in_a_stopped_container_and_below_a_device(move: M
     problems = move.run("check-import", 1)
     named = [text in problems for text in ("container edited has changed", "nas/_data has files", "untouched")]
     assert named == [True, True, False]
+
+
+def run_with_metacopy(docker: Dockerd, name: str, script: str) -> str:
+    """Run a script in the emptied top layer of a container or an image, as a kernel with other defaults mounts it."""
+    layers = json.loads(docker.out("inspect", name))[0]["GraphDriver"]["Data"]
+    options = "metacopy=on,redirect_dir=on,lowerdir={LowerDir},upperdir={UpperDir},workdir={WorkDir}".format(**layers)
+    mount = 'find "$0" -mindepth 1 -delete; mount -t overlay -o "$1" overlay /mnt; exec chroot /mnt /bin/sh -ec "$2"'
+    command = ["unshare", "--mount", "sh", "-ec", mount, layers["UpperDir"], options, script]
+    return subprocess.check_output(command, text=True).strip()
+
+
+def test_files_to_which_a_layer_only_refers_arrive_with_their_content(move: Move) -> None:
+    docker = move.docker
+    fill = "mkdir -p /app/a/sub /app/a/out /app/a/anew /app/b; cd /app; "
+    fill += "for each in conf tool a/kept a/gone a/sub/1 a/sub/2 a/out/1 a/anew/1 b/1; do echo $each >$each; done"
+    change = """cd /app; chown 7:8 conf a/sub/1; chmod 4711 tool; ln tool link; mv tool a/moved; rm -r b a/gone a/anew
+        mv a b; mv b/out out; mkdir b/anew; echo own >b/anew/own"""
+    listing = "find /app | sort | xargs stat -c '%n %f %u:%g %Y'; grep -r . /app | sort"
+    for name, image, script in (("filled", "busybox", fill), ("changed", "filled:1", change)):
+        docker.cli("run", f"--name={name}", "--net=none", image, "sh", "-ec", script)
+        docker.cli("commit", name, f"{name}:1")
+    in_image = docker.out("run", "--rm", "--net=none", "changed:1", "sh", "-ec", listing)
+    run_with_metacopy(docker, "changed:1", change)  # BuildKit keeps the upper directory of a step as its layer.
+    docker.cli("create", "--name=app", "--net=none", "filled:1", "sh", "-ec", listing)
+    in_container = run_with_metacopy(docker, "app", f"{change}; {listing}")
+    move.run("import-docker")
+    engine = move.engine
+    assert engine.out("start", "-a", "app") == in_container
+    assert engine.out("run", "--rm", "changed:1", "sh", "-ec", listing) == in_image
+    assert engine.out("run", "--rm", engine.out("commit", "app")) == in_container

@@ -114,6 +114,7 @@ FILL_VOLUMES = _task("filling:fill", f.FillFields[Mounted], NoneType, WRITE_TREE
 DISCARD_FILL = _task("filling:discard_fill", f.DiscardFillFields[Mounted], NoneType, DELETE_TREES)
 COPY_ROOT = _task("copying_root:copy_root", f.CopyRootFields[Mounted], NoneType, WRITE_TREES)
 IMPORT_TREE = _task("copying_root:import_tree", f.ImportTreeFields[Mounted], NoneType, WRITE_LAYERS)
+COMPLETE_LAYER = _task("copying_root:complete_layer", f.CompleteLayerFields[Mounted], NoneType, _REVERT_TREES)
 COPY_VOLUMES = _task("snapshotting:copy_volumes", f.CopyVolumesFields[Mounted], list[int], WRITE_LAYERS, *_SPILLING)
 RESTORE_FOLDER = _task("snapshotting:restore_folder", f.RevertFields[Mounted], NoneType, _REVERT_TREES, *_SPILLING)
 REHEARSE_RESTORE = _task(

@@ -461,6 +461,12 @@ class ImportTreeFields(TypedDict, Generic[Tree]):
     target: Tree
 
 
+class CompleteLayerFields(ImportTreeFields[Tree], Generic[Tree]):
+    """A read-write layer, its copy, and the merged layers below it."""
+
+    image: Tree
+
+
 class FolderFields(TypedDict):
     """What the snapshot of a folder needs besides its source and its target.
 

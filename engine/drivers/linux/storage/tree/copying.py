@@ -10,7 +10,7 @@ import contextlib
 import errno
 import os
 import stat
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 from engine.drivers.linux.sandbox.protocol import TaskError
 from engine.drivers.linux.storage.tree.xattrs import OVERLAY_PREFIX, is_private, list_xattrs
@@ -64,9 +64,9 @@ def copy_directory(source: int, target: int, copy: Copy) -> None:
     copy_directory_attributes(source, target, copy)
 
 
-def copy_entries(source: int, target: int, copy: Copy) -> None:
-    """Copy everything below one directory fd to another."""
-    for name in sorted(os.listdir(source)):
+def copy_entries(source: int, target: int, copy: Copy, *, without: Iterable[str] = ()) -> None:
+    """Copy everything below one directory fd to another, except the entries with the names in `without`."""
+    for name in sorted(set(os.listdir(source)).difference(without)):
         _copy_tree(source, target, name, os.stat(name, dir_fd=source, follow_symlinks=False), copy)
 
 

@@ -6,12 +6,13 @@ library only.
 
 from __future__ import annotations
 
+import errno
 import os
 import stat
 from collections.abc import Iterator
 
 from engine.drivers.linux.storage.tree.spilling import Table, sorted_names
-from engine.drivers.linux.storage.tree.xattrs import OPAQUE_XATTR, REDIRECT_XATTR
+from engine.drivers.linux.storage.tree.xattrs import METACOPY_XATTR, OPAQUE_XATTR, REDIRECT_XATTR
 
 
 def is_whiteout(status: os.stat_result) -> bool:
@@ -31,6 +32,31 @@ def is_redirected(directory: bytes) -> bool:
         return bool(os.getxattr(directory, REDIRECT_XATTR, follow_symlinks=False))
     except OSError:
         return False
+
+
+def is_metacopy(file: bytes) -> bool:
+    """Whether only a file's attributes were copied up, with metacopy on, so that its content is in a lower layer."""
+    return _attribute(file, METACOPY_XATTR) is not None
+
+
+def path_below(layer: bytes, path: bytes) -> bytes:
+    """Return the absolute path that the layers below one have for a path in it, after the renames in that layer."""
+    entry = layer
+    below = b""
+    for name in filter(None, path.split(b"/")):
+        entry += b"/" + name
+        former = _attribute(entry, REDIRECT_XATTR) or name
+        below = former if former.startswith(b"/") else below + b"/" + former
+    return below
+
+
+def _attribute(path: bytes, name: bytes) -> bytes | None:
+    try:
+        return os.getxattr(path, name, follow_symlinks=False)
+    except OSError as error:
+        if error.errno not in (errno.ENODATA, errno.ENOTSUP, errno.ENOENT, errno.ENOTDIR):
+            raise
+        return None
 
 
 def lower_entry(directories: list[bytes], name: bytes) -> tuple[os.stat_result | None, list[bytes]]:

@@ -13,6 +13,7 @@ _SPACE = b"user." if UNPRIVILEGED else b"trusted."
 OVERLAY_PREFIX = _SPACE + b"overlay."
 OPAQUE_XATTR = OVERLAY_PREFIX + b"opaque"
 REDIRECT_XATTR = OVERLAY_PREFIX + b"redirect"
+METACOPY_XATTR = OVERLAY_PREFIX + b"metacopy"
 DIGEST_XATTR = _SPACE + b"ishmael.sha256"
 """The SHA-256 of a file that a client sent, stored when it was received. It is used only for a snapshot received
 as a whole, because a copy elsewhere may have changed."""
