@@ -84,6 +84,17 @@ class DockerRoot:
             except BlockingIOError as error:
                 raise ConfigError(f"dockerd is running on {self.path}: stop it first") from error
 
+    def check_owner(self) -> None:
+        """Raise ConfigError if the users of containers had other ids. dockerd gives this folder to their root."""
+        status = (self.path / "containers").stat()
+        is_remapped = status.st_uid == 0 and status.st_gid != 0
+        if is_remapped or status.st_uid != os.geteuid():
+            raise ConfigError(
+                f"{self.path}/containers belongs to {status.st_uid}:{status.st_gid}, as with a rootless Docker or with "
+                "userns-remap, so the files would arrive with the wrong owners. Move images with `docker save`, and "
+                "volumes with `tar` in a container"
+            )
+
     def images(self) -> dict[str, list[str]]:
         """Return each image's tags and repository digests by its id. After a change of the store, both have images.
 

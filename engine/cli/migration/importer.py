@@ -70,6 +70,7 @@ def import_docker(root: DockerRoot, socket: str) -> None:
         ConfigError: The root cannot be read, or, at the end, an object was not imported.
     """
     root.check()
+    root.check_owner()
     try:
         trio.run(_import_docker, root, socket)
     except (httpx.HTTPError, ValueError) as error:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import os
 import random
 import subprocess
 from collections.abc import Iterator
@@ -197,3 +198,9 @@ def test_files_to_which_a_layer_only_refers_arrive_with_their_content(move: Move
     assert engine.out("start", "-a", "app") == in_container
     assert engine.out("run", "--rm", "changed:1", "sh", "-ec", listing) == in_image
     assert engine.out("run", "--rm", engine.out("commit", "app")) == in_container
+
+
+def test_a_data_root_with_shifted_owners_is_refused(move: Move) -> None:
+    for owner in ((0, 100000), (1000, 1000)):  # userns-remap, and a rootless Docker
+        os.chown(move.root / "containers", *owner)
+        assert "wrong owners" in move.run("import-docker", 1)
