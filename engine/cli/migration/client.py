@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Collection, Iterable
 from typing import Any
+from urllib.parse import quote
 
 import httpx
 import msgspec
@@ -81,7 +82,7 @@ async def inspect(client: httpx.AsyncClient, ref: ObjectRef) -> Document:
 
 
 def _path(ref: ObjectRef) -> str:
-    return f"/{ref.kind.value}s/{ref.name}"
+    return f"/{ref.kind.value}s/{quote(ref.name, safe='/:@')}"
 
 
 async def users_of(client: httpx.AsyncClient, volume: str) -> list[ObjectRef]:

@@ -204,3 +204,8 @@ def test_a_data_root_with_shifted_owners_is_refused(move: Move) -> None:
     for owner in ((0, 100000), (1000, 1000)):  # userns-remap, and a rootless Docker
         os.chown(move.root / "containers", *owner)
         assert "wrong owners" in move.run("import-docker", 1)
+
+
+def test_a_network_may_have_any_character_in_its_name(move: Move) -> None:
+    move.docker.cli("network", "create", "lan #1 100%?")
+    assert "network lan #1 100%?: imported" in move.run("import-docker")
