@@ -276,6 +276,10 @@ class Importer:
             )
         if record["Endpoints"].get("bridge", {}).get("DNSNames"):  # dockerd sets them only at a rename.
             self.notes.append(f"{container.ref} is no longer found by its name on the network bridge")
+        if records.may_ask_for_former_id(record):
+            self.notes.append(
+                f"{container.ref} keeps its former ID as its hostname: if it looks itself up by that, create it again"
+            )
         dropped = records.inherited_instructions(record, image)
         self.notes += (f"{container.ref} loses the label {name} of its image" for name in dropped)
         return IMPORTED

@@ -172,6 +172,12 @@ def inherited_instructions(record: Document, image: Document) -> list[str]:
     ]
 
 
+def may_ask_for_former_id(record: Document) -> bool:
+    """Return whether a container has the engine's socket, and its id in Docker as its hostname."""
+    has_socket = any(mount.get("source", "").endswith("/docker.sock") for mount in _mounts(record))
+    return has_socket and bool(record["Config"]["Hostname"] == record["ID"][:12])
+
+
 def container_body(
     record: Document, image: Document, network_ids: Mapping[str, str], addresses: Mapping[str, list[str]]
 ) -> Document:

@@ -6,6 +6,7 @@ import contextlib
 import json
 import os
 import random
+import re
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -209,3 +210,10 @@ def test_a_data_root_with_shifted_owners_is_refused(move: Move) -> None:
 def test_a_network_may_have_any_character_in_its_name(move: Move) -> None:
     move.docker.cli("network", "create", "lan #1 100%?")
     assert "network lan #1 100%?: imported" in move.run("import-docker")
+
+
+def test_a_container_that_may_look_itself_up_by_its_hostname_is_named(move: Move) -> None:
+    socket = f"-v{move.docker.socket}:/run/docker.sock"
+    for name, *options in (("agent", socket), ("named", socket, "--hostname=named"), ("plain",)):
+        move.docker.cli("create", f"--name={name}", "--net=none", *options, "busybox")
+    assert re.findall(r"container (\S+) keeps its former ID", move.run("import-docker")) == ["agent"]
