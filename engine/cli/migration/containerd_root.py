@@ -96,12 +96,28 @@ class ContainerdRoot:
                 blobs = document.get("config"), *(document.get("layers") or ())
                 pending += [(entry["digest"], False) for entry in blobs if entry]
 
+    def image_with(self, manifest: str) -> str:
+        """Return the id of an image whose index has this manifest, or "". Each build makes a new index."""
+        for image_id in self.images():
+            index = json.loads(blob.read_bytes()) if is_file(blob := self._blob(image_id)) else {}
+            if manifest in (image_id, *(entry["digest"] for entry in index.get("manifests") or ())):
+                return image_id
+        return ""
+
     def upper_dir(self, container_id: str) -> Path:
         """Return the upper directory of a container."""
+        return next(self.layer_dirs(container_id))
+
+    def layer_dirs(self, container_id: str) -> Iterator[Path]:
+        """Yield the upper directory of a container, and then the lower ones."""
         snapshotter = self._path / "io.containerd.snapshotter.v1.overlayfs"
+        database = (snapshotter / "metadata.db").read_bytes()
         key = bolt.bucket(self._metadata, *_NAMESPACE, b"snapshots", b"overlayfs", container_id.encode())[b"name"]
-        varint = bolt.bucket((snapshotter / "metadata.db").read_bytes(), b"v1", b"snapshots", key)[b"id"]
-        return snapshotter / f"snapshots/{sum((byte & 0x7F) << 7 * index for index, byte in enumerate(varint))}/fs"
+        while key:
+            snapshot = bolt.bucket(database, b"v1", b"snapshots", key)
+            number = sum((byte & 0x7F) << 7 * index for index, byte in enumerate(snapshot[b"id"]))  # a varint
+            yield snapshotter / f"snapshots/{number}/fs"
+            key = snapshot.get(b"parent", b"")
 
     def _blob(self, digest: str) -> Path:
         if not regexp.fullmatch("sha256:[0-9a-f]{64}", digest):  # an image chose it

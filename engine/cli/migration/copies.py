@@ -78,7 +78,11 @@ async def of_object(source: DockerObjects, each: DockerObject, data_root: Path) 
         with contextlib.suppress(FileNotFoundError):  # It was rotated meanwhile.
             log_bytes += log.lstat().st_size
     logs = source.root.path / "containers" / each.id
+    remains = source.remains_of_image(each)
+    image_bytes = sum([(await trees.measure(source.launcher, layer))[0] for layer in remains])
+    image_folders = (DataFolder.LAYERS, DataFolder.CONTENT) if remains else ()
     return [
+        *(Copy(f"image of {each.name}", remains[0], data_root / name, image_bytes) for name in image_folders),
         Copy(f"files of {each.name}", tree, data_root / DataFolder.ROOTFS, size_bytes, inodes),
         Copy(f"logs of {each.name}", logs, data_root / DataFolder.CONTAINERS, log_bytes),
     ]

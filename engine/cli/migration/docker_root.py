@@ -237,6 +237,16 @@ class DockerRoot:
             return self._containerd.upper_dir(container["ID"])
         return self._diff(self._images / "layerdb/mounts" / container["ID"] / "mount-id")
 
+    def remains_of_image(self, container: Document) -> Document:
+        """For a container whose image is gone, return the `Image` that has the same manifest, or its `LowerDirs`."""
+        if container["Driver"] != "overlayfs":
+            links = self.upper_dir(container).with_name("lower").read_text().split(":")
+            return {"LowerDirs": [str((self.path / "overlay2" / link).resolve(strict=True)) for link in links]}
+        if same := self._containerd.image_with((container.get("ImageManifest") or {}).get("digest", "")):
+            return {"Image": same}
+        _, *lowers = self._containerd.layer_dirs(container["ID"])
+        return {"LowerDirs": [str(path.resolve(strict=True)) for path in lowers]}
+
 
 def _parts(layer: Path, trees: Sequence[Path]) -> Iterator[bytes | Path]:
     with gzip.open(layer / "tar-split.json.gz") as lines:

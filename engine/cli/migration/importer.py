@@ -21,6 +21,7 @@ from engine.aggregates.container.log_options import DRIVERS
 from engine.aggregates.kept import ObjectKind
 from engine.aggregates.system.imports import ObjectRef, ReportImport
 from engine.aggregates.system.names import IMPORT_PREFIX
+from engine.aggregates.values.labels import PREFIX
 from engine.aggregates.values.network.drivers import DEFAULT_IPAM, DOCKERS
 from engine.cli.migration import records, trees
 from engine.cli.migration.client import (
@@ -55,6 +56,7 @@ _ALWAYS = (
     "containers get new IDs, and so do images from containerd's store; the old ID of an image still finds it",
     "the build cache, the results of health checks and earlier events are not imported",
 )
+_PLATFORM_KEYS = ("os", "architecture", "variant")
 Addresses = Mapping[str, Mapping[str, list[str]]]
 """The addresses of running containers, by the names of container and network. dockerd forgets them at the stop."""
 
@@ -253,12 +255,7 @@ class Importer:
         if await inspect(client, container.ref):
             return EXISTS
         self._check_container(container)
-        image_id = self._images.get(record["Image"]) or (record.get("ImageManifest") or {}).get("digest")
-        image = await inspect(client, ObjectRef.image(image_id or record["Image"]))
-        if not image:
-            raise ValueError(
-                "Docker no longer has its image, which was removed or built again. Create the container again in Docker"
-            )
+        image = await self._image_of(container)
         networks = {each["Name"]: each["Id"] for each in (await client.get("/networks")).raise_for_status().json()}
         body = records.container_body(record, image, networks, self._addresses.get(container.name, {}))
         staged = IMPORT_PREFIX + record["ID"]
@@ -283,6 +280,29 @@ class Importer:
         dropped = records.inherited_instructions(record, image)
         self.notes += (f"{container.ref} loses the label {name} of its image" for name in dropped)
         return IMPORTED
+
+    async def _image_of(self, container: DockerObject) -> Document:
+        """Return a container's image. If Docker no longer has it, make one of the layers that the container holds."""
+        record = container.record
+        image_id = self._images.get(record["Image"]) or (record.get("ImageManifest") or {}).get("digest")
+        if image := await inspect(self._client, ObjectRef.image(image_id or record["Image"])):
+            return image
+        layers = self.source.remains_of_image(container)
+        # Without the image, its labels cannot be told from an operator's instructions.
+        has_instructions = any(name.startswith(PREFIX) for name in record["Config"].get("Labels") or ())
+        if not layers or has_instructions:
+            raise ValueError(
+                "Docker no longer has its image, which was removed or built again. Create the container again in Docker"
+            )
+        platform = record.get("ImagePlatform") or {}
+        query = {"fromSrc": "-", "platform": "/".join(filter(None, map(platform.get, _PLATFORM_KEYS)))}
+        async with self.source.merged_archive([] if self._is_dry_run else layers) as archive:
+            made = parse_response(await self._client.post("/images/create", params=query, content=archive))
+        ref = ObjectRef.image(made["status"])
+        command = (await read_status(self._client)).recorded.unfinished
+        await report(self._client, ReportImport(unfinished=command, added=texts([ref])))  # Giving up removes it.
+        self.notes.append(f"{container.ref} gets an image of its own with the same files, because Docker's is gone")
+        return await inspect(self._client, ref)
 
     def _check_container(self, container: DockerObject) -> None:
         if "Error" in container.record:

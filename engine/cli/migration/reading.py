@@ -41,13 +41,16 @@ def describe_root(fields: RootFields) -> Document:
     """Return images, parents, volumes, networks and containers. Each container also has `UpperDir`, or `Error`."""
     with _opened(fields) as root:
         containers = root.containers()
+        images = root.images()
         for container in containers:
             try:
                 container["UpperDir"] = str(root.upper_dir(container))
+                if container["Image"] not in images:
+                    container.update(root.remains_of_image(container))
             except UNREADABLE as error:
                 container.setdefault("Error", f"its files are missing: {error}")
         return {
-            "images": root.images(),
+            "images": images,
             "contested_tags": root.contested_tags(),
             "parents": root.parents(),
             "volumes": root.volumes(),

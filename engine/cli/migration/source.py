@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-from collections.abc import AsyncIterator, Collection, Mapping
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from pathlib import Path
 from types import NoneType
 
@@ -19,8 +19,8 @@ from engine.cli.migration.reading import ImageFields, RootFields
 from engine.cli.migration.records import BUILT_IN_NETWORKS, DockerObject
 from engine.config.daemon import ConfigError
 from engine.drivers.linux.sandbox.launcher import PIPE, Launcher, Task, Worker
-from engine.drivers.linux.sandbox.trees import Bind
-from engine.drivers.linux.storage.workers import READ_LAYERS, READ_TREES
+from engine.drivers.linux.sandbox.trees import Bind, Overlay
+from engine.drivers.linux.storage.workers import ARCHIVE_TREE, READ_LAYERS, READ_TREES
 
 DESCRIBE_ROOT = Task("engine.cli.migration.reading:describe_root", RootFields, Document, READ_TREES)
 ARCHIVE_IMAGE = Task(
@@ -93,6 +93,13 @@ class DockerObjects:
         if "Error" in each.record:
             raise ValueError(each.record["Error"])
         path = self.root.volume_data(each.name) if each.is_plain_volume else Path(each.record["UpperDir"])
+        return self._checked(path)
+
+    def remains_of_image(self, container: DockerObject) -> list[Path]:
+        """Return a container's lower directories if Docker no longer has its image. Raises ValueError."""
+        return [self._checked(Path(path)) for path in container.record.get("LowerDirs", ())]
+
+    def _checked(self, path: Path) -> Path:
         if ".." in path.parts or not any(path.is_relative_to(tree.source) for tree in _trees(self.root)):
             raise ValueError(f"{path} is not a folder in Docker's data root")
         return path
@@ -114,6 +121,13 @@ class DockerObjects:
         """Yield the stream that `docker save` would write; with `is_empty`, without the image's files."""
         call = ARCHIVE_IMAGE(**_fields(self.root), image_id=image_id, tags=tags, is_empty=is_empty)
         async with self.launcher.start(call, trees=_trees(self.root), stdout=PIPE) as worker:
+            yield _output(worker)
+
+    @contextlib.asynccontextmanager
+    async def merged_archive(self, layers: Sequence[Path]) -> AsyncIterator[AsyncIterator[bytes]]:
+        """Yield a tar of the files that these layers show together, for `docker import`."""
+        merged = Overlay(tuple(str(trees.real_path(layer)) for layer in layers))
+        async with self.launcher.start(ARCHIVE_TREE(tree=merged), stdout=PIPE) as worker:
             yield _output(worker)
 
 

@@ -217,3 +217,14 @@ def test_a_container_that_may_look_itself_up_by_its_hostname_is_named(move: Move
     for name, *options in (("agent", socket), ("named", socket, "--hostname=named"), ("plain",)):
         move.docker.cli("create", f"--name={name}", "--net=none", *options, "busybox")
     assert re.findall(r"container (\S+) keeps its former ID", move.run("import-docker")) == ["agent"]
+
+
+def test_a_container_whose_image_is_gone_keeps_its_files(move: Move) -> None:
+    docker = move.docker
+    docker.cli("run", "--name=base", "--net=none", "busybox", "sh", "-c", "echo first >/version; rm /bin/du")
+    image = docker.out("commit", "--change=ENV KEY=1", "base", "app:1")
+    docker.cli("create", "--name=app", "--net=none", "app:1", "sh", "-c", "cat /version; echo $KEY /bin/d[u]")
+    docker.cli("create", "--name=labelled", "--net=none", "--label=ishmael.keep=true", "app:1")
+    docker.cli("rmi", "-f", image)
+    assert "container labelled: failed: Docker no longer has its image" in move.run("import-docker", 1)
+    assert move.engine.out("start", "-a", "app") == "first\n1 /bin/d[u]"
