@@ -95,7 +95,7 @@ def attached_to_docker() -> list[str]:
     needing |= {name for pid, name in _clients() if name in later or show(name, "MainPID") == pid}
     attached = {name for name in needing if show(name, "SubState") == "running"}
     attached |= {name for name in _related("BoundBy") if show(name, "ActiveState") == "active"}
-    return sorted(attached - {*DOCKER, *ISHMAEL})
+    return sorted(attached - {*DOCKER, *ISHMAEL, _service_of("self")})  # This command may run in an agent's unit.
 
 
 def _related(*kinds: str) -> set[str]:
@@ -107,8 +107,13 @@ def _clients() -> Iterator[tuple[str, str]]:
     for pid in filter(str.isdigit, names_in(PROCESSES)):
         with contextlib.suppress(FileNotFoundError, ProcessLookupError):  # It has exited.
             is_client = (PROCESSES / pid / "comm").read_bytes().strip() in _CLIENTS
-            if is_client and (found := _SERVICE_OF_CGROUP.search((PROCESSES / pid / "cgroup").read_text())):
-                yield pid, found[1]
+            if is_client and (service := _service_of(pid)):
+                yield pid, service
+
+
+def _service_of(pid: str) -> str:
+    found = _SERVICE_OF_CGROUP.search((PROCESSES / pid / "cgroup").read_text())
+    return found[1] if found else ""
 
 
 def changes_to_docker() -> list[str]:

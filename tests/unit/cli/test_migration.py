@@ -631,6 +631,7 @@ def test_a_service_that_runs_a_client_of_docker_is_stopped_with_it(
         "1": ("docker", "main.service"),
         "2": ("docker-compose", "system-script.slice/script@shop.service"),
         "3": ("docker", "cron.service"),
+        "self": ("ishmaeld", "agent.service"),
         "4": ("sshd", "ssh.service"),
         "5": ("docker", "docker-1.scope/system.slice/ssh.service"),
     }
@@ -639,7 +640,7 @@ def test_a_service_that_runs_a_client_of_docker_is_stopped_with_it(
         (tmp_path / pid / "comm").write_text(f"{program}\n")
         (tmp_path / pid / "cgroup").write_text(f"0::/system.slice/{cgroup}\n")
     properties = {
-        ("docker.service", "ConsistsOf"): "part.service",
+        ("docker.service", "ConsistsOf"): "part.service agent.service",
         ("docker.service", "Before"): "script@shop.service ssh.service",
         ("main.service", "MainPID"): "1",
     }
