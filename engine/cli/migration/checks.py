@@ -105,11 +105,11 @@ async def losses(client: httpx.AsyncClient, attached_units: Iterable[str]) -> li
         bindings = (each for bindings in (host.get("PortBindings") or {}).values() for each in bindings or ())
         if host.get("PublishAllPorts") or any(each["HostPort"] in ("", "0") for each in bindings):
             lines.append(f"container {name} has random ports of the host, and gets others as with any restart")
-    lines += [
-        f"{unit} must be stopped and started again, and its ExecStop may remove containers"
-        for unit in attached_units
-        if units.show(unit, "ExecStop") or units.show(unit, "ExecStopPost")
-    ]
+    for unit in attached_units:
+        if units.show(unit, "ExecStop") or units.show(unit, "ExecStopPost"):
+            lines.append(f"{unit} must be stopped and started again, and its ExecStop may remove containers")
+        if units.show(unit, "Transient") == "yes":
+            lines.append(f"{unit} must be stopped, and is transient: create it again afterwards")
     if parse_response(await client.get("/info"))["Swarm"]["LocalNodeState"] != "inactive":
         lines.append("this node drops out of its swarm, and its services do not move")
     return lines

@@ -143,7 +143,10 @@ class _Migration(abc.ABC):
                 down = containers.not_running(await containers.inspect_all(client), names)
                 say(*(f"Warning: {line}" for line in down))
         finally:
-            units.start(progress.units)
+            existing = units.existing(progress.units)
+            gone = [unit for unit in progress.units if unit not in existing]
+            say(*(f"Warning: {unit} ran before, and no longer exists" for unit in gone))
+            units.start(existing)
 
     def _confirm(self, restarted: Sequence[str], losses: Sequence[str]) -> None:
         say(f"To stop and start again: {', '.join(restarted) or 'nothing'}")

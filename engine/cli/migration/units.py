@@ -78,8 +78,13 @@ def start(units: Sequence[str]) -> None:
 
 def stop(units: Sequence[str]) -> None:
     """Stop units, but not those that require them, whose `ExecStop` often removes containers."""
-    if loaded := [unit for unit in units if show(unit, "LoadState") != "not-found"]:
+    if loaded := existing(units):
         systemctl("stop", "--job-mode=ignore-requirements", *loaded)
+
+
+def existing(units: Sequence[str]) -> list[str]:
+    """Return those that systemd knows. It forgets a transient unit when that stops."""
+    return [unit for unit in units if show(unit, "LoadState") != "not-found"]
 
 
 def show(unit: str, name: str) -> str:

@@ -701,3 +701,18 @@ async def test_a_further_migration_frees_a_volume_from_a_container_that_docker_h
     async with httpx.AsyncClient(transport=transport, base_url="http://localhost") as client:
         outdated = await conflicts.outdated(source, client, tmp_path)
     assert outdated == {ObjectRef.volume("data"), ObjectRef.container("db")}
+
+
+async def test_a_transient_unit_is_named_and_not_started_again(
+    host: Host, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    properties = {("job.service", "Transient"): "yes"}
+    monkeypatch.setattr(units, "attached_to_docker", lambda: ["job.service"])
+    monkeypatch.setattr(units, "show", lambda unit, name: properties.get((unit, name), ""))
+    monkeypatch.setattr(units, "start", (started := []).extend)
+    with pytest.raises(ConfigError, match="Deal with the warnings"):
+        await host.go_back(migrate.Step.DONE)
+    properties = {("job.service", "LoadState"): "not-found"}
+    await host.go_back(migrate.Step.DONE)
+    assert started == ["docker.service"]
+    assert "job.service ran before, and no longer exists" in capsys.readouterr().out
