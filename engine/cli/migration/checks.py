@@ -130,7 +130,7 @@ def left_in_ishmael(containers: Containers, imported: Mapping[str, str]) -> Iter
 
 
 def other_binds(containers: Containers, dockers: Iterable[DockerObject]) -> Iterator[str]:
-    """Yield a sentence for each folder that a container binds by now, and the one of its name in Docker does not."""
+    """Yield a sentence for each folder that a container mounts by now, and the one of its name in Docker does not."""
     for each in dockers:
         if each.kind is not ObjectKind.CONTAINER or each.name not in containers:
             continue
@@ -140,6 +140,15 @@ def other_binds(containers: Containers, dockers: Iterable[DockerObject]) -> Iter
             former = (point.get("Spec") or {}).get("Source") or point.get("Source") or ""
             if mount["Type"] == "bind" and posixpath.normpath(mount["Source"]) != posixpath.normpath(former):
                 yield f"container {each.name} binds {mount['Source']} by now, and Docker starts it without that"
+        differing = _subpaths(containers[each.name]) ^ _subpaths(each.record)
+        for path in sorted({path for path, _ in differing}):
+            yield f"container {each.name} has another subpath at {path} by now, so Docker starts it on other data"
+
+
+def _subpaths(container: Document) -> set[tuple[str, str]]:
+    mounts = container.get("HostConfig", {}).get("Mounts") or ()
+    subpaths = {each["Target"]: (each.get("VolumeOptions") or {}).get("Subpath") for each in mounts}
+    return {(path, subpath) for path, subpath in subpaths.items() if subpath}
 
 
 def match_volumes(containers: Containers, imported: Mapping[str, Document]) -> tuple[dict[str, str], list[str]]:

@@ -716,3 +716,12 @@ async def test_a_transient_unit_is_named_and_not_started_again(
     await host.go_back(migrate.Step.DONE)
     assert started == ["docker.service"]
     assert "job.service ran before, and no longer exists" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(("former", "warnings"), [("17", 0), ("16", 1), ("", 1)])
+def test_the_way_back_warns_of_a_container_with_another_subpath(former: str, warnings: int) -> None:
+    def with_subpath(subpath: str) -> dict[str, Any]:
+        return container("db", Mounts=[{"Target": "/data", "VolumeOptions": {"Subpath": subpath}}])
+
+    in_docker = records.DockerObject(ObjectKind.CONTAINER, "db", with_subpath(former))
+    assert len(list(checks.other_binds(by_name(with_subpath("17")), [in_docker]))) == warnings
