@@ -10,6 +10,7 @@ under the same name is never replaced.
 from __future__ import annotations
 
 import os
+import posixpath
 import shutil
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -258,6 +259,9 @@ class Importer:
         image = await self._image_of(container)
         networks = {each["Name"]: each["Id"] for each in (await client.get("/networks")).raise_for_status().json()}
         body = records.container_body(record, image, networks, self._addresses.get(container.name, {}))
+        if mounts := body["HostConfig"].get("Mounts"):
+            mounts = [await self._with_same_image(container, mount) for mount in mounts]
+            body["HostConfig"] = body["HostConfig"] | {"Mounts": mounts}
         staged = IMPORT_PREFIX + record["ID"]
         await client.delete(f"/containers/{staged}")
         await self._post("container", body, name=staged)
@@ -303,6 +307,21 @@ class Importer:
         await report(self._client, ReportImport(unfinished=command, added=texts([ref])))  # Giving up removes it.
         self.notes.append(f"{container.ref} gets an image of its own with the same files, because Docker's is gone")
         return await inspect(self._client, ref)
+
+    async def _with_same_image(self, container: DockerObject, mount: Document) -> Document:
+        """Return a mount. One of an image gets the id that Docker has recorded, if its name means another by now."""
+        if mount["Type"] != "image":
+            return mount
+        name = mount["Source"]
+        image_id = container.record["MountPoints"][posixpath.normpath(mount["Target"])]["Spec"]["Source"]
+        mounted = await inspect(self._client, ObjectRef.image(self._images.get(image_id, image_id)))
+        named = await inspect(self._client, ObjectRef.image(name))
+        if not mounted:
+            self.warnings.append(f"{container.ref} mounts the present image {name}, because the former one is gone")
+        elif mounted["Id"] != named.get("Id"):
+            self.notes.append(f"{container.ref} mounts the image that was {name} by its ID")
+            return mount | {"Source": mounted["Id"]}
+        return mount
 
     def _check_container(self, container: DockerObject) -> None:
         if "Error" in container.record:

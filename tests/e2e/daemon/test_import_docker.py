@@ -228,3 +228,21 @@ def test_a_container_whose_image_is_gone_keeps_its_files(move: Move) -> None:
     docker.cli("rmi", "-f", image)
     assert "container labelled: failed: Docker no longer has its image" in move.run("import-docker", 1)
     assert move.engine.out("start", "-a", "app") == "first\n1 /bin/d[u]"
+
+
+def test_a_mounted_image_stays_the_same_after_its_tag_has_moved(move: Move) -> None:
+    docker = move.docker
+    images = []
+    for version in ("first", "second"):
+        docker.cli("run", f"--name={version}", "--net=none", "busybox", "sh", "-c", f"echo {version} >/version")
+        images.append(docker.out("commit", version, "site:1"))
+    container_id = docker.out("create", "--name=web", "--net=none", "busybox", "cat", "/site/version")
+    docker.stop()
+    mount = {"Type": "image", "Source": "site:1", "Target": "/site"}
+    point = {"Type": "image", "RW": False, "Spec": mount | {"Source": images[0]}}
+    since_docker_28 = {"hostconfig.json": {"Mounts": [mount]}, "config.v2.json": {"MountPoints": {"/site": point}}}
+    for name, fields in since_docker_28.items():
+        file = move.root / "containers" / container_id / name
+        file.write_text(json.dumps(json.loads(file.read_text()) | fields))
+    move.run("import-docker")
+    assert move.engine.out("start", "-a", "web") == "first"
