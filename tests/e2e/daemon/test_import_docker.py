@@ -7,6 +7,7 @@ import json
 import os
 import random
 import re
+import struct
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -246,3 +247,13 @@ def test_a_mounted_image_stays_the_same_after_its_tag_has_moved(move: Move) -> N
         file.write_text(json.dumps(json.loads(file.read_text()) | fields))
     move.run("import-docker")
     assert move.engine.out("start", "-a", "web") == "first"
+
+
+def test_copied_files_do_not_inherit_the_acl_of_their_new_place(move: Move) -> None:
+    move.docker.cli("run", "--rm", "--net=none", "-vdata:/data", "busybox", "touch", "/data/secret")
+    # The tag, the permissions and the id for: the owner, user 33, the group, the mask, and others.
+    entries = ((1, 7, -1), (2, 5, 33), (4, 0, -1), (16, 5, -1), (32, 0, -1))
+    acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
+    os.setxattr(move.engine.data_root, "system.posix_acl_default", acl)
+    move.run("import-docker")
+    assert "system.posix_acl_access" not in os.listxattr(move.engine.data_root / "volumes/data/_data/secret")

@@ -22,8 +22,10 @@ from engine.drivers.linux.storage.tree.overlay_view import (
     is_whiteout,
     path_below,
 )
-from engine.drivers.linux.storage.tree.xattrs import METACOPY_XATTR, OPAQUE_XATTR, REDIRECT_XATTR
+from engine.drivers.linux.storage.tree.xattrs import METACOPY_XATTR, OPAQUE_XATTR, REDIRECT_XATTR, list_xattrs
 from engine.lib.files import closing_fd, is_directory, is_link
+
+_ACLS = frozenset({"system.posix_acl_access", "system.posix_acl_default"})
 
 
 def copy_root(fields: CopyRootFields[str]) -> None:
@@ -41,6 +43,8 @@ def copy_root(fields: CopyRootFields[str]) -> None:
 def import_tree(fields: ImportTreeFields[str]) -> None:
     """Copy a volume, or a read-write layer with its whiteouts, and sync it."""
     source, target = (os.open(fields[name], os.O_RDONLY | os.O_DIRECTORY) for name in ("source", "target"))
+    for name in _ACLS.intersection(list_xattrs(target)):  # Every file would inherit the default one.
+        os.removexattr(fields["target"], name)
     copy_over(source, target, Copy(is_layer=True))
     libc.syncfs(fields["target"])
 
