@@ -22,6 +22,7 @@ from engine.drivers.interfaces.snapshots import Progress, SnapshotFiles, TreeCop
 from engine.drivers.linux.storage.store import LinuxStorage
 from engine.drivers.linux.volume.snapshots import RESERVE_BYTES, LinuxSnapshotFiles
 from engine.lib.errors import DriverError
+from engine.lib.files import closing_fd
 from tests.support.storage.volume_files import DB, files, fill, freeze_after
 from tests.support.trees import describe_tree
 
@@ -173,6 +174,41 @@ async def test_a_growing_volume_does_not_take_the_last_space_of_the_disk(
     grow = freeze_after(lambda: (data / "film").write_bytes(bytes(12 << 20)))
     with pytest.raises(DriverError, match="no space left on device"):
         await linux.copy([TreeCopy("one", DB)], Progress(), grow)
+
+
+@pytest.fixture
+def ext4_image(data: Path, tmp_path: Path) -> Iterator[Path]:
+    """The disk of the volume's data."""
+    image = tmp_path / "disk.img"
+    subprocess.run(["mkfs.ext4", "-q", image, "8M"], check=True)
+    subprocess.run(["mount", "-o", "loop", image, data], check=True)
+    yield image
+    subprocess.run(["umount", "--lazy", data], check=True)
+
+
+async def test_a_direct_write_that_reaches_the_disk_late_is_in_this_snapshot_and_the_next(
+    linux: SnapshotFiles, data: Path, ext4_image: Path, tmp_path: Path
+) -> None:
+    with (
+        (data / "buffered").open("wb"),
+        closing_fd(os.open(data / "table", os.O_CREAT | os.O_RDWR | os.O_DIRECT)) as fd,
+    ):
+        (data / "table").write_bytes(b"old page")
+        await trio.sleep(1.1)  # Younger files are never taken for unchanged.
+
+        def complete_write() -> None:
+            """Do what the kernel does at the end of a direct write. It has set the file's times at the start."""
+            assert (tmp_path / "snapshots/one/_data/buffered").exists(), "the first pass has copied nothing"
+            with ext4_image.open("r+b") as disk:
+                disk.seek(disk.read().index(b"old page"))
+                disk.write(b"new page")
+            os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
+            assert (data / "table").read_bytes() == b"new page"
+
+        await linux.copy([TreeCopy("one", DB)], Progress(), freeze_after(complete_write))
+    await linux.copy([TreeCopy("two", DB, "one")], Progress(), contextlib.nullcontext)
+    for name in ("one", "two"):
+        assert (tmp_path / "snapshots" / name / "_data/table").read_bytes() == b"new page"
 
 
 async def test_snapshots_share_files_with_each_other_but_never_with_the_volume(

@@ -11,6 +11,7 @@ import os
 import stat
 import subprocess
 from collections.abc import Collection, Iterator, Sequence
+from itertools import islice
 from typing import Any
 
 import trio
@@ -23,6 +24,8 @@ TIMEOUT_S = 10.0
 LISTINGS_MAX = 4
 """Each listing is a process that reads all of /proc."""
 PORT_TIMEOUT_S = 2.0
+_COMMON_FDINFO_LINES = 4
+"""Every descriptor has `pos`, `flags`, `mnt_id` and `ino`."""
 _USER = regexp.compile(r'users:\(\("(.{1,15}?)",pid=(\d+),')
 _LOCAL = regexp.compile(r"\s\[?([0-9a-f.:*]+)\]?(?:%\S+)?:\d+\s")
 """The first address in a line of `ss`: `127.0.0.53%lo:53`, `[::1]:80`, or `*:80` for all of both families."""
@@ -82,6 +85,23 @@ def _files_in_use(pid: int) -> Iterator[str]:
 
 def _path_if_writable(descriptor: str) -> str:
     return os.readlink(descriptor) if os.lstat(descriptor).st_mode & stat.S_IWUSR else ""
+
+
+def inodes_with_direct_writers() -> list[int]:
+    """Return the inode numbers of the files that any process has open for writing with O_DIRECT. Blocking.
+
+    They may be of any file system. Only /proc is asked, so a share that has died delays nothing.
+    """
+    by_process = listing.read_processes(lambda pid: set(listing.read_each(f"/proc/{pid}/fd", _inode_if_direct)))
+    return sorted({inode for inodes in by_process.values() for inode in inodes if inode is not None})
+
+
+def _inode_if_direct(descriptor: str) -> int | None:
+    if not os.lstat(descriptor).st_mode & stat.S_IWUSR:
+        return None
+    with open(descriptor.replace("/fd/", "/fdinfo/"), "rb") as lines:
+        fields = dict(line.split(b":") for line in islice(lines, _COMMON_FDINFO_LINES))
+    return int(fields[b"ino"]) if int(fields[b"flags"], 8) & os.O_DIRECT else None
 
 
 def _overlap(bound: str, wanted: str) -> bool:

@@ -17,6 +17,7 @@ import functools
 import os
 import stat
 import tempfile
+import time
 from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from typing import Any
 
@@ -31,13 +32,14 @@ from engine.drivers.interfaces.snapshots import Freeze, Progress, TreeCopy
 from engine.drivers.linux import libc
 from engine.drivers.linux.host import user_paths
 from engine.drivers.linux.host.boot import boot_id
+from engine.drivers.linux.host.process_table import inodes_with_direct_writers
 from engine.drivers.linux.sandbox.launcher import PIPE, Call, checked
 from engine.drivers.linux.sandbox.trees import Bind, Mounted, encode_id_map
 from engine.drivers.linux.storage.disks import mounts_in
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.measuring import tree_sizes
 from engine.drivers.linux.storage.paths import DataRootLayout, can_rename, stored_ids
-from engine.drivers.linux.storage.tasks.fields import FolderFields, RevertFields, SharingFields
+from engine.drivers.linux.storage.tasks.fields import DirectWriters, FolderFields, RevertFields, SharingFields
 from engine.drivers.linux.storage.workers import (
     ARCHIVE_VOLUME,
     COMPARE_SNAPSHOT,
@@ -148,7 +150,7 @@ class LinuxSnapshotFiles:
                 disk = os.statvfs(place)
                 call = COPY_VOLUMES(
                     trees=await on_disk(list, map(self._trees, copies, targets)),
-                    is_live=freeze is not None,
+                    live=None if freeze is None else await trio.to_thread.run_sync(_direct_writers),
                     room_bytes=max(0, disk.f_bavail * disk.f_frsize - RESERVE_BYTES),
                     has_reflinks=await on_disk(_has_reflinks, place),
                     boot_id=self._boot_id,
@@ -306,6 +308,11 @@ def _can_swap(volume_folder: str) -> bool:
     if is_link(volume_folder) or is_link(data) or mounts_in(volume_folder):
         return False
     return can_rename(os.path.dirname(volume_folder), data)
+
+
+def _direct_writers() -> DirectWriters:
+    listed_at_ns = time.time_ns()  # First, so that a writer which the listing misses leaves a later time on its file.
+    return DirectWriters(listed_at_ns=listed_at_ns, inodes=inodes_with_direct_writers())
 
 
 def _has_reflinks(directory: str) -> bool:

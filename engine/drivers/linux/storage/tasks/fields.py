@@ -493,19 +493,26 @@ class SharingFields(TypedDict, Generic[Tree]):
     previous: tuple[Tree, Tree] | None
 
 
+class DirectWriters(TypedDict):
+    """The inode numbers of the files that were open for writing with O_DIRECT, and when their listing began."""
+
+    listed_at_ns: int
+    inodes: list[int]
+
+
 class CopyVolumesFields(TypedDict, Generic[Tree]):
     """Copies of volumes, folders or snapshots.
 
     Attributes:
         trees: The trees to copy, each as (the source, an empty directory, more for a folder, more for sharing).
-        is_live: Containers may be changing the sources.
+        live: Present if containers may be changing the sources.
         room_bytes: The disk space that the copies may take.
         has_reflinks: Copies within the targets' file system take no space.
         boot_id: The present boot. The times of files prove nothing across a power cut.
     """
 
     trees: list[tuple[Tree, Tree, FolderFields | None, SharingFields[Tree] | None]]
-    is_live: bool
+    live: DirectWriters | None
     room_bytes: int
     has_reflinks: bool
     boot_id: str

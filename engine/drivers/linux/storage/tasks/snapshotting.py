@@ -76,9 +76,10 @@ def copy_volumes(fields: CopyVolumesFields[str]) -> list[int]:
             amounts = f"the copy needs {needed_bytes / 1e6:.0f} MB, and there is room for {room_bytes / 1e6:.0f} MB"
             raise TaskError("disk full", f"no space left on device: {amounts} beyond the disk's reserve")
         report(found={"total_bytes": new_bytes})
-        if fields["is_live"]:
+        if live := fields["live"]:
             for number, mirror in enumerate(mirrors):
-                mirror.first_pass(files.enter_context(open(f"{SCRATCH}/{number}", "w+b")))
+                copied = files.enter_context(open(f"{SCRATCH}/{number}", "w+b"))
+                mirror.first_pass(copied, live["listed_at_ns"], live["inodes"])
                 os.unlink(f"{SCRATCH}/{number}")
             leases.let_holders_release()
             report(ready=True)

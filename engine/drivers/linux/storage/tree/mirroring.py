@@ -7,6 +7,9 @@ Writes through `mmap` update the change time only when they dirty a clean page. 
 at that moment, and why a file that has changed since then is never taken for unchanged. Where a flush does not
 clean pages, as on tmpfs, or where the times come from a server or a cache, no file is: the first pass copies nothing.
 
+A write sets the times when it begins. One with O_DIRECT can then wait in the queue of a slow disk, and on ext4 no
+flush or reader waits for it. A file that is open for such writes must therefore have been unchanged for much longer.
+
 Times are evidence only within one boot. `fdatasync` writes a file's data without them, so after a power cut a database
 can have new data and old times. A file is shared with a copy of an earlier boot only if their contents are equal.
 
@@ -20,7 +23,7 @@ import errno
 import os
 import stat
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import BinaryIO, NamedTuple
 
@@ -49,6 +52,8 @@ SIZE_BYTES_MAX = 1 << 60
 _SMALL_FILE_BYTES = 1 << 20
 """A smaller file is measured by its blocks, without opening it."""
 _TIME_GRANULARITY_NS = 1_000_000_000
+_DIRECT_WRITE_NS_MAX = 120 * 1_000_000_000
+"""How long a write with O_DIRECT is taken to last at most. After this time, the kernel reports a task as hung."""
 _RELIABLE_TIMES = (0xEF53, 0x58465342, 0x9123683E, 0xF2F52010)
 """The magic numbers of ext4, xfs, btrfs and f2fs."""
 _EXACT = Copy(is_layer=True)
@@ -126,6 +131,7 @@ class Mirror:
         """The path of each file with several names, by `file_of`."""
         self._quiet_since_ns: int | None = None
         """During the first pass: files that have changed since are left to the final one."""
+        self._direct_inodes = frozenset[int]()
         self._size_bytes = self._disk_bytes = 0
 
     def measure(self) -> tuple[int, int]:
@@ -143,13 +149,17 @@ class Mirror:
                 new_bytes += 0 if version_of(path, status) in shared else size
         return total_bytes, new_bytes
 
-    def first_pass(self, lines: BinaryIO) -> None:
-        """Copy the files that are at rest, and list them in an empty file, which the final pass reads."""
+    def first_pass(self, lines: BinaryIO, at_ns: int, direct_inodes: Iterable[int]) -> None:
+        """Copy the files that are at rest, and list them in an empty file, which the final pass reads.
+
+        `direct_inodes` are the files that were open for writing with O_DIRECT at the time `at_ns`.
+        """
         with opened(self._source) as source:
             if filesystem_type(source) not in _RELIABLE_TIMES:
                 self._leases.ask_below(self._source)
                 return
-        self._quiet_since_ns = time.time_ns() - _TIME_GRANULARITY_NS
+        self._quiet_since_ns = min(at_ns, time.time_ns()) - _TIME_GRANULARITY_NS  # The clock may have been set back.
+        self._direct_inodes = frozenset(direct_inodes)
         libc.syncfs(self._source)
         with suppress(DirectoryMovedError):  # The final pass copies the rest.
             self._pass(lines)
@@ -187,13 +197,17 @@ class Mirror:
             walk.enter()
         elif self._quiet_since_ns is None:
             self._file(walk, name, status)
-        elif status.st_ctime_ns < self._quiet_since_ns:
+        elif self._written_until_ns(status) < self._quiet_since_ns:
             try:
                 self._file(walk, name, status)
             except BlockingIOError:
                 self._leases.ask(source, name)
         elif stat.S_ISREG(status.st_mode):
             self._leases.ask(source, name)
+
+    def _written_until_ns(self, status: os.stat_result) -> int:
+        """Return the latest time at which a file's last write can have ended."""
+        return status.st_ctime_ns + (_DIRECT_WRITE_NS_MAX if status.st_ino in self._direct_inodes else 0)
 
     def _file(self, walk: Walk, name: bytes, status: os.stat_result) -> None:
         source, target = walk.directories
