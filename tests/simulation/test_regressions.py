@@ -476,3 +476,29 @@ def test_a_commit_during_a_snapshot_reads_a_paused_container(tmp_path: Path) -> 
         assert (status_during_commit, world.state("db").status) == (Status.PAUSED, Status.RUNNING)
 
     play(tmp_path, story)
+
+
+@pytest.mark.parametrize(
+    ("path", "body", "status"),
+    [
+        ("/containers/db/exec", {"Cmd": Behaviour().words}, 201),
+        ("/exec/{Id}/start", {"Detach": True}, 200),
+        ("/containers/db/start", None, 304),
+    ],
+)
+def test_a_request_waits_for_the_pause_of_a_snapshot(tmp_path: Path, path: str, body: object, status: int) -> None:
+    async def story(world: World) -> None:
+        await world.create("db", Binds=["data:/data"])
+        await world.ask("POST", "/containers/db/start", status=204)
+        created = await world.ask("POST", "/containers/db/exec", {"Cmd": Behaviour().words}, status=201)
+        end_snapshot = world.hold("copy changes")
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(world.ask, "POST", "/snapshots/create?of=db&name=one")
+            await trio.sleep(2)
+            nursery.start_soon(partial(world.ask, "POST", path.format(**created.json), body, status=status))
+            await trio.sleep(2)
+            assert world.state("db").status is Status.PAUSED
+            end_snapshot.set()
+        assert [row["Name"] for row in (await world.ask("GET", "/snapshots")).json] == ["one"]
+
+    play(tmp_path, story)

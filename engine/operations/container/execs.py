@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
 from typing import Protocol
 
 import msgspec
@@ -27,6 +27,7 @@ from engine.planning.container.detach_keys import parse_detach_keys
 from engine.reactors.container.networking.legacy_links import LegacyLinks
 from engine.reactors.container.oci_process import ProcessSpecs
 from engine.reactors.container.output.console import Consoles
+from engine.reactors.volume.freezing import wait_if_paused_by_snapshot
 
 RESIZE_WAIT_S = 10.0
 """How long a resize waits until the process exists. Source: moby daemon/resize.go."""
@@ -83,6 +84,7 @@ class ExecOperations:
         if spec.privileged:
             check_privileged_exec(state.host, lambda other: store.container(other).host)
         require_running = RequireRunning(container_id=state.container_id, requested_name=container)
+        await wait_if_paused_by_snapshot(store, state.container_id)
         # Checked before encrypting, which would create a new key for a removed container, and again with the exec.
         await store.log.execute(require_running, cause=cause)
         parse_detach_keys(spec.detach_keys, "escape")
@@ -102,18 +104,21 @@ class ExecOperations:
             entrypoint=cmd[0],
             run=store.newest(state.container_id).run,
         )
+        await wait_if_paused_by_snapshot(store, state.container_id)
         await store.log.execute(require_running, command, cause=cause)
         return command.exec_id
 
-    @contextmanager
-    def starting(self, exec_id: str) -> Iterator[ExecState]:
+    @asynccontextmanager
+    async def starting(self, exec_id: str) -> AsyncIterator[ExecState]:
         """Check that an exec can be started, and keep others from starting it during the block.
 
         Raises:
             AlreadyStarted: It runs or has run, and its container is running.
             Rejected: It is unknown, or its container is stopped or paused.
         """
-        state = self._store.views.execs.find(exec_id)
+        execs = self._store.views.execs
+        await wait_if_paused_by_snapshot(self._store, execs.find(exec_id).container_id)
+        state = execs.find(exec_id)
         self._check_startable(state)
         self._accepted.add(state.exec_id)
         try:

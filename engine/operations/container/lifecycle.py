@@ -57,6 +57,7 @@ from engine.reactors.container.start_stop import (
 )
 from engine.reactors.retention import RetentionPolicy
 from engine.reactors.settings import LiveSettings
+from engine.reactors.volume.freezing import wait_if_paused_by_snapshot
 
 AUTO_REMOVAL_WAIT_S = 10.0
 """How long a failed start waits for the removal of a container with `--rm`."""
@@ -111,6 +112,7 @@ class ContainerOperations:
         if state.filling:
             await wait_until_settled(store, container_id)
         await self._deployments.before_start(state, cause)
+        await wait_if_paused_by_snapshot(store, container_id)
         command = c.StartContainer(container_id=container_id, at=store.clock.now_ns(), checkpoint=checkpoint)
         state = store.newest(container_id)
         if state.status is Status.RESTARTING:

@@ -150,6 +150,12 @@ async def wait_until_released(store: StateStore, container_id: ContainerID) -> N
             return
 
 
+async def wait_if_paused_by_snapshot(store: StateStore, container_id: ContainerID) -> None:
+    """Delay a request that a paused container would refuse. The client has not asked for a snapshot's pause."""
+    if store.newest(container_id).status in (Status.PAUSED, *_CHANGING):
+        await wait_until_released(store, container_id)
+
+
 async def wait_for_snapshots(store: StateStore, data: Collection[Data], *, with_stuck: bool = True) -> None:
     """Wait until none of the volumes or folders is in the last step of a snapshot, or is being given the files of one.
 

@@ -71,7 +71,7 @@ def blueprint(execs: ExecOperations, clock: Clock) -> Blueprint:
             return HIJACKED
 
     async def start_once(exec_id: str, body: StartBody) -> Response:
-        with execs.starting(exec_id) as state:
+        async with execs.starting(exec_id) as state:
             height, width = _console_size(body)
             console.check_size((height, width))
             command = StartExec(
