@@ -186,6 +186,32 @@ def ext4_image(data: Path, tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", "--lazy", data], check=True)
 
 
+def replace_page(image: Path) -> None:
+    """Change a file's data on its disk, and not its times."""
+    with image.open("r+b") as disk:
+        disk.seek(disk.read().index(b"old page"))
+        disk.write(b"new page")
+
+
+async def test_times_from_before_a_disk_was_mounted_again_do_not_prove_that_a_file_is_unchanged(
+    linux: SnapshotFiles, data: Path, ext4_image: Path, tmp_path: Path
+) -> None:
+    """A disk that was unplugged can have what `fdatasync` wrote, with the old times."""
+    (data / "table").write_bytes(b"old page")
+    await trio.sleep(1.1)  # Younger files are never taken for unchanged.
+    await linux.copy([TreeCopy("one", DB)], Progress(), contextlib.nullcontext)
+    replugged = tmp_path / "replugged.img"  # Another mount namespace may keep the first one mounted.
+    shutil.copyfile(ext4_image, replugged)
+    replace_page(replugged)
+    await trio.run_process(["umount", "--lazy", data])
+    await trio.run_process(["mount", "-o", "loop", replugged, data])
+
+    await linux.copy([TreeCopy("two", DB, "one")], Progress(), contextlib.nullcontext)
+    assert (tmp_path / "snapshots/two/_data/table").read_bytes() == b"new page"
+    await linux.restore_folder("one", DB)
+    assert (data / "table").read_bytes() == b"old page"
+
+
 async def test_a_direct_write_that_reaches_the_disk_late_is_in_this_snapshot_and_the_next(
     linux: SnapshotFiles, data: Path, ext4_image: Path, tmp_path: Path
 ) -> None:
@@ -199,9 +225,7 @@ async def test_a_direct_write_that_reaches_the_disk_late_is_in_this_snapshot_and
         def complete_write() -> None:
             """Do what the kernel does at the end of a direct write. It has set the file's times at the start."""
             assert (tmp_path / "snapshots/one/_data/buffered").exists(), "the first pass has copied nothing"
-            with ext4_image.open("r+b") as disk:
-                disk.seek(disk.read().index(b"old page"))
-                disk.write(b"new page")
+            replace_page(ext4_image)
             os.posix_fadvise(fd, 0, 0, os.POSIX_FADV_DONTNEED)
             assert (data / "table").read_bytes() == b"new page"
 

@@ -33,6 +33,7 @@ from engine.drivers.linux import libc
 from engine.drivers.linux.host import user_paths
 from engine.drivers.linux.host.boot import boot_id
 from engine.drivers.linux.host.process_table import inodes_with_direct_writers
+from engine.drivers.linux.host.superblocks import superblock_ids
 from engine.drivers.linux.sandbox.launcher import PIPE, Call, checked
 from engine.drivers.linux.sandbox.trees import Bind, Mounted, encode_id_map
 from engine.drivers.linux.storage.disks import mounts_in
@@ -154,6 +155,7 @@ class LinuxSnapshotFiles:
                     room_bytes=max(0, disk.f_bavail * disk.f_frsize - RESERVE_BYTES),
                     has_reflinks=await on_disk(_has_reflinks, place),
                     boot_id=self._boot_id,
+                    superblock_ids=_superblock_ids(),
                 )
             async with self._workers.limiter, self._workers.start(call, stdin=PIPE) as worker:
                 if freeze is not None:
@@ -275,6 +277,7 @@ class LinuxSnapshotFiles:
             "present": self._tree(present, writable=writable),
             "identity": present.identity if isinstance(present, Folder) else "",
             "boot_id": self._boot_id,
+            "superblock_ids": _superblock_ids(),
         }
 
     def _tree(self, source: VolumeName | Folder, *, writable: bool = False) -> Bind:
@@ -313,6 +316,11 @@ def _can_swap(volume_folder: str) -> bool:
 def _direct_writers() -> DirectWriters:
     listed_at_ns = time.time_ns()  # First, so that a writer which the listing misses leaves a later time on its file.
     return DirectWriters(listed_at_ns=listed_at_ns, inodes=inodes_with_direct_writers())
+
+
+def _superblock_ids() -> dict[str, int]:
+    with as_driver_error("list file systems"):
+        return superblock_ids()
 
 
 def _has_reflinks(directory: str) -> bool:

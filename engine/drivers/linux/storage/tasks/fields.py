@@ -509,6 +509,7 @@ class CopyVolumesFields(TypedDict, Generic[Tree]):
         room_bytes: The disk space that the copies may take.
         has_reflinks: Copies within the targets' file system take no space.
         boot_id: The present boot. The times of files prove nothing across a power cut.
+        superblock_ids: See the function of this name. A single disk can lose its power too.
     """
 
     trees: list[tuple[Tree, Tree, FolderFields | None, SharingFields[Tree] | None]]
@@ -516,6 +517,7 @@ class CopyVolumesFields(TypedDict, Generic[Tree]):
     room_bytes: int
     has_reflinks: bool
     boot_id: str
+    superblock_ids: dict[str, int]
 
 
 class RevertFields(TypedDict, Generic[Tree]):
@@ -526,6 +528,7 @@ class RevertFields(TypedDict, Generic[Tree]):
     present: Tree
     identity: str
     boot_id: str
+    superblock_ids: dict[str, int]
 
 
 class ArchiveVolumesFields(TypedDict, Generic[Tree]):

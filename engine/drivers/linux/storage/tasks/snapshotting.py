@@ -59,15 +59,16 @@ def copy_volumes(fields: CopyVolumesFields[str]) -> list[int]:
         new_bytes = 0
         for source, target, folder, sharing in fields["trees"]:
             previous = None
+            heading = _heading(fields, source)
             if folder is not None:
                 _check_identity(source, folder["identity"])
             if sharing and sharing["previous"] and (lines := _read_versions(files, sharing["previous"][1])):
-                previous = PreviousCopy(sharing["previous"][0], lines, _is_of_boot(lines, fields["boot_id"]))
+                previous = PreviousCopy(sharing["previous"][0], lines, lines.readline() == heading)
             takes_room = not fields["has_reflinks"] or os.stat(source).st_dev != os.stat(target).st_dev
             reserve_bytes = _free_bytes(target) - fields["room_bytes"] if takes_room else None
             check = partial(_check_limits, folder, target, reserve_bytes)
             mirrors.append(Mirror(source, target, on_copied, previous, check, leases))
-            lists.append(_begin_versions(files, sharing["versions"], fields["boot_id"]) if sharing else None)
+            lists.append(_begin_versions(files, sharing["versions"], heading) if sharing else None)
             total_bytes, unshared_bytes = mirrors[-1].measure()
             _check_limits(folder, target, None, total_bytes)
             new_bytes += unshared_bytes
@@ -139,24 +140,25 @@ def _read_versions(files: ExitStack, path: str) -> BinaryIO | None:
     return files.enter_context(open(path, "rb")) if exists(path) else None
 
 
-def _begin_versions(files: ExitStack, path: str, boot_id: str) -> BinaryIO:
+def _begin_versions(files: ExitStack, path: str, heading: bytes) -> BinaryIO:
     lines = files.enter_context(open(path, "wb"))  # noqa: SIM115 - the stack closes it
-    lines.write(_heading(boot_id))
+    lines.write(heading)
     return lines
 
 
-def _is_of_boot(lines: BinaryIO, boot_id: str) -> bool:
-    return lines.readline() == _heading(boot_id)
+def _heading(fields: CopyVolumesFields[str] | RevertFields[str], tree: str) -> bytes:
+    """Return the first line of a snapshot's `Versions`. It sorts before all others.
 
-
-def _heading(boot_id: str) -> bytes:
-    """Return the first line of a snapshot's `Versions`. It sorts before all others."""
-    return f"# {boot_id}\n".encode()
+    It changes when the tree's file system is mounted again, because the times of files may have been lost before that.
+    """
+    device = os.stat(tree).st_dev
+    superblock_id = fields["superblock_ids"].get(f"{os.major(device)}:{os.minor(device)}", 0)
+    return f"# {fields['boot_id']} {superblock_id}\n".encode()
 
 
 def _reversion(files: ExitStack, fields: RevertFields[str]) -> Reversion:
     lines = _read_versions(files, fields["versions"])
-    is_trusted = lines is not None and _is_of_boot(lines, fields["boot_id"])
+    is_trusted = lines is not None and lines.readline() == _heading(fields, fields["present"])
     return Reversion(fields["snapshot"], fields["present"], lines if is_trusted else None)
 
 

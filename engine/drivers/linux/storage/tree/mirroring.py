@@ -10,8 +10,9 @@ clean pages, as on tmpfs, or where the times come from a server or a cache, no f
 A write sets the times when it begins. One with O_DIRECT can then wait in the queue of a slow disk, and on ext4 no
 flush or reader waits for it. A file that is open for such writes must therefore have been unchanged for much longer.
 
-Times are evidence only within one boot. `fdatasync` writes a file's data without them, so after a power cut a database
-can have new data and old times. A file is shared with a copy of an earlier boot only if their contents are equal.
+Times are evidence only while a file system stays mounted. `fdatasync` writes a file's data without them, so after a
+power cut or an unplugged disk a database can have new data and old times. A file is shared with a copy from before the
+mount only if their contents are equal.
 
 Nothing is changed by its name after it was created, only through a descriptor, and no existing file is written to. So
 whoever swaps entries meanwhile cannot direct a write, an owner or a mode to another file.
@@ -80,7 +81,7 @@ class PreviousCopy(NamedTuple):
 
     directory: str
     lines: BinaryIO
-    is_of_this_boot: bool
+    is_of_this_mount: bool
 
 
 def version_of(path: bytes | None, status: os.stat_result) -> bytes | None:
@@ -122,7 +123,7 @@ class Mirror:
         self._leases = leases or Leases([source])
         self._previous = previous.directory if previous else ""
         self._previous_lines = previous.lines if previous else None
-        self._trusts_previous = previous is not None and previous.is_of_this_boot
+        self._trusts_previous = previous is not None and previous.is_of_this_mount
         self._shared = self._copied = Versions()
         """The versions that the previous copy has, and those that the first pass has copied."""
         self._lines: BinaryIO | None = None
