@@ -129,3 +129,16 @@ def test_a_volume_that_was_filled_from_an_image_keeps_its_files(machine: Machine
     content = program.read_bytes()
     machine.lose_power()
     assert program.read_bytes() == content
+
+
+@pytest.mark.parametrize("loss", ["truncate -s 0 lowers", "rm -r lowers work"], ids=["ext4", "btrfs"])
+def test_a_new_container_works_with_only_the_files_that_it_has_synced(machine: Machine, loss: str) -> None:
+    """The losses are made by hand, because any `sync` on the host would prevent them."""
+    engine = machine.engine
+    container_id = engine.out("create", "busybox", "sh", "-c", "rm -f /bin/ls; echo row >> /table; cat /table")
+    engine.cli("start", "--attach", container_id)
+    engine.stop()
+    subprocess.run(loss.split(), cwd=engine.data_root / "rootfs" / container_id, check=True)
+    engine.start()
+    assert engine.out("start", "--attach", container_id) == "row\nrow"
+    assert "D /bin/ls" in engine.out("diff", container_id).splitlines()

@@ -92,6 +92,7 @@ class LinuxRootFilesystems(Roots):
             if not is_directory(directory):
                 _make_layer(self._layout, directory, lowers, limit_bytes)
             else:
+                _complete_layer(directory, lowers)
                 # The kernel puts this mark into the work directory of a volatile overlay, and refuses to mount the
                 # overlay again.
                 remove_path(f"{directory}/work/work/incompat")
@@ -168,16 +169,27 @@ def _make_layer(layout: DataRootLayout, directory: str, lowers: tuple[str, ...],
     os.mkdir(temporary, DIRECTORY_MODE)
     if limit_bytes and quota.supported(layout.data_root, temporary):
         quota.limit(temporary, layout.data_root, limit_bytes)
-    os.mkdir(f"{temporary}/work", 0o700)
     os.mkdir(f"{temporary}/upper")
     status = os.stat(lowers[0])
     os.chown(f"{temporary}/upper", status.st_uid, status.st_gid)
     os.chmod(f"{temporary}/upper", stat.S_IMODE(status.st_mode))
-    with open(f"{temporary}/lowers", "wb") as file:
-        file.write(os.fsencode("\n".join(lowers)))
+    _complete_layer(temporary, lowers)
     if not is_directory(layout.rootfs):
         os.makedirs(layout.rootfs, DIRECTORY_MODE, exist_ok=True)
     os.rename(temporary, directory)
+
+
+def _complete_layer(directory: str, lowers: tuple[str, ...]) -> None:
+    """Create what a read-write layer lacks beside `upper`.
+
+    None of it is synced, so a power cut can leave the list empty. btrfs may keep only what the container has synced.
+    """
+    if not is_directory(f"{directory}/work"):
+        os.mkdir(f"{directory}/work", 0o700)
+    listed = f"{directory}/lowers"
+    if not has_entry(listed) or os.stat(listed).st_size == 0:
+        with open(listed, "wb") as file:
+            file.write(os.fsencode("\n".join(lowers)))
 
 
 def make_init_layer(layout: DataRootLayout, *, dockerenv: bool = True) -> str:
