@@ -142,3 +142,22 @@ def test_a_new_container_works_with_only_the_files_that_it_has_synced(machine: M
     engine.start()
     assert engine.out("start", "--attach", container_id) == "row\nrow"
     assert "D /bin/ls" in engine.out("diff", container_id).splitlines()
+
+
+def test_a_volume_keeps_the_mode_of_an_empty_directory_of_its_image(machine: Machine) -> None:
+    """The volume has a disk of its own, so that a sync of the log does not cover it. On btrfs it never does."""
+    engine = machine.engine
+    disk, copy, folder = (engine.root / name for name in ("second.img", "copy.img", "second"))
+    subprocess.run(["mkfs.ext4", "-q", disk, "8M"], check=True)
+    folder.mkdir()
+    subprocess.run(["mount", "-o", "loop", disk, folder], check=True)
+    try:
+        (folder / "lost+found").rmdir()
+        engine.cli("volume", "create", "-o", "type=none", "-o", "o=bind", "-o", f"device={folder}", "data")
+        engine.cli("create", "-v", "data:/tmp", "busybox")
+        shutil.copyfile(disk, copy)
+        subprocess.run(["umount", "--lazy", folder], check=True)
+        subprocess.run(["mount", "-o", "loop", copy, folder], check=True)
+        assert folder.stat().st_mode & 0o7777 == 0o1777
+    finally:
+        subprocess.run(["umount", "--lazy", folder], check=True)

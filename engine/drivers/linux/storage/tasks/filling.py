@@ -10,6 +10,7 @@ beside it, so that undoing a fill deletes nothing that others wrote.
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 
 from engine.drivers.linux import libc
@@ -55,6 +56,16 @@ def _fill_one(source: int, target: int, volume: str, copy: Copy) -> None:
     copy_directory_attributes(source, target, copy)
     if names:
         libc.syncfs(volume)  # The log will say that the volume is filled, and nothing fills it again.
+    else:
+        _sync_directory(target)  # Only its owner and mode have changed.
+
+
+def _sync_directory(directory: int) -> None:
+    try:
+        os.fsync(directory)
+    except OSError as error:
+        if error.errno != errno.EINVAL:  # Some shares cannot sync a directory.
+            raise
 
 
 def _remove_staging(directory: int) -> None:
