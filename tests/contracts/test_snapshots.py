@@ -168,9 +168,12 @@ async def test_an_archive_does_not_take_the_last_space_of_the_disk(small_disk: N
         await linux.unpack({".": "two"}, archive_with("file", 16 << 20))
 
 
+@pytest.mark.parametrize("has_reflinks", [False, True])
 async def test_a_growing_volume_does_not_take_the_last_space_of_the_disk(
-    small_disk: None, linux: SnapshotFiles, data: Path
+    small_disk: None, linux: SnapshotFiles, data: Path, monkeypatch: pytest.MonkeyPatch, has_reflinks: bool
 ) -> None:
+    """A file system with reflinks may copy the data anyway, as btrfs does for files with `chattr +C`."""
+    monkeypatch.setattr("engine.drivers.linux.volume.snapshots._has_reflinks", lambda _: has_reflinks)
     grow = freeze_after(lambda: (data / "film").write_bytes(bytes(12 << 20)))
     with pytest.raises(DriverError, match="no space left on device"):
         await linux.copy([TreeCopy("one", DB)], Progress(), grow)

@@ -65,7 +65,9 @@ def copy_volumes(fields: CopyVolumesFields[str]) -> list[int]:
             if sharing and sharing["previous"] and (lines := _read_versions(files, sharing["previous"][1])):
                 previous = PreviousCopy(sharing["previous"][0], lines, lines.readline() == heading)
             takes_room = not fields["has_reflinks"] or os.stat(source).st_dev != os.stat(target).st_dev
-            reserve_bytes = _free_bytes(target) - fields["room_bytes"] if takes_room else None
+            # Even with reflinks, some files are copied in full: on btrfs, those with `chattr +C`.
+            keeps_reserve = takes_room or fields["room_bytes"] > 0
+            reserve_bytes = _free_bytes(target) - fields["room_bytes"] if keeps_reserve else None
             check = partial(_check_limits, folder, target, reserve_bytes)
             mirrors.append(Mirror(source, target, on_copied, previous, check, leases))
             lists.append(_begin_versions(files, sharing["versions"], heading) if sharing else None)
