@@ -96,8 +96,9 @@ class ImageRemovals:
             images = self._store.views.images
             all_records: list[Record] = []
             reclaimed_bytes = 0
-            async for state in Yielding(images):
-                if not is_prunable_image(state, images, only_dangling=only_dangling):
+            async for listed in Yielding(images):
+                state = images.get(listed.image_id)  # The list is as old as the prune.
+                if state is None or not is_prunable_image(state, images, only_dangling=only_dangling):
                     continue
                 if not matches(state):
                     continue
@@ -166,6 +167,9 @@ class ImageRemovals:
         removed = (ObjectKind.IMAGE, state.image_id)
         is_deployed = removed in self._deployed_objects()
         terms = await self._retention.terms_for(cause, removed)
+        removal = removal.revised(self._store.log.newest(IMAGE, state.image_id))
+        if not (removal.names or removal.delete):
+            return []
         kept = keeping.image(
             terms, state, removal.names, deleted=removal.delete, needs_space=needs_space and not is_deployed
         )

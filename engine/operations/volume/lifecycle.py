@@ -192,7 +192,10 @@ class VolumeOperations:
     async def _remove(self, state: VolumeState, cause: Cause, *, overrides_protection: bool = False) -> None:
         store = self._store
         terms = await self._retention.terms_for(cause, (ObjectKind.VOLUME, state.name))
-        kept = keeping.volume(terms, store.log.newest(VOLUME, state.name))
+        newest = store.log.newest(VOLUME, state.name)
+        if newest.created_at != state.created_at:  # Another volume may have taken the name since this one was chosen.
+            raise Rejected(Reason.NOT_FOUND, f"get {state.name}: no such volume")
+        kept = keeping.volume(terms, newest)
         command = RemoveVolume(
             name=state.name,
             at=store.clock.now_ns(),

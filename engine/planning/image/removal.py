@@ -43,6 +43,11 @@ class Removal(msgspec.Struct, frozen=True, kw_only=True):
     delete: bool
     implied: tuple[str, ...] = ()
 
+    def revised(self, newest: ImageState) -> Removal:
+        """Return the removal for the image as it is at the commit. A name that it has got since the plan keeps it."""
+        has_other_names = not set(names_of(newest)) <= set(self.names)
+        return msgspec.structs.replace(self, delete=False) if has_other_names else self
+
     def commands(self, state: ImageState, at: int) -> tuple[Command, ...]:
         """Return the commands of one transaction."""
         untagged = transactions.untag(state.image_id, self.names, self.implied)
