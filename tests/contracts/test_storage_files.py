@@ -102,6 +102,29 @@ async def test_an_abandoned_archive_ends_its_worker(storage: LinuxStorage) -> No
     assert os.listdir(storage.layout.temporary) == []
 
 
+async def test_files_that_are_removed_during_an_archive_are_deleted_after_it(storage: LinuxStorage) -> None:
+    files = {f"file-{number}": bytes(1 << 20) for number in range(4)}
+    rootfs = await rootfs_of(storage, layer_of({f"image-{name}": content for name, content in files.items()}))
+    volume = Path(storage.layout.volumes, "data/_data")
+    volume.mkdir(parents=True)
+    for name, content in files.items():
+        Path(rootfs.upper, name).write_bytes(content)
+        (volume / name).write_bytes(content)
+    root = root_of(rootfs, mounts=(FilesMount(source=str(volume), destination="/data", rw=True),))
+    expected = (await tar_of(storage.files.archive(root, "/"))).getnames()
+
+    source = storage.files.archive(root, "/")
+    archive = await anext(source)
+    await storage.rootfs.discard_rootfs(CONTAINER)
+    for folder in (volume.parent, *Path(storage.layout.layers).iterdir()):
+        storage.layout.discard(str(folder))
+    await storage.sweep_once()
+    archive += b"".join([chunk async for chunk in source])
+    assert (await tar_of(stream(archive))).getnames() == expected
+    await storage.sweep_once()
+    assert os.listdir(storage.layout.trash) == []
+
+
 async def test_extracting_merges_into_the_read_write_layer(storage: LinuxStorage) -> None:
     rootfs = await rootfs_of(storage, layer_of({"dir": None, "dir/old": b"old", "file": b""}))
     root = root_of(rootfs)

@@ -67,7 +67,7 @@ class LinuxStorage:
         self.blobs = LinuxBlobStore(self.layout, limiter)
         self.layers = LinuxLayerStore(self.layout, self.workers, limiter, self.blobs.growing, uses_vfs=driver == VFS)
         self.archives = LinuxImageArchives(self.layout, self.blobs, self.layers, self.workers, limiter)
-        self.files = LinuxFiles(self.workers, id_map, confirm_pid)
+        self.files = LinuxFiles(self.layout, self.workers, id_map, confirm_pid)
         roots = VfsRootFilesystems if driver == VFS else LinuxRootFilesystems
         self.rootfs: RootFilesystems = roots(self.layout, self.layers, self.workers, limiter)
         self.build_trees = LinuxBuildTrees(self.layout, self.layers, self.workers, limiter, uses_vfs=driver == VFS)

@@ -29,6 +29,7 @@ READ_TREES = Policy(syscalls=FILE_CALLS, capabilities=Capability.DAC_READ_SEARCH
 READ_LAYERS = replace(READ_TREES, capabilities=READ_TREES.capabilities | Capability.SYS_ADMIN)
 """Can also read the overlay's xattrs. Without them, a diff would miss opaque directories."""
 DELETE_TREES = Policy(syscalls=FILE_CALLS | TREE_CALLS, capabilities=Capability.DAC_OVERRIDE | Capability.FOWNER)
+SWEEP_TREES = replace(DELETE_TREES, syscalls=DELETE_TREES.syscalls | {"flock"})
 WRITE_TREES = replace(
     DELETE_TREES,
     capabilities=DELETE_TREES.capabilities
@@ -128,8 +129,8 @@ UNPACK_VOLUME = _task(
     "snapshotting:unpack_volumes", f.UnpackVolumeFields[Mounted], f.UnpackedTrees, WRITE_LAYERS, *_SPILLING, *_CODECS
 )
 PROBE_OVERLAY = _task("probing:probe_overlay", f.ProbeFields[Mounted], NoneType, WRITE_LAYERS)
-EMPTY_TRASH = _task("sweeping:empty_trash", f.TrashFields[Mounted], f.Removal, DELETE_TREES)
-EMPTY_DIRECTORY = _task("sweeping:empty_directory", f.DirectoryFields[Mounted], f.Removal, DELETE_TREES)
+EMPTY_TRASH = _task("sweeping:empty_trash", f.TrashFields[Mounted], f.Removal, SWEEP_TREES)
+EMPTY_DIRECTORY = _task("sweeping:empty_directory", f.DirectoryFields[Mounted], f.Removal, SWEEP_TREES)
 MEASURE_TREES = _task("measuring:measure", f.MeasureFields[Mounted], list[int], READ_TREES, *_SPILLING)
 
 

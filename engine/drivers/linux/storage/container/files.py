@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import fcntl
 import math
 import os
 from collections.abc import AsyncGenerator, AsyncIterator
@@ -20,6 +21,8 @@ from engine.drivers.interfaces.storage import FilesMount, FilesRoot, PathStat
 from engine.drivers.linux.host.user_paths import TIMEOUT_S, container_deadline, container_does_not_answer
 from engine.drivers.linux.sandbox.launcher import PIPE, Call, Task, Worker
 from engine.drivers.linux.sandbox.trees import Bind, Mounted, OpenFile, Overlay, encode_id_map
+from engine.drivers.linux.storage.errors import as_driver_error
+from engine.drivers.linux.storage.paths import DataRootLayout
 from engine.drivers.linux.storage.tasks.fields import FilesFields
 from engine.drivers.linux.storage.workers import ARCHIVE_PATH, EXPORT_ROOT, EXTRACT_ARCHIVE, STAT_PATH, Workers
 from engine.lib.errors import DriverError, ErrorKind, most_relevant_error
@@ -33,13 +36,21 @@ class LinuxFiles:
     """Implements `Files`.
 
     Args:
+        layout: The paths of the data root.
         workers: Run the tasks.
         id_map: The mapping of the containers' user namespaces, if any.
         confirm_pid: Checks that a pid is still the container's. None if the caller is the parent of the processes, and
             so keeps their pids from being reused.
     """
 
-    def __init__(self, workers: Workers, id_map: IdMap | None = None, confirm_pid: ConfirmPid | None = None) -> None:
+    def __init__(
+        self,
+        layout: DataRootLayout,
+        workers: Workers,
+        id_map: IdMap | None = None,
+        confirm_pid: ConfirmPid | None = None,
+    ) -> None:
+        self._layout = layout
         self._workers = workers
         self._id_map = id_map
         self._confirm_pid = confirm_pid
@@ -75,13 +86,36 @@ class LinuxFiles:
                 await _upload(worker, archive, TIMEOUT_S if root.pid or root.running else math.inf)
 
     async def _stream(self, task: Task[..., None], root: FilesRoot, path: str) -> AsyncGenerator[bytes, None]:
-        async with self._fields(root, path, writable=False) as fields:
+        async with self._locked(root), self._fields(root, path, writable=False) as fields:
             async with self._start(root, task(**fields), stdout=PIPE) as worker:
                 with _deadline(root):
                     await worker.ready()
                 while chunk := await _next_chunk(root, worker):
                     yield chunk
                 await worker.outcome()
+
+    @contextlib.asynccontextmanager
+    async def _locked(self, root: FilesRoot) -> AsyncIterator[None]:
+        """Keep the sweeper (tasks/sweeping.py) from deleting a tree's layers and volumes, if they are removed.
+
+        An archive leaves out files that vanish, as a running container's do. It would end without an error.
+        """
+        with contextlib.ExitStack() as stack:
+            with as_driver_error("copy"):
+                await trio.to_thread.run_sync(self._lock, root, stack)
+            yield
+
+    def _lock(self, root: FilesRoot, stack: contextlib.ExitStack) -> None:
+        layers = [root.rootfs.upper, *root.rootfs.lowers, *(lower for mount in root.mounts for lower in mount.lowers)]
+        lenders = map(os.path.realpath, layers)  # A layer may be a link to the files of a build.
+        folders = {os.path.dirname(tree) for tree in (*layers, *lenders)}
+        parents = (os.path.dirname(mount.source) for mount in root.mounts)
+        folders.update(parent for parent in parents if os.path.dirname(parent) == self._layout.volumes)
+        for folder in folders:
+            with contextlib.suppress(FileNotFoundError):  # The worker reports it, if it needs the folder.
+                fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+                stack.callback(os.close, fd)
+                fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
 
     def _start(
         self, root: FilesRoot, call: Call[T], *, stdin: int | None = None, stdout: int | None = None

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 
 from engine.drivers.linux.storage.tasks.fields import DirectoryFields, Removal, TrashFields
+from engine.lib.files import closing_fd
 from engine.lib.removal import remove_tree
 
 _NICENESS = 10
@@ -30,7 +32,7 @@ def _empty(directory: str) -> Removal:
     for name, is_directory in children:
         try:
             if is_directory:
-                remove_tree(fd, name)
+                _remove_unless_locked(fd, name)
             else:
                 os.unlink(name, dir_fd=fd)
             removed += 1
@@ -38,3 +40,10 @@ def _empty(directory: str) -> Removal:
             continue  # the next round tries again
     os.close(fd)
     return {"removed": removed}
+
+
+def _remove_unless_locked(directory: int, name: bytes) -> None:
+    """Delete a tree. Raises BlockingIOError while an archive of it is being read (container/files.py)."""
+    with closing_fd(os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)) as fd:
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        remove_tree(directory, name)
