@@ -111,16 +111,16 @@ def enough_of(ordered: Iterable[KeptState], sizes: Sizes, needed_bytes: int) -> 
         is_uncertain = is_uncertain or record.kept_id not in sizes
 
 
-def sparing_containers(chosen: Sequence[KeptState], sizes: Sizes, needed_bytes: int) -> list[KeptState]:
-    """Return the chosen records without the containers, newest first, whose space is not needed after all.
+def without_surplus(chosen: Sequence[KeptState], sizes: Sizes, needed_bytes: int) -> list[KeptState]:
+    """Return the chosen records without the volumes and containers whose space is not needed after all.
 
-    Containers come before volumes. If a volume must go anyway, it usually frees enough alone.
+    If a large volume must go anyway, it usually frees enough alone. What was chosen last is spared first.
     """
     surplus_bytes = sum(sizes.get(record.kept_id, 0) for record in chosen) - needed_bytes
     spared = set()
     for record in reversed(chosen):
         size = sizes.get(record.kept_id)
-        if record.removed.container is not None and size is not None and size <= surplus_bytes:
+        if record.removed.image is None and size is not None and size <= surplus_bytes:
             spared.add(record.kept_id)
             surplus_bytes -= size
     return [record for record in chosen if record.kept_id not in spared]
@@ -128,7 +128,7 @@ def sparing_containers(chosen: Sequence[KeptState], sizes: Sizes, needed_bytes: 
 
 def freeing(ordered: Sequence[KeptState], sizes: Sizes, needed_bytes: int) -> list[KeptState]:
     """Return the records to discard so that this many bytes are freed, as far as possible."""
-    return sparing_containers(list(enough_of(ordered, sizes, needed_bytes)), sizes, needed_bytes)
+    return without_surplus(list(enough_of(ordered, sizes, needed_bytes)), sizes, needed_bytes)
 
 
 def on_file_system(records: Iterable[KeptState], disks: Disks, file_system: str) -> list[KeptState]:

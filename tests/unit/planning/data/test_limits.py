@@ -105,6 +105,13 @@ def test_only_enough_files_are_discarded(free: int, sizes: dict[str, int], expec
     assert all(reason in each.reason for each in discards)
 
 
+@pytest.mark.parametrize(("cache_bytes", "expected"), [(80, ["cache"]), (79, ["data", "cache"])])
+def test_an_older_volume_stays_if_a_newer_one_frees_enough(cache_bytes: int, expected: list[str]) -> None:
+    records = [DATA, kept(volume(), "cache")]
+    sizes = {"data": 1, "cache": cache_bytes}
+    assert ids(limits.over_space(records, sizes, UndoConfig(), DiskSpace(total=1000, free=100))) == expected
+
+
 @pytest.mark.parametrize(
     ("config", "now", "reason", "next_expiry"),
     [
