@@ -50,6 +50,7 @@ from engine.drivers.interfaces.host import HostFacts
 from engine.drivers.linux.diagnostics import requirements
 from engine.drivers.linux.diagnostics.facts import LinuxHost
 from engine.drivers.linux.diagnostics.mounts import LinuxMountInspector
+from engine.drivers.linux.diagnostics.trash import LinuxTrashInspector
 from engine.drivers.linux.host import apparmor, user_namespaces
 from engine.drivers.linux.host.boot import boot_id
 from engine.drivers.linux.host.cgroups import HostFacts as CgroupFacts
@@ -405,6 +406,7 @@ def _drivers(
     engine_id = roots.engine_id(config.data_root, SystemEntropy())
     volumes = PluggedVolumes(storage.layout, storage.workers, id_map, plugins, engine_id)
     folders = LinuxContainerFolders(storage.layout, id_map.root if id_map is not None else (0, 0))
+    trash_inspector = LinuxTrashInspector(storage.stuck_trashes)
     return Drivers(
         host=host,
         file_watcher=LinuxFileWatcher(files),
@@ -431,7 +433,7 @@ def _drivers(
         resolver=networking.resolver,
         egress=networking.egress,
         logs=FileLogs(files, clock=SystemClock(), limiter=trio.CapacityLimiter(4)),
-        inspectors=(networking.inspector, LinuxMountInspector(storage.layout, volumes)),
+        inspectors=(networking.inspector, LinuxMountInspector(storage.layout, volumes), trash_inspector),
         watching_inspector=networking.inspector,
         process_table=ProcessTable(),
         explainer=ReplayExplainer(config.data_root),

@@ -50,7 +50,7 @@ def remove_tree(directory: int, base: bytes) -> None:
     """Delete the tree `base` in an open directory. It may have any depth.
 
     Raises:
-        OSError: An entry cannot be deleted, and the rest of the tree stays. The error is EBUSY for a mount point.
+        OSError: An entry cannot be deleted; the entries beside it still are. The error is EBUSY for a mount point.
     """
     _remove_directory(directory, base, None, 0)
 
@@ -77,12 +77,18 @@ def _empty(fd: int, top: int, depth: int) -> None:
             children = [
                 (entry.name, entry.is_dir(follow_symlinks=False)) for entry in islice(entries, _REMOVED_AT_ONCE)
             ]
+        failure = None
         for name, is_directory in children:
-            if not is_directory:
-                os.unlink(name, dir_fd=fd)
-            elif depth == _DEPTH_MAX:
-                os.rename(name, os.urandom(16).hex(), src_dir_fd=fd, dst_dir_fd=top)
-            else:
-                _remove_directory(fd, name, top, depth + 1)
+            try:
+                if not is_directory:
+                    os.unlink(name, dir_fd=fd)
+                elif depth == _DEPTH_MAX:
+                    os.rename(name, os.urandom(16).hex(), src_dir_fd=fd, dst_dir_fd=top)
+                else:
+                    _remove_directory(fd, name, top, depth + 1)
+            except OSError as error:
+                failure = failure or error
+        if failure is not None:
+            raise failure
         if len(children) < (_REMOVED_AT_ONCE if depth else 1):
             return

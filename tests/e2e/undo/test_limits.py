@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import subprocess
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -175,3 +176,18 @@ def test_a_rootless_engine_restores_files_of_other_users() -> None:
         assert engine.out(*look) == "999"
     finally:
         engine.close()
+
+
+def test_an_immutable_file_is_reported_and_the_others_are_erased() -> None:
+    with engine_on_small_disk(100 * MB, {}, ext4=True) as engine:
+        engine.out("volume", "create", "data")
+        folder = engine.data_root / "volumes/data/_data"
+        for number in range(5):
+            (folder / f"secret-{number}").touch()
+        first = next(folder.iterdir())
+        subprocess.run(["chattr", "+i", first], check=True)
+        engine.out("volume", "rm", "data")
+        assert engine.request("POST", "/undo/forget?all=1")[0] == 200
+        trash = engine.data_root / "trash"
+        assert [path.name for path in trash.rglob("secret-*")] == [first.name]
+        assert [outcome["difference"]["subject"] for outcome in engine.json("/drift")] == [str(trash)]

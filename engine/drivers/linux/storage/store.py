@@ -72,6 +72,7 @@ class LinuxStorage:
         self.rootfs: RootFilesystems = roots(self.layout, self.layers, self.workers, limiter)
         self.build_trees = LinuxBuildTrees(self.layout, self.layers, self.workers, limiter, uses_vfs=driver == VFS)
         self._emptying = trio.Lock()
+        self._stuck_trashes: list[str] = []
         self.kept_files = LinuxKeptFiles(self.layout, self.workers, limiter, partial(self._empty_trash, is_urgent=True))
 
     async def sweep(self) -> None:
@@ -107,11 +108,20 @@ class LinuxStorage:
             await self.layers.sync()
             await self.build_trees.sync()
 
+    def stuck_trashes(self) -> list[str]:
+        """Return the trash folders in which the last round has met files that it may not delete."""
+        return self._stuck_trashes
+
     async def _empty_trash(self, *, is_urgent: bool = False) -> int:
         removed = 0
+        stuck = []
         async with self._emptying:
             for path in await trio.to_thread.run_sync(self.layout.filled_trashes, abandon_on_cancel=True):
                 trash = Bind(path, writable=True)
                 call = EMPTY_DIRECTORY(directory=trash) if is_urgent else EMPTY_TRASH(trash=trash)
-                removed += (await self.workers.run(call))["removed"]
+                outcome = await self.workers.run(call)
+                removed += outcome["removed"]
+                if outcome["refused"]:
+                    stuck.append(path)
+            self._stuck_trashes = stuck
         return removed

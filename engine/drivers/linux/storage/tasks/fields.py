@@ -599,6 +599,7 @@ class TrashFields(TypedDict, Generic[Tree]):
 
 
 class Removal(TypedDict):
-    """The number of a directory's entries that were deleted."""
+    """The number of a directory's entries that were deleted, and of those that the kernel did not permit to delete."""
 
     removed: int
+    refused: int

@@ -26,7 +26,7 @@ def empty_directory(fields: DirectoryFields[str]) -> Removal:
 
 def _empty(directory: str) -> Removal:
     fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    removed = 0
+    removed = refused = 0
     with os.scandir(fd) as entries:
         children = [(os.fsencode(child.name), child.is_dir(follow_symlinks=False)) for child in entries]
     for name, is_directory in children:
@@ -36,10 +36,12 @@ def _empty(directory: str) -> Removal:
             else:
                 os.unlink(name, dir_fd=fd)
             removed += 1
+        except PermissionError:
+            refused += 1
         except OSError:
             continue  # the next round tries again
     os.close(fd)
-    return {"removed": removed}
+    return {"removed": removed, "refused": refused}
 
 
 def _remove_unless_locked(directory: int, name: bytes) -> None:
