@@ -7,6 +7,7 @@ loads nothing but the standard library, because workers import it. The functions
 from __future__ import annotations
 
 import errno
+import fcntl
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -44,6 +45,37 @@ def remove_path(path: str | os.PathLike[str]) -> None:
     except IsADirectoryError:
         with closing_fd(os.open(parent, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)) as directory:
             remove_tree(directory, os.fsencode(name))
+
+
+def remove_entries(directory: str) -> tuple[int, int]:
+    """Delete those entries of a directory that can be deleted now. Raises OSError if it cannot be listed.
+
+    Returns:
+        The number of deleted entries, and of those that the kernel did not permit to delete.
+    """
+    removed = refused = 0
+    with closing_fd(os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)) as fd:
+        with os.scandir(fd) as entries:
+            children = [(os.fsencode(child.name), child.is_dir(follow_symlinks=False)) for child in entries]
+        for name, is_directory in children:
+            try:
+                if is_directory:
+                    _remove_unless_locked(fd, name)
+                else:
+                    os.unlink(name, dir_fd=fd)
+                removed += 1
+            except PermissionError:
+                refused += 1
+            except OSError:
+                continue  # the next round tries again
+    return removed, refused
+
+
+def _remove_unless_locked(directory: int, name: bytes) -> None:
+    """Delete a tree. Raises BlockingIOError while a reader, such as `docker cp`, has a lock on it."""
+    with closing_fd(os.open(name, _LISTED_DIR, dir_fd=directory)) as fd:
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        remove_tree(directory, name)
 
 
 def remove_tree(directory: int, base: bytes) -> None:

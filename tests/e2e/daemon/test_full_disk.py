@@ -274,3 +274,14 @@ def test_a_build_on_a_full_disk_fails_with_a_message_and_works_when_there_is_roo
     disk.free()
     engine.cli("build", "-t", "twice", str(tmp_path))
     assert engine.out("run", "--rm", "twice", "stat", "-c", "%s", "/twice") == str(8 << 20)
+
+
+def test_volumes_are_removed_though_the_trash_cannot_grow(small: tuple[Engine, Disk]) -> None:
+    """A block of the trash has room for four of these names. On xfs, three of the usual length fill its inode."""
+    engine, disk = small
+    names = [letter * 200 for letter in "abcdefghij"]
+    for name in names:
+        engine.out("volume", "create", name)
+    for name in names:
+        disk.fill(reserve=True)
+        assert engine.request("DELETE", f"/volumes/{name}") == (204, b"")

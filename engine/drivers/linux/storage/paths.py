@@ -23,6 +23,7 @@ from engine.drivers.linux import libc
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.lib.errors import DriverError, ErrorKind
 from engine.lib.files import is_directory
+from engine.lib.removal import remove_entries
 
 DIRECTORY_MODE = 0o710
 """The mode of everything under the data root, as in moby: only root and its group may pass."""
@@ -184,9 +185,18 @@ class DataRootLayout(msgspec.Struct, frozen=True):
 def _move_to_trash(path: str, trash: str) -> None:
     if not is_directory(trash):
         os.makedirs(trash, DIRECTORY_MODE, exist_ok=True)
+    # Long names are shortened, because the suffix must fit too.
+    target = f"{trash}/{os.path.basename(path)[:200]}-{secrets.token_hex(8)}"
     with contextlib.suppress(FileNotFoundError):
-        # Long names are shortened, because the suffix must fit too.
-        os.rename(path, f"{trash}/{os.path.basename(path)[:200]}-{secrets.token_hex(8)}")
+        try:
+            os.rename(path, target)
+        except OSError as error:
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                raise
+            # The trash needs a new block for the name; on xfs already for the fourth. This cannot wait for the
+            # sweeper, whose worker needs the calling thread.
+            remove_entries(trash)
+            os.rename(path, target)
 
 
 def can_rename(first: str, second: str) -> bool:

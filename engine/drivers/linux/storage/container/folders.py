@@ -70,7 +70,8 @@ class LinuxContainerFolders:
         return total
 
     async def discard(self, container_id: ContainerID) -> None:
-        await on_disk(self._layout.discard, self.path(container_id))
+        with as_driver_error("discard container folder"):
+            await on_disk(self._layout.discard, self.path(container_id))
 
     async def list_folders(self) -> tuple[ContainerID, ...]:
         try:

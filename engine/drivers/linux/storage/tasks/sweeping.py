@@ -2,12 +2,10 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 
 from engine.drivers.linux.storage.tasks.fields import DirectoryFields, Removal, TrashFields
-from engine.lib.files import closing_fd
-from engine.lib.removal import remove_tree
+from engine.lib.removal import remove_entries
 
 _NICENESS = 10
 """Low priority, because nothing waits for it."""
@@ -25,27 +23,5 @@ def empty_directory(fields: DirectoryFields[str]) -> Removal:
 
 
 def _empty(directory: str) -> Removal:
-    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
-    removed = refused = 0
-    with os.scandir(fd) as entries:
-        children = [(os.fsencode(child.name), child.is_dir(follow_symlinks=False)) for child in entries]
-    for name, is_directory in children:
-        try:
-            if is_directory:
-                _remove_unless_locked(fd, name)
-            else:
-                os.unlink(name, dir_fd=fd)
-            removed += 1
-        except PermissionError:
-            refused += 1
-        except OSError:
-            continue  # the next round tries again
-    os.close(fd)
+    removed, refused = remove_entries(directory)
     return {"removed": removed, "refused": refused}
-
-
-def _remove_unless_locked(directory: int, name: bytes) -> None:
-    """Delete a tree. Raises BlockingIOError while an archive of it is being read (container/files.py)."""
-    with closing_fd(os.open(name, os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC, dir_fd=directory)) as fd:
-        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        remove_tree(directory, name)
