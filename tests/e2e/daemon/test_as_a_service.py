@@ -398,6 +398,7 @@ def test_a_command_says_so_if_its_python_was_removed(tmp_path: Path) -> None:
         ("mount --bind /run/own /var/lib/ishmael/volumes/bound", "purge", {"/var/lib/ishmael"}),
         ("mkdir /etc/ishmael/certs.d; mount --bind /run/own /etc/ishmael/certs.d", "purge", {"/etc/ishmael"}),
         ("mkdir -p /run/ishmael/groups; touch /run/ishmael/groups/4f5e", "purge", {"/var/lib/ishmael"}),
+        ("exec 9>/var/lib/ishmael/lock; flock 9", "purge", {"/var/lib/ishmael"}),
     ],
     ids=[
         "removed",
@@ -405,6 +406,7 @@ def test_a_command_says_so_if_its_python_was_removed(tmp_path: Path) -> None:
         "purged-with-a-mounted-volume",
         "purged-with-mounted-certificates",
         "purged-while-containers-run",
+        "purged-while-an-engine-runs",
     ],
 )
 def test_a_purge_deletes_only_the_engines_files(before: str, step: str, left: set[str]) -> None:
