@@ -26,7 +26,7 @@ from engine.operations.filters import Filters
 from engine.operations.prune import PRUNE_FILTERS, PruneFilter, is_dry_run, record_prune, single_prune
 from engine.planning.image.removal import Removal, RemovalPlans, names_of
 from engine.planning.prune import ImagePrune, is_prunable_image
-from engine.planning.rollback.targets import ObjectKey, deployed_objects
+from engine.planning.rollback.targets import ObjectKey, deployed_objects, is_used_by_rollback
 from engine.planning.undo import keeping
 from engine.reactors.image.reactor import ImageReactor
 from engine.reactors.retention import RetentionPolicy
@@ -123,6 +123,8 @@ class ImageRemovals:
         unused_ns = _unused_for_ns(filters)
 
         def matches(state: ImageState) -> bool:
+            if is_used_by_rollback(ObjectKind.IMAGE, state.image_id, views):
+                return False
             is_unused = unused_ns is None or (
                 views.image_uses.get(state.image_id).used_at <= now_ns - unused_ns
                 and not views.containers.using_image(state.image_id)

@@ -32,6 +32,7 @@ from engine.operations.swarm.access import SwarmAccess
 from engine.planning.network.create import is_for_swarm
 from engine.planning.network.requests import CreateNetworkBody, NetworkOrigin
 from engine.planning.prune import is_unused_network
+from engine.planning.rollback.targets import is_used_by_rollback
 from engine.planning.undo import keeping
 from engine.projections.containers import Containers
 from engine.reactors.network.planning import NetworkPlanning
@@ -195,6 +196,8 @@ class NetworkOperations:
             return swarm is not None and swarm.is_unused(state.network_id)
         if state.settings.name == GATEWAY_NETWORK and self._swarm.status.node_id:
             return False  # The swarm needs it, and an operator may have chosen its subnet.
+        if is_used_by_rollback(ObjectKind.NETWORK, state.network_id, self._store.views):
+            return False
         return is_unused_network(state, containers)
 
     # -- remove --------------------------------------------------------------------------------------------------------

@@ -32,6 +32,7 @@ from engine.operations.prune import (
 from engine.operations.volume.secrets import with_encrypted_options
 from engine.operations.volume.snapshots import SnapshotOperations
 from engine.planning.prune import is_protected_without
+from engine.planning.rollback.targets import is_used_by_rollback
 from engine.planning.snapshot import FROM_OPTION, check_snapshot_label
 from engine.planning.undo import keeping
 from engine.planning.volume import check_driver, check_name, mount_options
@@ -242,6 +243,8 @@ class VolumeOperations:
                 if self._reactor.mounts.placements.is_elsewhere(state.name) and PROTECTED not in filters:
                     continue  # Removing a link would free nothing.
                 size = await self._sizes.volume(VolumeName(state.name))
+                if is_used_by_rollback(ObjectKind.VOLUME, state.name, self._store.views):
+                    continue
                 try:
                     if not dry_run:
                         await self._remove(state, cause, overrides_protection=PROTECTED in filters)

@@ -102,6 +102,12 @@ def protected_objects(views: Views) -> set[ObjectKey]:
     return {key for history in active_histories(views) for key in objects_of(_protected_members(history))}
 
 
+def is_used_by_rollback(kind: ObjectKind, key: str, views: Views) -> bool:
+    """Return whether a rollback in progress needs an object. Between its steps, no container may refer to it."""
+    rollbacks = views.deployments.rollbacks.values()
+    return any((kind, key) in objects_of((*rollback.wanted, *rollback.former)) for rollback in rollbacks)
+
+
 def _protected_members(history: HistoryState) -> Iterator[Member]:
     yield from (member for deployment in protected(history) for member in deployment.members)
     if history.rollback is not None:

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import json
 from contextlib import suppress
 from dataclasses import replace
 from typing import Any
+from urllib.parse import quote
 
 import pytest
 import trio
 
 from engine.aggregates.container.lifecycle import Status
+from engine.operations.undo.requests import UndoOperations
 from tests.simulation.drivers.storage import FREE_BYTES, REGISTRY
 from tests.simulation.lives import IMAGE, EngineGoneError
 from tests.simulation.machine import Behaviour
@@ -384,5 +387,24 @@ def test_an_update_that_the_host_has_failed_is_not_skipped(tell: Any, fault: str
             await shop.world.ask("POST", "/containers/shop-app-1/start", status=500)
         assert "It was rolled back" in (await reports(shop))[0]
         assert await reason_to_skip(shop, 2) == ""
+
+    tell(story)
+
+
+def test_prunes_leave_what_a_rollback_in_progress_needs(tell: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def story(shop: Shop) -> None:
+        restore = UndoOperations.restore_records
+        deleted = []
+
+        async def prune_and_restore(*arguments: Any) -> Any:
+            for kind, filters in (("networks", {}), ("volumes", {"all": ["1"]}), ("images", {"dangling": ["0"]})):
+                answer = await shop.world.ask("POST", f"/{kind}/prune?filters={quote(json.dumps(filters))}")
+                deleted.extend(answer.json[f"{kind.title()}Deleted"] or ())
+            return await restore(*arguments)
+
+        await shop.up(GOOD, recreate=True)
+        monkeypatch.setattr(UndoOperations, "restore_records", prune_and_restore)
+        await roll_back(shop)
+        assert deleted == []
 
     tell(story)
