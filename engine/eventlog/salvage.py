@@ -181,6 +181,9 @@ class ReadOnlyLog:
     def newest(self, decider: Decider[S], key: str) -> S:
         return decider.initial(key)
 
+    def pending(self, decider: Decider[S]) -> list[S]:
+        return []
+
     def live(self, decider: Decider[Any]) -> tuple[str, ...]:
         return ()
 

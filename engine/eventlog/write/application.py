@@ -395,6 +395,10 @@ class Application:
         state: S = self._newest(decider.stream(key))
         return state
 
+    def pending(self, decider: Decider[S]) -> list[S]:
+        """Return the newest states of an aggregate's streams whose events wait for the disk. No projection has them."""
+        return [self._newest(stream) for stream in self._pending if kind_of(stream) == decider.name]
+
     def live(self, decider: Decider[Any]) -> tuple[str, ...]:
         """Return the keys of all streams of an aggregate that have begun and not ended, sorted."""
         return tuple(sorted(self._derived.live[decider.name].keys()))

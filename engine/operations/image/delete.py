@@ -11,7 +11,7 @@ from typing import Any, cast
 
 import trio
 
-from engine.aggregates.catalog import IMAGE
+from engine.aggregates.catalog import CONTAINER, IMAGE
 from engine.aggregates.decider import Cause
 from engine.aggregates.image.image import ImageRemoved, ImageState, ImageStatus
 from engine.aggregates.kept import ObjectKind
@@ -172,6 +172,8 @@ class ImageRemovals:
         removal = removal.revised(self._store.log.newest(IMAGE, state.image_id))
         if not (removal.names or removal.delete):
             return []
+        if needs_space and self._is_in_use(state):
+            return []
         kept = keeping.image(
             terms, state, removal.names, deleted=removal.delete, needs_space=needs_space and not is_deployed
         )
@@ -187,6 +189,13 @@ class ImageRemovals:
         for sibling in self._plans.parts_left(state, removal.names):
             records += await self._perform(sibling, unnamed, prune=prune, cause=cause, needs_space=needs_space)
         return records
+
+    def _is_in_use(self, state: ImageState) -> bool:
+        """Return whether something uses an image, including a container whose creation still waits for the disk."""
+        for container in self._store.log.pending(CONTAINER):
+            if state.image_id in (container.image_id, *(point.image_id for point in container.mounts)):
+                return True
+        return self._plans.conflict(state, references=()) is not None
 
     def _deployed_objects(self) -> set[ObjectKey]:
         """Return what deployments keep. It is cached, because a prune asks for each image."""

@@ -8,10 +8,11 @@ from typing import Any
 from urllib.parse import quote
 
 import pytest
+import trio
 
 from engine.reactors.retention import RetentionPolicy
 from tests.support.images import image_of, layer_of
-from tests.support.parts.image_api import pulled
+from tests.support.parts.image_api import container, pulled
 from tests.support.served_engine import running_engine
 
 pytestmark = pytest.mark.root
@@ -23,8 +24,9 @@ def before_first_removal(monkeypatch: pytest.MonkeyPatch, action: Callable[[], A
 
     async def interrupted(*arguments: Any) -> Any:
         monkeypatch.setattr(RetentionPolicy, "terms_for", terms_for)
+        terms = await terms_for(*arguments)
         await action()
-        return await terms_for(*arguments)
+        return terms
 
     monkeypatch.setattr(RetentionPolicy, "terms_for", interrupted)
 
@@ -62,3 +64,17 @@ async def test_a_prune_leaves_a_new_volume_with_a_chosen_name(tmp_path: Path, mo
         _, report = await engine.ask("POST", f"/volumes/prune?filters={filters}")
         assert report["VolumesDeleted"] == ["cache"]
         assert (await engine.ask("GET", "/volumes/data"))[0] == 200
+
+
+async def test_a_prune_leaves_the_image_of_a_new_container(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with running_engine(tmp_path) as engine, trio.open_nursery() as nursery:
+
+        async def create(task_status: trio.TaskStatus[None]) -> None:
+            task_status.started()  # The prune goes on when the creation is decided, and waits for the disk.
+            await container(engine, "app")
+
+        await pulled(engine, "app", image_of(layer_of({"file": b""})))
+        before_first_removal(monkeypatch, lambda: nursery.start(create))
+        filters = quote('{"dangling": ["false"]}')
+        _, report = await engine.ask("POST", f"/images/prune?filters={filters}")
+        assert report["ImagesDeleted"] is None
