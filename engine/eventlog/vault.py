@@ -28,6 +28,7 @@ from engine.lib.entropy import Entropy
 from engine.lib.errors import DriverError, ErrorKind
 from engine.lib.file_patterns import matching
 from engine.lib.files import exists
+from engine.lib.wal_index import prepare_wal_index
 
 STOCK = 32
 """How many keys of future containers are written together."""
@@ -204,6 +205,7 @@ class Vault:
         create_private(self._path)
 
     def _connect(self) -> None:
+        prepare_wal_index(self._path)
         connection = sqlite3.connect(self._path, check_same_thread=False)
         try:
             for pragma in ("journal_mode=WAL", "synchronous=FULL", "secure_delete=ON"):

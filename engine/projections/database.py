@@ -8,6 +8,8 @@ from pathlib import Path
 
 from sqlite_utils import Database
 
+from engine.lib.wal_index import prepare_wal_index
+
 
 def open_derived(path: Path) -> Database:
     """Open or create a database that can be rebuilt from the log, so that its commits need not wait for the disk.
@@ -18,6 +20,7 @@ def open_derived(path: Path) -> Database:
         sqlite3.DatabaseError: The file is damaged or cannot be opened.
     """
     _close_to_others(path)
+    prepare_wal_index(path)
     connection = sqlite3.connect(path, check_same_thread=False)
     try:
         database = Database(connection, execute_plugins=False)

@@ -43,6 +43,7 @@ from engine.eventlog.write.writer import Call, Commits, Decided, Group, GroupWri
 from engine.lib.clock import Clock
 from engine.lib.concurrency.bulkhead import run_forever
 from engine.lib.errors import DriverError, Rejected
+from engine.lib.wal_index import prepare_wal_index
 from engine.projections.base import Projection
 from engine.projections.dispatcher import ProjectionDispatcher
 
@@ -169,6 +170,7 @@ class Application:
     def _open(self) -> None:
         require_room(self._path)
         create_private(self._path)
+        prepare_wal_index(self._path)
         with damage_reported():
             self._store = LogStore(self._path, self._mapper, self._storage.recorder)
             self._cleanup.callback(self._store.close)
