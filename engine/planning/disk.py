@@ -16,6 +16,8 @@ from engine.projections.views import Views
 
 SHRUNK_SHARE = 0.9
 """If the free space falls below this share of its earlier value, the engine stops waiting and frees more at once."""
+SETTLE_S_MAX = 35.0
+"""btrfs shows the space of deleted files after its next commit, which comes every 30 s."""
 IMAGES_MAX = 64
 """The most images that one transaction removes."""
 

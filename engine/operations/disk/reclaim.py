@@ -34,8 +34,6 @@ from engine.reactors.kept_files import KeptFileReactor
 
 logger = logging.getLogger("ishmael.disk")
 STEP_S_MAX = 60.0
-SETTLE_S_MAX = 35.0
-"""btrfs shows the space of deleted files after its next commit, which comes every 30 s."""
 RETRY_S = 10.0
 REFILLED_STEPS = frozenset((FreeingStep.BUILD_CACHE, FreeingStep.ROTATED_OUTPUT))
 """These steps may find a little every time. So after one has freed less than was missing, the later ones get a turn."""
@@ -156,7 +154,7 @@ class SpaceReclaimer:
             keep_free_bytes=limit_bytes(self._config.keep_free, disk.total),
         )
         await self._record(report, cause)
-        with trio.move_on_after(SETTLE_S_MAX):
+        with trio.move_on_after(plans.SETTLE_S_MAX):
             while plans.is_space_pending(before, disk, freed.size):
                 disk = await self._watch.next_reading()
         return disk

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from functools import partial
 
@@ -17,6 +18,7 @@ from engine.aggregates.kept import (
     KeptRestoreRequested,
     KeptState,
     KeptStatus,
+    ObjectKind,
     ReportKeptRestored,
 )
 from engine.aggregates.network.network import NetworkStatus
@@ -31,6 +33,7 @@ from engine.operations.container.dependencies import DependencyWait
 from engine.operations.deployments.history import DeploymentHistory
 from engine.operations.disk.watch import DiskWatch
 from engine.planning.container.start_order import DependencyGraph, has_dependencies
+from engine.planning.disk import SETTLE_S_MAX, is_space_pending
 from engine.planning.rollback.targets import evictable, expirable
 from engine.planning.undo import limits
 from engine.reactors.container.start_stop import record_refused_start, start_commands, wait_until_settled
@@ -182,13 +185,28 @@ class UndoWorkflow:
         store = self._store
         if self._over_space(disks):
             await self._files.empty_trash()  # That may free enough.
-            while discards := self._over_space(await self._files.disks()):
-                await self._files.discard_files(discards)
-                await trio.sleep(SETTLE_S)
+            while discards := self._over_space(disks := await self._files.disks()):
+                await self._discard_and_settle(discards, disks)
         await trio.lowlevel.checkpoint()  # Both halves look at every record.
         now_ns = store.steady_clock.now_ns()
         if expired := limits.over_time_or_number(expirable(store.views, now_ns), self._config, now_ns):
             await store.execute_in_batches(expired, CAUSE)
+
+    async def _discard_and_settle(self, discards: Sequence[DiscardKept], before: limits.Disks) -> None:
+        """Discard files, and wait until the file systems show their space. Otherwise more would go for nothing."""
+        views = self._store.views
+        sizes = limits.sizes_of(views.kept.listed(), views.images)
+        freed_bytes: Counter[ObjectKind] = Counter()
+        for discard in discards:
+            freed_bytes[self._store.log.state(KEPT, discard.kept_id).removed.kind] += sizes.get(discard.kept_id, 0)
+        await self._files.discard_files(discards)
+        await trio.sleep(SETTLE_S)
+        with trio.move_on_after(SETTLE_S_MAX):
+            while self._over_space(now := await self._files.disks()):
+                kinds = (kind for kind in now if freed_bytes[kind])
+                if not any(is_space_pending(before[kind], now[kind], freed_bytes[kind]) for kind in kinds):
+                    return
+                await self._watch.next_reading()
 
     def _over_space(self, disks: limits.Disks) -> list[DiscardKept]:
         views = self._store.views

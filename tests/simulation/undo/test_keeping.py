@@ -13,7 +13,7 @@ import trio
 from engine.aggregates.decider import Cause
 from engine.aggregates.kept import KeptState
 from engine.aggregates.values.container.compose import CONFIG_HASH_LABEL, PROJECT_LABEL, SERVICE_LABEL
-from tests.simulation.drivers.storage import REGISTRY
+from tests.simulation.drivers.storage import FREE_BYTES, REGISTRY
 from tests.simulation.lives import IMAGE
 from tests.simulation.machine import Behaviour
 from tests.support.images import layer_of
@@ -217,5 +217,23 @@ def test_info_warns_of_volumes_that_would_not_be_kept(tmp_path: Path) -> None:
         await trio.sleep(5)
         warning = "the volume data after a removal: less than 15% of the disk is free"
         assert any(warning in line for line in (await world.ask("GET", "/info")).json["Warnings"])
+
+    play(tmp_path, story)
+
+
+def test_no_more_is_erased_while_the_disk_is_late_to_show_freed_space(tmp_path: Path) -> None:
+    async def story(world: World) -> None:
+        machine = world.machine
+        volume_bytes = 60 << 30
+        for name in ("first", "second", "third"):
+            await world.ask("POST", "/volumes/create", {"Name": name}, status=201)
+            await world.ask("DELETE", f"/volumes/{name}", status=204)
+            machine.file_bytes.update(dict.fromkeys(machine.kept_volumes, volume_bytes))
+        await trio.sleep(10)
+        machine.foreign_bytes = FREE_BYTES - (150 << 30)  # a little less than min-free
+        await trio.sleep(30)
+        machine.foreign_bytes -= volume_bytes
+        await trio.sleep(60)
+        assert len(machine.kept_volumes) == 2
 
     play(tmp_path, story)
