@@ -50,7 +50,8 @@ def keep_reserve(folder: Path) -> None:
         open(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600), "wb") as file,
     ):
         if os.fstat(file.fileno()).st_size < RESERVE_BYTES and _can_allocate(folder, 4 * RESERVE_BYTES):
-            os.posix_fallocate(file.fileno(), 0, RESERVE_BYTES)
+            for offset in range(0, RESERVE_BYTES, REMOVAL_BYTES):  # btrfs frees only whole extents.
+                os.posix_fallocate(file.fileno(), offset, REMOVAL_BYTES)
 
 
 def release_reserve(folder: Path, size: int) -> bool:

@@ -1,4 +1,4 @@
-"""The mapped indexes of the databases do without copy-on-write, which would kill the engine on a full btrfs."""
+"""What the log needs on a full btrfs: mapped indexes without copy-on-write, and a reserve that frees space."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from engine.eventlog import disk_space
 from engine.lib import wal_index
 from tests.support.served_engine import running_engine
 
@@ -20,3 +21,16 @@ async def test_sqlite_uses_the_indexes_that_have_the_flag(tmp_path: Path, monkey
         indexes = {path.name: path.stat() for path in tmp_path.glob("*-shm")}
         assert {"events.db-shm", "keys.db-shm", "views.db-shm"} <= indexes.keys()
         assert [name for name, index in indexes.items() if not (index.st_size and index.st_ino in flagged)] == []
+
+
+def test_a_removal_gets_a_whole_extent_of_the_reserve(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    extent_starts = []
+
+    def allocate(fd: int, offset: int, size: int) -> None:
+        extent_starts.append(offset)
+        os.ftruncate(fd, offset + size)
+
+    monkeypatch.setattr(os, "posix_fallocate", allocate)
+    disk_space.keep_reserve(tmp_path)
+    assert disk_space.release_reserve(tmp_path, disk_space.REMOVAL_BYTES)
+    assert (tmp_path / disk_space.RESERVE).stat().st_size in extent_starts
