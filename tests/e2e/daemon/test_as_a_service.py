@@ -315,7 +315,8 @@ def test_a_restore_keeps_the_files_of_newer_containers(engine: Activated, tmp_pa
     assert engine.out("ps", "-a", "--format", "{{.Names}}") == "early"
     assert "KEY=1" in engine.out("start", "-a", "early")
     (precious,) = engine.data_root.glob("rootfs/*/upper/precious")
-    assert {outcome["error"] for outcome in engine.post(f"/drift/repair?confirm={precious.parts[-3]}")} == {""}
+    outcomes = engine.post(f"/drift/repair?confirm={precious.parts[-3]}&confirm=dropped")
+    assert {outcome["error"] for outcome in outcomes} == {""}
     assert "crashed" not in engine.replay("why").stdout
 
 
