@@ -628,6 +628,8 @@ async def _lock_roots(config: DaemonConfig, id_map: IdMap | None) -> AsyncIterat
     locks.enter_context(roots.locked(config.data_root, config.exec_root, remapped_group=group, others=others))
     try:
         roots.check_not_replaced(config.data_root, config.exec_root, boot_id())
+        if config.rootless:
+            roots.check_same_ids(config.data_root)
         if id_map is not None:
             major, minor = os.uname().release.split(".")[:2]
             user_namespaces.check_host(config.data_root, id_map, (int(major), int(minor)))

@@ -50,6 +50,7 @@ _FILES = (
     "engine-id",
     "events.db",
     "head-key.pem",
+    "id-map",
     "keys.db",
     "last-applied",
     "last-seen",  # of versions up to 0.3
@@ -175,6 +176,30 @@ def check_not_replaced(data_root: str, exec_root: str, boot_id: str) -> None:
             )
     with contextlib.suppress(OSError):  # The engine must start on a full disk too.
         record.write_text(f"{place}\n{inode}")
+
+
+def check_same_ids(data_root: str) -> None:
+    """Raise ConfigError if a rootless engine maps the users of containers to other ids of the host than it did before.
+
+    It could neither use nor delete their files. The data root therefore records where each range begins.
+    """
+    record = Path(data_root, "id-map")
+    present = {
+        f"{kind} {inside} was {outside}"
+        for kind in ("uid", "gid")
+        for inside, outside, _ in map(str.split, Path(f"/proc/self/{kind}_map").read_text().splitlines())
+        if inside != "0"  # That is the user, who owns the data root.
+    }
+    lines = record.read_text(errors="replace").split("\n") if exists(record) else []
+    recorded = set(lines[:-1])  # A crash may have left the last line incomplete.
+    if changed := sorted(recorded - present):
+        raise ConfigError(
+            f"the files in {data_root} were written with other ids ({_some_of(changed)} on the host). Put the former "
+            f"ranges back into /etc/subuid and /etc/subgid. If the files have their new owners already, delete {record}"
+        )
+    if recorded != present:
+        with contextlib.suppress(OSError):  # The engine must start on a full disk too.
+            record.write_text("".join(f"{line}\n" for line in sorted(present)))
 
 
 def close_to_others(path: str, mode: int, group: int = 0) -> None:

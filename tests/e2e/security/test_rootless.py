@@ -290,3 +290,18 @@ def test_the_default_bridge_reaches_a_name_server_on_the_hosts_loopback(own: Roo
             own.cli("build", str(tmp_path))
         finally:
             server.kill()
+
+
+@pytest.mark.slow
+def test_the_engine_names_a_changed_range_of_ids_and_accepts_a_longer_one(own: RootlessEngine) -> None:
+    subuid = own.root / "etc/subuid"
+    own.stop()
+    own.end_supervisor()
+    subuid.write_text(f"carol:{FIRST_SUBORDINATE + 100_000}:65536\n")
+    try:
+        with pytest.raises(AssertionError, match=f"with other ids .uid 1 was {FIRST_SUBORDINATE}"):
+            own.start()
+    finally:
+        own.stop()
+        subuid.write_text(f"carol:{FIRST_SUBORDINATE}:65537\n")
+        own.start()
