@@ -82,7 +82,7 @@ class Images(States[ImageState]):
             return state
         if (state := self.get(f"sha256:{text}")) is not None:
             return state
-        if _ID.fullmatch(text):  # An archive can bring a name that looks like an id.
+        if _ID.fullmatch(text):  # Earlier versions loaded names that look like ids.
             return None
         reference = self._parsed(text)
         if reference is not None:

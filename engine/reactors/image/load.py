@@ -261,7 +261,7 @@ def _names(references: Iterable[str]) -> tuple[Reference, ...]:
             reference = parse(text).with_default_tag()
         except Rejected:
             continue
-        if not reference.digest:
+        if not reference.digest and not reference.looks_like_id:
             names.append(reference)
     return tuple(names)
 

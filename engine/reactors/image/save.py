@@ -193,7 +193,7 @@ class ImageSaver:
             requested = parse(name)
         except Rejected:
             return []
-        if requested.digest:
+        if requested.digest or requested.looks_like_id:
             return []
         images = self._store.views.images
         names = images.names_in(requested.repository)

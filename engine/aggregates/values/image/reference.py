@@ -67,6 +67,11 @@ class Reference(msgspec.Struct, frozen=True, kw_only=True, order=True):
             text += f"@{self.digest}"
         return text
 
+    @property
+    def looks_like_id(self) -> bool:
+        """Whether it is written like an image's id: `sha256:4f5e` is also the tag `4f5e` of a repository."""
+        return self.familiar_name == "sha256"
+
     def __str__(self) -> str:
         text = self.repository
         if self.tag:

@@ -87,7 +87,7 @@ def blueprint(store: StateStore, images: ImageReactor, removals: ImageRemovals, 
         reference = tag_reference(query.text("repo"), query.text("tag"))
         if reference is None:
             raise Rejected(Reason.INVALID, "invalid reference format")
-        if reference.familiar_name == "sha256":
+        if reference.looks_like_id:
             raise Rejected(Reason.INVALID, "refusing to create an ambiguous tag using digest algorithm as name")
         state = views.images.find(name)
         await images.registrar.tag(state.image_id, reference, cause_of(request), views.images.index_of(state, name))

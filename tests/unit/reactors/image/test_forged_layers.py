@@ -115,3 +115,13 @@ async def test_a_manifest_with_a_layer_that_docker_would_skip_is_neither_pulled_
         assert "unsupported media type" in lines[-1]["error"]
         await engine.ask("POST", "/images/load", forged.oci_archive())
         assert (await engine.ask("GET", f"/images/{forged.image_id}/json"))[0] == 404
+
+
+async def test_a_loaded_name_does_not_take_the_id_of_another_image(tmp_path: Path) -> None:
+    honest = image_of(BASE)
+    name_in_builds = f"docker.io/library/{honest.image_id}"
+    async with running_engine(tmp_path) as engine:
+        await load(engine, honest)
+        await engine.lines("POST", "/images/load", image_of(OTHER).docker_archive(honest.image_id))
+        assert honest.config in (await engine.ask("GET", f"/images/{honest.image_id}/get"))[1]
+        assert (await engine.ask("GET", f"/images/{name_in_builds}/json"))[0] == 404
