@@ -37,10 +37,11 @@ from engine.aggregates.values.image.manifest import (
     with_stated_variant,
 )
 from engine.aggregates.values.image.platform import Platform, fallbacks
-from engine.aggregates.values.image.reference import Reference
+from engine.aggregates.values.image.reference import TAG, Reference
 from engine.drivers.interfaces.registry import RemoteManifest
 from engine.drivers.interfaces.storage import StoredLayer, chunks_of
 from engine.eventlog.store import StateStore
+from engine.lib.concurrency.waiting import Yielding
 from engine.lib.errors import Reason, Rejected
 from engine.planning.image.requests import PullRequest
 from engine.reactors.image import progress
@@ -142,7 +143,8 @@ class ImagePuller:
         if not request.all_tags:
             image_id, has_changed = await self._pull_recorded(request, emit, cause)
         else:
-            tags = await self._registry.tags(reference, request.credentials)
+            listed = await self._registry.tags(reference, request.credentials)
+            tags = [tag async for tag in Yielding(listed) if TAG.fullmatch(tag)]
             if not tags:
                 raise Rejected(Reason.NOT_FOUND, f"manifest for {reference.familiar} not found: no tags")
             has_changed = False

@@ -441,3 +441,14 @@ def _for_architecture(architecture: str) -> Any:
     image.config = json.dumps(document).encode()
     image.blobs = {}
     return image.build()
+
+
+async def test_a_pull_of_all_tags_passes_over_invalid_ones(tmp_path: Path) -> None:
+    registry = MemoryRegistry()
+    for tag in ("valid", "a b", "../other", f"1@{digest(TOP)}"):
+        registry.push("docker.io/library/alpine", tag, image_of(TOP))
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        await engine.lines("POST", pull("alpine", ""))
+        status, listed = await engine.ask("GET", "/images/json")
+        assert status == 200
+        assert [row["RepoTags"] for row in listed] == [["alpine:valid"]]
