@@ -47,7 +47,7 @@ class ImageConfigs:
         return self._configs.add(state.image_id, parse_image_config(body), _parsed_bytes(body))
 
     async def entries(self, index: Digest) -> Sequence[Mapping[str, Any]]:
-        """Return the descriptors of an index, unchanged. Raises DriverError if its blob cannot be read."""
+        """Return the descriptors of an index. Raises DriverError if its blob cannot be read."""
         cached = self._indexes.get(index)
         if cached is not None:
             return cached

@@ -90,6 +90,26 @@ class ImageIndex(msgspec.Struct, frozen=True, kw_only=True):
     entries: tuple[IndexEntry, ...]
 
 
+class _PlatformFields(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The platform of an OCI descriptor."""
+
+    architecture: str | None = None
+    os: str | None = None
+    os_version: str | None = msgspec.field(default=None, name="os.version")
+    os_features: list[str] | None = msgspec.field(default=None, name="os.features")
+    variant: str | None = None
+
+
+class _OptionalFields(msgspec.Struct, frozen=True, omit_defaults=True, rename="camel"):
+    """The fields of an OCI descriptor that `Descriptor` lacks."""
+
+    urls: list[str] | None = None
+    annotations: dict[str, str] | None = None
+    data: bytes | None = None
+    platform: _PlatformFields | None = None
+    artifact_type: str | None = None
+
+
 class HistoryEntry(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """One step of a build. `created` is in RFC 3339, or "". A step with `empty_layer` has made no layer."""
 
@@ -147,8 +167,18 @@ def parse_manifest(body: bytes, media_type: str = "") -> Manifest | ImageIndex:
 
 
 def index_entries(body: bytes) -> tuple[Mapping[str, object], ...]:
-    """Return the descriptors of an index with all their fields, unchanged. Raises Rejected(INVALID)."""
-    return tuple(_list(_json_object(body, "manifest"), "manifests"))
+    """Return the descriptors of an index with all of OCI's fields, for clients. Raises Rejected(INVALID)."""
+    return tuple(map(_well_typed_entry, _list(_json_object(body, "manifest"), "manifests")))
+
+
+def _well_typed_entry(raw: object) -> Mapping[str, object]:
+    """Drop the optional fields if one has a wrong type, for which a client would refuse the whole list of images."""
+    required = descriptor(_descriptor(raw))
+    try:
+        optional: dict[str, object] = msgspec.to_builtins(msgspec.convert(raw, _OptionalFields))
+    except msgspec.ValidationError:
+        return required
+    return required | optional
 
 
 def choose(index: ImageIndex, platform: Platform) -> IndexEntry:

@@ -35,7 +35,7 @@ async def test_large_documents_displace_each_other_in_the_cache() -> None:
     class Blobs:
         async def read(self, digest: Digest) -> bytes:
             reads.append(digest)
-            return document(manifests=[0] * (200_000 if digest.startswith("large") else 1))
+            return document(unknown=[0] * (200_000 if digest.startswith("large") else 1))
 
     configs = ImageConfigs(Blobs())
     for name in ("small", "large1", "small", "large2", "small", "large1"):

@@ -556,3 +556,18 @@ async def test_the_variant_that_an_index_states_counts_for_an_image_that_came_ea
             query = urllib.parse.quote(json.dumps({"os": "linux", "architecture": "arm", "variant": variant}))
             _, inspected = await engine.ask("GET", f"/images/multi/json?platform={query}")
             assert inspected.get("Id") == image.image_id
+
+
+async def test_fields_of_wrong_types_in_an_index_do_not_reach_the_list_of_images(tmp_path: Path) -> None:
+    registry = MemoryRegistry()
+    registry.push_index(NAME, "latest", {PLATFORM: NATIVE})
+    index = json.loads(registry.manifests[f"{NAME}:latest"][1])
+    plain = {"mediaType": "", "digest": digest(b""), "size": 0}
+    wrong = {"urls": 5, "annotations": 5, "data": "!", "mediaType": [], "platform": {"os.features": 1}}
+    expected = [*index["manifests"], *[plain] * len(wrong)]
+    index["manifests"] += [plain | {name: value} for name, value in wrong.items()]
+    registry.manifests[f"{NAME}:latest"] = (OCI_INDEX, json.dumps(index).encode())
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        await engine.lines("POST", pull("multi"))
+        (entry,) = await listed(engine, "manifests=1")
+        assert [manifest["Descriptor"] for manifest in entry["Manifests"]] == expected
