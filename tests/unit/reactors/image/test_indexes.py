@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from engine.aggregates.values.image.descriptor import OCI_INDEX
+from engine.aggregates.values.image.descriptor import DOCKER_MANIFEST_LIST, OCI_INDEX
 from engine.drivers.linux.storage.image.archive_index import Archive, find_images
 from engine.lib.errors import Rejected
 from tests.support.images import (
@@ -571,3 +571,17 @@ async def test_fields_of_wrong_types_in_an_index_do_not_reach_the_list_of_images
         await engine.lines("POST", pull("multi"))
         (entry,) = await listed(engine, "manifests=1")
         assert [manifest["Descriptor"] for manifest in entry["Manifests"]] == expected
+
+
+async def test_an_archive_cannot_give_an_index_a_false_type_or_size(tmp_path: Path) -> None:
+    registry = MemoryRegistry()
+    index = multi(registry)
+    _, body = registry.manifests[f"{NAME}:latest"]
+    entry = {"mediaType": DOCKER_MANIFEST_LIST, "digest": index, "size": 7}
+    files = {f"blobs/sha256/{digest(blob)[7:]}": blob for blob in (body, NATIVE.manifest, *NATIVE.blobs.values())}
+    archive = layer_of({"oci-layout": b"{}", "index.json": json.dumps({"manifests": [entry]}).encode(), **files})
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        assert "error" not in (await engine.lines("POST", "/images/load", archive))[-1]
+        await engine.lines("POST", pull("multi"))
+        _, inspected = await engine.ask("GET", "/images/multi/json")
+        assert inspected["Descriptor"] == {"mediaType": OCI_INDEX, "digest": index, "size": len(body)}

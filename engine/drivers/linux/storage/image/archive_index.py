@@ -154,12 +154,14 @@ def _layout_images(archive: Archive, body: bytes, platforms: Sequence[Platform])
         raise _invalid("index.json is not an image index")
     names: dict[tuple[Descriptor, Descriptor | None], list[str]] = {}  # by manifest and index
     images: dict[Descriptor, list[Descriptor]] = {}
+    indexes: dict[Descriptor, Descriptor | None] = {}
     for entry in index.entries:
         if ATTESTATION in entry.annotations:
             continue
-        inner = entry.descriptor if entry.descriptor.media_type in INDEXES else None
         if entry.descriptor not in images:
             images[entry.descriptor] = _images_of(archive, entry, platforms)
+            indexes[entry.descriptor] = _true_index(archive, entry.descriptor)
+        inner = indexes[entry.descriptor]
         entry_names = _names(entry)
         for chosen in images[entry.descriptor]:
             archive.spend()
@@ -172,6 +174,14 @@ def _layout_images(archive: Archive, body: bytes, platforms: Sequence[Platform])
         )
         for (manifest, inner), references in names.items()
     )
+
+
+def _true_index(archive: Archive, stated: Descriptor) -> Descriptor | None:
+    """Return an index's descriptor by its content, because all names of the index share it. None for a manifest."""
+    index = _parsed(archive, stated) if stated.media_type in INDEXES else None
+    if index is None:
+        return None
+    return msgspec.structs.replace(archive.with_true_size(stated), media_type=index.media_type)
 
 
 def _attestations(archive: Archive, index: Descriptor) -> dict[str, tuple[Descriptor, ...]]:
