@@ -62,11 +62,13 @@ class Bases(msgspec.Struct, frozen=True):
         resolved: The image and the digest for a name, a platform and the mode `pull`; the same for all stages.
         remote: The images that it has looked up in a registry, by their names with and without the digest.
         deferred_layers: What fetches the layers of such an image, by its top layer.
+        layers: The layers of each source, by its vertex. Two sources can have one layer with different blobs.
     """
 
     resolved: dict[tuple[str, ImagePlatform, bool], tuple[ImageID, str]] = {}
     remote: dict[tuple[str, ImagePlatform], RemoteImage] = {}
     deferred_layers: dict[str, Deferred] = {}
+    layers: dict[str, tuple[ImageLayer, ...]] = {}
 
 
 class Imports(msgspec.Struct, frozen=True):

@@ -154,6 +154,14 @@ class Images(States[ImageState]):
         Anybody can write an index that lists an image. So an id stands for an index only if the image is in no other,
         and all its names refer to this one.
         """
+        if (index := self._index_of_name(state, text)) is not None:
+            return index
+        named = {state.tagged_indexes.get(name, NO_DIGEST) for name in state.references}
+        named |= {Digest(name.partition("@")[2]) for name in state.repository_digests}
+        return named.pop() if len(named) == 1 and named == set(state.indexes) else NO_DIGEST
+
+    def _index_of_name(self, state: ImageState, text: str) -> Digest | None:
+        """Like `index_of`, but return None unless the text is a name of the image or the digest of its index."""
         if text in state.indexes:
             return Digest(text)
         reference = self._parsed(text)
@@ -164,9 +172,17 @@ class Images(States[ImageState]):
             if f"{reference.repository}@{reference.digest}" in state.repository_digests:
                 digest = Digest(reference.digest)
                 return digest if digest in state.indexes else NO_DIGEST
-        named = {state.tagged_indexes.get(name, NO_DIGEST) for name in state.references}
-        named |= {Digest(name.partition("@")[2]) for name in state.repository_digests}
-        return named.pop() if len(named) == 1 and named == set(state.indexes) else NO_DIGEST
+        return None
+
+    def as_named(self, state: ImageState, text: str) -> ImageState:
+        """Return an image with the blobs and the variant that came with a name, or with the digest of an index.
+
+        The image's own are those with which it came first, from anybody. They stay for an id, or a name that has moved.
+        """
+        index = self._index_of_name(self.lookup(text) or state, text)
+        if index is None or index not in state.indexes:
+            return state
+        return state.as_in(index).with_platform_in(index)
 
     def for_platform(self, text: str, platform: Platform) -> ImageState:
         """Like `find`, but choose the index's local image for the platform, or for one of its fallbacks."""

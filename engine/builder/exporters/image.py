@@ -16,7 +16,7 @@ import trio
 from msgspec.structs import replace
 
 from engine.aggregates.builder.build import Step, refresh_times
-from engine.aggregates.image.image import AddImage
+from engine.aggregates.image.image import AddImage, ImageLayer
 from engine.aggregates.values.ids import ChainID, DiffID, Digest, ImageID
 from engine.aggregates.values.image.descriptor import DOCKER_CONFIG, Descriptor
 from engine.aggregates.values.image.layers import chain_id
@@ -25,7 +25,14 @@ from engine.aggregates.values.image.reference import Reference
 from engine.builder.build import Build
 from engine.builder.concurrency import together
 from engine.builder.content.stores import Content
-from engine.builder.documents.cache_format import FIELD, CachedOutput, CachedStep, distinct, stack_digest
+from engine.builder.documents.cache_format import (
+    FIELD,
+    CachedOutput,
+    CachedStep,
+    distinct,
+    outputs_in_result,
+    stack_digest,
+)
 from engine.builder.exporters.image_document import LayerInfo, with_layers
 from engine.drivers.interfaces.build_trees import BuildTrees, SnapshotID, Tree, is_layer
 from engine.drivers.interfaces.storage import StoredLayer, VerifiedLayer
@@ -184,8 +191,13 @@ class ImagePacker:
         """Write the blobs of a product's image."""
         image = product.image
         written = await self.pack(build, product.tree, product.latest_s)
+        in_result = sorted(output.digest for output in outputs_in_result(image.graph))
+        inherited = {layer.chain_id: layer for vertex in in_result for layer in build.bases.layers.get(vertex, ())}
         layers = tuple(
-            [written.get(snapshot) or await self._source_layer(build, ChainID(snapshot)) for snapshot in product.tree]
+            [
+                written.get(snapshot) or await self._source_layer(build, ChainID(snapshot), inherited)
+                for snapshot in product.tree
+            ]
         )
         layer_infos = [
             self._layer_info(snapshot, layer.diff_id) for snapshot, layer in zip(product.tree, layers, strict=True)
@@ -253,10 +265,15 @@ class ImagePacker:
             return LayerInfo(diff_id=diff_id, created_at=0 if is_layer(snapshot) else self._store.clock.now_ns())
         return LayerInfo(diff_id=diff_id, created_at=entry.step.made_at, name=entry.step.name)
 
-    async def _source_layer(self, build: Build, snapshot: ChainID) -> VerifiedLayer:
-        """Return a layer of one of the build's sources. A result from an earlier version may lie on any image."""
+    async def _source_layer(
+        self, build: Build, snapshot: ChainID, inherited: Mapping[ChainID, ImageLayer]
+    ) -> VerifiedLayer:
+        """Return a layer of one of the build's sources. A result from an earlier version may lie on any image.
+
+        The layers that are `inherited` from the base come first: an image in `COPY --from` may have other blobs.
+        """
         others = (layer for image in self._store.views.images for layer in image.layers if layer.chain_id == snapshot)
-        layer = build.layers.get(snapshot) or next(others, None)
+        layer = inherited.get(snapshot) or build.layers.get(snapshot) or next(others, None)
         if layer is None:
             raise DriverError("export", f"layer {snapshot} no longer exists", kind=ErrorKind.NOT_FOUND)
         return (await self._recorded.verified(layer, build.hold)).content

@@ -12,7 +12,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from engine.aggregates.catalog import IMAGE as IMAGE_AGGREGATE
-from engine.aggregates.image.image import ImageState, ImageStatus
+from engine.aggregates.image.image import ImageLayer, ImageState, ImageStatus
 from engine.aggregates.values.ids import ChainID, DiffID, Digest, ImageID
 from engine.aggregates.values.image.manifest import Manifest, choose, parse_image_config, parse_manifest
 from engine.aggregates.values.image.platform import Platform
@@ -179,17 +179,22 @@ class Sources:
         build.keys[vertex.digest] = image.image_id
         result = _layers_result(build, vertex, image.chain, digest)
         if isinstance(image, RemoteImage):
-            return replace(result, deferred=Deferred(partial(self._fetch_layers, image, build, progress, result)))
-        build.layers |= {layer.chain_id: layer for layer in image.layers}
+            fetch_layers = partial(self._fetch_layers, image, build, vertex, progress, result)
+            return replace(result, deferred=Deferred(fetch_layers))
+        named = self._store.views.images.as_named(image, digest if digest in image.indexes else name)
+        _record_layers(build, vertex, named.layers)
         return result
 
-    async def _fetch_layers(self, image: RemoteImage, build: Build, progress: VertexProgress, result: Result) -> Result:
+    async def _fetch_layers(
+        self, image: RemoteImage, build: Build, vertex: Vertex, progress: VertexProgress, result: Result
+    ) -> Result:
         """Pull an image that was only looked up, and return the `result` that has its layers."""
         await build.hold.add((blob.digest for blob in image.resolved.manifest.layers), image.chain)
         await self._images.complete(image, progress.transfer, build.cause)
         state = self._pulled(image.image_id, image.request)
         await build.hold.add(state.blobs)
-        build.layers |= {layer.chain_id: layer for layer in state.layers}
+        named = self._store.views.images.as_named(state, image.resolved.top.descriptor.digest)
+        _record_layers(build, vertex, named.layers)
         return result
 
     async def _from_layout(self, name: str, layout: tuple[str, str], build: Build, vertex: Vertex) -> Result:
@@ -205,7 +210,7 @@ class Sources:
             layers.append(
                 await self._content.unpack(blob, diff_id, layers[-1].chain_id if layers else None, build.hold)
             )
-        build.layers |= {layer.chain_id: record_of(layer) for layer in layers}
+        _record_layers(build, vertex, tuple(map(record_of, layers)))
         return _layers_result(build, vertex, tuple(layer.chain_id for layer in layers), parse_reference(name).digest)
 
     async def _in_layout(
@@ -266,7 +271,9 @@ class Sources:
         reference = parse_reference(name).with_default_tag()
         must_ask = (mode == "pull" or build.settings.pull) and not reference.digest
         image_id, digest = build.bases.resolved.get((name, platform, must_ask), (ImageID(""), ""))
-        if (state := self._store.views.images.get(image_id)) is not None:
+        state = self._store.views.images.get(image_id)
+        # An image that was only looked up may exist with other blobs, from another source.
+        if state is not None and (not digest or state.had_digest(Digest(digest))):
             return state, digest
         image: ImageState | RemoteImage
         if not must_ask and (state := self._local(name, platform)) is not None:
@@ -362,6 +369,11 @@ def layout_of(source: Source) -> tuple[str, str] | None:
     if not source.identifier.startswith(f"{LAYOUT}://"):
         return None
     return source.attributes.get("oci.session", ""), source.attributes.get("oci.store", "")
+
+
+def _record_layers(build: Build, vertex: Vertex, layers: tuple[ImageLayer, ...]) -> None:
+    build.bases.layers[vertex.digest] = layers
+    build.layers |= {layer.chain_id: layer for layer in layers}
 
 
 def _layers_result(build: Build, vertex: Vertex, chain: tuple[ChainID, ...], digest: str) -> Result:

@@ -111,7 +111,7 @@ class ImageCommitter:
         parent = self._store.views.images.get(state.image_id)
         if parent is None:
             raise Rejected(Reason.NOT_FOUND, f"No such image: {state.image_id}")
-        return parent
+        return self._store.views.images.as_named(parent, state.config.image)
 
     def _config_of(self, state: ContainerState) -> ContainerConfig:
         if state.env is None:

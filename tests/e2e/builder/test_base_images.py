@@ -125,3 +125,31 @@ def test_a_prune_of_the_cache_removes_the_bases_that_only_builds_have_fetched(
     engine.post("/build/prune?all=1")
     assert is_stored(engine, runtime), "the user has pulled it"
     engine.cli("run", "--rm", "app", "cat", "/made")
+
+
+@pytest.mark.parametrize("way", ["remote base", "pinned base", "local base", "copy", "commit"])
+def test_an_image_inherits_the_blobs_that_came_with_the_name_of_its_base(
+    engine: Engine, tmp_path: Path, registry: TestRegistry, way: str
+) -> None:
+    layer = layer_of({"file": os.urandom(100)})
+    honest = image_of(layer, oci=True)
+    digest = registry.push("base", "latest", honest)
+    registry.push("other", "latest", image_of(layer, oci=True, compress="zstd"))
+    base, other, app = (f"{registry.address}/{name}" for name in ("base", "other", "app"))
+    engine.cli("pull", other)
+    if way == "pinned base":
+        base += f"@{digest}"
+    elif way != "remote base":
+        engine.cli("pull", base)
+    if way == "commit":
+        container = engine.out("create", base)
+        engine.cli("commit", container, app)
+        engine.cli("rm", container)
+    else:
+        step = f"COPY --from={other} /file /copy" if way == "copy" else "WORKDIR /app"
+        build(engine, write(tmp_path / "context", {"Dockerfile": f"FROM {base}\n{step}\n"}), "-t", app)
+    engine.cli("push", app)
+    pushed = json.loads(registry.read("/v2/app/manifests/latest", Accept=honest.media_type))
+    engine.cli("rmi", app)
+    engine.cli("rmi", "--force", honest.image_id)
+    assert pushed["layers"][0]["digest"] in honest.blobs
