@@ -103,10 +103,10 @@ class Images(States[ImageState]):
             if (state.manifest is not None and state.manifest.digest == digest)
             or any(name.endswith(f"@{digest}") for name in state.repository_digests)
         ]
-        return min(matches, key=lambda state: (self._rank(state), not state.references), default=None)
+        return min(matches, key=lambda state: (self._rank(state, Digest(digest)), not state.references), default=None)
 
-    def _rank(self, state: ImageState) -> int:
-        return 0 if self._host is None else rank(state.platform, self._host)
+    def _rank(self, state: ImageState, index: Digest) -> int:
+        return 0 if self._host is None else rank(state.with_platform_in(index).platform, self._host)
 
     def find(self, text: str) -> ImageState:
         """Like `lookup`, for an image that must exist.

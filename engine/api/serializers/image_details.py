@@ -70,7 +70,7 @@ class ImageSerializer:
             entries = await self._images.configs.entries(index)
             fields["Manifests"] = [image_manifests.of_entry(entry, local, index) for entry in entries]
         elif manifests and target is not None:
-            as_named = state.as_in(index) if index else state
+            as_named = state.as_in(index).with_platform_in(index) if index else state
             fields["Manifests"] = [image_manifests.of_image(self._local_image(as_named, identity=identity))]
         elif manifests:
             fields["Manifests"] = []

@@ -71,6 +71,7 @@ def manifest_descriptor(images: Images, image_id: str, name: str) -> dict[str, A
     if state is None:
         return None
     index = images.index_of(state, name)
+    state = state.with_platform_in(index)
     manifest = state.indexes[index].manifest if index else state.manifest
     if manifest is None or state.platform is None:
         return None

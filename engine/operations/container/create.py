@@ -155,7 +155,7 @@ class ContainerCreator:
         host_platform = self._images.host_platform
         if platform:
             return images.for_platform(name, parse_platform(platform, host_platform)), ()
-        image = images.find(name)
+        image = images.as_named(images.find(name), name)
         if image.platform is None or image.platform.normalized in fallbacks(host_platform):
             return image, ()
         warning = (

@@ -82,7 +82,8 @@ class TargetResolver:
         complete = await self._complete_index(member.index.digest, members, {blobs[0].digest for blobs in attestations})
         if complete:
             return Target(named=named, images=complete, index=member.index, attestations=attestations)
-        runs_on_host = named.platform is not None and named.platform.normalized in fallbacks(self._host)
+        stated = member.platform or named.platform
+        runs_on_host = stated is not None and stated.normalized in fallbacks(self._host)
         if len(members) > 1 and not runs_on_host:
             message = "multiple matching manifests found but no specific platform requested"
             raise Rejected(Reason.CONFLICT, message)

@@ -128,7 +128,7 @@ class ImageRegistrar:
             ]
             if state is None or not others:
                 return
-            successor = min(others, key=lambda other: self.rank(other.platform)).image_id
+            successor = min(others, key=lambda other: self._rank_in(other, index)).image_id
             commands: list[Command] = []
             for name in sorted(state.references):
                 if state.tagged_indexes.get(name) == index:
@@ -145,9 +145,11 @@ class ImageRegistrar:
             await self._store.log.execute(*commands, cause=cause)
 
     def _further_manifest(self, image: AddImage) -> SourceIndex | None:
-        """Return the manifest of an arriving image that exists with another one. The new names must refer to it."""
+        """Return the manifest of an arriving image that exists with another manifest or variant, for its new names."""
         existing = self._store.views.images.get(image.image_id)
-        if existing is None or image.manifest is None or existing.has_manifest(image.manifest.digest):
+        if existing is None or image.manifest is None:
+            return None
+        if existing.has_manifest(image.manifest.digest) and existing.platform == image.platform:
             return None
         blobs = tuple(layer.blob for layer in image.layers)
         return SourceIndex(index=image.manifest, manifest=image.manifest, manifests={}, layers=blobs)
@@ -176,7 +178,9 @@ class ImageRegistrar:
         images = self._store.views.images
         now = self._store.clock.now_ns()
         index = source_index.index.digest if source_index is not None else NO_DIGEST
-        outranked = (other for other in images.of_index(index) if self.rank(image.platform) < self.rank(other.platform))
+        outranked = (
+            other for other in images.of_index(index) if self.rank(image.platform) < self._rank_in(other, index)
+        )
         other_tags = [name for other in outranked for name, named in other.tagged_indexes.items() if named == index]
         for reference in dict.fromkeys((*map(str, names), *other_tags)):
             owner = images.get(images.owner(reference))
@@ -194,7 +198,11 @@ class ImageRegistrar:
             owner.manifest is not None and owner.manifest.digest in source_index.manifests
         )
         is_other_ready_image = owner.status is ImageStatus.READY and owner.image_id != image.image_id
-        return is_in_index and is_other_ready_image and self.rank(owner.platform) < self.rank(image.platform)
+        has_better_rank = self._rank_in(owner, source_index.index.digest) < self.rank(image.platform)
+        return is_in_index and is_other_ready_image and has_better_rank
+
+    def _rank_in(self, state: ImageState, index: Digest) -> int:
+        return self.rank(state.with_platform_in(index).platform)
 
     def rank(self, platform: Platform | None) -> int:
         """Return 0 for the host's own platform. Platforms that cannot run here share the last rank."""

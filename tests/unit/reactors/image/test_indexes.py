@@ -585,3 +585,17 @@ async def test_an_archive_cannot_give_an_index_a_false_type_or_size(tmp_path: Pa
         await engine.lines("POST", pull("multi"))
         _, inspected = await engine.ask("GET", "/images/multi/json")
         assert inspected["Descriptor"] == {"mediaType": OCI_INDEX, "digest": index, "size": len(body)}
+
+
+async def test_a_false_variant_in_one_index_does_not_count_for_other_names(tmp_path: Path) -> None:
+    registry = MemoryRegistry()
+    registry.push_index(NAME, "false", {f"{PLATFORM}/v99": NATIVE})
+    registry.push(NAME, "alone", NATIVE)
+    index = multi(registry)
+    query = FOREIGN_QUERY.replace(OTHER_ARCHITECTURE, ARCHITECTURE)
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        await engine.lines("POST", pull("multi", "false", platform=f"{PLATFORM}/v99"))
+        await engine.lines("POST", pull("multi", "alone"))
+        await both(engine)
+        for path in ("multi/json", f"{index}/json", f"multi:alone/json?platform={query}"):
+            assert (await engine.ask("GET", f"/images/{path}"))[1].get("Id") == NATIVE.image_id
