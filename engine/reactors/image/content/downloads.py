@@ -1,4 +1,6 @@
-"""Downloads blobs, each only once at a time, even if several pulls need it.
+"""Downloads blobs, each only once at a time from a registry, even if several pulls need it.
+
+Registries do not share downloads, because any of them can name a blob and then send it arbitrarily slowly.
 
 A download is cancelled when the last pull that needs it has ended. A large blob is fetched in ranges (ranges.py).
 
@@ -52,6 +54,7 @@ class Download:
         received: The bytes received so far.
         retry_in_s: The delay before the next attempt, in the phase RETRYING.
         watchers: The number of tasks that need the blob.
+        owns_partial: It continues and keeps the partial blob, which only one download of a digest can do at a time.
     """
 
     def __init__(self, reference: Reference, descriptor: Descriptor, credentials: Credentials | None) -> None:
@@ -64,6 +67,7 @@ class Download:
         self.retry_reason = ""
         self.error: DriverError | None = None
         self.watchers = 0
+        self.owns_partial = False
         self.attempt = 1
         self.has_used_ranges = False
         self.scope = trio.CancelScope()
@@ -113,7 +117,8 @@ class Downloads:
         self._limiters = KeyedLimiters(UNLIMITED)
         self.configure(parallel=parallel, attempts=attempts)
         self._retry_step_s = retry_step_s
-        self._in_progress: dict[Digest, Download] = {}
+        self._in_progress: dict[Digest, dict[str, Download]] = {}
+        """By digest and registry."""
         self._nursery: trio.Nursery | None = None
 
     def configure(self, *, parallel: int, attempts: int) -> None:
@@ -155,7 +160,7 @@ class Downloads:
         self, reference: Reference, descriptor: Descriptor, credentials: Credentials | None, *, is_layer: bool = True
     ) -> AsyncIterator[Download]:
         """Watch the download of a blob, and start it if necessary. It continues while any task is in such a block."""
-        download = self._in_progress.get(descriptor.digest)
+        download = self._in_progress.get(descriptor.digest, {}).get(reference.domain)
         if download is None:
             download = self._begin(Download(reference, descriptor, credentials), is_layer)
         download.watchers += 1
@@ -169,17 +174,22 @@ class Downloads:
 
     def watchers(self, digest: str) -> int:
         """Return the number of tasks that wait for a blob in progress."""
-        download = self._in_progress.get(Digest(digest))
-        return 0 if download is None else download.watchers
+        return sum(download.watchers for download in self._in_progress.get(Digest(digest), {}).values())
 
     def _begin(self, download: Download, is_layer: bool) -> Download:
         assert self._nursery is not None, "downloads are not running"
-        self._in_progress[download.descriptor.digest] = download
+        by_registry = self._in_progress.setdefault(download.descriptor.digest, {})
+        download.owns_partial = not by_registry
+        by_registry[download.reference.domain] = download
         self._nursery.start_soon(self._run, download, is_layer, name=f"download {download.descriptor.digest}")
         return download
 
     def _forget(self, download: Download) -> None:
-        if self._in_progress.get(download.descriptor.digest) is download:
+        by_registry = self._in_progress.get(download.descriptor.digest, {})
+        if by_registry.get(download.reference.domain) is not download:
+            return
+        del by_registry[download.reference.domain]
+        if not by_registry:
             del self._in_progress[download.descriptor.digest]
 
     async def _run(self, download: Download, is_layer: bool) -> None:
@@ -204,7 +214,7 @@ class Downloads:
         digest = download.descriptor.digest
         from_scratch = False
         while not await self._blobs.has(digest):
-            start = await self._blobs.partial(digest)
+            start = await self._blobs.partial(digest) if download.owns_partial else 0
             attempt = download.attempt
             download.received = start
             download.enter(Phase.DOWNLOADING)
@@ -232,7 +242,7 @@ class Downloads:
             stream = self._stream(download, start, nursery if in_ranges else None)
             try:
                 await self._blobs.ingest(
-                    stream, descriptor.digest, size=descriptor.size, progress=progress, resume=True
+                    stream, descriptor.digest, size=descriptor.size, progress=progress, resume=download.owns_partial
                 )
             except DriverError as error:
                 failure = error  # raised outside the nursery, which would wrap it in a group

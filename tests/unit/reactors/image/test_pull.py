@@ -452,3 +452,24 @@ async def test_a_pull_of_all_tags_passes_over_invalid_ones(tmp_path: Path) -> No
         status, listed = await engine.ask("GET", "/images/json")
         assert status == 200
         assert [row["RepoTags"] for row in listed] == [["alpine:valid"]]
+
+
+async def test_a_registry_that_withholds_a_layer_does_not_hold_up_a_pull_from_another(tmp_path: Path) -> None:
+    registry = MemoryRegistry()
+    image = image_of(BASE)
+    layer = digest(_layer_blobs(image)[0])
+    registry.gates[layer] = trio.Event()
+    for name in ("slow.example/app", "quick.example/app"):
+        registry.push(name, "latest", image)
+    async with running_engine(tmp_path, registry_port=registry) as engine, trio.open_nursery() as nursery:
+
+        async def pull_from(name: str) -> None:
+            assert "error" not in (await engine.lines("POST", pull(name)))[-1]
+
+        nursery.start_soon(pull_from, "slow.example/app")
+        await engine.until(lambda: (layer, 0) in registry.begun)
+        gate = registry.gates.pop(layer)
+        try:
+            await pull_from("quick.example/app")
+        finally:
+            gate.set()
