@@ -17,7 +17,7 @@ from engine.aggregates.catalog import CONTAINER, IMAGE, KEPT, VOLUME
 from engine.aggregates.decider import Cause, Command
 from engine.aggregates.image.image import ImageStatus
 from engine.aggregates.kept import DiscardKept, KeepObject, KeptState, KeptStatus, RemovedImage
-from engine.aggregates.values.ids import ImageID
+from engine.aggregates.values.ids import Digest, ImageID
 from engine.aggregates.values.image.reference import parse
 from engine.aggregates.volume import VolumeStatus
 from engine.drivers.interfaces.registry import Credentials, credentials_for
@@ -340,11 +340,12 @@ class UndoOperations:
         image = record.removed.image
         assert image is not None, "only images are pulled"
         failures = []
+        platforms = {member.index.digest: member.platform for member in image.indexes}
         for source in _sources(image):
             reference = parse(source)
             request = PullRequest(
                 reference=reference,
-                platform=image.added.platform,
+                platform=platforms.get(Digest(reference.digest)) or image.added.platform,
                 credentials=credentials_for(reference, credentials),
             )
             try:

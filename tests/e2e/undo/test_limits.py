@@ -15,7 +15,7 @@ from tests.e2e.disk.small_disk import IS_FULL_TRIAL, MB, engine_on_small_disk
 from tests.e2e.undo.conftest import ANY_DISK, undo_flag
 from tests.support.audit import settled_without_leaks
 from tests.support.engine import Engine, running_engine
-from tests.support.images import busybox_image, image_of, layer_of
+from tests.support.images import PLATFORM, busybox_image, image_of, layer_of
 from tests.support.network.neighbour_host import standing_in
 from tests.support.rootless import RootlessEngine
 from tests.support.servers.registry import running_registry
@@ -147,6 +147,21 @@ def test_a_prune_frees_layers_that_an_undo_can_pull(engine: Engine, tmp_path: Pa
         assert set((engine.data_root / "layers").iterdir()) <= layers
         assert "needs a pull" in engine.out("undo", "--list")
         engine.cli("undo")
+        engine.cli("rmi", f"{registry.address}/app:1")
+
+
+def test_undo_pulls_an_image_to_which_another_index_gave_a_false_variant(engine: Engine, tmp_path: Path) -> None:
+    engine.cli("create", "busybox")
+    with standing_in(engine.name), running_registry(tmp_path) as registry:
+        image = image_of(layer_of({"b": b"b"}))
+        index = registry.push_index("other", "1", {f"{PLATFORM}/false": image})
+        registry.push("app", "1", image)
+        engine.cli("pull", f"--platform={PLATFORM}/false", f"{registry.address}/other:1")
+        engine.cli("pull", f"{registry.address}/app:1")
+        engine.cli("rmi", f"{registry.address}/other:1")
+        registry.request("DELETE", f"/v2/other/manifests/{index}")
+        engine.cli("image", "prune", "-af")
+        engine.cli("undo", f"{registry.address}/app:1")
         engine.cli("rmi", f"{registry.address}/app:1")
 
 
