@@ -629,7 +629,7 @@ async def _lock_roots(config: DaemonConfig, id_map: IdMap | None) -> AsyncIterat
     try:
         roots.check_not_replaced(config.data_root, config.exec_root, boot_id())
         if config.rootless:
-            roots.check_same_ids(config.data_root)
+            roots.check_same_ids(config.data_root, user_namespaces.map_of_this_process())
         if id_map is not None:
             major, minor = os.uname().release.split(".")[:2]
             user_namespaces.check_host(config.data_root, id_map, (int(major), int(minor)))

@@ -16,6 +16,7 @@ import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
+from engine.aggregates.values.container.id_map import IdMap
 from engine.config.daemon import ConfigError
 from engine.lib.entropy import Entropy
 from engine.lib.file_patterns import matching
@@ -178,17 +179,17 @@ def check_not_replaced(data_root: str, exec_root: str, boot_id: str) -> None:
         record.write_text(f"{place}\n{inode}")
 
 
-def check_same_ids(data_root: str) -> None:
+def check_same_ids(data_root: str, id_map: IdMap) -> None:
     """Raise ConfigError if a rootless engine maps the users of containers to other ids of the host than it did before.
 
     It could neither use nor delete their files. The data root therefore records where each range begins.
     """
     record = Path(data_root, "id-map")
     present = {
-        f"{kind} {inside} was {outside}"
-        for kind in ("uid", "gid")
-        for inside, outside, _ in map(str.split, Path(f"/proc/self/{kind}_map").read_text().splitlines())
-        if inside != "0"  # That is the user, who owns the data root.
+        f"{kind} {each.inside} was {each.outside}"
+        for kind, ranges in (("uid", id_map.uids), ("gid", id_map.gids))
+        for each in ranges
+        if each.inside != 0  # That is the user, who owns the data root.
     }
     lines = record.read_text(errors="replace").split("\n") if exists(record) else []
     recorded = set(lines[:-1])  # A crash may have left the last line incomplete.

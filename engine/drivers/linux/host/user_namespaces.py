@@ -20,7 +20,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from engine.aggregates.values.container.id_map import KERNEL_MIN, IdMap, joined, subordinate_ids, table
+from engine.aggregates.values.container.id_map import KERNEL_MIN, IdMap, IdRange, joined, subordinate_ids, table
 from engine.config.daemon import ConfigError
 from engine.drivers.linux import libc
 from engine.drivers.linux.supervisor import kernel
@@ -78,6 +78,16 @@ def _group(text: str) -> tuple[str, int]:
         kind = "Gid" if text.isdecimal() else "Groupname"
         raise ConfigError(f'{kind} "{text}" lookup failed: no such group') from error
     return entry.gr_name, entry.gr_gid
+
+
+def map_of_this_process() -> IdMap:
+    """Return the mapping of the user namespace in which the engine runs."""
+
+    def ranges(name: str) -> tuple[IdRange, ...]:
+        lines = Path("/proc/self", name).read_text().splitlines()
+        return tuple(sorted(IdRange(*map(int, line.split())) for line in lines))
+
+    return IdMap(uids=ranges("uid_map"), gids=ranges("gid_map"))
 
 
 def subordinate(path: Path, name: str, number: str) -> list[tuple[int, int]]:
