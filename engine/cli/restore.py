@@ -104,9 +104,11 @@ def _newer_folders(root: Path, containers: Containers, kept: KeptObjects) -> lis
     unknown = [path for path in folders if not containers.get(path.name) and not kept.of_container(path.name)]
     removed = [path for path in folders if kept.of_container(path.name)]
     present = Containers()
-    # A damaged log cannot show that a container has stayed removed.
-    if removed and not salvage(root, [present], "").problem:
-        removed = [path for path in removed if present.get(path.name)]
+    if removed:
+        salvaged = salvage(root, [present], "")
+        # A damaged or empty log cannot show that a container has stayed removed.
+        if salvaged.position and not salvaged.problem:
+            removed = [path for path in removed if present.get(path.name)]
     return unknown + removed
 
 

@@ -58,6 +58,7 @@ from engine.lib.concurrency.background import cancelled_at_exit
 from engine.lib.concurrency.bulkhead import Bulkhead, run_forever
 from engine.lib.entropy import Entropy
 from engine.lib.errors import LogDamaged
+from engine.lib.file_patterns import matching
 from engine.operations.refusals import Refusals
 from engine.planning.host_profile import HostProfile
 from engine.projections.containers import Containers
@@ -350,6 +351,8 @@ class Engine:
             self._application = await stack.enter_async_context(
                 Application(root, deciders=catalog.ALL_DECIDERS, clock=self._clock, projections=views.all()).running()
             )
+            if self._application.position == 0:
+                await trio.to_thread.run_sync(_check_no_earlier_log, root, vault)
             self._create_store(self._application, views, vault)
             await stack.enter_async_context(self._drivers.running())
             nursery = await stack.enter_async_context(cancelled_at_exit())
@@ -472,3 +475,13 @@ class Engine:
     async def _configure_nri(self) -> None:
         if not self.damage:
             await self._nri.configure(self.config.nri_opts)
+
+
+def _check_no_earlier_log(root: Path, vault: Vault) -> None:
+    """Raise LogDamaged if recovery from an empty log would delete what a restore of the lost one needs."""
+    if vault.owners() or matching(root, "content/sha256/*"):
+        raise LogDamaged(
+            "open the log",
+            "it is empty, but the data root has images or keys of an earlier log (to give up all images and "
+            "containers, and start with an empty log, delete keys.db* and content/sha256)",
+        )
