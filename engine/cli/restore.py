@@ -16,10 +16,13 @@ from pathlib import Path
 
 import trio
 
-from engine.aggregates.catalog import ALL_DECIDERS, DAEMON
-from engine.aggregates.decider import Cause
+from engine.aggregates.catalog import ALL_DECIDERS, DAEMON, DEPLOYMENT, SNAPSHOT, VOLUME
+from engine.aggregates.decider import Cause, Command
+from engine.aggregates.deployment import AbortRollback, ReportRolledBack
+from engine.aggregates.snapshot import ReportSwapFailed, SnapshotState, SnapshotStatus
 from engine.aggregates.system.daemon import ReportDaemonStopped
 from engine.aggregates.values.ids import HEX_ID
+from engine.aggregates.volume import ReportVolumeRemoveFailed, VolumeStatus
 from engine.config.daemon import ConfigError
 from engine.eventlog.salvage import salvage
 from engine.eventlog.write.application import Application
@@ -30,9 +33,12 @@ from engine.lib.removal import temporary_folder
 from engine.projections.containers import Containers
 from engine.projections.images import Images
 from engine.projections.kept import KeptObjects
+from engine.projections.snapshots import Snapshots
 from engine.projections.volumes import Volumes
 
 _LOG = ("events.db*", "archive/*.segment", "archive/*.states", "views.db*", "views-events.db*")
+_CAUSE = Cause(actor="ishmaeld restore", correlation="restore")
+_UNKNOWN_OUTCOME = "the log was restored from a backup that does not have the outcome"
 
 
 def restore(backup: Path, root: Path, *, force: bool) -> Iterator[str]:
@@ -58,7 +64,8 @@ def restore(backup: Path, root: Path, *, force: bool) -> Iterator[str]:
         images = Images()
         kept = KeptObjects()
         volumes = Volumes()
-        if problem := salvage(staged, [containers, images, kept, volumes], "").problem:
+        snapshots = Snapshots()
+        if problem := salvage(staged, [containers, images, kept, volumes, snapshots], "").problem:
             raise ConfigError(f"the backup cannot be used: {problem}")
         newer = _newer_folders(root, containers, kept)
         ids = ", ".join(sorted({path.name[:12] for path in newer}))
@@ -67,33 +74,47 @@ def restore(backup: Path, root: Path, *, force: bool) -> Iterator[str]:
                 f"the backup does not contain the containers {ids}. The next start would kill and forget them, and "
                 "delete newer images. With --force, the containers' files stay in the data root"
             )
-        trio.run(_record_stop, staged)
-        for path in newer:
-            if kept.of_container(path.name):
-                _disown(path)
-        set_aside = Path(tempfile.mkdtemp(prefix="before-restore-", dir=root))
-        keys = matching(root, "keys.db*")
-        for path in keys:
-            shutil.copy(path, set_aside)
-        subprocess.run(["sync", "-f", root], check=False)
-        replaced = [path for pattern in _LOG for path in matching(root, pattern)]
-        if exists(staged / "keys.db"):
-            replaced += keys
-        for path in replaced:
-            (set_aside / path.parent.relative_to(root)).mkdir(exist_ok=True)
-            shutil.move(path, set_aside / path.relative_to(root))  # The archive may have a disk of its own.
-        for path in matching(staged, "archive/*"):
-            (root / "archive").mkdir(0o700, exist_ok=True)
-            sync_path(shutil.move(path, root / "archive" / path.name))
-        for path in (*matching(staged, "keys.db"), *sorted(matching(staged, "events.db*"), reverse=True)):
-            path.rename(root / path.name)
+        ended = trio.run(_record_stop, staged, root)
+        undone = [path for path in newer if kept.of_container(path.name)]
+        unfinished = [state for state in snapshots if state.status in (SnapshotStatus.COPYING, SnapshotStatus.HOLDING)]
+        for path in (*undone, *(path for state in unfinished for path in _folders_of(root, state))):
+            _disown(path)
+        set_aside = _replace_log(root, staged)
     yield f"Restored. The former log is in {set_aside}."
     if newer:
         yield f"The files of {ids} stay in the folders containers and rootfs. `ishmaeld doctor` lists them."
+    if ended:
+        yield f"The backup was made during {', '.join(ended)}. That work counts as failed, and is not repeated."
     if is_directory(backup / "cluster"):
         yield "The backup also has a swarm, which is not restored yet. `ishmaeld restore-swarm` does that."
     yield "The next start deletes images and networks that are newer than the backup. It keeps newer volumes."
     yield from _lost_files(root, containers, images, volumes)
+
+
+def _replace_log(root: Path, staged: Path) -> Path:
+    """Move a log into the data root, and return the folder in which the former one is."""
+    set_aside = Path(tempfile.mkdtemp(prefix="before-restore-", dir=root))
+    keys = matching(root, "keys.db*")
+    for path in keys:
+        shutil.copy(path, set_aside)
+    subprocess.run(["sync", "-f", root], check=False)
+    replaced = [path for pattern in _LOG for path in matching(root, pattern)]
+    if exists(staged / "keys.db"):
+        replaced += keys
+    for path in replaced:
+        (set_aside / path.parent.relative_to(root)).mkdir(exist_ok=True)
+        shutil.move(path, set_aside / path.relative_to(root))  # The archive may have a disk of its own.
+    for path in matching(staged, "archive/*"):
+        (root / "archive").mkdir(0o700, exist_ok=True)
+        sync_path(shutil.move(path, root / "archive" / path.name))
+    for path in (*matching(staged, "keys.db"), *sorted(matching(staged, "events.db*"), reverse=True)):
+        path.rename(root / path.name)
+    return set_aside
+
+
+def _folders_of(root: Path, snapshot: SnapshotState) -> list[Path]:
+    places = ("snapshots", "volumes/.snapshots")
+    return list(filter(exists, (root / place / snapshot.spec.snapshot_id for place in places)))
 
 
 def _newer_folders(root: Path, containers: Containers, kept: KeptObjects) -> list[Path]:
@@ -113,9 +134,9 @@ def _newer_folders(root: Path, containers: Containers, kept: KeptObjects) -> lis
 
 
 def _disown(folder: Path) -> None:
-    """Give a container's folder an id that no log has, with the same short form.
+    """Give the folder of a container or a snapshot an id that no log has, with the same short form.
 
-    The engine deletes the files of a container that its log has as removed, but leaves unknown ones alone.
+    The engine deletes the files of what its log has as removed or unfinished, but leaves unknown ones alone.
     """
     folder.rename(folder.with_name(folder.name[:12] + hashlib.sha256(folder.name.encode()).hexdigest()[12:]))
 
@@ -138,10 +159,35 @@ def _lost_files(root: Path, containers: Containers, images: Images, volumes: Vol
         yield f"These images have lost their files; remove them, then pull or build them again: {', '.join(names)}"
 
 
-async def _record_stop(folder: Path) -> None:
-    """Record a stop in the copy, because that of a running engine's log would look like that of a crashed one."""
+async def _record_stop(folder: Path, root: Path) -> list[str]:
+    """Record a stop in the copy, because that of a running engine's log would look like that of a crashed one.
+
+    Returns:
+        The work in progress that was ended with it.
+    """
     clock = SystemClock()
     async with Application(folder, deciders=ALL_DECIDERS, clock=clock, projections=()).running() as log:
+        endings = list(_endings(log, root))
+        for _, commands in endings:
+            await log.execute(*commands, cause=_CAUSE)
         for engine_id in log.live(DAEMON):
-            stopped = ReportDaemonStopped(engine_id=engine_id, at=clock.now_ns())
-            await log.execute(stopped, cause=Cause(actor="ishmaeld restore", correlation="restore"))
+            await log.execute(ReportDaemonStopped(engine_id=engine_id, at=clock.now_ns()), cause=_CAUSE)
+    return [work for work, _ in endings]
+
+
+def _endings(log: Application, root: Path) -> Iterator[tuple[str, list[Command]]]:
+    """Yield the work in progress that replaces or deletes data, with the commands that end it as failed.
+
+    The engine would continue it as after a crash, but on the data that was written since the backup.
+    """
+    error = _UNKNOWN_OUTCOME
+    for scope in log.live(DEPLOYMENT):
+        if (history := log.state(DEPLOYMENT, scope)).rollback is not None:
+            abort = AbortRollback(scope=scope, error=error)
+            yield f"the rollback of {history.name}", [abort, ReportRolledBack(scope=scope, error=error)]
+    for reference in log.live(SNAPSHOT):
+        if (snapshot := log.state(SNAPSHOT, reference)).status is SnapshotStatus.SWAPPING:
+            yield f"the restore of {snapshot.volume}", [ReportSwapFailed(reference=reference, error=error)]
+    for name in log.live(VOLUME):
+        if (volume := log.state(VOLUME, name)).status is VolumeStatus.REMOVING and exists(root / "volumes" / name):
+            yield f"the removal of volume {name}", [ReportVolumeRemoveFailed(name=volume.name, error=error)]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import sqlite3
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -20,6 +22,20 @@ def engine(unstarted: Engine) -> Engine:
 
 def back_up(engine: Engine, folder: Path) -> None:
     assert engine.replay("backup", str(folder)).returncode == 0
+
+
+def back_up_as_of(engine: Engine, folder: Path, event: str) -> None:
+    """Make the backup that `replay backup` would have made just after the last event of this name."""
+    back_up(engine, folder)
+    with closing(sqlite3.connect(folder / "events.db")) as log, log:
+        (position,) = log.execute("SELECT max(rowid) FROM stored_events WHERE topic LIKE ?", (f"{event}%",)).fetchone()
+        assert position
+        log.execute("DELETE FROM chain WHERE first > ?", (position,))
+        log.execute("DELETE FROM stored_events WHERE rowid > (SELECT max(last) FROM chain)")
+
+
+def on_volume(engine: Engine, script: str) -> str:
+    return engine.out("run", "--rm", "--network=none", "-v", "db:/data", "-w", "/data", "busybox", "sh", "-c", script)
 
 
 def restore(engine: Engine, backup: Path) -> str:
@@ -49,3 +65,54 @@ def test_a_start_without_the_log_leaves_images_and_keys_for_its_restore(engine: 
     engine.forget()
     (precious,) = engine.data_root.glob("rootfs/*/upper/precious")
     engine.post(f"/drift/repair?confirm={precious.parts[-3]}")
+
+
+def test_the_restore_of_a_snapshot_is_not_repeated(engine: Engine, tmp_path: Path) -> None:
+    on_volume(engine, "echo old > rows")
+    engine.cli("snapshot", "create", "--name=one", "db")
+    engine.cli("snapshot", "restore", "--discard-present", "db@one")
+    back_up_as_of(engine, tmp_path, "snapshot.swap_requested")
+    on_volume(engine, "echo new > rows")
+
+    output = restore(engine, tmp_path)
+    engine.cli("snapshot", "rm", "db@one")
+    assert on_volume(engine, "cat rows") == "new"
+    assert "the restore of db" in output
+
+
+def test_a_snapshot_that_was_completed_after_the_backup_is_not_deleted(engine: Engine, tmp_path: Path) -> None:
+    on_volume(engine, "touch rows")
+    engine.cli("snapshot", "create", "--name=one", "db")
+    back_up_as_of(engine, tmp_path, "snapshot.requested")
+    on_volume(engine, "rm rows")
+
+    restore(engine, tmp_path)
+    engine.wait_for(lambda: engine.cli("snapshot", "create", "--name=one", "db", check=False).returncode == 0)
+    assert list(engine.data_root.glob("snapshots/*/_data/rows"))
+
+
+def test_a_removal_does_not_take_the_next_volume_of_that_name(engine: Engine, tmp_path: Path) -> None:
+    on_volume(engine, "echo old > rows")
+    engine.cli("volume", "rm", "db")
+    back_up_as_of(engine, tmp_path, "volume.remove_requested")
+    on_volume(engine, "echo new > rows")
+
+    restore(engine, tmp_path)
+    assert on_volume(engine, "cat rows") == "new"
+
+
+def test_a_rollback_is_not_repeated(engine: Engine, tmp_path: Path) -> None:
+    options = ("--detach", "--init", "--name=app", "--label=ishmael.snapshot=/data", "--volume=db:/data")
+    for seconds in ("1000", "2000"):
+        engine.cli("rm", "--force", "app")
+        engine.cli("run", *options, "busybox", "sleep", seconds)
+    engine.cli("rollback", "--with-data", "--detach", "app")
+    back_up_as_of(engine, tmp_path, "deployment.rollback_requested")
+    on_volume(engine, "echo new > rows")
+    former_id = engine.json("/containers/app/json")["Id"]
+
+    assert "the rollback of app" in restore(engine, tmp_path)
+    engine.cli("start", "app")  # A rollback in progress would refuse this.
+    assert engine.out("exec", "app", "cat", "/data/rows") == "new"
+    (files,) = engine.data_root.glob(f"rootfs/{former_id[:12]}*")
+    engine.post(f"/drift/repair?confirm={files.name}")
