@@ -88,7 +88,7 @@ def restore(backup: Path, root: Path, *, force: bool) -> Iterator[str]:
     if is_directory(backup / "cluster"):
         yield "The backup also has a swarm, which is not restored yet. `ishmaeld restore-swarm` does that."
     yield "The next start deletes images and networks that are newer than the backup. It keeps newer volumes."
-    yield from _lost_files(root, containers, images, volumes)
+    yield from _lost_files(root, containers, images, volumes, snapshots)
 
 
 def _replace_log(root: Path, staged: Path) -> Path:
@@ -141,7 +141,9 @@ def _disown(folder: Path) -> None:
     folder.rename(folder.with_name(folder.name[:12] + hashlib.sha256(folder.name.encode()).hexdigest()[12:]))
 
 
-def _lost_files(root: Path, containers: Containers, images: Images, volumes: Volumes) -> Iterator[str]:
+def _lost_files(
+    root: Path, containers: Containers, images: Images, volumes: Volumes, snapshots: Snapshots
+) -> Iterator[str]:
     """Yield advice about the objects of the backup that have been removed since it was made."""
     if names := sorted(
         state.name for state in containers if state.run and not exists(root / "rootfs" / state.container_id)
@@ -153,6 +155,8 @@ def _lost_files(root: Path, containers: Containers, images: Images, volumes: Vol
             f"These volumes have no files: {', '.join(lost_volumes)}. What `docker undo` had kept of them stays in the "
             "folder kept, or in volumes/.kept. `ishmaeld doctor --repair NAME` goes on with an empty volume"
         )
+    if names := [state.reference for state in snapshots.all_ready() if state.keep and not _folders_of(root, state)]:
+        yield f"These snapshots have lost their files; remove them: {', '.join(names)}"
     blobs = {path.name for path in matching(root, "content/sha256/*")}
     lost_images = (state for state in images if state.image_id.partition(":")[2] not in blobs)
     if names := sorted(name for state in lost_images for name in state.references or (state.image_id,)):

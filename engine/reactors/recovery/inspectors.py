@@ -180,7 +180,7 @@ class KeptInspector:
 
 
 class SnapshotInspector:
-    """Finds the folders of snapshots that the log does not know."""
+    """Finds the folders of snapshots that the log does not know, and snapshots without a folder."""
 
     def __init__(self, store: StateStore, files: SnapshotFiles, placements: Placements) -> None:
         self._store = store
@@ -188,11 +188,18 @@ class SnapshotInspector:
         self._placements = placements
 
     async def inspect(self, ledger: Ledger) -> Sequence[Difference]:
-        stored = await self._files.snapshot_ids()
+        complete = [state for state in self._store.views.snapshots.all_ready() if state.keep]
+        stored = set(await self._files.snapshot_ids())
         known = {state.spec.snapshot_id for state in self._store.views.snapshots}
-        return [_unknown(SNAPSHOT, snapshot_id) for snapshot_id in stored if snapshot_id not in known]
+        differences = [_unknown(SNAPSHOT, snapshot_id) for snapshot_id in sorted(stored - known)]
+        lost = [state for state in complete if state.spec.snapshot_id not in stored]
+        if lost and await _is_reachable(self._placements, (DataFolder.SNAPSHOTS, DataFolder.VOLUMES)):
+            differences += (_missing(SNAPSHOT, state.reference, detail="its files are lost") for state in lost)
+        return differences
 
     async def repair(self, difference: Difference, ledger: Ledger) -> None:
+        if difference.deviation is Deviation.MISSING:
+            raise DriverError("mend", "put its folder back, or remove it with `docker snapshot rm`")
         await self._placements.check_no_mounts(f"snapshots/{difference.subject}")
         await self._files.discard(difference.subject)
 

@@ -116,3 +116,18 @@ def test_a_rollback_is_not_repeated(engine: Engine, tmp_path: Path) -> None:
     assert engine.out("exec", "app", "cat", "/data/rows") == "new"
     (files,) = engine.data_root.glob(f"rootfs/{former_id[:12]}*")
     engine.post(f"/drift/repair?confirm={files.name}")
+
+
+def test_a_snapshot_without_files_is_reported_and_hinders_no_other(engine: Engine, tmp_path: Path) -> None:
+    on_volume(engine, "touch rows")
+    engine.cli("snapshot", "create", "--name=one", "db")
+    back_up(engine, tmp_path)
+    engine.cli("snapshot", "rm", "db@one")
+
+    output = restore(engine, tmp_path)
+    engine.cli("snapshot", "create", "--name=two", "db")
+    assert engine.out("snapshot", "diff", "db@two") == ""
+    assert "db@one" in output
+    assert [outcome["difference"]["subject"] for outcome in engine.post("/drift/repair")] == ["db@one"]
+    engine.cli("snapshot", "rm", "db@one")
+    assert engine.json("/drift") == []

@@ -55,7 +55,7 @@ from engine.drivers.linux.volume.folders import find_folder, make_folder
 from engine.drivers.linux.volume.local import make_directories
 from engine.lib.concurrency.disk_thread import on_disk
 from engine.lib.errors import DriverError, ErrorKind
-from engine.lib.files import is_link, sync_path
+from engine.lib.files import is_directory, is_link, sync_path
 
 RESERVE_BYTES = 64 << 20
 """A copy must leave this much of the disk, for the log and for the containers."""
@@ -261,6 +261,8 @@ class LinuxSnapshotFiles:
                 path=copy.source.name, identity=copy.source.identity, limit_bytes=self._folder_bytes_max
             )
         previous = copy.from_snapshot_id
+        if previous and not is_directory(self._files(previous).source):  # The log may be older than its removal.
+            previous = ""
         parent = self._snapshots if previous else ""
         sharing = SharingFields[Mounted](
             versions=new_output_file(self._versions(copy.snapshot_id).source),
