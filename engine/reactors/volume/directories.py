@@ -45,6 +45,10 @@ class VolumeDirectories:
         """
         await self._placements.require(paths_of_volume(volume.name))
         await self.require([volume.name])
+        await self.create_even_if_lost(volume)
+
+    async def create_even_if_lost(self, volume: VolumeState) -> None:
+        """Like `create`, for a caller that has checked the volume's disk and replaces all its data."""
         is_gone = partial(self._store.views.volumes.is_gone, volume.name)
         await self._volumes.create(volume.name, volume.local_options, unless=is_gone)
         if has_own_files(volume) and not volume.is_prepared and not is_gone():

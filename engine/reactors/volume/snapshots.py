@@ -202,7 +202,7 @@ class SnapshotReactor:
                 source = log.state(SNAPSHOT, state.spec.source)
                 async with self._on_disks([state.data]):
                     if volume := self._store.views.volumes.get(state.volume):  # It may not have been used yet.
-                        await self._mounts.directories.create(volume)
+                        await self._mounts.directories.create_even_if_lost(volume)
                     await self._files.restore_folder(source.spec.snapshot_id, _tree_of(state.data))
             except DriverError as error:
                 error_text = error.message

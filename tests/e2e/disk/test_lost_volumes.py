@@ -40,7 +40,8 @@ def test_a_lost_volume_is_not_used_until_a_person_accepts_the_loss(unstarted: En
     engine.wait_for(lambda: MISSING not in engine.request("GET", "/health")[1].decode())
 
 
-def test_a_snapshot_restores_a_volume_that_was_lost_while_the_engine_ran(unstarted: Engine) -> None:
+@pytest.mark.parametrize("options", [[], ["--discard-present"]])
+def test_a_snapshot_restores_a_volume_that_was_lost_while_the_engine_ran(unstarted: Engine, options: list[str]) -> None:
     engine = unstarted
     engine.start()
     engine.load_busybox()
@@ -48,5 +49,5 @@ def test_a_snapshot_restores_a_volume_that_was_lost_while_the_engine_ran(unstart
     engine.cli("snapshot", "create", "db", "--name", "one")
     shutil.rmtree(engine.data_root / "volumes/db")
     assert MISSING in engine.cli(*RUN, "true", check=False).stderr
-    engine.cli("snapshot", "restore", "db@one")
+    engine.cli("snapshot", "restore", *options, "db@one")
     assert engine.out(*RUN, "ls", "/data") == "rows"
