@@ -284,7 +284,9 @@ class StorageInspector:
                 await self._collect()
             case "volume", Deviation.MISSING:
                 name = VolumeName(difference.subject)
-                await self._volumes.create(name, ledger.volumes[name])
+                path = await self._volumes.create(name, ledger.volumes[name])
+                if name not in await self._volumes.list():
+                    raise DriverError("mend", f"{path} is a file, or a link without a target: remove it first")
             case "volume", _:
                 if self._store.log.newest(catalog.VOLUME, difference.subject).status is not VolumeStatus.ABSENT:
                     raise DriverError("mend", "a volume of this name was created meanwhile")

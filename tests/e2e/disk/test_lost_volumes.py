@@ -51,3 +51,21 @@ def test_a_snapshot_restores_a_volume_that_was_lost_while_the_engine_ran(unstart
     assert MISSING in engine.cli(*RUN, "true", check=False).stderr
     engine.cli("snapshot", "restore", *options, "db@one")
     assert engine.out(*RUN, "ls", "/data") == "rows"
+
+
+def test_a_link_without_a_target_does_not_count_as_repaired(unstarted: Engine) -> None:
+    engine = unstarted
+    engine.start()
+    engine.load_busybox()
+    engine.cli(*RUN, "true")
+    engine.stop()
+    data = engine.data_root / "volumes/db/_data"
+    data.rmdir()
+    data.symlink_to(engine.root / "gone")
+    engine.start()
+    (outcome,) = engine.post("/drift/repair?confirm=db")
+    assert "a link without a target" in outcome["error"]
+
+    data.unlink()
+    engine.post("/drift/repair?confirm=db")
+    engine.cli(*RUN, "true")
