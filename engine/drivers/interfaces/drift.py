@@ -30,14 +30,14 @@ class ExpectedContainer(msgspec.Struct, frozen=True, kw_only=True):
     Attributes:
         alive: Its process runs, or is about to.
         settled: No operation is in progress, so everything that it should have must exist.
-        has_been_started: It was started at least once, so it has a read-write layer.
+        has_layer: It was started at least once, and its removal has not begun, so it has a read-write layer.
     """
 
     container_id: ContainerID
     run: int
     alive: bool
     settled: bool
-    has_been_started: bool
+    has_layer: bool
 
 
 class KeptFolder(msgspec.Struct, frozen=True, kw_only=True):

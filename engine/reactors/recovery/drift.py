@@ -311,7 +311,7 @@ def _is_recreated(difference: Difference) -> bool:
 
 def _step_holder(step_id: ContainerID) -> ExpectedContainer:
     """Return the entry of a build step's process, which has the same resources as a container and is never at rest."""
-    return ExpectedContainer(container_id=step_id, run=1, alive=True, settled=False, has_been_started=False)
+    return ExpectedContainer(container_id=step_id, run=1, alive=True, settled=False, has_layer=False)
 
 
 def _holder(state: ContainerState) -> ExpectedContainer:
@@ -323,5 +323,5 @@ def _holder(state: ContainerState) -> ExpectedContainer:
         and not state.connecting
         and not state.disconnecting
         and not state.kill_signal,
-        has_been_started=state.has_been_started,
+        has_layer=state.has_been_started and state.status is not Status.REMOVING,
     )

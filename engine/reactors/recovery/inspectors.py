@@ -238,7 +238,7 @@ class StorageInspector:
         missing = [name for name in absent if await _is_reachable(self._placements, paths_of_volume(name))]
         containers = ledger.containers
         known = containers.keys() | {folder.container_id for folder in ledger.kept} | set(map(scratch_id, containers))
-        started = [owner for owner, holder in containers.items() if holder.has_been_started and holder.alive]
+        started = [owner for owner, holder in containers.items() if holder.has_layer]
         has_rootfs = await _is_reachable(self._placements, [DataFolder.ROOTFS])
         has_layers = await _is_reachable(self._placements, [DataFolder.LAYERS])
         used_layers = ledger.layers | ledger.leased_layers

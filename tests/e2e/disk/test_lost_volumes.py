@@ -69,3 +69,14 @@ def test_a_link_without_a_target_does_not_count_as_repaired(unstarted: Engine) -
     data.unlink()
     engine.post("/drift/repair?confirm=db")
     engine.cli(*RUN, "true")
+
+
+def test_a_stopped_container_that_has_lost_its_files_is_reported(unstarted: Engine) -> None:
+    engine = unstarted
+    engine.start()
+    engine.load_busybox()
+    engine.cli("create", "busybox", "true")
+    engine.cli("run", "--name=app", "--network=none", "busybox", "touch", "/rows")
+    container_id = engine.json("/containers/app/json")["Id"]
+    shutil.rmtree(engine.data_root / "rootfs")
+    assert [outcome["difference"]["subject"] for outcome in engine.json("/drift")] == [container_id]

@@ -146,7 +146,7 @@ class Host(RuleBasedStateMachine):
 
     def ledger(self) -> Ledger:
         alive = {
-            owner: ExpectedContainer(container_id=owner, run=1, alive=True, settled=True, has_been_started=True)
+            owner: ExpectedContainer(container_id=owner, run=1, alive=True, settled=True, has_layer=True)
             for owner in self.living
         }
         return Ledger(
