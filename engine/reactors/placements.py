@@ -18,6 +18,7 @@ from engine.aggregates.system.disk import HOST, RecordPlacement
 from engine.aggregates.values.condition import Condition
 from engine.aggregates.values.data_root import DataFolder, Placement
 from engine.aggregates.values.drift import Deviation, Difference
+from engine.aggregates.values.ids import VolumeName
 from engine.aggregates.values.volume.folders import Folder, is_within
 from engine.aggregates.volume import VolumeState, VolumeStatus
 from engine.drivers.interfaces.drift import Ledger
@@ -138,6 +139,14 @@ class Placements:
         for source in sources_of(state, self._store.views) if self._recorded else ():
             paths += (path for path in self._recorded if is_within(source, Folder(f"{self._data_root}/{path}")))
         await self.require(paths)
+
+    def bound_volumes(self, state: ContainerState) -> list[VolumeName]:
+        """Return the volumes whose files a container binds by their path in the data root."""
+        views = self._store.views
+        prefix = f"{self._data_root}/volumes/"
+        paths = (source.name for source in sources_of(state, views) if source.name.startswith(prefix))
+        names = (path.removeprefix(prefix).partition("/")[0] for path in paths)
+        return [volume.name for name in names if (volume := views.volumes.get(name))]
 
     async def check_no_mounts(self, path: str, own_mount: str = "") -> None:
         """Raise DriverError if something is mounted in a tree, other than at and below `own_mount`."""

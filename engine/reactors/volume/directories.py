@@ -70,7 +70,9 @@ class VolumeDirectories:
         """Return a condition for each volume that has lost its directory."""
         try:
             await self._placements.require([DataFolder.VOLUMES])
-            lost = await self._lost(volume.name for volume in self._store.views.volumes)
+            # A disk that does not answer would hide the others, so mounts and links are examined only at their use.
+            names = (volume.name for volume in self._store.views.volumes)
+            lost = await self._lost(name for name in names if not self._placements.is_elsewhere(name))
         except DriverError:
             return []  # `Placements` reports a missing or failed disk.
         return [_condition(name) for name in lost]
@@ -80,8 +82,7 @@ class VolumeDirectories:
         return [name for name in missing if self._is_expected(name)]  # A removal may have begun meanwhile.
 
     def _is_expected(self, name: VolumeName) -> bool:
-        """Leave mounts and links to `Placements`, which does not touch the file systems behind them."""
-        return must_have_directory(self._store.log.newest(VOLUME, name)) and not self._placements.is_elsewhere(name)
+        return must_have_directory(self._store.log.newest(VOLUME, name))
 
 
 def _condition(name: VolumeName) -> Condition:

@@ -120,7 +120,7 @@ class VolumeMounts:
         if names := transactions.volume_names(state.mounts):
             await self.placements.observe(filter(None, map(self._store.views.volumes.get, names)))
         await self.placements.require_data(state)
-        await self.directories.require(names)
+        await self.directories.require((*names, *self.placements.bound_volumes(state)))
 
     @asynccontextmanager
     async def mounted(self, state: ContainerState) -> AsyncIterator[None]:

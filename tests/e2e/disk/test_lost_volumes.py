@@ -80,3 +80,19 @@ def test_a_stopped_container_that_has_lost_its_files_is_reported(unstarted: Engi
     container_id = engine.json("/containers/app/json")["Id"]
     shutil.rmtree(engine.data_root / "rootfs")
     assert [outcome["difference"]["subject"] for outcome in engine.json("/drift")] == [container_id]
+
+
+def test_a_lost_folder_is_not_created_for_a_bind_nor_behind_a_link(unstarted: Engine) -> None:
+    engine = unstarted
+    engine.start()
+    engine.load_busybox()
+    engine.cli(*RUN, "true")
+    folder = engine.data_root / "volumes/db"
+    (folder / "_data").rmdir()
+    for source in ("_data", "_data/dumps"):
+        assert MISSING in engine.cli("run", "-v", f"{folder}/{source}:/data:ro", "busybox", "true", check=False).stderr
+
+    folder.symlink_to(folder.rename(engine.root / "elsewhere"))
+    assert MISSING in engine.cli(*RUN, "true", check=False).stderr
+    engine.post("/drift/repair?confirm=db")
+    engine.cli(*RUN, "true")

@@ -259,6 +259,7 @@ def test_a_removed_link_leaves_its_target_and_frees_the_name(unstarted: Engine, 
     engine.stop()  # Its reactor may still be creating the folder.
     shutil.rmtree(link)
     disk = layout.new_folder()
+    (disk / "_data").mkdir()
     target = layout.new_folder()
     layout.mount(disk, target)
     link.symlink_to(target)
