@@ -33,7 +33,7 @@ class KeptReader(Protocol):
         ...
 
     async def check_restorable(self, kept_id: KeptID) -> None:
-        """Raise DriverError if a kept folder cannot be moved back, because the volumes are on another disk now."""
+        """Raise DriverError if a kept folder has lost its data, or if the volumes are on another disk now."""
         ...
 
     async def disk(self, folder: DataFolder | None = None) -> DiskSpace:

@@ -96,3 +96,12 @@ def test_a_lost_folder_is_not_created_for_a_bind_nor_behind_a_link(unstarted: En
     assert MISSING in engine.cli(*RUN, "true", check=False).stderr
     engine.post("/drift/repair?confirm=db")
     engine.cli(*RUN, "true")
+
+
+def test_undo_does_not_bring_a_lost_volume_back_empty(unstarted: Engine) -> None:
+    engine = unstarted
+    engine.start()
+    engine.cli("volume", "create", "db")
+    (engine.data_root / "volumes/db/_data").rmdir()
+    engine.cli("volume", "rm", "db")
+    assert "are gone" in engine.cli("undo", "db", check=False).stderr

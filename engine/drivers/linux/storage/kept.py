@@ -64,6 +64,9 @@ class LinuxKeptFiles:
     async def check_restorable(self, kept_id: KeptID) -> None:
         folder = self._folder(kept_id)
         with as_driver_error("restore volume"):
+            if not is_link(folder) and "_data" not in os.listdir(folder):
+                message = f"the files of the volume are gone: {folder} has no _data"
+                raise DriverError("restore volume", message, kind=ErrorKind.CONFLICT)
             if not can_rename(os.path.dirname(folder), self._volumes):
                 place = self._layout.reachable(DataFolder.KEPT, self._volumes)
                 problem = f"{folder} is no longer on the file system of the volumes"
