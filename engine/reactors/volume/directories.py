@@ -90,5 +90,6 @@ def _condition(name: VolumeName) -> Condition:
         kind="volume",
         subject=name,
         cause=f"the files of volume {name} are missing: the data root has no volumes/{name}/_data",
-        remedy=f"Put that folder back, or go on with an empty volume: `ishmaeld doctor --repair {name}`.",
+        remedy="Rename a complete copy to that path, or go on with an empty volume: "
+        f"`ishmaeld doctor --repair {name}`.",
     )
