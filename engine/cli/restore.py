@@ -59,7 +59,8 @@ def restore(backup: Path, root: Path, *, force: bool) -> Iterator[str]:
     if not is_file(backup / "events.db") or root.resolve().is_relative_to(backup.resolve()):
         raise ConfigError(f"{backup} is not a folder created by `replay backup`")
     with temporary_folder(root, "restoring-") as scratch:
-        staged = Path(shutil.copytree(backup, Path(scratch, "log")))
+        staged = Path(scratch, "log")
+        _copy_log(backup, staged)
         containers = Containers()
         images = Images()
         kept = KeptObjects()
@@ -91,6 +92,16 @@ def restore(backup: Path, root: Path, *, force: bool) -> Iterator[str]:
     yield from _lost_files(root, containers, images, volumes, snapshots)
 
 
+def _copy_log(backup: Path, staged: Path) -> None:
+    """Copy only the log and its keys, because the backup may be a copy of a whole data root."""
+    for pattern in ("events.db*", "keys.db*", "archive/*.segment", "archive/*.states"):
+        for path in matching(backup, pattern):
+            copy = staged / path.relative_to(backup)
+            copy.parent.mkdir(0o700, exist_ok=True)
+            copy.touch(0o600)
+            shutil.copyfile(path, copy)
+
+
 def _replace_log(root: Path, staged: Path) -> Path:
     """Move a log into the data root, and return the folder in which the former one is."""
     set_aside = Path(tempfile.mkdtemp(prefix="before-restore-", dir=root))
@@ -107,7 +118,7 @@ def _replace_log(root: Path, staged: Path) -> Path:
     for path in matching(staged, "archive/*"):
         (root / "archive").mkdir(0o700, exist_ok=True)
         sync_path(shutil.move(path, root / "archive" / path.name))
-    for path in (*matching(staged, "keys.db"), *sorted(matching(staged, "events.db*"), reverse=True)):
+    for path in (*matching(staged, "keys.db*"), *sorted(matching(staged, "events.db*"), reverse=True)):
         path.rename(root / path.name)
     return set_aside
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import os
+import shutil
 import sqlite3
 from contextlib import closing
 from pathlib import Path
@@ -131,3 +133,17 @@ def test_a_snapshot_without_files_is_reported_and_hinders_no_other(engine: Engin
     assert [outcome["difference"]["subject"] for outcome in engine.post("/drift/repair")] == ["db@one"]
     engine.cli("snapshot", "rm", "db@one")
     assert engine.json("/drift") == []
+
+
+def test_log_and_keys_are_restored_from_a_copy_of_a_data_root(engine: Engine, tmp_path: Path) -> None:
+    engine.cli("create", "--name=app", "--env=KEY=1", "busybox", "env")
+    engine.kill()  # As in a snapshot of the file system, the newest rows are in write-ahead logs.
+    for path in engine.data_root.glob("*.db*"):
+        shutil.copy(path, tmp_path)
+    engine.start()
+    (tmp_path / "events.db").chmod(0o666)
+    (tmp_path / "volumes").mkdir()
+    os.mkfifo(tmp_path / "volumes/pipe")
+    restore(engine, tmp_path)
+    assert (engine.data_root / "events.db").stat().st_mode & 0o777 == 0o600
+    assert "KEY=1" in engine.out("start", "--attach", "app")
