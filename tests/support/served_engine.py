@@ -143,6 +143,11 @@ class MemoryRegistry:
         descriptor = Descriptor(media_type=kind, digest=Digest(digest(body)), size=len(body))
         return RemoteManifest(descriptor=descriptor, body=body)
 
+    async def manifest_digest(self, reference: Reference, credentials: Credentials | None) -> str:
+        await trio.lowlevel.checkpoint()
+        found = self.manifests.get(f"{reference.repository}:{reference.digest or reference.tag or 'latest'}")
+        return digest(found[1]) if found else ""
+
     async def blob(
         self, reference: Reference, blob_digest: Digest, credentials: Credentials | None, offset: int = 0
     ) -> AsyncIterator[bytes]:

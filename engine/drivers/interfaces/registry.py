@@ -112,7 +112,7 @@ class Registry(Protocol):
     async def manifest_digest(self, reference: Reference, credentials: Credentials | None) -> str:
         """Return the digest that the registry gives for a tag, or "". Docker Hub does not count this as a pull.
 
-        It is retried only for a few seconds, because the caller has an earlier image to fall back on.
+        It is retried only for a few seconds, because the caller can fall back on an earlier image or on `manifest`.
         """
         ...
 

@@ -24,7 +24,7 @@ from engine.aggregates.image.image import (
 )
 from engine.aggregates.image.transfer import ReportTransferDone
 from engine.aggregates.values.ids import ChainID, Digest, ImageID
-from engine.aggregates.values.image.descriptor import Descriptor
+from engine.aggregates.values.image.descriptor import Descriptor, descriptor_of
 from engine.aggregates.values.image.layers import LAYERS_MAX, TOO_MANY_LAYERS, chain_ids
 from engine.aggregates.values.image.manifest import (
     ImageConfig,
@@ -42,7 +42,7 @@ from engine.drivers.interfaces.registry import RemoteManifest
 from engine.drivers.interfaces.storage import StoredLayer, chunks_of
 from engine.eventlog.store import StateStore
 from engine.lib.concurrency.waiting import Yielding
-from engine.lib.errors import Reason, Rejected
+from engine.lib.errors import DriverError, Reason, Rejected
 from engine.planning.image.requests import PullRequest
 from engine.reactors.image import progress
 from engine.reactors.image.content.downloads import Downloads
@@ -225,7 +225,8 @@ class ImagePuller:
 
     async def _resolve(self, request: PullRequest) -> Resolved:
         """Fetch the manifest; for an index, the one for the platform."""
-        top = remote = await self._registry.manifest(request.reference, request.credentials)
+        unchanged = await self._unchanged_manifest(request)
+        top = remote = unchanged or await self._registry.manifest(request.reference, request.credentials)
         index = None
         platform = None
         parsed = parse_manifest(remote.body, remote.descriptor.media_type)
@@ -234,11 +235,37 @@ class ImagePuller:
             chosen = choose(parsed, request.platform or self._host)
             platform = chosen.platform
             inner = replace(request.reference, tag="", digest=chosen.descriptor.digest)
-            remote = await self._registry.manifest(inner, request.credentials)
+            stored = await self._stored_manifest(chosen.descriptor.digest) if unchanged else None
+            remote = stored or await self._registry.manifest(inner, request.credentials)
             parsed = parse_manifest(remote.body, remote.descriptor.media_type)
             if isinstance(parsed, ImageIndex):
                 raise Rejected(Reason.INVALID, "an image index inside an image index is not supported")
         return Resolved(top=top, index=index, remote=remote, manifest=parsed, platform=platform)
+
+    async def _unchanged_manifest(self, request: PullRequest) -> RemoteManifest | None:
+        """Return the stored manifest of a name, if the registry states a digest that an image has in its repository.
+
+        Docker Hub counts every download of a manifest against its rate limit, but not the request for a digest.
+        """
+        reference = request.reference
+        names = self._store.views.images.names_in(reference.repository)
+        known = {name.digest for name in names if name.digest and reference.digest in ("", name.digest)}
+        if not known:
+            return None
+        try:
+            digest = await self._registry.manifest_digest(reference, request.credentials)
+        except DriverError:
+            return None  # The request for the manifest reports it, with the registry's message.
+        return await self._stored_manifest(Digest(digest)) if digest in known else None
+
+    async def _stored_manifest(self, digest: Digest) -> RemoteManifest | None:
+        """Return a manifest or an index from the blob store; None if it is missing or damaged."""
+        try:
+            body = await self._blobs.read(digest)
+        except DriverError:
+            return None
+        descriptor = descriptor_of(body, "")  # The parser finds the media type in the body.
+        return RemoteManifest(descriptor=descriptor, body=body) if descriptor.digest == digest else None
 
     async def _fetch_image(
         self, request: PullRequest, resolved: Resolved, hold: Hold, transfer: Transfer, emit: Emit

@@ -324,6 +324,9 @@ class SimulatedRegistry:
         )
         return RemoteManifest(descriptor=descriptor, body=image.manifest)
 
+    async def manifest_digest(self, reference: Any, credentials: Any) -> str:
+        return (await self.manifest(reference, credentials)).descriptor.digest
+
     async def blob(self, reference: Any, *_arguments: Any) -> AsyncIterator[bytes]:
         yield self._image(reference).config
 

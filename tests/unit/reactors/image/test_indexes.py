@@ -15,7 +15,7 @@ import pytest
 
 from engine.aggregates.values.image.descriptor import DOCKER_MANIFEST_LIST, OCI_INDEX
 from engine.drivers.linux.storage.image.archive_index import Archive, find_images
-from engine.lib.errors import Rejected
+from engine.lib.errors import DriverError, Rejected
 from tests.support.images import (
     ARCHITECTURE,
     OTHER_ARCHITECTURE,
@@ -365,6 +365,23 @@ async def test_each_loaded_name_keeps_its_own_index_if_two_indexes_share_their_i
         for tag, index in indexes.items():
             await engine.ask("POST", f"/images/multi:{tag}/tag?repo={REPOSITORY}")
             assert (await push(engine))[-1]["aux"]["Digest"] == index
+
+
+async def test_an_image_that_is_up_to_date_is_pulled_after_the_rate_limit_is_reached(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def refuse(*_: object) -> None:
+        raise DriverError("pull manifest", "toomanyrequests")
+
+    registry = MemoryRegistry()
+    index = multi(registry)
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        await both(engine)
+        monkeypatch.setattr(registry, "manifest", refuse)
+        for tag, platform in itertools.product(("latest", index), (PLATFORM, OTHER_PLATFORM)):
+            assert "up to date" in (await engine.lines("POST", pull("multi", tag, platform=platform)))[-1]["status"]
+        registry.push(NAME, "latest", image_of(TOP))
+        assert "toomanyrequests" in (await engine.ask("POST", pull("multi")))[1]["message"]
 
 
 async def test_single_platforms_are_saved_and_loaded(tmp_path: Path) -> None:
