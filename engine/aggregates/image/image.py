@@ -427,6 +427,10 @@ class ImageState(msgspec.Struct, frozen=True, kw_only=True):
             return self
         return replace(self, manifest=member.manifest, layers=with_blobs(self.layers, member.layers))
 
+    def with_manifest(self, digest: Digest) -> ImageState:
+        """Return the image with this manifest and its blobs, if it has them in any index; otherwise unchanged."""
+        return next((image for image in map(self.as_in, self.indexes) if image.has_manifest(digest)), self)
+
 
 def with_blobs(layers: Sequence[ImageLayer], blobs: Sequence[Descriptor]) -> tuple[ImageLayer, ...]:
     """Return the same layers with blobs of another compression."""

@@ -283,8 +283,8 @@ class ImagePuller:
         specs = layer_specs(manifest.layers, config.diff_ids)
         await hold.add(layers=(layer.chain_id for layer in specs))
         existing = await self._find_complete(ImageID(manifest.config.digest), hold)
-        if existing is not None and top in existing.indexes:
-            existing = existing.as_in(top)
+        if existing is not None:
+            existing = existing.with_manifest(body.digest)
         stored_manifest: Descriptor | None = body
         # A manifest can be saved or pushed only with the blobs that it names. An image that was pushed from here, or
         # imported from Docker, has its digest without those blobs, and is up to date all the same.

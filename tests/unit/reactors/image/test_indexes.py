@@ -384,6 +384,19 @@ async def test_an_image_that_is_up_to_date_is_pulled_after_the_rate_limit_is_rea
         assert "toomanyrequests" in (await engine.ask("POST", pull("multi")))[1]["message"]
 
 
+async def test_a_name_keeps_a_manifest_that_was_earlier_pushed_in_place_of_its_index(tmp_path: Path) -> None:
+    registry = MemoryRegistry()
+    registry.push(NAME, "zstd", dataclasses.replace(NATIVE, compress="zstd", blobs={}).build())
+    multi(registry)
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        for tag in ("zstd", "latest"):
+            await engine.lines("POST", pull("multi", tag))
+        await engine.ask("POST", f"/images/multi/tag?repo={REPOSITORY}")
+        await push(engine)
+        await engine.lines("POST", pull(REPOSITORY))
+        assert (await push(engine))[-1]["aux"]["Digest"] == digest(NATIVE.manifest)
+
+
 async def test_single_platforms_are_saved_and_loaded(tmp_path: Path) -> None:
     """One as a single image, several as the index; missing ones are refused."""
     registry = MemoryRegistry()
