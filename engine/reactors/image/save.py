@@ -1,6 +1,6 @@
 """Writes images to an archive (`docker save`), and protects them from removal in the meantime.
 
-If a name refers to an index and several of its images are present, the index is saved, else the single image.
+If a name refers to an index and all or several of its images are present, the index is saved, else the single image.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from engine.aggregates.decider import Cause
-from engine.aggregates.image.image import ImageState, ImageStatus, NoteImage
+from engine.aggregates.image.image import ImageState, ImageStatus, Membership, NoteImage
 from engine.aggregates.values.ids import Digest, ImageID
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.platform import Platform
@@ -167,12 +167,20 @@ class ImageSaver:
         if chosen:
             parts = [part for part in parts if part.image_id in chosen]
             state = state if state.image_id in chosen else next(iter(chosen.values()))
-        if index and (len(parts) > 1 or state.indexes[index].attestations):
+        is_whole = bool(index) and not platforms and await self._is_whole_index(state.indexes[index])
+        if index and (is_whole or len(parts) > 1 or state.indexes[index].attestations):
             selection.add(state.as_in(index), tag)
             selection.add_index(state.indexes[index].index, tag, await self._as_in(index, parts, reference))
         else:
             for image in chosen.values() or (state,):
                 selection.add(image.as_in(index) if index else image, tag)
+
+    async def _is_whole_index(self, member: Membership) -> bool:
+        """Return whether one image has all that its index lists."""
+        if member.is_single_manifest or not member.layers:
+            return False
+        entries = await self._configs.entries(member.index.digest)
+        return all(entry["digest"] == member.manifest.digest for entry in entries)
 
     async def _as_in(self, index: Digest, parts: Sequence[ImageState], reference: str) -> list[ImageState]:
         """Return images with the manifests that an index names. With others, the archive could not be loaded."""

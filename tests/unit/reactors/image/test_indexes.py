@@ -397,6 +397,15 @@ async def test_a_name_keeps_a_manifest_that_was_earlier_pushed_in_place_of_its_i
         assert (await push(engine))[-1]["aux"]["Digest"] == digest(NATIVE.manifest)
 
 
+async def test_an_index_with_one_image_is_saved_with_its_digest(tmp_path: Path) -> None:
+    registry = MemoryRegistry()
+    index = registry.push_index(NAME, "latest", {PLATFORM: NATIVE})
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        await engine.lines("POST", pull("multi"))
+        (entry,) = json.loads(members(await saved(engine, "names=multi"))["index.json"])["manifests"]
+        assert entry["digest"] == index
+
+
 async def test_single_platforms_are_saved_and_loaded(tmp_path: Path) -> None:
     """One as a single image, several as the index; missing ones are refused."""
     registry = MemoryRegistry()
