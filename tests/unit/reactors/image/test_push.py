@@ -118,6 +118,18 @@ async def test_without_a_tag_every_tag_is_pushed_and_a_shared_layer_once(tmp_pat
         assert len(outcome.images) == 2
 
 
+async def test_a_zstd_layer_may_begin_with_a_skippable_frame(tmp_path: Path) -> None:
+    registry = MemoryRegistry()
+    image = image_of(TOP)
+    image.layers = [b"\x50\x2a\x4d\x18\x04\0\0\0skip" + compressed(TOP, "zstd")[0]]
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        await load(engine, image, f"{REPOSITORY}:latest")
+        await push(engine)
+    (layer,) = json.loads(registry.manifests[f"{REPOSITORY}:latest"][1])["layers"]
+    assert layer["mediaType"].endswith("+zstd")
+    assert layer["digest"] == digest(image.layers[0])
+
+
 async def test_a_layer_is_mounted_from_a_repository_that_has_it(tmp_path: Path) -> None:
     registry = MemoryRegistry()
     async with running_engine(tmp_path, registry_port=registry) as engine:

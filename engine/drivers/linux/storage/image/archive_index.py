@@ -28,6 +28,7 @@ from engine.aggregates.values.image.manifest import (
 )
 from engine.aggregates.values.image.platform import Platform
 from engine.aggregates.values.image.reference import parse as parse_reference
+from engine.drivers.linux.storage.tar.decompress import codec_by_magic
 from engine.lib.errors import Reason, Rejected
 
 _JSON_BYTES_MAX = 8 << 20
@@ -41,7 +42,7 @@ _NAMES_PER_IMAGE_MAX, _NAMES_MAX = 4096, 50_000
 """A name counts once for each image that gets it."""
 _NAME = "io.containerd.image.name"
 _REF_NAME = "org.opencontainers.image.ref.name"
-_LAYER_KINDS = {"1f8b": ".gzip", "28b52ffd": ".zstd"}
+_LAYER_KINDS = {"gzip": ".gzip", "zstd": ".zstd"}
 
 
 class FoundLayer(msgspec.Struct, frozen=True, kw_only=True):
@@ -304,7 +305,7 @@ def _docker_image(archive: Archive, entry: dict[str, Any]) -> FoundImage:
 
 
 def _layer_descriptor(member: dict[str, Any]) -> Descriptor:
-    suffix = next((kind for magic, kind in _LAYER_KINDS.items() if member["magic"].startswith(magic)), "")
+    suffix = _LAYER_KINDS.get(codec_by_magic(bytes.fromhex(member["magic"])), "")
     media_type = "application/vnd.docker.image.rootfs.diff.tar" + suffix
     return Descriptor(media_type=media_type, digest=member["digest"], size=member["size"])
 

@@ -13,7 +13,9 @@ from typing import Any, BinaryIO, cast
 CHUNK = 1 << 20
 _BUFFER_BYTES = 256 << 10
 
-GZIP, ZSTD, XZ, BZIP2 = b"\x1f\x8b", b"\x28\xb5\x2f\xfd", b"\xfd7zXZ\x00", b"BZh"
+GZIP, XZ, BZIP2 = b"\x1f\x8b", b"\xfd7zXZ\x00", b"BZh"
+ZSTD = (b"\x28\xb5\x2f\xfd", *(bytes([first]) + b"\x2a\x4d\x18" for first in range(0x50, 0x60)))
+"""A frame with data, or a skippable one (RFC 8878, 3.1.2), with which pzstd begins."""
 MAGIC_BYTES = 6
 
 
@@ -23,7 +25,7 @@ class CompressionError(ValueError):
 
 def codec_by_magic(start: bytes) -> str:
     """Return the name of the compression that `decompressed` finds in the first MAGIC_BYTES of a stream."""
-    codecs = {GZIP: "gzip", ZSTD: "zstd", XZ: "xz", BZIP2: "bzip2"}
+    codecs: dict[bytes | tuple[bytes, ...], str] = {GZIP: "gzip", ZSTD: "zstd", XZ: "xz", BZIP2: "bzip2"}
     return next((name for magic, name in codecs.items() if start.startswith(magic)), "uncompressed")
 
 

@@ -169,7 +169,7 @@ def _write(chunks: Iterable[memoryview], path: str, sync: Callable[[int], None] 
 
 
 def _report_if_layer(member: ArchiveMember) -> None:
-    if member["tar"] or bytes.fromhex(member["magic"]).startswith((GZIP, ZSTD)):
+    if member["tar"] or bytes.fromhex(member["magic"]).startswith((GZIP, *ZSTD)):
         report(found={"number": member["number"], "digest": member["digest"], "is_uncompressed": member["tar"]})
 
 
