@@ -239,6 +239,10 @@ class Images(States[ImageState]):
 
     def repositories_of(self, state: ImageState) -> list[str]:
         """Return the repositories that the image was pulled from or pushed to, alone or in an index, sorted."""
+        return sorted({source.partition("@")[0] for source in self.sources_of(state)})
+
+    def sources_of(self, state: ImageState) -> frozenset[str]:
+        """Return all repository digests that the image, or an index with it, has ever had."""
         index_sources = (
             source
             for index in state.indexes
@@ -246,7 +250,7 @@ class Images(States[ImageState]):
             for source in member.sources
             if source.endswith(f"@{index}")
         )
-        return sorted({source.partition("@")[0] for source in (*state.sources, *index_sources)})
+        return state.sources.union(index_sources)
 
     def is_dangling(self, state: ImageState) -> bool:
         """Whether no tag leads to the image, also not through an index, and it is no part of an index with a digest."""

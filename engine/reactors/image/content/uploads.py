@@ -120,16 +120,22 @@ class LayerPush:
             return False
 
     def _mount_sources(self, layer: VerifiedLayer) -> list[str]:
-        """Return other repositories of the registry that have, or had, an image with this layer."""
-        names = [
-            parse(name)
-            for state in self._uploads.views
-            if any(other.diff_id == layer.diff_id for other in state.layers)
-            for name in state.sources
-        ]
-        repository = self._repository
-        paths = {name.path for name in names if name.domain == repository.domain and name.path != repository.path}
-        return sorted(paths)[:MOUNTS_MAX]
+        """Return other repositories of the registry that have, or had, an image with this layer.
+
+        Those in which it has the same blob come first, because another compression cannot be mounted.
+        """
+        images = self._uploads.views
+        same_blob: set[str] = set()
+        other_blob: set[str] = set()
+        for state in images:
+            if not any(other.diff_id == layer.diff_id for other in state.layers):
+                continue
+            for name in map(parse, images.sources_of(state)):
+                if name.domain == self._repository.domain and name.path != self._repository.path:
+                    image = state.as_in(Digest(name.digest)) if name.digest in state.indexes else state
+                    has_blob = any(other.blob.digest == layer.blob.digest for other in image.layers)
+                    (same_blob if has_blob else other_blob).add(name.path)
+        return [*sorted(same_blob), *sorted(other_blob - same_blob)][:MOUNTS_MAX]
 
     async def _stream_with_progress(self, blob: Descriptor, progress: Progress, offset: int) -> AsyncIterator[bytes]:
         done = offset

@@ -406,6 +406,22 @@ async def test_an_index_with_one_image_is_saved_with_its_digest(tmp_path: Path) 
         assert entry["digest"] == index
 
 
+async def test_the_layers_of_all_platforms_are_mounted_from_the_repository_with_their_blobs(tmp_path: Path) -> None:
+    registry = MemoryRegistry()
+    source = f"{REPOSITORY}-staging"
+    images = {PLATFORM: image_of(BASE, oci=True), OTHER_PLATFORM: FOREIGN}
+    registry.push_index(source, "latest", images)
+    registry.holdings[source] = set(registry.blobs)
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        for name in (f"{REPOSITORY}-{letter}" for letter in "abc"):
+            registry.push(name, "latest", dataclasses.replace(images[PLATFORM], compress="zstd", blobs={}).build())
+            await engine.lines("POST", pull(name))
+        for platform in images:
+            await engine.lines("POST", pull(source, platform=platform))
+        await engine.ask("POST", f"/images/{source}/tag?repo={REPOSITORY}")
+        assert [line.get("status") for line in await push(engine)].count("Mounted from app-staging") == 2
+
+
 async def test_single_platforms_are_saved_and_loaded(tmp_path: Path) -> None:
     """One as a single image, several as the index; missing ones are refused."""
     registry = MemoryRegistry()
