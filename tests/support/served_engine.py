@@ -149,7 +149,12 @@ class MemoryRegistry:
         return digest(found[1]) if found else ""
 
     async def blob(
-        self, reference: Reference, blob_digest: Digest, credentials: Credentials | None, offset: int = 0
+        self,
+        reference: Reference,
+        blob_digest: Digest,
+        credentials: Credentials | None,
+        offset: int = 0,
+        route: object = None,
     ) -> AsyncIterator[bytes]:
         self.begun.append((blob_digest, offset))
         try:

@@ -91,6 +91,18 @@ class WebRequest(msgspec.Struct, frozen=True):
 GET = WebRequest()
 
 
+class BlobRoute(msgspec.Struct):
+    """The mirrors of one download. Only the caller can tell that a blob is wrong, and only the driver who sent it.
+
+    Attributes:
+        mirror: Set by the driver: the URL of the mirror that has answered the latest request, if a host follows it.
+        avoided: Set by the caller: the mirrors that are not asked.
+    """
+
+    mirror: str = ""
+    avoided: frozenset[str] = frozenset()
+
+
 class Registry(Protocol):
     """Reads from and writes to a registry. The driver handles mirrors, authentication and TLS."""
 
@@ -121,7 +133,12 @@ class Registry(Protocol):
         ...
 
     def blob(
-        self, reference: Reference, digest: Digest, credentials: Credentials | None, offset: int = 0
+        self,
+        reference: Reference,
+        digest: Digest,
+        credentials: Credentials | None,
+        offset: int = 0,
+        route: BlobRoute | None = None,
     ) -> AsyncIterator[bytes]:
         """Stream a blob, from `offset` on if the server supports ranges. Not verified here."""
         ...

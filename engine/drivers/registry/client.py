@@ -19,7 +19,15 @@ from engine.aggregates.values.ids import Digest
 from engine.aggregates.values.image.descriptor import INDEXES, MANIFESTS, OCI_INDEX, SCHEMA1, Descriptor, descriptor_of
 from engine.aggregates.values.image.manifest import MANIFEST_BYTES_MAX
 from engine.aggregates.values.image.reference import DEFAULT_DOMAIN, Reference
-from engine.drivers.interfaces.registry import GET, Credentials, RemoteManifest, SearchResult, WebContent, WebRequest
+from engine.drivers.interfaces.registry import (
+    GET,
+    BlobRoute,
+    Credentials,
+    RemoteManifest,
+    SearchResult,
+    WebContent,
+    WebRequest,
+)
 from engine.drivers.registry.auth import challenges_of
 from engine.drivers.registry.downloads import download
 from engine.drivers.registry.errors import UNREADABLE, is_tls_failure, unreachable, unreachable_host
@@ -90,11 +98,18 @@ class RegistryClient:
         return body
 
     async def blob(
-        self, reference: Reference, digest: Digest, credentials: Credentials | None, offset: int = 0
+        self,
+        reference: Reference,
+        digest: Digest,
+        credentials: Credentials | None,
+        offset: int = 0,
+        route: BlobRoute | None = None,
     ) -> AsyncGenerator[bytes, None]:
         """Yield a blob. After a broken connection, resume it, until all retries in a row bring no data."""
         path = f"/v2/{reference.path}/blobs/{digest}"
-        request = RegistryRequest(reference=reference, path=path, operation="pull blob", credentials=credentials)
+        request = RegistryRequest(
+            reference=reference, path=path, operation="pull blob", credentials=credentials, route=route or BlobRoute()
+        )
         retries = Retries(self._session.backoff_s)
         while True:
             try:

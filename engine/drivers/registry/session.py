@@ -15,7 +15,7 @@ import httpx
 import msgspec
 
 from engine.aggregates.values.image.reference import Reference
-from engine.drivers.interfaces.registry import Credentials
+from engine.drivers.interfaces.registry import BlobRoute, Credentials
 from engine.drivers.registry.auth import CACHED_BYTES_MAX, Tokens, challenges_of
 from engine.drivers.registry.challenges import Challenge
 from engine.drivers.registry.errors import (
@@ -46,6 +46,7 @@ class RegistryRequest(msgspec.Struct, frozen=True, kw_only=True):
         also: The scopes of other repositories, from which a mount reads.
         to_pull: Use the error messages of a pull.
         check: Raises DriverError for a response, read with its body, that is not what was asked for.
+        route: Names the mirrors to avoid, and receives the one that answers.
     """
 
     reference: Reference
@@ -61,6 +62,7 @@ class RegistryRequest(msgspec.Struct, frozen=True, kw_only=True):
     by_tag: bool = False
     expected: frozenset[int] = frozenset({200, 201, 202, 206})
     check: Callable[[httpx.Response, bytes], None] | None = None
+    route: BlobRoute = msgspec.field(default_factory=BlobRoute)
 
 
 class Session:
@@ -106,6 +108,7 @@ class Session:
                 or candidates[:1]
             )
         was_working = False
+        request.route.mirror = ""
         for endpoint in candidates:
             try:
                 result = await ask(endpoint)
@@ -119,6 +122,8 @@ class Session:
                 continue
             if not endpoint.mirror:
                 self._working.add(domain, endpoint)
+            elif endpoint.base != candidates[-1].base:
+                request.route.mirror = endpoint.base
             return result
         assert failure is not None
         raise failure
@@ -177,6 +182,7 @@ class Session:
         domain = request.reference.domain
         needed = "push" if request.actions != READ else "resolve" if request.by_tag else "pull"
         capable = [endpoint for endpoint in await self.hosts.endpoints(domain) if needed in endpoint.capabilities]
+        capable = [endpoint for endpoint in capable if not (endpoint.mirror and endpoint.base in request.route.avoided)]
         if not capable:
             raise DriverError(
                 request.operation, f"no host of {domain} has the capability {needed}", kind=ErrorKind.INVALID

@@ -5,7 +5,8 @@ Registries do not share downloads, because any of them can name a blob and then 
 A download is cancelled when the last pull that needs it has ended. A large blob is fetched in ranges (ranges.py).
 
 An interrupted stream continues with a Range request, also in the next pull after a failure or a crash. If a blob that
-was received in parts has the wrong digest, it is fetched once more as a whole.
+was received in parts has the wrong digest, it is fetched once more as a whole. If a mirror cannot deliver it, the
+next mirror or the registry is asked.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ import trio
 from engine.aggregates.values.ids import Digest
 from engine.aggregates.values.image.descriptor import Descriptor
 from engine.aggregates.values.image.reference import Reference
-from engine.drivers.interfaces.registry import Credentials, Registry
+from engine.drivers.interfaces.registry import BlobRoute, Credentials, Registry
 from engine.drivers.interfaces.storage import BlobStore
 from engine.lib.concurrency.bulkhead import Bulkhead
 from engine.lib.concurrency.keyed_tasks import KeyedLimiters
@@ -70,6 +71,7 @@ class Download:
         self.owns_partial = False
         self.attempt = 1
         self.has_used_ranges = False
+        self.route = BlobRoute()
         self.scope = trio.CancelScope()
         self._changed = Notifier()
 
@@ -199,7 +201,7 @@ class Downloads:
                 if is_layer and limiter.available_tokens < 1:
                     download.enter(Phase.WAITING)
                 async with limiter if is_layer else nullcontext():
-                    await self._fetch(download)
+                    await self._fetch_from_any_host(download)
                 download.enter(Phase.DONE)
             except DriverError as error:
                 download.fail(error)
@@ -210,6 +212,19 @@ class Downloads:
             finally:
                 self._forget(download)
 
+    async def _fetch_from_any_host(self, download: Download) -> None:
+        route = download.route
+        while True:
+            try:
+                return await self._fetch(download)
+            except DriverError as error:
+                if not route.mirror or error.kind is ErrorKind.DISK_FULL:
+                    raise
+                logger.warning("mirror %s has not delivered %s: %s", route.mirror, download.descriptor.digest, error)
+            route.avoided |= {route.mirror}
+            route.mirror = ""
+            download.attempt = 1
+
     async def _fetch(self, download: Download) -> None:
         digest = download.descriptor.digest
         from_scratch = False
@@ -219,7 +234,7 @@ class Downloads:
             download.received = start
             download.enter(Phase.DOWNLOADING)
             try:
-                await self._ingest(download, start, in_ranges=not from_scratch)
+                await self._ingest(download, start, in_ranges=not (from_scratch or download.route.avoided))
             except DriverError as error:
                 came_in_parts = start or download.attempt > attempt or download.has_used_ranges
                 if error.kind is not ErrorKind.INVALID:
@@ -270,7 +285,7 @@ class Downloads:
             interruption = DriverError("pull", "unexpected EOF", retriable=True)
             try:
                 source = self._registry.blob(
-                    download.reference, download.descriptor.digest, download.credentials, offset
+                    download.reference, download.descriptor.digest, download.credentials, offset, download.route
                 )
                 async with aclosing(cast(Any, source)) as chunks:
                     async for chunk in chunks:

@@ -25,7 +25,7 @@ from tests.support.images import (
     image_of,
     layer_of,
 )
-from tests.support.parts.registry_client import answer, serving
+from tests.support.parts.registry_client import answer, impatient, serving
 from tests.support.parts.transfers import pull
 from tests.support.served_engine import TestEngine, running_engine
 
@@ -105,6 +105,24 @@ async def check_store(engine: TestEngine) -> None:
     assert (await engine.ask("POST", "/images/prune"))[0] == 200
     inventory = await engine.storage.layers.inventory()
     assert (inventory.blobs, inventory.partial, inventory.layers) == ((), (), ())
+
+
+@pytest.mark.parametrize("fault", ["wrong", "long", "short", "cut"])
+async def test_a_layer_that_a_mirror_cannot_deliver_comes_from_the_registry(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
+    def send(request: Any, blob: bytes) -> None:
+        body = {"wrong": blob[::-1], "long": blob * 2, "short": b"<html>", "cut": blob[:100]}[fault]
+        answer(request, 200, body, Content_Length=str(len(blob if fault == "cut" else body)), Connection="close")
+
+    with serving(Stub(GOOD, of_layer(send))) as mirror, serving(Stub(GOOD, lambda *_: False)) as hub:
+        monkeypatch.setattr("engine.drivers.registry.policy.HUB_HOST", hub.address)
+        async with (
+            impatient(RegistryPolicy(mirrors=(f"http://{mirror.address}",))) as client,
+            running_engine(tmp_path, registry_port=client) as engine,
+        ):
+            assert "error" not in (await engine.lines("POST", pull("app", "1")))[-1]
+    assert {path for path, _ in hub.seen} == {f"/v2/library/app/blobs/{LAYER['digest']}"}
 
 
 def of_layer(handle: Callable[[Any, bytes], None]) -> Callable[[Any, Stub], bool]:

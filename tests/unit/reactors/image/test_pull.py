@@ -229,7 +229,12 @@ async def test_a_client_that_leaves_ends_its_download_but_not_one_that_another_w
 async def test_a_pull_does_not_fail_with_the_download_of_another_repository(tmp_path: Path) -> None:
     class RefusingRegistry(MemoryRegistry):
         async def blob(
-            self, reference: Reference, blob_digest: Digest, credentials: Credentials | None, offset: int = 0
+            self,
+            reference: Reference,
+            blob_digest: Digest,
+            credentials: Credentials | None,
+            offset: int = 0,
+            route: object = None,
         ) -> AsyncIterator[bytes]:
             async for chunk in super().blob(reference, blob_digest, credentials, offset):
                 if blob_digest == layer and reference.familiar_name == "refusing":
@@ -331,7 +336,9 @@ class StuckRegistry(MemoryRegistry):
 
     stuck = True
 
-    async def blob(self, reference: Any, blob_digest: Any, credentials: Any, offset: int = 0) -> Any:
+    async def blob(
+        self, reference: Any, blob_digest: Any, credentials: Any, offset: int = 0, route: object = None
+    ) -> Any:
         async with aclosing(super().blob(reference, blob_digest, credentials, offset)) as chunks:
             async for chunk in chunks:
                 if offset and self.stuck:

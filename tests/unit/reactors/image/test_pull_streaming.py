@@ -32,7 +32,9 @@ class PausingRegistry(MemoryRegistry):
         self.push("docker.io/library/app", "latest", IMAGE)
         self.resumed = trio.Event()
 
-    async def blob(self, reference: Any, blob_digest: Any, credentials: Any, offset: int = 0) -> AsyncIterator[bytes]:
+    async def blob(
+        self, reference: Any, blob_digest: Any, credentials: Any, offset: int = 0, route: object = None
+    ) -> AsyncIterator[bytes]:
         data = self.blobs[blob_digest][offset:]
         yield data[: 5 << 20]
         if blob_digest == BLOB:
