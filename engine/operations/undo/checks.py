@@ -65,9 +65,11 @@ class FileChecks:
         for record in records:
             await hold.add(layers=_layers_of(record))
             image = record.removed.image
-            if image is None or self._store.views.images.get(record.removed.key) is not None:
+            if image is None:
                 continue
             await hold.add(blobs=image.blobs)
+            if self._store.views.images.get(record.removed.key) is not None:
+                continue
             has_blobs = all([await self._blobs.has(digest) for digest in image.blobs])
             if not has_blobs or not all([await self._layers.lookup(chain_id) for chain_id in image.chain]):
                 if not image.sources:

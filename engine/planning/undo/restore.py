@@ -110,9 +110,11 @@ def _other_platforms(records: Sequence[KeptState], views: Views) -> list[KeptSta
     for record in views.kept.listed() if untagged_at else ():
         image = record.removed.image
         key = record.removed.key
-        if image is None or image.tags or not record.is_restorable or key in restored or views.images.get(key):
+        if image is None or image.tags or not record.is_restorable or key in restored:
             continue
-        if any(untagged_at.get(member.index.digest, math.inf) <= record.at for member in image.indexes):
+        existing = views.images.get(key)
+        lacking = {member.index.digest for member in image.indexes} - set(existing.indexes if existing else ())
+        if any(untagged_at.get(index, math.inf) <= record.at for index in lacking):
             parts.setdefault(key, record)
     return list(parts.values())
 
@@ -289,20 +291,45 @@ def _images(records: Sequence[KeptState], views: Views, at: int) -> Iterator[Com
         image_id = ImageID(record.removed.key)
         existing = views.images.get(image_id)
         yield from _added(image_id, image) if existing is None else (images.RequireImage(image_id=image_id),)
-        for name, index in image.tags.items():
+        tags = image.tags
+        if existing is not None:
+            members = _kept_memberships(record, existing)
+            yield from (images.RecordIndex(image_id=image_id, **msgspec.structs.asdict(member)) for member in members)
+            tags = _tags_within(image, {*existing.indexes, *(member.index.digest for member in members)})
+        for name, index in tags.items():
             if views.images.owner(name) not in ("", image_id):
                 familiar = parse(name).familiar
                 hint = OTHER_NAME.format(name=familiar)
                 raise Rejected(Reason.CONFLICT, f"the name {familiar} belongs to another image now; {hint}")
             if name not in named:
                 named.add(name)
-                has_index = existing is None or index in existing.indexes
-                yield from transactions.tag(image_id, name, "", at, index if has_index else Digest(""))
+                yield from transactions.tag(image_id, name, "", at, index)
         for name in image.digests:
             # The digest of an index may have moved to another of its images.
             if name not in named and not views.images.owner(name):
                 named.add(name)
                 yield images.RecordRepositoryDigest(image_id=image_id, reference=name)
+
+
+def _kept_memberships(record: KeptState, existing: images.ImageState) -> list[images.Membership]:
+    """Return the indexes and manifests of a deleted image that has arrived again, if their blobs were kept."""
+    image = record.held_image
+    if image is None:
+        return []
+    members = list(image.indexes)
+    manifest = image.added.manifest
+    if manifest is not None and not existing.has_manifest(manifest.digest):
+        members.append(images.Membership(index=manifest, manifest=manifest))
+    # A membership may leave out the blobs of the image's own manifest, which is another one now.
+    blobs = tuple(layer.blob for layer in image.added.layers)
+    return [replace(member, layers=blobs) if member.manifest == manifest else member for member in members]
+
+
+def _tags_within(image: RemovedImage, indexes: set[Digest]) -> dict[str, Digest]:
+    """Return the removed tags, each with the index or manifest that it referred to, or "" if that is not available."""
+    own = image.added.manifest.digest if image.added.manifest else Digest("")
+    targets = {name: index or own for name, index in image.tags.items()}
+    return {name: target if target in indexes else Digest("") for name, target in targets.items()}
 
 
 def _added(image_id: ImageID, image: RemovedImage) -> Iterator[Command]:

@@ -356,6 +356,24 @@ def test_cache_mounts_are_exported_and_imported_on_request(
     settled_without_leaks(engine, besides=TRASH)
 
 
+@pytest.mark.parametrize("platforms", ["linux/amd64", "linux/arm64,linux/amd64"])
+def test_an_undo_restores_the_manifests_of_images_that_were_built_again(
+    engine: Engine, tmp_path: Path, platforms: str
+) -> None:
+    def manifests() -> list[tuple[str, bool]]:
+        return [(row["ID"], row["Available"]) for row in engine.json("/images/former/json?manifests=1")["Manifests"]]
+
+    folder = write(tmp_path, {"Dockerfile": f"FROM scratch\nCOPY Dockerfile /{platforms}\n"})
+    build(engine, folder, "--platform", platforms, "--annotation", "build=1", "-t", "former")
+    before = manifests()
+    engine.cli("rmi", "former")
+    build(engine, folder, "--platform", platforms, "--annotation", "build=2", "-t", "latter")
+    engine.post("/undo/restore?name=former")
+    assert manifests() == before
+    engine.cli("rmi", "former", "latter")
+    engine.forget()
+
+
 def test_an_undo_by_name_restores_all_platforms(engine: Engine, tmp_path: Path) -> None:
     folder = write(tmp_path, {"Dockerfile": "FROM scratch\nCOPY Dockerfile /undone\n"})
     build(engine, folder, "--platform", "linux/arm64,linux/amd64", "-t", "undone")
