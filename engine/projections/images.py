@@ -188,7 +188,8 @@ class Images(States[ImageState]):
         """Like `find`, but choose the index's local image for the platform, or for one of its fallbacks."""
         state = self.find(text)
         index = self.index_of(state, text)
-        local_images = [local.with_platform_in(index) for local in (state, *self.of_index(index))]
+        members = (local.with_platform_in(index) for local in (state, *self.of_index(index)))
+        local_images = [local for local in members if not local.is_second_choice(index, platform)]
         platforms: dict[Platform, ImageState] = {
             local.platform.normalized: local for local in reversed(local_images) if local.platform is not None
         }

@@ -11,12 +11,12 @@ from collections.abc import Mapping, Sequence
 from typing import ClassVar, assert_never
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from engine.aggregates.decider import Command, Decider, Event, Retention
 from engine.aggregates.values.ids import ChainID, DiffID, Digest, ImageID
 from engine.aggregates.values.image.descriptor import Descriptor
-from engine.aggregates.values.image.platform import Platform
+from engine.aggregates.values.image.platform import Platform, fallbacks
 from engine.aggregates.values.image.reference import parse as parse_reference
 from engine.aggregates.values.image.signature import Signature
 from engine.lib.errors import Reason, Rejected
@@ -140,6 +140,7 @@ class RecordIndex(ImageCommand, frozen=True, kw_only=True):
     layers: tuple[Descriptor, ...] = ()
     attestations: tuple[Descriptor, ...] = ()
     platform: Platform | None = None
+    better_platforms: tuple[Platform, ...] = ()
 
 
 class RecordCompressedLayer(ImageCommand, frozen=True, kw_only=True):
@@ -251,6 +252,7 @@ class ImageIndexed(Event, frozen=True, kw_only=True):
     layers: tuple[Descriptor, ...] = ()
     attestations: tuple[Descriptor, ...] = ()
     platform: Platform | None = None
+    better_platforms: tuple[Platform, ...] = ()
 
 
 class LayerCompressed(Event, frozen=True, kw_only=True):
@@ -336,6 +338,7 @@ class Membership(msgspec.Struct, frozen=True, kw_only=True):
         attestations: The manifest of the attestations, followed by the blobs in it. Only for an index that was built
             or loaded here.
         platform: The image's platform with the variant that this index states, if that differs from its own.
+        better_platforms: The platforms that can run the image, but have another one in the index: arm64 for arm/v7.
     """
 
     index: Descriptor
@@ -343,6 +346,7 @@ class Membership(msgspec.Struct, frozen=True, kw_only=True):
     layers: tuple[Descriptor, ...] = ()
     attestations: tuple[Descriptor, ...] = ()
     platform: Platform | None = None
+    better_platforms: tuple[Platform, ...] = ()
 
     @property
     def is_single_manifest(self) -> bool:
@@ -420,6 +424,11 @@ class ImageState(msgspec.Struct, frozen=True, kw_only=True):
         member = self.indexes.get(index)
         return self if member is None or member.platform is None else replace(self, platform=member.platform)
 
+    def is_second_choice(self, index: Digest, platform: Platform) -> bool:
+        """Return whether an index, which may be "", lists a better image for a platform, even if that is not here."""
+        member = self.indexes.get(index)
+        return member is not None and not set(member.better_platforms).isdisjoint(fallbacks(platform))
+
     def as_in(self, index: Digest) -> ImageState:
         """Return the image with the manifest and the blobs that it has in an index, if those were recorded."""
         member = self.indexes[index]
@@ -489,13 +498,7 @@ def evolve(state: ImageState, event: ImageEvent) -> ImageState:
         case SignatureVerified():
             return replace(state, signatures=_with_signature(state.signatures, event.signature))
         case ImageIndexed():
-            member = Membership(
-                index=event.index,
-                manifest=event.manifest,
-                layers=event.layers,
-                attestations=event.attestations,
-                platform=event.platform,
-            )
+            member = Membership(**asdict(event))
             return replace(state, indexes={**state.indexes, event.index.digest: member})
         case LayerCompressed():
             return replace(state, compressed={**state.compressed, event.layer: event.blob})
@@ -589,21 +592,32 @@ def decide(state: ImageState, command: ImageCommands) -> tuple[Event, ...]:
 
 
 def _record_index(state: ImageState, command: RecordIndex) -> tuple[Event, ...]:
-    member = state.indexes.get(command.index.digest)
-    platform = None if command.platform == state.platform else command.platform
-    if member is not None:
-        adds_layers = command.layers and not member.layers
-        adds_attestations = command.attestations and not member.attestations
-        if not adds_layers and not adds_attestations:
-            return ()
-    indexed = ImageIndexed(
+    known = state.indexes.get(command.index.digest)
+    arrived = Membership(
         index=command.index,
         manifest=command.manifest,
         layers=command.layers,
         attestations=command.attestations,
-        platform=platform,
+        platform=None if command.platform == state.platform else command.platform,
+        better_platforms=command.better_platforms,
     )
-    return (indexed,)
+    member = arrived if known is None else _completed(known, arrived)
+    return () if member == known else (ImageIndexed(**asdict(member)),)
+
+
+def _completed(known: Membership, arrived: Membership) -> Membership:
+    """Return a membership with what a later arrival of the same index adds to it."""
+    if arrived.layers and not known.layers:
+        return arrived
+    if arrived.manifest.digest != known.manifest.digest:  # The image also serves the platform of that entry.
+        better = tuple(platform for platform in known.better_platforms if platform in arrived.better_platforms)
+        return replace(known, better_platforms=better)
+    return replace(
+        known,
+        attestations=known.attestations or arrived.attestations,
+        platform=known.platform if known.layers else known.platform or arrived.platform,
+        better_platforms=known.better_platforms or arrived.better_platforms,
+    )
 
 
 def _add(state: ImageState, command: AddImage) -> tuple[Event, ...]:

@@ -124,9 +124,7 @@ class ImageExporter:
         if layout.index is None and _has_custom_manifest(output):
             adds = [replace(adds[0], manifest=layout.root, layers=with_blobs(adds[0].layers, layout.images[0].layers))]
         best = min(range(len(adds)), key=lambda number: registrar.rank(adds[number].platform))
-        source_index = (
-            SourceIndex(index=layout.root, manifest=layout.manifests[best], manifests={}) if layout.index else None
-        )
+        source_index = SourceIndex(index=layout.root, manifest=layout.manifests[best]) if layout.index else None
         first = [command for number, add in enumerate(adds) for command in _commands(output, layout, number, add)]
         await registrar.add(adds[best], cause=build.cause, names=_tags(output), first=first, source_index=source_index)
         build.images += [add.image_id for add in adds]

@@ -196,7 +196,7 @@ class ImageLoader:
         return SourceIndex(
             index=image.index,
             manifest=image.manifest,
-            manifests={entry.descriptor.digest: entry.descriptor for entry in await self._entries(image.index)},
+            entries=await self._entries(image.index),
             layers=tuple(layer.blob for layer in image.layers),
             attestations=image.attestations,
         )

@@ -86,7 +86,7 @@ class Resolved(msgspec.Struct, frozen=True, kw_only=True):
         return SourceIndex(
             index=replace(self.top.descriptor, media_type=self.index.media_type),
             manifest=replace(self.remote.descriptor, media_type=self.manifest.media_type),
-            manifests={entry.descriptor.digest: entry.descriptor for entry in self.index.entries},
+            entries=self.index.entries,
             layers=tuple(layer.blob for layer in image.layers),
         )
 

@@ -25,7 +25,8 @@ from engine.aggregates.image.image import (
 from engine.aggregates.values.data_root import DataFolder
 from engine.aggregates.values.ids import Digest, ImageID
 from engine.aggregates.values.image.descriptor import Descriptor
-from engine.aggregates.values.image.platform import Platform, rank
+from engine.aggregates.values.image.manifest import IndexEntry
+from engine.aggregates.values.image.platform import Platform, fallbacks, rank
 from engine.aggregates.values.image.reference import Reference, parse
 from engine.eventlog.store import StateStore
 from engine.lib.errors import Reason, Rejected
@@ -33,22 +34,47 @@ from engine.planning import transactions
 from engine.planning.transactions import NO_DIGEST
 from engine.reactors.placements import Placements
 
+_PLATFORMS_MAX = 64
+"""Further platforms of an index are not compared with each other."""
+
 
 class SourceIndex(msgspec.Struct, frozen=True, kw_only=True):
     """The index from which an image was pulled or loaded. Its blob is in the store.
 
     Attributes:
         manifest: The image's entry in the index.
-        manifests: All entries, by digest.
+        entries: All entries.
         layers: See `Membership`.
         attestations: See `Membership`.
     """
 
     index: Descriptor
     manifest: Descriptor
-    manifests: Mapping[Digest, Descriptor]
+    entries: tuple[IndexEntry, ...] = ()
     layers: tuple[Descriptor, ...] = ()
     attestations: tuple[Descriptor, ...] = ()
+
+    @property
+    def manifests(self) -> Mapping[Digest, IndexEntry]:
+        """The first entry of each manifest."""
+        return {entry.descriptor.digest: entry for entry in reversed(self.entries)}
+
+    def better_platforms(self, manifest: Descriptor) -> tuple[Platform, ...]:
+        """Return `Membership.better_platforms` for one of the manifests."""
+        entries = (entry for entry in self.entries if entry.descriptor.digest == manifest.digest)
+        own = {entry.platform.normalized for entry in entries if entry.platform}
+        listed = list(dict.fromkeys(entry.platform for entry in self.entries if entry.platform))[:_PLATFORMS_MAX]
+        others = (platform.normalized for platform in listed if platform.normalized not in own)
+        # A platform between two of the manifest's own must not hide it from the higher one.
+        return tuple(platform for platform in others if own and own.issubset(fallbacks(platform)))
+
+
+def _variant_in(entry: IndexEntry, image: ImageState) -> Platform | None:
+    """Return an image's platform with the variant that its entry states, if that is another one."""
+    if entry.platform is None or image.platform is None or entry.platform.architecture != image.platform.architecture:
+        return None
+    stated = msgspec.structs.replace(image.platform, variant=entry.platform.variant or image.platform.variant)
+    return None if stated.normalized == image.platform.normalized else stated
 
 
 class ImageRegistrar:
@@ -152,7 +178,7 @@ class ImageRegistrar:
         if existing.has_manifest(image.manifest.digest) and existing.platform == image.platform:
             return None
         blobs = tuple(layer.blob for layer in image.layers)
-        return SourceIndex(index=image.manifest, manifest=image.manifest, manifests={}, layers=blobs)
+        return SourceIndex(index=image.manifest, manifest=image.manifest, layers=blobs)
 
     def _memberships(self, image: AddImage, source_index: SourceIndex | None) -> Iterator[Command]:
         """Record that the image belongs to the index, as do images that existed before the index was known."""
@@ -165,11 +191,21 @@ class ImageRegistrar:
             layers=source_index.layers,
             attestations=source_index.attestations,
             platform=image.platform,
+            better_platforms=source_index.better_platforms(source_index.manifest),
         )
+        manifests = source_index.manifests
         for other in self._store.views.images:
-            manifest = source_index.manifests.get(other.manifest.digest) if other.manifest else None
-            if manifest is not None and other.status is ImageStatus.READY and other.image_id != image.image_id:
-                yield RecordIndex(image_id=other.image_id, index=source_index.index, manifest=manifest)
+            entry = manifests.get(other.manifest.digest) if other.manifest else None
+            member = other.indexes.get(source_index.index.digest)
+            is_new = other.image_id != image.image_id and (member is None or not member.layers)
+            if entry is not None and other.status is ImageStatus.READY and is_new:
+                yield RecordIndex(
+                    image_id=other.image_id,
+                    index=source_index.index,
+                    manifest=entry.descriptor,
+                    platform=_variant_in(entry, other),
+                    better_platforms=source_index.better_platforms(entry.descriptor),
+                )
 
     def _moves(
         self, image: AddImage, names: Sequence[Reference], source_index: SourceIndex | None

@@ -214,7 +214,7 @@ async def test_the_digest_of_a_pushed_platform_refers_to_that_platform(tmp_path:
 
 async def test_a_push_for_a_platform_does_not_take_an_older_variant(tmp_path: Path) -> None:
     registry = MemoryRegistry()
-    multi(registry, arm=on("arm", BASE))
+    registry.push_index(NAME, "latest", {"linux/arm": on("arm", BASE)})
     arm64 = urllib.parse.quote('{"os":"linux","architecture":"arm64"}')
     async with running_engine(tmp_path, registry_port=registry) as engine:
         await engine.lines("POST", pull("multi", platform="linux/arm"))
@@ -420,6 +420,37 @@ async def test_the_layers_of_all_platforms_are_mounted_from_the_repository_with_
             await engine.lines("POST", pull(source, platform=platform))
         await engine.ask("POST", f"/images/{source}/tag?repo={REPOSITORY}")
         assert [line.get("status") for line in await push(engine)].count("Mounted from app-staging") == 2
+
+
+async def id_for(engine: TestEngine, architecture: str, variant: str = "") -> str | None:
+    query = urllib.parse.quote(json.dumps({"os": "linux", "architecture": architecture, "variant": variant}))
+    status, inspected = await engine.ask("GET", f"/images/multi/json?platform={query}")
+    return str(inspected["Id"]) if status == 200 else None
+
+
+@pytest.mark.parametrize("for_arm64", ["another", "the same", "none"])
+async def test_an_older_variant_stands_in_only_if_the_index_has_no_better_image(tmp_path: Path, for_arm64: str) -> None:
+    registry = MemoryRegistry()
+    older = on("arm", BASE)
+    more = {"another": {"linux/arm64": on("arm64", TOP)}, "the same": {"linux/arm64": older}, "none": {}}[for_arm64]
+    registry.push_index(NAME, "latest", {"linux/arm/v7": older, **more})
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        await engine.lines("POST", pull("multi", platform="linux/arm/v7"))
+        assert await id_for(engine, "arm", "v8") == older.image_id
+        assert await id_for(engine, "arm64") == (None if for_arm64 == "another" else older.image_id)
+
+
+async def test_images_that_join_an_index_later_get_the_variants_that_it_states(tmp_path: Path) -> None:
+    registry = MemoryRegistry()
+    images = {"v5": on("arm", BASE), "v7": on("arm", TOP)}
+    multi(registry, **{f"arm/{variant}": image for variant, image in images.items()})
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        for variant, image in images.items():
+            registry.push(NAME, variant, image)
+            await engine.lines("POST", pull("multi", variant))
+        await engine.lines("POST", pull("multi"))
+        for variant, image in images.items():
+            assert await id_for(engine, "arm", variant) == image.image_id
 
 
 async def test_single_platforms_are_saved_and_loaded(tmp_path: Path) -> None:
