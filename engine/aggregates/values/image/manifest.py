@@ -303,10 +303,15 @@ def _kind(document: Mapping[str, object], media_type: str) -> str:
     return kind
 
 
+def is_layer(blob: Descriptor) -> bool:
+    """Return whether a blob has the media type of a file system layer."""
+    return blob.media_type.startswith(_LAYER_TYPE_PREFIXES)
+
+
 def check_layer_types(manifest: Manifest) -> None:
     """Raise Rejected unless Docker would unpack every layer of an image. It skips those of other media types."""
     for layer in manifest.layers:
-        if not layer.media_type.startswith(_LAYER_TYPE_PREFIXES):
+        if not is_layer(layer):
             raise Rejected(Reason.INVALID, f"unsupported media type {layer.media_type} of layer {layer.digest}")
 
 

@@ -453,6 +453,37 @@ async def test_images_that_join_an_index_later_get_the_variants_that_it_states(t
             assert await id_for(engine, "arm", variant) == image.image_id
 
 
+def index_of(*manifests: bytes) -> bytes:
+    entries = [
+        {"mediaType": json.loads(body)["mediaType"], "digest": digest(body), "size": len(body)} for body in manifests
+    ]
+    return json.dumps({"schemaVersion": 2, "mediaType": OCI_INDEX, "manifests": entries}).encode()
+
+
+def layout_of(index: bytes, *blobs: bytes) -> bytes:
+    files = {f"blobs/sha256/{digest(blob)[7:]}": blob for blob in blobs}
+    return layer_of({"oci-layout": b'{"imageLayoutVersion":"1.0.0"}', "index.json": index, **files})
+
+
+def contents(*images: TestImage) -> list[bytes]:
+    return [blob for image in images for blob in (image.manifest, *image.blobs.values())]
+
+
+def signature() -> TestImage:
+    image = image_of(b"signed", oci=True)
+    image.manifest = image.manifest.replace(b"oci.image.layer.v1.tar+gzip", b"dev.cosign.simplesigning.v1+json")
+    return image
+
+
+async def test_an_image_is_loaded_from_a_layout_that_also_has_its_signature(tmp_path: Path) -> None:
+    blobs = contents(NATIVE, signature())
+    async with running_engine(tmp_path) as engine:
+        lines = await engine.lines(
+            "POST", "/images/load", layout_of(index_of(NATIVE.manifest, signature().manifest), *blobs)
+        )
+        assert lines == [{"stream": f"Loaded image ID: {NATIVE.image_id}\n"}]
+
+
 async def test_single_platforms_are_saved_and_loaded(tmp_path: Path) -> None:
     """One as a single image, several as the index; missing ones are refused."""
     registry = MemoryRegistry()

@@ -23,6 +23,7 @@ from engine.aggregates.values.image.manifest import (
     Manifest,
     check_layer_types,
     choose,
+    is_layer,
     parse_image_config,
     parse_manifest,
 )
@@ -153,6 +154,7 @@ def _layout_images(archive: Archive, body: bytes, platforms: Sequence[Platform])
     index = parse_manifest(body)
     if not isinstance(index, ImageIndex):
         raise _invalid("index.json is not an image index")
+    index = _without_artifacts(archive, index)
     names: dict[tuple[Descriptor, Descriptor | None], list[str]] = {}  # by manifest and index
     images: dict[Descriptor, list[Descriptor]] = {}
     indexes: dict[Descriptor, Descriptor | None] = {}
@@ -227,8 +229,22 @@ def _is_linux_image(archive: Archive, entry: IndexEntry) -> bool:
     """Return whether an entry is a complete image for Linux. An index may also list artifacts and other systems."""
     if ATTESTATION in entry.annotations or (entry.platform is not None and entry.platform.normalized.os != "linux"):
         return False
-    blobs = _blobs_of(archive, entry)
-    return bool(blobs) and blobs[0].media_type in (DOCKER_CONFIG, OCI_CONFIG)
+    return bool(_blobs_of(archive, entry)) and not _is_artifact(archive, entry)
+
+
+def _is_artifact(archive: Archive, entry: IndexEntry) -> bool:
+    """Return whether an entry is a manifest, but of no image. cosign's have the configuration of an image."""
+    manifest = _parsed(archive, entry.descriptor)
+    if not isinstance(manifest, Manifest):
+        return False
+    has_only_other_blobs = bool(manifest.layers) and not any(map(is_layer, manifest.layers))
+    return has_only_other_blobs or manifest.config.media_type not in (DOCKER_CONFIG, OCI_CONFIG)
+
+
+def _without_artifacts(archive: Archive, index: ImageIndex) -> ImageIndex:
+    """Leave out the signatures and SBOMs that accompany images. One that has a name, or is alone, stays an error."""
+    entries = tuple(entry for entry in index.entries if _names(entry) or not _is_artifact(archive, entry))
+    return msgspec.structs.replace(index, entries=entries or index.entries)
 
 
 def _blobs_of(archive: Archive, entry: IndexEntry) -> tuple[Descriptor, ...]:
