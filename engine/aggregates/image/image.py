@@ -7,6 +7,7 @@ layers and blobs may be deleted is computed from all images and containers, not 
 from __future__ import annotations
 
 import enum
+import itertools
 from collections.abc import Mapping, Sequence
 from typing import ClassVar, assert_never
 
@@ -141,6 +142,7 @@ class RecordIndex(ImageCommand, frozen=True, kw_only=True):
     attestations: tuple[Descriptor, ...] = ()
     platform: Platform | None = None
     better_platforms: tuple[Platform, ...] = ()
+    other_entries: tuple[tuple[Descriptor, ...], ...] = ()
 
 
 class RecordCompressedLayer(ImageCommand, frozen=True, kw_only=True):
@@ -253,6 +255,7 @@ class ImageIndexed(Event, frozen=True, kw_only=True):
     attestations: tuple[Descriptor, ...] = ()
     platform: Platform | None = None
     better_platforms: tuple[Platform, ...] = ()
+    other_entries: tuple[tuple[Descriptor, ...], ...] = ()
 
 
 class LayerCompressed(Event, frozen=True, kw_only=True):
@@ -339,6 +342,8 @@ class Membership(msgspec.Struct, frozen=True, kw_only=True):
             or loaded here.
         platform: The image's platform with the variant that this index states, if that differs from its own.
         better_platforms: The platforms that can run the image, but have another one in the index: arm64 for arm/v7.
+        other_entries: What a loaded index lists besides its images and their `attestations`, each a manifest followed
+            by its blobs. They are only saved and pushed. The first image of the index has them all.
     """
 
     index: Descriptor
@@ -347,6 +352,12 @@ class Membership(msgspec.Struct, frozen=True, kw_only=True):
     attestations: tuple[Descriptor, ...] = ()
     platform: Platform | None = None
     better_platforms: tuple[Platform, ...] = ()
+    other_entries: tuple[tuple[Descriptor, ...], ...] = ()
+
+    @property
+    def attachments(self) -> tuple[tuple[Descriptor, ...], ...]:
+        """The attestations and the other entries, each a manifest followed by its blobs."""
+        return tuple(filter(None, (self.attestations, *self.other_entries)))
 
     @property
     def is_single_manifest(self) -> bool:
@@ -403,7 +414,7 @@ class ImageState(msgspec.Struct, frozen=True, kw_only=True):
         """All blobs of the image in the blob store."""
         descriptors = [self.config, self.manifest, *self.compressed.values(), *(layer.blob for layer in self.layers)]
         for member in self.indexes.values():
-            descriptors += [member.index, member.manifest, *member.layers, *member.attestations]
+            descriptors += [member.index, member.manifest, *member.layers, *itertools.chain(*member.attachments)]
         return frozenset(descriptor.digest for descriptor in descriptors if descriptor is not None)
 
     @property
@@ -600,6 +611,7 @@ def _record_index(state: ImageState, command: RecordIndex) -> tuple[Event, ...]:
         attestations=command.attestations,
         platform=None if command.platform == state.platform else command.platform,
         better_platforms=command.better_platforms,
+        other_entries=command.other_entries,
     )
     member = arrived if known is None else _completed(known, arrived)
     return () if member == known else (ImageIndexed(**asdict(member)),)
@@ -617,6 +629,7 @@ def _completed(known: Membership, arrived: Membership) -> Membership:
         attestations=known.attestations or arrived.attestations,
         platform=known.platform if known.layers else known.platform or arrived.platform,
         better_platforms=known.better_platforms or arrived.better_platforms,
+        other_entries=tuple(dict.fromkeys((*known.other_entries, *arrived.other_entries))),
     )
 
 

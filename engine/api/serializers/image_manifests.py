@@ -42,8 +42,8 @@ def of_entry(entry: Mapping[str, Any], local_images: Mapping[Digest, LocalImage]
     manifest = {key: entry[key] for key in _DESCRIPTOR_KEYS if key in entry}
     annotations = entry.get("annotations") or {}
     if ATTESTATION in annotations:
-        attestations = (image.state.indexes[index].attestations for image in local_images.values())
-        blobs = next((blobs for blobs in attestations if blobs and blobs[0].digest == entry["digest"]), ())
+        attestations = (blobs for image in local_images.values() for blobs in image.state.indexes[index].attachments)
+        blobs = next((blobs for blobs in attestations if blobs[0].digest == entry["digest"]), ())
         content = sum(blob.size for blob in blobs)
         document = _summary(manifest, "attestation", content=content, unpacked=0, available=bool(blobs))
         return document | {"AttestationData": {"For": annotations.get(ATTESTATION_OF, "")}}

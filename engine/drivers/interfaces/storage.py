@@ -384,6 +384,7 @@ class LoadedImage(msgspec.Struct, frozen=True, kw_only=True):
     references: tuple[str, ...] = ()
     index: Descriptor | None = None
     attestations: tuple[Descriptor, ...] = ()
+    other_entries: tuple[tuple[Descriptor, ...], ...] = ()
 
 
 class SavedImage(msgspec.Struct, frozen=True, kw_only=True):

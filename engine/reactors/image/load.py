@@ -52,6 +52,7 @@ class _StagedImage(msgspec.Struct, frozen=True, kw_only=True):
         manifest: None if the archive has none.
         index: The index to which it belongs, if any.
         attestations: See `Membership`.
+        other_entries: See `Membership`.
     """
 
     config: Descriptor
@@ -60,6 +61,7 @@ class _StagedImage(msgspec.Struct, frozen=True, kw_only=True):
     manifest: Descriptor | None = None
     index: Descriptor | None = None
     attestations: tuple[Descriptor, ...] = ()
+    other_entries: tuple[tuple[Descriptor, ...], ...] = ()
 
 
 class ImageLoader:
@@ -151,6 +153,7 @@ class ImageLoader:
                 manifest=image.manifest,
                 index=image.index,
                 attestations=image.attestations,
+                other_entries=image.other_entries,
             )
             for image in loaded
         )
@@ -199,6 +202,7 @@ class ImageLoader:
             entries=await self._entries(image.index),
             layers=tuple(layer.blob for layer in image.layers),
             attestations=image.attestations,
+            other_entries=image.other_entries,
         )
 
     async def _entries(self, index: Descriptor) -> tuple[IndexEntry, ...]:

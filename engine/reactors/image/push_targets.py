@@ -32,7 +32,7 @@ class Target(msgspec.Struct, frozen=True, kw_only=True):
         images: The images, each with its received manifest, or None if the engine creates one.
         index: The index of these images, if it is pushed.
         instead_of: An index that would be pushed if it were complete.
-        attestations: The attestations of the index, each a manifest followed by its blobs.
+        attestations: The attestations and other attachments of the index, each a manifest followed by its blobs.
     """
 
     named: ImageState
@@ -78,7 +78,7 @@ class TargetResolver:
         members = self._views.of_index(member.index.digest)
         for image in members:
             await hold.add(blobs=image.blobs)
-        attestations = tuple(filter(None, (image.indexes[member.index.digest].attestations for image in members)))
+        attestations = tuple(blobs for image in members for blobs in image.indexes[member.index.digest].attachments)
         complete = await self._complete_index(member.index.digest, members, {blobs[0].digest for blobs in attestations})
         if complete:
             return Target(named=named, images=complete, index=member.index, attestations=attestations)
@@ -109,7 +109,8 @@ class TargetResolver:
             if image.manifest is not None and image.status is ImageStatus.READY
         }
         entries = await self._indexes.entries(index)
-        digests = [Digest(entry["digest"]) for entry in entries if entry["digest"] not in attestations]
+        attached = attestations - by_manifest.keys()
+        digests = [Digest(entry["digest"]) for entry in entries if entry["digest"] not in attached]
         if not all(digest in by_manifest for digest in digests):
             return ()
         return tuple((by_manifest[digest], by_manifest[digest].manifest) for digest in digests)

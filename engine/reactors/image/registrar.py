@@ -46,6 +46,7 @@ class SourceIndex(msgspec.Struct, frozen=True, kw_only=True):
         entries: All entries.
         layers: See `Membership`.
         attestations: See `Membership`.
+        other_entries: See `Membership`.
     """
 
     index: Descriptor
@@ -53,6 +54,7 @@ class SourceIndex(msgspec.Struct, frozen=True, kw_only=True):
     entries: tuple[IndexEntry, ...] = ()
     layers: tuple[Descriptor, ...] = ()
     attestations: tuple[Descriptor, ...] = ()
+    other_entries: tuple[tuple[Descriptor, ...], ...] = ()
 
     @property
     def manifests(self) -> Mapping[Digest, IndexEntry]:
@@ -190,6 +192,7 @@ class ImageRegistrar:
             manifest=source_index.manifest,
             layers=source_index.layers,
             attestations=source_index.attestations,
+            other_entries=source_index.other_entries,
             platform=image.platform,
             better_platforms=source_index.better_platforms(source_index.manifest),
         )

@@ -5,9 +5,10 @@ If a name refers to an index and all or several of its images are present, the i
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from itertools import chain
 
 from engine.aggregates.decider import Cause
 from engine.aggregates.image.image import ImageState, ImageStatus, Membership, NoteImage
@@ -86,14 +87,17 @@ class _Selection:
             images.append(image)
         return images
 
-    def indexes(self) -> tuple[SavedIndex, ...]:
+    def indexes(self, *, has_all_platforms: bool) -> tuple[SavedIndex, ...]:
+        def attached(member: Membership) -> Iterable[Descriptor]:
+            return chain(*member.attachments) if has_all_platforms else member.attestations
+
         members = [member for state in self.states for member in state.indexes.values()]
         return tuple(
             SavedIndex(
                 index=index,
                 references=tuple(names),
                 manifests=tuple(member.manifest.digest for member in members if member.index == index),
-                blobs=tuple(blob for member in members if member.index == index for blob in member.attestations),
+                blobs=tuple(blob for member in members if member.index == index for blob in attached(member)),
             )
             for index, names in self._indexes.values()
         )
@@ -131,7 +135,8 @@ class ImageSaver:
         async with self._holds.hold() as hold:
             for state in selection.states:
                 await hold.add(state.blobs, state.chain)
-            async for chunk in self._archives.save(await selection.images(self._recorded, hold), selection.indexes()):
+            indexes = selection.indexes(has_all_platforms=not platforms)
+            async for chunk in self._archives.save(await selection.images(self._recorded, hold), indexes):
                 yield chunk
             image_ids = dict.fromkeys(state.image_id for state in selection.states)
             notes = [NoteImage(image_id=image_id, action="save") for image_id in image_ids]
@@ -167,20 +172,20 @@ class ImageSaver:
         if chosen:
             parts = [part for part in parts if part.image_id in chosen]
             state = state if state.image_id in chosen else next(iter(chosen.values()))
-        is_whole = bool(index) and not platforms and await self._is_whole_index(state.indexes[index])
-        if index and (is_whole or len(parts) > 1 or state.indexes[index].attestations):
+        keeps_index = bool(index) and not platforms and await self._keeps_index(state.indexes[index])
+        if index and (keeps_index or len(parts) > 1 or state.indexes[index].attestations):
             selection.add(state.as_in(index), tag)
             selection.add_index(state.indexes[index].index, tag, await self._as_in(index, parts, reference))
         else:
             for image in chosen.values() or (state,):
                 selection.add(image.as_in(index) if index else image, tag)
 
-    async def _is_whole_index(self, member: Membership) -> bool:
-        """Return whether one image has all that its index lists."""
+    async def _keeps_index(self, member: Membership) -> bool:
+        """Return whether an index is saved even with one image: it lists no other, or has further content here."""
         if member.is_single_manifest or not member.layers:
             return False
         entries = await self._configs.entries(member.index.digest)
-        return all(entry["digest"] == member.manifest.digest for entry in entries)
+        return bool(member.other_entries) or all(entry["digest"] == member.manifest.digest for entry in entries)
 
     async def _as_in(self, index: Digest, parts: Sequence[ImageState], reference: str) -> list[ImageState]:
         """Return images with the manifests that an index names. With others, the archive could not be loaded."""

@@ -484,6 +484,21 @@ async def test_an_image_is_loaded_from_a_layout_that_also_has_its_signature(tmp_
         assert lines == [{"stream": f"Loaded image ID: {NATIVE.image_id}\n"}]
 
 
+async def test_a_loaded_index_keeps_its_artifacts_and_a_second_compression(tmp_path: Path) -> None:
+    registry = MemoryRegistry()
+    entries = (NATIVE, dataclasses.replace(NATIVE, compress="zstd", blobs={}).build(), signature())
+    index = index_of(*(entry.manifest for entry in entries))
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        await engine.lines("POST", "/images/load", layout_of(index_of(index), index, *contents(*entries)))
+        await engine.ask("POST", f"/images/{digest(index)}/tag?repo={REPOSITORY}")
+        await engine.ask("POST", "/images/prune")
+        assert (await push(engine))[-1]["aux"]["Digest"] == digest(index)
+        assert registry.holdings[REPOSITORY] == {blob for entry in entries for blob in entry.blobs}
+        assert set(members(await saved(engine, f"names={REPOSITORY}")).values()) >= {index, *contents(*entries)}
+        await engine.ask("DELETE", f"/images/{REPOSITORY}")
+        assert (await engine.storage.layers.inventory()).blobs == ()
+
+
 async def test_single_platforms_are_saved_and_loaded(tmp_path: Path) -> None:
     """One as a single image, several as the index; missing ones are refused."""
     registry = MemoryRegistry()

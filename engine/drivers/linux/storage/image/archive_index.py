@@ -7,14 +7,14 @@ it has the manifests' digests, and `manifest.json` adds names. Raises Rejected(I
 from __future__ import annotations
 
 import posixpath
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import msgspec
 
 from engine.aggregates.values import bounded_json
 from engine.aggregates.values.ids import DiffID, Digest
-from engine.aggregates.values.image.descriptor import DOCKER_CONFIG, INDEXES, OCI_CONFIG, Descriptor
+from engine.aggregates.values.image.descriptor import DOCKER_CONFIG, INDEXES, OCI_CONFIG, Descriptor, descriptor_of
 from engine.aggregates.values.image.manifest import (
     ATTESTATION,
     ATTESTATION_OF,
@@ -39,6 +39,7 @@ _ENTRIES_MAX = 1024
 _WORK, _WORK_PER_MEMBER, _WORK_PER_STEP = 32 << 20, 32 << 10, 1 << 10
 """The limits on the work, in bytes of JSON. Documents can name each other any number of times."""
 _ATTESTATIONS_MAX = 128
+_OTHER_BLOBS_MAX = 4096
 _NAMES_PER_IMAGE_MAX, _NAMES_MAX = 4096, 50_000
 """A name counts once for each image that gets it."""
 _NAME = "io.containerd.image.name"
@@ -61,6 +62,7 @@ class FoundImage(msgspec.Struct, frozen=True, kw_only=True):
         references: The image's canonical names, with tags.
         index: The index that the references stand for, if the image is part of one.
         attestations: The attestation manifest in that index, followed by its blobs.
+        other_entries: See `Membership`.
     """
 
     config: Descriptor
@@ -70,6 +72,7 @@ class FoundImage(msgspec.Struct, frozen=True, kw_only=True):
     references: tuple[str, ...] = ()
     index: Descriptor | None = None
     attestations: tuple[Descriptor, ...] = ()
+    other_entries: tuple[tuple[Descriptor, ...], ...] = ()
 
 
 class Archive:
@@ -135,6 +138,8 @@ def find_images(archive: Archive, platforms: Sequence[Platform] = ()) -> tuple[F
             raise _invalid("invalid archive: does not contain a manifest.json")
         return named
     images = _layout_images(archive, archive.read(layout), platforms)
+    if not platforms:
+        images = tuple(_with_other_entries(archive, images))
     # manifest.json names only a configuration, which several indexes can share, so it only adds names.
     in_layout = {reference for image in images for reference in image.references}
     references = {
@@ -197,6 +202,33 @@ def _attestations(archive: Archive, index: Descriptor) -> dict[str, tuple[Descri
                 raise _invalid(f"{entry.descriptor.digest} has too many attestations")
             attestations[entry.annotations.get(ATTESTATION_OF, "")] = (entry.descriptor, *blobs)
     return attestations
+
+
+def _with_other_entries(archive: Archive, images: Sequence[FoundImage]) -> Iterator[FoundImage]:
+    """Give the first image of each index the entries that no image keeps. An image keeps one manifest of an index."""
+    by_index: dict[Descriptor | None, dict[Digest, FoundImage]] = {}
+    for image in images:
+        by_index.setdefault(image.index, {}).setdefault(image.config.digest, image)
+    for image in images:
+        members = by_index.pop(image.index, {}).values()
+        if image.index is None or not members:
+            yield image
+            continue
+        kept = {descriptor_of(member.manifest_body, "").digest for member in members}
+        kept |= {member.attestations[0].digest for member in members if member.attestations}
+        yield msgspec.structs.replace(image, other_entries=_other_entries(archive, image.index, kept))
+
+
+def _other_entries(archive: Archive, index: Descriptor, kept: set[Digest]) -> tuple[tuple[Descriptor, ...], ...]:
+    """Return the complete manifests of an index that are not in `kept`, each followed by its blobs."""
+    inner = _parsed(archive, index)
+    others = {}
+    for entry in inner.entries if isinstance(inner, ImageIndex) else ():
+        if entry.descriptor.digest not in kept and (blobs := _blobs_of(archive, entry)):
+            others[entry.descriptor.digest] = (entry.descriptor, *blobs)
+    if sum(map(len, others.values())) > _OTHER_BLOBS_MAX:
+        raise _invalid(f"the index {index.digest} has more than {_OTHER_BLOBS_MAX} blobs besides those of its images")
+    return tuple(blobs for blobs in others.values() if blobs == tuple(map(archive.with_true_size, blobs)))
 
 
 def _parsed(archive: Archive, descriptor: Descriptor) -> Manifest | ImageIndex | None:

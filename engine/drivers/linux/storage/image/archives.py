@@ -168,9 +168,11 @@ class LinuxImageArchives:
             if direct_names or not (image.references or image.part or manifest.digest in in_indexes):
                 entries += _index_entries(manifest, direct_names, image.annotations)
         for saved_index in indexes:
-            for blob in dict.fromkeys((*saved_index.blobs, saved_index.index)):
-                async for chunk in self._blob(blob.digest):
-                    yield chunk
+            for blob in (*saved_index.blobs, saved_index.index):
+                if blob.digest not in written:
+                    written.add(blob.digest)
+                    async for chunk in self._blob(blob.digest):
+                        yield chunk
             entries += _index_entries(saved_index.index, saved_index.references, saved_index.annotations)
         for name, body in _index_files(entries, images):
             yield _tar_entry(name, body)
@@ -205,6 +207,7 @@ class LinuxImageArchives:
         members = [image.config.digest, *included]
         if image.index is not None:
             members += [blob.digest for blob in (image.index, *image.attestations)]
+            members += [blob.digest for blobs in image.other_entries for blob in blobs]
         manifest = descriptor_of(body, image.manifest_media_type if image.manifest_body else DOCKER_MANIFEST)
         await claim([*members, manifest.digest])
         for digest in members:
@@ -217,6 +220,7 @@ class LinuxImageArchives:
             references=image.references,
             index=image.index,
             attestations=image.attestations,
+            other_entries=image.other_entries,
         )
 
     async def _adopt(self, path: str, digest: Digest) -> None:
