@@ -12,7 +12,7 @@ from engine.aggregates.image.image import ImageState, ImageStatus, RemoveImage, 
 from engine.aggregates.network.network import NetworkState
 from engine.aggregates.values.ids import ChainID
 from engine.aggregates.volume import VolumeState, released
-from engine.planning.image.removal import Removal, RemovalPlans, names_of
+from engine.planning.image.removal import Removal, RemovalPlans
 from engine.planning.transactions import release_volume
 from engine.projections.containers import Containers
 from engine.projections.images import Images
@@ -33,7 +33,9 @@ def is_protected_without(volume: VolumeState, users: Iterable[ContainerState]) -
 
 def is_prunable_image(state: ImageState, images: Images, *, only_dangling: bool) -> bool:
     """Return whether a prune considers an image, before it looks at filters and at the image's users."""
-    return state.status is ImageStatus.READY and (not only_dangling or images.is_dangling(state))
+    if state.status is not ImageStatus.READY or images.is_part(state):  # A part goes with the name of its index.
+        return False
+    return not only_dangling or images.is_dangling(state)
 
 
 class ImagePrune:
@@ -53,7 +55,7 @@ class ImagePrune:
             if not (state and is_prunable_image(state, self._images, only_dangling=only_dangling) and matches(state)):
                 continue
             if self._plans.conflict(state, references=()) is None:
-                yield from self._remove(state, Removal(names=names_of(state), delete=True), prune=True)
+                yield from self._remove(state, self._plans.of_all_names(state), prune=True)
             elif not only_dangling:
                 for tag in self._plans.unused_tags(state):
                     yield from self._remove(*self._plans.of(tag, force=False), prune=False)

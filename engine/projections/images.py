@@ -262,11 +262,16 @@ class Images(States[ImageState]):
 
     def is_part(self, state: ImageState) -> bool:
         """Whether the image has no name of its own and belongs to an index that has one."""
-        return not (state.references or state.repository_digests) and any(
+        return not (state.references or state.repository_digests) and self.is_in_index_of_another(state)
+
+    def is_in_index_of_another(self, state: ImageState) -> bool:
+        """Whether a name of another image refers to an index that contains this one."""
+        return any(
             index in other.tagged_indexes.values()
             or any(name.endswith(f"@{index}") for name in other.repository_digests)
             for index in state.indexes
             for other in self.of_index(index)
+            if other.image_id != state.image_id
         )
 
     @staticmethod

@@ -102,7 +102,8 @@ class ImageRemovals:
                     continue
                 if not matches(state):
                     continue
-                sizes = {str(layer.chain_id): layer.size for layer in state.layers}
+                parts = (part for index in state.indexes for part in images.of_index(index))
+                sizes = {str(layer.chain_id): layer.size for image in (state, *parts) for layer in image.layers}
                 try:
                     records = await self._remove_unused(state, cause)
                     if not only_dangling and not records:
@@ -150,7 +151,7 @@ class ImageRemovals:
         """Remove an image with all its names, for a prune. Does nothing if the image has come into use meanwhile."""
         if self._plans.conflict(state, references=()) is not None:
             return []
-        removal = Removal(names=names_of(state), delete=True)
+        removal = self._plans.of_all_names(state)
         return await self._perform(state, removal, prune=True, cause=cause, needs_space=True)
 
     async def _remove_unused_tags(self, state: ImageState, cause: Cause) -> list[Record]:

@@ -94,7 +94,8 @@ class RemovalPlans:
                 digest for digest in state.repository_digests if digest.startswith(f"{reference.repository}@")
             )
         remaining = [other for other in names_of(state) if other not in names]
-        delete = not remaining and self.conflict(state, references=(), force=force) is None
+        is_needed = bool(remaining) or self._images.is_in_index_of_another(state)
+        delete = not is_needed and self.conflict(state, references=(), force=force) is None
         return Removal(names=tuple(names), delete=delete, implied=tuple(names[1:]))
 
     def _by_id(self, state: ImageState, force: bool) -> Removal:
@@ -102,7 +103,11 @@ class RemovalPlans:
         conflict = self.conflict(state, references=references, force=force)
         if conflict is not None:
             raise conflict.refusal()
-        return Removal(names=names_of(state), delete=True)
+        return self.of_all_names(state) if names_of(state) else Removal(names=(), delete=True)
+
+    def of_all_names(self, state: ImageState) -> Removal:
+        """Remove an image with all its names. If it is also a platform of another name, it stays as a part of that."""
+        return Removal(names=names_of(state), delete=not self._images.is_in_index_of_another(state))
 
     def conflict(self, state: ImageState, *, references: Iterable[str], force: bool = False) -> Conflict | None:
         """Return the first conflict, in moby's order. Each name in `references` counts as a conflict."""
@@ -142,8 +147,9 @@ class RemovalPlans:
     def parent_left(self, state: ImageState) -> ImageState | None:
         """Return the parent of a deleted image if it has no name and nothing uses it."""
         parent = self._images.get(state.parent) if state.parent else None
-        unused = parent is not None and not names_of(parent) and self.conflict(parent, references=()) is None
-        return parent if unused else None
+        if parent is None or names_of(parent) or self._images.is_part(parent):
+            return None
+        return parent if self.conflict(parent, references=()) is None else None
 
     def parts_left(self, state: ImageState, names: Iterable[str]) -> list[ImageState]:
         """Return unused images that were kept only as parts of an index with one of these names."""

@@ -499,6 +499,28 @@ async def test_a_loaded_index_keeps_its_artifacts_and_a_second_compression(tmp_p
         assert (await engine.storage.layers.inventory()).blobs == ()
 
 
+@pytest.mark.parametrize("how", ["name", "id", "prune"])
+async def test_an_index_keeps_a_platform_whose_own_name_is_removed(tmp_path: Path, how: str) -> None:
+    registry = MemoryRegistry()
+    labelled = image_of(BASE, oci=True, Labels={"keep": "1"})
+    index = registry.push_index(NAME, "latest", {PLATFORM: labelled, OTHER_PLATFORM: FOREIGN})
+    registry.push(NAME, "foreign", FOREIGN)
+    requests = {
+        "name": ("DELETE", "/images/multi:foreign"),
+        "id": ("DELETE", f"/images/{FOREIGN.image_id}"),
+        "prune": ("POST", '/images/prune?filters={"dangling":["false"],"label!":["keep"]}'),
+    }
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        await both(engine)
+        await engine.lines("POST", pull("multi", "foreign"))
+        await engine.ask(*requests[how])
+        assert [row["RepoTags"] for row in await listed(engine)] == [["multi:latest"]]
+        await engine.ask("POST", f"/images/multi/tag?repo={REPOSITORY}")
+        assert (await push(engine))[-1]["aux"]["Digest"] == index
+        await engine.ask("POST", '/images/prune?filters={"dangling":["false"]}')
+        assert await listed(engine, "all=1") == []
+
+
 async def test_single_platforms_are_saved_and_loaded(tmp_path: Path) -> None:
     """One as a single image, several as the index; missing ones are refused."""
     registry = MemoryRegistry()
