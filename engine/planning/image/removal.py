@@ -66,8 +66,18 @@ class RemovalPlans:
         state = self._images.find(text)
         if state.status is ImageStatus.REMOVING:
             raise Rejected(Reason.NOT_FOUND, f"No such image: {text}")
-        by_id = is_id(state, text) or text in state.indexes  # buildx prints the digest of an index as the id.
-        return state, self._by_id(state, force) if by_id else self._by_name(state, text, force)
+        if text in state.indexes:  # buildx prints the digest of an index as the id.
+            return state, self._by_index(state, text, force)
+        return state, self._by_id(state, force) if is_id(state, text) else self._by_name(state, text, force)
+
+    def _by_index(self, state: ImageState, index: str, force: bool) -> Removal:
+        """Like `_by_id`, but the image stays with its tags that refer to something else."""
+        names = tuple(name for name in names_of(state) if self._images.index_of(state, name) == index)
+        if state.references.issubset(names):
+            return self._by_id(state, force)
+        if not force and len(state.references.intersection(names)) > 1:
+            raise Conflict(index, "image is referenced in multiple repositories").refusal()
+        return Removal(names=names, delete=False)
 
     def _by_name(self, state: ImageState, text: str, force: bool) -> Removal:
         """Remove one name, and the repository's digests if this was its last tag.

@@ -521,6 +521,17 @@ async def test_an_index_keeps_a_platform_whose_own_name_is_removed(tmp_path: Pat
         assert await listed(engine, "all=1") == []
 
 
+async def test_removing_an_index_by_its_digest_leaves_the_other_names_of_its_image(tmp_path: Path) -> None:
+    registry = MemoryRegistry()
+    index = multi(registry)
+    registry.push(NAME, "mine", NATIVE)
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        await both(engine)
+        await engine.lines("POST", pull("multi", "mine"))
+        await engine.ask("DELETE", f"/images/{index}?force=1")
+        assert [row["RepoTags"] for row in await listed(engine, "all=1")] == [["multi:mine"]]
+
+
 async def test_single_platforms_are_saved_and_loaded(tmp_path: Path) -> None:
     """One as a single image, several as the index; missing ones are refused."""
     registry = MemoryRegistry()
