@@ -54,7 +54,7 @@ class ImagePrune:
             state = self._images.get(listed.image_id)
             if not (state and is_prunable_image(state, self._images, only_dangling=only_dangling) and matches(state)):
                 continue
-            if self._plans.conflict(state, references=()) is None:
+            if self._plans.is_unused(state):
                 yield from self._remove(state, self._plans.of_all_names(state), prune=True)
             elif not only_dangling:
                 for tag in self._plans.unused_tags(state):

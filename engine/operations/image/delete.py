@@ -149,7 +149,7 @@ class ImageRemovals:
 
     async def _remove_unused(self, state: ImageState, cause: Cause) -> list[Record]:
         """Remove an image with all its names, for a prune. Does nothing if the image has come into use meanwhile."""
-        if self._plans.conflict(state, references=()) is not None:
+        if not self._plans.is_unused(state):
             return []
         removal = self._plans.of_all_names(state)
         return await self._perform(state, removal, prune=True, cause=cause, needs_space=True)

@@ -141,6 +141,12 @@ class RemovalPlans:
         """Return the containers that were made from the image or mount it."""
         return self._containers.using_image(state.image_id) + self._containers.mounting_image(state.image_id)
 
+    def is_unused(self, state: ImageState) -> bool:
+        """Return whether nothing uses an image, and no container uses another platform of one of its names."""
+        indexes = {self._images.index_of(state, name) for name in names_of(state)}
+        parts = (part for index in indexes for part in self._images.of_index(index))
+        return self.conflict(state, references=()) is None and not any(map(self._users, parts))
+
     def unused_tags(self, state: ImageState) -> list[str]:
         """Return the tags of an image that none of its containers refers to; none if the image has no container.
 

@@ -382,3 +382,15 @@ def test_an_undo_by_name_restores_all_platforms(engine: Engine, tmp_path: Path) 
     for architecture in ("amd64", "arm64"):
         platform = urllib.parse.quote(json.dumps({"os": "linux", "architecture": architecture}))
         assert engine.json(f"/images/undone/json?platform={platform}")["Architecture"] == architecture
+
+
+@pytest.mark.parametrize("platform", ["linux/amd64", "linux/arm64"])
+def test_a_prune_leaves_an_index_of_which_a_container_uses_one_platform(
+    engine: Engine, tmp_path: Path, platform: str
+) -> None:
+    folder = write(tmp_path, {"Dockerfile": "FROM scratch\nCOPY Dockerfile /\nLABEL pruned=1\n"})
+    build(engine, folder, "--platform", "linux/arm64,linux/amd64", "-t", "used")
+    container = engine.out("create", "--platform", platform, "used", "true")
+    engine.cli("image", "prune", "--all", "--force", "--filter", "label=pruned")
+    engine.cli("rm", container)
+    assert all(row["Available"] for row in engine.json("/images/used/json?manifests=1")["Manifests"])
