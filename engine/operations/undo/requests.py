@@ -286,6 +286,7 @@ class UndoOperations:
             try:
                 for record in pulls:
                     pulled.append(await self._pull(record, cause, credentials))
+                    await self._pull_other_manifests(record, records, cause, credentials)
                 await self._append(selection, cause)
             except BaseException:
                 with trio.CancelScope(shield=True):
@@ -358,6 +359,27 @@ class UndoOperations:
             failures.append(f"{source} is a different image")
         message = f"the layers of {record.removed} were not kept, and its pull failed: {'; '.join(failures)}"
         raise Rejected(Reason.CONFLICT, message)
+
+    async def _pull_other_manifests(
+        self, record: KeptState, records: Sequence[KeptState], cause: Cause, credentials: Mapping[str, Credentials]
+    ) -> None:
+        """Pull an image that is back also with the other indexes and manifests to which the restored names refer."""
+        image = record.removed.image
+        assert image is not None, "only images are pulled"
+        own = image.added
+        platforms = {own.manifest.digest: own.platform} if own.manifest else {}
+        platforms |= {member.index.digest: member.platform or own.platform for member in image.indexes}
+        for name in [name for other in records if other.removed.image for name in other.removed.image.digests]:
+            digest = Digest(name.partition("@")[2])
+            state = self._store.views.images.get(record.removed.key)
+            if state is None or digest not in platforms or digest in state.indexes or state.has_manifest(digest):
+                continue
+            reference = parse(name)
+            request = PullRequest(
+                reference=reference, platform=platforms[digest], credentials=credentials_for(reference, credentials)
+            )
+            with suppress(DriverError, Rejected):  # The name still gets its image, and the log has the failed pull.
+                await self._images.pull(request, _ignore_progress, cause)
 
     async def _remove_pulled(self, pulled: Sequence[ImageID], records: Sequence[KeptState], cause: Cause) -> None:
         """Remove the images that were pulled for a restore which has failed."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import os
 import subprocess
 import time
@@ -206,3 +207,20 @@ def test_an_immutable_file_is_reported_and_the_others_are_erased() -> None:
         trash = engine.data_root / "trash"
         assert [path.name for path in trash.rglob("secret-*")] == [first.name]
         assert [outcome["difference"]["subject"] for outcome in engine.json("/drift")] == [str(trash)]
+
+
+def test_each_name_of_a_pruned_image_is_pulled_again_with_its_own_manifest(tmp_path: Path) -> None:
+    image = image_of(layer_of({"a": b"a"}), oci=True)
+    with (
+        running_engine(undo_flag(tmp_path, ANY_DISK)) as engine,
+        standing_in(engine.name),
+        running_registry(tmp_path / "registry") as registry,
+    ):
+        digests = {}
+        for codec in ("gzip", "zstd"):
+            name = f"{registry.address}/app:{codec}"
+            digests[name] = registry.push("app", codec, dataclasses.replace(image, compress=codec, blobs={}).build())
+            engine.cli("pull", name)
+        engine.cli("image", "prune", "--all", "--force")
+        engine.post("/undo/restore")
+        assert {name: engine.json(f"/images/{name}/json")["Descriptor"]["digest"] for name in digests} == digests
