@@ -5,7 +5,7 @@ A restore checks everything first, and then appends one transaction. Reactors co
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -18,7 +18,8 @@ from engine.aggregates.decider import Cause, Command
 from engine.aggregates.image.image import ImageStatus
 from engine.aggregates.kept import DiscardKept, KeepObject, KeptState, KeptStatus, RemovedImage
 from engine.aggregates.values.ids import Digest, ImageID
-from engine.aggregates.values.image.reference import parse
+from engine.aggregates.values.image.platform import Platform
+from engine.aggregates.values.image.reference import Reference, parse
 from engine.aggregates.volume import VolumeStatus
 from engine.drivers.interfaces.registry import Credentials, credentials_for
 from engine.eventlog.store import StateStore
@@ -153,6 +154,11 @@ class UndoOperations:
             warnings += [f"{user} uses a replaced volume or network, so it is restarted" for user in users]
         if dry_run:
             warnings += [f"{record.removed} would be pulled from its registry" for record in pulls]
+        warnings += [
+            f"{reference.familiar} could not be pulled for {platform}, so its tags may refer to another manifest now"
+            for record in pulls
+            for reference, platform in self._lacking_manifests(record, records)
+        ]
         errors = [] if dry_run else await self._wait_for(selection.records)
         return Outcome(
             removal=removal,
@@ -364,6 +370,16 @@ class UndoOperations:
         self, record: KeptState, records: Sequence[KeptState], cause: Cause, credentials: Mapping[str, Credentials]
     ) -> None:
         """Pull an image that is back also with the other indexes and manifests to which the restored names refer."""
+        for reference, platform in self._lacking_manifests(record, records):
+            login = credentials_for(reference, credentials)
+            request = PullRequest(reference=reference, platform=platform, credentials=login)
+            with suppress(DriverError, Rejected):  # The name still gets its image, with a warning.
+                await self._images.pull(request, _ignore_progress, cause)
+
+    def _lacking_manifests(
+        self, record: KeptState, records: Sequence[KeptState]
+    ) -> Iterator[tuple[Reference, Platform]]:
+        """Yield the restored digests whose index or manifest an image had and now lacks, with its platform there."""
         image = record.removed.image
         assert image is not None, "only images are pulled"
         own = image.added
@@ -374,12 +390,7 @@ class UndoOperations:
             state = self._store.views.images.get(record.removed.key)
             if state is None or digest not in platforms or digest in state.indexes or state.has_manifest(digest):
                 continue
-            reference = parse(name)
-            request = PullRequest(
-                reference=reference, platform=platforms[digest], credentials=credentials_for(reference, credentials)
-            )
-            with suppress(DriverError, Rejected):  # The name still gets its image, and the log has the failed pull.
-                await self._images.pull(request, _ignore_progress, cause)
+            yield parse(name), platforms[digest]
 
     async def _remove_pulled(self, pulled: Sequence[ImageID], records: Sequence[KeptState], cause: Cause) -> None:
         """Remove the images that were pulled for a restore which has failed."""

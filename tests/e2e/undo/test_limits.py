@@ -224,3 +224,10 @@ def test_each_name_of_a_pruned_image_is_pulled_again_with_its_own_manifest(tmp_p
         engine.cli("image", "prune", "--all", "--force")
         engine.post("/undo/restore")
         assert {name: engine.json(f"/images/{name}/json")["Descriptor"]["digest"] for name in digests} == digests
+
+        engine.cli("image", "prune", "--all", "--force")
+        gone = digests[f"{registry.address}/app:zstd"]
+        for link in (tmp_path / "registry").rglob(f"revisions/{gone.replace(':', '/')}/link"):
+            link.unlink()
+        (warning,) = engine.post("/undo/restore")["Warnings"]
+        assert f"app@{gone} could not be pulled" in warning
