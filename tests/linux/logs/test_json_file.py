@@ -124,7 +124,7 @@ class Writer:
             self.writer.feed("stdout", f"line {self.count}\n".encode(), START + self.count * 1000)
 
 
-@pytest.mark.parametrize("options", [{}, {"max_size": 2000, "max_files": 4}])
+@pytest.mark.parametrize("options", [{}, {"max_size": 2000, "max_files": 4}, {"max_size": 2000, "max_files": 1}])
 async def test_following_gives_every_line_through_rotations_and_ends_with_the_container(
     tmp_path: Path, options: dict[str, object]
 ) -> None:

@@ -107,11 +107,15 @@ def test_nothing_is_lost_when_output_outruns_the_compression(tmp_path: Path) -> 
     assert room
 
 
-def test_one_file_is_truncated_in_place(tmp_path: Path) -> None:
-    path = tmp_path / "c.log"
+@pytest.mark.parametrize("can_rotate", [True, False])
+def test_a_single_file_stays_within_its_size(tmp_path: Path, can_rotate: bool) -> None:
+    path = tmp_path / "logs/c.log"
     log = file_writer(spec(path, max_size=500), Loop())
+    if not can_rotate:
+        path = path.parent.rename(tmp_path / "moved") / path.name
     log.feed("stdout", b"".join(b"%d\n" % number for number in range(100)), NOW)
     log.leave(lambda: None)
+    assert list(path.parent.iterdir()) == [path]
     assert path.stat().st_size <= 600
     assert json.loads(path.read_text().splitlines()[-1])["log"] == "99\n"
 

@@ -1,7 +1,7 @@
 """The files of one log: opens them during rotation, finds the last entries, and continues with the next file.
 
 Blocking, except for `read_cached`. The format decodes entries. The copier (another process) renames `x` to `x.1`
-and `x.1` to `x.2`, and may compress them; with only one file it truncates. Files are opened from newest to oldest, so a
+and `x.1` to `x.2`, and may compress them; a single file is replaced. Files are opened from newest to oldest, so a
 rotation meanwhile can only make a file appear twice, which its inode shows.
 """
 

@@ -87,10 +87,6 @@ class LogFile:
             self.lost += len(view)
 
     def _rotate(self) -> None:
-        if self._max_files < 2:
-            os.ftruncate(self._fd, 0)
-            self._size = 0
-            return
         self._rotating = True
         self._request("rotate", self._on_rotated)
 
@@ -100,6 +96,8 @@ class LogFile:
         if fds:
             os.close(self._fd)
             self._fd = fds[0]
+        elif self._max_files < 2:
+            os.ftruncate(self._fd, 0)  # This needs neither a supervisor nor free space.
         if fds and self._compress:
             self._compressing = True
             self._request("compress", self._on_compressed)

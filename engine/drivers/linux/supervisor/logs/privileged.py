@@ -111,6 +111,9 @@ def _shift_files(path: str, max_files: int) -> None:
     present = set(os.listdir(folder))
     if name not in present:
         return  # Somebody has deleted it, to free space.
+    if max_files < 2:
+        os.unlink(path)  # A truncation would take the last lines from those who follow the file.
+        return
 
     def suffixes(number: int) -> list[str]:
         return [suffix for suffix in SUFFIXES if f"{name}.{number}{suffix}" in present]
