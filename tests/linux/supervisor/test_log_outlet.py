@@ -19,9 +19,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from engine.aggregates.values.logging.servers import LogServer
-from engine.drivers.linux.logging import connect
+from engine.aggregates.values.logging.subject import LogSubject
+from engine.drivers.interfaces.runtime import LogSpec
+from engine.drivers.linux.logging import connect, fluentd
 from engine.drivers.linux.logging.servers import queue, server
 from engine.drivers.linux.supervisor.logs import secure
+from engine.drivers.linux.supervisor.logs.fluentd import open_fluentd
 from engine.drivers.linux.supervisor.logs.journald import send_as_file
 from engine.drivers.linux.supervisor.logs.outlet import LEAVE_S, Outlet
 from engine.drivers.linux.supervisor.logs.spool import Spool
@@ -144,6 +147,26 @@ def test_a_ring_buffer_drops_the_oldest_entries(loop: Loop, listening: Listening
     with again.accept() as connection:
         assert connection.recv(10) == b"000000400\n"
     again.close()
+
+
+@pytest.mark.parametrize(
+    ("options", "kept"),
+    [
+        ({"mode": "non-blocking"}, range(20_000, 20_001)),
+        ({"fluentd-async": "true"}, range(20_000, 20_001)),
+        ({"fluentd-async": "true", "mode": "non-blocking", "max-buffer-size": "1250000"}, range(25_000, 25_001)),
+        pytest.param({"mode": "non-blocking", "tag": "x" * 2000}, range(7000, 8000), id="memory is bounded"),
+    ],
+)
+def test_the_size_of_a_ring_counts_the_output_and_not_its_encoding(
+    loop: Loop, options: dict[str, str], kept: range
+) -> None:
+    subject = LogSubject(config=options, container_id="c" * 64, name="web")
+    plan = fluentd.plan(LogSpec(driver="fluentd", path="/x", subject=subject))
+    writer = open_fluentd({**plan, "request": lambda action, done: None}, -1, loop, lambda: None)
+    for _ in range(30):
+        writer.feed("stdout", (b"x" * 50 + b"\n") * 1000, 0)
+    assert 30_000 - writer.lost in kept
 
 
 def test_a_ring_can_be_limited_to_a_number_of_entries(loop: Loop, listening: Listening) -> None:

@@ -9,13 +9,11 @@ from engine.aggregates.values.logging.servers import fluentd_server
 from engine.aggregates.values.logging.subject import attributes, tag
 from engine.drivers.interfaces.runtime import LogSpec
 from engine.drivers.linux.logging.log_driver import LinuxLogDriver
-from engine.drivers.linux.logging.servers import queue, server
+from engine.drivers.linux.logging.servers import queue, ring, server
 from engine.lib.gocompat import strconv
 from engine.lib.gocompat.duration import parse_duration
 from engine.lib.gocompat.units import binary_bytes
 
-ASYNC_BYTES = 1 << 20
-"""The buffer of `fluentd-async` without `fluentd-buffer-limit`."""
 ASYNC_BYTES_MAX = 64 << 20
 """`fluentd-buffer-limit` counts entries, as in moby. This bounds their size, because containers share the copier."""
 
@@ -32,7 +30,9 @@ def plan(log: LogSpec) -> dict[str, Any]:
 
     is_async = flag("fluentd-async")
     entries_max = binary_bytes(options.get("fluentd-buffer-limit") or "0")  # moby reads `8k` as 8,192
-    buffer = {"lossy": True, "limit": ASYNC_BYTES_MAX if entries_max else ASYNC_BYTES, "entries_max": entries_max}
+    buffer = ring(options) | {"entries_max": entries_max}
+    if entries_max:
+        buffer |= {"limit": ASYNC_BYTES_MAX, "output_max": 0}
     policy = queue(
         options,
         # moby's default is 2^31 - 1 attempts

@@ -15,6 +15,9 @@ LIMIT_BYTES = 256 << 10
 """In mode blocking, the container's output is not read while more than this is waiting."""
 RING_BYTES = 1_000_000
 """moby's default for max-buffer-size, in mode non-blocking."""
+ENCODING_FACTOR_MAX = 15
+ENCODING_BYTES_MAX = 64 << 20
+"""What headers, tags and attributes may add to the output in a ring, because containers share the copier's memory."""
 NO_TLS = {"verify": True, "ca": "", "cert": "", "key": ""}
 
 
@@ -33,6 +36,12 @@ def server(
         "paths": list(paths),
         "tls": tls_settings,
     }
+
+
+def ring(options: Mapping[str, str]) -> dict[str, Any]:
+    """Return the limits of a queue that drops entries. As in moby, `max-buffer-size` counts only the lines' text."""
+    size = binary_bytes(options["max-buffer-size"]) if "max-buffer-size" in options else RING_BYTES
+    return {"lossy": True, "output_max": size, "limit": size + min(ENCODING_FACTOR_MAX * size, ENCODING_BYTES_MAX)}
 
 
 def queue(
@@ -60,11 +69,9 @@ def queue(
         renew_s: The maximum age of a connection; 0 for no limit.
         acks: Each entry ends with an id that the server returns.
     """
-    lossy = options.get("mode") == "non-blocking"
-    ring = binary_bytes(options["max-buffer-size"]) if "max-buffer-size" in options else RING_BYTES
+    limits = ring(options) if options.get("mode") == "non-blocking" else {"lossy": False, "limit": LIMIT_BYTES}
     return {
-        "limit": ring if lossy else LIMIT_BYTES,
-        "lossy": lossy,
+        **limits,
         "patience": patience,
         "wait_s": wait_s,
         "wait_factor": wait_factor,

@@ -70,11 +70,13 @@ class Outlet:
         self._sock: socket.socket | None = None
         self._connecting = self._failure_logged = False
         self._queue: collections.deque[bytes] = collections.deque()
+        self._output_sizes: collections.deque[int] = collections.deque()
+        """If the policy has `output_max`: how many bytes of output each of the queue's newest entries stands for."""
         self._in_flight: list[bytes] = []
         self._unsent = memoryview(b"")
         self._unacked: collections.deque[bytes] = collections.deque()
         self._ack_buffer = self._marker = b""
-        self._size = self._failures = 0
+        self._size = self._output_size = self._failures = 0
         self._dialled_at = self._progress_at = float("-inf")
         self._done: Callable[[], None] | None = None
         self._ended = False
@@ -97,18 +99,32 @@ class Outlet:
         return self._is_over_limit() and not self._may_drop()
 
     def _is_over_limit(self) -> bool:
-        """Return whether the queue has more bytes than `limit`, or more entries than `entries_max` unless that is 0."""
-        return bool(self._size > self._policy["limit"] or 0 < self._policy.get("entries_max", 0) < len(self._queue))
+        """Return whether the queue exceeds `limit` (encoded bytes), `output_max` or `entries_max` (0 for no limit)."""
+        return bool(
+            self._size > self._policy["limit"]
+            or 0 < self._policy.get("output_max", 0) < self._output_size
+            or 0 < self._policy.get("entries_max", 0) < len(self._queue)
+        )
 
     def _may_drop(self) -> bool:
         patience = self._policy["patience"]
         return bool(self._policy["lossy"] or (self._sock is None and patience and self._failures >= patience))
 
-    def enqueue(self, entries: list[bytes]) -> None:
+    def enqueue(self, entries: list[bytes], output_bytes: int = 0) -> None:
+        """Send or queue entries, which encode `output_bytes` of the container's output."""
+        if self._policy.get("output_max"):
+            share = output_bytes // len(entries)
+            self._output_sizes.extend([share] * len(entries))
+            self._output_size += share * len(entries)
         self._queue.extend(entries)
         self._size += sum(map(len, entries))
         self._flush()
         self._save()
+
+    def _take_oldest(self) -> bytes:
+        if len(self._output_sizes) == len(self._queue):  # Entries that are sent again are not counted.
+            self._output_size -= self._output_sizes.popleft()
+        return self._queue.popleft()
 
     def _save(self) -> None:
         """Store waiting entries where they survive a crash of this process."""
@@ -129,7 +145,7 @@ class Outlet:
     def _trim(self) -> None:
         dropped = 0
         while self._is_over_limit() and len(self._queue) > 1:
-            self._size -= len(self._queue.popleft())
+            self._size -= len(self._take_oldest())
             dropped += 1
         self.lost += dropped
         if dropped and self._spool is not None and self._spool:
@@ -227,11 +243,11 @@ class Outlet:
         if not self._queue:
             return False
         if self._datagrams:
-            self._in_flight = [self._queue.popleft()]
+            self._in_flight = [self._take_oldest()]
         else:
             size = 0
             while self._queue and size < PIECE_SIZE:
-                self._in_flight.append(self._queue.popleft())
+                self._in_flight.append(self._take_oldest())
                 size += len(self._in_flight[-1])
         self._unsent = memoryview(b"".join(self._in_flight))
         return True

@@ -33,7 +33,7 @@ class Remote(ByLine):
     def take(self, stream: str, lines: list[Line], now_ns: int) -> None:
         messages = self._messages(stream, lines, now_ns)
         if messages:
-            self._outlet.enqueue(messages)
+            self._outlet.enqueue(messages, sum(len(line) for line, _ in lines))
 
     def hurry(self) -> None:
         self._outlet.hurry()
