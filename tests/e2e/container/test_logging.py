@@ -229,6 +229,14 @@ def test_an_unreachable_log_server_fails_the_start_unless_the_connection_is_asyn
         assert b"later" in server.until(lambda server: server.data)
 
 
+@pytest.mark.slow
+def test_a_client_attaches_to_the_next_run_while_the_last_one_waits_for_its_log_server(engine: Engine) -> None:
+    with socket_in(engine.name, TCP) as away:
+        options = {"fluentd-address": f"127.0.0.1:{away.getsockname()[1]}", "fluentd-async": "true"}
+        run(engine, "fluentd", options, "sh", "-c", "echo >>/runs; wc -l </runs")
+        assert engine.out("start", "--attach", "web", timeout_s=DEADLINE_S) == "2"
+
+
 def test_with_the_cache_switched_off_there_is_nothing_to_read(engine: Engine) -> None:
     with log_server(socket_in(engine.name, UDP)) as server:
         address = f"udp://127.0.0.1:{server.port}"

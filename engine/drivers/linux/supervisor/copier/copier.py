@@ -130,7 +130,8 @@ class Copier:
         self._loop = Loop(on_error=_report_error)
         self._pipes = Pipes(self._loop, self._run_loop)
         self._held_fds: list[int] = []
-        self._streams: dict[tuple[str, str], Stream] = {}
+        self._streams: dict[tuple[str, str, int], Stream] = {}
+        """By container, exec and run. An ended run stays until its log server and its clients have its output."""
         self._early_clients: dict[tuple[str, str], list[Client]] = {}
         self._clients: dict[int, tuple[Client, tuple[str, str]]] = {}
         self._finished_clients: dict[int, Client] = {}
@@ -244,7 +245,7 @@ class Copier:
             # Continue without this log. If the copier crashed, all logs would stop, and the next copier would get the
             # same plan.
             sys.stderr.write(f"cannot open the log of {container_id}: {error!r}\n")
-        self._streams[stream.key] = stream
+        self._streams[container_id, exec_id, run] = stream
         stream.clients = self._early_clients.pop(stream.key, [])
         for fd in stream.outputs:
             self._watch_output(stream, fd)
@@ -269,8 +270,8 @@ class Copier:
         client = Client(attachment_id, fds[0], request)
         key = (request["container_id"], request["exec_id"])
         self._clients[attachment_id] = (client, key)
-        stream = self._streams.get(key)
-        if stream is not None:
+        stream = self._stream_to_attach(key, request["run"])
+        if stream is not None and not stream.finished:
             stream.clients.append(client)
             self._queue_input(stream, client, b"")
             self._watch_client(stream, client)
@@ -281,9 +282,15 @@ class Copier:
             # Input stays in the socket until there is a process. Only a disconnect is handled.
             self._loop.watch(client.fileno, lambda events: self._detach(None, client, "gone"), 0)
 
+    def _stream_to_attach(self, key: tuple[str, str], run: int) -> Stream | None:
+        """Return the stream of a run, or for 0 that of the running process."""
+        if run:
+            return self._streams.get((*key, run))
+        return next((stream for stream in self._streams.values() if stream.key == key and not stream.exited), None)
+
     def _on_exited(self, fds: list[int], container_id: str, exec_id: str, run: int) -> None:
-        stream = self._streams.get((container_id, exec_id))
-        if stream is None or stream.run != run:
+        stream = self._streams.get((container_id, exec_id, run))
+        if stream is None:
             self._send(("drained", container_id, exec_id, run))
             return
         stream.exited = True
@@ -316,9 +323,10 @@ class Copier:
             client.close()
 
     def _on_cancel(self, fds: list[int], attachment_id: int) -> None:
-        client, key = self._clients.get(attachment_id, (None, ("", "")))
+        client, _ = self._clients.get(attachment_id, (None, ("", "")))
         if client is not None:
-            self._detach(self._streams.get(key), client, "gone")
+            owner = next((stream for stream in self._streams.values() if client in stream.clients), None)
+            self._detach(owner, client, "gone")
 
     # ---- output
 
@@ -460,8 +468,8 @@ class Copier:
     def _retire(self, stream: Stream) -> None:
         if stream.finished and not stream.clients and stream.log is None and not stream.retired:
             stream.retired = True
-            if self._streams.get(stream.key) is stream:
-                del self._streams[stream.key]
+            if self._streams.get((*stream.key, stream.run)) is stream:
+                del self._streams[*stream.key, stream.run]
             self._send(("drained", stream.key[0], stream.key[1], stream.run))
 
     # ---- clients and input
