@@ -252,6 +252,23 @@ def test_unacknowledged_entries_are_sent_again(loop: Loop, listening: Listening)
     assert sender.lost == 0
 
 
+def test_a_dropped_entry_does_not_rewrite_the_spool(loop: Loop, listening: Listening) -> None:
+    listening.close()
+    spool_fd = os.memfd_create("spool")
+    rules = {**queue({}, patience=1, **ONCE), "limit": 10_000}
+    spec = {"server": listening.server, "queue": rules, "spool_fd": spool_fd}
+    sender = Outlet(served(spec, loop), -1, loop, lambda: None)
+    entries = [b"%09d\n" % number for number in range(1200)]
+    sender.enqueue(entries[:1100])
+    turn_until(loop, lambda: sender.lost)
+    with unittest.mock.patch("os.pwrite", wraps=os.pwrite) as pwrite:
+        for entry in entries[1100:]:
+            sender.enqueue([entry])
+    assert sum(len(call.args[1]) for call in pwrite.call_args_list) < 10_000
+    assert Spool(spool_fd).load() == entries[200:]
+    os.close(spool_fd)
+
+
 def test_queued_entries_are_found_by_the_next_copier(loop: Loop, listening: Listening) -> None:
     """The first copier is killed; the supervisor has kept the data that its server had not accepted."""
     spool_fd = os.memfd_create("spool")

@@ -148,8 +148,12 @@ class Outlet:
             self._size -= len(self._take_oldest())
             dropped += 1
         self.lost += dropped
-        if dropped and self._spool is not None and self._spool:
+        if not dropped or not self._spool:
+            return
+        if self._unacked or self._in_flight:  # They come before the dropped entries.
             self._spool.replace([*self._unacked, *self._in_flight, *self._queue])
+        else:
+            self._spool.drop(dropped)
 
     def hurry(self) -> None:
         """Drop entries instead of being full, as soon as the server has stopped taking them."""
