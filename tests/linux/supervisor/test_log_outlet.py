@@ -135,6 +135,19 @@ def test_unsent_entries_are_delivered_after_a_reconnect(loop: Loop, listening: L
     assert sender.lost == 0
 
 
+def test_a_delay_of_zero_does_not_connect_without_pause(
+    loop: Loop, listening: Listening, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(time, "monotonic", lambda: 1000.0)
+    attempts: list[Callable[[str, list[int]], None]] = []
+    rules = queue({}, patience=0, wait_s=0, wait_max_s=0)
+    spec = {"server": listening.server, "queue": rules, "request": lambda action, done: attempts.append(done)}
+    Outlet(spec, -1, loop, lambda: None).enqueue([b"line"])
+    attempts.pop()("refused", [])
+    loop.run_once(0)
+    assert not attempts
+
+
 def test_a_ring_buffer_drops_the_oldest_entries(loop: Loop, listening: Listening) -> None:
     """Mode non-blocking."""
     listening.close()

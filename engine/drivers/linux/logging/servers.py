@@ -18,6 +18,8 @@ RING_BYTES = 1_000_000
 ENCODING_FACTOR_MAX = 15
 ENCODING_BYTES_MAX = 64 << 20
 """What headers, tags and attributes may add to the output in a ring, because containers share the copier's memory."""
+WAIT_MIN_S = 0.1
+"""The shortest delay between attempts to connect. Each takes a process, and they go on while the server is away."""
 NO_TLS = {"verify": True, "ca": "", "cert": "", "key": ""}
 
 
@@ -73,9 +75,9 @@ def queue(
     return {
         **limits,
         "patience": patience,
-        "wait_s": wait_s,
+        "wait_s": max(wait_s, WAIT_MIN_S),
         "wait_factor": wait_factor,
-        "wait_max_s": wait_max_s,
+        "wait_max_s": max(wait_max_s, WAIT_MIN_S),
         "write_s": write_s,
         "ack_s": ack_s,
         "renew_s": renew_s,
