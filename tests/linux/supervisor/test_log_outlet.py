@@ -23,7 +23,7 @@ from engine.aggregates.values.logging.subject import LogSubject
 from engine.drivers.interfaces.runtime import LogSpec
 from engine.drivers.linux.logging import connect, fluentd
 from engine.drivers.linux.logging.servers import queue, server
-from engine.drivers.linux.supervisor.logs import secure
+from engine.drivers.linux.supervisor.logs import dial, secure
 from engine.drivers.linux.supervisor.logs.fluentd import open_fluentd
 from engine.drivers.linux.supervisor.logs.journald import send_as_file
 from engine.drivers.linux.supervisor.logs.outlet import LEAVE_S, Outlet
@@ -35,6 +35,7 @@ from tests.support.cpu_time import collector_paused
 from tests.support.parts.hostile_peers import key_updates, showing, slow_certificate
 from tests.support.servers.log_servers import certificate
 
+TCP_REPAIR = 19
 ONCE: dict[str, Any] = {"wait_s": 1000.0, "wait_max_s": 1000.0}
 
 
@@ -263,6 +264,26 @@ def test_unacknowledged_entries_are_sent_again(loop: Loop, listening: Listening)
         connection.sendall(b"\x81\xa3ack\xd9\x18" + b"2" * 24)
         turn_until(loop, lambda: done)
     assert sender.lost == 0
+
+
+@pytest.mark.root
+@pytest.mark.slow
+@pytest.mark.parametrize("is_first_connection", [True, False])
+async def test_a_server_whose_host_has_forgotten_the_connection_is_noticed(
+    loop: Loop, listening: Listening, monkeypatch: pytest.MonkeyPatch, is_first_connection: bool
+) -> None:
+    monkeypatch.setattr(dial, "KEEPALIVE_S", 1)
+    fd = await connect.connect_to_log({"server": listening.server}) if is_first_connection else -1
+    sender = outlet(loop, listening.server, fd, acks=True)
+    sender.enqueue([b"1" * 24])
+    turn_until(loop, lambda: sender._unacked)
+    with listening.accept() as connection:
+        connection.recv(100)
+        connection.setsockopt(socket.IPPROTO_TCP, TCP_REPAIR, 1)  # It is closed without a packet.
+    turn_until(loop, lambda: not sender._unacked)
+    turn_until(loop, lambda: sender._unacked)
+    with listening.accept() as connection:
+        assert connection.recv(100) == b"1" * 24
 
 
 def test_a_dropped_entry_does_not_rewrite_the_spool(loop: Loop, listening: Listening) -> None:

@@ -13,7 +13,7 @@ from typing import Any
 
 import trio
 
-from engine.drivers.linux.supervisor.logs.dial import SOCKET_TYPES, Fifo
+from engine.drivers.linux.supervisor.logs.dial import SOCKET_TYPES, Fifo, keep_alive
 from engine.drivers.linux.supervisor.logs.secure import context
 from engine.drivers.linux.supervisor.logs.shipper_link import connect_to_shipper
 from engine.lib.tls.stream import TlsStream
@@ -44,7 +44,9 @@ async def connect_to_log(plan: dict[str, Any]) -> int:
                 return await _connect_local(server["paths"])
             if server["tls"]:
                 await _try_handshake(server)
-            return (await _connect_remote(server)).detach()
+            sock = await _connect_remote(server)
+            keep_alive(sock)
+            return sock.detach()
     except (OSError, UnicodeError, trio.TooSlowError, trio.BrokenResourceError) as error:
         address = f"{server['host']}:{server['port']}"
         message = plan.get("absent") or _dial_error_message(error, server, address)

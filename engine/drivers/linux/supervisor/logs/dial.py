@@ -23,6 +23,8 @@ if TYPE_CHECKING:
 
 TIMEOUT_S = 10.0
 CLOSE_TIMEOUT_S = 5.0
+KEEPALIVE_S = 15
+"""As for the connections of Go, and therefore of moby."""
 SOCKET_TYPES = {"unix": socket.SOCK_STREAM, "unixgram": socket.SOCK_DGRAM, "udp": socket.SOCK_DGRAM}
 
 
@@ -77,6 +79,18 @@ def dial(loop: Loop, server: LogPlan, done: Callable[[int, str], None]) -> None:
     in_helper_process(loop, lambda: connect(server), on_result)
 
 
+def keep_alive(sock: Any) -> None:
+    """Let the kernel probe an idle TCP connection.
+
+    A host that has crashed closes nothing, so a writer would wait for its acknowledgements for ever. The probes also
+    keep firewalls from forgetting the connection of a quiet container.
+    """
+    if sock.type == socket.SOCK_STREAM:
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_S)
+        sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, KEEPALIVE_S)
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+
+
 def _connect_local(paths: list[tuple[str, str]]) -> tuple[int, str]:
     reason = ""
     for network, path in paths:
@@ -110,6 +124,7 @@ def _connect_remote(server: LogPlan) -> tuple[str, tuple[int, ...]]:
             sock.close()
             continue
         sock.setblocking(False)
+        keep_alive(sock)
         return "", (sock.detach(),)
     return reason, ()
 
