@@ -82,6 +82,11 @@ def outlet(loop: Loop, to: dict, fd: int = -1, on_room: Callable[[], None] = lam
     return Outlet(served({"server": to, "queue": {**queue({}, **merged), **limits}}, loop), fd, loop, on_room)  # type: ignore[arg-type]
 
 
+def fluentd_plan(options: dict[str, str]) -> dict[str, Any]:
+    subject = LogSubject(config=options, container_id="c" * 64, name="web")
+    return fluentd.plan(LogSpec(driver="fluentd", path="/x", subject=subject))
+
+
 def test_the_outlet_connects_when_it_has_data_to_send(loop: Loop, listening: Listening) -> None:
     sender = outlet(loop, listening.server)
     sender.enqueue([b"one\n", b"two\n"])
@@ -175,9 +180,7 @@ def test_a_ring_buffer_drops_the_oldest_entries(loop: Loop, listening: Listening
 def test_the_size_of_a_ring_counts_the_output_and_not_its_encoding(
     loop: Loop, options: dict[str, str], kept: range
 ) -> None:
-    subject = LogSubject(config=options, container_id="c" * 64, name="web")
-    plan = fluentd.plan(LogSpec(driver="fluentd", path="/x", subject=subject))
-    writer = open_fluentd({**plan, "request": lambda action, done: None}, -1, loop, lambda: None)
+    writer = open_fluentd({**fluentd_plan(options), "request": lambda action, done: None}, -1, loop, lambda: None)
     for _ in range(30):
         writer.feed("stdout", (b"x" * 50 + b"\n") * 1000, 0)
     assert 30_000 - writer.lost in kept
@@ -218,6 +221,34 @@ def test_an_exited_process_does_not_wait_for_its_log_server_for_ever(
     done: list[int] = []
     sender.leave(lambda: done.append(1))
     turn_until(loop, lambda: done)
+
+
+@pytest.mark.parametrize("is_blocked", [False, True])
+def test_a_server_that_is_back_after_a_long_time_gets_the_output_of_a_process_that_then_exits(
+    loop: Loop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_blocked: bool
+) -> None:
+    now = [1000.0]
+    monkeypatch.setattr(time, "monotonic", lambda: now[0])
+
+    def advance(seconds: int) -> None:
+        for _ in range(seconds):
+            now[0] += 1
+            loop.run_once(0)
+
+    path = str(tmp_path / "socket")
+    to = server(paths=(("unix", path),))
+    sender = outlet(loop, to, wait_s=1, wait_max_s=60, limit=1 if is_blocked else 100)
+    sender.enqueue([b"one", b"two"])
+    advance(90)
+    with socket.create_server(path, family=socket.AF_UNIX) as back:
+        if is_blocked:
+            sender.hurry()
+        else:
+            sender.leave(lambda: None)
+        advance(60)
+        assert sender.lost == 0
+        with back.accept()[0] as connection:
+            assert connection.recv(100) == b"onetwo"
 
 
 def test_a_slow_server_gets_all_the_output_of_an_exited_process(

@@ -35,6 +35,8 @@ if TYPE_CHECKING:
 PIECE_SIZE = 65536
 LEAVE_S = 10.0
 """After the process has ended, a server that takes no entry for this long is given up."""
+LAST_WAIT_S = 2.0
+"""The longest delay between attempts to connect after the process has ended."""
 ACK_SIZE = 24
 DROPPED = b"\0dropped\0"
 """The shipper sends this before the ids of entries that it has given up."""
@@ -68,7 +70,7 @@ class Outlet:
         self._oversize = oversize
         self._datagrams = False
         self._sock: socket.socket | None = None
-        self._connecting = self._failure_logged = False
+        self._connecting = self._awaits_dial = self._failure_logged = False
         self._queue: collections.deque[bytes] = collections.deque()
         self._output_sizes: collections.deque[int] = collections.deque()
         """If the policy has `output_max`: how many bytes of output each of the queue's newest entries stands for."""
@@ -157,7 +159,17 @@ class Outlet:
 
     def hurry(self) -> None:
         """Drop entries instead of being full, as soon as the server has stopped taking them."""
-        self._when_stalled("hurry", self._become_lossy)
+        if self._awaits_dial:
+            self._shorten_delays()
+            self._loop.call_later(LAST_WAIT_S, (self, "hurry"), lambda: self._when_stalled("hurry", self._become_lossy))
+        else:
+            self._when_stalled("hurry", self._become_lossy)
+
+    def _shorten_delays(self) -> None:
+        """Try the server before its entries are given up. After a long absence, the next attempt would be too late."""
+        self._policy = {**self._policy, "wait_max_s": min(self._policy["wait_max_s"], LAST_WAIT_S)}
+        if self._awaits_dial:
+            self._loop.call_later(0, (self, "dial"), self._dial)
 
     def _when_stalled(self, timer: str, give_up: Callable[[], None]) -> None:
         """Call `give_up` when the server has taken no entry for LEAVE_S."""
@@ -183,6 +195,7 @@ class Outlet:
             self._marker = marker
             self.enqueue([marker])
         self._done = done
+        self._shorten_delays()
         self._loop.call_later(LEAVE_S, (self, "leave"), lambda: self._when_stalled("leave", self._end))
         self._flush()
 
@@ -427,11 +440,13 @@ class Outlet:
         wait_s = min(policy["wait_s"] * policy["wait_factor"] ** min(self._failures, 64), policy["wait_max_s"])
         remaining_s = self._dialled_at + wait_s - time.monotonic()
         if remaining_s > 0:
+            self._awaits_dial = True
             self._loop.call_later(remaining_s, (self, "dial"), self._dial)
         else:
             self._dial()
 
     def _dial(self) -> None:
+        self._awaits_dial = False
         self._dialled_at = time.monotonic()
         self._request("connect", self._on_dialled)
 
