@@ -276,6 +276,37 @@ def test_a_slow_server_gets_all_the_output_of_an_exited_process(
     assert sender.lost == 0
 
 
+def test_a_ring_stays_bounded_if_its_server_reads_and_never_acknowledges(loop: Loop, listening: Listening) -> None:
+    near, far = socket.socketpair()
+    sender = outlet(loop, listening.server, near.detach(), acks=True, lossy=True, limit=100_000)
+    with far:
+        for _ in range(1000):
+            sender.enqueue([bytes(10_000)])
+            with contextlib.suppress(BlockingIOError):
+                far.recv(100_000, socket.MSG_DONTWAIT)
+        assert sender.lost > 500
+        far.sendall(bytes(24))
+        loop.run_once(DEADLINE_S)
+        assert far.recv(100_000, socket.MSG_DONTWAIT)
+
+
+@pytest.mark.parametrize("rules", [{"acks": True, "ack_s": 5}, {"write_s": 5}], ids=["read", "write"])
+def test_further_output_does_not_postpone_a_timeout(
+    loop: Loop, listening: Listening, monkeypatch: pytest.MonkeyPatch, rules: dict[str, Any]
+) -> None:
+    now = [1000.0]
+    monkeypatch.setattr(time, "monotonic", lambda: now[0])
+    near, far = socket.socketpair()
+    sender = outlet(loop, listening.server, near.detach(), lossy=True, **rules, **ONCE)
+    with far:
+        for _ in range(10):
+            sender.enqueue([bytes(24 if "acks" in rules else 1 << 20)])
+            now[0] += 1
+            loop.run_once(0)
+        with pytest.raises(BrokenPipeError):
+            far.send(b"too late")
+
+
 def test_unacknowledged_entries_are_sent_again(loop: Loop, listening: Listening) -> None:
     """The option is `fluentd-request-ack`."""
     entries = [b"one-" + b"1" * 24, b"two-" + b"2" * 24]

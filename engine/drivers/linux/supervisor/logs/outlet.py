@@ -38,6 +38,8 @@ LEAVE_S = 10.0
 LAST_WAIT_S = 2.0
 """The longest delay between attempts to connect after the process has ended."""
 ACK_SIZE = 24
+UNACKED_BYTES_MAX = 4 << 20
+"""Sending pauses while this much is not acknowledged, because only entries that were not sent can be dropped."""
 DROPPED = b"\0dropped\0"
 """The shipper sends this before the ids of entries that it has given up."""
 
@@ -78,8 +80,10 @@ class Outlet:
         self._unsent = memoryview(b"")
         self._unacked: collections.deque[bytes] = collections.deque()
         self._ack_buffer = self._marker = b""
-        self._size = self._output_size = self._failures = 0
+        self._size = self._output_size = self._unacked_size = self._failures = 0
         self._dialled_at = self._progress_at = float("-inf")
+        self._written_at = self._acked_at = 0.0
+        """When the wait for room in the socket, and that for the next acknowledgement, began."""
         self._done: Callable[[], None] | None = None
         self._ended = False
         self.lost = 0
@@ -243,6 +247,7 @@ class Outlet:
             try:
                 while self._unsent or self._load():
                     self._unsent = self._unsent[sock.send(self._unsent) :]
+                    self._written_at = time.monotonic()
                     if not self._unsent:
                         self._sent()
                 break
@@ -257,7 +262,7 @@ class Outlet:
 
     def _load(self) -> bool:
         """Load the next piece: one datagram, or several entries for one call."""
-        if not self._queue:
+        if not self._queue or self._unacked_size >= UNACKED_BYTES_MAX:
             return False
         if self._datagrams:
             self._in_flight = [self._take_oldest()]
@@ -267,11 +272,15 @@ class Outlet:
                 self._in_flight.append(self._take_oldest())
                 size += len(self._in_flight[-1])
         self._unsent = memoryview(b"".join(self._in_flight))
+        self._written_at = time.monotonic()
         return True
 
     def _sent(self) -> None:
         if self._policy["acks"]:
+            if not self._unacked:
+                self._acked_at = time.monotonic()
             self._unacked.extend(self._in_flight)
+            self._unacked_size += sum(map(len, self._in_flight))
         else:
             self._remove_entries(self._in_flight)
         self._in_flight = []
@@ -299,8 +308,13 @@ class Outlet:
         return True
 
     def _await_progress(self) -> None:
-        seconds = self._policy["write_s"] if self._unsent else self._policy["ack_s"] if self._unacked else 0
-        if seconds:
+        deadlines = []
+        if self._unsent and self._policy["write_s"]:
+            deadlines.append(self._written_at + self._policy["write_s"])
+        if self._unacked and self._policy["ack_s"]:
+            deadlines.append(self._acked_at + self._policy["ack_s"])
+        if deadlines:
+            seconds = min(deadlines) - time.monotonic()
             self._loop.call_later(
                 seconds, (self, "stall"), lambda: self._on_broken(TimeoutError(errno.ETIMEDOUT, "timed out"))
             )
@@ -393,6 +407,8 @@ class Outlet:
             if index < 0:
                 break
             position = index + len(entry_id)
+            self._acked_at = time.monotonic()
+            self._unacked_size -= len(self._unacked[0])
             self._remove_entries([self._unacked.popleft()])
         self.lost += data.count(DROPPED, 0, position)
         self._ack_buffer = data[position:][-PIECE_SIZE:]
@@ -415,6 +431,7 @@ class Outlet:
             self._remove_entries([self._in_flight.pop(0)])
         self._queue.extendleft(reversed([*self._unacked, *self._in_flight]))
         self._unacked.clear()
+        self._unacked_size = 0
         self._in_flight, self._unsent, self._ack_buffer = [], memoryview(b""), b""
 
     def _close_gracefully(self) -> None:
