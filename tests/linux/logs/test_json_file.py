@@ -108,6 +108,13 @@ async def test_garbled_lines_are_left_out(tmp_path: Path) -> None:
     assert await read(path, LogQuery()) == ["line 1", "line 3", "line 4"]
 
 
+async def test_since_finds_the_last_line_of_a_file_whose_time_of_modification_lags(tmp_path: Path) -> None:
+    path, rotated = tmp_path / "x-json.log", tmp_path / "x-json.log.1"
+    Writer(path, max_size=1, max_files=2).write(2)
+    os.utime(rotated, ns=(0, START - 4_000_000))
+    assert await read(path, LogQuery(since_ns=START)) == ["line 1", "line 2"]
+
+
 class Writer:
     """The copier's own code, which writes while a reader follows."""
 

@@ -16,10 +16,13 @@ from collections.abc import Iterator
 from typing import IO, Protocol, cast
 
 from engine.drivers.interfaces.logs import LogEntry
+from engine.lib.clock import SECOND_NS
 from engine.lib.gocompat.rfc3339 import fixed_time
 
 FIRST_BYTES = 1 << 18
 """Large enough for a first entry: a line of 16 KiB with every byte escaped, and its attributes."""
+MTIME_LAG_NS = 2 * SECOND_NS
+"""A file's time can be before that of its last entry: it comes from the kernel's last tick, and may be rounded down."""
 
 Identity = tuple[int, int]
 
@@ -115,7 +118,7 @@ def open_sources(path: str, entry_format: Format, *, since_ns: int) -> list[LogS
     """Return all files of the log, oldest first, without those last written before `since_ns`."""
     sources: dict[Identity, LogSource] = {}
     for source in _newest_first(path, entry_format):
-        if sources and os.fstat(source.file.fileno()).st_mtime_ns < since_ns:
+        if sources and os.fstat(source.file.fileno()).st_mtime_ns + MTIME_LAG_NS < since_ns:
             source.close()
             break
         if sources.setdefault(source.identity, source) is not source:
