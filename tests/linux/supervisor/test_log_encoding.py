@@ -10,6 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from engine.drivers.linux.supervisor.logs import privileged
 from engine.drivers.linux.supervisor.logs.json_file import Encoder, escape, timestamp
 from engine.drivers.linux.supervisor.logs.lines import PARTIAL_SIZE
 from engine.drivers.linux.supervisor.loop import Loop
@@ -87,6 +88,16 @@ def test_a_rotation_keeps_a_file_whose_compression_was_interrupted(tmp_path: Pat
     log.leave(lambda: None)
     assert (tmp_path / "c.log.2").read_text() == "older\n"
     assert (tmp_path / "c.log.1.gz").stat().st_mode & 0o777 == 0o640
+
+
+def test_a_failed_compression_leaves_no_partial_file(tmp_path: Path) -> None:
+    loop, errors = Loop(), []
+    (tmp_path / "c.log.1").write_text("kept\n")
+    (tmp_path / "c.log.1.gz").mkdir()
+    privileged.perform(loop, spec(tmp_path / "c.log"), "compress", lambda error, fds: errors.append(error))
+    while not errors:
+        loop.run_once(10)
+    assert [path.name for path in tmp_path.iterdir() if path.is_file()] == ["c.log.1"]
 
 
 def test_nothing_is_lost_when_output_outruns_the_compression(tmp_path: Path) -> None:

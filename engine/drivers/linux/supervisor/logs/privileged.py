@@ -132,12 +132,17 @@ def _shift_files(path: str, max_files: int) -> None:
 def _compress(path: str) -> tuple[str, tuple[int, ...]]:
     _lock_folder(path)  # until this helper process exits
     compressor = zlib.compressobj(wbits=31)
-    with open(path, "rb") as source, open(path + ".gz.new", "wb") as target:
-        os.fchmod(target.fileno(), MODE)
-        while chunk := source.read(1 << 18):
-            target.write(compressor.compress(chunk))
-        target.write(compressor.flush())
-    os.rename(path + ".gz.new", path + ".gz")
+    try:
+        with open(path, "rb") as source, open(path + ".gz.new", "wb") as target:
+            os.fchmod(target.fileno(), MODE)
+            while chunk := source.read(1 << 18):
+                target.write(compressor.compress(chunk))
+            target.write(compressor.flush())
+        os.rename(path + ".gz.new", path + ".gz")
+    except OSError as error:
+        if os.path.exists(path + ".gz.new"):
+            os.unlink(path + ".gz.new")  # It may have filled the disk.
+        return str(error), ()
     os.unlink(path)
     return "", ()
 
