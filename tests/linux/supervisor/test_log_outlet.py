@@ -276,6 +276,25 @@ def test_a_slow_server_gets_all_the_output_of_an_exited_process(
     assert sender.lost == 0
 
 
+@pytest.mark.parametrize(("lossy", "limit_s"), [(True, 60), (False, 600)])
+def test_a_very_slow_server_keeps_an_ended_run_for_a_limited_time(
+    loop: Loop, listening: Listening, monkeypatch: pytest.MonkeyPatch, lossy: bool, limit_s: int
+) -> None:
+    now = [0.0]
+    monkeypatch.setattr(time, "monotonic", lambda: now[0])
+    near, far = socket.socketpair()
+    sender = outlet(loop, listening.server, near.detach(), acks=True, lossy=lossy)
+    sender.enqueue([bytes(24)] * 200)
+    done: list[float] = []
+    sender.leave(lambda: done.append(now[0]))
+    with far:
+        while not done:
+            now[0] += 5
+            far.sendall(bytes(24))
+            loop.run_once(0)
+    assert done == [limit_s]
+
+
 def test_a_ring_stays_bounded_if_its_server_reads_and_never_acknowledges(loop: Loop, listening: Listening) -> None:
     near, far = socket.socketpair()
     sender = outlet(loop, listening.server, near.detach(), acks=True, lossy=True, limit=100_000)

@@ -35,6 +35,8 @@ if TYPE_CHECKING:
 PIECE_SIZE = 65536
 LEAVE_S = 10.0
 """After the process has ended, a server that takes no entry for this long is given up."""
+LEAVE_MAX_S, RING_LEAVE_MAX_S = 600.0, 60.0
+"""After this long a slow server is given up too, or ended runs would pile up. A ring takes much more memory."""
 LAST_WAIT_S = 2.0
 """The longest delay between attempts to connect after the process has ended."""
 ACK_SIZE = 24
@@ -85,6 +87,7 @@ class Outlet:
         self._written_at = self._acked_at = 0.0
         """When the wait for room in the socket, and that for the next acknowledgement, began."""
         self._done: Callable[[], None] | None = None
+        self._give_up_at = float("inf")
         self._ended = False
         self.lost = 0
         """The number of dropped entries."""
@@ -163,24 +166,26 @@ class Outlet:
 
     def hurry(self) -> None:
         """Drop entries instead of being full, as soon as the server has stopped taking them."""
+        self._begin_ending()
         if self._awaits_dial:
-            self._shorten_delays()
             self._loop.call_later(LAST_WAIT_S, (self, "hurry"), lambda: self._when_stalled("hurry", self._become_lossy))
         else:
             self._when_stalled("hurry", self._become_lossy)
 
-    def _shorten_delays(self) -> None:
-        """Try the server before its entries are given up. After a long absence, the next attempt would be too late."""
+    def _begin_ending(self) -> None:
+        """Limit the remaining time, and try the server now. After a long absence, the next attempt would be late."""
+        limit_s = RING_LEAVE_MAX_S if self._policy["lossy"] else LEAVE_MAX_S
+        self._give_up_at = min(self._give_up_at, time.monotonic() + limit_s)
         self._policy = {**self._policy, "wait_max_s": min(self._policy["wait_max_s"], LAST_WAIT_S)}
         if self._awaits_dial:
             self._loop.call_later(0, (self, "dial"), self._dial)
 
     def _when_stalled(self, timer: str, give_up: Callable[[], None]) -> None:
-        """Call `give_up` when the server has taken no entry for LEAVE_S."""
+        """Call `give_up` when the server has taken no entry for LEAVE_S, or has had all its time."""
         self._flush()  # A socket has room long before epoll reports it.
         if self._ended:
             return
-        remaining_s = self._progress_at + LEAVE_S - time.monotonic()
+        remaining_s = min(self._progress_at + LEAVE_S, self._give_up_at) - time.monotonic()
         if remaining_s > 0:
             self._loop.call_later(remaining_s, (self, timer), lambda: self._when_stalled(timer, give_up))
         else:
@@ -191,7 +196,7 @@ class Outlet:
         self._after_change()
 
     def leave(self, done: Callable[[], None], marker: bytes = b"") -> None:
-        """Call `done` when everything is sent, or when the server has taken nothing for LEAVE_S.
+        """Call `done` when everything is sent, or when the server is given up.
 
         A `marker` tells the server that no more entries come.
         """
@@ -199,7 +204,7 @@ class Outlet:
             self._marker = marker
             self.enqueue([marker])
         self._done = done
-        self._shorten_delays()
+        self._begin_ending()
         self._loop.call_later(LEAVE_S, (self, "leave"), lambda: self._when_stalled("leave", self._end))
         self._flush()
 
@@ -214,6 +219,8 @@ class Outlet:
         for timer in ("hurry", "leave", "dial", "stall"):
             self._loop.cancel((self, timer))
         self._close_gracefully()
+        self._queue.clear()  # A cycle of callbacks may keep this object until the next collection.
+        self._output_sizes.clear()
         if self._spool is not None:
             self._spool.close()
             self._spool = None
