@@ -76,6 +76,37 @@ def test_the_newest_lines_outlast_a_long_outage(monkeypatch: pytest.MonkeyPatch)
     assert service.lines[-30:] == list(range(70, 100))
 
 
+@pytest.mark.parametrize("comes_back", [True, False])
+def test_in_mode_non_blocking_only_the_copier_drops_lines(monkeypatch: pytest.MonkeyPatch, comes_back: bool) -> None:
+    class Away(Collector):
+        attempts = 0
+
+        def _request(self, method: str, body: bytes, headers: dict[str, str], what: str) -> None:
+            self.attempts += 1
+            self.status = 200 if comes_back and self.attempts > 2 * session.PATIENCE else 503
+            super()._request(method, body, headers, what)
+
+    service = Away()
+    monkeypatch.setattr(session, "WAIT_S_MIN", 0.0001)
+    monkeypatch.setattr(session, "KEPT_BYTES", 100)
+    monkeypatch.setattr(server, "_destination", lambda driver, subject: service)
+    monkeypatch.setattr(service, "open", lambda: None)
+    subject = LogSubject(config={"mode": "non-blocking"}, container_id="c", name="web")
+    local_end, remote_end = socket.socketpair()
+    local_end.settimeout(60)
+    with ThreadPoolExecutor(1) as thread, local_end, local_end.makefile("rb") as answers:
+        thread.submit(server._serve, remote_end)
+        local_end.sendall(msgspec.json.encode(("splunk", subject)) + b"\n")
+        answers.readline()
+        local_end.sendall(b"".join(entries("stdout", [(b"%d" % number, None) for number in range(20)], 1)) + END)
+        if comes_back:
+            answers.read(21 * ACK_SIZE)
+            assert service.lines == list(range(20))
+        else:
+            local_end.shutdown(socket.SHUT_WR)
+            assert answers.read() == b""
+
+
 def test_a_response_without_end_is_cut_off(monkeypatch: pytest.MonkeyPatch) -> None:
     clients: list[socket.socket] = []
 

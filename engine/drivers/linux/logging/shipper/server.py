@@ -74,7 +74,8 @@ def _serve(copier: socket.socket) -> None:
             copier.sendall(f"{printable(str(error) or repr(error)):.1000}\n".encode())
             return
         copier.sendall(b"\n")
-        Session(copier, destination, f"{driver} of {subject.name}").run()
+        has_ring = subject.config.get("mode") == "non-blocking"
+        Session(copier, destination, f"{driver} of {subject.name}", has_ring=has_ring).run()
 
 
 def _destination(driver: str, subject: LogSubject) -> Destination:

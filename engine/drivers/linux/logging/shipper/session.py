@@ -1,7 +1,8 @@
 """The output of one container: gathers entries into batches, and acknowledges them when the destination has them.
 
 The copier keeps every entry until then, so the death of the shipper loses nothing. A destination that is down does not
-stop the container for long: after PATIENCE failures, the oldest records beyond KEPT_BYTES are dropped.
+stop the container for long: after PATIENCE failures, the oldest records beyond KEPT_BYTES are dropped. In mode
+non-blocking they wait instead, and the copier's ring decides what is dropped.
 """
 
 from __future__ import annotations
@@ -9,12 +10,13 @@ from __future__ import annotations
 import itertools
 import logging
 import math
+import select
 import socket
 import time
 from collections import deque
 
 from engine.drivers.linux.logging.shipper.destination import RECORD_BYTES_MAX, Destination, DestinationError, LogRecord
-from engine.drivers.linux.supervisor.logs.outlet import ACK_SIZE, DROPPED
+from engine.drivers.linux.supervisor.logs.outlet import ACK_SIZE, DROPPED, LEAVE_S
 from engine.drivers.linux.supervisor.logs.shipper_link import HEAD, LAST, PARTIAL, STDERR
 from engine.lib.printable import printable
 
@@ -28,12 +30,15 @@ SPAN_NS = 12 * 3600 * 10**9
 """CloudWatch refuses a batch whose times are more than a day apart."""
 PATIENCE = 4
 WAIT_S_MIN, WAIT_S_MAX = 0.25, 30.0
+RING_WAIT_S_MAX = LEAVE_S / 2
+"""The end of a container is not seen behind waiting entries, so an attempt must come before the copier gives up."""
 
 
 class Session:
     """Ships what one connection of the copier sends. `name` identifies the container in warnings."""
 
-    def __init__(self, copier: socket.socket, destination: Destination, name: str) -> None:
+    def __init__(self, copier: socket.socket, destination: Destination, name: str, *, has_ring: bool = False) -> None:
+        self._has_ring = has_ring
         self._copier = copier
         self._destination = destination
         self._name = name
@@ -58,8 +63,9 @@ class Session:
     def _receive(self) -> bool:
         remaining_s = max(self._due_at - time.monotonic(), 0.001)
         if self._failures and self._size > KEPT_BYTES:
-            time.sleep(remaining_s)
-            return True
+            hangup = select.poll()
+            hangup.register(self._copier, select.POLLRDHUP)
+            return not hangup.poll(remaining_s * 1000)
         self._copier.settimeout(remaining_s if self._records else None)
         try:
             data = self._copier.recv(BATCH_BYTES)
@@ -100,7 +106,7 @@ class Session:
     def _send_due(self) -> None:
         while batch := self._batch():
             self._send(batch)
-        while self._failures >= PATIENCE and self._size > KEPT_BYTES:
+        while not self._has_ring and self._failures >= PATIENCE and self._size > KEPT_BYTES:
             self._drop(1)
         if self._end_marker and not self._records:
             self._copier.sendall(self._end_marker)
@@ -129,7 +135,8 @@ class Session:
             if not self._failures and not self._lost:
                 logger.warning("%s: %.1024s", self._name, printable(str(error) or repr(error)))
             if not (isinstance(error, DestinationError) and error.is_final):
-                self._due_at = time.monotonic() + min(WAIT_S_MIN * 2 ** min(self._failures, 16), WAIT_S_MAX)
+                wait_max_s = RING_WAIT_S_MAX if self._has_ring else WAIT_S_MAX
+                self._due_at = time.monotonic() + min(WAIT_S_MIN * 2 ** min(self._failures, 16), wait_max_s)
                 self._failures += 1
                 return
             self._drop(len(batch))
