@@ -19,6 +19,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from engine.config.daemon import ConfigError, DaemonConfig, split_host
 from engine.lib.files import closing_fd
+from engine.lib.sockets.accepting import refuse_descriptors
 
 log = logging.getLogger(__name__)
 
@@ -116,6 +117,7 @@ def restricted_listeners(
             try:
                 if entry.path in kept_by_path and _is_socket(entry.path):
                     _set_access(entry.path, group, int(entry.mode, 8))
+                    refuse_descriptors(kept_by_path[entry.path])
                     sockets.append(kept_by_path.pop(entry.path))
                 else:
                     sockets.append(stack.enter_context(_open_unix(entry.path, group, int(entry.mode, 8))))
@@ -222,6 +224,7 @@ def _bind_unix(path: str, group: str, mode: int) -> socket.socket:
     try:
         # `listen` comes last, so that no client can connect before the mode is set.
         sock.bind(path)
+        refuse_descriptors(sock)
         _set_access(path, group, mode)
         sock.listen(BACKLOG)
     except BaseException:
@@ -263,6 +266,7 @@ def _inherited(environment: Mapping[str, str]) -> list[socket.socket]:
     sockets: list[socket.socket] = [_Inherited(fileno=fd) for fd in range(SYSTEMD_FIRST_FD, SYSTEMD_FIRST_FD + count)]
     for sock in sockets:
         os.set_inheritable(sock.fileno(), False)
+        refuse_descriptors(sock)
     return sockets
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import socket
 from collections.abc import Callable
 
 import trio
@@ -11,6 +12,22 @@ from engine.lib.concurrency.bulkhead import Bulkhead
 
 SHORT_OF_DESCRIPTORS = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
 _AGAIN_S = 0.1
+_SO_PASSRIGHTS = 83
+
+
+def refuse_descriptors(listener: socket.socket | trio.socket.SocketType) -> None:
+    """Keep the future clients of a unix socket from sending descriptors. Before Linux 6.16, this does nothing.
+
+    The kernel closes unwanted descriptors in the thread that reads or closes the connection, even a non-blocking one.
+    A TCP socket with SO_LINGER and unsent data would stop that thread for as long as the client likes.
+    """
+    if listener.family != socket.AF_UNIX:
+        return
+    try:
+        listener.setsockopt(socket.SOL_SOCKET, _SO_PASSRIGHTS, 0)
+    except OSError as error:
+        if error.errno != errno.ENOPROTOOPT:
+            raise
 
 
 async def accept_forever(

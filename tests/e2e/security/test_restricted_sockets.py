@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import json
+import os
+import re
 import socket
 import stat
 from collections.abc import Iterator
@@ -237,3 +240,13 @@ def test_the_mount_works_after_restarts_of_the_engine_and_the_supervisor(engine:
     assert stat.S_IMODE(read_only.socket.stat().st_mode) == 0o666
     descriptors = engine.out("exec", "second", "ls", "-l", "/proc/1/fd", "/proc/self/fd")
     assert "socket:" not in descriptors, "a container must not inherit the listening socket"
+
+
+def test_a_client_cannot_send_descriptors(engine: Engine, read_only: Engine) -> None:
+    """The engine would have to close them, and a socket with SO_LINGER takes as long for that as its sender likes."""
+    kernel = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
+    for path in (read_only.socket, engine.socket):
+        with socket.socket(socket.AF_UNIX) as client, socket.socket() as passed:
+            client.connect(str(path))
+            with pytest.raises(PermissionError) if kernel >= (6, 16) else contextlib.suppress(PermissionError):
+                socket.send_fds(client, [b"G"], [passed.fileno()])

@@ -17,6 +17,7 @@ from engine.drivers.interfaces.build_trees import Permissions
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.supervisor import kernel
 from engine.lib.files import closing_fd
+from engine.lib.sockets.accepting import refuse_descriptors
 
 
 class LinuxSecretDirectory:
@@ -40,6 +41,7 @@ class LinuxSecretDirectory:
             listener = on_error.enter_context(trio.socket.socket(trio.socket.AF_UNIX))
             await listener.bind(self.path(name))
             self._set_permissions(name, permissions)
+            refuse_descriptors(listener)
             listener.listen()
             on_error.pop_all()
         return listener
