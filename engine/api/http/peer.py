@@ -87,7 +87,7 @@ class Peer:
     def of(cls, sock: Any, lookup: ContainerLookup | None = None) -> Peer:
         """Create from a connected socket. A unix socket has the credentials of the process that connected."""
         if sock.family == socket.AF_UNIX:
-            pid, uid, gid = struct.unpack("3i", sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
+            pid, uid, gid = struct.unpack("iII", sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
             return cls(uid=uid, gid=gid, pid=pid, sock=sock, lookup=lookup)
         host, port = sock.getpeername()[:2]
         return cls(address=f"{host}:{port}")

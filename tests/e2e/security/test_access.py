@@ -183,6 +183,13 @@ def test_rules_decide_by_user_group_and_certificate_and_denials_are_recorded(eng
     assert "ci (by TLS certificate) was denied container.remove of job" in engine.replay("why").stdout
 
 
+def test_a_rule_denies_a_user_whose_id_needs_32_bits(engine: Engine, folder: Path) -> None:
+    rules = [{"users": ["3000000000"], "deny": ["*"]}, {"users": ["*"], "allow": ["*.list"]}]
+    with configured(engine, folder, {"authorization-rules": rules}):
+        assert as_user(engine, 3_000_000_000, [], "GET /containers/json") == 403
+        assert as_user(engine, 3_000_000_001, [], "GET /containers/json") == 200
+
+
 def no_privileges(question: dict[str, Any]) -> dict[str, Any]:
     """A policy as they are written: it allows what it does not recognise."""
     body = json.loads(base64.b64decode(question.get("RequestBody", "")) or "{}")
