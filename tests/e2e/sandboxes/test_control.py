@@ -94,3 +94,13 @@ def test_a_sandbox_that_exceeds_its_size_is_stopped_without_disturbing_others(en
     assert engine.json("/containers/job/json")["State"]["Status"] == "exited"
     assert inside(engine, "other", "cp /small /data/more; cmp /data/small /data/more; echo well") == ["well"]
     assert engine.json("/containers/other/json")["State"]["Pid"] == other_pid
+
+
+@pytest.mark.parametrize("name", [r"a\377", r"a\034b"], ids=["not UTF-8", "a line break for Python"])
+def test_the_name_of_an_interface_breaks_neither_statistics_nor_a_connect(engine: Engine, name: str) -> None:
+    start(engine, "box")
+    inside(engine, "box", f"ip link add $(printf '{name}') type bridge")
+    assert "eth0" in engine.json("/containers/box/stats?stream=0&one-shot=1")["networks"]
+    engine.cli("network", "create", "second")
+    engine.cli("network", "connect", "second", "box")
+    assert "eth1" in inside(engine, "box", "cd /sys/class/net; echo eth*")

@@ -223,8 +223,9 @@ class Gauge:
             return {}
 
     def lines(self, path: str) -> list[str]:
+        """Return the lines of a file. A container chooses the names of its interfaces, which need not be text."""
         try:
-            return self.read(path).decode().splitlines()
+            return [line.decode(errors="replace") for line in self.read(path).splitlines()]
         except FileNotFoundError:
             return []
 

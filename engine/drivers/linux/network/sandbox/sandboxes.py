@@ -506,7 +506,7 @@ def _check_default_routes(netns_fd: int, join: Join) -> None:
 
 
 def _interfaces(pid: int) -> set[str]:
-    with open(f"/proc/{pid}/net/dev") as table:
+    with open(f"/proc/{pid}/net/dev", errors="replace") as table:  # A name need not be text.
         return {line.partition(":")[0].strip() for line in table}
 
 
