@@ -70,9 +70,13 @@ class Refusals:
             client = f"container {who.container}"
         elif who.is_unidentified:
             client = "unidentified"
-        if client not in self._buckets and len(self._buckets) >= CLIENTS_MAX:
-            client = "all others"
         now = trio.current_time()
+        if client not in self._buckets and len(self._buckets) >= CLIENTS_MAX:
+            # Containers come and go. A bucket that has had the time to fill limits no more than a new one.
+            refill_s = BURST / PER_SECOND
+            self._buckets = {other: kept for other, kept in self._buckets.items() if now - kept.filled_at < refill_s}
+            if len(self._buckets) >= CLIENTS_MAX:
+                client = "all others"
         bucket = self._buckets.setdefault(client, _Bucket(now))
         bucket.tokens = min(BURST, bucket.tokens + (now - bucket.filled_at) * PER_SECOND)
         bucket.filled_at = now
