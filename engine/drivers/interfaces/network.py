@@ -304,7 +304,7 @@ class Resolver(Protocol):
     async def serve(
         self,
         container_id: ContainerID,
-        netns_fd: int,
+        netns_fd: int | None,
         networks: Sequence[NetworkID],
         upstreams: Sequence[str],
         links: LinkAliases = NO_NAMES,
@@ -317,15 +317,20 @@ class Resolver(Protocol):
 
         Args:
             container_id: The sandbox's container.
-            netns_fd: The container's network namespace, which stays alive until `stop_serving`.
+            netns_fd: The container's network namespace, which stays alive until `stop_serving`. None if the
+                container is served already.
             networks: The networks whose names it can resolve, in the order of the search.
             upstreams: The addresses of the servers for all other names. The first three are used.
             links: Additional names that only this container can resolve.
-            inside: Query the upstreams from the container's namespace instead of the engine's.
+            inside: Query the upstreams from the container's namespace instead of the engine's; the same in every call.
             address: The IPv4 address to answer at; the same in every call. Unless it is a loopback address, it is
                 added to the namespace, and also answers the packets that are routed there.
             shows_rules: Also give the namespace Docker's rules for that address, which `iptables-save` shows.
         """
+        ...
+
+    def is_serving(self, container_id: ContainerID) -> bool:
+        """Whether this engine has begun to serve a container, and has not stopped."""
         ...
 
     async def settle(self) -> None:

@@ -24,6 +24,7 @@ from tests.deadlines import DEADLINE_S
 from tests.e2e.conftest import clear
 from tests.support.clients.cli_plugins import install_cli_plugins
 from tests.support.clients.compose import install_plugin
+from tests.support.clients.in_container import HOST_PROGRAMS
 from tests.support.engine import Engine
 from tests.support.guides import Guide
 from tests.support.network.internet import (
@@ -594,6 +595,26 @@ def test_setting_a_list_ends_the_recording(engine: Engine) -> None:
     assert "tried to reach example.com" not in why(engine, "box")
     engine.cli("start", "box")
     assert "refused" in engine.cli("exec", "box", "wget", "-O-", f"http://{EVIL}/", check=False).stderr
+
+
+def test_a_container_cannot_keep_its_list_by_ending_its_first_thread(engine: Engine) -> None:
+    """The process continues, but /proc/PID no longer leads to its namespaces."""
+    program = (
+        "import ctypes, signal, threading; signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1]);"
+        "threading.Thread(target=signal.pause).start(); print('ready', flush=True);"
+        "signal.sigwait([signal.SIGUSR1]); ctypes.CDLL(None).pthread_exit(0)"
+    )
+    options = ("--name=box", "--security-opt=egress=example.org:80", *HOST_PROGRAMS)
+    engine.cli("run", "-d", *options, "busybox", "/usr/bin/python3", "-S", "-c", program)
+    engine.wait_for(lambda: engine.out("logs", "box") == "ready")
+    pid = engine.json("/containers/box/json")["State"]["Pid"]
+    with socket_of(pid, socket.AF_INET, socket.SOCK_DGRAM) as client:
+        os.kill(pid, signal.SIGUSR1)
+        engine.wait_for(lambda: not os.path.exists(f"/proc/{pid}/ns/net"))
+        set_list(engine, "box", "example.com:80")
+        for name, addresses in (("example.org", []), ("example.com", [GOOD])):
+            client.sendto(dnslib.DNSRecord.question(name).pack(), ("127.0.0.11", 53))
+            assert [str(record.rdata) for record in dnslib.DNSRecord.parse(client.recv(4096)).rr] == addresses
 
 
 def test_a_list_that_cannot_be_set_is_refused(engine: Engine) -> None:

@@ -284,7 +284,7 @@ class SimulatedResolver:
     async def serve(
         self,
         container_id: ContainerID,
-        netns_fd: int,
+        netns_fd: int | None,
         networks: Sequence[NetworkID],
         upstreams: Sequence[str],
         links: LinkAliases = NO_NAMES,
@@ -298,6 +298,9 @@ class SimulatedResolver:
             self.upstreams[container_id] = tuple(upstreams)
 
         await self._faults.perform(self._gate, "serve names", begin)
+
+    def is_serving(self, container_id: ContainerID) -> bool:
+        return container_id in self.served
 
     async def settle(self) -> None:
         await self._faults.perform(self._gate, "settle names", lambda: None)

@@ -121,8 +121,12 @@ class DnsNames:
         """
         if not state.pid or not self.is_served(state, (*state.endpoints, *earlier)):
             return
-        with closing_fd(await self._sandboxes.enter(state.container_id, state.pid)) as netns_fd:
-            await self._serve(state, netns_fd, state.endpoints)
+        if self._resolver.is_serving(state.container_id):
+            # A container could prevent the change if its namespace were needed: it only has to end its first thread.
+            await self._serve(state, None, state.endpoints)
+        else:
+            with closing_fd(await self._sandboxes.enter(state.container_id, state.pid)) as netns_fd:
+                await self._serve(state, netns_fd, state.endpoints)
         self.watch(state.container_id, state.pid)
 
     async def settle(self) -> None:
@@ -138,7 +142,7 @@ class DnsNames:
         if self.is_served(state, endpoints):
             await self._serve(state, netns_fd, endpoints)
 
-    async def _serve(self, state: ContainerState, netns_fd: int, endpoints: Sequence[Endpoint]) -> None:
+    async def _serve(self, state: ContainerState, netns_fd: int | None, endpoints: Sequence[Endpoint]) -> None:
         networks = self.resolver_networks(endpoints)
         configured = self.configured_upstreams(state)
         if egress_policy(state.host) is not None and self._are_internal(endpoints):

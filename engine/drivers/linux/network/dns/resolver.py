@@ -98,7 +98,7 @@ class LinuxResolver:
     async def serve(
         self,
         container_id: ContainerID,
-        netns_fd: int,
+        netns_fd: int | None,
         networks: Sequence[NetworkID],
         upstreams: Sequence[str],
         links: LinkAliases = NO_NAMES,
@@ -110,9 +110,10 @@ class LinuxResolver:
         policy = self._egress.policy_of(container_id)
         inside = inside and policy is None  # The container itself must not reach a name server.
         try:
+            inode = self._sandboxes[container_id].request.netns_inode if netns_fd is None else os.fstat(netns_fd).st_ino
             request = protocol.Serve(
                 container_id=container_id,
-                netns_inode=os.fstat(netns_fd).st_ino,
+                netns_inode=inode,
                 networks={network_id: self._kernel.network_names.get(network_id, "") for network_id in networks},
                 links=links,
                 upstreams=tuple(map(_with_numeric_zone, upstreams[:_UPSTREAMS_MAX])),
@@ -121,9 +122,11 @@ class LinuxResolver:
             )
             sandbox = self._sandboxes.get(container_id)
             if sandbox is None:
+                assert netns_fd is not None, "the first call has the namespace"
                 sockets = self._claim(request) or await self._open(request, netns_fd, address, shows_rules=shows_rules)
                 sandbox = self._sandboxes[container_id] = _Sandbox(sockets, request)
             if inside and sandbox.netns_fd is None:
+                assert netns_fd is not None, "`inside` is the same in every call"
                 sandbox.netns_fd = os.dup(netns_fd)
             sandbox.request = request
             self._is_needed.set()
@@ -131,6 +134,9 @@ class LinuxResolver:
         except OSError as error:
             message = f"cannot start the resolver of container {container_id}: {error.strerror}"
             raise DriverError("serve", message, errno=error.errno or 0) from error
+
+    def is_serving(self, container_id: ContainerID) -> bool:
+        return container_id in self._sandboxes
 
     async def settle(self) -> None:
         process = self._process
