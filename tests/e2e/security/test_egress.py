@@ -46,6 +46,7 @@ from tests.support.network.internet import (
 from tests.support.network.neighbour_host import HOST_ADDRESS, Neighbour, standing_in
 from tests.support.processes import resolvers
 from tests.support.security.egress import (
+    IPV6,
     LIST,
     Box,
     attack,
@@ -316,6 +317,35 @@ def test_a_forged_mac_address_is_not_learned(engine: Engine, entries: str) -> No
     for last_byte in range(16):
         box.inject(frame(bytes.fromhex("0180c20000") + bytes([last_byte]), peer.mac, box.address, EVIL, b""))
         assert port_of_peer() == before != []
+
+
+@pytest.mark.parametrize("has_options", [False, True], ids=["target in the second", "type in the second"])
+def test_an_advertisement_in_fragments_does_not_take_a_neighbours_address(engine: Engine, has_options: bool) -> None:
+    """br_netfilter joins fragments after the bridge's rules, and the receiver cannot tell that there were any."""
+    engine.cli("network", "create", "--ipv6", "--subnet=fd00:9::/64", "split")
+    engine.in_namespace("sysctl", "--ignore", "net.bridge.bridge-nf-call-ip6tables=1")
+    peer, box = Box(engine, "peer", "", "split"), Box(engine, "box", LIST, "split")
+    assert peer.reaches(peer.gateway6, 80)
+    source, destination, target = (
+        socket.inet_pton(socket.AF_INET6, address) for address in (box.address6, peer.address6, peer.gateway6)
+    )
+    message = struct.pack(">BBHB3x16sBB6s", 136, 0, 0, 0xE0, target, 2, 1, box.mac)
+    pseudo_header = source + destination + struct.pack(">II", len(message), socket.IPPROTO_ICMPV6)
+    message = message[:2] + checksum(pseudo_header + message) + message[4:]
+    next_header = socket.IPPROTO_ICMPV6
+    for _ in range(2 if has_options else 0):
+        message = struct.pack("B7x", next_header) + message
+        next_header = socket.IPPROTO_DSTOPTS
+    for offset_and_flag, part in ((1, message[:8]), (8, message[8:])):
+        fragment = struct.pack(">BxHI", next_header, offset_and_flag, 7) + part
+        header = struct.pack(">HIHBB", IPV6, 6 << 28, len(fragment), socket.IPPROTO_FRAGMENT, 255)
+        box.inject(peer.mac + box.mac + header + source + destination + fragment)
+
+    with peer.socket(peer.address6) as receiver:
+        receiver.bind(("::", 9))
+        box.send(b"x" * 4000, peer.address6)
+        assert len(receiver.recv(5000)) == 4000, "other fragments pass"
+    assert box.mac.hex(":") not in peer.run(f"ip neighbour show {peer.gateway6}")
 
 
 @with_and_without_public

@@ -100,6 +100,8 @@ _KINDS = ("from", "to", "judge", "route", "claim", "count", "grant", "granted", 
 _LINK_LOCAL = ("ff02::1:ff00:0/104", "fe80::/10")
 _DISCOVERY = "icmpv6 type 135-136"
 """Neighbour solicitations and advertisements."""
+_EXTENSION_HEADERS = (0, 43, 44, 60)
+"""The extension headers of IPv6: hop-by-hop options, routing, fragment, and destination options."""
 
 
 class Port(msgspec.Struct, frozen=True, kw_only=True):
@@ -292,6 +294,9 @@ def _source_rules(port: Port) -> Iterator[str]:
             yield f"arp saddr ip {address} arp saddr ether {port.mac_address} accept"
             continue
         yield f"icmpv6 type nd-neighbor-advert @th,64,128 != {int(ipaddress.ip_address(address)):#x} drop"  # its target
+        # A later fragment could hide that target, or behind extension headers the type. br_netfilter would join them.
+        yield "icmpv6 type nd-neighbor-advert exthdr frag exists drop"
+        yield from (f"frag nexthdr {header} drop" for header in _EXTENSION_HEADERS)
         yield f"{_unseal(address)} accept"
         # The kernel also uses its link-local address for neighbour discovery. The `inet` table does not know that one.
         for target in (*_LINK_LOCAL, *(subnet for subnet in port.subnets if _family(subnet) == "ip6")):
