@@ -89,6 +89,16 @@ def test_a_running_container_connects_and_disconnects_also_after_an_engine_resta
         clear_wire(engine)
 
 
+def test_a_disconnect_removes_an_interface_whose_address_the_container_has_changed(engine: Engine) -> None:
+    with neighbour(engine):
+        on_the_wire(engine)
+        inside(engine, "web", "ip", "address", "flush", "eth0")
+        inside(engine, "web", "ip", "address", "add", "198.51.100.21/24", "dev", "eth0")
+        engine.cli("network", "disconnect", "wire", "web")
+        assert "eth0" not in engine.out("exec", "web", "ls", "/sys/class/net").split()
+        clear_wire(engine)
+
+
 def refusal(engine: Engine, driver: str, **options: str) -> tuple[int, str]:
     body = {"Name": "refused", "Driver": driver, "Options": options}
     status, answer = engine.request("POST", "/networks/create", body)

@@ -108,9 +108,12 @@ def _version(address: str) -> int:
 
 
 def link_settings_request(join: Join, index: int) -> bytes:
-    """Return the request that sets the name and the MAC address of a container's end that was created without them."""
+    """Return the request that sets name, alias and MAC address of a container's end that was created without them."""
     mtu = mtu_of(join.network)
-    return links.set_link(index, name=join.interface, mac_address=join.endpoint.mac_address, mtu=mtu)
+    endpoint = join.endpoint
+    return links.set_link(
+        index, name=join.interface, alias=endpoint.endpoint_id, mac_address=endpoint.mac_address, mtu=mtu
+    )
 
 
 def address_requests(join: Join, index: int) -> list[bytes]:

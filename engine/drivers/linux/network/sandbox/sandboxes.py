@@ -511,11 +511,16 @@ def _interfaces(pid: int) -> set[str]:
 
 
 def _link_with(inside: socket.socket, endpoint: Endpoint) -> links.Link | None:
-    """Find an endpoint's interface by its address, because the names have gaps after a disconnect."""
-    if endpoint.source:
-        return next((link for link in links.all_links(inside) if link.alias == endpoint.endpoint_id), None)
+    """Find an endpoint's interface by its alias, because the names have gaps after a disconnect.
+
+    A bridge's veth has no alias, nor has a link that an earlier version made. Those are found by their address.
+    """
+    candidates = links.all_links(inside)
+    marked = next((link for link in candidates if link.alias == endpoint.endpoint_id), None)
+    if marked is not None or endpoint.source:
+        return marked
     addresses = {endpoint.ipv4_address, endpoint.ipv6_address} - {""}
-    for link in links.all_links(inside):
+    for link in candidates:
         if addresses & {address for address, _ in links.addresses_of(inside, link.index)}:
             return link
     return None
