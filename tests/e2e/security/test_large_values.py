@@ -80,3 +80,14 @@ def test_a_large_label_cannot_be_an_attribute_of_each_log_entry(engine: Engine, 
     config = {"Image": "busybox", "Cmd": ["true"], "Labels": {"large": LABEL}, "HostConfig": host}
     refused = engine.cli("start", engine.post("/containers/create", config)["Id"], check=False)
     assert "the tag and the attributes of a log entry exceed 128 KiB" in refused.stderr
+
+
+def test_top_refuses_command_lines_that_a_container_has_multiplied(engine: Engine) -> None:
+    """Forks share their arguments, so the container pays for them once."""
+    script = "mkfifo /fifo; for i in $(seq 200); do read line < /fifo & done; echo ready; wait"
+    engine.cli("run", "-d", "--name=forks", "busybox", "sh", "-c", script, "x" * 120_000)
+    engine.wait_for(lambda: engine.out("logs", "forks") == "ready")
+    status, body = engine.request("GET", "/containers/forks/top?ps_args=-efww")
+    assert status == 500
+    assert b"-o pid,comm" in body
+    assert len(engine.out("top", "forks", "-o", "pid,comm").splitlines()) > 200

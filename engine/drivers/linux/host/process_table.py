@@ -11,18 +11,22 @@ import os
 import stat
 import subprocess
 from collections.abc import Collection, Iterator, Sequence
+from functools import partial
 from itertools import islice
 from typing import Any
 
 import trio
 
 from engine.drivers.linux.host import listing
+from engine.lib.concurrency.background import background_nursery
 from engine.lib.errors import DriverError, ErrorKind
 from engine.lib.gocompat import regexp
 
 TIMEOUT_S = 10.0
 LISTINGS_MAX = 4
 """Each listing is a process that reads all of /proc."""
+OUTPUT_BYTES_MAX = 16 << 20
+"""A container chooses the number of its processes, and their command lines."""
 PORT_TIMEOUT_S = 2.0
 _COMMON_FDINFO_LINES = 4
 """Every descriptor has `pos`, `flags`, `mnt_id` and `ino`."""
@@ -116,13 +120,29 @@ def _overlap(bound: str, wanted: str) -> bool:
 
 
 async def _ps(options: list[str]) -> subprocess.CompletedProcess[bytes]:
+    run = partial(trio.run_process, ["ps", *options], stdout=subprocess.PIPE, stderr=subprocess.PIPE, check=False)
     try:
         with trio.fail_after(TIMEOUT_S):
-            return await trio.run_process(["ps", *options], capture_stdout=True, capture_stderr=True, check=False)
+            async with background_nursery() as nursery:
+                process = await nursery.start(run)
+                async with process.stdout, process.stderr:
+                    output = await _read_output(process.stdout)
+                    errors = await _read_output(process.stderr)  # They are a few lines, which fit into the pipe.
+                return subprocess.CompletedProcess(process.args, await process.wait(), output, errors)
     except FileNotFoundError as error:
         raise DriverError("top", 'ps: exec: "ps": executable file not found in $PATH', kind=ErrorKind.SYSTEM) from error
     except trio.TooSlowError as error:
         raise DriverError("top", "ps: it did not answer in time") from error
+
+
+async def _read_output(stream: trio.abc.ReceiveStream) -> bytes:
+    output = bytearray()
+    async for chunk in stream:
+        output += chunk
+        if len(output) > OUTPUT_BYTES_MAX:
+            remedy = "leave out the command lines, as with `-o pid,comm`"
+            raise DriverError("top", f"ps: its output is larger than {OUTPUT_BYTES_MAX >> 20} MiB: {remedy}")
+    return bytes(output)
 
 
 def table(output: str, pids: Collection[int]) -> dict[str, Any]:
