@@ -78,6 +78,11 @@ def allows(rule: Rule, action: str) -> bool:
     return _matches(rule.allow, action) and not _matches(rule.deny, action)
 
 
+def names_containers(rules: Sequence[Rule] | None) -> bool:
+    """Return whether any rule is for containers. If so, a container is a client of its own, whatever its users are."""
+    return any(rule.containers for rule in rules or ())
+
+
 def unmatched_patterns(rules: Iterable[Rule], actions: Sequence[str]) -> list[str]:
     """Return the patterns that match no action. A misspelled `deny` would allow what it is meant to deny."""
     patterns = (pattern for rule in rules for pattern in (*rule.allow, *rule.deny))

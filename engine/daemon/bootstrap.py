@@ -29,6 +29,7 @@ from engine.aggregates.values.container.selinux import SecurityLabels
 from engine.aggregates.values.drift import Outcome
 from engine.api.http.listener import READER_LIMITS, serve_api
 from engine.config import proxies, rootless
+from engine.config.authorization import names_containers
 from engine.config.daemon import ConfigError, DaemonConfig, accepted_mark, split_host
 from engine.daemon import memory, process, roots, systemd
 from engine.daemon.engine import Engine
@@ -222,7 +223,14 @@ async def _serve(
     config = engine.config
     async with trio.open_nursery() as nursery:
         answer_s = RESPONSE_GRACE_S if any(host.startswith("fd://") for host in config.hosts) else 0.0
-        await nursery.start(partial(serve_api, grace_s=GRACE_S, answer_s=answer_s, tls=tls), engine.app, sockets)
+        serve = partial(
+            serve_api,
+            grace_s=GRACE_S,
+            answer_s=answer_s,
+            tls=tls,
+            has_container_rules=lambda: names_containers(engine.config.authorization_rules),
+        )
+        await nursery.start(serve, engine.app, sockets)
         await _serve_restricted(engine, restricted, nursery)
         if metrics:
             metrics_app = engine.metrics_app(_load_metrics())

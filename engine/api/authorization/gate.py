@@ -25,7 +25,7 @@ from engine.api.http.peer import Peer, user_name
 from engine.api.http.request import EngineRequest
 from engine.api.params import cause_of
 from engine.api.risks import RISKS, warnings_of
-from engine.config.authorization import Client, Rule, denial, unmatched_patterns
+from engine.config.authorization import Client, Rule, denial, names_containers, unmatched_patterns
 from engine.config.daemon import ConfigError, DaemonConfig
 from engine.drivers.interfaces.host import ClientIdentifier
 from engine.drivers.interfaces.plugins import AUTHORIZATION
@@ -54,7 +54,7 @@ class Gate:
         self._driver = driver
         self._identifier = identifier
         self._rules = config.authorization_rules
-        self._has_container_rules = any(rule.containers for rule in self._rules or ())
+        self._has_container_rules = names_containers(self._rules)
         self._plugins = tuple(dict.fromkeys(config.authorization_plugins))
         self._refusals = refusals
         self._has_default_userns = config.default_userns_mode == "auto"

@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import resource
 import socket
-from collections.abc import Hashable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from engine.api.http.app import EngineApp, Restriction
 from engine.api.http.connection import Connection
 from engine.api.http.errors import TOO_MANY_CONNECTIONS, encode_error_response
-from engine.api.http.peer import Peer
+from engine.api.http.peer import ContainerLookup, Peer
 from engine.api.http.protocols import Server
 from engine.lib.concurrency.bulkhead import Bulkhead
 from engine.lib.concurrency.quotas import Limits, Quotas, Slot, client_of
@@ -57,6 +57,7 @@ async def serve_api(
     limits: Limits = API_LIMITS,
     tls: TlsTerminator | None = None,
     restriction: Restriction | None = None,
+    has_container_rules: Callable[[], bool] = lambda: False,
     task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Serve an application until cancelled, then close its connections in an orderly way.
@@ -69,6 +70,7 @@ async def serve_api(
         limits: What each client may hold, and for how long.
         tls: Terminates TLS on the tcp sockets.
         restriction: Applies to every request, for unix sockets with few rights.
+        has_container_rules: Whether rules limit containers at present. Each then has quotas of its own.
         task_status: Started when connections are accepted.
     """
     open_connections: set[Connection] = set()
@@ -82,7 +84,8 @@ async def serve_api(
         connections = await nursery.start(_keep_connections, closing)
 
         def start_connection(stream: trio.SocketStream) -> None:
-            if slot := _admit(server, quotas, stream):
+            by_container = restriction is not None or has_container_rules()
+            if slot := _admit(quotas, stream, server.container_lookup if by_container else None):
                 connections.start_soon(_serve, server, open_connections, tls, slot, stream, name="API connection")
 
         try:
@@ -102,28 +105,32 @@ async def serve_api(
                     await trio.sleep(IDLE_LINGER_S)
             connections.cancel_scope.deadline = trio.current_time() + grace_s
             with trio.CancelScope(shield=True):
-                if open_connections:
-                    await trio.sleep(min(grace_s, LAST_CALL_S))
-                for connection in [connection for connection in open_connections if connection.idle]:
-                    await connection.linger(IDLE_LINGER_S)
+                await _close_idle(open_connections, grace_s)
             closing.set()
 
 
-def _admit(server: Server, quotas: Quotas, stream: trio.SocketStream) -> Slot | None:
+async def _close_idle(open_connections: set[Connection], grace_s: float) -> None:
+    if open_connections:
+        await trio.sleep(min(grace_s, LAST_CALL_S))
+    for connection in [connection for connection in open_connections if connection.idle]:
+        await connection.linger(IDLE_LINGER_S)
+
+
+def _admit(quotas: Quotas, stream: trio.SocketStream, lookup: ContainerLookup | None) -> Slot | None:
     """Return a slot for a new connection, or refuse and close it."""
     with suppress(OSError):  # the client has disconnected
-        if slot := quotas.admit(_client_of(server, stream)):
+        if slot := quotas.admit(_client_of(stream, lookup)):
             return slot
         os.write(stream.socket.fileno(), encode_error_response(429, TOO_MANY_CONNECTIONS))
     stream.socket.close()
     return None
 
 
-def _client_of(server: Server, stream: trio.SocketStream) -> Hashable:
-    """Return who is charged for a connection. On a restricted socket it is the container, whatever its users are."""
-    if server.restriction is None:
+def _client_of(stream: trio.SocketStream, lookup: ContainerLookup | None) -> Hashable:
+    """Return who is charged for a connection. With a lookup it is the container, whatever its users are."""
+    if lookup is None:
         return client_of(stream)
-    container_id, error = Peer.of(stream.socket, server.container_lookup).origin
+    container_id, error = Peer.of(stream.socket, lookup).origin
     return "unidentified" if error else container_id or client_of(stream)
 
 

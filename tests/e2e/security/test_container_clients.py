@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import subprocess
 from collections.abc import Iterator
@@ -9,8 +10,9 @@ from pathlib import Path
 
 import pytest
 
+from engine.api.http.listener import API_LIMITS
 from tests.support.clients.in_container import docker_cli_options, run_client
-from tests.support.engine import Engine, running_engine
+from tests.support.engine import Engine, UnixConnection, running_engine
 from tests.support.servers.registry import tool
 
 pytestmark = pytest.mark.root
@@ -74,6 +76,17 @@ def test_a_connection_whose_process_has_ended_is_denied(engine: Engine, trick: s
 
 def test_a_process_without_its_first_thread_is_not_taken_for_the_host(engine: Engine) -> None:
     assert "authorization denied" in create_volume(engine, "first_thread_exited", "--pid=host")
+
+
+def test_the_root_of_a_container_does_not_use_up_the_connections_of_the_hosts_root(engine: Engine) -> None:
+    count = API_LIMITS.client_idle_connections + 10
+    options = ("-d", "-e", f"CONNECTIONS={count}", f"--ulimit=nofile={count + 100}")
+    with contextlib.closing(UnixConnection(str(engine.socket))) as administrator:
+        administrator.connect()
+        hostile = run_client(engine, engine.socket, "flood GET /_ping", *options)
+        engine.wait_for(lambda: "flooded" in engine.out("logs", hostile), 60)
+        administrator.request("DELETE", f"/containers/{hostile}?force=1")
+        assert administrator.getresponse().status == 204
 
 
 def test_an_exec_is_named_after_a_restart_and_a_rename(engine: Engine) -> None:
