@@ -24,8 +24,8 @@ from engine.lib.errors import DriverError, Reason, Rejected
 from engine.lib.files import closing_fd
 from engine.lib.gocompat import regexp
 from engine.lib.printable import printable
+from engine.lib.sockets.peer_groups import supplementary_groups
 
-SO_PEERGROUPS = 59
 LOGINUID_UNSET = 0xFFFFFFFF
 _WRAPPERS = frozenset({"docker", "doas", "find", "flock", "parallel", "runuser", "sudo", "time", "timeout", "xargs"})
 _WRAPPERS_MAX = 4
@@ -93,12 +93,8 @@ class Peer:
         return cls(address=f"{host}:{port}")
 
     def groups(self) -> tuple[int, ...]:
-        """Return all groups that the client of an open unix socket had when it connected.
-
-        Raises:
-            OSError: There are more than 256.
-        """
-        return (self.gid, *memoryview(self._socket.getsockopt(socket.SOL_SOCKET, SO_PEERGROUPS, 1024)).cast("I"))
+        """Return all groups that the client of an open unix socket had when it connected. Raises OSError."""
+        return (self.gid, *supplementary_groups(self._socket.fileno()))
 
     @functools.cached_property
     def origin(self) -> Origin:

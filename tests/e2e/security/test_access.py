@@ -190,6 +190,12 @@ def test_a_rule_denies_a_user_whose_id_needs_32_bits(engine: Engine, folder: Pat
         assert as_user(engine, 3_000_000_001, [], "GET /containers/json") == 200
 
 
+def test_rules_see_all_groups_of_a_user_who_has_hundreds(engine: Engine, folder: Path) -> None:
+    with configured(engine, folder, {"authorization-rules": [{"groups": ["5399"], "allow": ["*.list"]}]}):
+        assert as_user(engine, 1234, list(range(5000, 5400)), "GET /containers/json") == 200
+        assert as_user(engine, 1234, list(range(5000, 5399)), "GET /containers/json") == 403
+
+
 def no_privileges(question: dict[str, Any]) -> dict[str, Any]:
     """A policy as they are written: it allows what it does not recognise."""
     body = json.loads(base64.b64decode(question.get("RequestBody", "")) or "{}")
