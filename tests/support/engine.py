@@ -19,7 +19,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import cache
 from pathlib import Path
 from typing import Any, ClassVar
@@ -395,9 +395,21 @@ class Engine(Daemon):
         return pair
 
     def end_supervisor(self) -> None:
-        for pid in self.supervisors():
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
+        """Kill the supervisor and its own child processes.
+
+        All of them are stopped first. A supervisor that outlives its copier by a moment would start another one.
+        """
+        stopped: set[int] = set()
+        while running := [pid for pid in self.supervisors() if pid not in stopped]:
+            _send_signal(running, signal.SIGSTOP)
+            stopped.update(running)
+        _send_signal(stopped, signal.SIGKILL)
+
+
+def _send_signal(pids: Iterable[int], number: int) -> None:
+    for pid in pids:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, number)
 
 
 class UnixConnection(http.client.HTTPConnection):

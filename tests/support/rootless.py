@@ -50,6 +50,12 @@ class RootlessEngine(Engine):
     def run(self, *command: str) -> subprocess.CompletedProcess[str]:
         return subprocess.run(self.as_user(*command), capture_output=True, text=True, check=False, timeout=COMMAND_S)
 
+    def stop_with_supervisor(self) -> None:
+        """End the engine and its supervisor, so that the next engine creates new namespaces and reads /etc again."""
+        self.stop()
+        self.end_supervisor()
+        self.wait_for(lambda: not self.supervisors())
+
     def launch(self) -> subprocess.Popen[bytes]:
         command = self.as_user(self.python, "-m", "engine", "--rootless", *self.flags)
         with self.log.open("ab") as log:

@@ -273,9 +273,7 @@ def test_a_privileged_port_is_refused_with_the_remedy(own: RootlessEngine) -> No
 
 
 def test_the_default_bridge_reaches_a_name_server_on_the_hosts_loopback(own: RootlessEngine, tmp_path: Path) -> None:
-    own.stop()
-    own.end_supervisor()  # The next engine would join its mount namespace, which has the former /etc.
-    own.wait_for(lambda: not own.supervisors())
+    own.stop_with_supervisor()
     (own.root / "etc/resolv.conf").write_text("nameserver 127.0.0.1\n")
     own.start()
     own.cli("start", "web")
@@ -295,8 +293,7 @@ def test_the_default_bridge_reaches_a_name_server_on_the_hosts_loopback(own: Roo
 @pytest.mark.slow
 def test_the_engine_names_a_changed_range_of_ids_and_accepts_a_longer_one(own: RootlessEngine) -> None:
     subuid = own.root / "etc/subuid"
-    own.stop()
-    own.end_supervisor()
+    own.stop_with_supervisor()
     subuid.write_text(f"carol:{FIRST_SUBORDINATE + 100_000}:65536\n")
     try:
         with pytest.raises(AssertionError, match=f"with other ids .uid 1 was {FIRST_SUBORDINATE}"):
