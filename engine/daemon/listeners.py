@@ -19,7 +19,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from engine.config.daemon import ConfigError, DaemonConfig, split_host
 from engine.lib.files import closing_fd
-from engine.lib.sockets.accepting import refuse_descriptors
+from engine.lib.sockets.descriptors import refuse_descriptors
 
 log = logging.getLogger(__name__)
 

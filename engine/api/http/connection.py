@@ -9,7 +9,6 @@ read before closing; otherwise a client of a unix socket would get a reset inste
 
 from __future__ import annotations
 
-import os
 import select
 import socket
 from contextlib import suppress
@@ -59,6 +58,7 @@ class Connection:
         self._limits = slot.quotas.limits
         self._has_partial_head = False
         self._server = server
+        self._sockets = server.client_sockets
         self._open_connections = open_connections
         self._stream = stream
         self._protocols: HttpProtocols
@@ -95,7 +95,7 @@ class Connection:
         finally:
             self._open_connections.discard(self)
             self._charge.resize(0)
-            self._stream.socket.close()
+            self._sockets.close(self._stream.socket)
 
     # -- reading -------------------------------------------------------------------------------------------------------
 
@@ -106,7 +106,7 @@ class Connection:
                 try:
                     # Clients wait for each response, so `receive_some` would begin with a read that fails.
                     await trio.lowlevel.wait_readable(self._stream.socket)
-                    data = os.read(self._stream.socket.fileno(), READ_BYTES)
+                    data = self._sockets.read(self._stream.socket.fileno(), READ_BYTES)
                 except BlockingIOError:
                     continue
                 except (trio.ClosedResourceError, OSError):
@@ -131,7 +131,7 @@ class Connection:
         with trio.move_on_after(GATHERING_S), suppress(ConnectionError, trio.ClosedResourceError):
             while size < GATHERED_BYTES:
                 with suppress(BlockingIOError):
-                    more = os.read(fd, GATHERED_BYTES)  # takes half the time of receive_some
+                    more = self._sockets.read(fd, GATHERED_BYTES)  # takes half the time of receive_some
                     if not more:
                         break  # the next read returns the end again
                     self._gathered.append(more)
@@ -175,7 +175,7 @@ class Connection:
             except (trio.BrokenResourceError, trio.ClosedResourceError):
                 has_disconnected = True
             except trio.Cancelled:
-                self._stream.socket.close()  # part of a chunk may have been sent, so nothing may follow
+                self._sockets.close(self._stream.socket)  # part of a chunk may have been sent, so nothing may follow
                 raise
         if has_disconnected:
             await self._protocols.client_left()

@@ -87,12 +87,19 @@ async def serve_api(
             by_container = restriction is not None or has_container_rules()
             if slot := _admit(quotas, stream, server.container_lookup if by_container else None):
                 connections.start_soon(_serve, server, open_connections, tls, slot, stream, name="API connection")
+            else:
+                server.client_sockets.close(stream.socket)
 
         try:
             async with trio.open_nursery() as accepting:
                 for listener in listeners:
                     accept = partial(
-                        accept_forever, listener, Bulkhead("API listener"), start_connection, quotas.make_room
+                        accept_forever,
+                        listener,
+                        Bulkhead("API listener"),
+                        start_connection,
+                        quotas.make_room,
+                        server.client_sockets.wait_for_capacity,
                     )
                     accepting.start_soon(accept, name="API listener")
                 task_status.started()
@@ -117,12 +124,11 @@ async def _close_idle(open_connections: set[Connection], grace_s: float) -> None
 
 
 def _admit(quotas: Quotas, stream: trio.SocketStream, lookup: ContainerLookup | None) -> Slot | None:
-    """Return a slot for a new connection, or refuse and close it."""
+    """Return a slot for a new connection, or send it a refusal."""
     with suppress(OSError):  # the client has disconnected
         if slot := quotas.admit(_client_of(stream, lookup)):
             return slot
         os.write(stream.socket.fileno(), encode_error_response(429, TOO_MANY_CONNECTIONS))
-    stream.socket.close()
     return None
 
 

@@ -40,6 +40,7 @@ from engine.api.http.app import EngineApp, Restriction
 from engine.api.http.errors import log_interruption
 from engine.lib.errors import DriverError, ErrorKind
 from engine.lib.gocompat import regexp
+from engine.lib.sockets.descriptors import ClientSockets, UntrustedClientSockets
 
 _REASONS = {status.value: status.phrase.encode() for status in HTTPStatus}
 _ABSOLUTE = regexp.compile(r"(?i)https?://[^/?#]*")
@@ -96,6 +97,7 @@ class Server:
 
     def __init__(self, app: EngineApp, restriction: Restriction | None = None) -> None:
         self.restriction = restriction
+        self.client_sockets = ClientSockets() if restriction is None else UntrustedClientSockets()
         self.app = ASGIWrapper(app)
         self.container_lookup = app.container_lookup
         self.config = hypercorn_config()

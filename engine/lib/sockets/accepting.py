@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import errno
-import socket
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 import trio
 
@@ -12,22 +11,6 @@ from engine.lib.concurrency.bulkhead import Bulkhead
 
 SHORT_OF_DESCRIPTORS = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
 _AGAIN_S = 0.1
-_SO_PASSRIGHTS = 83
-
-
-def refuse_descriptors(listener: socket.socket | trio.socket.SocketType) -> None:
-    """Keep the future clients of a unix socket from sending descriptors. Before Linux 6.16, this does nothing.
-
-    The kernel closes unwanted descriptors in the thread that reads or closes the connection, even a non-blocking one.
-    A TCP socket with SO_LINGER and unsent data would stop that thread for as long as the client likes.
-    """
-    if listener.family != socket.AF_UNIX:
-        return
-    try:
-        listener.setsockopt(socket.SOL_SOCKET, _SO_PASSRIGHTS, 0)
-    except OSError as error:
-        if error.errno != errno.ENOPROTOOPT:
-            raise
 
 
 async def accept_forever(
@@ -35,6 +18,7 @@ async def accept_forever(
     bulkhead: Bulkhead,
     on_connection: Callable[[trio.SocketStream], object],
     make_room: Callable[[], object] = lambda: None,
+    before_accept: Callable[[], Awaitable[None]] | None = None,
 ) -> None:
     """Accept connections until cancelled.
 
@@ -43,10 +27,13 @@ async def accept_forever(
         bulkhead: Contains unexpected errors.
         on_connection: Called with each new connection.
         make_room: Called when the process has no free file descriptor.
+        before_accept: Awaited before each connection is accepted.
     """
 
     async def accept() -> None:
         while True:
+            if before_accept is not None:
+                await before_accept()
             try:
                 stream = await listener.accept()
             except OSError as error:

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import socket
+import struct
 import tracemalloc
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from functools import partial
+from pathlib import Path
 
 import h2.connection
 import h2.events
@@ -13,8 +16,9 @@ import pytest
 import trio
 from quart import Response
 
+from engine.api.http.app import Route
 from engine.api.http.listener import serve_api
-from engine.api.http.request import request
+from engine.api.http.request import EngineRequest, request
 from engine.lib.concurrency.quotas import Limits, Quotas, host_of
 from tests.unit.api.harness import small_app, store
 
@@ -214,3 +218,49 @@ def test_many_clients_share_the_memory_of_a_listener() -> None:
 def test_the_addresses_of_one_ipv6_host_are_one_client() -> None:
     assert host_of("2001:db8::1") == host_of("2001:db8::2") != host_of("2001:db8:0:1::1")
     assert host_of("::ffff:10.0.0.1") == host_of("10.0.0.1") != host_of("::ffff:10.0.0.2")
+
+
+class AllowEverything:
+    async def admit(self, request: EngineRequest, route: Route) -> Response:
+        return await route()
+
+    redact = admit
+
+
+def slow_to_close(server: socket.socket) -> socket.socket:
+    """Return a connection whose last close takes until `server` is closed, or 70 seconds."""
+    sock = socket.create_connection(server.getsockname())
+    sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 70))
+    with suppress(BlockingIOError):
+        while True:
+            sock.send(bytes(1 << 20), socket.MSG_DONTWAIT)
+    return sock
+
+
+@pytest.mark.parametrize("flags", [0, socket.MSG_OOB], ids=["in-band", "out-of-band"])
+@pytest.mark.parametrize("connections", [8, 0], ids=["admitted", "refused"])
+async def test_a_descriptor_that_is_slow_to_close_does_not_block_a_restricted_socket(
+    tmp_path: Path, flags: int, connections: int
+) -> None:
+    """The socket of this test accepts descriptors, as all sockets do before Linux 6.16."""
+    path = str(tmp_path / "s")
+    serve = partial(serve_api, limits=Limits(client_connections=connections), restriction=AllowEverything())
+    with (
+        socket.create_server(path, family=socket.AF_UNIX) as sock,
+        socket.create_server(("127.0.0.1", 0)) as server,
+        trio.fail_after(60),
+    ):
+        async with trio.open_nursery() as nursery, await trio.open_unix_socket(path) as hostile:
+            with slow_to_close(server) as passed:
+                rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, struct.pack("i", passed.fileno()))]
+                try:
+                    await hostile.socket.sendmsg([b"G"], rights, flags)
+                except OSError:  # The kernel was built without out-of-band data for unix sockets.
+                    await hostile.socket.sendmsg([b"G"], rights)
+            await hostile.send_all(b"E")
+            async with await trio.open_unix_socket(path) as other:
+                await other.send_all(PING)
+                await nursery.start(serve, small_app(store()), [sock])
+                await until_closed(hostile)
+                assert await status_of(other) == (b"200" if connections else b"429")
+            nursery.cancel_scope.cancel()

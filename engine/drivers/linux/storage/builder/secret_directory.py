@@ -17,7 +17,7 @@ from engine.drivers.interfaces.build_trees import Permissions
 from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.supervisor import kernel
 from engine.lib.files import closing_fd
-from engine.lib.sockets.accepting import refuse_descriptors
+from engine.lib.sockets.descriptors import refuse_descriptors
 
 
 class LinuxSecretDirectory:
