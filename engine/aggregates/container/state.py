@@ -122,6 +122,8 @@ class ContainerState(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     failure_code: int = 0
     """The `exit_code` of that run's ContainerStartFailed."""
     exits: int = 0
+    has_durable_layer: bool = False
+    """A run has ended in an orderly way, which syncs the read-write layer. Before that, a power cut may take it."""
     track_record: TrackRecord = TrackRecord()
     unended: bool = False
     """A process was started and its end is not reported yet. The pid may be unknown: a restarted engine can find the
@@ -587,6 +589,7 @@ def _exited(state: ContainerState, event: e.ContainerExited) -> ContainerState:
         pid=0,
         unended=False,
         exits=state.exits + 1,
+        has_durable_layer=state.has_durable_layer or not event.lost,
         track_record=_record_after_exit(state, event, was_interrupted=was_interrupted),
         exit_code=event.exit_code,
         oom_killed=state.oom_killed or event.oom_killed,

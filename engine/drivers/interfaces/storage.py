@@ -254,11 +254,20 @@ class RootFilesystems(RootfsReader, Protocol):
     """The read-write layer of each container."""
 
     async def prepare(
-        self, container_id: ContainerID, chain: Sequence[ChainID], *, volatile: bool, limit_bytes: int = 0
+        self,
+        container_id: ContainerID,
+        chain: Sequence[ChainID],
+        *,
+        volatile: bool,
+        limit_bytes: int = 0,
+        must_exist: bool = False,
     ) -> RootFilesystem:
         """Create a container's read-write layer on top of `chain` (lowest first), or return the existing one.
 
         `limit_bytes` becomes the quota of a new layer, if the file system has quotas; 0 means no limit.
+
+        Raises:
+            DriverError: With `must_exist`, the layer is missing. No empty one takes its place.
         """
         ...
 

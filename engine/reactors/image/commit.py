@@ -148,7 +148,11 @@ class ImageCommitter:
         assert parent.config is not None, "an image that is there has a configuration"
         inherited = msgspec.json.decode(await self._blobs.read(parent.config.digest))
         await self._rootfs.prepare(
-            state.container_id, state.layers, volatile=state.host.auto_remove, limit_bytes=state.host.limit_bytes
+            state.container_id,
+            state.layers,
+            volatile=state.host.auto_remove,
+            limit_bytes=state.host.limit_bytes,
+            must_exist=state.has_durable_layer,
         )
         layer = await self._rootfs.diff_layer(state.container_id, hold.add)
         if self._store.container(state.container_id).status in (Status.REMOVING, Status.REMOVED, Status.ABSENT):

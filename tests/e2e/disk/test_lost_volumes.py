@@ -82,6 +82,20 @@ def test_a_stopped_container_that_has_lost_its_files_is_reported(unstarted: Engi
     assert [outcome["difference"]["subject"] for outcome in engine.json("/drift")] == [container_id]
 
 
+def test_a_lost_writable_layer_is_not_replaced_by_an_empty_one(unstarted: Engine) -> None:
+    engine = unstarted
+    engine.start()
+    engine.load_busybox()
+    engine.cli("run", "--name=app", "--network=none", "busybox", "sh", "-c", "echo row >> /rows; wc -l < /rows")
+    layer = engine.data_root / "rootfs" / engine.json("/containers/app/json")["Id"]
+    moved = layer.rename(layer.with_name("moved"))
+    for command in (("start", "app"), ("commit", "app"), ("export", "-o", str(engine.root / "app.tar"), "app")):
+        assert f"put {layer}/upper back" in engine.cli(*command, check=False).stderr
+
+    moved.rename(layer)
+    assert engine.out("start", "--attach", "app") == "2"
+
+
 def test_a_lost_folder_is_not_created_for_a_bind_nor_behind_a_link(unstarted: Engine) -> None:
     engine = unstarted
     engine.start()

@@ -86,8 +86,16 @@ class SimulatedLayers(Part):
 
 class SimulatedRootFilesystems(Part):
     async def prepare(
-        self, container_id: ContainerID, chain: Sequence[ChainID], *, volatile: bool, limit_bytes: int = 0
+        self,
+        container_id: ContainerID,
+        chain: Sequence[ChainID],
+        *,
+        volatile: bool,
+        limit_bytes: int = 0,
+        must_exist: bool = False,
     ) -> RootFilesystem:
+        if must_exist and container_id not in self.machine.rootfs:
+            raise DriverError("prepare rootfs", "the container's files are missing", kind=ErrorKind.INVALID)
         await self.perform("prepare rootfs", lambda: self.machine.rootfs.add(container_id), writes=True)
         return self.locate(container_id, chain)
 

@@ -72,7 +72,11 @@ class ContainerStorage:
         """Return a container's root file system. Its read-write layer is created at the first call."""
         await self.mounts.placements.require(CONTAINER_FOLDERS)
         return await self._rootfs.prepare(
-            state.container_id, state.layers, volatile=state.host.auto_remove, limit_bytes=state.host.limit_bytes
+            state.container_id,
+            state.layers,
+            volatile=state.host.auto_remove,
+            limit_bytes=state.host.limit_bytes,
+            must_exist=state.has_durable_layer,
         )
 
     async def prepare_mounts(self, state: ContainerState) -> tuple[MountPoint, ...]:

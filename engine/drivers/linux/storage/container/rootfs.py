@@ -60,6 +60,18 @@ class Roots:
     async def unpack_lowers(self, chain: Sequence[ChainID]) -> None:
         await self._layers.ensure_files(chain[-1] if chain else None)
 
+    def _require_layer(self, container_id: ContainerID) -> None:
+        """Raise DriverError if a container's read-write layer is missing. Blocks."""
+        upper = f"{self._layout.container(container_id)}/upper"
+        with as_driver_error("prepare rootfs"):
+            if not is_directory(upper):
+                raise DriverError(
+                    "prepare rootfs",
+                    f"the files that the container has written are missing: put {upper} back, or remove the container "
+                    "and create it again",
+                    kind=ErrorKind.INVALID,  # A restart policy must not try again while the folder is being copied.
+                )
+
     def _init_layer(self, chain: Sequence[ChainID]) -> str:
         """Return the folder of an image's init layer. It is in that of the topmost layer, and is deleted with it."""
         return f"{self._layout.layer(chain[-1]) if chain else self._layout.layers}/init"
@@ -77,8 +89,16 @@ class LinuxRootFilesystems(Roots):
     """Implements `RootFilesystems` with overlays."""
 
     async def prepare(
-        self, container_id: ContainerID, chain: Sequence[ChainID], *, volatile: bool, limit_bytes: int = 0
+        self,
+        container_id: ContainerID,
+        chain: Sequence[ChainID],
+        *,
+        volatile: bool,
+        limit_bytes: int = 0,
+        must_exist: bool = False,
     ) -> RootFilesystem:
+        if must_exist:
+            await on_disk(self._require_layer, container_id)
         directory = self._layout.container(container_id)
         await self.unpack_lowers(chain)
         lowers = await on_disk(self._prepare, container_id, chain, limit_bytes)

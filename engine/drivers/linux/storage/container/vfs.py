@@ -29,8 +29,16 @@ class VfsRootFilesystems(Roots):
     """Implements `RootFilesystems` with full copies."""
 
     async def prepare(
-        self, container_id: ContainerID, chain: Sequence[ChainID], *, volatile: bool, limit_bytes: int = 0
+        self,
+        container_id: ContainerID,
+        chain: Sequence[ChainID],
+        *,
+        volatile: bool,
+        limit_bytes: int = 0,
+        must_exist: bool = False,
     ) -> RootFilesystem:
+        if must_exist:
+            await on_disk(self._require_layer, container_id)
         await self.unpack_lowers(chain)
         # A quota for `limit_bytes` would also count the image's files.
         directory = self._layout.container(container_id)
