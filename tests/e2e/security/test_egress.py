@@ -348,6 +348,25 @@ def test_an_advertisement_in_fragments_does_not_take_a_neighbours_address(engine
     assert box.mac.hex(":") not in peer.run(f"ip neighbour show {peer.gateway6}")
 
 
+def test_a_solicitation_passes_only_with_the_containers_own_link_local_address(engine: Engine) -> None:
+    """The receiver notes the sender's MAC address for the source address."""
+    engine.cli("network", "create", "--ipv6", "--subnet=fd00:19::/64", "solicited")
+    peer, box = Box(engine, "peer", "", "solicited"), Box(engine, "box", LIST, "solicited")
+    listed = engine.wait_for(lambda: box.run("ip -6 -brief address show dev eth0 scope link").split()[2:])
+    own = listed[0].partition("/")[0]
+    target = socket.inet_pton(socket.AF_INET6, peer.address6)
+    for sender in ("fe80::bad", own):
+        addresses = socket.inet_pton(socket.AF_INET6, sender) + target
+        message = struct.pack(">B7x16sBB6s", 135, target, 1, 1, box.mac)
+        pseudo_header = addresses + struct.pack(">II", len(message), socket.IPPROTO_ICMPV6)
+        message = message[:2] + checksum(pseudo_header + message) + message[4:]
+        header = struct.pack(">HIHBB", IPV6, 6 << 28, len(message), socket.IPPROTO_ICMPV6, 255)
+        box.inject(peer.mac + box.mac + header + addresses + message)
+
+    engine.wait_for(lambda: peer.run(f"ip neighbour show {own}"))
+    assert not peer.run("ip neighbour show fe80::bad")
+
+
 @with_and_without_public
 def test_the_connections_of_an_earlier_container_are_not_inherited(
     engine: Engine, internet: Internet, entries: str

@@ -300,8 +300,15 @@ def _source_rules(port: Port) -> Iterator[str]:
         yield f"{_unseal(address)} accept"
         # The kernel also uses its link-local address for neighbour discovery. The `inet` table does not know that one.
         for target in (*_LINK_LOCAL, *(subnet for subnet in port.subnets if _family(subnet) == "ip6")):
-            yield f"ip6 daddr {target} {_DISCOVERY} {_unseal('fe80::/64')} accept"
+            yield f"ip6 daddr {target} {_DISCOVERY} {_unseal(_link_local_address(port.mac_address))} accept"
     yield "drop"
+
+
+def _link_local_address(mac_address: str) -> str:
+    """Return the address that the kernel derives from a MAC address (RFC 4291, appendix A)."""
+    mac = bytes.fromhex(mac_address.replace(":", ""))
+    interface_id = bytes([mac[0] ^ 0x02]) + mac[1:3] + b"\xff\xfe" + mac[3:]
+    return str(ipaddress.IPv6Address("fe80::") + int.from_bytes(interface_id))
 
 
 def _unseal(source: str) -> str:
