@@ -19,14 +19,14 @@ from engine.aggregates.values.condition import Condition
 from engine.aggregates.values.data_root import DataFolder, Placement
 from engine.aggregates.values.drift import Deviation, Difference
 from engine.aggregates.values.ids import VolumeName
-from engine.aggregates.values.volume.folders import Folder, is_within
+from engine.aggregates.values.volume.folders import Data, Folder, is_within
 from engine.aggregates.volume import VolumeState, VolumeStatus
 from engine.drivers.interfaces.drift import Ledger
 from engine.drivers.interfaces.storage import Disks
 from engine.eventlog.store import StateStore
 from engine.lib.concurrency.keyed_tasks import log_failure
 from engine.lib.errors import DriverError, ErrorKind, MissingDiskError
-from engine.planning.snapshot import has_own_files, sources_of
+from engine.planning.snapshot import has_own_files
 from engine.planning.transactions import volume_names
 
 NAME = "placements"
@@ -133,18 +133,18 @@ class Placements:
             message = f"{condition.cause}. {condition.remedy}"
             raise MissingDiskError("use a disk", message, kind=ErrorKind.CONFLICT, retriable=True)
 
-    async def require_data(self, state: ContainerState) -> None:
-        """Like `require`, for a container's volumes, and for what it binds from inside the data root."""
+    async def require_data(self, state: ContainerState, sources: Iterable[Data]) -> None:
+        """Like `require`, for a container's volumes, and for the sources of its mounts that are in the data root."""
         paths = [path for name in volume_names(state.mounts) for path in paths_of_volume(name)]
-        for source in sources_of(state, self._store.views) if self._recorded else ():
+        for source in sources:
             paths += (path for path in self._recorded if is_within(source, Folder(f"{self._data_root}/{path}")))
         await self.require(paths)
 
-    def bound_volumes(self, state: ContainerState) -> list[VolumeName]:
-        """Return the volumes whose files a container binds by their path in the data root."""
+    def bound_volumes(self, sources: Iterable[Data]) -> list[VolumeName]:
+        """Return the volumes whose files the sources of mounts name by their path in the data root."""
         views = self._store.views
         prefix = f"{self._data_root}/volumes/"
-        paths = (source.name for source in sources_of(state, views) if source.name.startswith(prefix))
+        paths = (source.name for source in sources if source.name.startswith(prefix))
         names = (path.removeprefix(prefix).partition("/")[0] for path in paths)
         return [volume.name for name in names if (volume := views.volumes.get(name))]
 

@@ -220,7 +220,7 @@ class HostChecks:
                         await self._storage.check_source(point)
                 await self._devices.check(state)
                 await self._storage.mounts.placements.require(CONTAINER_FOLDERS)
-                await self._storage.mounts.placements.require_data(state)
+                await self._storage.mounts.placements.require_data(state, sources_of(state, self._store.views))
             except (DriverError, Rejected) as error:
                 raise Rejected(Reason.CONFLICT, f"container {state.name} could not run: {error.message}") from error
 

@@ -112,15 +112,13 @@ class VolumeMounts:
             DriverError: A restore has failed, or the disk or the directory of a volume is missing.
         """
         sources = sources_of(state, self._store.views)
-        # A restore that holds its folder later finds this container.
-        if self._store.views.snapshots.holding([Folder("/")]):
-            sources += [Folder(await self._files.real_path(each.name)) for each in sources if isinstance(each, Folder)]
+        sources += [Folder(await self._files.real_path(each.name)) for each in sources if isinstance(each, Folder)]
         await wait_for_snapshots(self._store, sources)
         await wait_for_restored_volumes(self._store, state)
         if names := transactions.volume_names(state.mounts):
             await self.placements.observe(filter(None, map(self._store.views.volumes.get, names)))
-        await self.placements.require_data(state)
-        await self.directories.require((*names, *self.placements.bound_volumes(state)))
+        await self.placements.require_data(state, sources)
+        await self.directories.require((*names, *self.placements.bound_volumes(sources)))
 
     @asynccontextmanager
     async def mounted(self, state: ContainerState) -> AsyncIterator[None]:

@@ -103,8 +103,10 @@ def test_a_lost_folder_is_not_created_for_a_bind_nor_behind_a_link(unstarted: En
     engine.cli(*RUN, "true")
     folder = engine.data_root / "volumes/db"
     (folder / "_data").rmdir()
-    for source in ("_data", "_data/dumps"):
-        assert MISSING in engine.cli("run", "-v", f"{folder}/{source}:/data:ro", "busybox", "true", check=False).stderr
+    alias = engine.root / "alias"
+    alias.symlink_to(engine.data_root)
+    for source in (folder / "_data", folder / "_data/dumps", alias / "volumes/db/_data"):
+        assert MISSING in engine.cli("run", "-v", f"{source}:/data:ro", "busybox", "true", check=False).stderr
 
     folder.symlink_to(folder.rename(engine.root / "elsewhere"))
     assert MISSING in engine.cli(*RUN, "true", check=False).stderr

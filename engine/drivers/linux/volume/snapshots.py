@@ -130,7 +130,10 @@ class LinuxSnapshotFiles:
             return await trio.to_thread.run_sync(stored_ids, self._layout.volume_copies(DataFolder.SNAPSHOTS))
 
     async def real_path(self, path: str) -> str:
-        return await user_paths.access(path, functools.partial(os.path.realpath, path))
+        try:
+            return await user_paths.access(path, functools.partial(os.path.realpath, path))
+        except (ValueError, RecursionError):  # The kernel refuses a zero byte, and so long a chain of links, too.
+            return path
 
     async def copy(self, copies: Sequence[TreeCopy], progress: Progress, freeze: Freeze | None = None) -> Sequence[int]:
         def on_progress(copied_bytes: int) -> None:
