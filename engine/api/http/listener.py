@@ -79,6 +79,7 @@ async def serve_api(
     quotas = Quotas(replace(limits, connections=min(limits.connections, descriptors_max // 2)))
 
     listeners = [trio.SocketListener(trio.socket.fromfd(sock.fileno(), sock.family, sock.type)) for sock in sockets]
+    accept = partial(accept_forever, make_room=quotas.make_room, before_accept=server.client_sockets.wait_for_capacity)
     closing = trio.Event()
     async with trio.open_nursery() as nursery:
         connections = await nursery.start(_keep_connections, closing)
@@ -93,27 +94,24 @@ async def serve_api(
         try:
             async with trio.open_nursery() as accepting:
                 for listener in listeners:
-                    accept = partial(
-                        accept_forever,
-                        listener,
-                        Bulkhead("API listener"),
-                        start_connection,
-                        quotas.make_room,
-                        server.client_sockets.wait_for_capacity,
-                    )
-                    accepting.start_soon(accept, name="API listener")
+                    bulkhead = Bulkhead("API listener")
+                    accepting.start_soon(accept, listener, bulkhead, start_connection, name="API listener")
                 task_status.started()
         finally:
             for listener in listeners:
                 listener.socket.close()
             await server.close()  # contains no checkpoint, so it is safe while cancelled
-            with trio.move_on_after(answer_s, shield=True):
-                while any(connection.unanswered for connection in open_connections):  # noqa: ASYNC110 - once, at the end
-                    await trio.sleep(IDLE_LINGER_S)
+            await _wait_for_answers(open_connections, answer_s)
             connections.cancel_scope.deadline = trio.current_time() + grace_s
             with trio.CancelScope(shield=True):
                 await _close_idle(open_connections, grace_s)
             closing.set()
+
+
+async def _wait_for_answers(open_connections: set[Connection], answer_s: float) -> None:
+    with trio.move_on_after(answer_s, shield=True):
+        while any(connection.unanswered for connection in open_connections):  # noqa: ASYNC110 - once, at the end
+            await trio.sleep(IDLE_LINGER_S)
 
 
 async def _close_idle(open_connections: set[Connection], grace_s: float) -> None:
