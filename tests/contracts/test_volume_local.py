@@ -176,6 +176,30 @@ async def test_many_directories_of_a_volume_and_many_volumes_are_filled_at_once(
     assert all(os.listdir(paths[name]) == ["x"] for name in names[1:])
 
 
+async def test_hosts_that_fill_one_share_leave_each_others_copies_alone(tmp_path: Path) -> None:
+    for number in range(300):
+        (tmp_path / f"image/data/pages/{number}").mkdir(parents=True)
+    (share := tmp_path / "share").mkdir()
+    (unfinished := share / ".ishmael-fill-0123456789abcdef").mkdir()
+    options = {"type": "none", "o": "bind", "device": str(share)}
+
+    async def fill_from(host: Path) -> None:
+        host.mkdir()
+        volumes = LocalVolumes(DataRootLayout(str(host)), Workers())
+        await volumes.mount(NAME, options)
+        try:
+            await volumes.fill([Fill(NAME, "/data")], (str(tmp_path / "image"),))
+        finally:
+            with trio.CancelScope(shield=True):
+                await volumes.unmount(NAME, options)
+        assert len(os.listdir(share / "pages")) == 300
+
+    async with trio.open_nursery() as nursery:
+        for name in ("first", "second", "third"):
+            nursery.start_soon(fill_from, tmp_path / name)
+    assert sorted(os.listdir(share)) == [unfinished.name, "pages"]
+
+
 async def test_a_sparse_file_keeps_its_holes_in_a_volume(volumes: LocalVolumes, tmp_path: Path) -> None:
     (tmp_path / "image/data").mkdir(parents=True)
     with open(source := tmp_path / "image/data/sparse", "wb") as file:

@@ -140,8 +140,19 @@ def move_if_missing(source: int, target: int, name: bytes) -> None:
         if error.errno != errno.EINVAL:
             raise
         # NFS and some FUSE file systems do not support the flag.
-        if not os.access(name, os.F_OK, dir_fd=target, follow_symlinks=False):
-            os.rename(name, name, src_dir_fd=source, dst_dir_fd=target)
+        _check_and_move(source, target, name)
+
+
+def _check_and_move(source: int, target: int, name: bytes) -> None:
+    if os.access(name, os.F_OK, dir_fd=target, follow_symlinks=False):
+        return
+    try:
+        os.rename(name, name, src_dir_fd=source, dst_dir_fd=target)
+    except OSError as error:
+        # Another host may have been faster. NFS says so but may not show the entry yet, and SFTP gives no reason.
+        is_taken = error.errno in (errno.EEXIST, errno.ENOTEMPTY)
+        if not is_taken and not os.access(name, os.F_OK, dir_fd=target, follow_symlinks=False):
+            raise
 
 
 def mount(source: str, target: str, kind: str, flags: int, data: str = "") -> None:

@@ -51,6 +51,8 @@ MOUNT_TIMEOUT_S = 200.0
 _ROOT_MODE = 0o701
 _DATA_MODE = 0o755
 _FILLING = "filling"
+_STAGING = ".ishmael-fill"
+"""How the names of staging directories begin."""
 _UNMOUNTED = "unmounted"
 """A marker next to the data of a volume with a device. While it exists, a mount there is not the engine's.
 
@@ -174,7 +176,7 @@ class LocalVolumes:
     async def fill(self, fills: Sequence[Fill], lowers: tuple[str, ...]) -> None:
         """Fill empty volumes from an image.
 
-        A marker next to the data names the directory that is being filled. After a crash, the next fill therefore adds
+        A marker next to the data has the path of the staging directory. After a crash, the next fill therefore adds
         what is missing, instead of taking the directory for a used volume.
         """
         waiting: Sequence[Fill] = fills
@@ -202,36 +204,39 @@ class LocalVolumes:
             for fill in fills:
                 mark = f"{self._folder(fill.name)}/{_FILLING}"
                 if has_entry(mark):
-                    if os.readlink(mark) == (fill.subpath or "."):
-                        marked.append((mark, fill))
+                    subpath, staging = _read_marker(mark)
+                    if subpath == (fill.subpath or "."):
+                        marked.append((mark, staging, fill))
                         continue
                     await self._undo(fill.name, mark)
                 data = self._data(fill.name)
                 if not await user_paths.access(data, partial(_is_empty, data, fill.subpath)):
                     continue
+                staging = f"{_STAGING}-{os.urandom(8).hex()}"
                 # Created with its content in one step, because an incomplete marker could name a larger directory
-                await on_disk(os.symlink, fill.subpath or ".", mark)
-                marked.append((mark, fill))
+                await on_disk(os.symlink, f"{fill.subpath or '.'}/{staging}", mark)
+                marked.append((mark, staging, fill))
         if not marked:
             return
         try:
-            targets: list[tuple[Mounted, str]] = [
-                (self._tree(fill.name, fill.subpath), fill.path) for _, fill in marked
+            targets: list[tuple[Mounted, str, str]] = [
+                (self._tree(fill.name, fill.subpath), staging, fill.path) for _, staging, fill in marked
             ]
             await self._workers.run(
                 FILL_VOLUMES(image=Overlay(lowers), fills=targets, id_map=encode_id_map(self._id_map))
             )
-            for mark, _ in marked:
+            for mark, _, _ in marked:
                 await on_disk(os.unlink, mark)
         except DriverError:
-            for mark, fill in marked:
+            for mark, _, fill in marked:
                 with as_driver_error("fill volume"):
                     await self._undo(fill.name, mark)
             raise
 
     async def _undo(self, name: VolumeName, mark: str) -> None:
         """Delete the staging directory of an unfinished fill, and its marker."""
-        await self._workers.run(DISCARD_FILL(volume=self._tree(name, os.readlink(mark))))
+        subpath, staging = _read_marker(mark)
+        await self._workers.run(DISCARD_FILL(volume=self._tree(name, subpath), staging=staging))
         await on_disk(os.unlink, mark)
 
     def _tree(self, name: VolumeName, subpath: str) -> Bind:
@@ -292,8 +297,17 @@ def _mode(path: str) -> int:
         return 0
 
 
+def _read_marker(mark: str) -> tuple[str, str]:
+    """Return the subpath that is being filled, and the name of the staging directory in it."""
+    path = os.readlink(mark)
+    subpath, _, staging = path.rpartition("/")
+    if subpath and staging.startswith(f"{_STAGING}-"):
+        return subpath, staging
+    return path, _STAGING  # Versions up to 0.4 recorded only the subpath, and had one name for all fills.
+
+
 def _is_empty(data: str, subpath: str) -> bool:
-    """Whether a directory of a volume exists and has no entries."""
+    """Whether a directory of a volume exists and has no entries, apart from the unfinished fills of other hosts."""
     root = os.open(data, os.O_PATH | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         directory = libc.openat2(
@@ -304,7 +318,7 @@ def _is_empty(data: str, subpath: str) -> bool:
     finally:
         os.close(root)
     with closing_fd(directory), os.scandir(directory) as children:
-        return next(children, None) is None
+        return all(child.name.startswith(_STAGING) for child in children)
 
 
 def make_directories(data_root: str, folder: str, owner: tuple[int, int], size_bytes: int) -> None:

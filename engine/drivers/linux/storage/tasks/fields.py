@@ -560,19 +560,20 @@ class FillFields(TypedDict, Generic[Tree]):
     """Copy-ups from an image into volumes.
 
     Attributes:
-        fills: The copy-ups, each as (the volume's directory, the path in the image).
+        fills: The copy-ups, each as (the volume's directory, the name of the staging directory, the image's path).
         id_map: The id map of the volumes' containers. A volume's files have the host's owners, unlike an image's.
     """
 
     image: Tree
-    fills: list[tuple[Tree, str]]
+    fills: list[tuple[Tree, str, str]]
     id_map: IdMaps | None
 
 
 class DiscardFillFields(TypedDict, Generic[Tree]):
-    """The directory that was being filled, which may be missing."""
+    """The directory that was being filled, which may be missing, and the name of the staging directory in it."""
 
     volume: Tree
+    staging: str
 
 
 class MeasureFields(TypedDict, Generic[Tree]):
