@@ -149,10 +149,7 @@ class VolumeOperations:
         await self._reactor.mounts.placements.require([DataFolder.VOLUMES])
         if is_clone:
             return await self._clone(options[FROM_OPTION], command, cause)
-        # A plugin may refuse to create a volume that it has already, or format it again.
-        existing = await self._plugins.find(name) if since and driver != LOCAL.name else None
-        if existing is None or existing.driver != driver:
-            await self._plugins.create(command)
+        await self._plugins.create(command)
         async with with_encrypted_options(store, [command]) as commands:
             await store.log.execute(*commands, cause=cause)
         state = self.find(name)

@@ -43,13 +43,16 @@ class PluginVolumes:
     async def create(self, command: CreateVolume) -> None:
         """Have its plugin create a volume, if it has one and is new.
 
+        As in moby, the plugin is asked first. It may refuse to create a volume that it has already, or format it again.
+
         Raises:
             DriverError: The plugin refused.
         """
         if PLUGIN in (command.mount_options or {}) and self._store.views.volumes.get(command.name) is None:
             request = {"Name": command.name, "Opts": command.options}
             try:
-                await self._plugins.call(command.driver, "VolumeDriver.Create", request, Answer)
+                if not await self._has(command.driver, command.name):
+                    await self._plugins.call(command.driver, "VolumeDriver.Create", request, Answer)
             except DriverError as error:
                 raise DriverError("create volume", f"create {command.name}: {error.message}") from error
 
@@ -62,15 +65,18 @@ class PluginVolumes:
         if not RESTRICTED_NAME.fullmatch(name) or self._store.views.volumes.get(name) is not None:
             return None
         for plugin in await self._plugins.available(VOLUME):
-            try:
-                answer = await self._plugins.call(plugin, "VolumeDriver.Get", {"Name": name}, VolumeAnswer)
-            except DriverError as error:
-                if error.retriable:  # any error of the plugin itself may mean "not found"
-                    raise
-            else:
-                if answer.volume:
-                    return _unrecorded_volume(name, plugin)
+            if await self._has(plugin, name):
+                return _unrecorded_volume(name, plugin)
         return None
+
+    async def _has(self, plugin: str, name: str) -> bool:
+        try:
+            answer = await self._plugins.call(plugin, "VolumeDriver.Get", {"Name": name}, VolumeAnswer)
+        except DriverError as error:
+            if error.retriable:  # any error of the plugin itself may mean "not found"
+                raise
+            return False
+        return answer.volume is not None
 
     async def adopt(self, name: str, cause: Cause) -> None:
         """Record the volume that `find` returns, if there is one."""

@@ -100,6 +100,13 @@ def test_plugin_volumes_are_filled_discovered_and_removed_by_force(engine: Engin
     assert not (engine.data_root / "volumes/shared").exists()
 
 
+def test_a_volume_that_its_plugin_has_already_is_not_created_again(engine: Engine, nas: Stub, tmp_path: Path) -> None:
+    (tmp_path / "shared/of-another-host").mkdir(parents=True)
+    engine.cli("volume", "create", "-d", "nas", "shared")
+    assert nas.asked("Create") == []
+    assert engine.out("run", "--rm", "-v", "shared:/data", "busybox", "ls", "/data") == "of-another-host"
+
+
 def test_a_log_plugin_gets_every_line_and_cannot_stop_a_container_by_leaving(engine: Engine, sockets: Path) -> None:
     reads = []
 
