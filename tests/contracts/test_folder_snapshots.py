@@ -364,7 +364,7 @@ async def test_a_folder_on_a_share_with_few_abilities_is_restored(
     assert describe_tree(config) == before
 
 
-def test_links_are_restored_on_a_share_that_sets_the_times_of_their_targets(
+def test_links_are_restored_on_a_share_that_sets_the_attributes_of_their_targets(
     config: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (snapshot := tmp_path / "snapshot").mkdir()
@@ -373,15 +373,18 @@ def test_links_are_restored_on_a_share_that_sets_the_times_of_their_targets(
     for name, target in (("dangling", "nowhere"), ("link", "file")):
         (snapshot / name).symlink_to(target)
         os.utime(snapshot / name, (2, 2), follow_symlinks=False)
+        os.lchown(snapshot / name, 999, 999)
     utime = os.utime
 
     def as_sftp(path: str, *, dir_fd: int | None = None, ns: tuple[int, int] = (0, 0), **_: object) -> None:
         utime(os.path.realpath(path if dir_fd is None else f"/proc/self/fd/{dir_fd}/{path}"), ns=ns)
 
     monkeypatch.setattr(os, "utime", as_sftp)
+    monkeypatch.setattr(os, "chown", lambda path, *owner: os.lchown(os.path.realpath(path), *owner))
     Reversion(str(snapshot), str(config), None).final_pass()
     assert sorted(os.listdir(config)) == ["dangling", "file", "link"]
     assert (config / "file").stat().st_mtime == 1
+    assert (config / "file").stat().st_uid == 0
 
 
 @pytest.mark.parametrize("option", ["--chown-deny", "--chmod-deny"])

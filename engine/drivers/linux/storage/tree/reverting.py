@@ -30,7 +30,7 @@ class Reversion(Mirror):
         self._unchanged = Versions(versions)
         self._kept = Table()
         """The present files with several names that have stayed, by inode. Each can stand for only one file."""
-        self._links_have_times: bool | None = None
+        self._links_have_attributes: bool | None = None
 
     def make_room(self) -> None:
         """Delete what was added or has grown. Otherwise a file that fills the disk would stop those before it."""
@@ -76,8 +76,8 @@ class Reversion(Mirror):
         # Its present names are removed only as the walk reaches them, so it needs room for those of the snapshot too.
         can_stay = now and self._kept.get(inode_of(now)) is None and now.st_nlink + status.st_nlink <= LINKS_MAX
         if now is None or not can_stay or not self._is_unchanged(source, target, name, version_of(path, now)):
-            if stat.S_ISLNK(status.st_mode) and self._links_have_times is None:
-                self._links_have_times = _can_set_times_of_links(target)
+            if stat.S_ISLNK(status.st_mode) and self._links_have_attributes is None:
+                self._links_have_attributes = _can_set_attributes_of_links(target)
             self._copy(source, target, name, status)
         elif now.st_nlink > 1:
             self._kept[inode_of(now)] = b""
@@ -90,19 +90,20 @@ class Reversion(Mirror):
 
     def _set_attributes(self, source: int, target: int, status: os.stat_result) -> None:
         """Set only what differs, because a share may refuse even a call that would change nothing."""
+        if stat.S_ISLNK(status.st_mode) and not self._links_have_attributes:
+            return
         path = f"/proc/self/fd/{target}"
         set_owner_and_mode(target, owner_of(status), stat.S_IMODE(status.st_mode))
         if (present := _xattrs(target)) != _xattrs(source):
             for name in present:  # All of them, because old and new values may not fit side by side.
                 os.removexattr(path, name)
             copy_xattrs(f"/proc/self/fd/{source}", path, follow=True, with_overlay=True)
-        has_own_time = not stat.S_ISLNK(status.st_mode) or self._links_have_times
-        if has_own_time and os.fstat(target).st_mtime_ns != status.st_mtime_ns:
+        if os.fstat(target).st_mtime_ns != status.st_mtime_ns:
             os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
 
 
-def _can_set_times_of_links(directory: int) -> bool:
-    """Try it on a link without a target. SFTP would set the time of the target instead."""
+def _can_set_attributes_of_links(directory: int) -> bool:
+    """Try it on a link without a target. SFTP would set the time and the owner of the target instead."""
     name = f".ishmael-{os.urandom(8).hex()}"
     os.symlink(f"{name}-missing", name, dir_fd=directory)
     try:
