@@ -420,6 +420,21 @@ async def test_files_with_one_inode_number_on_two_disks_of_a_share_keep_their_co
         assert (config / "second/film").stat().st_nlink == 2
 
 
+async def test_a_hard_link_between_two_disks_of_a_share_is_restored_as_a_copy(
+    linux: SnapshotFiles, config: Path, tmp_path: Path
+) -> None:
+    pool = tmp_path / "pool"
+    for name in ("downloads", "library"):
+        (pool / name).mkdir(parents=True)
+    (pool / "downloads/film").write_text("film")
+    os.link(pool / "downloads/film", pool / "library/film")
+    with as_share(config, "-o", "entry_timeout=0,attr_timeout=0", source=pool):
+        folder = await take(linux, config, "one")
+        with mounted("tmpfs", "tmpfs", pool / "library"):
+            await linux.restore_folder("one", folder)
+            assert (pool / "library/film").read_text() == "film"
+
+
 @contextmanager
 def leased(folder: Path) -> Iterator[subprocess.Popen[bytes]]:
     with subprocess.Popen([sys.executable, "-c", LEASE_HOLDER], cwd=folder, stdout=subprocess.PIPE) as holder:

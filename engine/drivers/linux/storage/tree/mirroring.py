@@ -217,6 +217,10 @@ class Mirror:
             directory = open_below(walk.roots[1], parent, os.O_PATH | os.O_DIRECTORY)
             try:
                 _link(first_name, directory, target, name)
+            except OSError as error:
+                if error.errno != errno.EXDEV:  # A pool such as mergerfs may have the two directories on two disks.
+                    raise
+                self._copy(source, target, name, status)
             finally:
                 os.close(directory)
             return
