@@ -387,7 +387,7 @@ def test_links_are_restored_on_a_share_that_sets_the_attributes_of_their_targets
     assert (config / "file").stat().st_uid == 0
 
 
-@pytest.mark.parametrize("option", ["--chown-deny", "--chmod-deny"])
+@pytest.mark.parametrize("option", ["--chown-deny", "--chmod-deny", "--chown-ignore", "--chmod-ignore"])
 async def test_a_rehearsal_names_the_file_that_a_share_would_refuse(
     linux: SnapshotFiles, config: Path, option: str
 ) -> None:

@@ -95,6 +95,9 @@ def _try(write: _Write, directory: int) -> None:
             set_owner_and_mode(fd, write.owner, write.mode)
         except OSError as error:
             raise OSError(error.errno, f"cannot set its owner or mode: {error.strerror}") from error
+        status = os.fstat(fd)
+        if write.owner not in (None, owner_of(status)) or write.mode not in (None, stat.S_IMODE(status.st_mode)):
+            raise OSError(errno.EPERM, "cannot set its owner or mode: the file system ignores the change")
         # A new file can only inherit such an owner, as from a directory with the setgid bit.
         if write.has_unmapped_owner and not _has_unmapped_owner(fd):
             raise OSError(errno.EPERM, "cannot keep its owner or group, which is outside the engine's user namespace")
