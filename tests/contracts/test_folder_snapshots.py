@@ -6,6 +6,7 @@ import json
 import mmap
 import os
 import shutil
+import signal
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Iterator
@@ -18,6 +19,7 @@ import trio
 
 from engine.aggregates.values.volume.folders import Folder
 from engine.drivers.interfaces.snapshots import Progress, SnapshotFiles, TreeCopy
+from engine.drivers.linux.host import user_paths
 from engine.drivers.linux.host.boot import boot_id
 from engine.drivers.linux.storage.store import LinuxStorage
 from engine.drivers.linux.storage.tree.reverting import Reversion
@@ -433,6 +435,26 @@ async def test_a_hard_link_between_two_disks_of_a_share_is_restored_as_a_copy(
         with mounted("tmpfs", "tmpfs", pool / "library"):
             await linux.restore_folder("one", folder)
             assert (pool / "library/film").read_text() == "film"
+
+
+async def test_a_snapshot_fails_if_its_share_falls_silent_during_the_pause(
+    linux: SnapshotFiles, config: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def silence_share() -> None:
+        monkeypatch.setattr(user_paths, "TIMEOUT_S", 0.1)
+        os.kill(server, signal.SIGSTOP)
+
+    for number in range(100):
+        (config / str(number)).touch()
+    with as_share(config), trio.fail_after(DEADLINE_S):
+        server = int(subprocess.check_output(["pgrep", "--newest", "--full", f"^bindfs .*{config}$"]))
+        copy = TreeCopy("one", await linux.find_folder(str(config)))
+        try:
+            with pytest.raises(DriverError, match="config: its file system does not answer"):
+                await linux.copy([copy], Progress(), freeze_after(silence_share))
+        finally:
+            os.kill(server, signal.SIGCONT)
+    assert await linux.snapshot_ids() == []
 
 
 @contextmanager

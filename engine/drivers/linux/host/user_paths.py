@@ -12,7 +12,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import os
-from collections.abc import Callable, Collection, Hashable, Iterator
+from collections.abc import AsyncIterator, Callable, Collection, Hashable, Iterator
 from functools import partial
 from typing import NamedTuple, TypeVar
 from weakref import WeakValueDictionary
@@ -21,6 +21,7 @@ import trio
 
 from engine.aggregates.values.volume.folders import Folder, overlap
 from engine.drivers.linux import libc, mountinfo
+from engine.lib.concurrency.background import cancelled_at_exit
 from engine.lib.errors import DriverError, ErrorKind
 
 T = TypeVar("T")
@@ -84,6 +85,33 @@ def container_does_not_answer(operation: str) -> DriverError:
     return DriverError(operation, "a file system of the container does not answer", errno=errno.ETIMEDOUT)
 
 
+@contextlib.asynccontextmanager
+async def while_answering(paths: Collection[str]) -> AsyncIterator[None]:
+    """Cancel a block that may take any time, such as a worker's copy, if the share of one of its paths falls silent.
+
+    Raises:
+        DriverError: A share has not answered within TIMEOUT_S.
+    """
+    silent: list[str] = []
+
+    async def watch(mount: str) -> None:
+        while True:
+            await trio.sleep(_PROBE_S)
+            if not await _answers(mount, TIMEOUT_S):
+                silent.append(mount)
+                block.cancel()
+                return
+
+    real_paths = [await access(path, partial(os.path.realpath, path)) for path in paths]
+    with trio.CancelScope() as block:
+        async with cancelled_at_exit() as nursery:
+            for mount in _remote_mounts(real_paths):
+                nursery.start_soon(watch, mount)
+            yield
+    if silent:
+        raise _no_answer(silent[0])
+
+
 async def unresponsive_mounts(paths: Collection[str], timeout_s: float) -> list[str]:
     """Return the mount points that do not answer within the timeout.
 
@@ -91,21 +119,22 @@ async def unresponsive_mounts(paths: Collection[str], timeout_s: float) -> list[
     """
     threads = _THREADS.get(WeakValueDictionary())
     suspects = {key for key, limiter in threads.items() if isinstance(key, str) and limiter.borrowed_tokens}
-    for mount in _remote_mounts() if paths else ():
-        if any(overlap(Folder(path), Folder(mount)) for path in paths):
-            suspects.add(mount)
-    silent = set(suspects)
+    silent = []
 
     async def ask(mount: str) -> None:
-        with contextlib.suppress(OSError):  # An error is an answer.
-            await _in_thread(mount, partial(os.statvfs, mount))
-        silent.remove(mount)
+        if not await _answers(mount, timeout_s):
+            silent.append(mount)
 
-    with trio.move_on_after(timeout_s):
-        async with trio.open_nursery() as nursery:
-            for mount in suspects:
-                nursery.start_soon(ask, mount)
+    async with trio.open_nursery() as nursery:
+        for mount in suspects | _remote_mounts(paths):
+            nursery.start_soon(ask, mount)
     return sorted(silent)
+
+
+async def _answers(mount: str, timeout_s: float) -> bool:
+    with trio.move_on_after(timeout_s) as deadline, contextlib.suppress(OSError):  # An error is an answer.
+        await _in_thread(mount, partial(os.statvfs, mount))
+    return not deadline.cancelled_caught
 
 
 async def is_disconnected(path: str) -> bool:
@@ -187,9 +216,13 @@ async def _in_thread(key: Hashable, work: Callable[[], T]) -> T:
     return await trio.to_thread.run_sync(work, limiter=limiter, abandon_on_cancel=True)
 
 
-def _remote_mounts() -> list[str]:
+def _remote_mounts(paths: Collection[str]) -> set[str]:
+    """Return the mount points of the shares that contain one of the paths, or lie below one."""
+    if not paths:
+        return set()
     # A type may have a subtype, as in `fuse.sshfs`.
-    return [mount.mount_point for mount in mountinfo.read() if mount.file_system.partition(".")[0] in _REMOTE_TYPES]
+    shares = [mount.mount_point for mount in mountinfo.read() if mount.file_system.partition(".")[0] in _REMOTE_TYPES]
+    return {share for share in shares if any(overlap(Folder(path), Folder(share)) for path in paths)}
 
 
 def _no_answer(path: str) -> DriverError:

@@ -112,7 +112,8 @@ class LinuxSnapshotFiles:
                     with contextlib.suppress(FileNotFoundError):  # A volume gets its directory at its first use.
                         if (await user_paths.access(path, functools.partial(os.stat, path))).st_dev == device:
                             del paths[name]
-        sizes = await tree_sizes(self._workers, paths, allocated=True)
+        async with user_paths.while_answering(paths.values()):
+            sizes = await tree_sizes(self._workers, paths, allocated=True)
         return {data: sizes[data.name] for data in sources if data.name in sizes}
 
     async def is_file(self, path: str) -> bool:
@@ -160,7 +161,12 @@ class LinuxSnapshotFiles:
                     boot_id=self._boot_id,
                     superblock_ids=_superblock_ids(),
                 )
-            async with self._workers.limiter, self._workers.start(call, stdin=PIPE) as worker:
+            sources = [self._tree(copy.source).source for copy in copies if copy.source is not None]
+            async with (
+                user_paths.while_answering(sources),
+                self._workers.limiter,
+                self._workers.start(call, stdin=PIPE) as worker,
+            ):
                 if freeze is not None:
                     await worker.ready(on_progress, on_found)
                     async with freeze():
@@ -193,7 +199,7 @@ class LinuxSnapshotFiles:
         return self._output_of(COMPARE_SNAPSHOT(**self._comparison(snapshot_id, present)))
 
     async def rehearse_restore(self, snapshot_id: str, folder: VolumeName | Folder) -> None:
-        async with self._workers.limiter:
+        async with user_paths.while_answering([self._tree(folder).source]), self._workers.limiter:
             await self._workers.run(REHEARSE_RESTORE(**self._comparison(snapshot_id, folder, writable=True)))
 
     async def restore_folder(self, snapshot_id: str, folder: VolumeName | Folder) -> None:
