@@ -200,6 +200,13 @@ async def test_hosts_that_fill_one_share_leave_each_others_copies_alone(tmp_path
     assert sorted(os.listdir(share)) == [unfinished.name, "pages"]
 
 
+async def test_a_refused_copy_up_names_the_mount_and_the_remedy(volumes: LocalVolumes, tmp_path: Path) -> None:
+    (tmp_path / "image/data").mkdir(parents=True)
+    await volumes.mount(NAME, {"type": "tmpfs", "device": "tmpfs", "o": "ro"})
+    with pytest.raises(DriverError, match=r"^/data: cannot copy .* nocopy .*: read-only file system"):
+        await volumes.fill([Fill(NAME, "/data")], (str(tmp_path / "image"),))
+
+
 async def test_a_sparse_file_keeps_its_holes_in_a_volume(volumes: LocalVolumes, tmp_path: Path) -> None:
     (tmp_path / "image/data").mkdir(parents=True)
     with open(source := tmp_path / "image/data/sparse", "wb") as file:

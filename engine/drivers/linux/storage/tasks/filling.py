@@ -31,7 +31,11 @@ def fill(fields: FillFields[str]) -> None:
         except (FileNotFoundError, NotADirectoryError):
             continue
         target = os.open(volume, _DIRECTORY)
-        _fill_one(source, target, volume, staging_name, Copy(fields["id_map"]))
+        try:
+            _fill_one(source, target, volume, staging_name, Copy(fields["id_map"]))
+        except OSError as error:  # Its own path, such as /proc/self/fd/6/a, means nothing outside this worker.
+            reason = f"cannot copy the image's files and owners (the mount option nocopy skips that): {error.strerror}"
+            raise OSError(error.errno, reason, path) from error
         os.close(source)
         os.close(target)
 
