@@ -20,6 +20,7 @@ from engine.drivers.interfaces.plugins import Plugin
 from engine.drivers.interfaces.volume import Fill
 from engine.drivers.linux import libc
 from engine.drivers.linux.storage.paths import DataRootLayout
+from engine.drivers.linux.storage.tasks import filling
 from engine.drivers.linux.storage.workers import Workers
 from engine.drivers.linux.volume.local import LocalVolumes, is_mount_point
 from engine.drivers.linux.volume.plugged import PluggedVolumes
@@ -205,6 +206,25 @@ async def test_a_refused_copy_up_names_the_mount_and_the_remedy(volumes: LocalVo
     await volumes.mount(NAME, {"type": "tmpfs", "device": "tmpfs", "o": "ro"})
     with pytest.raises(DriverError, match=r"^/data: cannot copy .* nocopy .*: read-only file system"):
         await volumes.fill([Fill(NAME, "/data")], (str(tmp_path / "image"),))
+
+
+def test_links_are_copied_to_a_share_that_sets_the_attributes_of_their_targets(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def as_sftp(call: Any) -> Any:
+        return lambda *arguments, **options: call(*arguments, **{**options, "follow_symlinks": True})
+
+    (image := tmp_path / "image").mkdir()
+    (share := tmp_path / "share").mkdir()
+    (image / "file").touch()
+    os.chown(image / "file", 999, 999)
+    (image / "dangling").symlink_to("nowhere")
+    (image / "link").symlink_to("file")
+    monkeypatch.setattr(os, "chown", as_sftp(os.chown))
+    monkeypatch.setattr(os, "utime", as_sftp(os.utime))
+    filling.fill({"image": str(image), "fills": [(str(share), "staging", "/")], "id_map": None})
+    assert sorted(os.listdir(share)) == ["dangling", "file", "link"]
+    assert (share / "file").stat().st_uid == 999
 
 
 async def test_a_sparse_file_keeps_its_holes_in_a_volume(volumes: LocalVolumes, tmp_path: Path) -> None:

@@ -32,12 +32,13 @@ def fill(fields: FillFields[str]) -> None:
             continue
         target = os.open(volume, _DIRECTORY)
         try:
-            _fill_one(source, target, volume, staging_name, Copy(fields["id_map"]))
+            _fill_one(source, target, volume, staging_name, Copy(fields["id_map"], may_be_share=True))
         except OSError as error:  # Its own path, such as /proc/self/fd/6/a, means nothing outside this worker.
             reason = f"cannot copy the image's files and owners (the mount option nocopy skips that): {error.strerror}"
             raise OSError(error.errno, reason, path) from error
         os.close(source)
         os.close(target)
+    os.close(image)
 
 
 def discard_fill(fields: DiscardFillFields[str]) -> None:

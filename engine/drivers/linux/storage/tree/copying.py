@@ -30,13 +30,20 @@ class Copy:
     Args:
         id_map: Changes the owners of the copy; None keeps them.
         is_layer: Also copy the overlay's own xattrs, which mark opaque directories.
+        may_be_share: The target may be on a file system that cannot set the attributes of symlinks.
     """
 
-    def __init__(self, id_map: IdMaps | None = None, *, is_layer: bool = False) -> None:
+    def __init__(self, id_map: IdMaps | None = None, *, is_layer: bool = False, may_be_share: bool = False) -> None:
         self.is_layer = is_layer
         self.links: dict[tuple[int, int], str] = {}
         """Where files with several names were copied to, by inode."""
         self._id_map = id_map
+        self._links_have_attributes = None if may_be_share else True
+
+    def links_have_attributes(self, target: int) -> bool:
+        if self._links_have_attributes is None:
+            self._links_have_attributes = can_set_attributes_of_links(target)
+        return self._links_have_attributes
 
     def owner(self, status: os.stat_result) -> tuple[int, int]:
         if self._id_map is None:
@@ -142,7 +149,8 @@ def _copy_file(source: int, target: int, name: str, status: os.stat_result, copy
         return
     else:
         os.mknod(name, status.st_mode, status.st_rdev, dir_fd=target)
-    copy_attributes(source_path, target_path, status, copy, follow=False)
+    if not stat.S_ISLNK(status.st_mode) or copy.links_have_attributes(target):
+        copy_attributes(source_path, target_path, status, copy, follow=False)
     if status.st_nlink > 1:
         # Store the path, because a closed fd's number can be reused for another directory.
         copy.links[status.st_dev, status.st_ino] = os.readlink(f"/proc/self/fd/{target}") + "/" + name
@@ -219,6 +227,20 @@ def copy_attributes(source: str, target: str, status: os.stat_result, copy: Copy
         os.chmod(target, stat.S_IMODE(status.st_mode))
     copy_xattrs(source, target, follow=follow, with_overlay=copy.is_layer)
     os.utime(target, ns=(status.st_atime_ns, status.st_mtime_ns), follow_symlinks=follow)
+
+
+def can_set_attributes_of_links(directory: int) -> bool:
+    """Try it on a link without a target. SFTP would set the time and the owner of the target instead."""
+    name = f".ishmael-{os.urandom(8).hex()}"
+    os.symlink(f"{name}-missing", name, dir_fd=directory)
+    try:
+        os.utime(name, dir_fd=directory, follow_symlinks=False)
+    except FileNotFoundError:
+        return False
+    finally:
+        with contextlib.suppress(FileNotFoundError):
+            os.unlink(name, dir_fd=directory)
+    return True
 
 
 def copy_xattrs(source: str | int, target: str | int, *, follow: bool, with_overlay: bool = False) -> None:

@@ -7,7 +7,7 @@ import stat
 from collections.abc import Iterator
 from typing import BinaryIO
 
-from engine.drivers.linux.storage.tree.copying import copy_xattrs, has_same_data
+from engine.drivers.linux.storage.tree.copying import can_set_attributes_of_links, copy_xattrs, has_same_data
 from engine.drivers.linux.storage.tree.mirroring import (
     LINKS_MAX,
     Mirror,
@@ -77,7 +77,7 @@ class Reversion(Mirror):
         can_stay = now and self._kept.get(inode_of(now)) is None and now.st_nlink + status.st_nlink <= LINKS_MAX
         if now is None or not can_stay or not self._is_unchanged(source, target, name, version_of(path, now)):
             if stat.S_ISLNK(status.st_mode) and self._links_have_attributes is None:
-                self._links_have_attributes = _can_set_attributes_of_links(target)
+                self._links_have_attributes = can_set_attributes_of_links(target)
             self._copy(source, target, name, status)
         elif now.st_nlink > 1:
             self._kept[inode_of(now)] = b""
@@ -100,19 +100,6 @@ class Reversion(Mirror):
             copy_xattrs(f"/proc/self/fd/{source}", path, follow=True, with_overlay=True)
         if os.fstat(target).st_mtime_ns != status.st_mtime_ns:
             os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
-
-
-def _can_set_attributes_of_links(directory: int) -> bool:
-    """Try it on a link without a target. SFTP would set the time and the owner of the target instead."""
-    name = f".ishmael-{os.urandom(8).hex()}"
-    os.symlink(f"{name}-missing", name, dir_fd=directory)
-    try:
-        os.utime(name, dir_fd=directory, follow_symlinks=False)
-    except FileNotFoundError:
-        return False
-    finally:
-        remove_entry(directory, name.encode())
-    return True
 
 
 def set_owner_and_mode(fd: int, owner: tuple[int, int] | None, mode: int | None) -> None:
