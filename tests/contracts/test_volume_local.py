@@ -256,6 +256,17 @@ async def test_a_failed_copy_up_keeps_files_that_others_wrote_meanwhile(volumes:
     assert os.listdir(path) == ["of-a-container"]
 
 
+def test_unmounting_a_bind_leaves_a_share_that_the_host_has_mounted_late(tmp_path: Path) -> None:
+    imports = "from engine.drivers.linux.volume import local, options\n"
+    mount = "local.mount_on_top(options.mount_request({'type': 'none', 'o': 'bind', 'device': 'nas'}), 'data')"
+    unmount = "local.unmount_all('./data')"
+    script = """mkdir nas data; mount --make-rshared /; "$0" -c "$1"
+        mount -t tmpfs none nas; touch nas/file; ls data/file
+        "$0" -c "$2"; find nas data -type f"""
+    command = ["unshare", "--mount", "sh", "-ec", script, sys.executable, imports + mount, imports + unmount]
+    assert subprocess.check_output(command, cwd=tmp_path, text=True).split() == ["data/file", "nas/file"]
+
+
 class OnePlugin:
     """A managed volume plugin whose volumes are all at /mounts/volume."""
 

@@ -349,6 +349,10 @@ def mount_on_top(request: MountRequest, target: str) -> None:
             _remount_bind(target, request.flags & ~PROPAGATION)
         if request.flags & PROPAGATION:
             libc.mount("", target, "", request.flags & (PROPAGATION | libc.MS_REC))
+        elif request.flags & libc.MS_BIND:
+            # A share that the host mounts on the source later appears here too. If the bind were a peer of its source,
+            # unmounting the volume would also take that share from the host.
+            libc.mount("", target, "", libc.MS_SLAVE | libc.MS_REC)
     except OSError as error:
         if is_mounted:
             with contextlib.suppress(OSError):
