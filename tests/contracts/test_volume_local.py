@@ -19,12 +19,14 @@ from engine.aggregates.values.volume.drivers import PLUGIN
 from engine.drivers.interfaces.plugins import Plugin
 from engine.drivers.interfaces.volume import Fill
 from engine.drivers.linux import libc
+from engine.drivers.linux.host import user_paths
 from engine.drivers.linux.storage.paths import DataRootLayout
 from engine.drivers.linux.storage.tasks import filling
 from engine.drivers.linux.storage.workers import Workers
 from engine.drivers.linux.volume.local import LocalVolumes, is_mount_point
 from engine.drivers.linux.volume.plugged import PluggedVolumes
 from engine.lib.errors import DriverError, ErrorKind
+from tests.deadlines import DEADLINE_S
 from tests.support.security.escapes import repeating
 from tests.support.servers.share import mounted_share
 
@@ -265,6 +267,24 @@ def test_unmounting_a_bind_leaves_a_share_that_the_host_has_mounted_late(tmp_pat
         "$0" -c "$2"; find nas data -type f"""
     command = ["unshare", "--mount", "sh", "-ec", script, sys.executable, imports + mount, imports + unmount]
     assert subprocess.check_output(command, cwd=tmp_path, text=True).split() == ["data/file", "nas/file"]
+
+
+async def test_a_copy_up_fails_if_its_share_does_not_answer(
+    volumes: LocalVolumes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "image/data").mkdir(parents=True)
+    options = {"type": "none", "o": "bind", "device": str(tmp_path / "nas")}
+    try:
+        with mounted_share(tmp_path / "nas") as share, trio.fail_after(DEADLINE_S):
+            await volumes.mount(NAME, options)
+            (marker := tmp_path / "volumes/sea/filling").symlink_to("./.ishmael-fill-0")
+            share.answering.clear()
+            monkeypatch.setattr(user_paths, "TIMEOUT_S", 0.2)
+            with pytest.raises(DriverError, match="does not answer"):
+                await volumes.fill([Fill(NAME, "/data")], (str(tmp_path / "image"),))
+    finally:
+        await volumes.unmount(NAME, options)
+    assert marker.is_symlink(), "the next fill must continue it"
 
 
 class OnePlugin:

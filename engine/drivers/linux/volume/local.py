@@ -222,9 +222,9 @@ class LocalVolumes:
             targets: list[tuple[Mounted, str, str]] = [
                 (self._tree(fill.name, fill.subpath), staging, fill.path) for _, staging, fill in marked
             ]
-            await self._workers.run(
-                FILL_VOLUMES(image=Overlay(lowers), fills=targets, id_map=encode_id_map(self._id_map))
-            )
+            call = FILL_VOLUMES(image=Overlay(lowers), fills=targets, id_map=encode_id_map(self._id_map))
+            async with user_paths.while_answering([self._data(fill.name) for _, _, fill in marked]):
+                await self._workers.run(call)
             for mark, _, _ in marked:
                 await on_disk(os.unlink, mark)
         except DriverError:
@@ -236,7 +236,8 @@ class LocalVolumes:
     async def _undo(self, name: VolumeName, mark: str) -> None:
         """Delete the staging directory of an unfinished fill, and its marker."""
         subpath, staging = _read_marker(mark)
-        await self._workers.run(DISCARD_FILL(volume=self._tree(name, subpath), staging=staging))
+        async with user_paths.while_answering([self._data(name)]):
+            await self._workers.run(DISCARD_FILL(volume=self._tree(name, subpath), staging=staging))
         await on_disk(os.unlink, mark)
 
     def _tree(self, name: VolumeName, subpath: str) -> Bind:
