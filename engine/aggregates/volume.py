@@ -329,7 +329,7 @@ def _create(state: VolumeState, command: CreateVolume) -> tuple[Event, ...]:
     if state.status is VolumeStatus.RESTORING:
         raise Rejected(Reason.CONFLICT, f"volume {state.name} is being restored")
     if state.status is VolumeStatus.READY:
-        if state.driver != command.driver:
+        if state.driver.removesuffix(":latest") != command.driver.removesuffix(":latest"):
             raise Rejected(
                 Reason.CONFLICT,
                 f"create {state.name}: driver '{state.driver}' already has volume '{state.name}': "

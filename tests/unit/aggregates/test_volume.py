@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 from engine.aggregates.decider import Command
 from engine.aggregates.volume import (
@@ -81,6 +82,11 @@ def test_another_driver_for_the_same_name_is_refused() -> None:
         Reason.CONFLICT,
         "create data: driver 'local' already has volume 'data': volume name must be unique",
     )
+
+
+@pytest.mark.parametrize(("first", "second"), [("nas", "nas:latest"), ("nas:latest", "nas")])
+def test_a_plugin_is_the_same_driver_with_and_without_its_default_tag(first: str, second: str) -> None:
+    Story(DECIDER, "data").when(replace(CREATE, driver=first), replace(CREATE, driver=second)).then()
 
 
 def test_a_volume_in_use_is_not_removed() -> None:
