@@ -7,6 +7,7 @@ import os
 import stat
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -285,6 +286,26 @@ async def test_a_copy_up_fails_if_its_share_does_not_answer(
     finally:
         await volumes.unmount(NAME, options)
     assert marker.is_symlink(), "the next fill must continue it"
+
+
+@pytest.mark.parametrize("is_link", [False, True])
+async def test_a_volume_that_was_moved_to_a_silent_share_does_not_block_the_event_loop(
+    volumes: LocalVolumes, tmp_path: Path, is_link: bool
+) -> None:
+    (tmp_path / "image/data").mkdir(parents=True)
+    (data := Path(await volumes.create(NAME, {}))).rmdir()
+    with mounted_share(tmp_path / "nas" if is_link else data) as share:
+        if is_link:
+            data.symlink_to(share.path)
+        share.answering.clear()
+        rescue = threading.Timer(DEADLINE_S, share.answering.set)
+        rescue.start()
+        try:
+            assert volumes.may_fill(NAME, {}, (str(tmp_path / "image"),), "/data")
+            assert await volumes.list() == (NAME,)
+            assert not share.answering.is_set()
+        finally:
+            rescue.cancel()
 
 
 class OnePlugin:

@@ -61,6 +61,7 @@ It has this sense because versions up to 0.4 wrote no marker, and their mounts o
 _BATCH_MAX = 200
 """The volumes that one worker fills."""
 _SYNCS_MAX = 8
+_LIST_TIMEOUT_S = 2.0
 
 
 class LocalVolumes:
@@ -154,9 +155,23 @@ class LocalVolumes:
             names = sorted(os.listdir(self._root))
         except FileNotFoundError:
             return ()
-        return tuple(
-            VolumeName(name) for name in names if RESTRICTED_NAME.fullmatch(name) and _has_data(f"{self._root}/{name}")
-        )
+        candidates = (VolumeName(name) for name in names if RESTRICTED_NAME.fullmatch(name))
+        return tuple([name for name in candidates if await self._may_have_data(name)])
+
+    async def _may_have_data(self, name: VolumeName) -> bool:
+        with contextlib.suppress(OSError), closing_fd(self._open_unless_moved(name)):
+            return True
+        folder = self._folder(name)
+        try:
+            return await user_paths.run_apart(folder, partial(_has_data, folder), _LIST_TIMEOUT_S)
+        except DriverError:
+            return True  # Its disk does not answer, which is no sign of a loss.
+
+    def _open_unless_moved(self, name: VolumeName) -> int:
+        """Open a volume's data on the event loop. Raises OSError at a mount or a link, which may be a silent share."""
+        same_disk = libc.RESOLVE_NO_XDEV | libc.RESOLVE_NO_SYMLINKS
+        with closing_fd(os.open(self._root, os.O_PATH | os.O_CLOEXEC)) as root:
+            return libc.openat2(root, f"{name}/_data".encode(), os.O_RDONLY | os.O_DIRECTORY, resolve=same_disk)
 
     def may_fill(
         self, name: VolumeName, options: Mapping[str, str], lowers: tuple[str, ...], path: str, *, subpath: str = ""
@@ -166,10 +181,8 @@ class LocalVolumes:
         if subpath or is_mounted_at_use(options):
             return True
         try:
-            if has_entry(f"{self._folder(name)}/{_FILLING}"):
-                return True
-            with os.scandir(self._data(name)) as children:
-                return next(children, None) is None
+            with closing_fd(self._open_unless_moved(name)) as data, os.scandir(data) as children:
+                return next(children, None) is None or has_entry(f"{self._folder(name)}/{_FILLING}")
         except OSError:
             return True
 
