@@ -18,6 +18,7 @@ from engine.aggregates.values.volume.drivers import PLUGIN, of_plugin
 from engine.aggregates.volume import CreateVolume, VolumeState, VolumeStatus
 from engine.drivers.interfaces.plugins import VOLUME, Answer, Plugins, VolumeAnswer, exists
 from engine.eventlog.store import StateStore
+from engine.lib.concurrency.keyed_tasks import KeyedLocks
 from engine.lib.errors import DriverError
 
 
@@ -27,6 +28,7 @@ class PluginVolumes:
     def __init__(self, store: StateStore, plugins: Plugins) -> None:
         self._store = store
         self._plugins = plugins
+        self._creating = KeyedLocks()
 
     async def with_drivers(self, facts: RuleFacts, drivers: Iterable[str]) -> RuleFacts:
         """Return the facts with a record for each of these drivers that is a plugin.
@@ -51,8 +53,9 @@ class PluginVolumes:
         if PLUGIN in (command.mount_options or {}) and self._store.views.volumes.get(command.name) is None:
             request = {"Name": command.name, "Opts": command.options}
             try:
-                if not await self._has(command.driver, command.name):
-                    await self._plugins.call(command.driver, "VolumeDriver.Create", request, Answer)
+                async with self._creating.hold(command.name):
+                    if not await self._has(command.driver, command.name):
+                        await self._plugins.call(command.driver, "VolumeDriver.Create", request, Answer)
             except DriverError as error:
                 raise DriverError("create volume", f"create {command.name}: {error.message}") from error
 

@@ -107,6 +107,12 @@ def test_a_volume_that_its_plugin_has_already_is_not_created_again(engine: Engin
     assert engine.out("run", "--rm", "-v", "shared:/data", "busybox", "ls", "/data") == "of-another-host"
 
 
+def test_concurrent_requests_create_a_plugins_volume_once(engine: Engine, nas: Stub) -> None:
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(lambda _: engine.post("/volumes/create", {"Name": "data", "Driver": "nas"}), range(8)))
+    assert len(nas.asked("Create")) == 1
+
+
 def test_a_log_plugin_gets_every_line_and_cannot_stop_a_container_by_leaving(engine: Engine, sockets: Path) -> None:
     reads = []
 
