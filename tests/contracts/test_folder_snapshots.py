@@ -457,6 +457,17 @@ async def test_a_snapshot_fails_if_its_share_falls_silent_during_the_pause(
     assert await linux.snapshot_ids() == []
 
 
+def test_a_file_that_only_the_cache_of_a_share_still_has_is_restored(config: Path, tmp_path: Path) -> None:
+    (server := tmp_path / "server").mkdir()
+    os.mkfifo(server / "queue")
+    subprocess.run(["cp", "-a", server, tmp_path / "snapshot"], check=True)
+    with as_share(config, "--xattr-none", "-o", "entry_timeout=600,attr_timeout=600", source=server):
+        assert (config / "queue").exists()
+        (server / "queue").unlink()
+        Reversion(str(tmp_path / "snapshot"), str(config), None).final_pass()
+    assert os.listdir(server) == ["queue"]
+
+
 @contextmanager
 def leased(folder: Path) -> Iterator[subprocess.Popen[bytes]]:
     with subprocess.Popen([sys.executable, "-c", LEASE_HOLDER], cwd=folder, stdout=subprocess.PIPE) as holder:

@@ -71,6 +71,12 @@ class Reversion(Mirror):
             return "C" if _has_other_attributes(*walk.directories) else ""
         return "" if self._is_unchanged(snapshot, present, name, version_of(walk.short_path, now)) else "C"
 
+    def _file(self, walk: Walk, name: bytes, status: os.stat_result) -> None:
+        # On a share that ignores case, the kernel may still find `Readme` after `make_room` has deleted `README`.
+        if not walk.is_listed_by_all:
+            remove_entry(walk.directories[1], name)
+        super()._file(walk, name, status)
+
     def _update(self, source: int, target: int, name: bytes, path: bytes | None, status: os.stat_result) -> None:
         now = status_of(target, name)
         # Its present names are removed only as the walk reaches them, so it needs room for those of the snapshot too.

@@ -41,7 +41,9 @@ class _Level:
     def __init__(self, directories: Sequence[int]) -> None:
         self.directories = directories
         self.inodes: list[bytes] = []
-        self.names = (name for name, _ in groupby(heapq.merge(*map(sorted_names, directories))))
+        merged = heapq.merge(*map(sorted_names, directories))
+        self.names = ((name, len(list(copies))) for name, copies in groupby(merged))
+        """Each name, with the number of directories that list it."""
 
 
 class Walk:
@@ -65,6 +67,7 @@ class Walk:
         self._levels = [_Level(roots)]
         self._parent = bytearray()
         self._name = b""
+        self._listings = 0
 
     def __enter__(self) -> Walk:
         return self
@@ -77,7 +80,8 @@ class Walk:
 
     def __iter__(self) -> Iterator[bytes]:
         while self._levels:
-            self._name = name = next(self._levels[-1].names, b"")
+            name, self._listings = next(self._levels[-1].names, (b"", 0))
+            self._name = name
             yield name
             if not name:
                 self._leave()
@@ -86,6 +90,11 @@ class Walk:
     def directories(self) -> Sequence[int]:
         """The descriptors of the current directory in each tree. They are valid until the next step."""
         return self._levels[-1].directories
+
+    @property
+    def is_listed_by_all(self) -> bool:
+        """Whether each of the current directories has listed the current name, in this spelling."""
+        return self._listings >= len(self.roots)
 
     @property
     def path(self) -> bytes:
