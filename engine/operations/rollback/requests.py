@@ -41,7 +41,7 @@ from engine.operations.undo.requests import UndoOperations
 from engine.operations.volume.snapshots import SnapshotOperations
 from engine.planning.container.status import is_stopped
 from engine.planning.rollback import changes, steps, targets
-from engine.planning.rollback.choice import candidates_of, choose_target, rollback_to
+from engine.planning.rollback.choice import as_it_ended, candidates_of, choose_target, rollback_to
 from engine.planning.rollback.members import data_of, last_state
 from engine.planning.rollback.observations import trouble_of
 from engine.planning.rollback.upgrades import taken_back
@@ -226,6 +226,7 @@ class RollbackOperations:
         """Rehearse a rollback without a change. `role` is the one container that goes back, or "" for all."""
         store = self._store
         present = self._store.views.containers.of_scope(history.scope)
+        target = as_it_ended(target, present, store.views, self._history.now())
         with prefixed(f"cannot roll back to deployment {target.number}: "):
             rollback = rollback_to(target, present, role, store.views, with_data=options.with_data)
             unwatched = self._history.comparison.unwatched(rollback, is_automatic=cause.actor == AUTOMATIC_ACTOR)

@@ -7,12 +7,16 @@ from collections.abc import Sequence
 from msgspec.structs import replace
 
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.deployment import Activity, Deployment, HistoryState, Rollback
+from engine.aggregates.deployment import Activity, Deployment, HistoryState, Member, Rollback
 from engine.aggregates.snapshot import volume_of
 from engine.aggregates.values.labels import SNAPSHOT_LABEL
 from engine.aggregates.values.volume.folders import Volume
 from engine.lib.errors import Reason, Rejected
+from engine.planning.container.status import is_stopped
+from engine.planning.rollback.essential import Services
 from engine.planning.rollback.members import last_state, member_of, revised
+from engine.planning.rollback.observations import Now
+from engine.planning.rollback.steps import must_run
 from engine.planning.rollback.targets import best, predecessors
 from engine.planning.snapshot import sources_of
 from engine.projections.views import Views
@@ -64,6 +68,45 @@ def _with_older_container(
     first = {member.container_id: each.number for each in reversed(history.deployments) for member in each.members}
     newest = max(first.get(state.container_id, history.next_number) for state in present if role in state.roles)
     return [each for each in candidates if any(m.role == role and first[m.container_id] < newest for m in each.members)]
+
+
+def as_it_ended(target: Deployment, present: Sequence[ContainerState], views: Views, now: Now) -> Deployment:
+    """Return the target, in which the containers that it had long been running without count as left stopped.
+
+    Its record does not tell them from those that the update has stopped. An example is the job of an inactive profile
+    that failed last week: started again, it would overwrite the data. Members that are labelled, updated or needed by
+    others stay as they are, and so does the cause of a failed verdict.
+    """
+    states = {key: state for key in target.container_ids if (state := last_state(key, views))}
+    successors = [state for state in present if state.container_id not in states]
+    replaced = {state.roles[0]: state for state in successors}
+    update_at = now.moment_of(target.ended_at) or now.at
+    update_at = min([update_at, *(now.moment_of(state.created_at) for state in successors)])
+    ran_until = max((_ran_until(state, update_at, now) for state in states.values()), default=0)
+
+    def was_down(member: Member) -> bool:
+        state = states[member.container_id]
+        successor = replaced.get(member.role)
+        is_updated = successor is not None and (successor.run > 0 or state.manually_stopped)
+        if member.is_labelled or member.failure or is_updated:
+            return False
+        return is_stopped(state) and now.moment_of(state.finished_at) + now.observation_ns < ran_until
+
+    known = (member for member in target.members if member.container_id in states)
+    services = [member for member in known if must_run(member, states[member.container_id])]
+    dependencies = Services.of(target.members, views)
+    running = (member.service for member in services if not was_down(member))
+    needed = dependencies.with_dependencies(running)
+    idle = [member for member in services if member.service not in needed]
+    members = (replace(member, activity=Activity.STOPPED) if member in idle else member for member in target.members)
+    return replace(target, members=tuple(members))
+
+
+def _ran_until(state: ContainerState, limit: int, now: Now) -> int:
+    """Return the last moment up to `limit` at which a container is known to have run, or 0."""
+    if now.moment_of(state.start_requested_at) >= limit:
+        return 0
+    return limit if state.alive else min(limit, now.moment_of(state.finished_at))
 
 
 def rollback_to(

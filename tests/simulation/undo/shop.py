@@ -59,6 +59,8 @@ class Shop:
         """If it is a list, a start may fail, which ends `up`."""
         self.others: dict[str, dict[str, Any]] = {}
         """More containers of the project, by name. `up` starts them first."""
+        self.inactive: set[str] = set()
+        """The containers of inactive profiles, which `up` leaves alone."""
         self.overrides: dict[tuple[str, bool], Behaviour] = {}
         """What processes do instead of their commands, by the container's name and whether they are probes."""
         self._names: dict[str, str] = {}
@@ -110,7 +112,7 @@ class Shop:
         wanted = self._bodies(file)
         own = (row for row in await self.containers() if project_of(row["Labels"]))
         hashes = {row["Names"][0][1:]: row["Labels"][COMPOSE + "config-hash"] for row in own}
-        for name in sorted(hashes.keys() - wanted.keys()):
+        for name in sorted(hashes.keys() - wanted.keys() - self.inactive):
             await self._remove(name)
         for name, body in wanted.items():
             if name not in hashes:

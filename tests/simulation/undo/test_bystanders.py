@@ -225,3 +225,62 @@ def test_another_name_for_the_same_image_is_no_change(tell: Any) -> None:
         assert await refusal(shop) == NO_TRIGGER
 
     tell(story)
+
+
+@pytest.mark.parametrize("is_pruned", [False, True])
+@pytest.mark.parametrize("fate", ["created", "failed", "stopped"])
+def test_a_rollback_does_not_run_a_job_of_an_inactive_profile(tell: Any, fate: str, is_pruned: bool) -> None:
+    async def story(shop: Shop) -> None:
+        ask = shop.world.ask
+        job = "shop-import-1"
+        shop.inactive.add(job)
+        await ask("POST", f"/containers/create?name={job}", body_of("import", binds=(f"{VOLUME}:/data",)), status=201)
+        await shop.up(GOOD)
+        if fate != "created":
+            await ask("POST", f"/containers/{job}/start", status=204)
+        if fate == "stopped":
+            await ask("POST", f"/containers/{job}/stop", status=204)
+        shop.end(job, 1)
+        await trio.sleep(1)
+        await shop.skip_time(300)
+        if is_pruned:
+            await ask("POST", "/containers/prune", status=200)
+        await shop.up(replace(BAD, version=3))
+        (cause,) = await reports(shop)
+        assert not shop.world.state(job).alive
+        assert f"{job} is left stopped" in cause
+        assert running(shop) == (2, ORDERS)
+
+    tell(story)
+
+
+@pytest.mark.parametrize(("services", "pause_s"), [(["worker"], 0), (["worker", "app", "db"], 90), (["db"], 90)])
+def test_a_rollback_starts_what_was_stopped_for_the_update_or_is_needed(
+    tell: Any, services: list[str], pause_s: int
+) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.up(replace(GOOD, workers=1))
+        await shop.skip_time(300)
+        for service in services:
+            await shop.world.ask("POST", f"/containers/shop-{service}-1/stop", status=204)
+        await trio.sleep(pause_s)
+        await shop.up(replace(GOOD, version=3, workers=1), start=False)
+        await roll_back(shop)
+        assert all(shop.world.state(f"shop-{service}-1").alive for service in services)
+
+    tell(story)
+
+
+def test_a_rollback_does_not_run_a_job_that_each_update_only_creates(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        job = "shop-import-1"
+        shop.inactive.add(job)
+        for version in (2, 3):
+            await shop.world.ask("DELETE", f"/containers/{job}")
+            await shop.world.ask("POST", f"/containers/create?name={job}", body_of("import"), status=201)
+            await shop.up(replace(GOOD, version=version))
+            await shop.skip_time(300)
+        await roll_back(shop)
+        assert not shop.world.state(job).has_been_started
+
+    tell(story)
