@@ -9,7 +9,7 @@ from typing import NamedTuple
 import msgspec
 
 from engine.aggregates.container.state import ContainerState
-from engine.aggregates.deployment import HistoryState, Member, Verdict, Version
+from engine.aggregates.deployment import Activity, HistoryState, Member, Verdict, Version
 from engine.aggregates.values.container.compose import service_of
 from engine.aggregates.values.labels import OnFailedUpdate, on_failed_update
 from engine.lib.printable import abridged
@@ -187,7 +187,10 @@ def progress_of(history: HistoryState, since: int, views: Views, now: Now) -> Up
 def _obstacle(history: HistoryState, essential: Sequence[Observation], views: Views, now: Now) -> str:
     """Return why waiting will bring no verdict, or ""."""
     current = history.current
-    present = {state.container_id for state in views.containers.of_scope(history.scope)}
+    # A container that was created for later, such as the job of an inactive profile, takes nothing from the project.
+    roles = {member.role for member in current.members if member.activity is Activity.SERVICE}
+    containers = views.containers.of_scope(history.scope)
+    present = {state.container_id for state in containers if state.run or state.roles[0] in roles}
     if not present or not present <= current.container_ids:
         return "containers were removed, or created and not started"
     if current.verdict is Verdict.GOOD:

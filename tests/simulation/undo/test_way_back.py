@@ -408,3 +408,13 @@ def test_prunes_leave_what_a_rollback_in_progress_needs(tell: Any, monkeypatch: 
         assert deleted == []
 
     tell(story)
+
+
+def test_a_container_that_was_only_created_fails_an_upgrade_only_if_it_replaces_a_service(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        ask = shop.world.ask
+        for service, stage in (("import", "good"), ("app", "failed")):
+            await ask("POST", "/containers/create", body_of(service), status=201)
+            assert (await ask("GET", "/deployments/shop/progress", status=200)).json["Stage"] == stage
+
+    tell(story)
