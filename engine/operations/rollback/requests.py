@@ -42,7 +42,7 @@ from engine.operations.volume.snapshots import SnapshotOperations
 from engine.planning.container.status import is_stopped
 from engine.planning.rollback import changes, steps, targets
 from engine.planning.rollback.choice import as_it_ended, candidates_of, choose_target, rollback_to
-from engine.planning.rollback.members import data_of, last_state
+from engine.planning.rollback.members import data_of, deployed_state
 from engine.planning.rollback.observations import trouble_of
 from engine.planning.rollback.upgrades import taken_back
 from engine.planning.snapshot import data_in, volume_for
@@ -366,7 +366,8 @@ class RollbackOperations:
         rehearsal = Rehearsal(store.log.newest)
         rehearsal.execute(before)
         records = steps.restores(rollback.wanted, rehearsal.views(views))
-        states = list(filter(None, (last_state(member.container_id, views) for member in rollback.wanted)))
+        found = (views.containers.get(each.container_id) or deployed_state(each, views) for each in rollback.wanted)
+        states = list(filter(None, found))
         pairs = zip(rollback.wanted, states, strict=True)
         running = [state for member, state in pairs if steps.must_run(member, state, rollback.unwatched)]
         watched = [state for state in running if state.container_id not in rollback.unwatched]

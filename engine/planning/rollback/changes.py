@@ -18,7 +18,7 @@ from engine.aggregates.values.volume.folders import Data, is_within
 from engine.lib.errors import Rejected
 from engine.lib.printable import abridged
 from engine.planning.container.status import is_stopped
-from engine.planning.rollback.members import last_state, version_of
+from engine.planning.rollback.members import deployed_state, version_of
 from engine.planning.rollback.steps import Removals, changed_networks
 from engine.planning.snapshot import has_own_files, no_snapshots_of, source_of
 from engine.projections.views import Views
@@ -36,7 +36,7 @@ def changes(old: Iterable[Member], new: Iterable[Member], views: Views, decrypt:
         if role not in before:
             found[member.name] = ADDED
         elif before[role].container_id != member.container_id:
-            first, second = (last_state(each.container_id, views) for each in (before[role], member))
+            first, second = (deployed_state(each, views) for each in (before[role], member))
             found[member.name] = (first and second and _differences(first, second, decrypt)) or "another container"
     return dict(sorted(found.items()))
 

@@ -13,7 +13,7 @@ from engine.aggregates.values.container.dependencies import Need
 from engine.aggregates.values.encrypted import Decrypt
 from engine.aggregates.values.ids import ContainerID
 from engine.planning.rollback.changes import is_changed
-from engine.planning.rollback.members import last_state
+from engine.planning.rollback.members import deployed_state, last_state
 from engine.projections.views import Views
 
 
@@ -101,5 +101,5 @@ class Comparison(NamedTuple):
     def _differ(self, first: Member, second: Member) -> bool:
         if first.container_id == second.container_id:
             return False
-        old, new = (last_state(each.container_id, self.views) for each in (first, second))
+        old, new = (deployed_state(each, self.views) for each in (first, second))
         return old is None or new is None or is_changed(old, new, self.decrypt)

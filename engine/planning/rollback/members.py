@@ -32,6 +32,12 @@ def last_state(container_id: str, views: Views) -> ContainerState | None:
     return state
 
 
+def deployed_state(member: Member, views: Views) -> ContainerState | None:
+    """Like `last_state`, with the name and the networks that it had before an update took them for its successor."""
+    state = last_state(member.container_id, views)
+    return None if state is None else replace(state, name=member.name, networks=member.networks)
+
+
 def version_of(state: ContainerState) -> Version | None:
     """Return the version of a Compose service that a container runs; None for any other container."""
     if not project_of(labels := state.config.labels or {}):

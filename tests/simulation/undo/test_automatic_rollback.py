@@ -14,7 +14,7 @@ from engine.lib.clock import SECOND_NS
 from tests.simulation.explanations import project_changes
 from tests.simulation.lives import IMAGE
 from tests.simulation.machine import Behaviour
-from tests.simulation.undo.shop import Shop
+from tests.simulation.undo.shop import NETWORK, Shop, body_of
 from tests.support.rollback.machine import DAMAGED, ComposeFile
 from tests.support.stories.rollbacks import DAY_S, ORDERS, roll_back, running, snapshot_sizes, tell
 from tests.support.stories.updates import AMPLE_S, BAD, CRASHING, LABEL, events, refusal, reports, up_without_a_snapshot
@@ -64,6 +64,28 @@ def test_an_update_that_removes_the_old_container_last_is_rolled_back(tell: Any)
         assert "It was rolled back" in cause
         assert shop.world.state("shop-app-1").container_id == old["Id"]
         assert running(shop) == (2, ORDERS)
+
+    tell(story)
+
+
+def test_renaming_and_disconnecting_the_old_container_is_no_change(tell: Any) -> None:
+    """Portainer's "Recreate" does both to make room for the new container."""
+
+    async def story(shop: Shop) -> None:
+        ask = shop.world.ask
+        shop.others["shop-web-1"] = body_of("web", labels={LABEL: "rollback-with-data"})
+        await shop.up(ComposeFile())
+        await shop.skip_time(300)
+        await ask("POST", "/containers/shop-web-1/stop", status=204)
+        await ask("POST", "/containers/shop-web-1/rename?name=shop-web-1-old", status=204)
+        await ask("POST", f"/networks/{NETWORK}/disconnect", {"Container": "shop-web-1-old"}, status=200)
+        await ask("POST", "/containers/create?name=shop-web-1", shop.others["shop-web-1"], status=201)
+        await ask("POST", "/containers/shop-web-1/start", status=204)
+        await ask("DELETE", "/containers/shop-web-1-old", status=204)
+        shop.end("shop-web-1", 1)
+        assert "neither it nor a dependency is changed" in (await reports(shop))[0]
+        outcome = str(await roll_back(shop))
+        assert "shop-web-1: another container" in outcome and "shop-web-1-old" not in outcome
 
     tell(story)
 

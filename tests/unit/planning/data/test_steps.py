@@ -161,7 +161,8 @@ def test_services_and_unfinished_jobs_must_run(activity: str, fields: dict[str, 
 )
 def test_a_replacement_is_described_without_secrets(views: Views, fields: dict[str, Any], expected: str) -> None:
     put(views, kept(container("old")), container(**fields))
-    old, new = [member("old", role="app"), member("a"), member("same")], [member(), member("b"), member("same")]
+    old = [member("old", role="app"), member("a"), member("same")]
+    new = [member(networks=fields.get("networks", ())), member("b"), member("same")]
     assert changes.changes(old, new, views, decrypt) == {"a": "removed", "app": expected, "b": "added"}
 
 
