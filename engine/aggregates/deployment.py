@@ -109,6 +109,7 @@ class Version(msgspec.Struct, frozen=True, kw_only=True):
         config_hash: Compose's digest of its settings, which include `image`; "" if it depends on a container's id.
         image: The name by which the settings refer to the image.
         mounted_image_ids: The images of its mounts of the type `image`, sorted.
+        hook_images: The `Hook.images` of its `pre_start` hooks. Only a version that was taken back has them.
     """
 
     service: str
@@ -116,6 +117,7 @@ class Version(msgspec.Struct, frozen=True, kw_only=True):
     image: str
     image_id: ImageID
     mounted_image_ids: tuple[ImageID, ...] = ()
+    hook_images: Mapping[str, ImageID] = {}
 
 
 class Hook(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -125,6 +127,7 @@ class Hook(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
         run: The number of the member's starts before the hook. After another start, a failure no longer counts.
         has_run: The program of this hook or of an earlier one was started.
         trouble: How it has failed, or "".
+        images: The images of this hook and of the earlier ones, by name.
     """
 
     container_id: ContainerID = ContainerID("")
@@ -133,6 +136,7 @@ class Hook(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     ended_at: int = 0
     has_run: bool = False
     trouble: str = ""
+    images: Mapping[str, ImageID] = {}
 
 
 class Member(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):

@@ -146,8 +146,10 @@ def with_new_hook(member: Member, hook: ContainerState, views: Views, now_ns: in
     state = views.containers.get(member.container_id)
     if state is None or not is_stopped(state):
         return member
-    has_run = member.hook is not None and member.hook.has_run
-    return replace(member, hook=Hook(container_id=hook.container_id, run=state.run, started_at=now_ns, has_run=has_run))
+    earlier = member.hook or Hook()
+    images = {**earlier.images, hook.config.image: hook.image_id}
+    new = Hook(container_id=hook.container_id, run=state.run, started_at=now_ns, has_run=earlier.has_run, images=images)
+    return replace(member, hook=new)
 
 
 def with_hook_outcome(member: Member, views: Views, now_ns: int) -> Member:

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.deployment import Activity, HistoryState, Member, Verdict, Version
@@ -93,6 +94,8 @@ class Upgrade:
             return False
         if sorted(map(self._image_id, wanted.mounted_images)) != list(version.mounted_image_ids):
             return False
+        if any(self._image_id(name) != image_id for name, image_id in version.hook_images.items()):
+            return False
         return self._image_id(wanted.image or version.image) == version.image_id  # A built service needs no name.
 
     def _image_id(self, name: str) -> str:
@@ -134,6 +137,8 @@ def taken_back(ending: Sequence[Member], wanted: Sequence[Member], views: Views)
             if state.run and not state.has_been_started and state.exit_code not in _BAD_COMMAND_CODES:
                 return ()
             has_run = has_run or state.run > 0 or (member.hook is not None and member.hook.has_run)
+            if member.hook is not None:
+                newer[member.service] = replace(newer[member.service], hook_images=member.hook.images)
     return tuple(version for service, version in newer.items() if service in deciding) if has_run else ()
 
 

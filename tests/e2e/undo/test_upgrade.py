@@ -406,3 +406,14 @@ def test_a_project_is_left_alone_while_a_labelled_service_of_another_profile_is_
     site.engine.cli("stop", "shop-extra-1")
     site.app["environment"] = {"VERSION": "2"}
     assert "Nothing was done, because shop-extra-1 was stopped" in site.upgrade(0)
+
+
+def test_an_update_is_tried_again_when_its_failed_hook_has_a_new_image(deploy: Deploy) -> None:
+    site = deploy(immich())
+    site.engine.cli("tag", "busybox", "migrations")
+    site.app["pre_start"] = [{"image": "migrations", "command": shell("env | grep FIXED=1")}]
+    assert "It was rolled back" in site.upgrade(1)
+    assert "It was not updated" in site.upgrade(1)
+    fixed = image_of(busybox_layer(), Env=["FIXED=1"])
+    site.engine.request("POST", "/images/load", fixed.docker_archive("migrations:latest"))
+    site.upgrade(0)
