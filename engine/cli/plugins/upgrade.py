@@ -59,7 +59,9 @@ class _Compose:
     def hashes(self, name: str) -> dict[str, str]:
         """Return the hash of each service. It takes two steps, because `--hash` alone does not read an `env_file`."""
         resolved = self._output([*self._options, "config"])
-        lines = self._output(["-p", name, "-f", "-", "--profile", "*", "config", "--hash", "*"], resolved).splitlines()
+        # That output lacks the services of inactive profiles, which an optional dependency may still name.
+        words = ["-p", name, "-f", "-", "--profile", "*", "config", "--no-consistency", "--hash", "*"]
+        lines = self._output(words, resolved).splitlines()
         return {service: digest for service, _, digest in (line.partition(" ") for line in lines)}
 
     def _output(self, words: Sequence[str], text: str = "") -> str:

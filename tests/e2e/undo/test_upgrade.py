@@ -417,3 +417,9 @@ def test_an_update_is_tried_again_when_its_failed_hook_has_a_new_image(deploy: D
     fixed = image_of(busybox_layer(), Env=["FIXED=1"])
     site.engine.request("POST", "/images/load", fixed.docker_archive("migrations:latest"))
     site.upgrade(0)
+
+
+def test_an_optional_dependency_may_be_in_an_inactive_profile(deploy: Deploy) -> None:
+    app = service(depends_on={"search": {"condition": "service_started", "required": False}})
+    site = deploy({"app": app, "search": service(profiles=["search"])})
+    assert "No new version" in site.upgrade(0)
