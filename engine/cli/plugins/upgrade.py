@@ -96,7 +96,7 @@ def _upgrade(client: Client, compose: _Compose, model: Mapping[str, Any], argume
         return str(reason)
     _say(f"Pulling the images of {name}.")
     quiet = () if sys.stderr.isatty() else ("--quiet",)
-    if code := compose.run("pull", "--ignore-buildable", *quiet):
+    if code := compose.run("pull", "--ignore-buildable", *quiet, *_services_to_pull(model)):
         raise CommandError(f"{name} runs as before. {_failure('pull', code)}")
     advice = _check(client, name, _services(model, compose.hashes(name)), retry=arguments.retry)
     if advice["Leave"]:
@@ -119,6 +119,17 @@ def _upgrade(client: Client, compose: _Compose, model: Mapping[str, Any], argume
         raise CommandError(f"{result['Message']} But {_failure('up', code)}")
     _say(result["Message"])
     return ""
+
+
+def _services_to_pull(model: Mapping[str, Any]) -> list[str]:
+    """Return all services but those that run an image which another one builds. `--ignore-buildable` misses them."""
+    services = model.get("services", {})
+    images = {
+        name: service.get("image", f"{model['name']}-{name}").removesuffix(":latest")
+        for name, service in services.items()
+    }
+    built = {images[name] for name, service in services.items() if "build" in service}
+    return [name for name, service in services.items() if "build" in service or images[name] not in built]
 
 
 def _services(model: Mapping[str, Any], hashes: Mapping[str, str]) -> dict[str, object]:

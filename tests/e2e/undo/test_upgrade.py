@@ -423,3 +423,12 @@ def test_an_optional_dependency_may_be_in_an_inactive_profile(deploy: Deploy) ->
     app = service(depends_on={"search": {"condition": "service_started", "required": False}})
     site = deploy({"app": app, "search": service(profiles=["search"])})
     assert "No new version" in site.upgrade(0)
+
+
+def test_an_image_that_another_service_builds_is_not_pulled(deploy: Deploy) -> None:
+    site = deploy({"app": service()})
+    built = "127.0.0.1:1/built"
+    site.engine.cli("tag", "busybox", built)
+    site.app |= {"image": built, "build": "."}
+    site.services["worker"] = service(image=built, pull_policy="missing")
+    assert "Updating app, worker" in site.upgrade(0)
