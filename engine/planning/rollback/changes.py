@@ -11,6 +11,8 @@ from msgspec.structs import asdict, replace
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.deployment import Activity, Member, Rollback
 from engine.aggregates.values.container.compose import COMPOSE, CONFIG_HASH_LABEL, project_of
+from engine.aggregates.values.container.config import HostConfig
+from engine.aggregates.values.container.security import MASKED_PATHS, masked_paths, readonly_paths
 from engine.aggregates.values.encrypted import Decrypt
 from engine.aggregates.values.ids import ANONYMOUS_VOLUME, short
 from engine.aggregates.values.protection import KEEP_LABEL, is_protected
@@ -68,12 +70,26 @@ def _hashes_differ(old: ContainerState, new: ContainerState) -> bool:
 def _other_settings(state: ContainerState) -> object:
     """Return the settings that `_aspects` lacks, without ids, generated names, and the order of lists."""
     config = replace(state.config, hostname="", image="", labels=None, volumes=None)
-    host = asdict(replace(state.host, binds=None, mounts=None, volumes_from=None, console_size=None))
+    host = asdict(replace(_as_inspected(state.host), binds=None, mounts=None, volumes_from=None, console_size=None))
     host["network_mode"] = "" if state.host.on_user_network else state.host.network_mode
     host |= {key: value.partition(":")[0] for key, value in host.items() if key.endswith("_mode")}
     host |= {key: sorted(map(repr, value)) for key, value in host.items() if isinstance(value, tuple)}
     mounts = {(point.destination, point.subpath, point.image_id, point.options) for point in state.mounts}
     return config, {key: value for key, value in host.items() if value}, mounts
+
+
+def _as_inspected(host: HostConfig) -> HostConfig:
+    """Return settings that are equal for a container and for a copy that a client has made from its inspection.
+
+    Of the masked paths only the standard ones count, because an inspection adds some that depend on the machine.
+    """
+    return replace(
+        host,
+        runtime=host.runtime or "runc",
+        links=None if host.on_user_network else host.links,
+        masked_paths=tuple(path for path in masked_paths(host) if path in MASKED_PATHS),
+        readonly_paths=readonly_paths(host),
+    )
 
 
 def _image(state: ContainerState) -> str:

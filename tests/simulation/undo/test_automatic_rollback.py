@@ -68,18 +68,20 @@ def test_an_update_that_removes_the_old_container_last_is_rolled_back(tell: Any)
     tell(story)
 
 
-def test_renaming_and_disconnecting_the_old_container_is_no_change(tell: Any) -> None:
-    """Portainer's "Recreate" does both to make room for the new container."""
+def test_recreating_a_container_from_its_inspection_is_no_change(tell: Any) -> None:
+    """Portainer's "Recreate" also renames and disconnects the old container."""
 
     async def story(shop: Shop) -> None:
         ask = shop.world.ask
         shop.others["shop-web-1"] = body_of("web", labels={LABEL: "rollback-with-data"})
         await shop.up(ComposeFile())
         await shop.skip_time(300)
+        old = (await ask("GET", "/containers/shop-web-1/json")).json
+        body = old["Config"] | {"HostConfig": old["HostConfig"] | {"Runtime": ""}}  # The simulation has no runc.
         await ask("POST", "/containers/shop-web-1/stop", status=204)
         await ask("POST", "/containers/shop-web-1/rename?name=shop-web-1-old", status=204)
         await ask("POST", f"/networks/{NETWORK}/disconnect", {"Container": "shop-web-1-old"}, status=200)
-        await ask("POST", "/containers/create?name=shop-web-1", shop.others["shop-web-1"], status=201)
+        await ask("POST", "/containers/create?name=shop-web-1", body, status=201)
         await ask("POST", "/containers/shop-web-1/start", status=204)
         await ask("DELETE", "/containers/shop-web-1-old", status=204)
         shop.end("shop-web-1", 1)

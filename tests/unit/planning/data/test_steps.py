@@ -157,6 +157,7 @@ def test_services_and_unfinished_jobs_must_run(activity: str, fields: dict[str, 
         ({"labels": {"a": "b"}}, "labels"),
         ({"labels": service("web")}, "configuration"),
         ({"host": HostConfig(memory=1)}, "configuration"),
+        ({"host": HostConfig(runtime="runc")}, "another container"),
     ],
 )
 def test_a_replacement_is_described_without_secrets(views: Views, fields: dict[str, Any], expected: str) -> None:
