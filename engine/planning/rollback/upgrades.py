@@ -73,7 +73,9 @@ class Upgrade:
         # The verdict also waits for a labelled service that `up` leaves alone, such as one of an inactive profile.
         labelled = {each.service for each in self._history.current.members if each.is_labelled}
         essential = self._services.essential(self.changed) | labelled
-        for state in self._containers:
+        pruned = (each for each in self._history.current.members if each.is_pruned and each.service in self._wanted)
+        removed = filter(None, (last_state(member.container_id, self._views) for member in pruned))
+        for state in (*self._containers, *removed):
             if service_of(state.config.labels) in essential and state.manually_stopped:
                 return f"{state.name} was stopped"
         return ""

@@ -418,3 +418,14 @@ def test_a_container_that_was_only_created_fails_an_upgrade_only_if_it_replaces_
             assert (await ask("GET", "/deployments/shop/progress", status=200)).json["Stage"] == stage
 
     tell(story)
+
+
+def test_a_project_is_still_left_alone_after_a_prune_has_removed_the_stopped_service(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        await shop.world.ask("POST", "/containers/shop-app-1/stop", status=204)
+        await shop.world.ask("POST", "/containers/prune", status=200)
+        assert (await advice(shop, 2))["Leave"] == "shop-app-1 was stopped"
+        await shop.up(ComposeFile())
+        assert (await advice(shop, 2))["Leave"] == ""
+
+    tell(story)
