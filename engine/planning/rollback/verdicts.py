@@ -59,12 +59,13 @@ def deadline_of(deployment: Deployment, essential: Sequence[Observation], now: N
 
 
 def outages(deployment: Deployment, essential: Sequence[Observation], now: Now) -> dict[ContainerID, str]:
-    """Return the `Member.outage` of each labelled container that no client has stopped or removed."""
+    """Return the `Member.outage` of each labelled container that no client has stopped or removed by name."""
     deadline = deadline_of(deployment, essential, now)
     is_busy = any(each.busy_since for each in essential)
     found = {}
     for each in essential:
-        if each.member.is_labelled and not each.is_removed and not each.state.manually_stopped:
+        is_given_up = each.state.manually_stopped or (each.is_removed and not each.member.is_pruned)
+        if each.member.is_labelled and not is_given_up:
             since = up_since(each.state, now)
             has_recovered = since is not None and now.at >= since + now.timeout_ns
             if not has_recovered and not (each.is_awaited and each.state.track_record.completed_at):

@@ -429,3 +429,18 @@ def test_a_project_is_still_left_alone_after_a_prune_has_removed_the_stopped_ser
         assert (await advice(shop, 2))["Leave"] == ""
 
     tell(story)
+
+
+def test_a_prune_does_not_end_an_outage(tell: Any) -> None:
+    async def story(shop: Shop) -> None:
+        shop.others["shop-web-1"] = body_of("web", labels={"ishmael.on-failed-update": "rollback"})
+        await shop.up(ComposeFile())
+        await shop.skip_time(300)
+        shop.end("shop-web-1", 1)
+        assert (outage := await causes(shop, "outage", 90))
+        await shop.world.ask("POST", "/containers/prune", status=200)
+        assert await causes(shop, "outage", 20) == outage
+        await shop.up(ComposeFile())
+        assert await causes(shop, "outage", 20) == []
+
+    tell(story)
