@@ -374,3 +374,15 @@ async def test_a_digest_distinguishes_a_match_from_the_entry_of_a_matched_direct
     await trees.receive(BASE, archive({"d/": None, "x": b"1"}))
     everything = [Selection(path="*", wildcard=True)]
     assert await trees.digests((CONTEXT,), everything) != await trees.digests((BASE,), everything)
+
+
+@pytest.mark.parametrize(("pattern", "owner", "mode"), [("*/package.json", 1000, 0o755), ("web", 0, 0o444)])
+async def test_an_existing_directory_keeps_its_owner_unless_it_is_selected_itself(
+    storage: LinuxStorage, trees: LinuxBuildTrees, pattern: str, owner: int, mode: int
+) -> None:
+    await trees.receive(CONTEXT, archive({"web/": None, "web/package.json": b"{}"}))
+    await trees.receive(BASE, archive({"web/": None}))
+    os.chown(where(storage, BASE) / "web", 1000, 1000)
+    await trees.edit(STEP, (BASE,), [copy("/", "/", include=(pattern,), mode=0o444)], [(CONTEXT,)])
+    status = (where(storage, STEP) / "web").stat()
+    assert (status.st_uid, stat.S_IMODE(status.st_mode)) == (owner, mode)

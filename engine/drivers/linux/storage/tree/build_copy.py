@@ -165,6 +165,7 @@ class Copier:
         self._flush()
 
     def _directory(self, directory: _Directory, relative_path: bytes, *, selected: bool) -> None:
+        directory.is_selected = selected
         if selected:
             self._make(directory)
         for name, status in visible_entries(directory.source):
@@ -176,13 +177,21 @@ class Copier:
     def _flush(self) -> None:
         run_all(self._pending_files)
         for directory in self._walked:
-            if directory.target >= 0 and (directory.is_new or directory.parent is not None):
-                self._attributes.apply(directory.source, directory.target, directory.status)
-            elif directory.target >= 0:
-                self._attributes.set_times(directory.target, directory.status)
+            if directory.target >= 0:
+                self._set_attributes(directory)
             directory.close()
         self._pending_files = []
         self._walked = []
+
+    def _set_attributes(self, directory: _Directory) -> None:
+        """Finish a directory. An existing one keeps its owner if it is the destination, or only leads to a match."""
+        is_destination = directory.parent is None
+        if directory.is_new or (directory.is_selected and not is_destination):
+            self._attributes.apply(directory.source, directory.target, directory.status)
+            return
+        if not is_destination:  # as in fsutil's createParentDirs
+            os.chmod(directory.target, stat.S_IMODE(directory.status.st_mode))
+        self._attributes.set_times(directory.target, directory.status)
 
     def _child(self, directory: _Directory, name: bytes, status: os.stat_result, relative_path: bytes) -> None:
         selected = self._selected is None or self._selected(os.fsdecode(relative_path))
@@ -290,7 +299,7 @@ class Copier:
 class _Directory:
     """A directory that is being copied. `source`, `target` and `upper` are descriptors, or -1 until they are needed."""
 
-    __slots__ = ("is_new", "parent", "source", "status", "target", "target_path", "upper")
+    __slots__ = ("is_new", "is_selected", "parent", "source", "status", "target", "target_path", "upper")
 
     def __init__(self, parent: _Directory | None, target_path: bytes, source: int, status: os.stat_result) -> None:
         self.parent = parent
@@ -299,6 +308,7 @@ class _Directory:
         self.status = status
         self.target = self.upper = -1
         self.is_new = False
+        self.is_selected = False
 
     def close(self) -> None:
         for fd in (self.source, self.target, self.upper):
