@@ -386,3 +386,13 @@ async def test_an_existing_directory_keeps_its_owner_unless_it_is_selected_itsel
     await trees.edit(STEP, (BASE,), [copy("/", "/", include=(pattern,), mode=0o444)], [(CONTEXT,)])
     status = (where(storage, STEP) / "web").stat()
     assert (status.st_uid, stat.S_IMODE(status.st_mode)) == (owner, mode)
+
+
+@pytest.mark.parametrize("link", ["x", "y"])
+async def test_a_hard_link_keeps_its_content_if_another_match_has_replaced_its_first_copy(
+    storage: LinuxStorage, trees: LinuxBuildTrees, link: str
+) -> None:
+    await trees.receive(CONTEXT, archive({"a/x": b"linked", "b/x": b"other", "c/": None}))
+    os.link(where(storage, CONTEXT) / "a/x", where(storage, CONTEXT) / "c" / link)
+    await trees.edit(STEP, (), [copy("*", "/")], [(CONTEXT,)])
+    assert (where(storage, STEP) / link).read_bytes() == b"linked"

@@ -117,6 +117,7 @@ class Copier:
             follow: Follow a symlink at the end of `path`.
             contents: Copy the contents of a directory instead of the directory itself.
         """
+        self._copied = Table()  # This copy may replace the files of an earlier one, so it must not link to them.
         source_path = source.resolve(path, last=follow)
         status = source.stat(source_path)
         if status is None:
