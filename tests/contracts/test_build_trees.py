@@ -396,3 +396,10 @@ async def test_a_hard_link_keeps_its_content_if_another_match_has_replaced_its_f
     os.link(where(storage, CONTEXT) / "a/x", where(storage, CONTEXT) / "c" / link)
     await trees.edit(STEP, (), [copy("*", "/")], [(CONTEXT,)])
     assert (where(storage, STEP) / link).read_bytes() == b"linked"
+
+
+async def test_a_wildcard_that_matches_a_dangling_link_differs_from_one_without_matches(trees: LinuxBuildTrees) -> None:
+    await trees.receive(CONTEXT, archive({"a.so": b"code"}, {"b.so": "missing"}))
+    await trees.receive(BASE, archive({"other": b""}))
+    libraries = [Selection(path="*.so", wildcard=True, follow_symlink=True)]
+    assert await trees.digests((CONTEXT,), libraries) != await trees.digests((BASE,), libraries)

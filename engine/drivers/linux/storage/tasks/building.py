@@ -30,7 +30,7 @@ from engine.drivers.linux.storage.tree.build_copy import DIRECTORY_MODE, UNCHANG
 from engine.drivers.linux.storage.tree.digest import TreeDigest
 from engine.drivers.linux.storage.tree.file_contents import read_file, read_small_files
 from engine.drivers.linux.storage.tree.rooted import LayerRoot, NotRegularError, Root, split, walk
-from engine.drivers.linux.storage.tree.selecting import matches, new_mode, selection
+from engine.drivers.linux.storage.tree.selecting import has_wildcards, matches, new_mode, selection
 from engine.drivers.linux.storage.tree.vanishing import skip_if_vanished
 from engine.lib.files import closing_fd
 from engine.lib.removal import remove_tree
@@ -56,9 +56,12 @@ def digest_tree(fields: DigestFields[str]) -> list[str]:
     for request in fields["selections"]:
         path = os.fsencode(request["path"])
         follow = request["follow_symlink"]
-        paths = matches(root, path, follow=follow) if request["wildcard"] else [path]
+        is_pattern = request["wildcard"] and has_wildcards(path)
+        paths = matches(root, path, follow=follow) if is_pattern else [path]
         selected = selection(request["include"], request["exclude"])[0]
-        digests.append(tree_digest.of(paths, selected, follow=follow, named=request["wildcard"]))
+        digests.append(
+            tree_digest.of(paths, selected, follow=follow, named=request["wildcard"], are_matches=is_pattern)
+        )
     return digests
 
 

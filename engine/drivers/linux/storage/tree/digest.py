@@ -28,16 +28,28 @@ class TreeDigest:
         self._root = root
         self._use_cached_digests = use_cached_digests
 
-    def of(self, paths: Iterable[bytes], selected: Selection | None, *, follow: bool, named: bool) -> str:
+    def of(
+        self,
+        paths: Iterable[bytes],
+        selected: Selection | None,
+        *,
+        follow: bool,
+        named: bool,
+        are_matches: bool = False,
+    ) -> str:
         """Return the digest of all that a copy of these paths reads; "" if there are none, or one does not exist.
 
-        `follow` follows a symlink at the end of a path, and `named` includes the paths' base names.
+        `follow` follows a symlink at the end of a path, and `named` includes the paths' base names. If the paths
+        `are_matches` of a wildcard, a dangling link counts as itself, because "" would mean that nothing has matched.
         """
         total = hashlib.sha256()
         status = None
         for path in paths:
             resolved = self._root.resolve(path, last=follow)
             status = self._root.stat(resolved)
+            if status is None and are_matches:
+                resolved = self._root.resolve(path, last=False)
+                status = self._root.stat(resolved)
             if status is None:
                 return ""
             total.update(os.path.basename(path) + b"\0" if named else b"\0")

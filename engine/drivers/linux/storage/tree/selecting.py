@@ -43,6 +43,11 @@ def selection(include: list[str], exclude: list[str]) -> tuple[Selection | None,
     return selected, included is not None or excluded.has_exceptions
 
 
+def has_wildcards(path: bytes) -> bool:
+    """Return whether `matches` takes a path for a pattern."""
+    return _WILD.search(path) is not None
+
+
 def matches(root: Root, path: bytes, *, follow: bool) -> Iterator[bytes]:
     """Return the paths that match a pattern, sorted. A path without wildcards is returned even if it is missing."""
     parts = [part for part in path.split(b"/") if part not in (b"", b".")]
