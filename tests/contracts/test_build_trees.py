@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import gzip
+import lzma
 import os
+import random
 import shutil
 import stat
 from collections.abc import Callable, Iterator, Sequence
@@ -403,3 +406,13 @@ async def test_a_wildcard_that_matches_a_dangling_link_differs_from_one_without_
     await trees.receive(BASE, archive({"other": b""}))
     libraries = [Selection(path="*.so", wildcard=True, follow_symlink=True)]
     assert await trees.digests((CONTEXT,), libraries) != await trees.digests((BASE,), libraries)
+
+
+@pytest.mark.parametrize("compress", [gzip.compress, lzma.compress], ids=["gzip", "xz"])
+async def test_a_truncated_archive_is_refused_and_not_copied_as_a_file(
+    trees: LinuxBuildTrees, compress: Callable[[bytes], bytes]
+) -> None:
+    packed = b"".join([chunk async for chunk in archive({"program": random.Random(0).randbytes(8000)})])
+    await trees.write(CONTEXT, {"release": compress(packed)[:4000]})
+    with pytest.raises(DriverError, match="failed to unpack"):
+        await trees.edit(STEP, (), [copy("release", "/", unpack=True)], [(CONTEXT,)])

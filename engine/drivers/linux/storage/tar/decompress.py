@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Any, BinaryIO, cast
 
 CHUNK = 1 << 20
+_SMALL_CHUNK = 512
 _BUFFER_BYTES = 256 << 10
 
 GZIP, XZ, BZIP2 = b"\x1f\x8b", b"\xfd7zXZ\x00", b"BZh"
@@ -29,24 +30,27 @@ def codec_by_magic(start: bytes) -> str:
     return next((name for magic, name in codecs.items() if start.startswith(magic)), "uncompressed")
 
 
-def decompressed(raw: io.RawIOBase) -> Callable[[], bytes]:
-    """Return a function that returns the next decompressed bytes of `raw`, b"" at the end. Raises CompressionError."""
+def decompressed(raw: io.RawIOBase, *, reads_ahead: bool = True) -> Callable[[], bytes]:
+    """Return a function that returns the next decompressed bytes of `raw`, b"" at the end. Raises CompressionError.
+
+    Without `reads_ahead` it is slow, but also returns the bytes shortly before a damaged part.
+    """
     magic = b""
     while len(magic) < MAGIC_BYTES and (part := raw.read(MAGIC_BYTES - len(magic))):
         magic += part
     file = io.BufferedReader(_Rejoined(magic, raw), _BUFFER_BYTES)
     if magic.startswith(GZIP):
-        return _guarded(_gzip(file))
+        return _guarded(_gzip(file), reads_ahead)
     if magic.startswith(ZSTD):
-        return _guarded(_zstd(file))
+        return _guarded(_zstd(file), reads_ahead)
     if magic.startswith(XZ):
         import lzma  # noqa: PLC0415 - loaded only for tasks that list it (workers.py)
 
-        return _guarded(cast("BinaryIO", lzma.LZMAFile(file)))
+        return _guarded(lzma.LZMAFile(file), reads_ahead)
     if magic.startswith(BZIP2):
         import bz2  # noqa: PLC0415 - loaded only for tasks that list it (workers.py)
 
-        return _guarded(cast("BinaryIO", bz2.BZ2File(file)))
+        return _guarded(bz2.BZ2File(file), reads_ahead)
     return lambda: file.read1(CHUNK)
 
 
@@ -68,24 +72,24 @@ class _Rejoined(io.RawIOBase):
         return size
 
 
-def _gzip(file: BinaryIO) -> BinaryIO:
+def _gzip(file: BinaryIO) -> io.BufferedIOBase:
     from isal import igzip  # noqa: PLC0415 - loaded only for tasks that list it (workers.py)
 
-    return cast("BinaryIO", igzip.IGzipFile(fileobj=file, mode="rb"))  # type: ignore[no-untyped-call] # no types
+    return igzip.IGzipFile(fileobj=file, mode="rb")  # type: ignore[no-untyped-call] # no types
 
 
-def _zstd(file: BinaryIO) -> BinaryIO:
+def _zstd(file: BinaryIO) -> io.BufferedIOBase:
     import zstandard  # noqa: PLC0415 - loaded only for tasks that list it (workers.py)
 
-    return cast("BinaryIO", zstandard.ZstdDecompressor().stream_reader(file, read_across_frames=True))
+    return cast("io.BufferedIOBase", zstandard.ZstdDecompressor().stream_reader(file, read_across_frames=True))
 
 
-def _guarded(stream: BinaryIO) -> Callable[[], bytes]:
+def _guarded(stream: io.BufferedIOBase, reads_ahead: bool) -> Callable[[], bytes]:
     """Convert each library's errors to CompressionError."""
 
     def read() -> bytes:
         try:
-            return stream.read(CHUNK)
+            return stream.read(CHUNK) if reads_ahead else stream.read1(_SMALL_CHUNK)
         except OSError as error:
             if error.errno:
                 raise  # an error of the disk, not of the data

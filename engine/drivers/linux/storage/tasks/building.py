@@ -176,7 +176,7 @@ def _unpacked(
 def _is_archive(source: Root, resolved: bytes) -> bool:
     with open(source.open(resolved, os.O_RDONLY), "rb", buffering=0) as file:
         try:
-            return next(iter(TarReader(decompressed(file))), None) is not None
+            return next(iter(TarReader(decompressed(file, reads_ahead=False))), None) is not None
         except (TarError, CompressionError):
             return False
 
