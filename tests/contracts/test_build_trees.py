@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 import pytest
+import zstandard
 
 from engine.aggregates.values.ids import Digest
 from engine.drivers.linux.storage.builder.build_trees import LinuxBuildTrees
@@ -416,3 +417,19 @@ async def test_a_truncated_archive_is_refused_and_not_copied_as_a_file(
     await trees.write(CONTEXT, {"release": compress(packed)[:4000]})
     with pytest.raises(DriverError, match="failed to unpack"):
         await trees.edit(STEP, (), [copy("release", "/", unpack=True)], [(CONTEXT,)])
+
+
+@pytest.mark.parametrize("has_checksum", [False, True])
+async def test_a_zstd_archive_that_is_cut_between_two_files_is_refused(
+    trees: LinuxBuildTrees, has_checksum: bool
+) -> None:
+    packed = b"".join([chunk async for chunk in archive({"first": b"1", "zeros": bytes(400_000), "last": b"2"})])
+    compressor = zstandard.ZstdCompressor(write_checksum=has_checksum).compressobj()
+    skippable_frame = b"\x50\x2a\x4d\x18\x02\0\0\0ab"
+    start = skippable_frame + compressor.compress(packed[:1024]) + compressor.flush(zstandard.COMPRESSOBJ_FLUSH_BLOCK)
+    rest = compressor.compress(packed[1024:-512]) + compressor.flush() + zstandard.compress(packed[-512:])
+    await trees.write(CONTEXT, {"whole": start + rest, "cut": start + rest[:10]})
+    await trees.edit(STEP, (), [copy("whole", "/", unpack=True)], [(CONTEXT,)])
+    assert await trees.read((STEP,), ["last"]) == {"last": b"2"}
+    with pytest.raises(DriverError, match="unexpected EOF"):
+        await trees.edit(NEXT, (), [copy("cut", "/", unpack=True)], [(CONTEXT,)])
