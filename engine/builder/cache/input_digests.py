@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
+from itertools import takewhile
 
 import msgspec
 import trio
@@ -86,7 +87,9 @@ class InputDigests:
         async with self._locks.hold(f"{build.build_id} {edge.digest}"):
             digests = await self._digests_of(tree, selections, build.selections.pop(edge, ()))
         for selection, digest in zip(selections, digests, strict=True):
-            is_pattern = selection.wildcard and not set("*?[").isdisjoint(selection.path)
+            is_pattern = selection.wildcard and not _is_literal(selection.path)
+            if not digest and is_pattern and not build.settings.is_classic:
+                await self._require_directory(tree, selection.path)
             if not digest and not is_pattern and selection.path not in ACCOUNT_FILES:
                 prefix = f"failed to calculate checksum of ref {(tree or ('scratch',))[-1][:25]}"
                 message = f'failed to compute cache key: {prefix}: "{selection.path}": not found'
@@ -94,6 +97,11 @@ class InputDigests:
                     message += " (.dockerignore excludes it)"
                 raise DriverError("build", message, kind=ErrorKind.NOT_FOUND)
         return " ".join(digests)
+
+    async def _require_directory(self, tree: Tree, pattern: str) -> None:
+        """Raise DriverError if the directory before a pattern's first wildcard is missing, as in fsutil's copy.go."""
+        if directory := "/".join(takewhile(_is_literal, pattern.split("/"))):
+            await self._trees.entries(tree, directory, inside=False)
 
     async def _digests_of(
         self, tree: Tree, selections: Sequence[Selection], upcoming: Collection[Selection]
@@ -116,6 +124,10 @@ class InputDigests:
         for files, digest in digests.items():
             self._digests.add((tree, files), digest)
         return digests
+
+
+def _is_literal(path: str) -> bool:
+    return set("*?[").isdisjoint(path)
 
 
 def _is_excluded(path: str, pin: Pin) -> bool:

@@ -472,3 +472,10 @@ def test_concurrent_builds_see_each_other_in_a_shared_cache_mount(engine: Engine
 
     with ThreadPoolExecutor(builds) as pool:
         list(pool.map(meet, range(builds)))
+
+
+def test_a_wildcard_needs_its_directory_except_with_the_classic_builder(engine: Engine, tmp_path: Path) -> None:
+    dockerfile = "FROM scratch\nCOPY --from=busybox /bin/*.jar /\nCOPY Dockerfile optiona[l]/*.jar target/*.jar /app/"
+    classic_build(engine, write(tmp_path, {"Dockerfile": dockerfile}))
+    assert "lstat /target: no such file or directory" in build(engine, tmp_path, check=False)
+    build(engine, write(tmp_path, {"target/app.jar": "code"}))
