@@ -252,10 +252,10 @@ class StepExecutor:
         variables = []
         for variable in operation.secret_env:
             value = await self._sessions.secret(request.build, variable.id)
-            if value is not None:
-                variables.append(f"{variable.name}={value.decode(errors='surrogateescape')}")
-            elif not variable.optional:
+            if value is None and not variable.optional:
                 raise Rejected(Reason.NOT_FOUND, f"secret {variable.id}: not found")
+            text = (value or b"").decode(errors="surrogateescape")
+            variables.append(f"{variable.name}={text}")
         return tuple(variables)
 
     async def _mount(

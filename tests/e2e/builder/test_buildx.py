@@ -479,3 +479,8 @@ def test_a_wildcard_needs_its_directory_except_with_the_classic_builder(engine: 
     classic_build(engine, write(tmp_path, {"Dockerfile": dockerfile}))
     assert "lstat /target: no such file or directory" in build(engine, tmp_path, check=False)
     build(engine, write(tmp_path, {"target/app.jar": "code"}))
+
+
+def test_the_variable_of_a_missing_optional_secret_is_empty(engine: Engine, tmp_path: Path) -> None:
+    dockerfile = 'FROM busybox\nRUN --mount=type=secret,id=token,env=TOKEN set -u; test -z "$TOKEN"'
+    build(engine, write(tmp_path, {"Dockerfile": dockerfile}))
