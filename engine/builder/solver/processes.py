@@ -265,6 +265,8 @@ class StepProcesses:
             rendered = etc_files.for_default_bridge(conf, ipv6=any(endpoint.ipv6_address for endpoint in endpoints))
         hostname = process.hostname or HOSTNAME
         addresses = [endpoint.ipv4_address for endpoint in endpoints if endpoint.ipv4_address]
+        if not process.is_classic or not addresses:
+            addresses = ["127.0.0.1"]  # as in BuildKit's executor/oci/hosts.go
         return {
             "hostname": etc_files.hostname(hostname),
             "hosts": etc_files.hosts(

@@ -484,3 +484,9 @@ def test_a_wildcard_needs_its_directory_except_with_the_classic_builder(engine: 
 def test_the_variable_of_a_missing_optional_secret_is_empty(engine: Engine, tmp_path: Path) -> None:
     dockerfile = 'FROM busybox\nRUN --mount=type=secret,id=token,env=TOKEN set -u; test -z "$TOKEN"'
     build(engine, write(tmp_path, {"Dockerfile": dockerfile}))
+
+
+@pytest.mark.parametrize("network", ["default", "host", "none"])
+def test_the_hostname_of_a_step_resolves_to_its_loopback(engine: Engine, tmp_path: Path, network: str) -> None:
+    dockerfile = 'FROM busybox\nRUN grep "^127.0.0.1.*$(hostname)" /etc/hosts'
+    build(engine, write(tmp_path, {"Dockerfile": dockerfile}), "--network", network)
