@@ -280,7 +280,9 @@ class StepExecutor:
                 return await self._agent(mount, request, secrets, stack)
             case MountType.CACHE:
                 path = await stack.enter_async_context(self.caches.mounted(mount, _tree(request.inputs, mount.input)))
-                return _bind_entry(mount, path)
+                # A mount with an input was made from the selected folder alone.
+                subpath = mount.selector.strip("/") if mount.input == NONE else ""
+                return _bind_entry(mount, path) | ({"subpath": subpath} if subpath else {})
             case _:
                 return await self._tree_mount(mount, request, outputs)
 

@@ -490,3 +490,13 @@ def test_the_variable_of_a_missing_optional_secret_is_empty(engine: Engine, tmp_
 def test_the_hostname_of_a_step_resolves_to_its_loopback(engine: Engine, tmp_path: Path, network: str) -> None:
     dockerfile = 'FROM busybox\nRUN grep "^127.0.0.1.*$(hostname)" /etc/hosts'
     build(engine, write(tmp_path, {"Dockerfile": dockerfile}), "--network", network)
+
+
+def test_the_source_of_a_cache_mount_is_a_folder_within_it(engine: Engine, tmp_path: Path) -> None:
+    start = """FROM busybox
+RUN --mount=type=cache,id=folders,target=/c mkdir /c/inner && touch /c/inner/file && ln -s /etc /c/host
+RUN --mount=type=cache,id=folders,target=/c,"""
+    build(engine, write(tmp_path, {"Dockerfile": start + "source=/inner test -e /c/file"}))
+    for outside in ("/host", "../../diff"):
+        write(tmp_path, {"Dockerfile": start + f"source={outside} true"})
+        assert "error mounting" in build(engine, tmp_path, check=False)
