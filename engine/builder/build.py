@@ -75,7 +75,8 @@ class Imports(msgspec.Struct, frozen=True):
     """What a build has imported with `--cache-from`.
 
     Attributes:
-        caches: The caches that were read.
+        caches: The caches that it has read, or got from a linked build.
+        own: The results in the caches that it has read itself, by cache.
         results: All results in them, by key.
         readings: The digests of the files that their steps have read.
         refreshed_at: The time of the latest refresh that they know, by `Step.refresh_key`.
@@ -83,6 +84,7 @@ class Imports(msgspec.Struct, frozen=True):
     """
 
     caches: set[str] = set()
+    own: dict[str, list[ImportedStep]] = {}
     results: dict[str, list[ImportedStep]] = {}
     readings: dict[str, str] = {}
     refreshed_at: dict[str, int] = {}
@@ -136,6 +138,10 @@ class Build:
         self.snapshots: set[str] = set()
         """Snapshots of the results that this build uses. They are not discarded before it ends."""
         self.imports = Imports()
+        self.offered_results: set[Input] = set()
+        """The results of the graphs that its client can pass to another build."""
+        self.group = build_id
+        """The same for builds that are linked, because one has the result of another as an input."""
         self.preferred_runs: dict[Digest, str] = {}
         """What the lookahead has chosen for the vertices that it has seen; "" if it has found no result."""
         self.has_met_old_record = False

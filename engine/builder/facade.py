@@ -91,6 +91,7 @@ class Builder:
             caches=caches,
             trees=trees,
             entropy=store.entropy,
+            active_builds=self._lifecycle.active,
         )
         job_dependencies = JobDependencies(
             clock=store.clock,

@@ -17,6 +17,7 @@ from engine.drivers.interfaces.storage import VerifiedLayer
 from engine.formats.llb.graph import Vertex
 from engine.formats.llb.keys import Key
 from engine.lib.errors import Reason, Rejected
+from engine.reactors.image.content.holds import Hold
 
 
 class ResultWithdrawnError(Exception):
@@ -103,7 +104,7 @@ class ImportedStep(msgspec.Struct, frozen=True, kw_only=True):
 
     step: CachedStep
     blobs: Mapping[DiffID, Descriptor]
-    fetch: Callable[[Descriptor, DiffID], Awaitable[VerifiedLayer]]
+    fetch: Callable[[Descriptor, DiffID, Hold], Awaitable[VerifiedLayer]]
 
 
 class Pin(msgspec.Struct, frozen=True, kw_only=True):

@@ -142,19 +142,32 @@ class CacheTransfers:
         for image in self._images_named(backend.attributes["ref"]) if reference is not None else ():
             await build.hold.add(image.blobs)
             config = parse_cache(await self._content.blobs.read(Digest(image.image_id)))
-            self._add_steps(build, self._steps_of(build, remote, config, [layer.blob for layer in image.layers]))
+            self._add_own_steps(build, backend, self._steps_of(remote, config, [layer.blob for layer in image.layers]))
             has_local_cache = has_local_cache or bool(config.steps or config.has_old_format) or not build.session
             yield config
         if reference is not None and has_local_cache and (not build.session or "/" not in reference.familiar_name):
             return
         try:
-            async for config, steps in self._read(build, remote):
-                self._add_steps(build, steps)
+            async for config, steps in self._read(remote):
+                self._add_own_steps(build, backend, steps)
                 yield config
         except (Rejected, DriverError) as error:
             if not has_local_cache:
                 raise
             progress.write(2, f"using only the local image: {error.message}\n".encode())
+
+    def share(self, builds: Sequence[Build]) -> None:
+        """Give each build the caches that the others have read, so that their common steps have the same choices."""
+        caches = {name: steps for build in builds for name, steps in build.imports.own.items()}
+        for build in builds:
+            for name, steps in caches.items():
+                if name not in build.imports.caches:
+                    build.imports.caches.add(name)
+                    self._add_steps(build, steps)
+
+    def _add_own_steps(self, build: Build, backend: Exporter, steps: Sequence[ImportedStep]) -> None:
+        build.imports.own.setdefault(repr(backend), []).extend(steps)
+        self._add_steps(build, steps)
 
     def _add_steps(self, build: Build, steps: Iterable[ImportedStep]) -> None:
         imports = build.imports
@@ -172,19 +185,17 @@ class CacheTransfers:
         image = images.lookup(name)
         return () if image is None else images.of_index(images.index_of(image, name)) or (image,)
 
-    def _steps_of(
-        self, build: Build, remote: Store, config: CacheConfig, layers: Sequence[Descriptor]
-    ) -> list[ImportedStep]:
+    def _steps_of(self, remote: Store, config: CacheConfig, layers: Sequence[Descriptor]) -> list[ImportedStep]:
         """Return the steps of a cache."""
         blobs = dict(zip(config.rootfs.diff_ids, layers, strict=False))
-        fetch = partial(self._content.fetch_layer, remote, hold=build.hold)
+        fetch = partial(self._content.fetch_layer, remote)
         return [ImportedStep(step=_limited_to(step, blobs), blobs=blobs, fetch=fetch) for step in bounded(config.steps)]
 
-    async def _read(self, build: Build, remote: Store) -> AsyncIterator[tuple[CacheConfig, list[ImportedStep]]]:
+    async def _read(self, remote: Store) -> AsyncIterator[tuple[CacheConfig, list[ImportedStep]]]:
         """Yield the configuration and the steps in a store, for each of its platforms."""
         for manifest in await _manifests(remote):
             config = parse_cache(await read_document(remote, manifest.config.digest))
-            yield config, self._steps_of(build, remote, config, manifest.layers)
+            yield config, self._steps_of(remote, config, manifest.layers)
 
     # -- exporting -----------------------------------------------------------------------------------------------------
 
@@ -234,10 +245,10 @@ class CacheTransfers:
         if output.backend.type != "local":
             await self.save(build, replace(output, is_optional=True), trees, has_failed=True)
 
-    async def _earlier_steps(self, build: Build, remote: Store) -> list[ImportedStep]:
+    async def _earlier_steps(self, remote: Store) -> list[ImportedStep]:
         """Return the steps in a store; none if it has no cache, or a damaged one."""
         try:
-            return [imported async for _, steps in self._read(build, remote) for imported in steps]
+            return [imported async for _, steps in self._read(remote) for imported in steps]
         except Rejected:
             return []
         except DriverError as error:
@@ -256,7 +267,7 @@ class CacheTransfers:
         has_failed: bool,
     ) -> bytes:
         """Write the blobs. Return their manifest, without the layers of other builds whose blobs are unavailable."""
-        earlier = await self._earlier_steps(build, remote) if has_failed else []
+        earlier = await self._earlier_steps(remote) if has_failed else []
         all_trees = (tree for solved in build.solved.values() for tree in solved.step.outputs)
         trees = list(all_trees if output.is_max_mode else results)
         packed = await self._packer.pack(build, (snapshot for tree in trees for snapshot in tree))
@@ -286,7 +297,7 @@ class CacheTransfers:
                 return origin.blobs[diff_id]
             if layer is None:
                 try:
-                    layer = await origins[diff_id].fetch(origins[diff_id].blobs[diff_id], diff_id)
+                    layer = await origins[diff_id].fetch(origins[diff_id].blobs[diff_id], diff_id, build.hold)
                 except DriverError as error:
                     progress.write(2, f"WARNING: leaving out a layer of an earlier cache: {error.message}\n".encode())
                     return None

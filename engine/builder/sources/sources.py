@@ -232,7 +232,7 @@ class Sources:
         """Return the verified layers of some outputs of an imported step. Raises DriverError."""
 
         async def fetch(diff_id: DiffID) -> VerifiedLayer:
-            return await imported.fetch(imported.blobs[diff_id], diff_id)
+            return await imported.fetch(imported.blobs[diff_id], diff_id, build.hold)
 
         async with build.vertex_progress(f"loading cached layers of {name}", self._store.clock):
             return {output: tuple(await together(fetch, imported.step.outputs[output].layers)) for output in outputs}

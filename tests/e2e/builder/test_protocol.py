@@ -240,3 +240,32 @@ def test_a_step_runs_below_its_cgroup_parent(engine: Engine, tmp_path: Path) -> 
         finally:
             client.terminate()
     settled_without_leaks(engine, besides=TRASH)
+
+
+@pytest.mark.slow
+def test_a_baked_target_uses_the_cache_of_the_target_that_it_builds_on(engine: Engine, tmp_path: Path) -> None:
+    """The base's last step is never cached, and waits until the other target has begun."""
+    meeting = "RUN --mount=type=cache,target=/meeting"
+    dockerfile = f"""FROM busybox AS compile
+RUN cat /proc/sys/kernel/random/uuid > /id
+FROM busybox AS compiled
+COPY --from=compile /id /
+FROM compiled AS first
+{meeting} until [ -e /meeting/begun ]; do sleep 0.05; done
+FROM busybox AS begin
+{meeting} touch /meeting/begun /begun
+FROM base
+COPY --from=begin /begun /
+"""
+    with standing_in(engine.name), running_registry(tmp_path) as registry:
+        cache = f"type=registry,ref={registry.address}/cache"
+        targets = {
+            "compiled": {"target": "compiled", "tags": ["compiled"], "cache-to": [cache]},
+            "first": {"target": "first", "cache-from": [cache]},
+            "second": {"contexts": {"base": "target:first"}, "tags": ["second"]},
+        }
+        project = write(tmp_path / "project", {"Dockerfile": dockerfile, "bake.json": json.dumps({"target": targets})})
+        bake(engine, project, "compiled")
+        engine.cli("builder", "prune", "--all", "--force")
+        bake(engine, project, "first", "second")
+    assert engine.out("run", "--rm", "second", "cat", "/id") == engine.out("run", "--rm", "compiled", "cat", "/id")
