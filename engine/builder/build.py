@@ -105,6 +105,22 @@ class UsedCacheMounts(msgspec.Struct, frozen=True):
     cleared: set[str] = set()
 
 
+class Sharing(msgspec.Struct, kw_only=True):
+    """What decides which caches and results a build shares with concurrent ones.
+
+    Attributes:
+        group: An id that linked builds have in common. Two are linked if one has the result of the other as an input.
+        offered_results: The results of the graphs that its client can pass to another build.
+        started_at: The start of the build, as a Unix time in ns.
+        linked_since: The earliest start of the linked builds, for each vertex that they have in common.
+    """
+
+    group: str
+    offered_results: set[Input] = set()
+    started_at: int = 0
+    linked_since: dict[Digest, int] = {}
+
+
 class Build:
     """A running build: its identity in the log, its progress, and all that it uses."""
 
@@ -138,10 +154,7 @@ class Build:
         self.snapshots: set[str] = set()
         """Snapshots of the results that this build uses. They are not discarded before it ends."""
         self.imports = Imports()
-        self.offered_results: set[Input] = set()
-        """The results of the graphs that its client can pass to another build."""
-        self.group = build_id
-        """The same for builds that are linked, because one has the result of another as an input."""
+        self.sharing = Sharing(group=build_id)
         self.preferred_runs: dict[Digest, str] = {}
         """What the lookahead has chosen for the vertices that it has seen; "" if it has found no result."""
         self.has_met_old_record = False

@@ -97,6 +97,7 @@ class BuildLifecycle:
         )
         async with self._staging.hold() as hold:
             build = Build(begin.build_id, cause, settings, hold, progress)
+            build.sharing.started_at = begin.at
             build.options = options
             build.reference = begin.reference or begin.build_id
             await self._record(build, begin, is_recorded=is_recorded)

@@ -51,6 +51,13 @@ def has_runs(vertex: Vertex) -> bool:
     return isinstance(vertex.operation, Exec | File)
 
 
+def needs_its_client(operation: object) -> bool:
+    """Whether a step uses secrets or ssh agents."""
+    return isinstance(operation, Exec) and any(
+        (*operation.secret_env, *(mount.type in (MountType.SECRET, MountType.SSH) for mount in operation.mounts))
+    )
+
+
 class StepCache:
     """Computes the cache keys of steps, and chooses their results."""
 
@@ -111,7 +118,8 @@ class StepCache:
             entries in `imported`.
         """
         if solved.step.ignores_cache:
-            return solved, False
+            fresh = await self._from_concurrent_refresh(build, vertex, solved.step)
+            return (solved, False) if fresh is None else (replace(solved, step=fresh), True)
         runs = self._usable_runs(build, vertex, solved)
         if len(runs) > 1:
             preferred = await self._preferred_run(build, graph, vertex)
@@ -125,6 +133,20 @@ class StepCache:
             build.has_met_old_record = True
             VertexProgress(build.progress, vertex.digest, self._store.clock).write(2, OLD_RECORDS.encode())
         return replace(solved, step=replace(solved.step, not_before=self._refreshed_at(build, solved.step))), False
+
+    async def _from_concurrent_refresh(self, build: Build, vertex: Vertex, step: Step) -> Step | None:
+        """Return the first result that `--no-cache` has made since this build, or a linked one, has started.
+
+        Secrets are not in keys, and a new one is a reason for `--no-cache`. So only linked builds share such steps.
+        """
+        if needs_its_client(vertex.operation) and vertex.digest not in build.sharing.linked_since:
+            return None
+        since = build.sharing.linked_since.get(vertex.digest, build.sharing.started_at)
+        now = self._store.clock.now_ns()
+        for result in self._recorded(step.key):
+            if result.ignores_cache and since < result.made_at <= now and await self._hold(build, result):
+                return replace(result, name=step.name)
+        return None
 
     def _usable_runs(self, build: Build, vertex: Vertex, solved: SolvedStep) -> list[SolvedStep]:
         """Return the step once for each run that it may get, without outputs, and the best first."""

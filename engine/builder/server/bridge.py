@@ -208,7 +208,7 @@ class Bridge:
         self._admit_sessions(value for name, value in options.items() if name.startswith("local-sessionid:"))
         names = [name for name in options.get("cache-from", "").split(",") if name]
         await self._import_caches([Exporter(type="registry", attributes={"ref": name}) for name in names])
-        self._link_builds(graphs.values())
+        self._link_builds(list(graphs.values()))
         if frontend == GATEWAY and source != DOCKERFILE and not is_builtin(source):
             return await self._run_image(request, inputs)
         outcome = await self._dependencies.frontend.run(build, request)
@@ -255,16 +255,22 @@ class Bridge:
         if not self._is_image:
             await self._dependencies.caches.load(self._build, backends)
 
-    def _link_builds(self, inputs: Iterable[Graph]) -> None:
-        """Share imported caches with the builds whose results are the client's inputs (`target:` in a bake file)."""
+    def _link_builds(self, inputs: Sequence[Graph]) -> None:
+        """Share caches and runs with the builds whose results are the client's inputs (`target:` in a bake file)."""
         if self._is_image:
             return
         active = self._dependencies.active_builds
         results = {graph.result for graph in inputs}
-        groups = {self._build.group, *(build.group for build in active if build.offered_results & results)}
-        linked = [build for build in active if build.group in groups]
+        groups = {
+            self._build.sharing.group,
+            *(build.sharing.group for build in active if build.sharing.offered_results & results),
+        }
+        linked = [build for build in active if build.sharing.group in groups]
+        first_start = min(build.sharing.started_at for build in (self._build, *linked))
+        linked_since = {digest: first_start for graph in inputs for digest in graph.vertices}
         for build in linked:
-            build.group = self._build.group
+            build.sharing.group = self._build.sharing.group
+            build.sharing.linked_since |= linked_since
         self._dependencies.caches.share(linked)
 
     async def _graph(self, definition: bytes, policies: Sequence[Policy] = ()) -> Graph:
@@ -305,7 +311,7 @@ class Bridge:
         if self._build.graph_bytes > GRAPH_BYTES_MAX:
             raise invalid(f"the graphs of the build are larger than {GRAPH_BYTES_MAX} bytes")
         self._graphs[ref.id] = graph
-        self._build.offered_results.add(graph.result)
+        self._build.sharing.offered_results.add(graph.result)
         return ref
 
     async def _tree(self, ref: str) -> Tree:

@@ -79,13 +79,6 @@ class StepRequest(msgspec.Struct, frozen=True, kw_only=True):
     restore: Restore | None = None
 
 
-def needs_its_client(operation: object) -> bool:
-    """Whether a step uses secrets or ssh agents."""
-    return isinstance(operation, Exec) and any(
-        (*operation.secret_env, *(mount.type in _CLIENT_MOUNTS for mount in operation.mounts))
-    )
-
-
 def has_secrets(operation: Exec) -> bool:
     """Whether a process can read secrets. An ssh agent does not hand out its keys."""
     return bool(operation.secret_env) or any(mount.type == MountType.SECRET for mount in operation.mounts)

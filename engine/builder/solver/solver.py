@@ -27,7 +27,7 @@ from engine.aggregates.values.ids import Digest
 from engine.builder.build import Build
 from engine.builder.cache.input_digests import announce_readings
 from engine.builder.cache.mounts import caches_of, with_cache_names
-from engine.builder.cache.step_cache import StepCache, has_runs
+from engine.builder.cache.step_cache import StepCache, has_runs, needs_its_client
 from engine.builder.concurrency import Future, together
 from engine.builder.decoding import read_graph
 from engine.builder.documents.cache_format import CachedOutput, bases, stack_digest
@@ -42,7 +42,6 @@ from engine.builder.solver.executor import (
     StepExecutor,
     StepRequest,
     check_owners,
-    needs_its_client,
     network_of,
 )
 from engine.builder.solver.processes import StepProcesses
@@ -358,6 +357,9 @@ class Solver:
             pending = replace(pending, vertex=replace(pending.vertex, operation=operation))
             for cache in caches_of(operation):
                 build.cache_mounts.named.add(cache.id)
+                if is_cached and step.ignores_cache:  # Another refresh has emptied it, and filled it for later steps.
+                    build.cache_mounts.cleared.add(cache.id)
+                    build.cache_mounts.mounted.add(cache.id)
         if not is_cached:
             return await self._produce(pending, solved, trees), False
         build.cache_hits[digest] = step

@@ -16,7 +16,7 @@ from engine.builder.cache.step_cache import StepCache
 from engine.builder.documents.cache_format import RESULTS_MAX, CachedOutput, CachedStep, bounded, distinct
 from engine.builder.results import ImportedStep, SolvedStep
 from engine.formats.llb.graph import Graph, vertex
-from engine.formats.llb.operations import Exec, Process
+from engine.formats.llb.operations import Exec, Mount, MountType, Process
 from engine.projections.steps import Steps
 
 NOW = 100
@@ -161,3 +161,27 @@ def test_an_export_keeps_each_result_once_with_its_files() -> None:
 
 def test_only_the_latest_results_of_a_key_are_imported() -> None:
     assert [step.made_at for step in bounded(map(result, range(1, 1001)))] == [1000 - n for n in range(RESULTS_MAX)]
+
+
+@pytest.mark.parametrize(
+    ("made_at", "is_refresh", "mount_type", "is_shared"),
+    [
+        (20, True, MountType.TMPFS, True),
+        (5, True, MountType.TMPFS, False),
+        (NOW + 1, True, MountType.TMPFS, False),
+        (20, False, MountType.TMPFS, False),
+        (20, True, MountType.SECRET, False),
+    ],
+)
+async def test_no_cache_takes_what_another_refresh_has_made_since_the_build_began(
+    made_at: int, is_refresh: bool, mount_type: MountType, is_shared: bool
+) -> None:
+    runner = Runner()
+    build = Build("build", Mock(), Settings(), Mock(), runner.progress)
+    build.sharing.started_at = 10
+    runner.keep(result(made_at), ignores_cache=is_refresh)
+    with_mount = replace(VERTEX, operation=Exec(mounts=(Mount(dest="/m", type=mount_type),)))
+    uncached = SolvedStep(step=replace(STEP, ignores_cache=True), readings={})
+    solved, is_cached = await runner._cache.choose(build, Graph(), with_mount, uncached)
+    assert is_cached == is_shared
+    assert solved.step.ignores_cache
