@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from engine.aggregates.decider import Recorded
-from engine.aggregates.swarm.node import DISK_FULL, STOPPED
+from engine.aggregates.swarm.node import DISK_FULL, STOPPED, RemoveNode
 from engine.aggregates.swarm.service import RemoveService, ServiceState
 from engine.aggregates.swarm.task import Observation, Phase, ReportTask, TaskState
 from engine.aggregates.values.swarm.cluster import SECOND_NS, Availability
@@ -276,6 +276,27 @@ def test_restarts_follow_the_policy(model: ModelSwarm, policy: dict, task_count:
     assert (model.web.tasks_made, len(model.views.tasks)) == (task_count, min(task_count, 5))
     model.deploy(RestartPolicy=policy)
     assert model.images() == ["v1"]
+
+
+@pytest.mark.parametrize("condition", ["none", "on-failure"])
+def test_a_completed_task_runs_again_only_if_its_settings_change(model: ModelSwarm, condition: str) -> None:
+    model.behaviour = lambda _task, _spec: Phase.COMPLETE
+    policy = {"Condition": condition}
+    model.deploy(RestartPolicy=policy)
+    model.deploy(RestartPolicy=policy)
+    assert model.web.tasks_made == 1
+    model.deploy(RestartPolicy=policy, replicas=2)
+    assert model.web.tasks_made == 2
+    model.deploy(RestartPolicy=policy, replicas=2, ForceUpdate=1)
+    assert model.web.tasks_made == 4
+
+
+def test_a_completed_task_runs_again_when_it_is_moved_from_a_removed_node(model: ModelSwarm) -> None:
+    model.behaviour = lambda _task, _spec: Phase.COMPLETE
+    model.deploy(RestartPolicy={"Condition": "none"}, Placement={"Constraints": ["node.hostname==n0"]})
+    model.execute(RemoveNode(node_id=node_key(0), at=model.now, force=True))
+    model.deploy(RestartPolicy={"Condition": "none"}, Placement={"Constraints": ["node.hostname==n1"]})
+    assert [task.seen.phase for task in model.views.tasks.of(node_key(1))] == [Phase.COMPLETE]
 
 
 @pytest.mark.parametrize(("window_s", "task_count", "jump_s"), [(6, 14, -5), (11, 3, 7200), (11, 3, -7200)])

@@ -63,7 +63,7 @@ class Freshness:
         if placement is None or placement.constraints == self._placement.constraints:
             return placement is not None
         node = self._nodes.get(task.node_id)
-        return node is None or not broken_constraint(node, self._placement)
+        return not task.node_id or (node is not None and not broken_constraint(node, self._placement))
 
 
 def _task_settings(revision: Revision) -> object:

@@ -35,7 +35,11 @@ def fill_slots(draft: Draft) -> None:
 
 def _is_vacant(draft: Draft, slot: str) -> bool:
     last = draft.newest(slot)
-    return last is None or (not draft.staying(slot) and last.given_up != draft.service.version)
+    if last is None:
+        return True
+    # Each `stack deploy` makes a new version. That retries a task that has failed, but repeats no finished work.
+    is_done = bool(last.given_up) and last.seen.phase is Phase.COMPLETE and draft.is_current(last)
+    return not (is_done or draft.staying(slot) or last.given_up == draft.service.version)
 
 
 def _clear_earlier_runs(draft: Draft) -> bool:
