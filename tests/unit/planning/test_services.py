@@ -350,6 +350,29 @@ def test_an_update_respects_its_parallelism_and_delay(model: ModelSwarm) -> None
         model.wait(10)
 
 
+def test_an_update_keeps_its_delay_if_the_new_task_crashes_after_the_monitor_period(model: ModelSwarm) -> None:
+    model.deploy(replicas=3)
+    model.deploy(10, replicas=3, image="v2", UpdateConfig={"Parallelism": 1, "Delay": 600 * SECOND_NS})
+    model.behaviour = lambda _task, spec: Phase.FAILED if spec.container.image == "v2" else Phase.RUNNING
+    model.wait(0)
+    model.behaviour = succeeds
+    model.wait(589)
+    assert model.images() == ["v1", "v1", "v2"]
+    model.wait(2)
+    assert model.images() == ["v1", "v2", "v2"]
+
+
+def test_an_update_that_continues_after_failures_keeps_its_delay(model: ModelSwarm) -> None:
+    model.deploy(replicas=3)
+    policy = {"Parallelism": 1, "Delay": 60 * SECOND_NS, "FailureAction": "continue"}
+    model.deploy(59, replicas=3, image="bad", UpdateConfig=policy)
+    assert model.images() == ["v1", "v1"]
+    model.wait(2)
+    assert model.images() == ["v1"]
+    model.wait(200)
+    assert (model.web.update.state.value, len(model.views.tasks)) == ("completed", 15)
+
+
 @pytest.mark.parametrize(
     ("policy", "state", "remaining"),
     [

@@ -6,12 +6,14 @@ from engine.aggregates.swarm.service import DropRevisions, ReportServiceRemoved
 from engine.aggregates.swarm.task import Phase, RemoveTask
 from engine.aggregates.values.swarm.cluster import SwarmSpec
 from engine.planning.swarm.orchestration.draft import Draft
+from engine.planning.swarm.orchestration.rolling import delays_update
 
 
 def reap(draft: Draft) -> None:
     """Remove old tasks and the revisions that no task uses.
 
-    The newest task of a slot always stays, because it records whether the restart policy has given up.
+    The newest task of a slot always stays, because it records whether the restart policy has given up. So does a
+    task from which an update measures its delay.
     """
     swarm = draft.views.swarm
     service = draft.service
@@ -20,7 +22,7 @@ def reap(draft: Draft) -> None:
     for slot, slot_tasks in draft.slots.items():
         node_is_removed = service.spec.mode.is_global and draft.views.nodes.get(slot) is None
         for age, task in enumerate(reversed(slot_tasks.values())):
-            exceeds_limit = age > 0 and 0 <= limit <= age and not task.is_wanted
+            exceeds_limit = age > 0 and 0 <= limit <= age and not task.is_wanted and not delays_update(draft, task)
             if task.has_ended and (node_is_removed or exceeds_limit or task.desired is Phase.REMOVE):
                 surplus.append(task)
     for task in draft.limited(reversed(surplus)):

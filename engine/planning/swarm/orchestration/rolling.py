@@ -109,6 +109,19 @@ def _has_failed(draft: Draft, task: TaskState, policy: UpdatePolicy) -> bool:
     return task.has_ended and _is_new(draft, task) and draft.watched_ns(task) <= (policy.monitor or MONITOR_NS)
 
 
+def delays_update(draft: Draft, task: TaskState) -> bool:
+    """Whether a task of the running update was given up, but the policy's delay after its start is not over.
+
+    Otherwise a version that crashes would reach all slots sooner than one that works.
+    """
+    service = draft.service
+    is_updating = service.is_present and service.update is not None and service.update.is_active
+    if not (is_updating and task.desired is Phase.SHUTDOWN):
+        return False
+    is_of_update = task.origin.by_update and task.revision == service.version
+    return is_of_update and not draft.has_waited(task.id, task.running_at or task.updated_at, _policy(service).delay)
+
+
 def advance_update(draft: Draft) -> None:
     """Update the next slots, or complete the update."""
     if draft.service.spec.mode.is_job:
@@ -123,6 +136,8 @@ def advance_update(draft: Draft) -> None:
     new = [task for task in draft.tasks if _is_new(draft, task) and task.origin.by_update]
     pause_ns = max(policy.delay, _probation_ns(policy)) if waiting else policy.monitor or MONITOR_NS
     busy = sum(not (task.running_at and draft.has_waited(task.id, task.running_at, pause_ns)) for task in new)
+    if waiting:
+        busy += sum(delays_update(draft, task) for task in draft.tasks)
     if not waiting and not busy:
         is_rollback = _rolls_back(draft.service)
         state = UpdateState.ROLLBACK_COMPLETED if is_rollback else UpdateState.COMPLETED
