@@ -94,6 +94,25 @@ class Router:
         of_containers = (f"container {name}: {error}" for name, error in self._balance_errors.items())
         return sorted({*self._kernel_errors.values(), *of_containers})
 
+    @property
+    def refused_containers(self) -> list[str]:
+        """The standalone containers that use an address which the leader has not given them, as "NAME on NETWORK".
+
+        A swarm that is restored from a backup may give an address away before this node can claim it again.
+        """
+        views = self._store.views
+        refused = []
+        for network_id, item in self.in_force.all(NetworkItem).items():
+            local = views.networks.get(network_id)
+            for key, endpoint in local.endpoints.items() if local is not None else ():
+                attachment = item.network.attachments.get(key)
+                if attachment is None or not (attachment.addresses or attachment.error):
+                    continue
+                used = {endpoint.ipv4_address, endpoint.ipv6_address} - {""}
+                if used.difference(attachment.addresses) and (container := views.containers.get(key)):
+                    refused.append(f"{container.name} on {item.network.name}")
+        return refused
+
     def assign(self, assigned: Assigned) -> None:
         self._assigned = assigned
         self._generation += 1

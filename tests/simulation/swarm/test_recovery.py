@@ -200,6 +200,28 @@ async def test_an_attachment_from_history_that_a_restore_discarded_keeps_its_add
     assert (after.addresses, after.names) == (before.addresses, before.names)
 
 
+@given(1, 1)
+async def test_a_container_whose_address_was_given_away_after_a_restore_is_reported(swarm: Swarm) -> None:
+    manager, worker = swarm.hosts
+    await must(manager, "POST", "/networks/create", {"Name": "net", "Driver": "overlay", "Attachable": True})
+    await trio.sleep(1)
+    restore = manager.snapshot("cluster")
+    body = {"Image": IMAGE, "Cmd": FOREVER.words, "HostConfig": {"NetworkMode": "net"}}
+    await must(worker, "POST", "/containers/create?name=guest", body)
+    await must(worker, "POST", "/containers/guest/start")
+    swarm.isolate(worker)
+    await go_back(manager, restore)
+    await deploy(manager, "web", GLOBAL, Networks=[{"Target": "net"}])
+    await trio.sleep(1)
+    swarm.heal()
+    await trio.sleep(40)
+    assert (await conditions(worker))["address"].endswith("guest on net")
+    for verb in ("disconnect", "connect"):
+        await must(worker, "POST", f"/networks/net/{verb}", {"Container": "guest"})
+    await trio.sleep(20)
+    assert await conditions(worker) == {}
+
+
 @given(1, 1, others=1)
 async def test_a_copied_log_is_kept_and_restores_the_swarm_on_a_new_machine(swarm: Swarm) -> None:
     lost, worker, new = swarm.hosts

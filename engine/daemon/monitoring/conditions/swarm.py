@@ -34,6 +34,13 @@ def swarm_conditions(store: StateStore, swarm: SwarmReactor) -> Iterator[Conditi
         cause = "this node's swarm certificate has not been renewed and expires soon"
         remedy = "Check that the node can reach a manager, and that the swarm's external CA answers if it has one."
         yield Condition(kind="certificate", subject="swarm", severity=Severity.WARNING, cause=cause, remedy=remedy)
+    if swarm.router is not None and (refused := swarm.router.refused_containers):
+        cause = f"containers use addresses that the swarm has not given them: {listed(refused)}"
+        remedy = (
+            "They cannot reach other nodes, and may get the requests of a service."
+            " Run `docker network disconnect NETWORK CONTAINER` on their node, and connect them again."
+        )
+        yield Condition(kind="address", severity=Severity.WARNING, cause=cause, remedy=remedy)
     if swarm.router is not None and (errors := swarm.router.errors):
         others = f" (and {len(errors) - 1} more)" if len(errors) > 1 else ""
         cause = f"this node cannot apply the rules of the swarm's networks: {errors[0]}{others}"
