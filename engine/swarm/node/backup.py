@@ -29,6 +29,7 @@ from engine.swarm.ids import new_history, new_peer
 from engine.swarm.node.folder import DISPOSABLE, KEYS, LOG
 
 _LOCKED = "the swarm in the backup is locked: `ishmaeld restore-swarm --unlock-key-file FILE` needs its unlock key"
+_WRONG_KEY = "this unlock key does not open the backup: it needs the key that the swarm had when the backup was made"
 
 
 class SwarmBackup:
@@ -90,7 +91,7 @@ def read_backup(folder: Path, unlock_key: bytes, entropy: Entropy) -> SwarmBacku
     try:
         keys = KeyFile(folder / KEYS, entropy).read(unlock_key)
     except KeysLockedError as error:
-        raise Rejected(Reason.INVALID, _LOCKED) from error
+        raise Rejected(Reason.INVALID, _WRONG_KEY if unlock_key else _LOCKED) from error
     views = SwarmViews.empty()
     identity = identity_of(keys.certificate)
     salvaged = salvage(folder, views.all(), "", SWARM_DECIDERS)

@@ -242,6 +242,16 @@ async def test_a_copied_log_is_kept_and_restores_the_swarm_on_a_new_machine(swar
     assert worker.status.node_id == worker_id
 
 
+@given(1)
+async def test_a_restore_tells_a_wrong_unlock_key_from_a_missing_one(swarm: Swarm) -> None:
+    [only] = swarm.hosts
+    await go_on_alone(only, AutoLockManagers=True)
+    backup = await back_up(only, "--keys")
+    for key, message in ((b"", "needs its unlock key"), (bytes(32), "when the backup was made")):
+        with pytest.raises(Rejected, match=message):
+            await only.engine.restore_swarm(backup, AddressRequest(), key)
+
+
 @given(2, 1)
 async def test_a_restore_checks_the_backup_and_sets_the_present_log_aside(swarm: Swarm) -> None:
     first, second, _ = swarm.hosts
