@@ -129,7 +129,7 @@ class NodeIdentity:
         Args:
             roots: The certificates to trust, the signing one first.
             certificate: The reply to `renewal_request`. Anything else, such as b"", keeps the current one. So does a
-                reply that is not valid yet, because the leader's clock is ahead.
+                reply that is not valid now, because the leader's clock is wrong.
             retired: The Raft ids of former managers. Empty keeps the stored ones.
 
         Raises:
@@ -137,14 +137,16 @@ class NodeIdentity:
         """
         async with self._lock:
             keys = replace(self.keys, roots=roots, retired=retired or self.keys.retired)
-            if certificate and certificates.is_for_key(certificate, self._next_key) and self._has_begun(certificate):
+            if certificate and certificates.is_for_key(certificate, self._next_key) and self.is_timely(certificate):
                 keys = replace(keys, node=self._next_key, certificate=certificate, tunnel=b"")
             await self._write(keys, self.unlock_key)
         if certificate:
             self._renewed_at = utc(self._store.clock.now_ns())
 
-    def _has_begun(self, certificate: bytes) -> bool:
-        return certificates.identity_of(certificate).not_before <= utc(self._store.clock.now_ns())
+    def is_timely(self, certificate: bytes) -> bool:
+        """Whether a certificate has begun and has not expired, by this node's clock."""
+        identity = certificates.identity_of(certificate)
+        return identity.not_before <= utc(self._store.clock.now_ns()) <= identity.not_after
 
     async def lock_with(self, unlock_key: bytes) -> None:
         """Encrypt the file with a key; b"" leaves it unlocked. Raises DriverError."""

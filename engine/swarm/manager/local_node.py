@@ -1,13 +1,14 @@
 """Keeps a manager's own key file, and the leader's own node in the log, up to date.
 
 Other nodes get certificates and report their state through their session with the leader. The leader has no session,
-so it does the same for itself here.
+so it does the same for itself here. So does a manager whose certificate can no longer open a session.
 """
 
 from __future__ import annotations
 
 import contextlib
 import logging
+import math
 
 import trio
 
@@ -30,6 +31,8 @@ from engine.swarm.manager.authority import CertificateAuthority
 from engine.swarm.manager.replica import Replica
 
 RENEWAL_CHECK_S = 30.0
+CUT_OFF_CHECK_S = 3.0
+"""The interval without a session, so that a manager is back soon after its clock was corrected."""
 GOODBYE_S = 0.5
 
 logger = logging.getLogger("ishmael.swarm")
@@ -55,11 +58,15 @@ class LocalNode:
         """Synchronize after each change of the swarm's settings or nodes, until cancelled."""
         while True:
             position = self._replica.log.application.position
-            self._pause = trio.move_on_after(RENEWAL_CHECK_S)
+            self._pause = trio.move_on_after(CUT_OFF_CHECK_S if self._is_cut_off else RENEWAL_CHECK_S)
             with contextlib.suppress(Rejected):  # There is no log yet.
                 await self.sync()
             with self._pause:
                 await self._replica.wait_for_node_event(position)
+
+    @property
+    def _is_cut_off(self) -> bool:
+        return not self._replica.log.node.may_decide and self._session.condition.session_began_at == math.inf
 
     def sync_soon(self) -> None:
         self._pause.cancel()
@@ -73,7 +80,11 @@ class LocalNode:
         node = self._replica.views.nodes.get(self._node_id)
         if node is None or node.peer != log.id:
             return  # The log is catching up, and has only older keys so far.
-        await self._session.identity.lock_with(self._authority.unlock_key)
+        identity = self._session.identity
+        await identity.lock_with(self._authority.unlock_key)
+        if self._is_cut_off and not identity.is_timely(identity.keys.certificate):
+            # The others refuse it, so no leader can renew it. It may have signed it itself, by a wrong clock.
+            await self._renew_certificate()
         if log.node.may_decide:
             term = log.node.term
             with contextlib.suppress(NotLeaderError):
@@ -108,11 +119,15 @@ class LocalNode:
         identity = self._session.identity
         await identity.update(self._replica.swarm.trusted, retired=self._replica.retired_peers)
         if identity.needs_renewal:
-            try:
-                certificate = await self._authority.renew(self._node_id, identity.renewal_request())
-                await identity.update(identity.keys.roots, certificate)
-            except DriverError as error:
-                logger.warning("this node's certificate is not renewed yet: %s", error.message)
+            await self._renew_certificate()
+
+    async def _renew_certificate(self) -> None:
+        identity = self._session.identity
+        try:
+            certificate = await self._authority.renew(self._node_id, identity.renewal_request())
+            await identity.update(identity.keys.roots, certificate)
+        except DriverError as error:
+            logger.warning("this node's certificate is not renewed yet: %s", error.message)
 
     def _pending_reports(self, node: NodeState) -> list[Command]:
         """Return what the log lacks about this node."""

@@ -61,6 +61,21 @@ async def test_certificates_that_were_issued_while_the_clock_was_ahead_are_repla
     assert (await listed(leader))[worker.name].startswith("ready")
 
 
+@pytest.mark.slow
+@given(2)
+async def test_a_leader_whose_clock_was_wrong_until_its_restart_takes_part_again(swarm: Swarm) -> None:
+    for skew_days in (60, -200):
+        leader = swarm.leader
+        leader.clock.set_by_ns = skew_days * 86400 * 10**9
+        await trio.sleep(35)
+        await leader.stay_off()
+        leader.clock.set_by_ns = 0
+        leader.heal()
+        await trio.sleep(15)
+        assert [host.status.error for host in swarm.hosts] == ["", ""]
+        await create(leader, f"after{skew_days}")
+
+
 @given(1, 1)
 async def test_a_starved_leader_blames_no_node_and_still_notices_a_dead_one_afterwards(swarm: Swarm) -> None:
     leader, worker = swarm.hosts

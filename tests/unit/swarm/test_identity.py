@@ -103,12 +103,13 @@ async def test_a_renewal_replaces_the_key_and_a_late_reply_changes_nothing(tmp_p
     assert not certificates.is_for_key(certificate, old.node)
 
 
-async def test_a_certificate_from_a_leader_whose_clock_is_ahead_does_not_replace_a_valid_one(tmp_path: Path) -> None:
+@pytest.mark.parametrize("skew_days", [1, -2])
+async def test_a_certificate_from_a_wrong_clock_does_not_replace_a_valid_one(tmp_path: Path, skew_days: int) -> None:
     identity, _, root = made(tmp_path)
     valid = identity.keys
-    early = certificates.sign(
+    untimely = certificates.sign(
         root, identity.renewal_request(), node_id=NodeID("n"), cluster_id=SwarmID("c"),
-        role=Role.MANAGER, now=utc(BEGIN_NS + DAY_NS), expiry_s=86400.0,
+        role=Role.MANAGER, now=utc(BEGIN_NS + skew_days * DAY_NS), expiry_s=86400.0,
     )  # fmt: skip
-    await identity.update(valid.roots, early)
+    await identity.update(valid.roots, untimely)
     assert identity.keys == valid
