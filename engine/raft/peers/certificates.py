@@ -37,6 +37,8 @@ RSA_BITS_MAX = 8192
 """As in Go's TLS. A signature with such a key takes the event loop some tens of milliseconds."""
 BACKDATED = datetime.timedelta(hours=1)
 """Certificates are valid from this long before their creation, because clocks of nodes differ."""
+ROOT_START = datetime.datetime.fromtimestamp(0, datetime.UTC)
+"""A root is never renewed, so a start taken from a clock that is ahead would lock all nodes out until then."""
 DIGEST_DIGITS = 50
 SECRET_DIGITS = 25
 SECRET_BYTES = 16
@@ -101,7 +103,7 @@ class Root(NamedTuple):
 
 
 def new_root(now: datetime.datetime) -> Root:
-    """Return a self-signed certificate for 20 years."""
+    """Return a self-signed certificate that expires in 20 years."""
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, ROOT_NAME)])
     certificate = (
@@ -110,7 +112,7 @@ def new_root(now: datetime.datetime) -> Root:
         .issuer_name(name)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - BACKDATED)
+        .not_valid_before(ROOT_START)
         .not_valid_after(now + datetime.timedelta(days=ROOT_DAYS))
         .add_extension(x509.BasicConstraints(ca=True, path_length=1), critical=True)
         .add_extension(_usage(signs_certificates=True), critical=True)

@@ -113,3 +113,8 @@ async def test_a_certificate_from_a_wrong_clock_does_not_replace_a_valid_one(tmp
     )  # fmt: skip
     await identity.update(valid.roots, untimely)
     assert identity.keys == valid
+
+
+def test_a_root_from_a_clock_that_was_ahead_can_be_used_at_the_right_time() -> None:
+    root = certificates.new_root(utc(BEGIN_NS + 400 * DAY_NS))
+    assert certificates.root_of(root.trust.certificate, root.key.decode(), utc(BEGIN_NS)) == root
