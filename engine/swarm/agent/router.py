@@ -26,6 +26,7 @@ from engine.drivers.interfaces.swarm import SwarmDrivers
 from engine.eventlog.store import StateStore
 from engine.lib.concurrency.waiting import Notifier
 from engine.lib.errors import DriverError, Rejected
+from engine.planning.swarm.assignment.containers import task_of
 from engine.planning.swarm.assignment.items import Assigned, BackendsItem, NetworkItem, PortsItem, RouteItem, TaskItem
 from engine.planning.swarm.assignment.node_network import OverlayPlan, plan_data_path, plan_overlays
 from engine.reactors.container.networking.sandbox import ContainerNetwork
@@ -35,7 +36,7 @@ ROUTES = "routes"
 """The owner and the name of that file."""
 MESH = "mesh"
 NAME_CONFLICT_S = 15.0
-"""How long a network waits for the containers of a removed one with its name. The default grace period is 10 s."""
+"""How long a network waits for the standalone containers of a removed one with its name."""
 CHECK_S = 10.0
 """How often the kernel is compared with the assignments, and what has failed is tried again."""
 ROLL_CALL_S = 1.0
@@ -142,12 +143,24 @@ class Router:
                         raise DriverError("prepare the network", error)
                 if all(key in self._joinable or key not in self._assigned.items for key in network_ids):
                     return
+                if any(map(self._awaits_tasks_of_namesake, network_ids)):
+                    deadline = trio.current_time() + NAME_CONFLICT_S
                 if trio.current_time() >= deadline:
                     raise DriverError(
                         "prepare the network", "a removed network of the same name still has containers on this node"
                     )
             with trio.move_on_after(NAME_CONFLICT_S / 10):
                 await self._settled.next.wait()
+
+    def _awaits_tasks_of_namesake(self, network_id: str) -> bool:
+        """Whether a removed network with the name of this one still has tasks, which end within their grace period."""
+        views = self._store.views
+        item = self.in_force.get(NetworkItem, network_id)
+        namesake = views.networks.named(item.network.name) if item is not None else None
+        if namesake is None or namesake.network_id == network_id:
+            return False
+        containers = filter(None, map(views.containers.get, namesake.endpoints))
+        return any(container.alive and task_of(container) for container in containers)
 
     async def run(self) -> None:
         """Apply each new assignment, until cancelled."""

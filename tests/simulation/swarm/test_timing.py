@@ -12,6 +12,7 @@ import trio
 from engine.aggregates.swarm.node import NodeWentDown
 from engine.aggregates.swarm.task import TaskWanted
 from engine.swarm.manager.leader import attention
+from tests.simulation.lives import IMAGE
 from tests.simulation.machine import Behaviour
 from tests.simulation.swarm.swarm import Swarm, must
 from tests.support.stories.swarm_recovery import GLOBAL, ON_WORKER, conditions, deploy, listed
@@ -74,6 +75,23 @@ async def test_a_leader_whose_clock_was_wrong_until_its_restart_takes_part_again
         await trio.sleep(15)
         assert [host.status.error for host in swarm.hosts] == ["", ""]
         await create(leader, f"after{skew_days}")
+
+
+@given(1)
+async def test_a_task_waits_for_the_slow_tasks_of_a_removed_network_with_the_same_name(swarm: Swarm) -> None:
+    [only] = swarm.hosts
+    network = {"Name": "net", "Driver": "overlay"}
+    slow = {"Image": IMAGE, "Args": Behaviour(linger_s=40).words, "StopGracePeriod": 60 * 10**9}
+    await must(only, "POST", "/networks/create", network)
+    await deploy(only, "db", GLOBAL, ContainerSpec=slow, Networks=[{"Target": "net"}])
+    await trio.sleep(2)
+    await must(only, "DELETE", "/services/db")
+    await must(only, "DELETE", "/networks/net")
+    await must(only, "POST", "/networks/create", network)
+    once = {"Condition": "none"}
+    await deploy(only, "migrate", GLOBAL, Behaviour(after_s=1), RestartPolicy=once, Networks=[{"Target": "net"}])
+    await trio.sleep(50)
+    assert [task["Status"]["State"] for task in await must(only, "GET", "/tasks")] == ["complete"]
 
 
 @given(1, 1)
