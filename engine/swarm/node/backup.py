@@ -69,9 +69,22 @@ class SwarmBackup:
         yield f"Found swarm {self._swarm.id} with {self._events} events; {counts}."
         yield f"This node is its only manager now, as {self._node.name} ({self._node.id}) at {addresses.advertise}."
         managers = [node for node in views.nodes if node.peer]
-        if others := sorted(node.name for node in managers if node.id != self._node.id):
+        other_nodes = [node for node in views.nodes if node.id != self._node.id]
+        elsewhere = [node for node in other_nodes if node.manager_address != addresses.advertise]
+        if others := sorted(node.name for node in elsewhere if node.peer):
             yield f"These managers must leave the swarm and join it again: {', '.join(others)}."
-        workers = sorted(node.name for node in views.nodes if not node.peer)
+        if self._node.manager_address != addresses.advertise:
+            yield (
+                f"The backup was made on {self._node.name} at {self._node.manager_address}. If that is another machine"
+                " that still exists, it must leave the swarm and join it again, because this node has its id now."
+            )
+        for node in other_nodes:
+            if node.manager_address == addresses.advertise:
+                yield (
+                    f"This address was that of {node.name}, whose labels do not apply to this node."
+                    f" Remove its entry with `docker node rm {node.id}` when it is down."
+                )
+        workers = sorted(node.name for node in elsewhere if not node.peer)
         if workers and all(node.manager_address != addresses.advertise for node in managers):
             yield (
                 f"These workers do not know that address: {', '.join(workers)}. On each, run the command that"

@@ -10,6 +10,7 @@ from unittest.mock import patch
 import pytest
 import trio
 
+from engine.aggregates.swarm.membership import AddressRequest
 from engine.lib.errors import DriverError
 from tests.simulation.drivers.peers import SimulatedPeers
 from tests.simulation.swarm.hosts import Host
@@ -61,6 +62,17 @@ async def test_a_worker_accepts_a_restored_manager_that_was_demoted_after_the_ba
     await trio.sleep(1)
     await swarm.join(worker, "Worker", restored)
     await swarm.wait_until_settled(lost)
+
+
+@given(3)
+async def test_a_restore_of_another_managers_backup_names_the_machines_that_must_leave(swarm: Swarm) -> None:
+    first, second, _ = swarm.hosts
+    former_id = second.status.node_id
+    backup = await back_up(first, "--keys")
+    lines = await second.engine.restore_swarm(backup, AddressRequest(advertise=second.address), b"")
+    assert "These managers must leave the swarm and join it again: host3." in lines
+    assert any("made on host1" in line and "must leave" in line for line in lines)
+    assert any(f"docker node rm {former_id}" in line for line in lines)
 
 
 async def copy_log(backup: Path, host: Host) -> Callable[[], None]:
