@@ -172,7 +172,7 @@ def end_request(run: Run) -> Recorded | None:
     if exited is None:
         return None
     request = None
-    for recorded in run.before_end:
+    for recorded in _while_alive(run):
         match recorded.event:
             case c.ContainerStopRequested(timed_out=True):
                 return recorded
@@ -190,6 +190,14 @@ def end_request(run: Run) -> Recorded | None:
                 if event.ends or (_ended_by(event, recorded, exited) and (request is None or asks_to_end(event))):
                     request = recorded
     return request
+
+
+def _while_alive(run: Run) -> Iterator[Recorded]:
+    """Yield the events before the exit, without those from when the process had ended and the engine did not know."""
+    assert run.exit is not None, "the run has ended"
+    ended_at = run.ended_at
+    noticed_at = run.exit.time_ns
+    yield from (recorded for recorded in run.before_end if not ended_at < recorded.time_ns <= noticed_at)
 
 
 def asks_to_end(kill: c.ContainerKillRequested) -> bool:

@@ -235,12 +235,12 @@ class Incident:
 
     def exit(
         self, code: int, name: str = "web", *, signal: int | None = 0, oom: bool = False, lost: bool = False,
-        usage: Usage | None = None,
+        usage: Usage | None = None, ago_s: int = 0,
     ) -> None:  # fmt: skip
         """Record an exit. `signal` is 0 for an exit without a signal, and None as in older logs."""
         report = c.ReportExited(
-            container_id=self.ids[name], run=self._state(name).run, at=self.now, exit_code=code, oom_killed=oom,
-            lost=lost, signal=signal, usage=usage,
+            container_id=self.ids[name], run=self._state(name).run, at=self.now - ago_s * SECOND, exit_code=code,
+            oom_killed=oom, lost=lost, signal=signal, usage=usage,
         )  # fmt: skip
         self._tell("reactor:lifecycle", report)
 

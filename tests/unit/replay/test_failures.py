@@ -172,3 +172,20 @@ def test_a_recurring_condition_is_a_new_failure_unless_it_is_about_the_same_upda
     texts = [failure.text for failure in condition_failures(log, 1, log.head)]
     assert len(texts) == times
     assert texts[-1] == "It has failed. This has not ended. Repair it."
+
+
+def test_a_stop_after_an_unrecorded_crash_does_not_hide_the_crash() -> None:
+    incident = Incident()
+    incident.run()
+    incident.stop("reactor:shutdown", shutdown=True)
+    incident.exit(3, ago_s=30)
+    assert told(incident) == ["web failed at 03:00:40 UTC: its own program ended with exit code 3."]
+
+
+def test_a_stop_stays_the_cause_if_the_clock_is_set_back_before_the_exit() -> None:
+    incident = Incident()
+    incident.run()
+    incident.stop()
+    incident.wait(-30)
+    incident.exit(143, signal=15)
+    assert told(incident) == []
