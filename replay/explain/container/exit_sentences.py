@@ -74,11 +74,13 @@ class Formatter(msgspec.Struct, frozen=True):
     Attributes:
         log_end: The time (ns) of the last event of a log that no longer grows, else 0. The present is unknown with such
             a log.
+        run_end: When (ns) the run ended that is still going on in the explained part of the history, else 0.
     """
 
     name: str
     times: LocalTime
     log_end: int = 0
+    run_end: int = 0
 
     def tense(self, present: str, past: str) -> str:
         """Return the first text, or the second for a log that has ended: `was paused when the log ends, at ...`."""
@@ -88,6 +90,8 @@ class Formatter(msgspec.Struct, frozen=True):
         """Return `has been running since 03:12:04 CET`."""
         more = " again" if again else ""
         when = self.times.since(since)
+        if self.run_end:
+            return f"ran{more} from {when} until {self.times.since(self.run_end)}"
         past = self.tense("", f"was running{more}")
         return f"{past} (since {when})" if past else f"has been running{more} since {when}"
 

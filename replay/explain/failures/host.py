@@ -95,11 +95,12 @@ def failures(
     for stream in sorted(streams, key=streams.__getitem__, reverse=True):
         if len(by_position) >= FAILURES_MAX and streams[stream] < sorted(by_position)[-FAILURES_MAX]:
             break  # The list is full of newer failures.
-        own_events = list(log.history(stream, upto=last))
         explained: set[int] = set()
-        for history in _episodes(own_events, first):
+        whole = history_of(list(log.history(stream, upto=last)))
+        for history in _episodes(whole, first):
             name = name_in_sentences(history.state)
-            formatter = Formatter(name, LocalTime(history.events[-1].time_ns, yesterday=False), log_end)
+            run_end = whole.runs[len(history.runs) - 1].ended_at
+            formatter = Formatter(name, LocalTime(history.events[-1].time_ns, yesterday=False), log_end, run_end)
             result = verdict(history, events_around, network_name, formatter)
             cause = max((position for position in host if position < result.position), default=0)
             if result.failure:
@@ -112,7 +113,7 @@ def failures(
                     if len(series[name]) > 1:
                         continue
                 by_position[result.position] = _container_failure(history, result, formatter)
-        by_position.update((failure.position, failure) for failure in _past_troubles(own_events, first, explained))
+        by_position.update((failure.position, failure) for failure in _past_troubles(whole, first, explained))
     for results in series.values():
         by_position[results[0].position] = _with_earlier(by_position[results[0].position], results)
     for position, failure in host.items():
@@ -130,15 +131,14 @@ def _container_failure(history: ContainerHistory, result: Verdict, formatter: Fo
     return Failure(position=result.position, time_ms=result.at / 1e6, since_ms=(since or result.at) / 1e6, text=text)
 
 
-def _past_troubles(events: Sequence[Recorded], first: int, explained: set[int]) -> Iterator[Failure]:
+def _past_troubles(history: ContainerHistory, first: int, explained: set[int]) -> Iterator[Failure]:
     """Yield the latest unhealthy period and the latest lack of memory of the runs that have no other failure.
 
     Args:
-        events: All events of a container.
+        history: The whole history of a container.
         first: The first position that counts.
         explained: The positions of its failures that have a verdict.
     """
-    history = history_of(events)
     name = name_in_sentences(history.state)
     latest: dict[type, tuple[Run, Recorded]] = {}
     for run in history.runs:
@@ -236,13 +236,14 @@ def _is_bad(recorded: Recorded) -> bool:
             return True
 
 
-def _episodes(events: Sequence[Recorded], first: int) -> Iterator[ContainerHistory]:
+def _episodes(history: ContainerHistory, first: int) -> Iterator[ContainerHistory]:
     """Yield the parts of a container's history, from a position on, that have a verdict of their own.
 
     A part ends with a restart loop, with a run that was not restarted, or with the last event. If a loop ends well, its
     last failure ends a part too.
     """
-    runs = history_of(events).runs
+    events = history.events
+    runs = history.runs
     last_failure: tuple[Run, Run] | None = None
     for run, following in zip(runs, (*runs[1:], None), strict=True):
         if run.end is not None and run.end.position < first:
@@ -255,7 +256,7 @@ def _episodes(events: Sequence[Recorded], first: int) -> Iterator[ContainerHisto
             yield _history_until(events, *last_failure)
         last_failure = None
         if following is None:
-            yield history_of(events)
+            yield history
         elif run.end is not None:
             yield _history_until(events, run, following)
 

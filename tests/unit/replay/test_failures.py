@@ -43,8 +43,8 @@ def test_a_restart_loop_is_one_failure_and_a_later_one_another() -> None:
     assert told(incident) == [
         "web failed at 04:01:15 UTC: its own program ended with exit code 2. Its restart policy will start it again.",
         "web failed at 03:01:14 UTC: its own program ended with exit code 1. It was restarted 5 times in 4 seconds, "
-        "each time after exit code 1. Its restart policy started it again, and it has been running since 03:01:14 UTC. "
-        "Its first failure was at 03:01:10 UTC.",
+        "each time after exit code 1. Its restart policy started it again, and it ran from 03:01:14 UTC "
+        "until 04:01:15 UTC. Its first failure was at 03:01:10 UTC.",
     ]
 
 
@@ -189,3 +189,15 @@ def test_a_stop_stays_the_cause_if_the_clock_is_set_back_before_the_exit() -> No
     incident.wait(-30)
     incident.exit(143, signal=15)
     assert told(incident) == []
+
+
+def test_an_earlier_failure_does_not_say_that_a_stopped_container_is_running() -> None:
+    incident = Incident()
+    incident.run(policy="always")
+    incident.exit(7)
+    incident.restarted_by_policy()
+    assert told(incident)[0].endswith("it has been running since 03:01:10 UTC.")
+    incident.wait(60)
+    incident.stop()
+    incident.exit(0)
+    assert told(incident)[0].endswith("it ran from 03:01:10 UTC until 03:02:10 UTC.")
