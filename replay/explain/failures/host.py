@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from itertools import groupby
 from operator import attrgetter
 
 from msgspec.structs import replace
@@ -15,6 +16,7 @@ from engine.aggregates.container import events as c
 from engine.aggregates.decider import Recorded
 from engine.aggregates.image import transfer
 from engine.aggregates.system import daemon
+from engine.lib.clock import SECOND_NS
 from engine.lib.gocompat.units import human_size
 from engine.lib.printable import abridged
 from replay.explain.container.exit_sentences import Formatter, last_health_check, went_down
@@ -41,6 +43,8 @@ from replay.output.to_plain import with_short_ids
 REFUSALS_MAX = 10
 """Refused clients must not push the failures of containers out of the list."""
 NAMES_MAX = 8
+LOOP_RUNS_MIN = 3
+SHORT_RUN_NS = 10 * SECOND_NS
 _TROUBLES = (
     c.ContainerExited
     | c.ContainerStartFailed
@@ -57,7 +61,7 @@ def suspects(reader: LogReader, first: int) -> Iterator[Recorded]:
     for recorded in reader.events(after=first - 1, kinds=("daemon", "conditions", "disk", *KINDS)):
         has_refusals = has_refusals or recorded.kind == "refusal"
         may_clear_refusal = has_refusals and isinstance(recorded.event, c.ContainerCreated)
-        is_bad = isinstance(recorded.event, _TROUBLES) and _is_bad(recorded)
+        is_bad = _is_suspect(recorded)
         if not latest or may_clear_refusal or is_bad or recorded.kind in ("daemon", "disk", "refusal", "transfer"):
             latest = recorded.position
             yield recorded
@@ -87,11 +91,7 @@ def failures(
     series: dict[str, list[Verdict]] = {}
     """The failures of each member of a pod or allocation, newest first. They are listed as one."""
     events_around = partial(host_events_among, log, [recorded for recorded in events if recorded.kind == "daemon"])
-    streams = {
-        recorded.stream: recorded.position
-        for recorded in events
-        if isinstance(recorded.event, _TROUBLES) and _is_bad(recorded)
-    }
+    streams = {recorded.stream: recorded.position for recorded in events if _is_suspect(recorded)}
     for stream in sorted(streams, key=streams.__getitem__, reverse=True):
         if len(by_position) >= FAILURES_MAX and streams[stream] < sorted(by_position)[-FAILURES_MAX]:
             break  # The list is full of newer failures.
@@ -113,7 +113,8 @@ def failures(
                     if len(series[name]) > 1:
                         continue
                 by_position[result.position] = _container_failure(history, result, formatter)
-        by_position.update((failure.position, failure) for failure in _past_troubles(whole, first, explained))
+        troubles = (*_past_troubles(whole, first, explained), *_loop_without_error(whole, first))
+        by_position.update((failure.position, failure) for failure in troubles)
     for results in series.values():
         by_position[results[0].position] = _with_earlier(by_position[results[0].position], results)
     for position, failure in host.items():
@@ -159,6 +160,32 @@ def _past_troubles(history: ContainerHistory, first: int, explained: set[int]) -
             since = unhealthy_since(until_then) or recorded
             text = f"{name} became unhealthy {times.at(since.time_ns)}: {last_health_check(until_then)}."
         yield Failure(position=recorded.position, time_ms=since.time_ns / 1e6, since_ms=since.time_ns / 1e6, text=text)
+
+
+def _loop_without_error(history: ContainerHistory, first: int) -> Iterator[Failure]:
+    """Yield the latest restart loop with exit code 0, such as that of a server which puts itself in the background."""
+    series = (list(runs) for is_futile, runs in groupby(reversed(history.runs), _is_futile) if is_futile)
+    loop = next((runs for runs in series if len(runs) >= LOOP_RUNS_MIN), None)
+    if loop is None:
+        return
+    newest, *_, oldest = loop
+    if newest.end is None or newest.end.position < first:
+        return
+    times = LocalTime(newest.ended_at, yesterday=False)
+    period = f"from {times.since(oldest.ended_at)} to {times.since(newest.ended_at)}"
+    text = (
+        f"{name_in_sentences(history.state)} was in a restart loop {period}: "
+        f"its program ended with exit code 0 right after its start, {len(loop)} times in a row."
+    )
+    yield Failure(
+        position=newest.end.position, time_ms=newest.ended_at / 1e6, since_ms=oldest.ended_at / 1e6, text=text
+    )
+
+
+def _is_futile(run: Run) -> bool:
+    """Return whether a run ended by itself with exit code 0, so soon that its restart policy backs off."""
+    has_finished = run.exit is not None and not _is_bad(run.exit) and end_request(run) is None
+    return has_finished and run.restart is not None and run.length_ns < SHORT_RUN_NS
 
 
 def _with_earlier(newest: Failure, results: Sequence[Verdict]) -> Failure:
@@ -223,6 +250,13 @@ def _casualties_sentence(names: Sequence[str]) -> str:
     if not names:
         return ""
     return f" {abridged(sorted(names), NAMES_MAX)} ended with it."
+
+
+def _is_suspect(recorded: Recorded) -> bool:
+    """Return whether an event is a reason to examine the history of its container."""
+    event = recorded.event
+    is_restarted = isinstance(event, c.ContainerExited) and event.will_restart
+    return is_restarted or (isinstance(event, _TROUBLES) and _is_bad(recorded))
 
 
 def _is_bad(recorded: Recorded) -> bool:

@@ -201,3 +201,19 @@ def test_an_earlier_failure_does_not_say_that_a_stopped_container_is_running() -
     incident.stop()
     incident.exit(0)
     assert told(incident)[0].endswith("it ran from 03:01:10 UTC until 03:02:10 UTC.")
+
+
+@pytest.mark.parametrize(("run_s", "is_listed"), [(1, True), (60, False)])
+def test_a_restart_loop_with_exit_code_0_is_listed_unless_it_is_a_periodic_job(run_s: int, is_listed: bool) -> None:
+    incident = Incident()
+    incident.create(policy="always")
+    incident.start()
+    for _ in range(5):
+        incident.wait(run_s)
+        incident.exit(0)
+        incident.restarted_by_policy()
+    loop = (
+        "web was in a restart loop from 03:00:11 UTC to 03:00:15 UTC: its program ended with exit code 0 right after "
+        "its start, 5 times in a row."
+    )
+    assert told(incident) == ([loop] if is_listed else [])
