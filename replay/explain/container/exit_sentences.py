@@ -6,6 +6,8 @@ container's current state is described in state_sentences.py.
 
 from __future__ import annotations
 
+from functools import partial
+
 import msgspec
 
 from engine.aggregates.container import events as c
@@ -320,9 +322,8 @@ def _failed_start(run: Run, host_events: HostEvents, formatter: Formatter) -> En
     failed = run.last(c.ContainerStartFailed)
     assert failed is not None, "the run has an end"
     assert isinstance(failed.event, c.ContainerStartFailed)
-    reason = start_reason(
-        failed.event.error, failed.event.exit_code, host_events.port_holder, failed.event.port_program
-    )
+    port_holder = partial(host_events.port_holder, run.state.host)
+    reason = start_reason(failed.event.error, failed.event.exit_code, port_holder, failed.event.port_program)
     text = f"{formatter.name} could not be started {formatter.times.at(run.ended_at)}: {reason}."
     return Ending(text=text, at=run.ended_at, failure=True)
 

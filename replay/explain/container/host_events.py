@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import islice
 
@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from engine.aggregates.decider import Recorded
 from engine.aggregates.network import ports
 from engine.aggregates.system import daemon
-from replay.explain.container.start_error_sentences import PortHolder
+from engine.aggregates.values.container.config import HostConfig
 from replay.log.names import container_name
 from replay.log.reader import Log
 
@@ -28,14 +28,14 @@ class HostEvents(msgspec.Struct, frozen=True, kw_only=True):
         started_position: The position of that event.
         started_again: The engine's first start after the end.
         supervisor_lost: The last loss of the supervisor between `started` and the end.
-        port_holder: Returns the container that had a port of the host then.
+        port_holder: Returns the container that then had an address and port that a configuration asks for.
     """
 
     started: daemon.DaemonStarted | None = None
     started_position: int = 0
     started_again: daemon.DaemonStarted | None = None
     supervisor_lost: daemon.SupervisorLost | None = None
-    port_holder: PortHolder = lambda _port: ""
+    port_holder: Callable[[HostConfig, str, int], str] = lambda _host, _address, _port: ""
 
 
 def host_events_around(log: Log, position: int) -> HostEvents:
@@ -70,14 +70,21 @@ def host_events_among(log: Log, events: Sequence[Recorded], position: int) -> Ho
     return host_events
 
 
-def _port_holder(log: Log, position: int, port: int) -> str:
-    """Return the container with the latest reservation that was not released."""
+def _port_holder(log: Log, position: int, host: HostConfig, address: str, port: int) -> str:
+    """Return the container with the latest colliding reservation that was not released."""
+    # Docker's error has no protocol, and only the first port of a range.
+    wanted = {
+        (port, exposed.partition("/")[2].lower() or "tcp")
+        for exposed, bindings in (host.port_bindings or {}).items()
+        if any(binding.host_port.partition("-")[0] == str(port) for binding in bindings or ())
+    }
     released = set()
     for recorded in islice(log.newest_first(upto=position), EVENTS_MAX):
         match recorded.event:
             case ports.PortsReleased(container_id=container_id):
                 released.add(container_id)
             case ports.PortsReserved(container_id=container_id, ports=reserved) if container_id not in released:
-                if any(published.host_port == port for published in reserved):
+                addresses = frozenset(held.host_ip for held in reserved if (held.host_port, held.protocol) in wanted)
+                if addresses and not ports.is_free(addresses, address):
                     return container_name(log, container_id, recorded.position)
     return ""

@@ -11,8 +11,8 @@ from engine.aggregates.values.network.endpoints import NO_BRIDGE
 from engine.lib.gocompat import regexp
 from replay.output.event_sentences import describe_exit_code
 
-PortHolder = Callable[[int], str]
-"""Returns the name of the container that had a port of the host, or ""."""
+PortHolder = Callable[[str, int], str]
+"""Returns the name of the container that had a port on an address of the host, or ""."""
 
 _PREAMBLE = regexp.compile(
     r"^(?:(?:failed to create task for container|failed to create shim task|OCI runtime create failed|"
@@ -20,7 +20,7 @@ _PREAMBLE = regexp.compile(
     r"failed to set up container networking|"
     r"driver failed programming external connectivity on endpoint [^:]*): )+"
 )
-_PORT_TAKEN = regexp.compile(r"Bind for \S+?:(\d+) failed: port is already allocated")
+_PORT_TAKEN = regexp.compile(r"Bind for \[?(?P<address>[0-9a-f.:]+)\]?:(?P<port>\d+) failed: port is already allocated")
 _COMMAND = regexp.compile(r'exec: "(?P<command>[^"]*)"')
 _TEMPLATES: tuple[tuple[regexp.Pattern, str], ...] = tuple(
     (regexp.compile(f"(?i){pattern}"), template)
@@ -54,7 +54,7 @@ _TEMPLATES: tuple[tuple[regexp.Pattern, str], ...] = tuple(
 )
 
 
-def start_reason(error: str, code: int, port_holder: PortHolder = lambda _port: "", port_program: str = "") -> str:
+def start_reason(error: str, code: int, port_holder: PortHolder, port_program: str = "") -> str:
     """Return why a start failed, as the text that follows "could not be started: ".
 
     Args:
@@ -67,9 +67,9 @@ def start_reason(error: str, code: int, port_holder: PortHolder = lambda _port: 
     port_conflict = _PORT_TAKEN.search(error)
     command = _COMMAND.search(error)
     if port_conflict is not None:
-        holder = port_holder(int(port_conflict[1]))
+        holder = port_holder(port_conflict["address"], int(port_conflict["port"]))
         user = f"container {holder}" if holder else "another container"
-        return f"port {port_conflict[1]} of the host is in use by {user}"
+        return f"port {port_conflict['port']} of the host is in use by {user}"
     if command is not None and code == 127:
         return f"its command {command['command']!r} is not in the image"
     if command is not None and code == 126:

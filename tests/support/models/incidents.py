@@ -13,7 +13,7 @@ from engine.aggregates.image import transfer
 from engine.aggregates.network import network
 from engine.aggregates.system import daemon, names
 from engine.aggregates.system.names import NameKind
-from engine.aggregates.values.container.config import ContainerConfig, HostConfig, Resources, RestartPolicy
+from engine.aggregates.values.container.config import ContainerConfig, HostConfig, PortBinding, Resources, RestartPolicy
 from engine.aggregates.values.container.dependencies import Dependency, Need, Readiness
 from engine.aggregates.values.container.health import HealthResult, HealthStatus
 from engine.aggregates.values.container.usage import Usage
@@ -97,7 +97,7 @@ class Incident:
     def create(
         self, name: str = "web", by: str = ROOT, *, policy: str = "", retries: int = 0, memory: int = 0,
         image: str = "nginx:1", networks: tuple[str, ...] = ("shop",), rm: bool = False,
-        labels: dict[str, str] | None = None, egress: str = "",
+        labels: dict[str, str] | None = None, egress: str = "", tcp_port: int = 0,
     ) -> None:  # fmt: skip
         self.ids[name] = key = f"{0xA0 + self._created:02x}" * 32
         self._created += 1
@@ -106,6 +106,7 @@ class Incident:
             auto_remove=rm,
             restart_policy=RestartPolicy(name=policy, maximum_retry_count=retries),
             network_mode=networks[0],
+            port_bindings={f"{tcp_port}/tcp": (PortBinding(host_port=str(tcp_port)),)} if tcp_port else None,
             security_opt=(f"egress={egress}",) if egress else None,
         )
         created = c.CreateContainer(

@@ -1,0 +1,21 @@
+"""`replay why` names the right container, limit and signal when several are possible."""
+
+from __future__ import annotations
+
+import pytest
+
+from engine.aggregates.network.ports import ReservePorts
+from engine.aggregates.values.network.endpoints import PortRequest
+from tests.support.models.incidents import Incident
+
+
+@pytest.mark.parametrize(("address", "protocol"), [("127.0.0.2", "tcp"), ("127.0.0.1", "udp")])
+def test_a_port_conflict_is_not_blamed_on_another_address_or_protocol(address: str, protocol: str) -> None:
+    incident = Incident()
+    for name, host_ip, kind in (("holder", "127.0.0.1", "tcp"), ("bystander", address, protocol)):
+        incident.run(name)
+        request = PortRequest(host_ip=host_ip, first_port=53, last_port=53, container_port=53, protocol=kind)
+        incident.memory.execute(ReservePorts(container_id=incident.ids[name], requests=(request,)))
+    incident.create(tcp_port=53)
+    incident.start_fails("Bind for 127.0.0.1:53 failed: port is already allocated")
+    assert incident.why().verdict.endswith("port 53 of the host is in use by container holder.")
