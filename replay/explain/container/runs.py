@@ -113,6 +113,10 @@ class ContainerHistory(msgspec.Struct, frozen=True, kw_only=True):
     runs: tuple[Run, ...]
     state: ContainerState
 
+    def state_at(self, position: int) -> ContainerState:
+        """Return the state after the event at a position, which must not precede the container's creation."""
+        return history_of([recorded for recorded in self.events if recorded.position <= position]).state
+
     @property
     def restarts(self) -> tuple[Run, ...]:
         """The latest consecutive runs that the restart policy followed with another run.

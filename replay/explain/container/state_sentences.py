@@ -196,7 +196,8 @@ def _running(
         troubles.append((lost, f"it lost its network {when}, when {network_owner(run)} stopped"))
     shortage = run.last(c.ContainerOutOfMemory)
     if shortage is not None:
-        troubles.append((shortage, f"the kernel killed {_killed(run)} {formatter.times.at(shortage.time_ns)}"))
+        when = formatter.times.at(shortage.time_ns)
+        troubles.append((shortage, f"the kernel killed {_killed(history, shortage)} {when}"))
     if troubles:
         troubles.sort(key=lambda trouble: trouble[0].position)
         first = troubles[0][0]
@@ -211,13 +212,16 @@ def _running(
     return _how_started(history, run, events_around, formatter)
 
 
-def _killed(run: Run) -> str:
+def _killed(history: ContainerHistory, shortage: Recorded) -> str:
     """Describe the processes that were killed for lack of memory while the container survived.
 
     Their number is not known: cgroup v1 counts shortages.
     """
-    limit = run.state.host.memory
-    whose = f"its limit is {size(limit)}" if limit else "it has no limit of its own"
+    limit = history.state_at(shortage.position).host.memory
+    if limit == history.state.host.memory:
+        whose = f"its limit is {size(limit)}" if limit else "it has no limit of its own"
+    else:
+        whose = f"its limit was {size(limit)}" if limit else "it had no limit of its own"
     return f"a process in it for lack of memory ({whose})"
 
 

@@ -19,3 +19,11 @@ def test_a_port_conflict_is_not_blamed_on_another_address_or_protocol(address: s
     incident.create(tcp_port=53)
     incident.start_fails("Bind for 127.0.0.1:53 failed: port is already allocated")
     assert incident.why().verdict.endswith("port 53 of the host is in use by container holder.")
+
+
+def test_a_lack_of_memory_is_reported_with_the_limit_of_that_time() -> None:
+    incident = Incident()
+    incident.run(memory=16 << 20)
+    incident.short_of_memory()
+    incident.limit(512 << 20)
+    assert "(its limit was 16 MiB)" in incident.why().verdict
