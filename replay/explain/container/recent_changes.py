@@ -11,19 +11,22 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterator
 from itertools import islice
 
+from msgspec.structs import replace
+
 from engine.aggregates.container import events as c
 from engine.aggregates.container import exec as x
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Event, Recorded
 from engine.aggregates.system import daemon
 from engine.aggregates.system.names import IMPORT_PREFIX, NameKind, NameReserved, name_key
-from engine.aggregates.values.container.config import Resources
+from engine.aggregates.values.container.config import ContainerConfig, Resources
 from engine.lib.clock import SECOND_NS
 from replay.explain.container.exit_sentences import quoted_last_line, size
 from replay.explain.container.held_ports import held_ports
 from replay.explain.container.runs import RECORDED_WITHIN_NS, ContainerHistory, end_request, history_of
 from replay.explain.container.state_sentences import Verdict
 from replay.explain.explanation import CHANGES_MAX, Change
+from replay.log.names import container_name
 from replay.log.reader import Log
 from replay.output.event_sentences import describe_exit_code, sentence
 from replay.output.people import is_person, person
@@ -261,9 +264,11 @@ def _replacement(log: Log, history: ContainerHistory, verdict: Verdict) -> Itera
     created = history.events[0]
     if verdict.at - created.time_ns > REPLACED_NS or not isinstance(created.event, c.ContainerCreated):
         return
+    # Compose creates a container under a temporary name, and renames it before its start.
+    name = container_name(log, created.key, (history.runs[0].request if history.runs else created).position)
     owners = [
         recorded.event.owner
-        for recorded in log.history(f"name:{name_key(NameKind.CONTAINER, created.event.name)}", upto=created.position)
+        for recorded in log.history(f"name:{name_key(NameKind.CONTAINER, name)}", upto=created.position)
         if isinstance(recorded.event, NameReserved) and recorded.event.owner != created.key
     ]
     if not owners:
@@ -287,7 +292,13 @@ def _replacement(log: Log, history: ContainerHistory, verdict: Verdict) -> Itera
 
 
 def _differing_fields(before: c.ContainerCreated, new: c.ContainerCreated) -> Iterator[str]:
-    for old_part, new_part in ((before.config, new.config), (before.host, new.host)):
+    for old_part, new_part in ((_chosen(before.config), _chosen(new.config)), (before.host, new.host)):
         for name in old_part.__struct_fields__:
-            if getattr(old_part, name) != getattr(new_part, name) and name != "hostname":
+            if getattr(old_part, name) != getattr(new_part, name):
                 yield name.replace("_", " ")
+
+
+def _chosen(config: ContainerConfig) -> ContainerConfig:
+    """Return a configuration without the values that differ after every replacement."""
+    labels = {key: value for key, value in (config.labels or {}).items() if not key.startswith("com.docker.compose.")}
+    return replace(config, hostname="", labels=labels)

@@ -203,8 +203,10 @@ class Incident:
         self._tell("reactor:lifecycle", c.ReportUpdated(container_id=key, update=self._state(name).updates))
 
     def rename(self, name: str, new_name: str, by: str = ROOT) -> None:
-        self.ids[new_name] = self.ids.pop(name)
-        self._tell(by, c.RenameContainer(container_id=self.ids[new_name], name=new_name))
+        self.ids[new_name] = key = self.ids.pop(name)
+        reserve = names.ReserveName(kind=NameKind.CONTAINER, name=new_name, owner=key)
+        release = names.ReleaseName(kind=NameKind.CONTAINER, name=name, owner=key)
+        self._tell(by, reserve, release, c.RenameContainer(container_id=key, name=new_name))
 
     def pause(self, by: str = CAROL, name: str = "web") -> None:
         self._tell(by, c.PauseContainer(container_id=self.ids[name], at=self.now))

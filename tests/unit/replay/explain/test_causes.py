@@ -27,3 +27,19 @@ def test_a_lack_of_memory_is_reported_with_the_limit_of_that_time() -> None:
     incident.short_of_memory()
     incident.limit(512 << 20)
     assert "(its limit was 16 MiB)" in incident.why().verdict
+
+
+@pytest.mark.parametrize(
+    ("options", "difference"),
+    [({"image": "nginx:2"}, "image nginx:2 instead of nginx:1"), ({"memory": 1 << 30}, "other settings (memory)")],
+)
+def test_a_container_that_compose_recreated_is_compared_with_its_predecessor(options: dict, difference: str) -> None:
+    incident = Incident()
+    incident.create()
+    incident.create("a0a0_web", labels={"com.docker.compose.replace": "web"}, **options)
+    incident.remove()
+    incident.removed()
+    incident.rename("a0a0_web", "web")
+    incident.start()
+    incident.exit(1)
+    assert f"root replaced the container: {difference}" in [change.text for change in incident.why().before]
