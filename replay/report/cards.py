@@ -8,6 +8,7 @@ from typing import Literal
 
 import msgspec
 
+from engine.aggregates.container.events import ContainerOutOfMemory
 from engine.aggregates.container.lifecycle import Status
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.container.health import HealthStatus
@@ -15,7 +16,7 @@ from engine.aggregates.values.ids import short
 from engine.aggregates.values.network.endpoints import PublishedPort
 from replay.explain.container.exit_sentences import Formatter
 from replay.explain.container.host_events import host_events_around
-from replay.explain.container.runs import history_of
+from replay.explain.container.runs import ContainerHistory, end_request, history_of
 from replay.explain.container.state_sentences import Verdict, verdict
 from replay.log.groups import Group, GroupKind, group_of, member_name
 from replay.log.names import network_name
@@ -77,8 +78,14 @@ class CardBuilder:
 
     def _card(self, log: Log, state: ContainerState, position: int) -> Card:
         needs_explanation = state.status in (*_ENDED, Status.RESTARTING) or _is_unhealthy(state)
-        result = _verdict(log, state, position) if needs_explanation else None
-        tone, status = _status(state, has_failed=result is not None and (result.failure or result.with_host))
+        result = None
+        was_stopped = state.manually_stopped
+        if needs_explanation:
+            history = history_of(list(log.history(f"container:{state.container_id}", upto=position)))
+            result = _verdict(log, history)
+            was_stopped = was_stopped or any(map(end_request, history.runs[-1:]))
+        has_failed = result is not None and (result.failure or result.with_host)
+        tone, status = _status(state, has_failed=has_failed, was_stopped=was_stopped)
         labels = state.config.labels or {}
         group = group_of(labels)
         member = member_name(labels)
@@ -93,16 +100,15 @@ class CardBuilder:
             host=self._host,
             tone=tone,
             status=status,
-            detail=_detail(state),
+            detail=_detail(state, result),
             since_ms=max(state.created_at, state.started_at, state.finished_at) / 1e6,
             ports=tuple(dict.fromkeys(map(_port, sorted(state.ports)))),  # once for IPv4 and IPv6
             explanation=as_sentences(result.text) if result else "",
         )
 
 
-def _verdict(log: Log, state: ContainerState, position: int) -> Verdict:
-    history = history_of(list(log.history(f"container:{state.container_id}", upto=position)))
-    formatter = Formatter(state.name, LocalTime(history.events[-1].time_ns, yesterday=False), 0)
+def _verdict(log: Log, history: ContainerHistory) -> Verdict:
+    formatter = Formatter(history.state.name, LocalTime(history.events[-1].time_ns, yesterday=False), 0)
     return verdict(history, partial(host_events_around, log), partial(network_name, log), formatter)
 
 
@@ -110,7 +116,7 @@ def _is_unhealthy(state: ContainerState) -> bool:
     return state.status is Status.RUNNING and state.health.status is HealthStatus.UNHEALTHY
 
 
-def _status(state: ContainerState, *, has_failed: bool) -> tuple[Tone, str]:
+def _status(state: ContainerState, *, has_failed: bool, was_stopped: bool) -> tuple[Tone, str]:
     match state.status:
         case Status.RUNNING:
             return ("degraded", "unhealthy") if _is_unhealthy(state) else ("running", "running")
@@ -121,15 +127,12 @@ def _status(state: ContainerState, *, has_failed: bool) -> tuple[Tone, str]:
         case Status.CREATED:
             return "stopped", "created"
         case Status.EXITED:
-            return (
-                "stopped",
-                "stopped" if state.manually_stopped or state.has_timed_out or state.exit_code else "completed",
-            )
+            return "stopped", "stopped" if was_stopped or state.exit_code else "completed"
         case _:
             return "waiting", state.status.value
 
 
-def _detail(state: ContainerState) -> str:
+def _detail(state: ContainerState, result: Verdict | None) -> str:
     details = []
     if state.status is Status.RUNNING and state.health.status is HealthStatus.HEALTHY:
         details.append("healthy")
@@ -137,7 +140,9 @@ def _detail(state: ContainerState) -> str:
         if state.failed_run == state.run:
             details.append("could not start")
         elif state.exit_code:
-            details.append("out of memory" if state.oom_killed else f"exit code {state.exit_code}")
+            # `oom_killed` is also set if the container has survived the kill of one process.
+            ran_out_of_memory = result is not None and ContainerOutOfMemory in result.mentions
+            details.append("out of memory" if ran_out_of_memory else f"exit code {state.exit_code}")
     if state.restart_count:
         details.append(f"{state.restart_count} restart{'s' if state.restart_count > 1 else ''}")
     return ", ".join(details)
