@@ -82,11 +82,12 @@ def why_volume(log: LogReader, stream: str, times: LocalTime) -> Explanation:
 def why_image(log: LogReader, stream: str, times: LocalTime) -> Explanation:
     events = [candidate for candidate in log.history(stream) if not isinstance(candidate.event, UnknownEvent)]
     state = image.DECIDER.initial(events[0].key)
-    names: dict[str, None] = {}
+    last_tag = last_reference = ""
     for recorded in events:
         state = image.DECIDER.evolve(state, recorded.event)
-        names.update(dict.fromkeys(map(familiar, sorted(state.references))))
-    name = next(reversed(names), "") or short(state.image_id.removeprefix("sha256:"))
+        last_reference = max(map(familiar, state.references), default=last_reference)
+        last_tag = max((familiar(name) for name in state.references if "@" not in name), default=last_tag)
+    name = last_tag or last_reference or short(state.image_id.removeprefix("sha256:"))
     added = next((candidate for candidate in reversed(events) if isinstance(candidate.event, image.ImageAdded)), None)
     if added is None:
         text = f"image {name} was never complete."
@@ -107,7 +108,23 @@ def why_image(log: LogReader, stream: str, times: LocalTime) -> Explanation:
         for signature in state.signatures
     )
     facts = (("image", short(state.image_id.removeprefix("sha256:"))), *([("signed", signers)] if signers else ()))
-    return _explanation(stream, name, text, before=(), facts=facts)
+    changes = (change for recorded in reversed(events) for change in _tag_change(log, recorded))
+    return _explanation(stream, name, text, before=tuple(islice(changes, CHANGES_MAX))[::-1], facts=facts)
+
+
+def _tag_change(log: LogReader, recorded: Recorded) -> Iterator[Change]:
+    match recorded.event:
+        case image.ImageTagged(reference=reference):
+            action = f"tagged it {familiar(reference)}"
+        case image.ImageUntagged(reference=reference, implied=has_moved) if "@" not in reference:
+            tag = familiar(reference)
+            action = f"moved the tag {tag} to another image" if has_moved else f"removed the tag {tag}"
+        case _:
+            return
+    # The engine itself records the result of a pull, a load or a commit, with the position of the request.
+    causation = recorded.cause.causation
+    request = log.event(int(causation[1:])) if causation.startswith("@") else None
+    yield Change(recorded.time_ns, f"{person((request or recorded).cause.actor)} {action}")
 
 
 def _reason_for_collection(events: Sequence[Recorded]) -> str:

@@ -21,8 +21,14 @@ class Why:
         self._capsys = capsys
 
     def __call__(self, word: str) -> str:
+        return str(self._answer(word)["verdict"])
+
+    def changes(self, word: str) -> list[str]:
+        return [change["what"] for change in self._answer(word)["before"]]
+
+    def _answer(self, word: str) -> dict:
         assert main(["--log", str(self.path), "--json", "why", word]) == 0, self._capsys.readouterr().err
-        return str(json.loads(self._capsys.readouterr().out)["verdict"])
+        return json.loads(self._capsys.readouterr().out)
 
 
 @pytest.mark.root
@@ -89,3 +95,22 @@ async def test_discarded_content_that_was_never_used_is_explained(
         events = [recorded.event for recorded in history(engine, "content")]
         assert [sorted(event.blobs) for event in events] == [sorted((digest(b"one"), digest(b"two")))]
         assert why(digest(b"one")).endswith("it was unused, as found by a start.")
+
+
+async def test_an_image_is_explained_with_who_changed_its_tags(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    registry = MemoryRegistry()
+    why = Why(tmp_path, capsys)
+    async with running_engine(tmp_path, registry_port=registry) as engine:
+        for tag, image in (("1", image_of(BASE)), ("2", image_of(BASE, TOP))):
+            registry.push("docker.io/library/alpine", tag, image)
+            await engine.lines("POST", pull("alpine", tag))
+            await engine.ask("POST", f"/images/alpine:{tag}/tag?repo=app&tag=live")
+        pulled, tagged, moved = why.changes("alpine:1")
+        who = tagged.removesuffix(" tagged it app:live")
+        assert (pulled, moved) == (f"{who} tagged it alpine:1", f"{who} moved the tag app:live to another image")
+        await engine.ask("DELETE", "/images/app:live")
+        assert why.changes("app:live")[-1] == f"{who} removed the tag app:live"
+        await engine.ask("DELETE", "/images/alpine:2")
+        assert " removed image alpine:2 " in why("alpine:2")
