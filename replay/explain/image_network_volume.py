@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import islice
+from itertools import islice, pairwise
 
 from engine.aggregates import volume
 from engine.aggregates.container import decide as container
-from engine.aggregates.container.events import ContainerDisconnectRequested
+from engine.aggregates.container.events import ContainerDisconnectRequested, ContainerRemoveRequested
 from engine.aggregates.decider import Recorded
 from engine.aggregates.image import image
 from engine.aggregates.network import network
@@ -60,7 +60,7 @@ def why_volume(log: LogReader, stream: str, times: LocalTime) -> Explanation:
     events = list(log.history(stream))
     state = state_of(log, volume.DECIDER, events[0].key)
     if state.status is volume.VolumeStatus.ABSENT:
-        text = f"{_action_clause(events, volume.VolumeRemoveRequested, f'removed volume {state.name}', times)}."
+        text = f"{_volume_removal(log, events, times)}."
     else:
         origins = (volume.VolumeCreated, volume.VolumeRestoreRequested)
         origin = next(type(recorded.event) for recorded in reversed(events) if isinstance(recorded.event, origins))
@@ -77,6 +77,21 @@ def why_volume(log: LogReader, stream: str, times: LocalTime) -> Explanation:
         before=tuple(sorted(changes, key=lambda change: change.time_ns)[-CHANGES_MAX:]),
         facts=(("driver", state.driver or "local"),),
     )
+
+
+def _volume_removal(log: Log, events: Sequence[Recorded], times: LocalTime) -> str:
+    """Say who removed a volume. After `docker rm -v`, the person is in the events of the container."""
+    verb = f"removed volume {events[0].key}"
+    before, request = next(
+        pair for pair in reversed(list(pairwise(events))) if isinstance(pair[1].event, volume.VolumeRemoveRequested)
+    )
+    if isinstance(before.event, volume.VolumeReleased) and before.cause == request.cause:
+        container_id = before.event.container_id
+        history = list(log.history(f"container:{container_id}", upto=request.position))
+        if any(isinstance(recorded.event, ContainerRemoveRequested) for recorded in history):
+            verb += f" with the container {container_name(log, container_id, request.position)}"
+            return _action_clause(history, ContainerRemoveRequested, verb, times)
+    return _action_clause(events, volume.VolumeRemoveRequested, verb, times)
 
 
 def why_image(log: LogReader, stream: str, times: LocalTime) -> Explanation:

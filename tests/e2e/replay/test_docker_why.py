@@ -63,3 +63,13 @@ def test_the_cli_shows_help_and_completions_for_docker_why(engine: Engine, monke
     engine.cli("create", "--name", "web", "busybox")
     assert engine.out("__complete", "why", "-a", "w").split() == ["web", ":4"]
     assert engine.out("__complete", "why", "--s").split() == ["--since", ":4"]
+
+
+@pytest.mark.slow
+def test_docker_why_says_who_removed_a_volume_with_its_container(engine: Engine) -> None:
+    engine.cli("create", "--name", "store", "-v", "/data", "busybox")
+    volume = engine.json("/containers/store/json")["Mounts"][0]["Name"]
+    engine.cli("rm", "-v", "store")
+    verdict = json.loads(engine.out("why", "--json", volume))["verdict"]
+    assert "root" in verdict.partition(" removed volume ")[0]
+    assert "with the container store" in verdict
