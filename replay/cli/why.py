@@ -41,7 +41,7 @@ from replay.history.timeline import Filter, timeline
 from replay.log import swarm_objects
 from replay.log.labels import Labels
 from replay.log.log_end import end_of
-from replay.log.lookup import find_stream
+from replay.log.lookup import find_stream, namesakes
 from replay.log.reader import LogReader
 from replay.log.state import NotFoundError, StateAt, UnknownNameError
 from replay.output.local_time import LocalTime
@@ -144,7 +144,10 @@ def _explain_in_log(invocation: Invocation, reference: str, times: LocalTime) ->
             return explanation
         raise
     if stream:
-        return _explain_stream(invocation, stream, times)
+        explanation = _explain_stream(invocation, stream, times)
+        others = " or ".join(namesakes(invocation.reader, reference, stream))
+        hint = [("same name", f"you can also ask about {others}")] if others else []
+        return replace(explanation, facts=(*hint, *explanation.facts))
     return _explain_group(invocation.reader, reference, times) or _explain_by_prefix(
         invocation, invocation.state_at(), reference, times
     )

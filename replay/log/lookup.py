@@ -55,6 +55,12 @@ def find_stream(log: LogReader, reference: str) -> str | None:
     return _by_id(log, reference)
 
 
+def namesakes(log: LogReader, name: str, stream: str) -> list[str]:
+    """Return references, such as `volume:db`, for the network and the volume that `stream` hides by its name."""
+    has_name = {"network": bool(owner_of(log, NameKind.NETWORK, name)), "volume": any(log.history(f"volume:{name}"))}
+    return [f"{kind}:{name}" for kind in has_name if has_name[kind] and not stream.startswith(f"{kind}:")]
+
+
 def _by_id(log: LogReader, reference: str) -> str | None:
     matches = log.streams(f"container:{reference}", f"network:{reference}") if _ID.fullmatch(reference) else set()
     if len(matches) == 1:

@@ -73,3 +73,10 @@ def test_docker_why_says_who_removed_a_volume_with_its_container(engine: Engine)
     verdict = json.loads(engine.out("why", "--json", volume))["verdict"]
     assert "root" in verdict.partition(" removed volume ")[0]
     assert "with the container store" in verdict
+
+
+@pytest.mark.slow
+def test_docker_why_points_to_a_volume_with_the_name_of_a_container(engine: Engine) -> None:
+    engine.cli("create", "--name", "ledger", "-v", "ledger:/data", "busybox")
+    assert "ask about volume:ledger" in engine.out("why", "ledger")
+    assert engine.out("why", "volume:ledger").startswith("Volume ledger exists")
