@@ -11,6 +11,7 @@ POD_NAME = "io.kubernetes.pod.name"
 POD_NAMESPACE = "io.kubernetes.pod.namespace"
 ALLOCATION_ID = "com.hashicorp.nomad.alloc_id"
 STACK = "com.docker.stack.namespace"
+TASK_NAME = "com.docker.swarm.task.name"
 PROJECT = "com.docker.compose.project"
 
 
@@ -56,7 +57,7 @@ def member_name(labels: Mapping[str, str]) -> str:
         case Group(kind=GroupKind.ALLOCATION):
             return labels.get("com.hashicorp.nomad.task_name", "")
         case Group(kind=GroupKind.STACK, name=stack):
-            task = labels.get("com.docker.swarm.task.name", "")  # STACK_SERVICE.SLOT.ID
+            task = labels.get(TASK_NAME, "")  # STACK_SERVICE.SLOT.ID
             return task.removeprefix(f"{stack}_").rpartition(".")[0]
         case Group(kind=GroupKind.PROJECT):
             service = labels.get("com.docker.compose.service", "")

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.values.ids import short
-from replay.log.groups import Group, GroupKind, group_of, member_name
+from replay.log.groups import TASK_NAME, Group, GroupKind, group_of, member_name
 
 SHORT_ALLOCATION_ID = 8
 """The number of characters that Nomad shows."""
@@ -40,3 +40,10 @@ def name_in_sentences(state: ContainerState) -> str:
     if group is None:
         return state.name or short(state.container_id)
     return f"{member_of(state, group)} in {describe(group)}"
+
+
+def series_of(state: ContainerState) -> str:
+    """Return the name that a container shares with its replacements, such as `web.1` in a swarm; else ""."""
+    if orchestrated_group(state):
+        return name_in_sentences(state)
+    return (state.config.labels or {}).get(TASK_NAME, "").rpartition(".")[0]

@@ -21,7 +21,7 @@ from engine.lib.gocompat.units import human_size
 from engine.lib.printable import abridged
 from replay.explain.container.exit_sentences import Formatter, last_health_check, went_down
 from replay.explain.container.host_events import host_events_among
-from replay.explain.container.orchestrated import name_in_sentences, orchestrated_group
+from replay.explain.container.orchestrated import name_in_sentences, series_of
 from replay.explain.container.runs import (
     LONG_RUN_NS,
     ContainerHistory,
@@ -88,14 +88,15 @@ def failures(
     ended_with_host: dict[int, list[str]] = {}
     by_position: dict[int, Failure] = {}
     """The failures by position: a loop that goes on is the failure of its last run, and also of the container."""
-    series: dict[str, list[Verdict]] = {}
-    """The failures of each member of a pod or allocation, newest first. They are listed as one."""
+    series: dict[str, list[Failure]] = {}
+    """The failures of each member of a pod, allocation or service, newest first. They are listed as one."""
     events_around = partial(host_events_among, log, [recorded for recorded in events if recorded.kind == "daemon"])
     streams = {recorded.stream: recorded.position for recorded in events if _is_suspect(recorded)}
     for stream in sorted(streams, key=streams.__getitem__, reverse=True):
         if len(by_position) >= FAILURES_MAX and streams[stream] < sorted(by_position)[-FAILURES_MAX]:
             break  # The list is full of newer failures.
         explained: set[int] = set()
+        own: dict[int, Failure] = {}
         whole = history_of(list(log.history(stream, upto=last)))
         for history in _episodes(whole, first):
             name = name_in_sentences(history.state)
@@ -108,15 +109,15 @@ def failures(
             if result.with_host and cause:
                 ended_with_host.setdefault(cause, []).append(formatter.name)
             elif result.failure and result.position >= first:
-                if orchestrated_group(history.state):
-                    series.setdefault(name, []).append(result)
-                    if len(series[name]) > 1:
-                        continue
-                by_position[result.position] = _container_failure(history, result, formatter)
+                own[result.position] = _container_failure(history, result, formatter)
         troubles = (*_past_troubles(whole, first, explained), *_loop_without_error(whole, first))
-        by_position.update((failure.position, failure) for failure in troubles)
-    for results in series.values():
-        by_position[results[0].position] = _with_earlier(by_position[results[0].position], results)
+        own.update((failure.position, failure) for failure in troubles)
+        if own and (member := series_of(whole.state)):
+            series.setdefault(member, []).append(own[max(own)])
+            if len(series[member]) > 1:
+                continue
+        by_position.update(own)
+    by_position.update((members[0].position, _with_earlier(members)) for members in series.values())
     for position, failure in host.items():
         names = ended_with_host.get(position, [])
         by_position[position] = replace(failure, text=f"{failure.text}.{_casualties_sentence(names)}")
@@ -188,13 +189,14 @@ def _is_futile(run: Run) -> bool:
     return has_finished and run.restart is not None and run.length_ns < SHORT_RUN_NS
 
 
-def _with_earlier(newest: Failure, results: Sequence[Verdict]) -> Failure:
+def _with_earlier(series: Sequence[Failure]) -> Failure:
     """Add the failures of a member's earlier containers to that of its newest."""
-    if len(results) == 1:
+    newest = series[0]
+    if len(series) == 1:
         return newest
-    since = results[-1].at
-    when = LocalTime(results[0].at, yesterday=False).since(since)
-    return replace(newest, since_ms=since / 1e6, text=f"{newest.text} It has failed {len(results)} times since {when}.")
+    since_ms = series[-1].time_ms
+    when = LocalTime(round(newest.time_ms) * 10**6, yesterday=False).since(round(since_ms) * 10**6)
+    return replace(newest, since_ms=since_ms, text=f"{newest.text} It has failed {len(series)} times since {when}.")
 
 
 def _refusal_failures(events: Sequence[Recorded]) -> Iterator[Failure]:

@@ -217,3 +217,21 @@ def test_a_restart_loop_with_exit_code_0_is_listed_unless_it_is_a_periodic_job(r
         "its start, 5 times in a row."
     )
     assert told(incident) == ([loop] if is_listed else [])
+
+
+@pytest.mark.parametrize("is_unhealthy", [False, True])
+def test_the_failing_tasks_of_a_service_do_not_push_other_failures_out(is_unhealthy: bool) -> None:
+    incident = Incident()
+    incident.run("db")
+    incident.exit(1, "db")
+    for number in range(60):
+        name = f"web.1.task{number}"
+        incident.run(name, labels={"com.docker.swarm.task.name": name})
+        if is_unhealthy:
+            incident.health(name, fails=3)
+            incident.stop("reactor:agent", name)
+        incident.exit(3, name)
+    tasks, database = told(incident)
+    assert tasks.startswith("web.1.task59 ")
+    assert tasks.endswith("It has failed 60 times since 03:02:10 UTC.")
+    assert database.startswith("db failed")
