@@ -14,6 +14,8 @@ from msgspec.structs import replace
 
 from engine.aggregates.decider import Command, Decider, Event
 
+SURVIVORS_ACTOR = "reactor:survivors"
+"""Stops the containers that a starting engine finds running although live-restore is off."""
 TEARDOWN_ACTOR = "reactor:teardown"
 """The actor of the stops that `ishmaeld teardown` requests."""
 

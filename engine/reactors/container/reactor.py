@@ -34,7 +34,7 @@ from engine.reactors.container.networking.sandbox import ContainerNetwork
 from engine.reactors.container.pause import PauseHandler
 from engine.reactors.container.policy_starts import PolicyStarts, is_due_at_boot
 from engine.reactors.container.remove import RemoveHandler
-from engine.reactors.container.shutdown import request_shutdown_stop
+from engine.reactors.container.shutdown import SURVIVORS, request_shutdown_stop
 from engine.reactors.container.start import StartHandler
 from engine.reactors.container.stop import StopHandler
 from engine.reactors.container.update import UpdateHandler
@@ -134,7 +134,7 @@ class ContainerReactor:
         store = self._store
         for state in self._survivors:
             if store.container(state.container_id).alive:
-                await request_shutdown_stop(store, state, self._config.default_stop_timeout_s)
+                await request_shutdown_stop(store, state, self._config.default_stop_timeout_s, SURVIVORS)
         survivors, self._survivors = self._survivors, []
         with trio.move_on_after(SURVIVORS_S):
             for state in survivors:

@@ -10,7 +10,7 @@ import trio
 from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause
-from engine.aggregates.system.daemon import TEARDOWN_ACTOR
+from engine.aggregates.system.daemon import SURVIVORS_ACTOR, TEARDOWN_ACTOR
 from engine.eventlog.store import StateStore
 from engine.lib.errors import Rejected, StuckError
 from engine.planning.container.start_order import RECORDED_MAX, DependencyGraph, stopped_before
@@ -19,6 +19,7 @@ from engine.reactors.container.start_stop import request_stop, stop_timeout_s, w
 
 CAUSE = Cause(actor="reactor:shutdown", correlation="shutdown")
 TEARDOWN = Cause(actor=TEARDOWN_ACTOR, correlation="teardown")
+SURVIVORS = Cause(actor=SURVIVORS_ACTOR, correlation="start-up")
 MARGIN_S = 5
 DEPENDENTS_S = 30
 """How long a container waits for its dependents to end. It needs its own stop before systemd kills the engine."""
@@ -61,7 +62,7 @@ async def stop_containers(store: StateStore, timeout_s: int, default_s: int, cau
 
 
 async def request_shutdown_stop(
-    store: StateStore, state: ContainerState, default_s: int, cause: Cause = CAUSE, after: tuple[str, ...] = ()
+    store: StateStore, state: ContainerState, default_s: int, cause: Cause, after: tuple[str, ...] = ()
 ) -> bool:
     """Begin a stop after which the restart policy still applies. Return False if the container does not need it."""
     try:

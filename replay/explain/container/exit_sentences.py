@@ -12,7 +12,7 @@ import msgspec
 
 from engine.aggregates.container import events as c
 from engine.aggregates.decider import Event, Recorded
-from engine.aggregates.system.daemon import TEARDOWN_ACTOR
+from engine.aggregates.system.daemon import SURVIVORS_ACTOR, TEARDOWN_ACTOR
 from engine.aggregates.values.container.health import EXACT_STREAK_MAX
 from engine.aggregates.values.container.security import time_limit_ns
 from engine.lib.clock import SECOND_NS
@@ -143,13 +143,7 @@ def _requested_ending(
     name = formatter.name
     match request.event:
         case c.ContainerStopRequested(shutdown=True):
-            next_start = host_events.started_again
-            if request.cause.actor == TEARDOWN_ACTOR:
-                text = f"`ishmaeld teardown` stopped {name} {when}."
-            elif next_start is not None and next_start.rebooted:
-                text = f"The host was shut down {when}, and {name} was stopped with it."
-            else:
-                text = f"The engine was stopped {when}, and {name} with it."
+            text = _shutdown_sentence(request, host_events, name, when)
             text += f" It was stopped after {', '.join(request.event.after)}." if request.event.after else ""
             text += _timeout_sentence(run, request.event, exited)
         case c.ContainerStopRequested(unhealthy_restart=number) as stop if number:
@@ -182,6 +176,17 @@ def _requested_ending(
         case _:
             text = f"{who} removed {name} by force {when} while it was running."
     return Ending(text=text, at=exited.at, failure=False)
+
+
+def _shutdown_sentence(request: Recorded, host_events: HostEvents, name: str, when: str) -> str:
+    if request.cause.actor == TEARDOWN_ACTOR:
+        return f"`ishmaeld teardown` stopped {name} {when}."
+    if request.cause.actor == SURVIVORS_ACTOR:
+        return f"The engine stopped {name} {when} because it had outlived the previous engine, and live-restore is off."
+    next_start = host_events.started_again
+    if next_start is not None and next_start.rebooted:
+        return f"The host was shut down {when}, and {name} was stopped with it."
+    return f"The engine was stopped {when}, and {name} with it."
 
 
 def _timeout_sentence(run: Run, stop: c.ContainerStopRequested, exited: c.ContainerExited) -> str:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import subprocess
@@ -80,3 +81,16 @@ def test_docker_why_points_to_a_volume_with_the_name_of_a_container(engine: Engi
     engine.cli("create", "--name", "ledger", "-v", "ledger:/data", "busybox")
     assert "ask about volume:ledger" in engine.out("why", "ledger")
     assert engine.out("why", "volume:ledger").startswith("Volume ledger exists")
+
+
+@pytest.mark.slow
+def test_docker_why_tells_a_stop_after_a_crash_of_the_engine_from_a_shutdown() -> None:
+    with contextlib.closing(Engine("--live-restore=false")) as engine:
+        engine.start()
+        engine.load_busybox()
+        engine.cli("run", "-d", "--name", "web", "--stop-timeout", "0", "busybox", "sleep", "1000")
+        engine.kill()
+        engine.start()
+        engine.cli("wait", "web")
+        verdict = engine.json("/why?object=web&json=1")["verdict"]
+        assert "because it had outlived the previous engine, and live-restore is off." in verdict
