@@ -396,10 +396,18 @@ def signal_name(number: int) -> str:
         return f"signal {number}"
 
 
+def signal_in(code: int) -> int:
+    """Return the signal that a shell reports with an exit code; 0 if no signal that ends a process has that code."""
+    number = code - 128
+    is_harmless = signal.SIGCHLD <= number <= signal.SIGURG or number == signal.SIGWINCH
+    return number if 0 < number < signal.NSIG and not is_harmless else 0
+
+
 def describe_exit_code(code: int) -> str:
     """`0`; `137, SIGKILL`; `127, command not found`."""
-    meanings = {125: "the engine failed", 126: "not executable", 127: "command not found"}
-    meaning = meanings.get(code) or (signal_name(code - 128) if 128 < code < 128 + 65 else "")
+    meanings = {126: "not executable", 127: "command not found"}
+    number = signal_in(code)
+    meaning = meanings.get(code) or (signal_name(number) if number else "")
     return f"{code}, {meaning}" if meaning else str(code)
 
 

@@ -26,7 +26,7 @@ from replay.explain.container.runs import (
     unhealthy_restart,
 )
 from replay.explain.container.start_error_sentences import start_reason, without_preamble
-from replay.output.event_sentences import describe_exit_code, signal_name
+from replay.output.event_sentences import describe_exit_code, signal_in, signal_name
 from replay.output.local_time import LocalTime, duration
 from replay.output.people import is_person, person
 
@@ -250,7 +250,7 @@ def _spontaneous_ending(run: Run, exited: c.ContainerExited, formatter: Formatte
     when = formatter.times.at(run.ended_at)
     code = exited.exit_code
     # A shell or an init process converts the signal of its child to an exit code.
-    signal = exited.signal or (code - 128 if 128 < code < 128 + 65 else 0)
+    signal = exited.signal or signal_in(code)
     by_child = exited.signal == 0
     failure = True
     if _short_of_memory(run, exited):

@@ -43,3 +43,11 @@ def test_a_container_that_compose_recreated_is_compared_with_its_predecessor(opt
     incident.start()
     incident.exit(1)
     assert f"root replaced the container: {difference}" in [change.text for change in incident.why().before]
+
+
+@pytest.mark.parametrize("code", [125, 145, 150])
+def test_an_exit_code_of_the_program_is_not_blamed_on_the_engine_or_a_harmless_signal(code: int) -> None:
+    incident = Incident()
+    incident.run()
+    incident.exit(code)
+    assert incident.why().verdict == f"web failed at 03:01:10 UTC: its own program ended with exit code {code}."
