@@ -72,7 +72,7 @@ class StateAt:
     Attributes:
         position: The position of the last folded event.
         states: The states, by stream.
-        names: The names by stream, in the order in which the object got them.
+        names: The names by stream, oldest first. The last is one that the object still has, if it has any.
     """
 
     def __init__(self, deciders: Mapping[str, Decider[Any]], *, tolerant: bool = False) -> None:
@@ -106,9 +106,16 @@ class StateAt:
                     continue
                 raise LogError(f"position {recorded.position}: {error} (see `replay verify`)") from error
             self.states[stream] = state
-            for name in self.names_now(state):
-                self.names.setdefault(stream, {})[name] = None
+            self._note_names(stream, self.names_now(state))
         return self
+
+    def _note_names(self, stream: str, current: tuple[str, ...]) -> None:
+        if not current:
+            return
+        names = self.names.setdefault(stream, {})
+        names.update(dict.fromkeys(current))
+        if next(reversed(names)) not in current:
+            names[current[-1]] = names.pop(current[-1])
 
     def names_now(self, state: object) -> tuple[str, ...]:
         """Like `names_of`. A task is named after its service: `web.1`."""
@@ -138,8 +145,8 @@ class StateAt:
     def find(self, reference: str, kinds: Iterable[str] = NAMED_KINDS) -> str:
         """Return the stream for `container:4f5e...`, an id or its beginning, or a name.
 
-        If several objects had the name, existing ones are preferred, then containers before images as in `docker
-        inspect`, then the latest.
+        If several objects had the name, existing ones are preferred, then those that still have it, then containers
+        before images as in `docker inspect`, then the latest.
 
         Raises:
             UnknownNameError: No object matches.
@@ -154,10 +161,13 @@ class StateAt:
             return self.find(rest, (kind,))
         exact = [stream for stream in candidates if _key(stream) in (reference, f"sha256:{reference}")]
         named = exact or [stream for stream in candidates if _spellings(reference) & self.names.get(stream, {}).keys()]
+
+        def rank(stream: str) -> tuple[bool, bool, int]:
+            has_name = not _spellings(reference).isdisjoint(self.names_now(self.states[stream]))
+            return not self.ended(stream), has_name, -kinds.index(stream.partition(":")[0])
+
         if named:
-            return max(
-                reversed(named), key=lambda stream: (not self.ended(stream), -kinds.index(stream.partition(":")[0]))
-            )
+            return max(reversed(named), key=rank)
         by_prefix = [stream for stream in candidates if _key(stream).removeprefix("sha256:").startswith(reference)]
         if len(by_prefix) == 1:
             return by_prefix[0]

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from engine.aggregates.catalog import CONTAINER
 from engine.aggregates.network.ports import ReservePorts
 from engine.aggregates.values.network.endpoints import PortRequest
+from replay.log.state import StateAt
 from tests.support.models.incidents import Incident
 
 
@@ -51,3 +53,15 @@ def test_an_exit_code_of_the_program_is_not_blamed_on_the_engine_or_a_harmless_s
     incident.run()
     incident.exit(code)
     assert incident.why().verdict == f"web failed at 03:01:10 UTC: its own program ended with exit code {code}."
+
+
+def test_a_name_that_was_given_back_means_the_container_that_has_it() -> None:
+    incident = Incident()
+    incident.run("web")
+    incident.run("next")
+    for old, new in (("web", "previous"), ("next", "web"), ("web", "broken"), ("previous", "web")):
+        incident.rename(old, new)
+    state = StateAt({CONTAINER.name: CONTAINER}).advance(incident.memory.log)
+    web = f"container:{incident.ids['web']}"
+    assert state.find("web") == state.find("previous") == web
+    assert state.label(web).startswith("container web ")
