@@ -77,12 +77,14 @@ class Formatter(msgspec.Struct, frozen=True):
         log_end: The time (ns) of the last event of a log that no longer grows, else 0. The present is unknown with such
             a log.
         run_end: When (ns) the run ended that is still going on in the explained part of the history, else 0.
+        is_past: The history goes on after the explained part.
     """
 
     name: str
     times: LocalTime
     log_end: int = 0
     run_end: int = 0
+    is_past: bool = False
 
     def tense(self, present: str, past: str) -> str:
         """Return the first text, or the second for a log that has ended: `was paused when the log ends, at ...`."""

@@ -111,6 +111,8 @@ def _restarts(history: ContainerHistory, ended: Ending, formatter: Formatter) ->
     policy = history.state.host.restart_policy
     if waiting:
         summary = f" {_restart_summary(restarts[:-1])}" if len(restarts) > 1 else ""  # the last is yet to come
+        if formatter.is_past:
+            return summary
         return f"{summary} Its restart policy {formatter.tense('will start it again', 'was about to start it again')}."
     if not ended.failure or not restarts:
         return ""

@@ -37,7 +37,7 @@ from replay.explain.explanation import FAILURES_MAX, Failure
 from replay.explain.refusals import KINDS, refused
 from replay.log.reader import Log, LogReader
 from replay.output.local_time import LocalTime
-from replay.output.people import as_sentences, person
+from replay.output.people import as_sentences, is_person, person
 from replay.output.to_plain import with_short_ids
 
 REFUSALS_MAX = 10
@@ -101,7 +101,8 @@ def failures(
         for history in _episodes(whole, first):
             name = name_in_sentences(history.state)
             run_end = whole.runs[len(history.runs) - 1].ended_at
-            formatter = Formatter(name, LocalTime(history.events[-1].time_ns, yesterday=False), log_end, run_end)
+            times = LocalTime(history.events[-1].time_ns, yesterday=False)
+            formatter = Formatter(name, times, log_end, run_end, is_past=history is not whole)
             result = verdict(history, events_around, network_name, formatter)
             cause = max((position for position in host if position < result.position), default=0)
             if result.failure:
@@ -251,7 +252,7 @@ def _most_relevant_error(history: ContainerHistory, result: Verdict) -> int:
 def _casualties_sentence(names: Sequence[str]) -> str:
     if not names:
         return ""
-    return f" {abridged(sorted(names), NAMES_MAX)} ended with it."
+    return f" {abridged(sorted(set(names)), NAMES_MAX)} ended with it."
 
 
 def _is_suspect(recorded: Recorded) -> bool:
@@ -299,7 +300,7 @@ def _episodes(history: ContainerHistory, first: int) -> Iterator[ContainerHistor
 
 def _history_until(events: Sequence[Recorded], run: Run, following: Run) -> ContainerHistory:
     """Return the history up to the end of a run, and the start by its restart policy, if there was one."""
-    started = following.last(c.ContainerStarted) if run.restart is not None else None
+    started = following.last(c.ContainerStarted) if _is_restarted_by_policy(run, following) else None
     limit = following.request.position - 1 if started is None else started.position
     return history_of([recorded for recorded in events if recorded.position <= limit])
 
@@ -309,7 +310,13 @@ def _is_loop(run: Run, following: Run) -> bool:
     if (restart := unhealthy_restart(following)) and isinstance(restart.event, c.ContainerStopRequested):
         return restart.event.unhealthy_restart > 1 and following.end is not None
     failed = following.end is not None and end_request(following) is None
-    return run.restart is not None and failed and following.length_ns < LONG_RUN_NS
+    with_host = any(each.exited is not None and each.exited.lost for each in (run, following))
+    return _is_restarted_by_policy(run, following) and failed and not with_host and following.length_ns < LONG_RUN_NS
+
+
+def _is_restarted_by_policy(run: Run, following: Run) -> bool:
+    """Return whether the scheduled restart took place. A person can start the container before it is due."""
+    return run.restart is not None and not is_person(following.request.cause.actor)
 
 
 def _host_failures(events: Sequence[Recorded]) -> Iterator[Failure]:

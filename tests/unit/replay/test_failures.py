@@ -235,3 +235,38 @@ def test_the_failing_tasks_of_a_service_do_not_push_other_failures_out(is_unheal
     assert tasks.startswith("web.1.task59 ")
     assert tasks.endswith("It has failed 60 times since 03:02:10 UTC.")
     assert database.startswith("db failed")
+
+
+@pytest.mark.parametrize("is_stopped_first", [False, True])
+def test_a_restart_loop_stays_listed_after_a_person_has_ended_it(is_stopped_first: bool) -> None:
+    incident = Incident()
+    incident.run(policy="always")
+    incident.exit(3)
+    incident.restarted_by_policy()
+    incident.exit(3)
+    if is_stopped_first:
+        incident.stop()
+        incident.start()
+    else:
+        incident.restart()
+        incident.started()
+    (loop,) = told(incident)
+    assert "ended with exit code 3" in loop
+    assert "will start it again" not in loop
+    incident.wait(5)
+    incident.exit(4)
+    assert told(incident)[1:] == [loop]
+
+
+def test_a_crash_shortly_before_a_failure_of_the_host_is_listed_too() -> None:
+    incident = Incident()
+    incident.run(policy="always")
+    incident.exit(3)
+    incident.restarted_by_policy()
+    incident.wait(60)
+    incident.supervisor_dies()
+    incident.exit(255, lost=True, signal=None)
+    incident.restarted_by_policy()
+    host, crash = told(incident)
+    assert host.endswith(" UTC. web ended with it.")
+    assert "ended with exit code 3" in crash
