@@ -19,7 +19,7 @@ from engine.aggregates.system import daemon
 from engine.lib.clock import SECOND_NS
 from engine.lib.gocompat.units import human_size
 from engine.lib.printable import abridged
-from replay.explain.container.exit_sentences import Formatter, last_health_check, went_down
+from replay.explain.container.exit_sentences import Formatter, ending, last_health_check, went_down
 from replay.explain.container.host_events import host_events_among
 from replay.explain.container.orchestrated import name_in_sentences, series_of
 from replay.explain.container.runs import (
@@ -31,7 +31,7 @@ from replay.explain.container.runs import (
     unhealthy_restart,
     unhealthy_since,
 )
-from replay.explain.container.state_sentences import Verdict, earlier_restarts, verdict
+from replay.explain.container.state_sentences import HostEventsAround, Verdict, earlier_restarts, verdict
 from replay.explain.disk import shortage
 from replay.explain.explanation import FAILURES_MAX, Failure
 from replay.explain.refusals import KINDS, refused
@@ -110,7 +110,7 @@ def failures(
             if result.with_host and cause:
                 ended_with_host.setdefault(cause, []).append(formatter.name)
             elif result.failure and result.position >= first:
-                own[result.position] = _container_failure(history, result, formatter)
+                own[result.position] = _container_failure(history, result, events_around, formatter)
         troubles = (*_past_troubles(whole, first, explained), *_loop_without_error(whole, first))
         own.update((failure.position, failure) for failure in troubles)
         if own and (member := series_of(whole.state)):
@@ -127,11 +127,22 @@ def failures(
     return tuple(sorted(by_position.values(), key=attrgetter("time_ms"), reverse=True)[:FAILURES_MAX])
 
 
-def _container_failure(history: ContainerHistory, result: Verdict, formatter: Formatter) -> Failure:
+def _container_failure(
+    history: ContainerHistory, result: Verdict, events_around: HostEventsAround, formatter: Formatter
+) -> Failure:
     text = as_sentences(result.text)
-    if since := _most_relevant_error(history, result):
-        text += f" Its first failure was {formatter.times.at(since)}."
-    return Failure(position=result.position, time_ms=result.at / 1e6, since_ms=(since or result.at) / 1e6, text=text)
+    since = result.at
+    if loop := _loop_of(history, result):
+        first, _ = loop
+        assert first.end is not None, "it was restarted"
+        since = first.ended_at
+        beginning = ending(first, events_around(first.end.position), formatter)
+        exit_codes = {run.exited and run.exited.exit_code for run in loop}
+        if len(exit_codes) > 1:
+            text += f" It began differently: {beginning.text}"
+        else:
+            text += f" Its first failure was {formatter.times.at(since)}."
+    return Failure(position=result.position, time_ms=result.at / 1e6, since_ms=since / 1e6, text=text)
 
 
 def _past_troubles(history: ContainerHistory, first: int, explained: set[int]) -> Iterator[Failure]:
@@ -240,13 +251,13 @@ def _pull_failures(events: Sequence[Recorded]) -> list[Failure]:
     return list(failed.values())[-REFUSALS_MAX:]
 
 
-def _most_relevant_error(history: ContainerHistory, result: Verdict) -> int:
-    """Return when (ns) the first run of a restart loop ended; 0 if the verdict is not about a loop."""
-    if not any(run.end is not None and run.end.position == result.position for run in history.runs):
-        return 0
+def _loop_of(history: ContainerHistory, result: Verdict) -> tuple[Run, Run] | None:
+    """Return the first and the last run of the restart loop that a verdict is about, if it is about one."""
+    last = next((run for run in history.runs if run.end is not None and run.end.position == result.position), None)
     loop = history.restarts or earlier_restarts(history)
-    first = loop[0].end if loop else None
-    return first.time_ns if first is not None and first.position < result.position else 0
+    if last is None or not loop or loop[0].request.position >= last.request.position:
+        return None
+    return loop[0], last
 
 
 def _casualties_sentence(names: Sequence[str]) -> str:

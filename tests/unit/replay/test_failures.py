@@ -270,3 +270,13 @@ def test_a_crash_shortly_before_a_failure_of_the_host_is_listed_too() -> None:
     host, crash = told(incident)
     assert host.endswith(" UTC. web ended with it.")
     assert "ended with exit code 3" in crash
+
+
+def test_a_restart_loop_is_listed_with_its_first_failure_if_that_was_different() -> None:
+    incident = Incident()
+    incident.run(policy="always", memory=64 << 20)
+    incident.exit(137, signal=9, oom=True)
+    incident.restarted_by_policy()
+    incident.exit(1)
+    (failure,) = told(incident)
+    assert "It began differently: web ran out of memory at 03:01:10 UTC" in failure
