@@ -53,6 +53,11 @@ class Run(msgspec.Struct, frozen=True, kw_only=True):
         return event if isinstance(event, c.ContainerExited) else None
 
     @property
+    def is_lost(self) -> bool:
+        """Whether it ended unobserved, because the host or the supervisor went down."""
+        return self.exited is not None and self.exited.lost
+
+    @property
     def usage(self) -> Usage | None:
         return self.exited.usage if self.exited is not None else None
 

@@ -105,7 +105,7 @@ def failures(
             formatter = Formatter(name, times, log_end, run_end, is_past=history is not whole)
             result = verdict(history, events_around, network_name, formatter)
             cause = max((position for position in host if position < result.position), default=0)
-            if result.failure:
+            if result.failure and not result.with_host:
                 explained.add(result.position)
             if result.with_host and cause:
                 ended_with_host.setdefault(cause, []).append(formatter.name)
@@ -156,7 +156,7 @@ def _past_troubles(history: ContainerHistory, first: int, explained: set[int]) -
     name = name_in_sentences(history.state)
     latest: dict[type, tuple[Run, Recorded]] = {}
     for run in history.runs:
-        is_crash = run.end is not None and _is_bad(run.end) and end_request(run) is None
+        is_crash = run.end is not None and _is_bad(run.end) and not run.is_lost and end_request(run) is None
         if is_crash or unhealthy_restart(run) or any(recorded.position in explained for recorded in run.events):
             continue
         for recorded in run.before_end:
@@ -317,12 +317,12 @@ def _history_until(events: Sequence[Recorded], run: Run, following: Run) -> Cont
 
 
 def _is_loop(run: Run, following: Run) -> bool:
-    """Return whether the restart policy started a run that soon ended by itself as well."""
+    """Return whether a run and the next, which the restart policy started, both soon ended by themselves."""
     if (restart := unhealthy_restart(following)) and isinstance(restart.event, c.ContainerStopRequested):
         return restart.event.unhealthy_restart > 1 and following.end is not None
     failed = following.end is not None and end_request(following) is None
-    with_host = any(each.exited is not None and each.exited.lost for each in (run, following))
-    return _is_restarted_by_policy(run, following) and failed and not with_host and following.length_ns < LONG_RUN_NS
+    stands_alone = any(each.is_lost or each.length_ns > LONG_RUN_NS for each in (run, following))
+    return _is_restarted_by_policy(run, following) and failed and not stands_alone
 
 
 def _is_restarted_by_policy(run: Run, following: Run) -> bool:

@@ -280,3 +280,26 @@ def test_a_restart_loop_is_listed_with_its_first_failure_if_that_was_different()
     incident.exit(1)
     (failure,) = told(incident)
     assert "It began differently: web ran out of memory at 03:01:10 UTC" in failure
+
+
+def test_the_crash_after_a_long_run_is_listed_although_a_restart_loop_follows() -> None:
+    incident = Incident()
+    incident.run(policy="always")
+    incident.wait(3600)
+    incident.exit(139, signal=11)
+    for _ in range(3):
+        incident.restarted_by_policy()
+        incident.exit(1)
+    loop, crash = told(incident)
+    assert "exit code 1" in loop
+    assert "segmentation fault" in crash
+
+
+def test_a_lack_of_memory_stays_listed_when_the_container_ends_with_the_host() -> None:
+    incident = Incident()
+    incident.run()
+    incident.short_of_memory()
+    incident.wait(60)
+    incident.supervisor_dies()
+    incident.exit(255, lost=True, signal=None)
+    assert told(incident)[1:] == ["The kernel killed a process in web for lack of memory at 03:01:10 UTC."]
