@@ -95,7 +95,6 @@ def failures(
     for stream in sorted(streams, key=streams.__getitem__, reverse=True):
         if len(by_position) >= FAILURES_MAX and streams[stream] < sorted(by_position)[-FAILURES_MAX]:
             break  # The list is full of newer failures.
-        explained: set[int] = set()
         own: dict[int, Failure] = {}
         whole = history_of(list(log.history(stream, upto=last)))
         for history in _episodes(whole, first):
@@ -105,13 +104,11 @@ def failures(
             formatter = Formatter(name, times, log_end, run_end, is_past=history is not whole)
             result = verdict(history, events_around, network_name, formatter)
             cause = max((position for position in host if position < result.position), default=0)
-            if result.failure and not result.with_host:
-                explained.add(result.position)
             if result.with_host and cause:
                 ended_with_host.setdefault(cause, []).append(formatter.name)
             elif result.failure and result.position >= first:
                 own[result.position] = _container_failure(history, result, events_around, formatter)
-        troubles = (*_past_troubles(whole, first, explained), *_loop_without_error(whole, first))
+        troubles = (*_past_troubles(whole, first, set(own)), *_loop_without_error(whole, first))
         own.update((failure.position, failure) for failure in troubles)
         if own and (member := series_of(whole.state)):
             series.setdefault(member, []).append(own[max(own)])
@@ -151,7 +148,7 @@ def _past_troubles(history: ContainerHistory, first: int, explained: set[int]) -
     Args:
         history: The whole history of a container.
         first: The first position that counts.
-        explained: The positions of its failures that have a verdict.
+        explained: The positions of its failures that are listed with a verdict.
     """
     name = name_in_sentences(history.state)
     latest: dict[type, tuple[Run, Recorded]] = {}

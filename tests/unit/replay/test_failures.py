@@ -303,3 +303,13 @@ def test_a_lack_of_memory_stays_listed_when_the_container_ends_with_the_host() -
     incident.supervisor_dies()
     incident.exit(255, lost=True, signal=None)
     assert told(incident)[1:] == ["The kernel killed a process in web for lack of memory at 03:01:10 UTC."]
+
+
+def test_a_trouble_before_the_reported_part_does_not_hide_a_new_one() -> None:
+    incident = Incident()
+    incident.run()
+    incident.short_of_memory()
+    first = len(incident.memory.log) + 1
+    incident.health(fails=3)
+    (failure,) = told(incident, first)
+    assert "unhealthy" in failure
