@@ -19,7 +19,7 @@ from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Event, Recorded
 from engine.aggregates.system import daemon
 from engine.aggregates.system.names import IMPORT_PREFIX, NameKind, NameReserved, name_key
-from engine.aggregates.values.container.config import ContainerConfig, Resources
+from engine.aggregates.values.container.config import ContainerConfig, Resources, RestartPolicy
 from engine.lib.clock import SECOND_NS
 from replay.explain.container.exit_sentences import quoted_last_line, size
 from replay.explain.container.held_ports import held_ports
@@ -135,6 +135,8 @@ def _container_changes(history: ContainerHistory, recorded: Recorded, network_na
         case c.ContainerUpdated(resources=Resources() as resources) | c.ContainerUpdateRequested(resources=resources):
             if is_person(recorded.cause.actor):
                 yield Change(recorded.time_ns, f"{who} changed {_limit(history, recorded, resources.memory)}", 0)
+        case c.ContainerUpdated(restart_policy=RestartPolicy(name=policy)):
+            yield Change(recorded.time_ns, f"{who} set its restart policy to {policy!r}", 0)
         case c.ContainerDisconnectRequested():
             yield Change(recorded.time_ns, f"{who} disconnected it from network {network_name(event.network_id)}", 0)
         case c.ContainerConnected(attachment=attachment):

@@ -5,10 +5,13 @@ from __future__ import annotations
 import pytest
 
 from engine.aggregates.catalog import CONTAINER
+from engine.aggregates.container.commands import UpdateContainer
+from engine.aggregates.decider import Cause
 from engine.aggregates.network.ports import ReservePorts
+from engine.aggregates.values.container.config import RestartPolicy
 from engine.aggregates.values.network.endpoints import PortRequest
 from replay.log.state import StateAt
-from tests.support.models.incidents import Incident
+from tests.support.models.incidents import ROOT, Incident
 
 
 @pytest.mark.parametrize(("address", "protocol"), [("127.0.0.2", "tcp"), ("127.0.0.1", "udp")])
@@ -65,3 +68,15 @@ def test_a_name_that_was_given_back_means_the_container_that_has_it() -> None:
     web = f"container:{incident.ids['web']}"
     assert state.find("web") == state.find("previous") == web
     assert state.label(web).startswith("container web ")
+
+
+def test_a_new_restart_policy_is_mentioned() -> None:
+    incident = Incident()
+    incident.run(policy="always")
+    incident.memory.cause = Cause(actor=ROOT, correlation="update")
+    policy = RestartPolicy(name="no")
+    incident.memory.execute(
+        UpdateContainer(container_id=incident.ids["web"], at=incident.now, resources=None, restart_policy=policy)
+    )
+    incident.exit(1)
+    assert [change.text for change in incident.why().before] == ["root set its restart policy to 'no'"]
