@@ -13,10 +13,10 @@ from operator import attrgetter
 from msgspec.structs import replace
 
 from engine.aggregates.container import events as c
+from engine.aggregates.container.restart import DELAY_MS_MIN, STEADY_RUN_NS
 from engine.aggregates.decider import Recorded
 from engine.aggregates.image import transfer
 from engine.aggregates.system import daemon
-from engine.lib.clock import SECOND_NS
 from engine.lib.gocompat.units import human_size
 from engine.lib.printable import abridged
 from replay.explain.container.exit_sentences import Formatter, ending, last_health_check, went_down
@@ -44,7 +44,6 @@ REFUSALS_MAX = 10
 """Refused clients must not push the failures of containers out of the list."""
 NAMES_MAX = 8
 LOOP_RUNS_MIN = 3
-SHORT_RUN_NS = 10 * SECOND_NS
 _TROUBLES = (
     c.ContainerExited
     | c.ContainerStartFailed
@@ -195,7 +194,7 @@ def _loop_without_error(history: ContainerHistory, first: int) -> Iterator[Failu
 def _is_futile(run: Run) -> bool:
     """Return whether a run ended by itself with exit code 0, so soon that its restart policy backs off."""
     has_finished = run.exit is not None and not _is_bad(run.exit) and end_request(run) is None
-    return has_finished and run.restart is not None and run.length_ns < SHORT_RUN_NS
+    return has_finished and run.restart is not None and run.length_ns < STEADY_RUN_NS
 
 
 def _with_earlier(series: Sequence[Failure]) -> Failure:
@@ -266,8 +265,8 @@ def _casualties_sentence(names: Sequence[str]) -> str:
 def _is_suspect(recorded: Recorded) -> bool:
     """Return whether an event is a reason to examine the history of its container."""
     event = recorded.event
-    is_restarted = isinstance(event, c.ContainerExited) and event.will_restart
-    return is_restarted or (isinstance(event, _TROUBLES) and _is_bad(recorded))
+    backs_off = isinstance(event, c.ContainerRestartScheduled) and event.delay_ms > DELAY_MS_MIN
+    return backs_off or (isinstance(event, _TROUBLES) and _is_bad(recorded))
 
 
 def _is_bad(recorded: Recorded) -> bool:
@@ -302,7 +301,7 @@ def _episodes(history: ContainerHistory, first: int) -> Iterator[ContainerHistor
         last_failure = None
         if following is None:
             yield history
-        elif run.end is not None:
+        elif has_failed or end_request(run) is not None:
             yield _history_until(events, run, following)
 
 

@@ -313,3 +313,14 @@ def test_a_trouble_before_the_reported_part_does_not_hide_a_new_one() -> None:
     incident.health(fails=3)
     (failure,) = told(incident, first)
     assert "unhealthy" in failure
+
+
+def test_the_history_of_a_periodic_job_without_failures_is_not_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    incident = Incident()
+    incident.run(policy="always")
+    for _ in range(5):
+        incident.exit(0)
+        incident.restarted_by_policy()
+        incident.wait(60)
+    monkeypatch.delattr(MemoryLog, "history")
+    assert told(incident) == []
