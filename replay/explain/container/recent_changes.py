@@ -94,7 +94,8 @@ def _changes_before(
     log: Log, history: ContainerHistory, verdict: Verdict, network_name: NetworkName
 ) -> Iterator[Change]:
     key = history.events[0].key
-    neighbours: set[str] = set()
+    examined: set[str] = set()
+    neighbours = 0
     for recorded in islice(log.newest_first(upto=verdict.position - 1), EVENTS_MAX):
         if recorded.time_ns < verdict.at - WINDOW_NS:
             break
@@ -104,13 +105,15 @@ def _changes_before(
         elif isinstance(recorded.event, c.ContainerExited) or _is_end_request(recorded):
             if not verdict.failure:
                 continue  # requested by a person, so it is not relevant for others
-            if recorded.stream in neighbours or len(neighbours) == NEIGHBOURS_MAX:
+            if recorded.stream in examined or neighbours == NEIGHBOURS_MAX:
                 continue  # only its newest end counts
-            neighbours.add(recorded.stream)
-            yield from _neighbour_changes(log, history.state, recorded)
+            examined.add(recorded.stream)
+            ends = list(_neighbour_changes(log, history.state, recorded))
+            neighbours += len(ends)
+            yield from ends
         elif isinstance(recorded.event, c.ContainerDisconnectRequested):
-            if (verdict.failure or history.state.alive) and len(neighbours) < NEIGHBOURS_MAX:
-                neighbours.add(f"{recorded.stream}@{recorded.position}")  # counts, but hides no end of that container
+            if (verdict.failure or history.state.alive) and neighbours < NEIGHBOURS_MAX:
+                neighbours += 1
                 yield from _neighbour_disconnection(
                     log, history.state, recorded, network_name(recorded.event.network_id)
                 )
@@ -215,8 +218,11 @@ def _neighbour_changes(log: Log, state: ContainerState, recorded: Recorded) -> I
     `recorded` is its exit, or the request for one that is still to come: a server closes its connections before it
     exits, so its clients may fail first.
     """
+    networks = {attachment.name for attachment in state.networks} - DEFAULT_NETWORKS
+    if not networks:
+        return
     other = history_of(list(log.history(recorded.stream, upto=recorded.position)))
-    shared = {a.name for a in state.networks} & {a.name for a in other.state.networks} - DEFAULT_NETWORKS
+    shared = networks & {attachment.name for attachment in other.state.networks}
     if not shared or not other.runs or other.state.name == state.name:
         return
     name = f"{other.state.name}, on the same network"

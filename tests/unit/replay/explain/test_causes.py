@@ -80,3 +80,17 @@ def test_a_new_restart_policy_is_mentioned() -> None:
     )
     incident.exit(1)
     assert [change.text for change in incident.why().before] == ["root set its restart policy to 'no'"]
+
+
+def test_the_exits_of_unrelated_containers_do_not_hide_that_of_a_neighbour() -> None:
+    incident = Incident()
+    incident.run("db")
+    incident.run()
+    incident.exit(1, "db")
+    for number in range(25):
+        name = f"job{number}"
+        incident.create(name, networks=("bridge",))
+        incident.start(name)
+        incident.exit(0, name)
+    incident.exit(3)
+    assert [change.text for change in incident.why().before] == ["db, on the same network, ended with exit code 1"]
