@@ -7,6 +7,7 @@ therefore a series of containers, which share one name here.
 from __future__ import annotations
 
 from engine.aggregates.container.state import ContainerState
+from engine.aggregates.values.container.config import ContainerConfig
 from engine.aggregates.values.ids import short
 from replay.log.groups import TASK_NAME, Group, GroupKind, group_of, member_name
 
@@ -46,4 +47,9 @@ def series_of(state: ContainerState) -> str:
     """Return the name that a container shares with its replacements, such as `web.1` in a swarm; else ""."""
     if orchestrated_group(state):
         return name_in_sentences(state)
-    return (state.config.labels or {}).get(TASK_NAME, "").rpartition(".")[0]
+    return slot_of(state.config)
+
+
+def slot_of(config: ContainerConfig) -> str:
+    """Return `web.1` for the container of a task in a swarm; else ""."""
+    return (config.labels or {}).get(TASK_NAME, "").rpartition(".")[0]

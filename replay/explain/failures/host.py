@@ -21,7 +21,7 @@ from engine.lib.gocompat.units import human_size
 from engine.lib.printable import abridged
 from replay.explain.container.exit_sentences import Formatter, ending, last_health_check, went_down
 from replay.explain.container.host_events import host_events_among
-from replay.explain.container.orchestrated import name_in_sentences, series_of
+from replay.explain.container.orchestrated import name_in_sentences, series_of, slot_of
 from replay.explain.container.runs import (
     LONG_RUN_NS,
     ContainerHistory,
@@ -60,8 +60,8 @@ def suspects(reader: LogReader, first: int) -> Iterator[Recorded]:
     for recorded in reader.events(after=first - 1, kinds=("daemon", "conditions", "disk", *KINDS)):
         has_refusals = has_refusals or recorded.kind == "refusal"
         may_clear_refusal = has_refusals and isinstance(recorded.event, c.ContainerCreated)
-        is_bad = _is_suspect(recorded)
-        if not latest or may_clear_refusal or is_bad or recorded.kind in ("daemon", "disk", "refusal", "transfer"):
+        is_needed = may_clear_refusal or _is_suspect(recorded) or _created_slot(recorded)
+        if not latest or is_needed or recorded.kind in ("daemon", "disk", "refusal", "transfer"):
             latest = recorded.position
             yield recorded
     if latest:
@@ -91,9 +91,12 @@ def failures(
     """The failures of each member of a pod, allocation or service, newest first. They are listed as one."""
     events_around = partial(host_events_among, log, [recorded for recorded in events if recorded.kind == "daemon"])
     streams = {recorded.stream: recorded.position for recorded in events if _is_suspect(recorded)}
+    slots = {recorded.stream: slot for recorded in events if (slot := _created_slot(recorded))}
     for stream in sorted(streams, key=streams.__getitem__, reverse=True):
         if len(by_position) >= FAILURES_MAX and streams[stream] < sorted(by_position)[-FAILURES_MAX]:
             break  # The list is full of newer failures.
+        if len(series.get(slots.get(stream, ""), ())) >= FAILURES_MAX:
+            continue  # A failing service leaves thousands of containers a day.
         own: dict[int, Failure] = {}
         whole = history_of(list(log.history(stream, upto=last)))
         for history in _episodes(whole, first):
@@ -204,6 +207,7 @@ def _with_earlier(series: Sequence[Failure]) -> Failure:
         return newest
     since_ms = series[-1].time_ms
     when = LocalTime(round(newest.time_ms) * 10**6, yesterday=False).since(round(since_ms) * 10**6)
+    when += ", and possibly before" if len(series) == FAILURES_MAX else ""
     return replace(newest, since_ms=since_ms, text=f"{newest.text} It has failed {len(series)} times since {when}.")
 
 
@@ -260,6 +264,10 @@ def _casualties_sentence(names: Sequence[str]) -> str:
     if not names:
         return ""
     return f" {abridged(sorted(set(names)), NAMES_MAX)} ended with it."
+
+
+def _created_slot(recorded: Recorded) -> str:
+    return slot_of(recorded.event.config) if isinstance(recorded.event, c.ContainerCreated) else ""
 
 
 def _is_suspect(recorded: Recorded) -> bool:

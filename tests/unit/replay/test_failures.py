@@ -233,7 +233,7 @@ def test_the_failing_tasks_of_a_service_do_not_push_other_failures_out(is_unheal
         incident.exit(3, name)
     tasks, database = told(incident)
     assert tasks.startswith("web.1.task59 ")
-    assert tasks.endswith("It has failed 60 times since 03:02:10 UTC.")
+    assert tasks.endswith("It has failed 50 times since 03:12:10 UTC, and possibly before.")
     assert database.startswith("db failed")
 
 
