@@ -200,6 +200,9 @@ def _running(
     if shortage is not None:
         when = formatter.times.at(shortage.time_ns)
         troubles.append((shortage, f"the kernel killed {_killed(history, shortage)} {when}"))
+    stop = run.last(c.ContainerStopRequested)
+    if stop is not None and is_person(stop.cause.actor):
+        troubles.append((stop, f"{person(stop.cause.actor)} asked it to stop {formatter.times.at(stop.time_ns)}"))
     if troubles:
         troubles.sort(key=lambda trouble: trouble[0].position)
         first = troubles[0][0]

@@ -94,3 +94,10 @@ def test_the_exits_of_unrelated_containers_do_not_hide_that_of_a_neighbour() -> 
         incident.exit(0, name)
     incident.exit(3)
     assert [change.text for change in incident.why().before] == ["db, on the same network, ended with exit code 1"]
+
+
+def test_a_stop_that_is_still_waiting_is_mentioned() -> None:
+    incident = Incident()
+    incident.run()
+    incident.stop(ROOT, timeout_s=3600)
+    assert incident.why().verdict == "web is running, but root asked it to stop at 03:01:10 UTC."
