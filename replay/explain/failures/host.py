@@ -272,9 +272,13 @@ def _created_slot(recorded: Recorded) -> str:
 
 def _is_suspect(recorded: Recorded) -> bool:
     """Return whether an event is a reason to examine the history of its container."""
-    event = recorded.event
-    backs_off = isinstance(event, c.ContainerRestartScheduled) and event.delay_ms > DELAY_MS_MIN
-    return backs_off or (isinstance(event, _TROUBLES) and _is_bad(recorded))
+    match recorded.event:
+        case c.ContainerRestartScheduled(delay_ms=delay_ms):
+            return delay_ms > DELAY_MS_MIN
+        case c.ContainerStopRequested() as stop:
+            return stop.timed_out or stop.unhealthy_restart > 0
+        case event:
+            return isinstance(event, _TROUBLES) and _is_bad(recorded)
 
 
 def _is_bad(recorded: Recorded) -> bool:

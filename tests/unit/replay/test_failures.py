@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from engine.aggregates.container.commands import StopTimedOut
 from engine.aggregates.system.conditions import ReportConditions
 from engine.aggregates.values.condition import Condition
 from replay.explain.failures.conditions import condition_failures
@@ -324,3 +325,13 @@ def test_the_history_of_a_periodic_job_without_failures_is_not_read(monkeypatch:
         incident.wait(60)
     monkeypatch.delattr(MemoryLog, "history")
     assert told(incident) == []
+
+
+def test_a_run_that_reached_its_time_limit_is_listed_although_it_exits_with_0() -> None:
+    incident = Incident()
+    incident.run()
+    now = incident.now
+    incident.memory.execute(StopTimedOut(container_id=incident.ids["web"], run=1, at=now, signal=15, deadline=now))
+    incident.exit(0)
+    (failure,) = told(incident)
+    assert "it had reached its time limit" in failure
