@@ -159,7 +159,8 @@ class StateAt:
         kind, _, rest = reference.partition(":")
         if kind in self.deciders and rest:
             return self.find(rest, (kind,))
-        exact = [stream for stream in candidates if _key(stream) in (reference, f"sha256:{reference}")]
+        with_ids = (stream for stream in candidates if not stream.startswith("volume:"))
+        exact = [stream for stream in with_ids if _key(stream) in (reference, f"sha256:{reference}")]
         named = exact or [stream for stream in candidates if _spellings(reference) & self.names.get(stream, {}).keys()]
 
         def rank(stream: str) -> tuple[bool, bool, int]:

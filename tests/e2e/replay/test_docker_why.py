@@ -81,6 +81,7 @@ def test_docker_why_points_to_a_volume_with_the_name_of_a_container(engine: Engi
     engine.cli("create", "--name", "ledger", "-v", "ledger:/data", "busybox")
     assert "ask about volume:ledger" in engine.out("why", "ledger")
     assert engine.out("why", "volume:ledger").startswith("Volume ledger exists")
+    assert "container_id" in json.loads(engine.replay("at", "now", "inspect", "ledger", "--json").stdout)
 
 
 @pytest.mark.slow
