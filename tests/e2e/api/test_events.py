@@ -262,3 +262,13 @@ def test_a_slow_reader_misses_no_events(engine: Engine) -> None:
                 assert chunk
                 seen += chunk
     assert seen.count(b'"Action":"rename"') == 1200
+
+
+@pytest.mark.slow
+def test_a_cursor_with_a_past_until_gets_the_messages_between_them() -> None:
+    with contextlib.closing(Engine()) as engine:
+        engine.start()
+        engine.post("/volumes/create", {"Name": "polled"})
+        until = f"{time.time():.6f}"
+        engine.restart()  # The messages must then be read from the disk.
+        assert b'"polled"' in engine.request("GET", f"/events?after=0&until={until}")[1]

@@ -80,10 +80,10 @@ def blueprint(store: StateStore) -> Blueprint:
         now_ns = store.clock.now_ns()
         name = Query.of(request).text("cursor")
         events_query = parse(request, now_ns, store.log.state(CURSOR, name).existing().after if name else None)
-        cursor = _checked_cursor(feed, events_query.after)
+        _checked_cursor(feed, events_query.after)
         kind = content_type(request)
         render = record if kind == JSON_SEQUENCE else line
-        stream = partial(stream_messages, feed, events_query, now_ns, cursor, request.new_charge())
+        stream = partial(stream_messages, feed, events_query, now_ns, feed.cursor, request.new_charge())
         if request.state.get("restriction") is None:
             return Response(stream(partial(encoder, render)), content_type=kind)
         budget: Budget = request.state["budget"]
@@ -230,7 +230,9 @@ async def stream_messages(
     still refers to a message.
     """
     since_ns = query.since_ns or 0
-    cursor = min(newest, await feed.cursor_before(since_ns)) if query.includes_past else newest
+    cursor = newest if query.after is None else query.after
+    if query.includes_past:
+        cursor = min(newest, await feed.cursor_before(since_ns))
     deadline = math.inf if query.until_ns is None else trio.current_time() + (query.until_ns - now_ns) / 1e9
     while page := (cursor < newest and await feed.page(cursor)) or await _next_before(feed, cursor, deadline):
         with charge or nullcontext():
