@@ -26,6 +26,8 @@ log = logging.getLogger(__name__)
 BACKLOG = 1024
 SOCKET_MODE = 0o660
 SYSTEMD_FIRST_FD = 3
+IP_FREEBIND = 15
+"""See ip(7). It applies to IPv6 sockets too."""
 
 
 class _Inherited(socket.socket):
@@ -244,7 +246,7 @@ def _open_tcp(address: str) -> socket.socket:
     sock = socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM)
     try:
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        sock.bind((host, int(port)))
+        _bind_tcp(sock, host, int(port))
         sock.listen(BACKLOG)
     except socket.gaierror as error:
         sock.close()
@@ -253,6 +255,18 @@ def _open_tcp(address: str) -> socket.socket:
         sock.close()
         raise
     return sock
+
+
+def _bind_tcp(sock: socket.socket, host: str, port: int) -> None:
+    """Bind a socket, also to an address that comes later in a boot, such as that of a VPN or of the default bridge."""
+    try:
+        sock.bind((host, port))
+    except OSError as error:
+        if error.errno != errno.EADDRNOTAVAIL:
+            raise
+        sock.setsockopt(socket.IPPROTO_IP, IP_FREEBIND, 1)
+        sock.bind((host, port))
+        log.warning("the host does not have the address %s yet: port %d answers once it has", host, port)
 
 
 def _inherited(environment: Mapping[str, str]) -> list[socket.socket]:

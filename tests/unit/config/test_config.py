@@ -226,6 +226,12 @@ def test_several_hosts_are_opened_or_none(tmp_path: Path) -> None:
         open_listeners([unix, "fd://"], group="", environment={})
 
 
+def test_an_address_that_the_host_does_not_have_yet_is_listened_at() -> None:
+    sockets = open_listeners(["tcp://203.0.113.77:0"], group="")
+    assert sockets[0].getsockname()[0] == "203.0.113.77"
+    close_listeners(sockets)
+
+
 def test_sockets_of_systemd_are_taken_over(tmp_path: Path) -> None:
     code = (
         "import os, socket; from engine.daemon.listeners import open_listeners; "
