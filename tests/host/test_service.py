@@ -53,6 +53,15 @@ def test_a_shutdown_stops_containers_of_another_slice_in_order(host: SystemdHost
     assert "It was stopped after web" in host.out("docker why db")
 
 
+@pytest.mark.parametrize("option", ["--runtime=native", "--runtime=runc", "--cgroup-parent=dumps.slice"])
+def test_a_unit_can_run_a_container_while_the_engine_waits_for_its_stop(host: SystemdHost, option: str) -> None:
+    configure(host, '{"runtimes": {"runc": {"path": "runc"}}}')
+    dump = f"docker run --rm {option} -v /srv:/srv busybox touch /srv/dump"
+    order = "-p After=ishmael.service -p Requires=ishmael.service"
+    host.out(f"systemd-run --remain-after-exit --service-type=oneshot {order} -p 'ExecStop={dump}' true")
+    host.out("systemctl stop ishmael; systemctl start ishmael; rm /srv/dump")
+
+
 def test_a_shutdown_waits_for_a_long_stop_timeout(host: SystemdHost) -> None:
     drop_in = "/etc/systemd/system/ishmael.service.d/short.conf"
     host.write(drop_in, "[Service]\nTimeoutStopSec=10\n")  # in place of 90 seconds

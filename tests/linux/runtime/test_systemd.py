@@ -68,6 +68,10 @@ class Manager:
             signal = new_signal(systemd.MANAGER, "JobRemoved", "uoss", (2, "/job/2", name, result))
             # A short job ends before its reply is sent
             return [other, signal, new_method_return(question, "o", ("/job/2",))]
+        if method == "StartUnit":
+            self.units[body[0]] = {}
+            signal = new_signal(systemd.MANAGER, "JobRemoved", "uoss", (3, "/job/3", body[0], "done"))
+            return [new_method_return(question, "o", ("/job/3",)), signal]
         if method == "ResetFailedUnit":
             self.on_reset()
         if method in ("SetUnitProperties", "StopUnit", "ResetFailedUnit") and body[0] not in self.units:
@@ -104,8 +108,9 @@ async def test_a_scope_exists_when_its_job_is_done(tmp_path: Path, monkeypatch: 
 async def test_a_scope_is_stopped_after_the_engine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(systemd, "engine_units", lambda: ["ishmael.service"])
     async with managed(tmp_path, monkeypatch) as manager:
-        await systemd.start_scope(SCOPE, 7, [], description="x")
+        await systemd.start_scope(Scope(name=SCOPE.name, slice="apps.slice"), 7, [], description="x")
         assert manager.units[SCOPE.name]["Before"] == ["ishmael.service"]
+        assert "apps.slice" in manager.units
 
 
 async def test_a_unit_that_is_being_removed_is_waited_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

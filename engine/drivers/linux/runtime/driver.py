@@ -325,7 +325,8 @@ class LinuxRuntime:
     async def _start_external(self, launch: Launch) -> int:
         # runc refuses a link in the path of a root, and /var/run is one.
         exec_root = os.path.realpath(self._exec_root)  # noqa: ASYNC240 - on a tmpfs
-        if units := systemd.engine_units():  # runc and crun pass such an annotation on to the scope
+        scope = scope_plan.scope_of((launch.spec.get("linux") or {}).get("cgroupsPath") or "")
+        if scope and (units := systemd.units_to_outlast(scope)):  # runc and crun pass such an annotation on to it
             annotations = {"org.systemd.property.Before": repr(units), **launch.spec.get("annotations", {})}
             launch = replace(launch, spec={**launch.spec, "annotations": annotations})
         start_plan = plan.external_runtime_plan(launch, self.facts, exec_root, self._log_drivers)

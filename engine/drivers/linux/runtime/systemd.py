@@ -47,20 +47,26 @@ async def start_scope(scope: Scope, pid: int, properties: Iterable[Property], *,
 
     Returns when its cgroup exists. If a unit with this name is being removed, waits for that. Raises DriverError.
     """
+    before = units_to_outlast(scope)
     all_properties: list[Property] = [
         ("Description", ("s", description)),
         ("Slice", ("s", scope.slice)),
         ("Delegate", ("b", True)),
         ("PIDs", ("au", [pid])),
         ("DefaultDependencies", ("b", False)),
-        ("Before", ("as", engine_units())),
+        ("Before", ("as", before)),
         ("CollectMode", ("s", "inactive-or-failed")),
         *((f"{kind}Accounting", ("b", True)) for kind in ("Memory", "CPU", "IO", "Tasks")),
         *properties,
     ]
-    body: tuple[Any, ...] = (scope.name, "replace", all_properties, [])
+    # Of two ordered units, systemd stops one before it starts the other. The start would thus wait for a queued stop of
+    # the engine, which may wait for this container. A job that ignores the order does not start the slice either.
+    mode = "ignore-dependencies" if before else "replace"
+    body: tuple[Any, ...] = (scope.name, mode, all_properties, [])
     try:
         with trio.fail_after(DEADLINE_S):
+            if before:
+                await _job("StartUnit", "ss", (scope.slice, "replace"))
             while True:
                 try:
                     await _job("StartTransientUnit", "ssa(sv)a(sa(sv))", body)
@@ -75,12 +81,17 @@ async def start_scope(scope: Scope, pid: int, properties: Iterable[Property], *,
         raise DriverError("systemd", f"Timeout waiting for systemd to create {scope.name}") from error
 
 
-def engine_units() -> list[str]:
-    """Return the service that runs the engine, if any.
+def units_to_outlast(scope: Scope) -> list[str]:
+    """Return the units before which a scope is ordered, so that it is stopped after them.
 
-    A scope that is ordered before it is stopped after it. Otherwise a shutdown, which stops the scope's slice, would
-    send SIGTERM to the container while the engine still waits for its turn.
+    Otherwise a shutdown, which stops the scope's slice, would send SIGTERM to the container while the engine still
+    waits for its turn. The host's `system.slice` is never stopped.
     """
+    return [] if scope.slice == "system.slice" and not rootless.owner() else engine_units()
+
+
+def engine_units() -> list[str]:
+    """Return the service that runs the engine, if any."""
     with open("/proc/self/cgroup") as file:
         unit = file.read().strip().rpartition("/")[2]
     return [unit] if unit.endswith(".service") else []
