@@ -411,11 +411,19 @@ class Engine:
         """Stop all containers with the engine, and unmount their volumes."""
         self._reactors.cancel_undo_and_rollback()
         await self._reactors.swarm.stop()  # first, or it would replace its tasks
-        await shutdown.stop_containers(
-            self.store, self.config.shutdown_timeout_s, self.config.default_stop_timeout_s, cause
-        )
+        async with cancelled_at_exit() as nursery:
+            nursery.start_soon(self._keep_room_for_stops)
+            await shutdown.stop_containers(
+                self.store, self.config.shutdown_timeout_s, self.config.default_stop_timeout_s, cause
+            )
         await self._reactors.volumes.mounts.release_all()
         await self._reactors.plugins.stop_all()
+
+    async def _keep_room_for_stops(self) -> None:
+        """Let the log record stops and exits on a full disk, until cancelled."""
+        while True:
+            await self._application.make_room_for_removal()
+            await trio.sleep(shutdown.ROOM_INTERVAL_S)
 
     async def teardown(self) -> None:
         """Stop all containers, and remove what they needed from the kernel. The next start is like one after a boot."""

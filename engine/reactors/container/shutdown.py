@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 
 import trio
 
@@ -12,7 +14,7 @@ from engine.aggregates.container.state import ContainerState
 from engine.aggregates.decider import Cause
 from engine.aggregates.system.daemon import SURVIVORS_ACTOR, TEARDOWN_ACTOR
 from engine.eventlog.store import StateStore
-from engine.lib.errors import Rejected, StuckError
+from engine.lib.errors import DriverError, ErrorKind, Rejected, StuckError
 from engine.planning.container.start_order import RECORDED_MAX, DependencyGraph, stopped_before
 from engine.planning.container.status import is_stopped
 from engine.reactors.container.start_stop import request_stop, stop_timeout_s, wait_until_settled
@@ -21,6 +23,9 @@ CAUSE = Cause(actor="reactor:shutdown", correlation="shutdown")
 TEARDOWN = Cause(actor=TEARDOWN_ACTOR, correlation="teardown")
 SURVIVORS = Cause(actor=SURVIVORS_ACTOR, correlation="start-up")
 MARGIN_S = 5
+ROOM_INTERVAL_S = 0.2
+FULL_DISK_S = MARGIN_S - 1
+"""How long a stop waits for room in the log. It is less than any time limit, so that the error is not lost."""
 DEPENDENTS_S = 30
 """How long a container waits for its dependents to end. It needs its own stop before systemd kills the engine."""
 
@@ -44,6 +49,10 @@ async def stop_containers(store: StateStore, timeout_s: int, default_s: int, cau
     dependents = stopped_before(DependencyGraph(store.views.containers), running)
     ended = {state.container_id: trio.Event() for state in running}
 
+    async def request(state: ContainerState, after: tuple[str, ...]) -> bool:
+        settled = await wait_until_settled(store, state.container_id)
+        return await request_shutdown_stop(store, settled, default_s, cause, after)
+
     async def stop_in_turn(state: ContainerState) -> None:
         first = dependents[state.container_id]
         with trio.move_on_after(DEPENDENTS_S):
@@ -51,14 +60,25 @@ async def stop_containers(store: StateStore, timeout_s: int, default_s: int, cau
                 await ended[dependent.container_id].wait()
         after = tuple(dependent.name for dependent in first if ended[dependent.container_id].is_set())
         with trio.move_on_after(limit_s), suppress(StuckError):
-            settled = await wait_until_settled(store, state.container_id)
-            if await request_shutdown_stop(store, settled, default_s, cause, after[:RECORDED_MAX]):
+            if await _retry_while_full(partial(request, state, after[:RECORDED_MAX])):
                 await store.pump.until(CONTAINER, state.container_id, lambda now: not now.alive)
             ended[state.container_id].set()
 
     async with trio.open_nursery() as nursery:
         for state in running:
             nursery.start_soon(stop_in_turn, state, name=f"stop {state.name}")
+
+
+async def _retry_while_full(request: Callable[[], Awaitable[bool]]) -> bool:
+    """Repeat a request for a while if the disk is full, because the engine makes room from its reserve meanwhile."""
+    deadline = trio.current_time() + FULL_DISK_S
+    while True:
+        try:
+            return await request()
+        except DriverError as error:
+            if error.kind is not ErrorKind.DISK_FULL or trio.current_time() >= deadline:
+                raise
+        await trio.sleep(ROOM_INTERVAL_S)
 
 
 async def request_shutdown_stop(

@@ -144,6 +144,18 @@ def test_a_prune_frees_space_after_other_requests_have_used_up_the_log(small: tu
     assert engine.replay("verify").returncode == 0
 
 
+def test_containers_are_stopped_with_the_engine_on_a_full_disk(small: tuple[Engine, Disk]) -> None:
+    engine, disk = small
+    engine.flags = ("--live-restore=false",)
+    engine.restart()
+    engine.cli("run", "-d", "--init", "--name", "db", "busybox", "sleep", "1000")
+    engine.cli("run", "-d", "--init", "--name", "web", "--volumes-from", "db", "busybox", "sleep", "1000")
+    pids = [engine.json(f"/containers/{name}/json")["State"]["Pid"] for name in ("db", "web")]
+    disk.fill()
+    engine.stop()
+    assert not any(map(alive, pids))
+
+
 def test_a_disk_that_is_full_at_a_restart_is_reported_and_survived(small: tuple[Engine, Disk]) -> None:
     """The engine is killed while the disk is full. When there is space again, it works completely."""
     engine, disk = small
