@@ -167,9 +167,13 @@ def unix_socket(config: DaemonConfig, arguments: argparse.Namespace) -> str:
                 f"DOCKER_HOST is {host}: run this on the engine's host, and specify its socket with -H unix://..."
             )
         return host.removeprefix("unix://")
-    if config.hosts == (DEFAULT_HOST,) and os.path.exists(SOCKET_NEXT_TO_DOCKER):
+    hosts = config.hosts
+    is_service = not (config.rootless or options.names_an_engine(arguments))
+    if is_service and not any(host.startswith("unix://") for host in hosts):
+        hosts = (DEFAULT_HOST,)  # The hosts in daemon.json add to the socket of the unit.
+    if hosts == (DEFAULT_HOST,) and os.path.exists(SOCKET_NEXT_TO_DOCKER):
         return SOCKET_NEXT_TO_DOCKER
-    socket_path = next((host.removeprefix("unix://") for host in config.hosts if host.startswith("unix://")), "")
+    socket_path = next((host.removeprefix("unix://") for host in hosts if host.startswith("unix://")), "")
     if not socket_path:
         raise ConfigError("the engine is running, but no unix socket was found: specify one with -H unix://...")
     return socket_path
