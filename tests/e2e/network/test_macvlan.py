@@ -216,3 +216,12 @@ def test_modes_of_ipvlan(engine: Engine, mode: str, flag: str) -> None:
             outside.run("ip", "route", "replace", ADDRESS, "via", HOST_ADDRESS)
         reached(engine, outside)
         clear_wire(engine)
+
+
+def test_a_start_names_the_parent_that_the_host_lacks(engine: Engine) -> None:
+    engine.in_namespace("ip", "link", "add", "late0", "type", "veth", "peer", "name", "late1")
+    engine.cli("network", "create", "-d", "macvlan", "-o", "parent=late0", "late")
+    engine.in_namespace("ip", "link", "delete", "late0")
+    failed = engine.cli("run", "--rm", "--network", "late", "busybox", "true", check=False)
+    engine.cli("network", "rm", "late")
+    assert "the host has no interface late0" in failed.stderr

@@ -122,9 +122,10 @@ class ParentInterfaceDriver(ABC):
             transport.transact(route, [links.delete_link_at(link.index)])
 
     def connect(self, route: socket.socket, join: Join, netns_fd: int, inside: socket.socket) -> int:
-        parent = links.find(route, self.parent_of(join.network).name)
+        name = self.parent_of(join.network).name
+        parent = links.find(route, name)
         if parent is None:
-            message = f"network {join.network.network_id} has no parent interface"
+            message = f"the host has no interface {name}, the parent of network {short(join.network.network_id)}"
             raise DriverError("join", message, kind=ErrorKind.NOT_FOUND)
         request = links.new_sublink(join.interface, parent.index, self.record.name, self.data(join.network), netns_fd)
         try:
