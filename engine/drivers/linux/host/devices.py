@@ -102,6 +102,7 @@ def _not_a_device(path: str) -> DriverError:
         "device",
         f'error gathering device information while adding custom device "{path}": not a device node',
         kind=ErrorKind.INVALID,
+        retriable=True,
     )
 
 
