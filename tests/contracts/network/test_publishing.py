@@ -294,7 +294,8 @@ async def test_without_relays_the_port_is_reserved_but_only_dnat_leads_to_it(nam
         container = await world.container(await world.network(18), 2, published(8080), published(8080, host_ip="::"))
         await world.serve_tcp(container.netns_fd, 80)
         assert (await world.ask_tcp(HOST, "127.0.0.1", 8080)).startswith("80")
-        assert not await world.reaches(HOST, "::1", 8080)
+        with pytest.raises(ConnectionRefusedError):  # A client of `localhost` then tries IPv4.
+            socket.create_connection(("::1", 8080), DEADLINE_S).close()
 
 
 async def test_a_published_sctp_port_answers_another_host_and_a_sibling(world: World) -> None:

@@ -280,8 +280,12 @@ class LinuxSandboxes:
         for port in join.ports:
             if not is_bridged(join) or is_routed(join, port) or not port.host_port:
                 continue  # the host's port is not used
+            target = target_of(join, port)
+            crosses_families = (":" in port.host_ip) != (":" in target)
+            if crosses_families and not self._kernel.options.relays:
+                continue  # DNAT cannot serve it, and a reservation would drop packets instead of refusing clients.
             try:
-                reservation = hostports.reserve(port, target_of(join, port), relayed=self._is_relayed(join, port))
+                reservation = hostports.reserve(port, target, relayed=self._is_relayed(join, port))
             except DriverError as error:
                 if tolerant:
                     continue
