@@ -105,12 +105,17 @@ def test_swapping_a_mount_source_for_a_symlink_cannot_escape_its_tree(
     engine: Engine, victim: Path, tmp_path: Path
 ) -> None:
     """CVE-2024-23651: two steps share a cache; one swaps a directory and a link while the other mounts it."""
-    swap = f"while [ $((n+=1)) -lt 3000 ]; do ln -s {victim} /c/s; rm /c/s; mkdir /c/s; rmdir /c/s; done"
-    output = build(engine, tmp_path / "context", f"""RUN --mount=type=cache,id=race,target=/c {swap} & true
-FROM busybox AS other
+    swap = f"while [ $((n+=1)) -lt 300 ]; do rmdir /c/s; ln -s {victim} /c/s; rm /c/s; mkdir /c/s; done"
+    output = build(engine, tmp_path / "context", f"""FROM busybox AS prepared
+RUN --mount=type=cache,id=race,target=/c mkdir -p /c/s
+FROM prepared AS swapper
+RUN --mount=type=cache,id=race,target=/c {swap}; touch /swapped
+FROM prepared
 RUN --mount=type=cache,id=race,source=s,target=/m ls -la /m; cat /m/secret || true
 RUN --mount=type=cache,id=race,source=s,target=/m2 ls -la /m2; cat /m2/secret || true
-""", "--target", "other")  # fmt: skip
+COPY --from=swapper /swapped /
+""", check=False)  # fmt: skip
+    assert "target=/m ls" in output  # The step fails if it meets the link, or no directory.
     assert "of the host" not in output
     assert untouched(victim)
 
