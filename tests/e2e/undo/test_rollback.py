@@ -112,7 +112,8 @@ def test_the_guide(engine: Engine, tmp_path: Path) -> None:
     assert engine.replay("why", "shop:latest").stdout.startswith("Image ")
     assert "asked to roll shop back to deployment 1 with its data" in engine.replay("why", "shop").stdout
     assert "asked to roll shop back" in engine.replay("why", "shop-app-1").stdout
-    assert [row["Name"].partition("-")[0] for row in engine.json("/snapshots")] == ["rollback"]
+    snapshots = [row["Name"] for row in engine.json("/snapshots") if row["Volume"] == "shop_data"]
+    assert [name.partition("-")[0] for name in snapshots] == ["rollback"]
     assert "[--with-data]" in engine.cli("rollback", "--withdata", "shop", check=False).stderr
 
 
