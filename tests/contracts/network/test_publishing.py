@@ -148,6 +148,27 @@ async def test_published_ports_survive_the_engine_and_are_adopted(namespace: Non
             assert (await world.ask_tcp(HOST, "127.0.0.1", 8080)).startswith("80")
 
 
+@pytest.mark.parametrize(
+    ("host_ip", "addresses"), [("0.0.0.0", (HOST_ADDRESS, "203.0.113.53")), ("::", ("fd99::1", "fd99::53"))]
+)
+async def test_a_udp_relay_answers_from_the_address_that_was_asked(
+    namespace: None, host_ip: str, addresses: tuple[str, str]
+) -> None:
+    async with open_world(NetworkingOptions(pool_size=1, firewall=False)) as world:
+        await trio.run_process(["ip", "address", "add", addresses[1], "dev", "lo"])
+        route = ["ip", "route", "add", addresses[1], "via", addresses[0]]
+        await world.inside(world.outside_fd, lambda: subprocess.run(route, check=True))
+        container = await world.container(await world.network(18), 2, published(5353, 53, "udp", host_ip=host_ip))
+        await world.serve_udp(container.netns_fd, 53)
+        family = socket.AF_INET6 if ":" in host_ip else socket.AF_INET
+        opened = await world.inside(world.outside_fd, lambda: socket.socket(family, socket.SOCK_DGRAM))
+        with trio.socket.from_stdlib_socket(opened) as client, trio.fail_after(DEADLINE_S):
+            for address in addresses:
+                await client.sendto(b"hello", (address, 5353))
+                _, sender = await client.recvfrom(100)
+                assert sender[0] == address
+
+
 async def test_an_ipv6_host_address_leads_to_a_container_without_ipv6(world: World) -> None:
     spec = await world.network(18)
     container = await world.container(

@@ -22,6 +22,7 @@ from collections.abc import Sequence
 from engine.aggregates.values.network.endpoints import PublishedPort
 from engine.drivers.interfaces.network import PortInUseError
 from engine.lib.errors import DriverError
+from engine.lib.sockets.local_addresses import report_destinations
 
 _SO_ATTACH_FILTER = 26
 _DROP_EVERYTHING = struct.pack("HBBI", 0x06, 0, 0, 0)  # BPF_RET | BPF_K, 0 bytes kept
@@ -60,6 +61,8 @@ def reserve(port: PublishedPort, container_address: str, *, relayed: bool) -> Re
     try:
         if not relayed:
             _drop_everything(bound)
+        elif port.protocol == "udp":
+            report_destinations(bound)
         bound.bind((port.host_ip, port.host_port))
         if port.protocol != "udp":
             bound.listen(4096 if relayed else 1)

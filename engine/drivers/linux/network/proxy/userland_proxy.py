@@ -22,6 +22,7 @@ from engine.drivers.linux.network.connections import ConnectionLimiter, Slot, se
 from engine.drivers.linux.network.proxy.relay_holds import Connect, RelayHolds
 from engine.lib.concurrency.bulkhead import Bulkhead
 from engine.lib.sockets.accepting import SHORT_OF_DESCRIPTORS
+from engine.lib.sockets.local_addresses import CONTROL_BYTES, ControlMessage, reply_source
 
 _CHUNK_BYTES = 65536
 _CONNECTIONS_MAX = 8192
@@ -152,10 +153,14 @@ def _move(source: socket.socket, sink: socket.socket) -> int | None:
 class _UdpClient:
     """A UDP flow, with the socket through which its datagrams reach the container."""
 
-    __slots__ = ("address", "slot", "upstream")
+    __slots__ = ("address", "slot", "source", "upstream")
 
-    def __init__(self, address: tuple[object, ...], upstream: trio.socket.SocketType) -> None:
+    def __init__(
+        self, address: tuple[object, ...], source: tuple[ControlMessage, ...], upstream: trio.socket.SocketType
+    ) -> None:
         self.address = address
+        self.source = source
+        """Selects the address that the client has asked, because it discards replies from any other."""
         self.upstream = upstream
         self.slot: Slot | None = None
 
@@ -171,18 +176,20 @@ async def _serve_udp(
                 with client.upstream, limiter.take(_client_of(str(client.address[0]))) as client.slot:
                     await _answer_udp(listener, client)
             finally:
-                clients.pop(client.address, None)
+                clients.pop((client.address, client.source), None)
 
     async with trio.open_nursery() as nursery:
         while True:
             try:
-                data, address = await listener.recvfrom(_CHUNK_BYTES)
+                data, control, _, address = await listener.recvmsg(_CHUNK_BYTES, CONTROL_BYTES)
             except ConnectionError:
                 continue
-            client = clients.get(address)
+            assert isinstance(address, tuple)
+            source = reply_source(control)
+            client = clients.get((address, source))
             if client is None:
                 try:
-                    client = clients[address] = _UdpClient(address, await connect())
+                    client = clients[address, source] = _UdpClient(address, source, await connect())
                 except OSError as error:
                     if error.errno in SHORT_OF_DESCRIPTORS:
                         limiter.free_one()
@@ -199,7 +206,7 @@ async def _answer_udp(listener: trio.socket.SocketType, client: _UdpClient) -> N
         while True:
             with trio.fail_after(_UDP_IDLE_S):
                 data = await client.upstream.recv(_CHUNK_BYTES)
-            await listener.sendto(data, client.address)
+            await listener.sendmsg([data], client.source, 0, client.address)
             del data  # An idle flow must not hold its last datagram.
 
 
