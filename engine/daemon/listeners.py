@@ -20,14 +20,13 @@ from collections.abc import Iterator, Mapping, Sequence
 from engine.config.daemon import ConfigError, DaemonConfig, split_host
 from engine.lib.files import closing_fd
 from engine.lib.sockets.descriptors import refuse_descriptors
+from engine.lib.sockets.local_addresses import allow_absent_address
 
 log = logging.getLogger(__name__)
 
 BACKLOG = 1024
 SOCKET_MODE = 0o660
 SYSTEMD_FIRST_FD = 3
-IP_FREEBIND = 15
-"""See ip(7). It applies to IPv6 sockets too."""
 
 
 class _Inherited(socket.socket):
@@ -264,7 +263,7 @@ def _bind_tcp(sock: socket.socket, host: str, port: int) -> None:
     except OSError as error:
         if error.errno != errno.EADDRNOTAVAIL:
             raise
-        sock.setsockopt(socket.IPPROTO_IP, IP_FREEBIND, 1)
+        allow_absent_address(sock)
         sock.bind((host, port))
         log.warning("the host does not have the address %s yet: port %d answers once it has", host, port)
 

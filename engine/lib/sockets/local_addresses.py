@@ -8,12 +8,18 @@ import struct
 from collections.abc import Sequence
 
 _IP_PKTINFO = 8
+_IP_FREEBIND = 15
 _IPV4_INFO = struct.Struct("i4s4s")
 """The interface, the local address, and the destination, which differs from it in a broadcast."""
 _IPV6_INFO = struct.Struct("16si")
 """The destination and the interface."""
 CONTROL_BYTES = socket.CMSG_SPACE(_IPV6_INFO.size)
 ControlMessage = tuple[int, int, bytes]
+
+
+def allow_absent_address(sock: socket.socket) -> None:
+    """Let a socket of either family bind an address that the host does not have now."""
+    sock.setsockopt(socket.IPPROTO_IP, _IP_FREEBIND, 1)
 
 
 def report_destinations(sock: socket.socket) -> None:

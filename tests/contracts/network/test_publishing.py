@@ -169,6 +169,20 @@ async def test_a_udp_relay_answers_from_the_address_that_was_asked(
                 assert sender[0] == address
 
 
+async def test_a_relay_is_adopted_while_the_host_lacks_its_address(world: World) -> None:
+    vpn_address = ["fd98::1", "dev", "lo", "nodad"]
+    await trio.run_process(["ip", "address", "add", *vpn_address])
+    container = await world.container(await world.network(18), 2, published(8080, host_ip="fd98::1"))
+    await world.serve_tcp(container.netns_fd, 80)
+    await world.networking.sandboxes.withdraw(container.container_id, container.joins[0])
+    await trio.run_process(["ip", "address", "delete", *vpn_address])
+    await world.networking.sandboxes.adopt(container.container_id, os.getpid(), container.joins)
+    await trio.run_process(["ip", "address", "add", *vpn_address])
+    # The kernel adds the route of a new address in the background.
+    await trio.run_process(["ip", "route", "replace", "local", "fd98::1", "dev", "lo"])
+    assert await world.ask_tcp(HOST, "fd98::1", 8080) == "80 172.18.0.1"
+
+
 async def test_an_ipv6_host_address_leads_to_a_container_without_ipv6(world: World) -> None:
     spec = await world.network(18)
     container = await world.container(

@@ -22,7 +22,7 @@ from collections.abc import Sequence
 from engine.aggregates.values.network.endpoints import PublishedPort
 from engine.drivers.interfaces.network import PortInUseError
 from engine.lib.errors import DriverError
-from engine.lib.sockets.local_addresses import report_destinations
+from engine.lib.sockets.local_addresses import allow_absent_address, report_destinations
 
 _SO_ATTACH_FILTER = 26
 _DROP_EVERYTHING = struct.pack("HBBI", 0x06, 0, 0, 0)  # BPF_RET | BPF_K, 0 bytes kept
@@ -42,11 +42,12 @@ class Reservation:
             self.socket.close()
 
 
-def reserve(port: PublishedPort, container_address: str, *, relayed: bool) -> Reservation | None:
+def reserve(port: PublishedPort, container_address: str, *, relayed: bool, adopted: bool = False) -> Reservation | None:
     """Bind one published port in the calling thread's namespace.
 
     Return None if the host lacks the address family (`::` on a host without IPv6), which is not an error, as in moby.
-    Raises DriverError with moby's message if the port is in use or the address is not the host's.
+    Raises DriverError with moby's message if the port is in use or the address is not the host's. The address of an
+    `adopted` port may be absent, like that of a VPN which is reconnecting.
     """
     version = ipaddress.ip_address(port.host_ip).version
     family = socket.AF_INET if version == 4 else socket.AF_INET6
@@ -59,6 +60,8 @@ def reserve(port: PublishedPort, container_address: str, *, relayed: bool) -> Re
             return None
         raise
     try:
+        if adopted:
+            allow_absent_address(bound)
         if not relayed:
             _drop_everything(bound)
         elif port.protocol == "udp":

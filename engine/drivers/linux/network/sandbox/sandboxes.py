@@ -255,7 +255,7 @@ class LinuxSandboxes:
             self._kernel.network_names[join.network.network_id] = join.network.name
             self._release(container_id, join)
             netns_fd = -1 if is_bridged(join) else await self.enter(container_id, pid)
-            self._hold(container_id, join, self._reserve(join, tolerant=True), netns_fd)
+            self._hold(container_id, join, self._reserve(join, adopted=True), netns_fd)
 
     def joined_veths(self) -> set[str]:
         """Return the names of the veths that must exist."""
@@ -275,7 +275,7 @@ class LinuxSandboxes:
         while len(self._abandoned) > _ABANDONED_MAX:
             del self._abandoned[next(iter(self._abandoned))]
 
-    def _reserve(self, join: Join, *, tolerant: bool = False) -> list[Reservation]:
+    def _reserve(self, join: Join, *, adopted: bool = False) -> list[Reservation]:
         reservations: list[Reservation] = []
         for port in join.ports:
             if not is_bridged(join) or is_routed(join, port) or not port.host_port:
@@ -285,9 +285,9 @@ class LinuxSandboxes:
             if crosses_families and not self._kernel.options.relays:
                 continue  # DNAT cannot serve it, and a reservation would drop packets instead of refusing clients.
             try:
-                reservation = hostports.reserve(port, target, relayed=self._is_relayed(join, port))
+                reservation = hostports.reserve(port, target, relayed=self._is_relayed(join, port), adopted=adopted)
             except DriverError as error:
-                if tolerant:
+                if adopted:
                     continue
                 hostports.release(reservations)
                 raise _with_endpoint_name(join, error) from error
