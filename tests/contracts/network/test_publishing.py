@@ -16,6 +16,7 @@ import trio
 from msgspec.structs import replace
 
 from engine.drivers.interfaces.network import NetworkSpec
+from engine.drivers.linux.network.bridge import bridge_name
 from engine.drivers.linux.network.kernel import NetworkingOptions
 from engine.drivers.linux.network.proxy import hostports, userland_proxy
 from engine.lib.errors import DriverError
@@ -181,6 +182,15 @@ async def test_a_relay_is_adopted_while_the_host_lacks_its_address(world: World)
     # The kernel adds the route of a new address in the background.
     await trio.run_process(["ip", "route", "replace", "local", "fd98::1", "dev", "lo"])
     assert await world.ask_tcp(HOST, "fd98::1", 8080) == "80 172.18.0.1"
+
+
+async def test_saved_rules_of_a_removed_network_do_not_block_the_repair_of_its_successor(world: World) -> None:
+    spec = await world.network(18)
+    saved = "flush set ip ishmael masqueraded; add element ip ishmael masqueraded { 172.18.5.0/24 }"
+    await trio.run_process(["nft", saved])
+    await trio.run_process(["ip", "link", "delete", bridge_name(spec)])
+    assert await mended(world.networking, spec)
+    assert await mended(world.networking, spec) == []
 
 
 async def test_an_ipv6_host_address_leads_to_a_container_without_ipv6(world: World) -> None:

@@ -24,7 +24,7 @@ from engine.drivers.linux.network.bridge import VETH, LinuxNetworks, bridge_name
 from engine.drivers.linux.network.egress.rules import FAMILIES
 from engine.drivers.linux.network.egress_filter import EGRESS_RULES, LinuxEgressFilter
 from engine.drivers.linux.network.firewall import host_firewall
-from engine.drivers.linux.network.firewall.drift import TABLE_PART
+from engine.drivers.linux.network.firewall.drift import ELEMENT, TABLE_PART
 from engine.drivers.linux.network.firewall.libnftables import Nftables
 from engine.drivers.linux.network.firewall.published_ports import Publication
 from engine.drivers.linux.network.firewall.ruleset import BridgeRules, Policy
@@ -66,7 +66,7 @@ class LinuxNetworkInspector:
 
     def _inspect(self, ledger: Ledger) -> list[Difference]:
         by_name = {link.name: link for link in links.all_links(self._kernel.route)}
-        return [
+        differences = [
             *self._bridges(ledger, by_name),
             *self._routes(ledger, by_name),
             *self._veths(ledger, by_name),
@@ -76,6 +76,8 @@ class LinuxNetworkInspector:
             *self._swarm_tables(),
             *self._stray_swarm_tables(ledger),
         ]
+        # Stray elements go first, because nftables refuses a subnet that overlaps one of them.
+        return sorted(differences, key=lambda found: (found.kind, found.deviation) != (ELEMENT, Deviation.STRAY))
 
     def _swarm_tables(self) -> list[Difference]:
         """Their rules are not compared: the monitor knows whether another program has changed them."""
