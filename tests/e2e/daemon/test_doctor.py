@@ -124,6 +124,18 @@ def test_a_bridge_without_its_route_gets_it_again(engine: Engine) -> None:
 
 
 @pytest.mark.slow
+def test_a_bridge_gets_its_route_back_from_a_vpn_that_has_replaced_it(engine: Engine) -> None:
+    serve(engine)
+    subnet = engine.json("/networks/bridge")["IPAM"]["Config"][0]["Subnet"]
+    engine.in_namespace("ip", "link", "add", "tun9", "up", "type", "bridge")
+    engine.in_namespace("ip", "route", "replace", subnet, "dev", "tun9")
+    assert found(engine) == set(), "the engine leaves the VPN's route alone"
+    with repaired_unasked(engine, ("bridge route", "missing")):
+        engine.in_namespace("ip", "link", "delete", "tun9")
+    assert fetch_locally(engine, "http://127.0.0.1:8080/") == PAGE
+
+
+@pytest.mark.slow
 def test_firewall_rules_and_set_elements_are_repaired(engine: Engine) -> None:
     """A deleted element, a deleted rule, an additional rule, and a whole table."""
     serve(engine)

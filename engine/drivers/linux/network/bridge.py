@@ -274,6 +274,7 @@ class LinuxNetworks:
             self._configure(spec, bridge, mtu)
             self._kernel.firewall.add_network(rules)
             self._kernel.monitor.bridges[rules.bridge] = bridge.index
+            self._kernel.monitor.subnets[rules.bridge] = rules.subnets
             if marks.mark_of(bridge) is not None:
                 self._own_bridges.add(bridge.name)
         except (OSError, DriverError) as error:
@@ -370,6 +371,7 @@ class LinuxNetworks:
         except DriverError:
             rules = BridgeRules(bridge=bridge_name(spec), subnets=spec.subnets)
         self._kernel.monitor.bridges.pop(rules.bridge, None)
+        self._kernel.monitor.subnets.pop(rules.bridge, None)
         self._own_bridges.discard(rules.bridge)
         self._kernel.firewall.remove_network(rules)
         bridge = links.find(self._kernel.route, rules.bridge)

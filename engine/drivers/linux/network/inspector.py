@@ -53,6 +53,8 @@ class LinuxNetworkInspector:
         self._kernel = kernel
         self._networks = driver
         self._sandboxes = sandboxes
+        self._has_replaced_route = False
+        """Whether a bridge's route was replaced by another link's. Netlink does not report its end with that link."""
 
     async def inspect(self, ledger: Ledger) -> Sequence[Difference]:
         kernel = self._kernel
@@ -61,7 +63,8 @@ class LinuxNetworkInspector:
         return differences + await kernel.host.call(lambda: kernel.host_firewall.inspect(_rules(ledger.networks)))
 
     async def wait_for_change(self) -> None:
-        with trio.move_on_after(POLL_S if self._kernel.host_firewall.needs_polling else math.inf):
+        needs_polling = self._kernel.host_firewall.needs_polling or self._has_replaced_route
+        with trio.move_on_after(POLL_S if needs_polling else math.inf):
             await self._kernel.monitor.wait_for_change(self._sandboxes.joined_veths)
 
     def _inspect(self, ledger: Ledger) -> list[Difference]:
@@ -138,17 +141,21 @@ class LinuxNetworkInspector:
     def _routes(self, ledger: Ledger, by_name: dict[str, Link]) -> list[Difference]:
         """Check the IPv4 routes that the kernel adds with a bridge's addresses. A bridge in a VRF has its own table."""
         bridges = {link.name: link for link in self._own_links(by_name) if link.up and not link.master}
-        destinations = set(links.route_destinations(self._kernel.route))
+        destinations = links.route_destinations(self._kernel.route)
+        has_replaced_route = False
         differences = []
         for spec in _bridged(ledger.networks):
             bridge = bridges.get(bridge_name(spec))
             for address, length in host_addresses(spec):
                 subnet = ipaddress.ip_interface((address, length)).network
-                if bridge is None or subnet.version == 6 or length == 32 or str(subnet) in destinations:
+                if bridge is None or subnet.version == 6 or length == 32:
                     continue
-                if (address, length) in links.addresses_of(self._kernel.route, bridge.index):
+                if str(subnet) in destinations:
+                    has_replaced_route |= bridge.index not in destinations[str(subnet)]
+                elif (address, length) in links.addresses_of(self._kernel.route, bridge.index):
                     subject = f"{bridge.name} {subnet}"
                     differences.append(_difference(ROUTE, Deviation.MISSING, subject, spec.network_id))
+        self._has_replaced_route = has_replaced_route
         return differences
 
     def _own_links(self, by_name: dict[str, Link]) -> list[Link]:

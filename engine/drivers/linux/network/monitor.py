@@ -13,7 +13,7 @@ import socket
 from collections.abc import Callable
 
 import trio
-from pyroute2.netlink import nlmsg, rtnl
+from pyroute2.netlink import NLM_F_REPLACE, nlmsg, rtnl
 from pyroute2.netlink.marshal import Marshal
 from pyroute2.netlink.nfnetlink import NFNL_SUBSYS_NFTABLES, NFNLGRP_NFTABLES, nfgen_msg, nftsocket
 from pyroute2.netlink.rtnl.ifaddrmsg import ifaddrmsg
@@ -54,7 +54,7 @@ class _Other(nlmsg):  # type: ignore[misc]  # pyroute2 has no types
 
 class _Route(nlmsg):  # type: ignore[misc]  # pyroute2 has no types
     fields = rtmsg.fields
-    nla_map = ((4, "RTA_OIF", "uint32"),)
+    nla_map = ((1, "RTA_DST", "ip4addr"), (4, "RTA_OIF", "uint32"))
 
 
 class _Change(nfgen_msg):  # type: ignore[misc]  # pyroute2 has no types
@@ -87,7 +87,12 @@ class Monitor:
         self._own_thread = own_thread
         groups = rtnl.RTMGRP_LINK | rtnl.RTMGRP_IPV4_IFADDR | rtnl.RTMGRP_IPV6_IFADDR | rtnl.RTMGRP_IPV4_ROUTE
         self._route = transport.subscribe(transport.ROUTE, groups)
-        classes = {rtnl.RTM_NEWLINK: _Link, rtnl.RTM_DELLINK: _Link, rtnl.RTM_DELROUTE: _Route}
+        classes = {
+            rtnl.RTM_NEWLINK: _Link,
+            rtnl.RTM_DELLINK: _Link,
+            rtnl.RTM_NEWROUTE: _Route,
+            rtnl.RTM_DELROUTE: _Route,
+        }
         self._route_decoder = _Decoder(classes | dict.fromkeys((rtnl.RTM_NEWADDR, rtnl.RTM_DELADDR), _Address), _Other)
         self._netfilter = transport.subscribe(transport.NETFILTER, 1 << (NFNLGRP_NFTABLES - 1))
         self._netfilter_decoder = _Decoder({_NEW_GENERATION: _Generation}, _Change)
@@ -96,6 +101,8 @@ class Monitor:
         """The last notification of each, by index."""
         self.bridges: dict[str, int] = {}
         """The indexes of the bridges that must exist, by name. The driver keeps it up to date."""
+        self.subnets: dict[str, tuple[str, ...]] = {}
+        """The subnets of these bridges, by name."""
         self.changed_tables: set[tuple[str, str]] = set()
         """The engine's tables that another program has changed. Whoever writes one again removes it from here."""
 
@@ -146,6 +153,9 @@ class Monitor:
             index = message.get_attr("RTA_OIF") if isinstance(message, _Route) else message.get("index")
             if kind in (rtnl.RTM_DELADDR, rtnl.RTM_DELROUTE):
                 lost_address |= index in bridges
+            elif kind == rtnl.RTM_NEWROUTE and message["header"]["flags"] & NLM_F_REPLACE:
+                destination = f"{message.get_attr('RTA_DST')}/{message['dst_len']}"
+                lost_address |= any(destination in subnets for subnets in self.subnets.copy().values())
             # A veth is followed as a port: its bridge reports RTM_DELLINK when it leaves, for whatever reason.
             elif isinstance(message, _Link) and (index in bridges or message["family"] == socket.AF_BRIDGE):
                 if kind == rtnl.RTM_NEWLINK and message["flags"] & IFF_UP:
