@@ -262,6 +262,15 @@ def test_the_firewall_copes_with_flushes_dockers_rules_and_hand_written_chains(s
     assert site.run("nft list ruleset; sysctl -n net.ipv4.ip_forward") == "0\n"
 
 
+def test_the_drop_policy_is_reported_when_it_overrules_a_vpn_server(site: Site) -> None:
+    site.host.start()
+    site.run("iptables -A FORWARD -i wg0 -o docker0 -j ACCEPT; iptables -A FORWARD -i wg0 -j ACCEPT")
+    (warning,) = site.host.wait_for(site.firewall_warnings)
+    assert "ip-forward-no-drop" in warning
+    site.run("iptables -D FORWARD -i wg0 -j ACCEPT")
+    site.host.wait_for(lambda: not site.firewall_warnings())
+
+
 def test_the_drop_policy_is_reported_when_it_overrules_an_orchestrator_and_can_be_lifted(site: Site) -> None:
     site.host.start()
     site.run("iptables -N CNI-FORWARD; iptables -A CNI-FORWARD -s 172.26.64.2 -j ACCEPT")

@@ -24,8 +24,6 @@ logger = logging.getLogger("ishmael.firewall")
 IPTABLES_CHAIN, ZONE_MEMBER, FOREIGN_CHAIN = "iptables chain", "firewalld interface", "host firewall chain"
 KINDS = (IPTABLES_CHAIN, ZONE_MEMBER, FOREIGN_CHAIN)
 _IPTABLES_TABLE = "filter"
-_ORCHESTRATOR_CHAINS = ("CNI-FORWARD", "KUBE-FORWARD")
-"""The iptables chains in which CNI plugins, and so Nomad, and Kubernetes accept the packets of their own networks."""
 
 
 class HostFirewall:
@@ -83,7 +81,7 @@ class HostFirewall:
                 differences.append(Difference(kind=IPTABLES_CHAIN, deviation=Deviation.MISSING, subject=subject))
             elif rule := iptables.blocking_rule(table):
                 differences.append(_blocked(program, rule))
-            elif chain := self._overruled_chain(program, table):
+            elif chain := self._overruled_chain(program, table, networks):
                 differences.append(_overruled(program, chain))
         if firewalld.TABLE in self._tables():
             with _logged(), contextlib.suppress(firewalld.NotRunningError), firewalld.connect() as daemon:
@@ -105,12 +103,12 @@ class HostFirewall:
         else:
             raise DriverError("mend", "the engine does not change the rules of other programs")
 
-    def _overruled_chain(self, program: str, table: Sequence[str]) -> str:
-        """Return an orchestrator's chain whose packets the engine's own policy drops, or "".
+    def _overruled_chain(self, program: str, table: Sequence[str], networks: Sequence[BridgeRules]) -> str:
+        """Return a chain of iptables whose packets the engine's own policy drops, or "".
 
         An administrator who has rules in the engine's chain `user` is trusted to accept the packets there.
         """
-        chain = next((name for name in _ORCHESTRATOR_CHAINS if any(f"-A {name} " in rule for rule in table)), "")
+        chain = iptables.routing_chain(table, {network.bridge for network in networks})
         family = program.partition("tables")[0]
         with contextlib.suppress(DriverError):  # The engine's table has just been deleted.
             if chain and not self._nft.rules(family, TABLE).get(USER_CHAIN):

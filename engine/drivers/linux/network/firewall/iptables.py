@@ -14,7 +14,7 @@ import contextlib
 import os
 import shutil
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 
 from engine.drivers.linux.network.firewall.ruleset import BRIDGE_GROUP, MESH_LINK
@@ -24,6 +24,8 @@ CHAIN = "ISHMAEL-FORWARD"
 USER_CHAIN = "DOCKER-USER"
 _JUMP, _USER_JUMP = f"FORWARD -j {CHAIN}", f"FORWARD -j {USER_CHAIN}"
 _DOCKER_BRIDGES = ("docker0", "docker_gwbridge", "br-+")
+_ROUTING_CHAINS = ("CNI-FORWARD", "KUBE-FORWARD", "LIBVIRT_FWO")
+"""The chains in which CNI plugins (and so Nomad), Kubernetes and libvirt accept the packets of their own networks."""
 _TIMEOUT_S = 10
 
 
@@ -83,6 +85,18 @@ def blocking_rule(table: Sequence[str]) -> str:
             break
         if line.startswith(("-A FORWARD -j DROP", "-A FORWARD -j REJECT")):
             return line.removeprefix("-A ")
+    return ""
+
+
+def routing_chain(table: Sequence[str], bridges: Collection[str]) -> str:
+    """Return a chain that accepts forwarded packets of other networks than Docker's and these bridges; or ""."""
+    for words in (line.split() for line in table if line.startswith("-A ")):
+        chain = words[1]
+        if chain in _ROUTING_CHAINS:
+            return chain
+        accepts_interface = chain == "FORWARD" and "-i" in words and words[-2:] == ["-j", "ACCEPT"]
+        if accepts_interface and not any(word in bridges or word.startswith(("docker", "br-")) for word in words):
+            return chain
     return ""
 
 
