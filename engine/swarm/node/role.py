@@ -6,6 +6,7 @@ The node's own log says which role it has (aggregates/swarm/membership.py).
 from __future__ import annotations
 
 import logging
+import math
 from functools import partial
 
 import trio
@@ -54,6 +55,8 @@ LOCKED = (
 FAILED = "an unexpected error occurred (see the engine's log); retrying"
 RESTART_S = 5.0
 ADDRESS_CHECK_S = 5.0
+ADDRESS_GRACE_S = 2.5 * ADDRESS_CHECK_S
+"""A node is down at the third check that misses its address, so that a VPN can reconnect without costing its tasks."""
 
 logger = logging.getLogger("ishmael.swarm")
 
@@ -309,6 +312,7 @@ class RoleRunner:
     async def _watch_addresses(self, role: Manager | Worker) -> None:
         """Run until the host has other addresses, and then restart the role with them."""
         condition = role.session.condition
+        had_address_at = -math.inf
         while True:
             membership = self.membership
             interfaces = await self._drivers.networks.interfaces(addressed_only=True)
@@ -317,8 +321,12 @@ class RoleRunner:
                 if addresses != membership.addresses:
                     self._nursery.start_soon(self._change_addresses, role, addresses, name="change of address")
                     return
-                if condition.is_stranded != is_stranded(addresses, interfaces):
-                    condition.is_stranded = not condition.is_stranded
+                now = trio.current_time()
+                if not is_stranded(addresses, interfaces):
+                    had_address_at = now
+                is_overdue = now - had_address_at > ADDRESS_GRACE_S
+                if condition.is_stranded != is_overdue:
+                    condition.is_stranded = is_overdue
                     role.report_now()
             await trio.sleep(ADDRESS_CHECK_S)
 

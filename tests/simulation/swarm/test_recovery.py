@@ -365,6 +365,22 @@ async def test_a_node_whose_fixed_address_is_gone_is_down_until_it_is_back(swarm
     await swarm.wait_until_settled()
 
 
+@given(1, 1)
+async def test_a_short_loss_of_a_fixed_address_costs_no_task(swarm: Swarm) -> None:
+    manager, worker = swarm.hosts
+    await deploy(manager, "web", {"Replicated": {"Replicas": 2}})
+    await swarm.wait_until_settled()
+    await trio.sleep(10)  # Each node has checked its address by then.
+    with patch.object(manager.machine, "address", "10.9.0.101"):
+        await trio.sleep(6)
+    await trio.sleep(20)
+    assert manager.manager.views.services.find("web").tasks_made == 2
+    with patch.object(worker.machine, "address", "10.9.0.101"):
+        await trio.sleep(20)
+        assert worker.status.error == STRANDED
+    await swarm.wait_until_settled()
+
+
 @given(1, others=2)
 async def test_a_node_is_down_without_its_fixed_data_path_address_unless_it_never_had_it(swarm: Swarm) -> None:
     manager, worker, behind_router = swarm.hosts
