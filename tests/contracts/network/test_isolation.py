@@ -37,6 +37,15 @@ ROUTED = {f"com.docker.network.bridge.gateway_mode_ipv{version}": "routed" for v
 ICC_OFF = {"com.docker.network.bridge.enable_icc": "false"}
 
 
+async def test_the_packet_mark_of_a_vpn_does_not_connect_networks(world: World) -> None:
+    client = await world.container(await world.network(18), 2)
+    server = await world.container(await world.network(19), 2)
+    await world.serve_tcp(server.netns_fd, 80)
+    chain = "chain split { type filter hook prerouting priority mangle; meta mark set 0x6d6f6c65; }"
+    await trio.run_process(["nft", f"table ip vpn {{ {chain}; }}"])
+    assert not await world.reaches(client.netns_fd, server.address, 80)
+
+
 async def test_networks_are_isolated_from_each_other(world: World) -> None:
     container = await world.container(await world.network(18), 2)
     two = await world.container(await world.network(19), 2, published(8080))

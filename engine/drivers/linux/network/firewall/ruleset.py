@@ -13,7 +13,10 @@ import msgspec
 
 TABLE = "ishmael"
 JUDGED = 0x40000000
-"""The bit of a packet's mark with which link_rules.py allows it to pass between two containers of a bridge."""
+"""The bit of a packet's mark with which link_rules.py allows it to pass between two containers of a bridge.
+
+The mark of a VPN may have this bit too, so it counts only for a destination on the bridge that the packet came from."""
+_NEVER_ROUTED = {"ip": "255.255.255.255", "ip6": "{ fe80::/10, ff02::/16 }"}
 MESH_LINK = "vx-ingress"
 """The device through which the routing mesh passes connections to other nodes (overlays.py)."""
 PLUGIN_GROUP = 0x1534
@@ -115,7 +118,8 @@ add rule {family} {table} raw {past_the_bridge} drop
 add rule {family} {table} forward jump {user}
 add rule {family} {table} forward ct state established,related accept
 add rule {family} {table} forward iifname . oifname @same_bridge accept
-add rule {family} {table} forward iifname @bridges oifname @bridges meta mark & {judged} == {judged} accept
+add rule {family} {table} forward meta mark & {judged} == {judged} oifname @bridges {ip} daddr . iifname @home accept
+add rule {family} {table} forward meta mark & {judged} == {judged} oifname @bridges {ip} daddr {on_link} accept
 add rule {family} {table} forward iifname @internal drop
 add rule {family} {table} forward oifname @internal drop
 add rule {family} {table} forward oifname @bridges ct status dnat accept
@@ -174,6 +178,7 @@ def _family(policy: Policy, family: str, ip: str, address: str, icmp: str) -> st
         icmp=icmp,
         table=TABLE,
         judged=JUDGED,
+        on_link=_NEVER_ROUTED[family],
         marked=marked,
         trusted="oifname @bridges" if policy.direct_routing else "iifname . oifname @trusted",
         user=USER_CHAIN,
