@@ -65,6 +65,7 @@ _FILES = (
 )
 _EXEC_ROOT_MARKS = frozenset({"engine.lock", "groups", "supervisor.lock"})
 _REMAPPED = regexp.compile(r"\d+\.\d+")
+_DEFAULT_ACL = "system.posix_acl_default"
 _NAMES_SHOWN = 5
 _LOCK_TRIES = 20
 _ENGINE_ID = regexp.compile(r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}")
@@ -204,7 +205,13 @@ def check_same_ids(data_root: str, id_map: IdMap) -> None:
 
 
 def close_to_others(path: str, mode: int, group: int = 0) -> None:
-    """Set owner and mode of a folder, also if it existed before."""
+    """Set owner and mode of a folder, also if it existed before, and remove its default ACL.
+
+    Layers and volumes would inherit that ACL, and it would replace the umask in containers and builds.
+    """
+    with contextlib.suppress(OSError):  # There is none, or the file system has no ACLs.
+        if os.getxattr(path, _DEFAULT_ACL):
+            os.removexattr(path, _DEFAULT_ACL)
     status = os.stat(path)
     if (status.st_uid, status.st_gid) != (os.geteuid(), group):
         os.chown(path, os.geteuid(), group)

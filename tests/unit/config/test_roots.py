@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import os
 import stat
+import struct
 from contextlib import AbstractContextManager
 from pathlib import Path
 
@@ -97,6 +98,21 @@ def test_remapped_roots_are_closed_to_all_but_the_containers_root(tmp_path: Path
         for path in (data.parent, data):
             assert (mode(path), path.stat().st_uid, path.stat().st_gid) == (0o710, 0, 8)
         assert (mode(runtime.parent), mode(runtime)) == (0o700, 0o700)
+
+
+@pytest.mark.root
+def test_files_in_the_roots_do_not_inherit_the_acl_of_a_folder_above(tmp_path: Path) -> None:
+    # The tag, the permissions and the id for: the owner, user 33, the group, the mask, and others.
+    entries = ((1, 7, -1), (2, 7, 33), (4, 0, -1), (16, 7, -1), (32, 0, -1))
+    acl = struct.pack("<I", 2) + b"".join(struct.pack("<HHi", *entry) for entry in entries)
+    plain = tmp_path / "plain"
+    plain.touch()
+    os.setxattr(tmp_path, "system.posix_acl_default", acl)
+    data, runtime = made(tmp_path / "data", "events.db", "volumes"), tmp_path / "exec"
+    with held(data, runtime):
+        for file in (data / "new", data / "volumes/new", runtime / "new"):
+            file.touch()
+            assert (mode(file), os.listxattr(file)) == (mode(plain), os.listxattr(plain))
 
 
 def test_one_folder_may_hold_all_configured_paths(tmp_path: Path) -> None:
