@@ -114,6 +114,14 @@ def test_containers_and_execs_run_with_various_options(own: RootlessEngine, opti
     own.cli("rm", "-f", name)
 
 
+def test_a_container_with_the_hosts_devices_gets_a_terminal(own: RootlessEngine) -> None:
+    name = own.out("run", "-d", "-v", "/dev:/dev", "busybox", "sleep", "1000")
+    try:
+        assert own.out("exec", "-t", name, "tty").startswith("/dev/pts/")
+    finally:
+        own.cli("rm", "-f", name)
+
+
 def test_files_belong_to_the_user_and_its_subordinate_ids(own: RootlessEngine) -> None:
     script = "touch /h/a /h/b; chown 7 /h/b; touch /host/passwd"
     done = own.cli(

@@ -51,9 +51,7 @@ def open_terminal(process: ProcessPlan, height: int, width: int, *, console: boo
     The container may have replaced these files (with a volume on /dev). So the master is checked, the slave is opened
     through it and not by path, and no link to the console is followed (CVE-2025-52565).
     """
-    master = os.open("/dev/pts/ptmx", os.O_RDWR | os.O_NOCTTY | os.O_CLOEXEC)
-    if os.fstat(master).st_rdev != PTMX or kernel.filesystem_type(master) != kernel.DEVPTS_MAGIC:
-        raise ExecError("/dev/pts/ptmx is not a terminal multiplexer", 128, errno.ENOTTY)
+    master = _open_master()
     fcntl.ioctl(master, TIOCSPTLCK, struct.pack("i", 0))
     slave = fcntl.ioctl(master, TIOCGPTPEER, os.O_RDWR | os.O_NOCTTY | os.O_CLOEXEC)
     if process["uid"]:
@@ -63,6 +61,19 @@ def open_terminal(process: ProcessPlan, height: int, width: int, *, console: boo
     if console:
         bind_console(slave)
     return master, slave
+
+
+def _open_master() -> int:
+    flags = os.O_RDWR | os.O_NOCTTY | os.O_CLOEXEC
+    try:
+        master = os.open("/dev/pts/ptmx", flags)
+        is_of_devpts = kernel.filesystem_type(master) == kernel.DEVPTS_MAGIC
+    except PermissionError:  # The host's has the mode 0, which root of a user namespace cannot override.
+        master = os.open("/dev/ptmx", flags | os.O_NOFOLLOW)
+        is_of_devpts = True  # The kernel opens a multiplexer here only if a devpts is mounted beside it.
+    if os.fstat(master).st_rdev != PTMX or not is_of_devpts:
+        raise ExecError("/dev/pts/ptmx is not a terminal multiplexer", 128, errno.ENOTTY)
+    return master
 
 
 def bind_console(slave: int) -> None:
