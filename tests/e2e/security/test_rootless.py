@@ -237,6 +237,30 @@ def test_a_restore_does_not_give_the_files_of_others_to_nobody(
             own.request("DELETE", f"/snapshots/@{row['Name']}")
 
 
+@pytest.mark.parametrize(("added", "expected"), [("uploads/file", "old"), ("cache/file", "newer")])
+def test_a_directory_of_the_hosts_root_does_not_stop_a_restore_halfway(
+    own: RootlessEngine, added: str, expected: str
+) -> None:
+    """Everybody may delete a file in `uploads`, but only root in `cache`."""
+    folder = own.home / f"site-{expected}"
+    own.cli("run", "--name", "site", "-v", f"{folder}:/site", "busybox", "sh", "-c", "printf old | tee /site/a /site/z")
+    (folder / "uploads").mkdir()
+    (folder / "uploads").chmod(0o777)
+    pages = (folder / "a", folder / "z")
+    try:
+        assert b'"aux"' in own.request("POST", f"/snapshots/create?of={folder}&name=one")[1]
+        (folder / added).parent.mkdir(0o755, exist_ok=True)
+        for file in (*pages, folder / added):
+            file.write_text("newer")
+        _, answer = own.request("POST", "/snapshots/restore?snapshot=@one")
+        assert [page.read_text() for page in pages] == [expected, expected]
+        assert (b'"aux"' if expected == "old" else b"/cache: cannot delete") in answer
+    finally:
+        own.request("DELETE", "/containers/site")
+        for row in own.json("/snapshots"):
+            own.request("DELETE", f"/snapshots/@{row['Name']}")
+
+
 def test_a_rollback_changes_nothing_if_a_hidden_program_has_its_port(own: RootlessEngine) -> None:
     """The engine sees the socket, but may not look into the process that has it."""
     for ports in (("-p", "8090:80"), ()):

@@ -55,9 +55,12 @@ def rehearse(snapshot: str, present: str) -> None:
 def _writes_for_entry(walk: Walk, name: bytes) -> Iterator[_Write]:
     """Yield what a restore does to an entry. A directory that both trees have is entered instead."""
     before, now = (status_of(directory, name) for directory in walk.directories)
+    was_directory = before is not None and stat.S_ISDIR(before.st_mode)
+    if now is not None and stat.S_ISDIR(now.st_mode) and not was_directory:
+        _check_removable(walk.directories[1], name)
     if before is None:
         yield _Write()
-    elif not stat.S_ISDIR(before.st_mode):
+    elif not was_directory:
         if now is None:
             yield _creation(before)
         elif _summary(now) != _summary(before):
@@ -70,6 +73,20 @@ def _writes_for_entry(walk: Walk, name: bytes) -> Iterator[_Write]:
         yield _creation(before)
         with opened(name, walk.directories[0]) as missing:
             yield from (_creation(status) for _, status in entries_below(missing))
+
+
+def _check_removable(parent: int, tree: bytes) -> None:
+    """Raise OSError if a tree has an entry in a directory to which the engine may not write."""
+    with opened(tree, parent) as root, suppress(DirectoryMovedError), Walk(root) as walk:
+        for name in filter(None, walk):
+            (directory,) = walk.directories
+            is_writable = os.access(".", os.W_OK, dir_fd=directory)
+            if (status := status_of(directory, name)) is None:
+                continue
+            if not is_writable:
+                raise OSError(errno.EACCES, "cannot delete the files in it: permission denied")
+            if stat.S_ISDIR(status.st_mode):
+                walk.enter()
 
 
 def _writes_for_directory(walk: Walk) -> Iterator[_Write]:

@@ -105,7 +105,12 @@ class Reversion(Mirror):
                 os.removexattr(path, name)
             copy_xattrs(f"/proc/self/fd/{source}", path, follow=True, with_overlay=True)
         if os.fstat(target).st_mtime_ns != status.st_mtime_ns:
-            os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
+            try:
+                os.utime(path, ns=(status.st_atime_ns, status.st_mtime_ns))
+            except PermissionError:
+                # Only the owner may set a time. That of a directory only tells that its entries have changed.
+                if not stat.S_ISDIR(status.st_mode):
+                    raise
 
 
 def set_owner_and_mode(fd: int, owner: tuple[int, int] | None, mode: int | None) -> None:
