@@ -483,3 +483,15 @@ def test_a_kernel_without_lowerdir_plus_mounts_all_layers(
         assert os.getcwd() == working_directory
     finally:
         libc.umount(f"{tmp_path}/merged")
+
+
+def test_an_overlay_is_mounted_below_a_folder_with_the_separators_of_its_options(tmp_path: Path) -> None:
+    lower, upper, work, merged = (tmp_path / r"DOMAIN\doe,j:1" / name for name in ("lower", "upper", "work", "merged"))
+    for directory in (lower, upper, work, merged):
+        directory.mkdir(parents=True)
+    libc.mount_overlay(str(merged), (str(lower),), str(upper), str(work), volatile=False)
+    try:
+        (merged / "new").touch()
+        assert os.listdir(upper) == ["new"]
+    finally:
+        libc.umount(str(merged))

@@ -16,7 +16,7 @@ import signal
 import struct
 from collections.abc import Iterator
 
-from engine.drivers.linux.supervisor.kernel import UNPRIVILEGED, mount_overlay_by_descriptors
+from engine.drivers.linux.supervisor.kernel import UNPRIVILEGED, mount_overlay_by_descriptors, overlay_path
 from engine.lib.files import closing_fd
 
 CLONE_NEWNET = 0x40000000
@@ -251,7 +251,7 @@ def mount_overlay(target: str, lowers: tuple[str, ...], upper: str, work: str, *
     """
     options = [("lowerdir+", lower) for lower in lowers]
     if upper:
-        options += [("upperdir", upper), ("workdir", work)]
+        options += [("upperdir", os.fsdecode(overlay_path(upper))), ("workdir", os.fsdecode(overlay_path(work)))]
     if UNPRIVILEGED:
         options.append(("userxattr", ""))  # which implies the two below
     elif upper:

@@ -362,6 +362,11 @@ def make_filesystem(fstype: bytes, options: list[tuple[bytes, bytes]]) -> int:
         os.close(context)
 
 
+def overlay_path(path: str | bytes) -> bytes:
+    """Escape a path for an option of an overlay, also for fsconfig. Only `lowerdir+` takes a path as it is."""
+    return os.fsencode(path).replace(b"\\", b"\\\\").replace(b":", b"\\:").replace(b",", b"\\,")
+
+
 def mount_overlay_by_descriptors(lowers: list[bytes], target: bytes, options: bytes) -> None:
     """Mount an overlay of many layers on a kernel without `lowerdir+`.
 

@@ -91,7 +91,7 @@ def attach(tree: int, directory: bytes) -> None:
 
 def _overlay_text(lowers: list[bytes], layer: RootfsPlan) -> bytes:
     """Return the options of an overlay for mount(2)."""
-    return b"lowerdir=%b,%b" % (b":".join(map(_escaped, lowers)), _upper_text(layer))
+    return b"lowerdir=%b,%b" % (b":".join(map(kernel.overlay_path, lowers)), _upper_text(layer))
 
 
 def _upper_text(layer: RootfsPlan) -> bytes:
@@ -101,11 +101,11 @@ def _upper_text(layer: RootfsPlan) -> bytes:
 def _option(key: bytes, value: bytes) -> bytes:
     if key == b"context":  # SELinux reads this one, and knows quotes but no escapes
         return b'context="%b"' % value
-    return key + b"=" + _escaped(value) if value else key
+    return key + b"=" + value if value else key
 
 
 def _upper_options(layer: RootfsPlan) -> list[tuple[bytes, bytes]]:
-    options = [(b"upperdir", os.fsencode(layer["upper"])), (b"workdir", os.fsencode(layer["work"]))]
+    options = [(b"upperdir", kernel.overlay_path(layer["upper"])), (b"workdir", kernel.overlay_path(layer["work"]))]
     # Set explicitly, whatever the host's defaults are: with either of them on, the upper directory alone does not show
     # what changed. userxattr, which a user namespace needs, implies both.
     options += [(b"userxattr", b"")] if kernel.UNPRIVILEGED else [(b"redirect_dir", b"off"), (b"metacopy", b"off")]
@@ -151,10 +151,6 @@ def _layers_below(layer: RootfsPlan, mountpoint: str) -> tuple[str, RootfsPlan]:
         "upper": moved(layer["upper"]),
         "work": moved(layer["work"]) if layer["work"] else "",
     }
-
-
-def _escaped(path: bytes) -> bytes:
-    return path.replace(b"\\", b"\\\\").replace(b":", b"\\:").replace(b",", b"\\,")
 
 
 def open_destination(root_fd: int, path: bytes, uids: Uids, *, directory: bool) -> int:
@@ -423,7 +419,10 @@ def _bind_source(root_fd: int, entry: MountPlan) -> int:
     if len(lowers) > 1 or entry["upper"]:
         layers = [(b"lowerdir+", lower) for lower in lowers]
         if entry["upper"]:
-            layers += [(b"upperdir", os.fsencode(entry["upper"])), (b"workdir", os.fsencode(entry["work"]))]
+            layers += [
+                (b"upperdir", kernel.overlay_path(entry["upper"])),
+                (b"workdir", kernel.overlay_path(entry["work"])),
+            ]
         if kernel.UNPRIVILEGED:
             layers.append((b"userxattr", b""))
         tree = kernel.make_filesystem(b"overlay", layers)
