@@ -190,14 +190,15 @@ def check_same_ids(data_root: str, id_map: IdMap) -> None:
         f"{kind} {each.inside} was {each.outside}"
         for kind, ranges in (("uid", id_map.uids), ("gid", id_map.gids))
         for each in ranges
-        if each.inside != 0  # That is the user, who owns the data root.
+        if (kind, each.inside) != ("uid", 0)  # That is the user, who owns the data root.
     }
     lines = record.read_text(errors="replace").split("\n") if exists(record) else []
     recorded = set(lines[:-1])  # A crash may have left the last line incomplete.
     if changed := sorted(recorded - present):
         raise ConfigError(
             f"the files in {data_root} were written with other ids ({_some_of(changed)} on the host). Put the former "
-            f"ranges back into /etc/subuid and /etc/subgid. If the files have their new owners already, delete {record}"
+            "ranges back into /etc/subuid and /etc/subgid; gid 0 is the user's primary group. If the files have their "
+            f"new owners already, delete {record}"
         )
     if recorded != present:
         with contextlib.suppress(OSError):  # The engine must start on a full disk too.

@@ -24,6 +24,8 @@ class RootlessEngine(Engine):
 
     def __init__(self, *flags: str) -> None:
         super().__init__(*flags)
+        self.group = USER
+        """The primary group of the next commands."""
         self.root.chmod(0o755)
         self.home, self.runtime = self.root / "home", self.root / "run"
         for folder in (self.home, self.runtime, self.root / "etc", self.root / "private"):
@@ -43,8 +45,8 @@ class RootlessEngine(Engine):
         return [
             "nsenter", f"--net=/run/netns/{self.name}", "unshare", "-m", "--propagation", "slave",
             "sh", "-ec", _PREPARE, str(self.root), str(ROOT),
-            "setpriv", f"--reuid={USER}", f"--regid={USER}", "--clear-groups", "env", "-i", "PATH=/usr/bin:/bin",
-            f"HOME={self.home}", f"XDG_RUNTIME_DIR={self.runtime}", *command,
+            "setpriv", f"--reuid={USER}", f"--regid={self.group}", "--clear-groups", "env", "-i",
+            "PATH=/usr/bin:/bin", f"HOME={self.home}", f"XDG_RUNTIME_DIR={self.runtime}", *command,
         ]  # fmt: skip
 
     def run(self, *command: str) -> subprocess.CompletedProcess[str]:

@@ -323,6 +323,35 @@ def test_the_default_bridge_reaches_a_name_server_on_the_hosts_loopback(own: Roo
 
 
 @pytest.mark.slow
+def test_an_engine_that_is_restarted_after_newgrp_runs_containers(own: RootlessEngine) -> None:
+    own.cli("start", "web")  # It keeps the supervisor, and with it the namespace.
+    own.group = 100
+    try:
+        own.restart()
+        own.cli("run", "--rm", "busybox", "touch", "/bin/new")
+    finally:
+        own.group = USER
+        own.restart()
+
+
+@pytest.mark.slow
+def test_the_engine_names_a_changed_primary_group(own: RootlessEngine) -> None:
+    passwd = own.root / "etc/passwd"
+    former = passwd.read_text()
+    own.stop_with_supervisor()
+    own.group = 100
+    passwd.write_text(former.replace(f"{USER}:{USER}", f"{USER}:100"))
+    try:
+        with pytest.raises(AssertionError, match=f"with other ids .gid 0 was {USER}"):
+            own.start()
+    finally:
+        own.stop_with_supervisor()
+        own.group = USER
+        passwd.write_text(former)
+        own.start()
+
+
+@pytest.mark.slow
 def test_the_engine_names_a_changed_range_of_ids_and_accepts_a_longer_one(own: RootlessEngine) -> None:
     subuid = own.root / "etc/subuid"
     own.stop_with_supervisor()

@@ -95,6 +95,7 @@ def _join_supervisor(exec_root: str) -> bool:
                 if _is_closed_by_peer(sock):  # then the pid may have been another process's
                     return False
                 kernel.setns(pidfd.fileno(), _NAMESPACES)
+            os.setresgid(0, 0, 0)  # After `newgrp`, the process has a group that the namespace does not have.
         except (FileNotFoundError, ConnectionRefusedError, ProcessLookupError):
             return False
         except OSError as error:
