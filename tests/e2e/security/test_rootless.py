@@ -293,6 +293,10 @@ def test_a_user_without_subordinate_ids_gets_instructions(own: RootlessEngine) -
     assert "usermod --add-subgids" in done.stderr
 
 
+def test_a_user_beyond_the_range_is_refused_with_the_remedy(own: RootlessEngine) -> None:
+    assert "ishmaeld teardown --rootless" in own.cli("run", "--rm", "-u100000", "busybox", "true", check=False).stderr
+
+
 def test_an_egress_list_is_refused(own: RootlessEngine) -> None:
     """The engine has no firewall of the host in which to enforce it."""
     refused = own.cli("create", "--security-opt", "egress=none", "busybox", "true", check=False)

@@ -367,7 +367,8 @@ def check_user(process: Mapping[str, Any], facts: HostFacts) -> None:
     if user.get("uid", 0) >= uids or max((user.get("gid", 0), *user.get("additionalGids", ()))) >= gids:
         message = (
             f"unable to setup user: the engine's user namespace has the ids up to {uids - 1}:{gids - 1}: "
-            "give it more in the host's /etc/subuid and /etc/subgid"
+            "give it more in the host's /etc/subuid and /etc/subgid, which a rootless engine reads again after "
+            "`ishmaeld teardown --rootless`"
         )
         raise DriverError("start", message, kind=ErrorKind.INVALID, exit_code=128)
 

@@ -123,7 +123,10 @@ class Unpacker:
                 except OSError as error:
                     if not UNPRIVILEGED or error.errno != errno.EINVAL:
                         raise
-                    remedy = f"check that the host's /etc/subuid and /etc/subgid have ids for {entry.uid}:{entry.gid}"
+                    remedy = (
+                        f"check that the host's /etc/subuid and /etc/subgid have ids for {entry.uid}:{entry.gid}; "
+                        "a rootless engine reads them again after `ishmaeld teardown --rootless`"
+                    )
                     raise UnpackError(f"{_text(entry.name)}: invalid argument: {remedy}") from error
             for path, mtime_ns in self._directory_times.items():
                 self._set_directory_time(path, int(mtime_ns))
