@@ -297,6 +297,16 @@ def test_a_user_beyond_the_range_is_refused_with_the_remedy(own: RootlessEngine)
     assert "ishmaeld teardown --rootless" in own.cli("run", "--rm", "-u100000", "busybox", "true", check=False).stderr
 
 
+def test_a_command_in_a_deleted_folder_kills_no_container(own: RootlessEngine) -> None:
+    name = own.out("run", "-d", "busybox", "sleep", "1000")
+    script = 'export PYTHONPATH="$PWD"; mkdir ~/gone; cd ~/gone; rmdir ~/gone; exec "$0" -m engine --rootless'
+    try:
+        assert "running" in own.run("sh", "-ec", script, own.python).stderr
+        own.cli("exec", name, "true")
+    finally:
+        own.cli("rm", "-f", name)
+
+
 def test_an_egress_list_is_refused(own: RootlessEngine) -> None:
     """The engine has no firewall of the host in which to enforce it."""
     refused = own.cli("create", "--security-opt", "egress=none", "busybox", "true", check=False)

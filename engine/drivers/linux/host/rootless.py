@@ -85,12 +85,15 @@ def _is_closed_by_peer(sock: socket.socket) -> bool:
 
 def _join_supervisor(exec_root: str) -> bool:
     """Return False if no supervisor runs."""
+    try:
+        cwd = os.getcwd()
+    except FileNotFoundError:  # The folder was deleted.
+        cwd = "/"
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as sock:
         sock.settimeout(_CONNECT_S)
         try:
             sock.connect(f"{exec_root}/supervisor.sock")
             pid, _, _ = struct.unpack("3i", sock.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 12))
-            cwd = os.getcwd()
             with open(kernel.pidfd_open(pid), "rb", buffering=0) as pidfd:
                 if _is_closed_by_peer(sock):  # then the pid may have been another process's
                     return False
