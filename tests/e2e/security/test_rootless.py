@@ -307,6 +307,17 @@ def test_a_command_in_a_deleted_folder_kills_no_container(own: RootlessEngine) -
         own.cli("rm", "-f", name)
 
 
+def test_containers_are_not_killed_because_the_supervisors_socket_is_missing(own: RootlessEngine) -> None:
+    path = own.exec_root / "supervisor.sock"
+    moved = path.rename(path.with_name("moved.sock"))
+    try:
+        done = own.run(own.python, "-m", "engine", "dry-run", "--rootless")
+    finally:
+        moved.rename(path)
+    own.cli("exec", "web", "true")
+    assert "a supervisor that cannot be reached" in done.stderr
+
+
 def test_an_egress_list_is_refused(own: RootlessEngine) -> None:
     """The engine has no firewall of the host in which to enforce it."""
     refused = own.cli("create", "--security-opt", "egress=none", "busybox", "true", check=False)

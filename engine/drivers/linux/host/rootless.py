@@ -6,6 +6,7 @@ keeps its pid, its descriptors and the host's network. See docs/internals/design
 
 from __future__ import annotations
 
+import fcntl
 import os
 import pwd
 import select
@@ -110,8 +111,25 @@ def _join_supervisor(exec_root: str) -> bool:
 
 def _kill_orphans(exec_root: str) -> None:
     """Recovery would kill them, but a new user namespace has no rights over the processes of an earlier one."""
-    for claim in Path(exec_root, "groups").glob("*"):
+    claims = list(Path(exec_root, "groups").glob("*"))
+    if claims and _is_supervisor_running(exec_root):
+        raise ConfigError(
+            f"containers run under a supervisor that cannot be reached at {exec_root}/supervisor.sock: end their "
+            "processes and the supervisor, and try again"
+        )
+    for claim in claims:
         container_cgroups.kill_first_process(str(claim))
+
+
+def _is_supervisor_running(exec_root: str) -> bool:
+    try:
+        with open(f"{exec_root}/supervisor.lock", "rb") as lock:
+            fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return True
+    except FileNotFoundError:
+        pass
+    return False
 
 
 def _user(uid: int) -> pwd.struct_passwd:
