@@ -96,13 +96,13 @@ def test_a_local_log_supports_all_read_options(engine: Engine) -> None:
 
 def test_following_a_local_log_goes_through_rotations_to_the_end(engine: Engine) -> None:
     options = ["--log-driver", "local", "--log-opt", "max-size=20k", "--log-opt", "max-file=200"]
-    script = "seq 1 100; read go; seq 101 12000"
-    engine.cli("run", "-di", "--name", "web", *options, "busybox", "sh", "-c", script)
+    script = "seq 1 100; until [ -e /go ]; do sleep 0.05; done; seq 101 12000"
+    engine.cli("run", "-d", "--name", "web", *options, "busybox", "sh", "-c", script)
     command = [tool("docker"), "logs", "-f", "web"]
     with subprocess.Popen(command, env=engine.environment, stdout=subprocess.PIPE, text=True) as following:
         assert following.stdout is not None
         first = [following.stdout.readline().strip() for _ in range(100)]
-        give_line(engine)
+        engine.touch_to_exit("web", "/go")
         rest = following.stdout.read().split()
     assert first + rest == [str(number) for number in range(1, 12001)]
 
