@@ -255,6 +255,35 @@ async def test_idle_connections_do_not_block_a_relayed_port_for_other_clients(
                 assert await world.ask_udp(HOST, "::1", 5353) == "53 hello"
 
 
+async def test_a_relay_delivers_what_a_container_has_sent_before_its_exit(world: World) -> None:
+    container = await world.container(await world.network(18), 2, published(8080, host_ip="::1"))
+    server = await world.inside(container.netns_fd, lambda: socket.create_server(("", 80)))
+    with trio.socket.from_stdlib_socket(server) as listener, trio.fail_after(DEADLINE_S):
+        async with await trio.open_tcp_stream("::1", 8080) as client:
+            accepted, _ = await listener.accept()
+            await client.send_all(b"request")
+            assert await accepted.recv(100) == b"request"
+            with socket.socket(fileno=accepted.detach()) as sender:
+                # Nothing is awaited here, so the relay cannot forward the bytes before it is stopped.
+                sender.sendall(b"last words")
+            world.networking.sandboxes.close_all()
+            assert b"".join([chunk async for chunk in client]) == b"last words"
+
+
+async def test_a_relay_resets_a_connection_that_it_has_to_cut(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(userland_proxy, "_DRAIN_S", 0)
+    container = await world.container(await world.network(18), 2, published(8080, host_ip="::1"))
+    server = await world.inside(container.netns_fd, lambda: socket.create_server(("", 80)))
+    with trio.socket.from_stdlib_socket(server) as listener, trio.fail_after(DEADLINE_S):
+        async with await trio.open_tcp_stream("::1", 8080) as client:
+            with (await listener.accept())[0] as sender:
+                await sender.send(b"first half")
+                assert await client.receive_some() == b"first half"
+                world.networking.sandboxes.close_all()
+                with pytest.raises(trio.BrokenResourceError):
+                    await client.receive_some()
+
+
 async def test_stalled_relays_hold_no_data_in_the_engine_and_lose_none(world: World) -> None:
     container = await world.container(await world.network(18), 2, published(8080, host_ip="::1"))
     server = await world.inside(container.netns_fd, lambda: socket.create_server(("", 80)))

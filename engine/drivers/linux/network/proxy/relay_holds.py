@@ -83,10 +83,7 @@ class RelayHolds:
         if (connect := self._targets.get(_key(port))) is None:
             return None
         with contextlib.suppress(OSError), trio.move_on_after(_ATTEMPT_S):
-            upstream = await connect()
-            if self._targets.get(_key(port)) is connect:
-                return upstream
-            upstream.close()  # The container has ended meanwhile, and its address may be another one's.
+            return await connect()
         return None
 
 

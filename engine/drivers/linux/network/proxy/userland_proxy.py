@@ -9,25 +9,29 @@ hostports.py, which binds the socket, and closes it after the relay was cancelle
 from __future__ import annotations
 
 import contextlib
+import errno
 import ipaddress
 import resource
 import socket
+import struct
 from collections.abc import Awaitable, Callable
 from functools import partial
 
 import trio
 
 from engine.aggregates.values.network.endpoints import PublishedPort
-from engine.drivers.linux.network.connections import ConnectionLimiter, Slot, serve_connections
+from engine.drivers.linux.network.connections import ConnectionLimiter, Slot
 from engine.drivers.linux.network.proxy.relay_holds import Connect, RelayHolds
 from engine.lib.concurrency.bulkhead import Bulkhead
-from engine.lib.sockets.accepting import SHORT_OF_DESCRIPTORS
+from engine.lib.sockets.accepting import SHORT_OF_DESCRIPTORS, accept_forever
 from engine.lib.sockets.local_addresses import CONTROL_BYTES, ControlMessage, reply_source
 
 _CHUNK_BYTES = 65536
 _CONNECTIONS_MAX = 8192
 """The limit for TCP, and again for UDP. A connection costs the engine about 15 KiB."""
+_DRAIN_S = 10
 _IPV6_SUBNET_BYTES = 8
+_RESET_ON_CLOSE = struct.pack("ii", 1, 0)
 _UDP_IDLE_S = 90
 """How long an idle UDP flow is kept: moby's UDPConnTrackTimeout."""
 OpenSocket = Callable[[int, int], Awaitable[trio.socket.SocketType]]
@@ -50,19 +54,25 @@ class Relays:
     ) -> None:
         """Serve until `scope` is cancelled. A client's error ends only that client. SCTP is not relayed.
 
-        Connections that arrive while the port is held outlive the scope, because they may be for the next container.
+        Open TCP connections then get some time to deliver what the container has sent before its exit. Those that
+        arrived while the port was held have no such limit, because they may be for the next container.
         """
         listener = trio.socket.from_stdlib_socket(bound)
-        connect = partial(_connected, self._open_socket, listener.type, target)
 
-        async def serve(client: trio.SocketStream, slot: Slot) -> None:
+        async def connect() -> trio.socket.SocketType:
+            upstream = await _connected(self._open_socket, listener.type, target)
+            if scope.cancel_called:  # The address may be another container's by now.
+                upstream.close()
+                raise ConnectionRefusedError(errno.ECONNREFUSED, "the port is no longer published")
+            return upstream
+
+        def begin(client: trio.SocketStream) -> None:
             if self.holds.is_held(port):
-                held_connections.start_soon(self._serve_held, _detached(client), port, name="connection")
-                return
-            with contextlib.suppress(OSError):
-                await _join_streams(client, connect, slot)
+                held_connections.start_soon(self._serve, client, partial(self.holds.connect, port), name="connection")
+            else:
+                connections.start_soon(self._serve, client, connect, name="connection")
 
-        async with trio.open_nursery() as held_connections:
+        async with trio.open_nursery() as held_connections, trio.open_nursery() as connections:
             with scope:
                 if listener.type == socket.SOCK_DGRAM:
                     await self._bulkhead.supervise(
@@ -70,15 +80,18 @@ class Relays:
                     )
                 elif listener.proto in (0, socket.IPPROTO_TCP):
                     with self.holds.leading_to(port, connect):
-                        await serve_connections(
-                            trio.SocketListener(listener), serve, self._tcp_limiter, _peer_of, self._bulkhead
-                        )
+                        make_room = self._tcp_limiter.free_one
+                        await accept_forever(trio.SocketListener(listener), self._bulkhead, begin, make_room)
+            connections.cancel_scope.deadline = trio.current_time() + _DRAIN_S
 
-    async def _serve_held(self, accepted: socket.socket, port: PublishedPort) -> None:
-        with self._bulkhead.contain(), contextlib.suppress(OSError), trio.socket.from_stdlib_socket(accepted) as sock:
-            client = trio.SocketStream(sock)
-            with self._tcp_limiter.take(_peer_of(client)) as slot:
-                await _join_streams(client, partial(self.holds.connect, port), slot)
+    async def _serve(self, client: trio.SocketStream, connect: Connect) -> None:
+        with (
+            self._bulkhead.contain(),
+            contextlib.suppress(OSError),
+            client.socket,
+            self._tcp_limiter.take(_peer_of(client)) as slot,
+        ):
+            await _join_streams(client, connect, slot)
 
 
 def _connections_max() -> int:
@@ -120,14 +133,19 @@ def _detached(stream: trio.SocketStream) -> socket.socket:
 
 
 async def _copy(source: socket.socket, sink: socket.socket, slot: Slot) -> None:
-    while True:
-        await trio.lowlevel.wait_readable(source)
-        moved_bytes = _move(source, sink)
-        if moved_bytes == 0:
-            break
-        if moved_bytes is None:
-            await trio.lowlevel.wait_writable(sink)
-        slot.used()
+    try:
+        while True:
+            await trio.lowlevel.wait_readable(source)
+            moved_bytes = _move(source, sink)
+            if moved_bytes == 0:
+                break
+            if moved_bytes is None:
+                await trio.lowlevel.wait_writable(sink)
+            slot.used()
+    except trio.Cancelled:
+        # An orderly close would let the receiver take a part of the stream for all of it.
+        sink.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _RESET_ON_CLOSE)
+        raise
     sink.shutdown(socket.SHUT_WR)
 
 
