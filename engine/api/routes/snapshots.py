@@ -66,8 +66,16 @@ def blueprint(
         terms = SnapshotTerms(discards_present=Query.of(request).flag("discard-present"))
 
         async def work(progress: Progress) -> object:
+            warnings = {state.volume: await operations.restore_warnings([state]) for state in chosen}
             former = await operations.restore(chosen, progress, cause, terms=terms)
-            return [{"Snapshot": state.reference, "FormerData": former.get(state.volume)} for state in chosen]
+            return [
+                {
+                    "Snapshot": state.reference,
+                    "FormerData": former.get(state.volume),
+                    "Warnings": warnings[state.volume],
+                }
+                for state in chosen
+            ]
 
         return await _with_progress(work)
 

@@ -49,6 +49,7 @@ def _restore(client: Client, arguments: Namespace) -> None:
     for row in follow_progress(client.messages("POST", "/snapshots/restore", query)):
         former = f" The former data is in {row['FormerData']}." if row["FormerData"] else ""
         print(f"Restored {row['Snapshot']}.{former}")
+        print_warnings(row["Warnings"])
 
 
 def _diff(client: Client, arguments: Namespace) -> None:

@@ -127,6 +127,13 @@ class SnapshotFiles(SnapshotReader, Protocol):
         """Raise DriverError if the folder's file system refuses the files, owners or modes that a restore needs."""
         ...
 
+    async def find_unknown_owner(self, snapshot_id: str) -> str:
+        """Return the path of a file whose real user or group a snapshot may lack, or "" if there is none.
+
+        An engine in a user namespace sees all ids outside that namespace as `nobody`.
+        """
+        ...
+
     async def restore_folder(self, snapshot_id: str, folder: VolumeName | Folder) -> None:
         """Make a folder equal to a snapshot, in place, unless it has another identity. Repeat it after a failure."""
         ...

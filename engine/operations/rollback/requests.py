@@ -242,13 +242,16 @@ class RollbackOperations:
                 remedy = "bring it back, or if that was meant, use `docker rollback --accept-folders`"
                 await self._history.check_folders((m for m in target.members if role in ("", m.role)), remedy)
             outcome, images = await self._rehearse_when_settled(history, rollback, target)
-            await self._snapshots.rehearse(map(store.views.snapshots.find, rollback.restore))
+            snapshots = [store.views.snapshots.find(reference) for reference in rollback.restore]
+            await self._snapshots.rehearse(snapshots)
+            data_warnings = await self._snapshots.restore_warnings(snapshots)
         now = self._history.now()
         roles = {member.role for member in rollback.wanted if member.container_id in unwatched}
         troubles = (trouble_of(state, now) for state in present if state.roles[0] in roles)
         warnings = (
             *(f"{each} before the rollback, and is not awaited" for each in troubles if each),
             *outcome.warnings,
+            *data_warnings,
         )
         outcome = replace(outcome, warnings=warnings, revision=_revision(history, present))
         return Plan(history.scope, replace(rollback, warnings=warnings), outcome, images)

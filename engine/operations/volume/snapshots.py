@@ -9,8 +9,18 @@ from __future__ import annotations
 import logging
 import posixpath
 import tarfile
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import aclosing, asynccontextmanager, suppress
+from collections.abc import (
+    AsyncGenerator,
+    AsyncIterator,
+    Awaitable,
+    Callable,
+    Collection,
+    Iterable,
+    Iterator,
+    Mapping,
+    Sequence,
+)
+from contextlib import aclosing, asynccontextmanager, contextmanager, suppress
 from itertools import combinations, dropwhile
 from typing import NamedTuple, TypeVar
 
@@ -322,12 +332,18 @@ class SnapshotOperations:
     async def rehearse(self, snapshots: Iterable[SnapshotState]) -> None:
         """Raise Rejected if a file system would refuse a part of the restore of these snapshots."""
         for snapshot in snapshots:
-            try:
+            with _refusing_restore(snapshot):
                 if isinstance(snapshot.data, Volume):
                     await self._check_no_folder(snapshot.volume)
                 await self._reactor.rehearse_restore(snapshot)
-            except DriverError as error:
-                raise Rejected(Reason.SYSTEM, f"cannot restore {snapshot.reference}: {error.message}") from error
+
+    async def restore_warnings(self, snapshots: Iterable[SnapshotState]) -> list[str]:
+        """Return what a restore of these snapshots may not bring back."""
+        warnings = []
+        for snapshot in snapshots:
+            with _refusing_restore(snapshot):
+                warnings += await self._reactor.restore_warnings(snapshot) if snapshot.keep else []
+        return warnings
 
     async def swap_back(self, references: Sequence[str], cause: Cause) -> None:
         """Take a restore back, given the snapshots that got the replaced data. Idempotent."""
@@ -555,3 +571,11 @@ def _swapped(restores: Iterable[_Snapshot]) -> list[_Snapshot]:
 
 def _in_use(data: Data, container: str) -> Rejected:
     return Rejected(Reason.CONFLICT, f"{data.kind} {data.name} is in use: stop container {container} first")
+
+
+@contextmanager
+def _refusing_restore(snapshot: SnapshotState) -> Iterator[None]:
+    try:
+        yield
+    except DriverError as error:
+        raise Rejected(Reason.SYSTEM, f"cannot restore {snapshot.reference}: {error.message}") from error

@@ -142,6 +142,13 @@ class SnapshotReactor:
         if await self.is_in_place(snapshot.data):
             await self._files.rehearse_restore(snapshot.spec.snapshot_id, _tree_of(snapshot.data))
 
+    async def restore_warnings(self, snapshot: SnapshotState) -> list[str]:
+        """Return what a restore of the snapshot may not bring back."""
+        if path := await self._files.find_unknown_owner(snapshot.spec.snapshot_id):
+            problem = f"{snapshot.reference} has files whose user or group is nobody (65534), such as {path!r}"
+            return [f"{problem}. If they had an owner outside the engine's user namespace, check it after the restore"]
+        return []
+
     async def make_folder(self, path: str) -> Folder:
         return await self._files.make_folder(path)
 

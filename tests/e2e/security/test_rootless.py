@@ -237,6 +237,23 @@ def test_a_restore_does_not_give_the_files_of_others_to_nobody(
             own.request("DELETE", f"/snapshots/@{row['Name']}")
 
 
+@pytest.mark.parametrize("owner", [USER, 2001], ids=["own-file", "file-of-another-user"])
+def test_a_restore_warns_if_it_cannot_know_the_owner_of_a_file(own: RootlessEngine, owner: int) -> None:
+    own.cli("run", "--rm", "-v", "reports:/reports", "busybox", "touch", "/reports/june")
+    report = Path(own.json("/volumes/reports")["Mountpoint"], "june")
+    os.chown(report, owner, -1)
+    try:
+        assert b'"aux"' in own.request("POST", "/snapshots/create?of=reports&name=one")[1]
+        report.unlink()
+        _, answer = own.request("POST", "/snapshots/restore?snapshot=@one")
+        assert report.exists()
+        assert (b"nobody (65534), such as '/june'" in answer) == (report.stat().st_uid != owner)
+    finally:
+        for row in own.json("/snapshots"):
+            own.request("DELETE", f"/snapshots/@{row['Name']}")
+        own.request("DELETE", "/volumes/reports")
+
+
 @pytest.mark.parametrize(("added", "expected"), [("uploads/file", "old"), ("cache/file", "newer")])
 def test_a_directory_of_the_hosts_root_does_not_stop_a_restore_halfway(
     own: RootlessEngine, added: str, expected: str

@@ -78,6 +78,9 @@ class SimulatedSnapshotFiles(Part):
     async def rehearse_restore(self, snapshot_id: str, folder: VolumeName | Folder) -> None:
         await self.perform("rehearse restore", lambda: self._require(snapshot_id))
 
+    async def find_unknown_owner(self, snapshot_id: str) -> str:
+        return ""
+
     async def restore_folder(self, snapshot_id: str, folder: VolumeName | Folder) -> None:
         name = folder.name if isinstance(folder, Folder) else folder
 

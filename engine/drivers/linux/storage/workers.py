@@ -121,6 +121,7 @@ RESTORE_FOLDER = _task("snapshotting:restore_folder", f.RevertFields[Mounted], N
 REHEARSE_RESTORE = _task(
     "snapshotting:rehearse_restore", f.RevertFields[Mounted], NoneType, _REHEARSE_TREES, *_SPILLING
 )
+FIND_UNKNOWN_OWNER = _task("snapshotting:find_unknown_owner", f.TreeFields[Mounted], str, READ_LAYERS, *_SPILLING)
 COMPARE_SNAPSHOT = _task("snapshotting:list_changes", f.RevertFields[Mounted], NoneType, READ_LAYERS, *_SPILLING)
 ARCHIVE_VOLUME = _task(
     "snapshotting:archive_volumes", f.ArchiveVolumesFields[Mounted], NoneType, READ_LAYERS, *_SPILLING

@@ -41,10 +41,12 @@ from engine.drivers.linux.storage.errors import as_driver_error
 from engine.drivers.linux.storage.measuring import tree_sizes
 from engine.drivers.linux.storage.paths import DataRootLayout, can_rename, stored_ids
 from engine.drivers.linux.storage.tasks.fields import DirectWriters, FolderFields, RevertFields, SharingFields
+from engine.drivers.linux.storage.tree.xattrs import UNPRIVILEGED
 from engine.drivers.linux.storage.workers import (
     ARCHIVE_VOLUME,
     COMPARE_SNAPSHOT,
     COPY_VOLUMES,
+    FIND_UNKNOWN_OWNER,
     REHEARSE_RESTORE,
     RESTORE_FOLDER,
     UNPACK_VOLUME,
@@ -201,6 +203,12 @@ class LinuxSnapshotFiles:
     async def rehearse_restore(self, snapshot_id: str, folder: VolumeName | Folder) -> None:
         async with user_paths.while_answering([self._tree(folder).source]), self._workers.limiter:
             await self._workers.run(REHEARSE_RESTORE(**self._comparison(snapshot_id, folder, writable=True)))
+
+    async def find_unknown_owner(self, snapshot_id: str) -> str:
+        if not UNPRIVILEGED:
+            return ""
+        async with self._workers.limiter:
+            return await self._workers.run(FIND_UNKNOWN_OWNER(tree=self._files(snapshot_id)))
 
     async def restore_folder(self, snapshot_id: str, folder: VolumeName | Folder) -> None:
         # After a crash, much can have changed since the request.

@@ -23,12 +23,13 @@ from engine.drivers.linux.storage.tasks.fields import (
     CopyVolumesFields,
     FolderFields,
     RevertFields,
+    TreeFields,
     UnpackedTrees,
     UnpackVolumeFields,
 )
 from engine.drivers.linux.storage.tree.leases import Leases
 from engine.drivers.linux.storage.tree.mirroring import SIZE_BYTES_MAX, Mirror, PreviousCopy, opened
-from engine.drivers.linux.storage.tree.rehearsing import rehearse
+from engine.drivers.linux.storage.tree.rehearsing import find_file_of_nobody, rehearse
 from engine.drivers.linux.storage.tree.reverting import Reversion
 from engine.lib.files import exists
 
@@ -122,6 +123,12 @@ def rehearse_restore(fields: RevertFields[str]) -> None:
     if fields["identity"]:  # A volume has none.
         _check_identity(fields["present"], fields["identity"])
     rehearse(fields["snapshot"], fields["present"])
+
+
+def find_unknown_owner(fields: TreeFields[str]) -> str:
+    """Return the path of an entry of `nobody` in a snapshot, or ""."""
+    path = find_file_of_nobody(fields["tree"]) or b""
+    return path[:_NAME_BYTES_MAX].decode(errors="backslashreplace")
 
 
 def list_changes(fields: RevertFields[str]) -> None:

@@ -11,6 +11,7 @@ import os
 import stat
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from itertools import chain
 from typing import NamedTuple
 
 from engine.drivers.linux.storage.tree.mirroring import opened, status_of
@@ -50,6 +51,13 @@ def rehearse(snapshot: str, present: str) -> None:
             except OSError as error:
                 if error.errno not in _NO_REFUSAL:
                     raise
+
+
+def find_file_of_nobody(snapshot: str) -> bytes | None:
+    """Return the path of the first entry whose user or group may stand for one outside the user namespace."""
+    with opened(snapshot) as root:
+        entries = chain([(b"/", os.fstat(root))], entries_below(root))
+        return next((path or b"/..." for path, status in entries if _OVERFLOW_ID in owner_of(status)), None)
 
 
 def _writes_for_entry(walk: Walk, name: bytes) -> Iterator[_Write]:
