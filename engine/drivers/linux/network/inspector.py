@@ -32,6 +32,7 @@ from engine.drivers.linux.network.kernel import Kernel
 from engine.drivers.linux.network.netlink import links, transport
 from engine.drivers.linux.network.netlink.links import Link
 from engine.drivers.linux.network.overlay.rules import GUARD_TABLE, MESH_TABLE
+from engine.drivers.linux.network.route_table import RouteTable
 from engine.drivers.linux.network.sandbox.joining import is_bridged, publications_of, reattach_requests, veth_name
 from engine.drivers.linux.network.sandbox.sandboxes import LinuxSandboxes
 from engine.lib.errors import DriverError, ErrorKind
@@ -141,7 +142,9 @@ class LinuxNetworkInspector:
     def _routes(self, ledger: Ledger, by_name: dict[str, Link]) -> list[Difference]:
         """Check the IPv4 routes that the kernel adds with a bridge's addresses. A bridge in a VRF has its own table."""
         bridges = {link.name: link for link in self._own_links(by_name) if link.up and not link.master}
-        destinations = links.route_destinations(self._kernel.route)
+        destinations: dict[str, set[str]] = {}
+        for route in RouteTable.read(bytes_max=None).routes():
+            destinations.setdefault(route.destination, set()).add(route.interface)
         has_replaced_route = False
         differences = []
         for spec in _bridged(ledger.networks):
@@ -151,7 +154,7 @@ class LinuxNetworkInspector:
                 if bridge is None or subnet.version == 6 or length == 32:
                     continue
                 if str(subnet) in destinations:
-                    has_replaced_route |= bridge.index not in destinations[str(subnet)]
+                    has_replaced_route |= bridge.name not in destinations[str(subnet)]
                 elif (address, length) in links.addresses_of(self._kernel.route, bridge.index):
                     subject = f"{bridge.name} {subnet}"
                     differences.append(_difference(ROUTE, Deviation.MISSING, subject, spec.network_id))

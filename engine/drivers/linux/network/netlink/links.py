@@ -363,17 +363,6 @@ def all_addresses(
     return addresses
 
 
-def route_destinations(route: socket.socket) -> dict[str, set[int | None]]:
-    """Return the indexes of the links of the unicast routes in the main table, by destination (CIDR)."""
-    routes = (*_routes(route, socket.AF_INET), *_routes(route, socket.AF_INET6))
-    destinations: dict[str, set[int | None]] = {}
-    for entry in routes:
-        if entry["dst_len"]:
-            destination = f"{entry.get_attr('RTA_DST')}/{entry['dst_len']}"
-            destinations.setdefault(destination, set()).add(entry.get_attr("RTA_OIF"))
-    return destinations
-
-
 def default_hops(route: socket.socket, destination: str) -> list[str]:
     """Return the next hop, or "", of each default route that `new_route` would replace.
 
