@@ -193,6 +193,24 @@ async def test_saved_rules_of_a_removed_network_do_not_block_the_repair_of_its_s
     assert await mended(world.networking, spec) == []
 
 
+async def test_saved_rules_of_a_former_installation_do_not_publish_a_new_container(world: World) -> None:
+    spec = await world.network(18)
+    container = await world.container(spec, 2)
+    await world.serve_tcp(container.netns_fd, 80)
+    saved = """
+        add element ip ishmael owners { "br-former" comment "former-engine" }
+        add element ip ishmael bridges { "br-former" }
+        add element ip ishmael home { 172.18.0.0/16 . "br-former" }
+        add element ip ishmael published_any { tcp . 8080 : 172.18.0.2 . 80 }
+    """
+    await trio.run_process(["nft", saved])
+    assert await world.ask_tcp(world.outside_fd, HOST_ADDRESS, 8080)
+    await mended(world.networking, spec, container)
+    with pytest.raises(ConnectionRefusedError):
+        await world.ask_tcp(world.outside_fd, HOST_ADDRESS, 8080)
+    assert await mended(world.networking, spec, container) == []
+
+
 async def test_an_ipv6_host_address_leads_to_a_container_without_ipv6(world: World) -> None:
     spec = await world.network(18)
     container = await world.container(

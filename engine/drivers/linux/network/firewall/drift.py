@@ -21,6 +21,7 @@ from engine.drivers.linux.network import namespaces
 from engine.drivers.linux.network.firewall import ruleset
 from engine.drivers.linux.network.firewall.libnftables import Nftables
 from engine.drivers.linux.network.firewall.ruleset import TABLE, USER_CHAIN, BridgeRules
+from engine.drivers.linux.network.netlink import links, transport
 
 ELEMENT, RULE, PART, TABLE_PART = "firewall element", "firewall rule", "firewall part", "firewall table"
 _PUBLISHED = ("published_any", "published_at", "opened")
@@ -108,7 +109,18 @@ def _bridges_of_others(actual: Tables, family: str, engine_id: str) -> set[str]:
 
     owners = dict(map(commented, elements("owners")))
     bridges = set(map(str, elements("bridges")))
-    return {bridge for bridge in bridges | owners.keys() if owners.get(bridge, "") != engine_id}
+    return {bridge for bridge in bridges | owners.keys() if is_foreign(bridge, owners.get(bridge, ""), engine_id)}
+
+
+def is_foreign(bridge: str, owner: str, engine_id: str) -> bool:
+    """Return whether another engine uses a bridge that the tables list with this owner.
+
+    The bridge must exist, because a saved ruleset can bring back the elements of an engine that is long gone.
+    """
+    if owner == engine_id:
+        return False
+    with transport.open_socket(transport.ROUTE) as route:
+        return links.find(route, bridge) is not None
 
 
 def _homes(actual: Tables, family: str) -> list[tuple[str, str]]:

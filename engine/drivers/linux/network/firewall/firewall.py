@@ -288,7 +288,7 @@ class NftablesFirewall:
             owners = dict(map(drift.commented, marked))
             for element in homes:
                 subnet, bridge = element["concat"]
-                if owners.get(bridge, self._engine_id) != self._engine_id:
+                if drift.is_foreign(bridge, owners.get(bridge, self._engine_id), self._engine_id):
                     subnets.append(ipaddress.ip_network(_cidr(subnet)))
         return subnets
 
