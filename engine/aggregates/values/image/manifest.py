@@ -8,6 +8,7 @@ Sources: OCI image-spec manifest.md, image-index.md, config.md; distribution man
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping, Sequence
 from datetime import datetime
 from typing import Any
@@ -156,7 +157,7 @@ def parse_manifest(body: bytes, media_type: str = "") -> Manifest | ImageIndex:
     """
     if len(body) > MANIFEST_BYTES_MAX:
         raise Rejected(Reason.INVALID, f"manifest is larger than {MANIFEST_BYTES_MAX} bytes")
-    document = _json_object(body, "manifest")
+    document = _unambiguous_object(body, "manifest")
     _check_spelling(document)
     kind = _kind(document, media_type)
     if kind in INDEXES:
@@ -246,7 +247,7 @@ def parse_image_config(body: bytes) -> ImageConfig:
     """Parse an image configuration. Raises Rejected(INVALID), also for the configuration of an artifact."""
     if len(body) > CONFIG_BYTES_MAX:
         raise Rejected(Reason.INVALID, f"invalid image configuration: it is larger than {CONFIG_BYTES_MAX} bytes")
-    document = _json_object(body, "image configuration")
+    document = _unambiguous_object(body, "image configuration")
     # Some build tools name no system. moby takes the host's then (image.OperatingSystem).
     rootfs = document.get("rootfs")
     system = document.get("os") or "linux"
@@ -355,6 +356,24 @@ def _json_object(body: bytes, description: str) -> dict[str, Any]:
     if not isinstance(document, dict):
         raise Rejected(Reason.INVALID, f"invalid {description}: not a JSON object")
     return document
+
+
+def _unambiguous_object(body: bytes, description: str) -> dict[str, Any]:
+    document = _json_object(body, description)
+    try:
+        json.loads(body, object_pairs_hook=_check_repeated_fields)  # msgspec only shows the last value of a name.
+    except (ValueError, RecursionError) as error:
+        raise Rejected(Reason.INVALID, f"invalid {description}: {error}") from error
+    return document
+
+
+def _check_repeated_fields(fields: Sequence[tuple[str, object]]) -> dict[str, object]:
+    """Raise ValueError for a name with two different values. Go merges them, so Docker would see another image."""
+    values: dict[str, object] = {}
+    for name, value in fields:
+        if values.setdefault(name, value) != value:
+            raise ValueError(f"the field {name[:100]!r} has two values")
+    return values
 
 
 def _text(document: Mapping[str, object], name: str) -> str:

@@ -191,6 +191,12 @@ def test_the_settings_of_an_image_are_read_in_any_case_and_the_last_one_counts(f
     assert (config.user, config.cmd) == ("1000", ("serve",))
 
 
+@pytest.mark.parametrize("fields", [b'"config":{"User":"1000"},"config":{}', b'"config":{"User":"1000","User":null}'])
+def test_an_image_whose_repeated_field_would_hide_its_user_is_refused(fields: bytes) -> None:
+    with pytest.raises(Rejected, match="has two values"):
+        parse_image_config(b'{"rootfs":{},%s}' % fields)
+
+
 @pytest.mark.parametrize("body", [b"{}", b'{"os":"linux"}', b'{"os":"linux","rootfs":{"diff_ids":["x"]}}', b'{"os":1}'])
 def test_an_invalid_image_configuration_is_refused(body: bytes) -> None:
     with pytest.raises(Rejected):
