@@ -61,7 +61,13 @@ def blueprints(backends: Backends) -> tuple[Blueprint, ...]:
         drift.blueprint(backends.drift, backends.check_start),
         why.blueprint(backends.explainer),
         lifecycle.blueprint(
-            backends.containers, backends.creation, backends.checkpoints, backends.refusals, settings, backends.nursery
+            backends.containers,
+            backends.container_pruner,
+            backends.creation,
+            backends.checkpoints,
+            backends.refusals,
+            settings,
+            backends.nursery,
         ),
         inspect.blueprint(store, settings, backends.sizes, backends.recent_health, backends.inspect_drivers),
         update.blueprint(backends.containers, settings),

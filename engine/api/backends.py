@@ -24,6 +24,7 @@ from engine.operations.container.execs import ExecOperations
 from engine.operations.container.files import ContainerFiles
 from engine.operations.container.lifecycle import ContainerOperations
 from engine.operations.container.logs import ContainerLogs
+from engine.operations.container.prune import ContainerPruner
 from engine.operations.container.stats import StatsSampler
 from engine.operations.deployments.history import DeploymentHistory
 from engine.operations.deployments.upgrades import UpgradeOperations
@@ -65,6 +66,7 @@ class Backends:
     client_identifier: ClientIdentifier | None
     creation: CreateOperations
     containers: ContainerOperations
+    container_pruner: ContainerPruner
     checkpoints: CheckpointOperations
     connections: ContainerConnections
     console: ContainerConsole

@@ -24,6 +24,7 @@ from engine.operations.container.create import CreateOperations
 from engine.operations.container.execs import ExecOperations
 from engine.operations.container.files import ContainerFiles
 from engine.operations.container.logs import ContainerLogs
+from engine.operations.container.prune import ContainerPruner
 from engine.operations.container.stats import StatsSampler
 from engine.operations.deployments.upgrades import UpgradeOperations
 from engine.operations.image.delete import ImageRemovals
@@ -49,7 +50,6 @@ def create_backends(
     read_only: bool,
 ) -> Backends:
     """Return what the API uses. The sampler of `docker stats` is started in the nursery."""
-    parts = reactors.parts
     retention = reactors.retention
     sizes = reactors.sizes
     stats = StatsSampler(drivers.meter, drivers.host, store.views.containers, render_stats)
@@ -69,10 +69,11 @@ def create_backends(
         client_identifier=drivers.client_identifier,
         creation=CreateOperations(store, reactors.creator, swarm, reactors.deployments, drivers.networks),
         containers=reactors.container_operations,
+        container_pruner=_container_pruner(store, reactors),
         checkpoints=CheckpointOperations(store, settings, reactors.containers.checkpoints, retention),
         connections=ContainerConnections(store, networks, swarm),
         console=ContainerConsole(store, consoles, drivers.meter, drivers.process_table),
-        execs=ExecOperations(store, consoles, parts.network.legacy_links, parts.specs),
+        execs=ExecOperations(store, consoles, reactors.parts.network.legacy_links, reactors.parts.specs),
         files=_container_files(store, drivers, reactors),
         logs=_container_logs(store, drivers, reactors),
         stats=stats,
@@ -94,10 +95,15 @@ def create_backends(
         builder=None if read_only else reactors.builds,
         plugins=None if read_only else reactors.plugins,
         drift=reactors.drift,
-        check_start=partial(check_start, store, settings, parts.specs, drivers.rootfs, drivers.runtime),
+        check_start=partial(check_start, store, settings, reactors.parts.specs, drivers.rootfs, drivers.runtime),
         conditions=conditions,
         undo_warnings=reactors.volume_sizes.warnings,
     )
+
+
+def _container_pruner(store: StateStore, reactors: Reactors) -> ContainerPruner:
+    awaits_start = reactors.containers.awaits_start_at_boot
+    return ContainerPruner(store, reactors.container_operations, reactors.sizes, reactors.dry_runs, awaits_start)
 
 
 def _container_files(store: StateStore, drivers: Drivers, reactors: Reactors) -> ContainerFiles:

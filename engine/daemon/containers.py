@@ -106,6 +106,7 @@ class ContainerReactors:
         exits = ExitRecorder(store, runtime, drivers.streams, drivers.meter, network, self._exec_ended, other_ended)
         lifecycle = ContainerReactor(store, settings.config, handlers, network, exits)
         self.booted = lifecycle.booted
+        self.awaits_start_at_boot = handlers.policy_starts.is_expected
         self._in_order = (
             self._execs,
             lifecycle,

@@ -27,18 +27,6 @@ from engine.aggregates.values.ids import ContainerID
 from engine.eventlog.store import StateStore
 from engine.lib.errors import NameInUseError, Reason, Rejected, UpdateInProgressError, prefixed, ungrouped
 from engine.operations.deployments.history import DeploymentHistory
-from engine.operations.disk_usage import Sizes
-from engine.operations.dry_runs import DryRuns
-from engine.operations.filters import Filters
-from engine.operations.prune import (
-    PROTECTED,
-    PRUNE_FILTERS,
-    PruneFilter,
-    is_dry_run,
-    passes_protection,
-    record_prune,
-    single_prune,
-)
 from engine.planning import transactions
 from engine.planning.container.create import checked_name
 from engine.planning.container.start_order import DependencyGraph, stopped_before
@@ -81,17 +69,12 @@ class ContainerOperations:
         removal_delay: RemovalDelay,
         deployments: DeploymentHistory,
         retention: RetentionPolicy,
-        sizes: Sizes,
-        dry_runs: DryRuns,
     ) -> None:
         self._store = store
         self._settings = settings
         self._removal_delay = removal_delay
         self._deployments = deployments
         self._retention = retention
-        self._sizes = sizes
-        self._dry_runs = dry_runs
-        self._prune_lock = trio.Lock()
         self._stops: dict[ContainerID, _Stop] = {}
         """The last stop of each container by a client. Compose stops a container before it removes it."""
 
@@ -435,39 +418,6 @@ class ContainerOperations:
             raise Rejected(Reason.SYSTEM, "Conflict, cannot remove the default link name of the container")
         command = c.UnlinkContainer(container_id=self.find(owner_name).container_id, alias=alias)
         await self._store.log.execute(command, cause=cause)
-
-    async def prune(self, filters: Filters, cause: Cause) -> tuple[list[str], int]:
-        """Remove all stopped containers that match the filters.
-
-        Returns:
-            The ids of the removed containers, and the bytes in their read-write layers.
-        """
-        with single_prune(self._prune_lock):
-            selection = PruneFilter(filters.validate(PRUNE_FILTERS | {PROTECTED}), self._store.clock.now_ns())
-            dry_run = is_dry_run(filters)
-            removed: list[str] = []
-            reclaimed_bytes = 0
-            for state in self._store.views.containers.newest_first():
-                is_idle = state.status in (Status.CREATED, Status.EXITED)
-                if not (is_idle and selection.matches(state.created_at, state.config.labels)):
-                    continue
-                if not passes_protection(filters, state.name, is_protected=state.is_protected):
-                    continue
-                if self._store.views.kept.is_restoring(state.container_id):
-                    continue  # An undo starts it when its dependencies are ready.
-                size = await self._sizes.writable_layer(state)
-                try:
-                    if not dry_run:
-                        await self.remove(state, cause, force=False, volumes=False, by_prune=True)
-                except Rejected:
-                    continue  # it was started or removed meanwhile
-                removed.append(state.container_id)
-                reclaimed_bytes += size
-            if dry_run:
-                self._dry_runs.note(cause, removed)
-            else:
-                await record_prune(self._store, "container", reclaimed_bytes, cause)
-            return removed, reclaimed_bytes
 
     # -- waiting -------------------------------------------------------------------------------------------------------
 

@@ -56,6 +56,9 @@ class PolicyStarts:
         """The announced containers that have not been handled yet."""
         return [self._store.container(container_id) for container_id in self._upcoming]
 
+    def is_expected(self, container_id: ContainerID) -> bool:
+        return container_id in self._upcoming
+
     async def start_at_boot(self, container_id: ContainerID) -> None:
         """Start a container if its policy requires it after a start of the engine. Does not wait for dependencies."""
         await self._wait_until_allowed()

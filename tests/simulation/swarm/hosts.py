@@ -261,7 +261,13 @@ def _shared_app() -> EngineApp:
         networks.blueprint(current("networks"), current("connections"), current("store.views")),
         volumes.blueprint(current("volumes"), access, data_root="/var/lib/ishmael"),
         lifecycle.blueprint(
-            current("containers"), current("creation"), current("checkpoints"), current("refusals"), settings, nursery
+            current("containers"),
+            current("container_pruner"),
+            current("creation"),
+            current("checkpoints"),
+            current("refusals"),
+            settings,
+            nursery,
         ),
         diagnosis.blueprint(current("store"), settings, current("conditions")),
     ):

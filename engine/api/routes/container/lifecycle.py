@@ -21,6 +21,7 @@ from engine.lib.errors import DriverError, Reason, Rejected, prefixed
 from engine.operations.container.checkpoints import CheckpointOperations
 from engine.operations.container.create import CreateOperations, CreateOptions
 from engine.operations.container.lifecycle import ContainerOperations
+from engine.operations.container.prune import ContainerPruner
 from engine.operations.refusals import Refusals
 from engine.planning.container.create import checked_name
 from engine.reactors.container.start_stop import StopOptions
@@ -32,6 +33,7 @@ READ_ONLY_SUBMOUNTS_SINCE = (1, 44)
 
 def blueprint(
     containers: ContainerOperations,
+    pruner: ContainerPruner,
     creation: CreateOperations,
     checkpoints: CheckpointOperations,
     refusals: Refusals,
@@ -112,7 +114,7 @@ def blueprint(
 
     @routes.post("/containers/prune")
     async def prune() -> Response:
-        removed, reclaimed_bytes = await containers.prune(Query.of(request).filters(), cause_of(request))
+        removed, reclaimed_bytes = await pruner.prune(Query.of(request).filters(), cause_of(request))
         return json_response({"ContainersDeleted": removed or None, "SpaceReclaimed": reclaimed_bytes})
 
     return routes
