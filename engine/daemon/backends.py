@@ -52,12 +52,11 @@ def create_backends(
     """Return what the API uses. The sampler of `docker stats` is started in the nursery."""
     retention = reactors.retention
     sizes = reactors.sizes
-    stats = StatsSampler(drivers.meter, drivers.host, store.views.containers, render_stats)
-    run_forever(nursery, "sampling", stats.run)
     swarm = SwarmAccess(store, retention, None if read_only else _swarm_backend(drivers, reactors))
     networks = NetworkOperations(store, swarm, reactors.network_planning, retention, reactors.dry_runs)
     snapshots = reactors.snapshot_operations
     volumes = VolumeOperations(store, settings, reactors.volumes, snapshots, retention, sizes, reactors.dry_runs)
+    pruner = _container_pruner(store, reactors)
     consoles = Consoles(drivers.streams)
     return Backends(
         store=store,
@@ -69,14 +68,14 @@ def create_backends(
         client_identifier=drivers.client_identifier,
         creation=CreateOperations(store, reactors.creator, swarm, reactors.deployments, drivers.networks),
         containers=reactors.container_operations,
-        container_pruner=_container_pruner(store, reactors),
+        container_pruner=pruner,
         checkpoints=CheckpointOperations(store, settings, reactors.containers.checkpoints, retention),
         connections=ContainerConnections(store, networks, swarm),
         console=ContainerConsole(store, consoles, drivers.meter, drivers.process_table),
         execs=ExecOperations(store, consoles, reactors.parts.network.legacy_links, reactors.parts.specs),
         files=_container_files(store, drivers, reactors),
         logs=_container_logs(store, drivers, reactors),
-        stats=stats,
+        stats=_start_sampler(store, drivers, nursery),
         recent_health=reactors.containers.health.recent,
         images=reactors.images,
         image_removals=ImageRemovals(store, reactors.images, retention, reactors.dry_runs),
@@ -84,7 +83,7 @@ def create_backends(
         volumes=volumes,
         snapshots=snapshots,
         undo=reactors.undo_operations,
-        successors=SuccessorRemover(store, reactors.container_operations, networks, volumes, retention, sizes),
+        successors=SuccessorRemover(store, reactors.container_operations, pruner, networks, volumes, retention, sizes),
         deployments=reactors.deployments,
         upgrades=UpgradeOperations(store, reactors.deployments, snapshots, can_pause=settings.config.can_pause),
         rollbacks=reactors.rollbacks,
@@ -99,6 +98,12 @@ def create_backends(
         conditions=conditions,
         undo_warnings=reactors.volume_sizes.warnings,
     )
+
+
+def _start_sampler(store: StateStore, drivers: Drivers, nursery: trio.Nursery) -> StatsSampler:
+    sampler = StatsSampler(drivers.meter, drivers.host, store.views.containers, render_stats)
+    run_forever(nursery, "sampling", sampler.run)
+    return sampler
 
 
 def _container_pruner(store: StateStore, reactors: Reactors) -> ContainerPruner:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 
 import trio
 
@@ -47,6 +49,17 @@ class ContainerPruner:
         self._dry_runs = dry_runs
         self._awaits_start_at_boot = awaits_start_at_boot
         self._prune_lock = trio.Lock()
+        self._spared: Counter[ContainerID] = Counter()
+
+    @contextmanager
+    def sparing(self, container_ids: Iterable[ContainerID]) -> Iterator[None]:
+        """Keep prunes away from containers that an operation stops only as one of its steps."""
+        counts = Counter(container_ids)
+        self._spared += counts
+        try:
+            yield
+        finally:
+            self._spared -= counts
 
     async def prune(self, filters: Filters, cause: Cause) -> tuple[list[str], int]:
         """Remove all stopped containers that match the filters.
@@ -69,6 +82,8 @@ class ContainerPruner:
                     continue  # An undo starts it when its dependencies are ready.
                 if self._awaits_start_at_boot(state.container_id):
                     continue  # On a slow host, the API answers before all have had their turn.
+                if state.container_id in self._spared:
+                    continue
                 size = await self._sizes.writable_layer(state)
                 try:
                     if not dry_run:

@@ -12,6 +12,7 @@ from engine.aggregates.values.ids import KeptID
 from engine.eventlog.store import StateStore
 from engine.lib.gocompat.units import human_size
 from engine.operations.container.lifecycle import ContainerOperations
+from engine.operations.container.prune import ContainerPruner
 from engine.operations.disk_usage import Sizes
 from engine.operations.network.lifecycle import NetworkOperations
 from engine.operations.volume.lifecycle import VolumeOperations
@@ -27,6 +28,7 @@ class SuccessorRemover:
         self,
         store: StateStore,
         containers: ContainerOperations,
+        pruner: ContainerPruner,
         networks: NetworkOperations,
         volumes: VolumeOperations,
         retention: RetentionPolicy,
@@ -34,6 +36,7 @@ class SuccessorRemover:
     ) -> None:
         self._store = store
         self._containers = containers
+        self._pruner = pruner
         self._networks = networks
         self._volumes = volumes
         self._retention = retention
@@ -65,9 +68,10 @@ class SuccessorRemover:
     async def remove(self, successors: Successors, cause: Cause) -> None:
         """Stop the containers, and then remove everything, as one command of the user."""
         containers = (*successors.containers, *successors.users)
-        await self._containers.stop_in_order(containers, cause)
-        for state in containers:
-            await self._containers.remove(state, cause, force=True, volumes=False)
+        with self._pruner.sparing(state.container_id for state in containers):
+            await self._containers.stop_in_order(containers, cause)
+            for state in containers:
+                await self._containers.remove(state, cause, force=True, volumes=False)
         for network in successors.networks:
             await self._networks.remove(network, cause)
         for volume in successors.volumes:
