@@ -34,6 +34,7 @@ def test_only_a_present_engine_is_upgraded(tmp_path: Path, former: str, is_prese
 def test_a_purge_keeps_data_that_is_elsewhere_or_newer_than_dockers(tmp_path: Path, reason: str) -> None:
     (data := tmp_path / "var/lib/ishmael").mkdir(parents=True)
     (data / "file").touch()
+    (data / "events.db").touch()
     if reason == "link":
         data.symlink_to(data.rename(tmp_path / "disk"))
     elif reason == "migrated":
@@ -43,6 +44,15 @@ def test_a_purge_keeps_data_that_is_elsewhere_or_newer_than_dockers(tmp_path: Pa
         (tmp_path / "etc/ishmael/daemon.json").write_text(f'{{"data-root": "{data}"}}')
     run_script(tmp_path, "postrm", "purge")
     assert (data / "file").exists() == bool(reason)
+
+
+@pytest.mark.parametrize(("file", "is_kept"), [("volumes/table", True), ("100000.100000/events.db", False)])
+def test_a_purge_keeps_a_folder_that_no_engine_has_used(tmp_path: Path, file: str, is_kept: bool) -> None:
+    path = tmp_path / "var/lib/ishmael" / file
+    path.parent.mkdir(parents=True)
+    path.touch()
+    run_script(tmp_path, "postrm", "purge")
+    assert path.exists() == is_kept
 
 
 @pytest.mark.parametrize("has_docker", [True, False])
