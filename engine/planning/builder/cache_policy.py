@@ -142,7 +142,7 @@ def default_policy(disk: DiskSpace, bounds: CacheRule = NO_BOUNDS) -> tuple[Prun
 def chosen(records: Sequence[Record], prune: Prune, disk: DiskSpace, now_ns: int) -> tuple[Record, ...]:
     """Return the entries to remove, least recently used first. Raises Rejected(INVALID) for an invalid filter."""
     matches = matcher(prune.filters)
-    total = sum(record.size for record in records)
+    total = sum(record.size for record in records if prune.all or not record.shared)
     target_bytes = _target_bytes(total, prune, disk)
     candidates = [
         record
@@ -170,6 +170,8 @@ def _target_bytes(total: int, prune: Prune, disk: DiskSpace) -> int | None:
     excess = prune.min_free - disk.free
     if excess > 0:
         target = min(target, total - excess) if target else total - excess
+    elif prune.min_free and not prune.max_used:
+        target = total
     return max(target, prune.reserved)
 
 

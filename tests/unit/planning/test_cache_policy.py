@@ -49,10 +49,21 @@ def test_filters_that_would_hold_up_the_engine_are_refused(filters: tuple[str, .
 
 
 def test_the_least_recently_used_entries_are_removed_first() -> None:
-    assert ids(Prune(max_used=141)) == ["old"]
-    assert ids(Prune(max_used=1, reserved=100)) == ["old", "mount"]
+    assert ids(Prune(max_used=111)) == ["old"]
+    assert ids(Prune(max_used=1, reserved=70)) == ["old", "mount"]
     assert ids(Prune(min_free=DISK.free + 15)) == ["old", "mount"]
     assert ids(Prune(max_used=1_000)) == []
+
+
+def test_nothing_is_removed_for_free_space_that_the_disk_already_has() -> None:
+    assert ids(Prune(min_free=DISK.free)) == []
+    assert ids(Prune(min_free=DISK.free, reserved=1)) == []
+    assert ids(Prune(min_free=DISK.free, max_used=111)) == ["old"]
+
+
+def test_entries_that_images_share_count_only_if_they_may_be_removed() -> None:
+    assert ids(Prune(max_used=120)) == []
+    assert ids(Prune(max_used=120, all=True)) == ["shared"]
 
 
 def test_the_default_policy_removes_recreatable_entries_first() -> None:
